@@ -175,6 +175,8 @@ pub const METADATA_RESERVE_BYTES: u64 = RESERVE_BYTES / 2;
 pub const METADATA_STORE_RESERVE_BYTES: u64 = METADATA_RESERVE_BYTES / 2;
 /// The number of segment files per drive that a core may keep open, however many drives share [`MAX_OPEN_FILES`].
 pub const MIN_OPEN_FILES: usize = if cfg!(sim) { 2 } else { 16 };
+/// How often a running node can open a drive, new or mounted again, before it needs a restart.
+pub const DRIVE_SLOTS: usize = if cfg!(sim) { 16 } else { 512 };
 /// Maximum number of segment files that a core keeps open for reading.
 pub const MAX_OPEN_FILES: usize = if cfg!(sim) { 8 } else { 256 };
 /// A segment file that has not been read for this long, or up to twice as long, is closed, milliseconds: the file may

@@ -3,22 +3,25 @@
 //! A drive is a directory on a file system of its own. It holds a fixed number of *stores* ([`crate::segment`]), and a
 //! shard lies in the store that its partition selects. The stores of all drives are dealt to the cores in turn at each
 //! start. So the number of cores can change, and the open log segments number about the larger of cores and drives.
+//!
+//! Drives come and go while the node runs. Each opening of a drive gets a new *slot*, so whatever still refers to an earlier one
+//! fails, and never touches the files of the later one.
 
 mod pending;
 mod status;
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 pub use pending::{Arrivals, Suspects, UnconfirmedShard};
 pub use status::DriveStatus;
 
 use crate::io::DiskSpace;
-use crate::limits::{LEAST_ROOM_BYTES, REPAIR_HEADROOM_DIVISOR, REPAIR_HEADROOM_MAX_BYTES};
+use crate::limits::{DRIVE_SLOTS, LEAST_ROOM_BYTES, REPAIR_HEADROOM_DIVISOR, REPAIR_HEADROOM_MAX_BYTES};
 use crate::placement::{DriveId, Partition};
 
 /// Returns the part of a file system of this size that clients leave for repair and drains, bytes.
-pub fn repair_headroom(total_bytes: u64) -> u64 {
+fn repair_headroom(total_bytes: u64) -> u64 {
     (total_bytes / REPAIR_HEADROOM_DIVISOR).min(REPAIR_HEADROOM_MAX_BYTES)
 }
 
@@ -45,9 +48,23 @@ pub struct NodeDrive {
     /// The number of stores of the drives before it.
     first_store: usize,
     is_verified: AtomicBool,
+    /// Whether this is the slot that the drive's id leads to.
+    is_current: AtomicBool,
+    /// Whether its stores are closed, or being closed.
+    is_closed: AtomicBool,
 }
 
 impl NodeDrive {
+    /// Whether it refuses all operations, because it is missing or closed.
+    pub fn is_gone(&self) -> bool {
+        self.is_closed.load(Ordering::Acquire) || self.disk.missing_cause().is_some()
+    }
+
+    /// Makes it refuse all operations.
+    pub(crate) fn set_closed(&self) {
+        self.is_closed.store(true, Ordering::Release);
+    }
+
     /// The store that holds a partition's shards.
     pub fn store_of(&self, partition: Partition) -> usize {
         usize::from(partition) % self.stores
@@ -76,7 +93,10 @@ pub struct NodeDrives {
     pub arrivals: Arrivals,
     /// The shards that reads found missing or corrupt.
     pub suspects: Suspects,
-    all: Vec<NodeDrive>,
+    slots: Box<[OnceLock<NodeDrive>]>,
+    /// The number of slots that are filled, and of those that were at the start.
+    filled: AtomicUsize,
+    initial: usize,
     cores: usize,
     keeps_headroom: AtomicBool,
 }
@@ -84,16 +104,52 @@ pub struct NodeDrives {
 impl NodeDrives {
     /// Describes the drives of a node with this many cores.
     pub fn new(node: u16, cores: usize, system: Arc<DiskSpace>, drives: Vec<DriveConfig>) -> Arc<NodeDrives> {
-        let mut next_store = 0;
-        let all = drives.into_iter().map(|DriveConfig { number, disk, stores }| {
-            let (id, stores, first_store) =
-                (DriveId::new(node, number), usize::from(stores.max(1)), next_store);
-            next_store += stores;
-            NodeDrive { id, disk, stores, first_store, is_verified: AtomicBool::new(false) }
+        let all = NodeDrives {
+            node,
+            system,
+            arrivals: Arrivals::default(),
+            suspects: Suspects::default(),
+            slots: (0..drives.len() + DRIVE_SLOTS).map(|_| OnceLock::new()).collect(),
+            filled: AtomicUsize::new(0),
+            initial: drives.len(),
+            cores,
+            keeps_headroom: AtomicBool::new(false),
+        };
+        for slot in drives.into_iter().filter_map(|config| all.fill_slot(config)) {
+            all.make_current(slot);
+        }
+        Arc::new(all)
+    }
+
+    /// Puts a drive into the next slot, to which its id does not lead yet; `None` if all are used. Only one core may call this.
+    pub(crate) fn fill_slot(&self, DriveConfig { number, disk, stores }: DriveConfig) -> Option<usize> {
+        let slot = self.filled.load(Ordering::Acquire);
+        let first_store = (0..slot).map(|earlier| self.in_slot(earlier).stores).sum();
+        self.slots.get(slot)?.get_or_init(|| NodeDrive {
+            id: DriveId::new(self.node, number),
+            disk,
+            stores: usize::from(stores.max(1)),
+            first_store,
+            is_verified: AtomicBool::new(false),
+            is_current: AtomicBool::new(false),
+            is_closed: AtomicBool::new(false),
         });
-        let (arrivals, suspects) = Default::default();
-        let keeps_headroom = AtomicBool::new(false);
-        Arc::new(NodeDrives { node, system, arrivals, suspects, all: all.collect(), cores, keeps_headroom })
+        self.filled.store(slot + 1, Ordering::Release);
+        Some(slot)
+    }
+
+    /// Makes a drive's id lead to this slot instead of an earlier one.
+    pub(crate) fn make_current(&self, slot: usize) {
+        let earlier = self.slot_of(self.in_slot(slot).id);
+        self.in_slot(slot).is_current.store(true, Ordering::Release);
+        if let Some(earlier) = earlier {
+            self.forget(earlier);
+        }
+    }
+
+    /// Makes no id lead to this slot any more.
+    pub(crate) fn forget(&self, slot: usize) {
+        self.in_slot(slot).is_current.store(false, Ordering::Release);
     }
 
     /// Describes a node whose only drive is its data directory, with one store per core.
@@ -107,13 +163,34 @@ impl NodeDrives {
     }
 
     /// All drives, including the missing ones.
-    pub fn all(&self) -> &[NodeDrive] {
-        &self.all
+    pub fn all(&self) -> impl Iterator<Item = &NodeDrive> {
+        self.current_slots().map(|slot| self.in_slot(slot))
     }
 
-    /// Returns a drive's position in [`NodeDrives::all`].
-    pub fn position(&self, id: DriveId) -> Option<usize> {
-        self.all.iter().position(|drive| drive.id == id)
+    /// Returns a drive of this node.
+    pub fn get(&self, id: DriveId) -> Option<&NodeDrive> {
+        self.slot_of(id).map(|slot| self.in_slot(slot))
+    }
+
+    /// The slots of all drives, in ascending order. One that is being replaced comes before its successor, so a reader that
+    /// passes both cannot miss the drive.
+    pub(crate) fn current_slots(&self) -> impl Iterator<Item = usize> {
+        let filled = self.slots.iter().map_while(OnceLock::get).enumerate();
+        filled.filter(|(_, drive)| drive.is_current.load(Ordering::Acquire)).map(|(slot, _)| slot)
+    }
+
+    pub(crate) fn slot_of(&self, id: DriveId) -> Option<usize> {
+        // Most ids that are asked for are those of other nodes.
+        self.current_slots().take_while(|_| id.node() == self.node).find(|slot| self.in_slot(*slot).id == id)
+    }
+
+    pub(crate) fn in_slot(&self, slot: usize) -> &NodeDrive {
+        self.slots[slot].get().unwrap_or_else(|| unreachable!("slot {slot} is not filled"))
+    }
+
+    /// The number of slots, and of those that were filled at the start.
+    pub(crate) fn slot_counts(&self) -> (usize, usize) {
+        (self.slots.len(), self.initial)
     }
 
     /// The core that owns a store of a drive.
@@ -148,7 +225,7 @@ impl NodeDrives {
     /// Returns the status of all drives as a pong carries it; see [`status`].
     pub(crate) fn report(&self) -> Vec<u8> {
         let mut report = Vec::new();
-        for drive in &self.all {
+        for drive in self.all() {
             self.status(drive).append_to(&mut report, drive.id.number());
         }
         report
@@ -156,14 +233,14 @@ impl NodeDrives {
 
     /// Returns the number of suspect shards on the drives that have no fault. The others are verified once their drives work.
     pub fn suspects_waiting(&self) -> usize {
-        let working = self.all.iter().filter(|drive| drive.disk.fault().is_none());
+        let working = self.all().filter(|drive| drive.disk.fault().is_none());
         working.map(|drive| self.suspects.waiting_on(drive.id)).sum()
     }
 
     /// Monitors the data directory and all drives for as long as this core runs. Call it on one core.
     pub fn start_monitors(&self) {
         self.system.start_monitor(&self.system);
-        for drive in self.all.iter().filter(|drive| !Arc::ptr_eq(&drive.disk, &self.system)) {
+        for drive in self.all().filter(|drive| !Arc::ptr_eq(&drive.disk, &self.system)) {
             drive.disk.start_monitor(&self.system);
         }
     }

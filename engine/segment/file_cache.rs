@@ -29,6 +29,7 @@ pub struct Files {
     /// Number of idle checks so far.
     checks: Cell<u64>,
     limit: usize,
+    is_closed: Cell<bool>,
 }
 
 impl Files {
@@ -39,18 +40,27 @@ impl Files {
 
     /// Creates an empty cache that keeps at most `limit` files open.
     pub fn with_limit(data_dir: impl Into<PathBuf>, limit: usize) -> Files {
-        Files { data_dir: data_dir.into(), open: RefCell::default(), checks: Cell::new(0), limit }
+        Files {
+            data_dir: data_dir.into(),
+            open: RefCell::default(),
+            checks: Cell::new(0),
+            limit,
+            is_closed: Cell::new(false),
+        }
     }
 
     /// Returns the handle of a segment of `core`, opening it if necessary.
     ///
     /// # Errors
-    /// [`Error::Io`].
+    /// [`Error::Io`]; [`Error::Busy`] after [`Files::close`].
     pub async fn get(&self, core: usize, class: Class, segment: u32) -> Result<Rc<File>> {
         let key = (core, class, segment);
         if let Some((file, used)) = self.open.borrow_mut().get_mut(&key) {
             *used = self.checks.get();
             return Ok(file.clone());
+        }
+        if self.is_closed.get() {
+            return Err(Error::Busy("a drive is closed"));
         }
         let path = segment_path(&self.data_dir, core, class, segment);
         let file = Rc::new(File::open(&path).await.map_err(|error| Error::io(OPEN_A_SEGMENT, &error))?);
@@ -59,6 +69,9 @@ impl Files {
     }
 
     pub(super) fn insert(&self, key: FileKey, file: Rc<File>) {
+        if self.is_closed.get() {
+            return;
+        }
         let mut open = self.open.borrow_mut();
         if open.len() >= self.limit
             && let Some(oldest) = open.iter().min_by_key(|(_, (_, used))| *used).map(|(key, _)| *key)
@@ -66,6 +79,12 @@ impl Files {
             open.remove(&oldest);
         }
         open.insert(key, (file, self.checks.get()));
+    }
+
+    /// Drops all handles, and opens no more.
+    pub fn close(&self) {
+        self.is_closed.set(true);
+        self.open.take();
     }
 
     /// Closes the files that were not used since the last call.

@@ -57,7 +57,9 @@ pub(super) struct Shared {
     pub(super) syncs: Syncs,
     pub(super) report: RefCell<Report>,
     /// The usage that the disk's sum includes.
-    published: Cell<io::StoreUsage>,
+    pub(super) published: Cell<io::StoreUsage>,
+    /// The number of pins of locations.
+    pub(super) pins: Cell<usize>,
     /// Set when the writer has ended.
     pub(super) ended: Outcome,
     #[cfg(test)]
@@ -145,6 +147,7 @@ impl Shared {
             syncs: Syncs::default(),
             report: RefCell::default(),
             published: Cell::default(),
+            pins: Cell::new(0),
             ended: Outcome::default(),
             #[cfg(test)]
             fail: Cell::new(None),

@@ -65,6 +65,11 @@ impl Pool {
         self.starved.get() && !self.has_spare()
     }
 
+    /// Closes the segment that is ready. The next start finds it again.
+    pub(super) fn drop_ready(&self) {
+        self.ready.take();
+    }
+
     pub(super) fn pop(&self) -> Option<u32> {
         self.free.borrow_mut().pop()
     }

@@ -315,12 +315,19 @@ impl Store {
                 self.unpin(&locations[..index]);
                 return false;
             }
+            self.shared.pins.update(|count| count + 1);
         }
         true
     }
 
+    /// Whether no location is pinned.
+    pub fn is_unpinned(&self) -> bool {
+        self.shared.pins.get() == 0
+    }
+
     /// Unpins locations that were pinned.
     pub fn unpin(&self, locations: &[Location]) {
+        self.shared.pins.update(|count| count - locations.len());
         let mut state = self.shared.state.borrow_mut();
         for at in locations {
             match at.class {
@@ -514,6 +521,16 @@ impl Store {
         self.shared.quiesce().await;
     }
 
+    /// Like [`Store::shutdown`], and then closes all files and frees the index, for a node that goes on without this store.
+    pub async fn release_files(&self) {
+        self.shutdown().await;
+        let shared = &self.shared;
+        shared.files.close();
+        shared.pool.drop_ready();
+        shared.state.borrow_mut().index = super::Index::default();
+        shared.config.disk.replace_usage(shared.published.take(), io::StoreUsage::default());
+    }
+
     /// Makes the next data sync of an extent segment fail.
     #[cfg(test)]
     pub(crate) fn fail_next_extent_sync(&self) {
@@ -534,7 +551,9 @@ async fn reclaim_loop(shared: Rc<Shared>) {
         while is_open() {
             shared.publish_usage();
             let reclaimed = shared.reclaim_once().await;
-            shared.publish_usage();
+            if is_open() {
+                shared.publish_usage();
+            }
             match reclaimed {
                 Ok(true) => failures.set(0),
                 Ok(false) => break,

@@ -90,7 +90,7 @@ impl ClusterView {
             return Some(self.0.links.link(drive.node())?.drive_status(drive.number()));
         }
         let drives = self.0.local.node_drives();
-        Some(drives.position(drive).map_or(DriveStatus::missing(), |at| drives.status(&drives.all()[at])))
+        Some(drives.get(drive).map_or(DriveStatus::missing(), |drive| drives.status(drive)))
     }
 
     /// Returns how the links to a node keep failing, if they do.

@@ -1,5 +1,6 @@
 //! Executes shard operations (store, reserve, publish, locate, delete) on a store that this core owns.
 
+use std::cell::Cell;
 use std::pin::pin;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
@@ -31,6 +32,9 @@ struct Inner {
     number: usize,
     store: Store,
     returns: Returns,
+    /// The number of requests that tasks are executing.
+    executing: Cell<usize>,
+    is_released: Cell<bool>,
 }
 
 impl Inner {
@@ -58,7 +62,13 @@ async fn release_periodically(inner: Weak<Inner>) {
 impl Home {
     /// Wraps the open store with this number on its drive.
     pub fn new(number: usize, store: Store) -> Home {
-        let inner = Rc::new(Inner { number, store, returns: Returns::new(SegQueue::new()) });
+        let inner = Rc::new(Inner {
+            number,
+            store,
+            returns: Returns::new(SegQueue::new()),
+            executing: Cell::new(0),
+            is_released: Cell::new(false),
+        });
         io::spawn(release_periodically(Rc::downgrade(&inner)));
         Home(inner)
     }
@@ -76,6 +86,21 @@ impl Home {
         self.0.store.shutdown().await;
     }
 
+    /// Closes the segments, waits for the requests that have begun, and frees the files and the index.
+    pub(super) async fn release(&self) {
+        self.0.is_released.set(true);
+        while self.0.executing.get() > 0 {
+            io::sleep(RELEASE_INTERVAL / 10).await;
+        }
+        self.0.store.release_files().await;
+    }
+
+    /// Whether no reader pins a shard.
+    pub(super) fn is_unpinned(&self) -> bool {
+        self.release_leases();
+        self.0.store.is_unpinned()
+    }
+
     /// The underlying segment store.
     pub fn segments(&self) -> &Store {
         &self.0.store
@@ -88,6 +113,9 @@ impl Home {
 
     /// Executes a request. The reply is sent at once, or from a task if it takes time.
     pub(super) fn serve(&self, request: Request, replier: Replier<MeshResponse>) {
+        if self.0.is_released.get() {
+            return replier.send(MeshResponse::Bytes(Err(super::local::DRIVE_MISSING)));
+        }
         self.release_leases();
         if let Request::Locate { data_id, shard, hold } = request {
             return replier.send(MeshResponse::Bytes(self.locate(data_id, shard, hold).map(Reply::Located)));
@@ -96,6 +124,7 @@ impl Home {
         if disk.is_hung() {
             return replier.send(MeshResponse::Bytes(Err(deadline::DISK_STALLED)));
         }
+        self.0.executing.update(|count| count + 1);
         io::spawn(async move {
             let mut operation = pin!(home.execute(request));
             // The reply frees one of the caller's permits, which requests for other drives need too.
@@ -109,6 +138,7 @@ impl Home {
                     disk.note_orphans();
                 }
             }
+            home.0.executing.update(|count| count - 1);
         });
     }
 

@@ -1,12 +1,11 @@
 //! A drive of this node, as one core uses it: routes each operation to the core that owns the partition's store.
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::pin::pin;
-use std::rc::Rc;
 use std::sync::Arc;
 
 use super::deadline;
+use super::slots::DriveState;
 use super::{
     ByteStore, Hold, Home, Lane, LocatedShard, MeshRequest, MeshResponse, Reply, Request, ReservedSpace,
     SmallBlob, StoreId, WrittenExtent,
@@ -14,79 +13,21 @@ use super::{
 use crate::drives::{NodeDrive, NodeDrives};
 use crate::error::{Error, Result};
 use crate::ids::DataId;
-use crate::io::{DiskFault, DiskSpace, Semaphore, sleep, spawn};
-use crate::limits::{MAX_OPEN_FILES, MIN_OPEN_FILES, WRITES_PER_DRIVE};
+use crate::io::{DiskSpace, sleep};
 use crate::placement::{DriveId, Partition};
-use crate::segment::{Config, Files, Location};
+use crate::segment::{Files, Location};
 
 pub(super) const DRIVE_MISSING: Error = Error::Busy("a drive is missing");
 
 /// How often a drive is checked for a trial that is due.
 const TRIAL_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(500);
 
-/// One core's state of one drive.
-pub(super) struct DriveState {
-    /// By store; `None` for the stores of other cores, and of a missing drive.
-    pub(super) homes: Vec<Option<Home>>,
-    files: Rc<Files>,
-    /// Whether a read has timed out.
-    pub(super) read_timed_out: Cell<bool>,
-    /// Bounds the writes of extents in flight.
-    pub(super) write_slots: Semaphore,
-}
-
-/// Opens the stores of `core` on all drives, concurrently. A drive that fails or hangs is marked as missing.
-///
-/// # Errors
-/// Those of [`Home::open`], for the data directory only.
-pub(super) async fn open_stores(
-    drives: &NodeDrives,
-    core: usize,
-    configure: impl Fn(Config) -> Config,
-) -> Result<Vec<DriveState>> {
-    let start = |drive: &NodeDrive, store: usize| {
-        let is_own = drives.core_of(drive, store) == core && drive.disk.fault() != Some(DiskFault::Missing);
-        is_own.then(|| spawn(Home::open(configure(Config::new(&drive.disk, store)))))
-    };
-    let opening: Vec<Vec<_>> = drives
-        .all()
-        .iter()
-        .map(|drive| (0..drive.stores).map(|store| start(drive, store)).collect())
-        .collect();
-    let mut states = Vec::new();
-    for (drive, tasks) in drives.all().iter().zip(opening) {
-        let (mut homes, is_system) = (Vec::new(), Arc::ptr_eq(&drive.disk, &drives.system));
-        for task in tasks {
-            let Some(task) = task else {
-                homes.push(None);
-                continue;
-            };
-            let is_hung = || !is_system && drive.disk.fault() == Some(DiskFault::Hung);
-            let opened = deadline::wait(pin!(task), std::time::Duration::MAX, is_hung).await;
-            match opened.flatten().unwrap_or(Err(deadline::DISK_STALLED)) {
-                Err(error) if is_system => return Err(error),
-                opened => {
-                    let failed =
-                        |error: &Error| drive.disk.set_missing(format!("cannot open its segments: {error}"));
-                    homes.push(opened.inspect_err(failed).ok());
-                }
-            }
-        }
-        let limit = (MAX_OPEN_FILES / drives.all().len()).max(MIN_OPEN_FILES);
-        let files = Rc::new(Files::with_limit(drive.disk.path(), limit));
-        spawn(Files::keep_closing_idle(Rc::downgrade(&files)));
-        let write_slots = Semaphore::new(WRITES_PER_DRIVE);
-        states.push(DriveState { homes, files, read_timed_out: Cell::new(false), write_slots });
-    }
-    Ok(states)
-}
-
 /// A drive of this node. Cheap to clone.
 #[derive(Clone)]
 pub struct LocalDrive {
     pub(super) bytes: ByteStore,
-    /// Its position in [`NodeDrives::all`].
-    pub(super) position: usize,
+    /// Its slot in [`NodeDrives`].
+    pub(super) slot: usize,
 }
 
 impl ByteStore {
@@ -97,17 +38,17 @@ impl ByteStore {
 
     /// Returns a drive of this node.
     pub fn drive(&self, id: DriveId) -> Option<LocalDrive> {
-        self.0.drives.position(id).map(|position| LocalDrive { bytes: self.clone(), position })
+        self.0.drives.slot_of(id).map(|slot| LocalDrive { bytes: self.clone(), slot })
     }
 
     /// Returns all drives of this node.
     pub fn drives(&self) -> impl Iterator<Item = LocalDrive> {
-        (0..self.0.states.len()).map(|position| LocalDrive { bytes: self.clone(), position })
+        self.0.drives.current_slots().map(|slot| LocalDrive { bytes: self.clone(), slot })
     }
 
     /// The stores that this core owns.
     pub fn homes(&self) -> impl Iterator<Item = &Home> {
-        self.0.states.iter().flat_map(|state| state.homes.iter().flatten())
+        self.0.drives.current_slots().flat_map(|slot| self.0.slots.state(slot).homes.iter().flatten())
     }
 
     /// Closes this core's stores. Durable data is kept, and further operations are refused. It does not wait for a hung
@@ -125,12 +66,17 @@ impl ByteStore {
 impl LocalDrive {
     /// The drive, as all cores share it.
     pub fn shared(&self) -> &NodeDrive {
-        &self.bytes.0.drives.all()[self.position]
+        self.bytes.0.drives.in_slot(self.slot)
     }
 
     /// All drives of its node.
     pub fn node_drives(&self) -> &NodeDrives {
         &self.bytes.0.drives
+    }
+
+    /// Whether both are the same opening of the same drive.
+    pub fn is_same(&self, other: &LocalDrive) -> bool {
+        self.slot == other.slot
     }
 
     /// Its id.
@@ -144,7 +90,7 @@ impl LocalDrive {
     }
 
     pub(super) fn state(&self) -> &DriveState {
-        &self.bytes.0.states[self.position]
+        self.bytes.0.slots.state(self.slot)
     }
 
     pub(crate) fn files(&self) -> &Files {
@@ -322,12 +268,12 @@ impl LocalDrive {
     }
 
     pub(super) fn check_present(&self) -> Result<()> {
-        if self.disk().fault() == Some(DiskFault::Missing) { Err(DRIVE_MISSING) } else { Ok(()) }
+        if self.shared().is_gone() { Err(DRIVE_MISSING) } else { Ok(()) }
     }
 
     pub(super) async fn call(&self, partition: Partition, request: Request) -> Result<Reply> {
         self.check_present()?;
-        let store = StoreId { drive: self.position, store: self.shared().store_of(partition) };
+        let store = StoreId { slot: self.slot, store: self.shared().store_of(partition) };
         let lane = if matches!(request, Request::Locate { .. }) { Lane::Read } else { Lane::Write };
         match self
             .bytes

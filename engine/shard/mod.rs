@@ -25,6 +25,7 @@ mod pin;
 mod placement;
 mod reader;
 mod server;
+mod slots;
 mod writer;
 
 use std::any::Any;
@@ -49,6 +50,7 @@ use pin::PinTable;
 pub use pin::Pins;
 pub use placement::Placement;
 pub use server::serve;
+pub use slots::SlotRequest;
 pub(crate) use writer::{Blocks, LocalWriter};
 
 use crate::budget::{Budget, CoreMemory};
@@ -200,8 +202,8 @@ pub enum Request {
 /// Names a store of this node.
 #[derive(Clone, Copy, Debug)]
 pub struct StoreId {
-    /// The drive's position in [`NodeDrives::all`].
-    drive: usize,
+    /// The drive's slot in [`NodeDrives`].
+    slot: usize,
     store: usize,
 }
 
@@ -226,6 +228,8 @@ pub enum Reply {
 pub enum MeshRequest {
     /// An operation on a store.
     Bytes(StoreId, Request),
+    /// A request about the drive in a slot.
+    Slot(usize, SlotRequest),
     /// Asks which of these blobs are in flight on the target core.
     InFlight(Vec<DataId>),
     /// An opaque request of a higher layer.
@@ -236,6 +240,8 @@ pub enum MeshRequest {
 pub enum MeshResponse {
     /// The result of the operation.
     Bytes(Result<Reply>),
+    /// The answer.
+    Slot(bool),
     /// The blobs that are in flight.
     InFlight(Vec<DataId>),
     /// An opaque response of a higher layer.
@@ -270,8 +276,7 @@ type RequestHandler = Box<dyn Fn(Box<dyn Any + Send>, Responder)>;
 
 struct Inner {
     drives: Arc<NodeDrives>,
-    /// By position in `drives`.
-    states: Rc<[local::DriveState]>,
+    slots: Rc<slots::Slots>,
     mesh: Mesh<MeshRequest, MeshResponse>,
     /// Handles the requests of the higher layer, once that has started.
     handler: Rc<OnceCell<RequestHandler>>,
@@ -306,15 +311,16 @@ impl ByteStore {
     ) -> Result<ByteStore> {
         let ByteStoreInit { mesh: init, memory } = init;
         crate::buf::limit_pool(memory.buffer_pool);
-        let states: Rc<[_]> = local::open_stores(&drives, init.core(), configure).await?.into();
-        let (server, handler) = (states.clone(), Rc::<OnceCell<RequestHandler>>::default());
+        let slots = Rc::new(slots::Slots::open(drives.clone(), init.core(), configure).await?);
+        let (server, handler) = (slots.clone(), Rc::<OnceCell<RequestHandler>>::default());
         let (shared_handler, in_flight) = (handler.clone(), InFlightWrites::default());
         let held = in_flight.clone();
         let mesh = init.start(move |request, replier| match request {
-            MeshRequest::Bytes(StoreId { drive, store }, request) => match &server[drive].homes[store] {
+            MeshRequest::Bytes(StoreId { slot, store }, request) => match &server.state(slot).homes[store] {
                 Some(home) => home.serve(request, replier),
                 None => replier.send(MeshResponse::Bytes(Err(local::DRIVE_MISSING))),
             },
+            MeshRequest::Slot(slot, request) => server.serve(slot, request, replier),
             MeshRequest::InFlight(blobs) => replier.send(MeshResponse::InFlight(held.filter(blobs))),
             MeshRequest::Other(request) => {
                 if let Some(handle) = shared_handler.get() {
@@ -324,7 +330,7 @@ impl ByteStore {
         });
         Ok(ByteStore(Rc::new(Inner {
             drives,
-            states,
+            slots,
             mesh,
             handler,
             budget: Budget::with_memory(memory),

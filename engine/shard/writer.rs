@@ -130,7 +130,9 @@ impl LocalWriter {
     /// Waits until the drive may take another write of this core.
     async fn write_slot(&self) -> Result<Permit> {
         self.drive.check_disk()?;
-        self.drive.wait_for_write(pin!(self.drive.state().write_slots.acquire(1))).await
+        let slot = self.drive.wait_for_write(pin!(self.drive.state().write_slots.acquire(1))).await?;
+        // The drive may have been closed meanwhile.
+        self.drive.check_present().map(|()| slot)
     }
 
     /// Writes some pages of the incomplete next block, starting at byte `from` of that block.

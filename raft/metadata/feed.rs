@@ -178,7 +178,7 @@ pub fn partition_of(kind: &CommandKind) -> Option<Partition> {
         CommandKind::ChangeKey(_) | CommandKind::ChangeUsage(_) | CommandKind::SaveLifecycle(_) => None,
         CommandKind::Reclaimed(_) | CommandKind::StartIncarnation(_) | CommandKind::Noop(_) => None,
         CommandKind::Join(_) | CommandKind::ChangeMember(_) | CommandKind::ChangeEncryption(_) => None,
-        CommandKind::ChangeTopology(_) | CommandKind::ChangeLabels(_) => None,
+        CommandKind::ChangeTopology(_) | CommandKind::ChangeLabels(_) | CommandKind::ReportDrives(_) => None,
         CommandKind::ChangeSettings(_) | CommandKind::SaveScrub(_) | CommandKind::ChangeCa(_) => None,
     }
 }

@@ -21,7 +21,7 @@ pub use self::import::Import;
 pub use self::member::{CaStep, ChangeCa, Join, StartIncarnation};
 pub use self::tenancy::{ChangeKey, ChangeUsage, Expire, SaveLifecycle};
 pub use self::topology::{
-    ChangeLabels, ChangeSettings, ChangeTopology, SaveScrub, StatedProfile, TopologyChange,
+    ChangeLabels, ChangeSettings, ChangeTopology, ReportDrives, SaveScrub, StatedProfile, TopologyChange,
 };
 pub use super::outcome::{JoinRefusal, KeyRefusal, Outcome, TopologyRefusal};
 use super::record::{
@@ -45,7 +45,7 @@ pub struct Command {
     /// The operation; `None` if the decoder does not know the kind.
     #[prost(
         oneof = "CommandKind",
-        tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43"
+        tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44"
     )]
     pub kind: Option<CommandKind>,
 }
@@ -137,6 +137,9 @@ pub enum CommandKind {
     /// Executes a client's write if the records that allowed it are unchanged: the outcome of that write.
     #[prost(message, boxed, tag = "43")]
     Authorised(Box<Authorised>),
+    /// Records the drives of a running node: [`Outcome::Done`].
+    #[prost(message, tag = "44")]
+    ReportDrives(ReportDrives),
 }
 
 /// Creates a bucket.

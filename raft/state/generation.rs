@@ -43,6 +43,7 @@ impl CommandKind {
             {
                 SAFEGUARD_GENERATION
             }
+            Self::ReportDrives(_) => SAFEGUARD_GENERATION,
             Self::SaveScrub(save) if !save.progress.drive_cursors.is_empty() => SAFEGUARD_GENERATION,
             Self::CreateUpload(create)
                 if create.upload.is_conditional || create.upload.policy_headers.is_some() =>

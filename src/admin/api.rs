@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 pub use super::backup::{BackupChunk, BackupRequest, Confirmed};
 pub use super::can_stop::{CanStopRequest, StopVerdict};
 pub use super::damaged::{Damage, DamagedObject, DamagedPage, DamagedRequest, DamagedSet};
+pub use super::drives::{AddDriveRequest, AddedDrive};
 pub use super::failure::{FailureReport, FailureRequest};
 pub use super::keys::{
     CheckReport, CheckRequest, KeyName, KeyPage, KeyReport, KeyRequest, Pair, Permissions, PreviousPair,
@@ -32,8 +33,8 @@ pub use super::token::{TokenReport, TokenRequest};
 pub use super::topology::{ChangeReport, ChangeRequest, Target};
 pub use super::trace::{TracePage, TraceRequest};
 use super::{
-    Admin, backup, ca, can_stop, damaged, encryption, failure, keys, locate, progress, quota, settings,
-    status, token, topology, trace,
+    Admin, backup, ca, can_stop, damaged, drives, encryption, failure, keys, locate, progress, quota,
+    settings, status, token, topology, trace,
 };
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::telemetry::event_log::AUDIT;
@@ -41,6 +42,9 @@ use crate::telemetry::metrics::render;
 
 /// The time limit of an operation. None scans the metadata.
 const TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The time limit of opening a drive, which may have to spin up.
+const DRIVE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A row of the table.
 pub trait Operation {
@@ -246,6 +250,9 @@ operations! {
     /// Issues a token that lets one node join the cluster.
     // A member gets the CA's key and all data, and has the level local.
     CreateToken = 67: TokenRequest => TokenReport, TIMEOUT, token::create, Local;
+    /// Adds a drive to the node that is asked, or replaces one.
+    // The node writes to the directory, and a false one would hold shards where nobody expects them.
+    AddDrive = 69: AddDriveRequest => AddedDrive, DRIVE_TIMEOUT, drives::add, Local;
 }
 
 async fn metrics(admin: &Admin, _: Empty) -> RpcResult<Metrics> {

@@ -10,6 +10,7 @@ mod can_stop;
 pub(crate) mod client;
 mod damaged;
 mod dependents;
+mod drives;
 mod encryption;
 mod failure;
 mod join;
@@ -84,8 +85,8 @@ pub struct Admin {
     pub(crate) backups: Rc<backup::Exports>,
     /// The drives of this node.
     pub drives: Arc<engine::drives::NodeDrives>,
-    /// A sentence for each file system that several of them share.
-    pub drive_notes: Vec<String>,
+    /// Adds drives.
+    pub(crate) drive_keeper: crate::jobs::drives::DriveKeeper,
     /// Computes the redundancy.
     pub(crate) assessor: crate::jobs::survey::Assessor,
     /// Holds the repair rate that is in effect on this node.

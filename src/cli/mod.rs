@@ -7,6 +7,7 @@
 mod backup;
 mod can_stop;
 mod damaged;
+mod drive;
 mod encrypt;
 mod environment;
 mod import;

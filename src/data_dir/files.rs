@@ -130,6 +130,15 @@ pub fn sync_dir(path: &Path) -> Result<()> {
     File::open(path).and_then(|dir| dir.sync_all()).map_err(|error| cannot("sync", path, &error))
 }
 
+/// Sets a directory's time of change, which waits while its file system is frozen. Returns false if it does not exist.
+pub fn touch(path: &Path) -> bool {
+    let touched = File::open(path).and_then(|directory| {
+        directory
+            .set_modified(std::time::UNIX_EPOCH + std::time::Duration::from_millis(engine::io::unix_ms()))
+    });
+    !touched.is_err_and(|error| error.kind() == ErrorKind::NotFound)
+}
+
 /// Returns the error for a failed file operation, with advice for the common causes.
 pub fn cannot(operation: &str, path: &Path, error: &std::io::Error) -> Error {
     let advice = match error.kind() {

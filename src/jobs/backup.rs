@@ -149,7 +149,8 @@ impl Job for Backup {
             return Ok(Next::Idle);
         }
         self.checked = now();
-        let working = bytes.drives().filter(|drive| drive.disk().fault().is_none());
+        let working =
+            bytes.drives().filter(|drive| drive.disk().fault().is_none() && !drive.shared().is_gone());
         let drives: Vec<PathBuf> = working.map(|drive| drive.disk().path().to_owned()).collect();
         let all = drives.clone();
         self.latest_ms = blocking(TIMEOUTS.0, move || Ok(list(&all).pop().map(|(time, _)| time))).await?;

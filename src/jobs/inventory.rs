@@ -1,4 +1,4 @@
-//! Compares the contents of this node's drives with the placement index, by mark and sweep: at each start, and after a failed
+//! Compares the contents of this node's drives with the placement index, by mark and sweep: whenever one is opened, and after a failed
 //! write or delete. It reads no shards.
 //!
 //! A shard that the index names and the drive lacks is recorded as damaged; only then does the drive count as verified. A
@@ -47,7 +47,7 @@ struct DriveState {
 
 impl DriveState {
     fn works(&self) -> bool {
-        self.drive.disk().fault().is_none()
+        self.drive.disk().fault().is_none() && !self.drive.shared().is_gone()
     }
 
     /// Ends a pass: deletes the orphans, and releases the space that was withheld.
@@ -107,16 +107,26 @@ struct Findings {
 impl Inventory {
     /// Creates the job.
     pub fn new(context: Context) -> Inventory {
-        let state = |drive| DriveState {
-            drive,
-            last: None,
-            withholds_space: false,
-            undecided: BTreeSet::new(),
-            keeps_orphans: false,
-            failures: 0,
-            retry_at: now(),
-        };
-        Inventory { drives: context.bytes.drives().map(state).collect(), context, asked: now() }
+        Inventory { drives: Vec::new(), context, asked: now() }
+    }
+
+    /// Follows the drives that are opened and closed. Each opening needs an inventory.
+    fn update_drives(&mut self) {
+        let current: Vec<LocalDrive> = self.context.bytes.drives().collect();
+        self.drives.retain(|state| current.iter().any(|drive| drive.is_same(&state.drive)));
+        for drive in current {
+            if !self.drives.iter().any(|state| state.drive.is_same(&drive)) {
+                self.drives.push(DriveState {
+                    drive,
+                    last: None,
+                    withholds_space: false,
+                    undecided: BTreeSet::new(),
+                    keeps_orphans: false,
+                    failures: 0,
+                    retry_at: now(),
+                });
+            }
+        }
     }
 
     /// Marks the shards that the index names on the `due` drives, and records which are damaged.
@@ -239,6 +249,7 @@ impl Job for Inventory {
     const NAME: &'static str = "inventory";
 
     async fn step(&mut self, progress: &Arc<JobProgress>) -> Result<Next, JobError> {
+        self.update_drives();
         let working: Vec<usize> = (0..self.drives.len()).filter(|at| self.drives[*at].works()).collect();
         let undecided = || working.iter().flat_map(|at| self.drives[*at].undecided.iter().copied());
         let mut ended = BTreeSet::new();

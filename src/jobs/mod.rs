@@ -9,6 +9,7 @@
 //! | [`verify`] | the last core | checks the shards that reads could not use, and records damage |
 //! | [`scrub`] | the last core | reads and verifies every shard |
 //! | [`topology`] | the leader | marks drives out and in; ends `optimize` and the retirement of drives |
+//! | [`drives`] | core 0 of every node | closes drives that are missing or removed; takes back those that are mounted again |
 //! | [`key_rotation`] | the leader | rewraps data keys |
 //! | [`identity`] | core 0 of every node | takes this node through a rotation of the CA; saves the list of members |
 //! | [`backup`] | core 0 of every node | writes backups of the metadata to the drives |
@@ -20,6 +21,7 @@
 
 pub(crate) mod access_keys;
 pub(crate) mod backup;
+pub(crate) mod drives;
 pub(crate) mod identity;
 pub(crate) mod inventory;
 pub(crate) mod key_rotation;

@@ -130,7 +130,7 @@ impl Job for Verify {
         }
         let _busy = progress.busy();
         // A faulty drive cannot tell which of its shards are damaged, so its suspects wait until it works.
-        for drive in drives.all().iter().filter(|drive| drive.disk.fault().is_none()) {
+        for drive in drives.all().filter(|drive| drive.disk.fault().is_none()) {
             let shards =
                 drives.suspects.next(drive.id, self.tried.get(&drive.id).copied(), VERIFY_CONCURRENCY);
             if let Some(last) = shards.last().filter(|_| self.lanes.is_ready(drive.id)) {

@@ -32,6 +32,7 @@ use crate::error::Error;
 use crate::fatal;
 use crate::jobs::access_keys::{IssuerKeys, KeySecrets, Roots};
 use crate::jobs::backup::Backup;
+use crate::jobs::drives::DriveKeeper;
 use crate::jobs::identity::IdentityUpkeep;
 use crate::jobs::inventory::Inventory;
 use crate::jobs::key_rotation::KeyRotation;
@@ -201,6 +202,7 @@ async fn start_raft(
         cluster: plan.identity.record.cluster.clone(),
         group: starting.node(),
     };
+    let drive_keeper = DriveKeeper::new(context.clone(), plan.drive_source.clone(), plan.sizes);
     let admin = Admin {
         roots: roots.clone(),
         cluster_keys: plan.identity.cluster_tls.clone(),
@@ -215,7 +217,7 @@ async fn start_raft(
         peers: peer_pool.clone(),
         keys: plan.keys.clone(),
         drives: shared.drives.clone(),
-        drive_notes: plan.drive_notes.clone(),
+        drive_keeper: drive_keeper.clone(),
         assessor: assessor.clone(),
         repair_limiter: shared.repair_limiter.clone(),
         started: shared.group_started.clone(),
@@ -257,6 +259,7 @@ async fn start_raft(
     health.check().await;
     spawn(async move { health.run::<()>().await });
     jobs::start(&plan.registry, Survey::new(context.clone(), assessor));
+    jobs::start(&plan.registry, drive_keeper);
     start_group_jobs(plan, context, roots);
     let (group, dialler) = (node.clone(), peer_pool.dialler());
     jobs::start(&plan.registry, IdentityUpkeep { context: context.clone(), group, keys, dialler, seen: ca });
@@ -363,7 +366,7 @@ async fn reclaim(bytes: ByteStore, blobs: Vec<ReleasedBlob>) -> Vec<Bytes16> {
             if let Err(error) = &deleted {
                 tracing::warn!(drive = %drive.id(), %error, "cannot delete released shards");
             }
-            let is_faulty = deleted.is_err() && drive.disk().fault().is_some();
+            let is_faulty = deleted.is_err() && (drive.disk().fault().is_some() || drive.shared().is_gone());
             if is_faulty {
                 drive.disk().note_orphans();
             }
@@ -371,9 +374,7 @@ async fn reclaim(bytes: ByteStore, blobs: Vec<ReleasedBlob>) -> Vec<Bytes16> {
         })
     };
     let mut all_gone = true;
-    for task in
-        bytes.drives().filter(|drive| drive.disk().missing_cause().is_none()).map(start).collect::<Vec<_>>()
-    {
+    for task in bytes.drives().filter(|drive| !drive.shared().is_gone()).map(start).collect::<Vec<_>>() {
         all_gone &= task.await == Some(true);
     }
     blobs.iter().filter(|_| all_gone).map(|blob| blob.data_id).collect()

@@ -1,6 +1,8 @@
-//! Opens this node's drives before its cores start, and builds the records that it reports of them.
+//! Opens the directories of this node's drives, before its cores start and while they run, and builds the records that it reports
+//! of them. Everything here blocks.
 
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use engine::drives::{DriveConfig, NodeDrives};
 use engine::io::DiskSpace;
@@ -10,10 +12,71 @@ use raft::state::read;
 use raft::state::record::{DriveRecord, DriveState};
 
 use super::Plan;
-use crate::data_dir::drives::device;
-use crate::data_dir::drives::{Drive, MARKER_FILE, Request};
+use crate::data_dir::drives::{DRIVES_MAX, Drive, Drives, MARKER_FILE, Request, device};
 use crate::data_dir::{DataDir, files};
 use crate::error::{Error, Result};
+
+/// A drive that is ready to be opened by the cores.
+pub struct FoundDrive {
+    /// The drive.
+    pub config: DriveConfig,
+    /// The records of all drives of the node, for the metadata.
+    pub records: Vec<DriveRecord>,
+}
+
+/// What `status` says of a node's directories.
+#[derive(Clone, Default)]
+pub struct DriveNotes {
+    /// A sentence for each file system that several drives share.
+    pub shared_file_systems: Vec<String>,
+    /// A sentence for each `--drive` that is not used and is no missing drive either.
+    pub skipped: Vec<String>,
+}
+
+/// Where a running node finds its drives. The simulator has another than the host's file system.
+///
+/// `in_use` has the numbers of the drives that are open, and `removed` those that the metadata shows as removed.
+pub trait DriveSource: Send + Sync {
+    /// Whether a missing drive is at its path again. It blocks for as long as that hangs, and holds up no other call.
+    fn is_mounted(&self, _old: &DriveConfig) -> bool {
+        false
+    }
+
+    /// Returns a missing drive that [is mounted](DriveSource::is_mounted).
+    ///
+    /// # Errors
+    /// Those of [`DriveSource::add`].
+    fn find_again(&self, old: &DriveConfig, in_use: &[u16], removed: &[u32]) -> Result<FoundDrive> {
+        self.add(old.disk.path(), None, in_use, removed)
+    }
+
+    /// Makes an empty directory a new drive, or finds a missing drive in it. That is durable on return.
+    ///
+    /// # Errors
+    /// The directory cannot be used, or is not new although it `replaces` a drive.
+    fn add(
+        &self,
+        _path: &Path,
+        _replaces: Option<u16>,
+        _in_use: &[u16],
+        _removed: &[u32],
+    ) -> Result<FoundDrive> {
+        Err(Error::refused("this node cannot add drives"))
+    }
+
+    /// Lets go of the directory of a drive that is closed.
+    fn release(&self, _number: u16, _is_removed: bool) {}
+
+    /// Returns the notes. It does not block.
+    fn notes(&self) -> DriveNotes {
+        DriveNotes::default()
+    }
+}
+
+/// The source of a node that has not opened its drives yet.
+pub struct NoDrives;
+
+impl DriveSource for NoDrives {}
 
 /// The drives of a node that is about to start.
 pub struct OpenDrives {
@@ -21,12 +84,29 @@ pub struct OpenDrives {
     pub shared: Arc<NodeDrives>,
     /// The records for the node's member record.
     pub records: Vec<DriveRecord>,
-    /// Keep other processes from using the drives.
-    pub locks: Vec<std::fs::File>,
 }
 
-/// Opens the drives. `rows` is this node's metadata, which may lag behind the cluster's.
-pub fn open(data: &DataDir, plan: &mut Plan, cores: u16, rows: &impl Reader) -> Result<OpenDrives> {
+/// The drives in the host's file system.
+struct HostDrives {
+    data: Arc<DataDir>,
+    node: Vec<u8>,
+    cores: u16,
+    /// Held for the whole of each operation. It owns the locks of the directories.
+    drives: Mutex<Drives>,
+    notes: Mutex<DriveNotes>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Opens the drives, and sets the plan's source of drives. `rows` is this node's metadata, which may lag behind the cluster's.
+pub(super) fn open(
+    data: &Arc<DataDir>,
+    plan: &mut Plan,
+    cores: u16,
+    rows: &impl Reader,
+) -> Result<OpenDrives> {
     let (record, system) = (&plan.identity.record, DiskSpace::new(data.path()));
     let members =
         read::members(rows).map_err(|error| Error::refused(format!("cannot read the members: {error}")))?;
@@ -43,51 +123,126 @@ pub fn open(data: &DataDir, plan: &mut Plan, cores: u16, rows: &impl Reader) -> 
     if removed.contains(&0) && drives.all.iter().all(|drive| drive.marker.is_some()) {
         data.remove_stores();
     }
-    let (mut configs, mut records) = (Vec::new(), Vec::new());
+    let mut configs = Vec::new();
     for drive in &drives.all {
         let disk = if drive.marker.is_some() { DiskSpace::new(&drive.path) } else { system.clone() };
         let has_served = own.clone().any(|known| known.number == u32::from(drive.number));
         let is_only_copy = members.len() == 1 && drives.all.len() == 1;
-        match (drive.size.clone().and_then(|_| create_stores(drive, has_served, is_only_copy)), &drive.marker)
-        {
-            (Err(cause), None) => return Err(Error::refused(cause)),
-            (Err(cause), Some(_)) => disk.set_missing(cause),
-            (Ok(()), None) => {}
-            (Ok(()), Some(marker)) => {
-                disk.expect_marker(MARKER_FILE, marker.clone());
-                disk.expect_stores(
-                    (0..drive.stores.into()).map(|store| core_dir(&drive.path, store)).collect(),
-                );
-            }
+        match drive.size.clone().and_then(|_| create_stores(drive, has_served, is_only_copy)) {
+            Err(cause) if drive.marker.is_none() => return Err(Error::refused(cause)),
+            Err(cause) => disk.set_missing(cause),
+            Ok(()) => {}
         }
-        if let Some(device) = drive.device {
-            disk.set_device(device::describe(device));
-        }
-        configs.push(DriveConfig { number: drive.number, disk, stores: drive.stores });
-        records.push(DriveRecord {
-            number: drive.number.into(),
-            path: drive.path.display().to_string(),
-            capacity_bytes: drive.size.clone().unwrap_or(0),
-            is_retired: drive.is_retired,
-            file_system: drives.file_system_of(drive),
-            ..DriveRecord::default()
-        });
+        configs.push(configure(drive, disk));
     }
-    plan.drive_notes = drives.notes();
-    plan.drive_notes.iter().for_each(|note| tracing::warn!("{note}"));
-    plan.skipped_drives = drives.skipped;
-    Ok(OpenDrives {
+    let notes = DriveNotes { shared_file_systems: drives.notes(), skipped: drives.skipped.clone() };
+    notes.shared_file_systems.iter().for_each(|note| tracing::warn!("{note}"));
+    let open = OpenDrives {
         shared: NodeDrives::new(record.number(), cores.into(), system, configs),
-        records,
-        locks: drives.all.into_iter().filter_map(|drive| drive.lock).collect(),
-    })
+        records: records(&drives),
+    };
+    plan.drive_source = Arc::new(HostDrives {
+        data: data.clone(),
+        node: record.node.clone(),
+        cores,
+        drives: Mutex::new(drives),
+        notes: Mutex::new(notes),
+    });
+    Ok(open)
+}
+
+fn store_paths(path: &Path, stores: u16) -> impl Iterator<Item = PathBuf> {
+    (0..stores.into()).map(move |store| core_dir(path, store))
+}
+
+/// Tells a drive's monitor what to expect.
+fn configure(drive: &Drive, disk: Arc<DiskSpace>) -> DriveConfig {
+    if let Some(marker) = &drive.marker {
+        disk.expect_marker(MARKER_FILE, marker.clone());
+        disk.expect_stores(store_paths(&drive.path, drive.stores).collect());
+    }
+    if let Some(device) = drive.device {
+        disk.set_device(device::describe(device));
+    }
+    DriveConfig { number: drive.number, disk, stores: drive.stores }
+}
+
+fn records(drives: &Drives) -> Vec<DriveRecord> {
+    let record = |drive: &Drive| DriveRecord {
+        number: drive.number.into(),
+        path: drive.path.display().to_string(),
+        capacity_bytes: drive.size.clone().unwrap_or(0),
+        is_retired: drive.is_retired,
+        file_system: drives.file_system_of(drive),
+        ..DriveRecord::default()
+    };
+    drives.all.iter().map(record).collect()
+}
+
+impl HostDrives {
+    fn update_notes(&self, drives: &Drives) {
+        *lock(&self.notes) =
+            DriveNotes { shared_file_systems: drives.notes(), skipped: drives.skipped.clone() };
+    }
+}
+
+impl DriveSource for HostDrives {
+    fn is_mounted(&self, old: &DriveConfig) -> bool {
+        let is_it = |drive: &&Drive| drive.number == old.number;
+        let marker = lock(&self.drives).all.iter().find(is_it).and_then(|drive| drive.marker.clone());
+        let path = old.disk.path();
+        files::read(&path.join(MARKER_FILE), files::Secrecy::Public).is_ok_and(|found| marker.is_some_and(|it| it[..] == found[..]))
+            && store_paths(path, old.stores).all(|store| store.exists())
+            // A frozen file system would hold up the opening of the drive.
+            && files::touch(path)
+    }
+
+    fn add(&self, path: &Path, replaces: Option<u16>, in_use: &[u16], removed: &[u32]) -> Result<FoundDrive> {
+        let mut drives = lock(&self.drives);
+        if drives.all.len() >= DRIVES_MAX && !drives.all.iter().any(|drive| drive.path == path) {
+            return Err(Error::usage(format!("a node can have at most {DRIVES_MAX} drives")));
+        }
+        let paths = &[path.to_owned()];
+        let request =
+            Request { node: &self.node, cores: self.cores, paths, replaces: replaces.as_slice(), removed };
+        let (drive, retired) = self.data.open_drive(request, in_use)?;
+        let has_served = drives.all.iter().any(|known| known.number == drive.number);
+        let disk = DiskSpace::new(&drive.path);
+        if let Err(cause) = create_stores(&drive, has_served, has_served && drives.all.len() == 1) {
+            disk.set_missing(cause);
+        }
+        let config = configure(&drive, disk);
+        let flag = format!("--drive {} ", drive.path.display());
+        drives.skipped.retain(|sentence| !sentence.starts_with(&flag));
+        drives.all.retain(|known| known.number != drive.number);
+        drives.all.push(drive);
+        for drive in &mut drives.all {
+            drive.is_retired = retired.contains(&drive.number.into());
+        }
+        self.update_notes(&drives);
+        Ok(FoundDrive { config, records: records(&drives) })
+    }
+
+    fn release(&self, number: u16, is_removed: bool) {
+        let mut drives = lock(&self.drives);
+        let Some(at) = drives.all.iter().position(|drive| drive.number == number) else { return };
+        drives.all[at].lock = None;
+        if is_removed && drives.all.remove(at).marker.is_none() {
+            self.data.remove_stores();
+        }
+        self.update_notes(&drives);
+    }
+
+    fn notes(&self) -> DriveNotes {
+        lock(&self.notes).clone()
+    }
 }
 
 /// Creates the directories of a drive's stores, inaccessible to other users. One that was lost is created again and filled by
 /// repair, unless the drive has the only copy of all data.
 fn create_stores(drive: &Drive, has_served: bool, is_only_copy: bool) -> std::result::Result<(), String> {
     let mut is_changed = !has_served;
-    for path in (0..drive.stores.into()).map(|store| core_dir(&drive.path, store)) {
+    for path in store_paths(&drive.path, drive.stores) {
         if has_served && !path.exists() {
             if is_only_copy {
                 return Err(format!("{} is missing: {}", path.display(), raft::RESTORE_ADVICE));

@@ -163,7 +163,7 @@ impl HealthCheck {
             .chain(old_credential)
             .chain(self.credential_warning())
             .chain(full)
-            .chain(plan.skipped_drives.iter().cloned())
+            .chain(plan.drive_source.notes().skipped)
             .chain(Fallback::describe_all())
             .collect()
     }

@@ -2,7 +2,7 @@
 
 pub(crate) mod checks;
 pub mod core;
-mod drives;
+pub mod drives;
 mod health;
 pub(crate) mod recovery;
 pub(crate) mod signals;
@@ -79,10 +79,8 @@ pub struct Plan {
     pub shutdown: Latch,
     /// Buckets to create unless they exist.
     pub buckets: Vec<String>,
-    /// A sentence for each `--drive` that is not used and is no missing drive either.
-    pub skipped_drives: Vec<String>,
-    /// A sentence for each file system that several drives share.
-    pub drive_notes: Vec<String>,
+    /// Finds drives while the node runs.
+    pub drive_source: Arc<dyn drives::DriveSource>,
     /// Called once, when the node serves on all of its ports.
     pub ready: Mutex<Option<Ready>>,
 }
@@ -238,7 +236,7 @@ fn watch_exit(cores: usize, drives: Arc<NodeDrives>) -> Result<flume::Sender<()>
         if messages.iter().take(cores).count() < cores {
             return;
         }
-        let hung = drives.all().iter().find(|drive| drive.disk.is_hung());
+        let hung = drives.all().find(|drive| drive.disk.is_hung());
         std::thread::park_timeout(if hung.is_some() {
             core::CLOSE_CHECK_INTERVAL
         } else {
@@ -266,8 +264,9 @@ pub fn run(startup: Startup) -> Result<()> {
         gateway: plan.gateway.clone(),
     })?;
     tracing::info!("using {} MiB of memory for buffers and caches", memory.total >> 20);
+    let data = Arc::new(data);
     let (kv, resyncs) = store::open(&data, &plan.identity.cluster_tls, memory.store)?;
-    let drives::OpenDrives { shared: drives, records, locks: _locks } =
+    let drives::OpenDrives { shared: drives, records } =
         drives::open(&data, &mut plan, cores, &kv.snapshot())?;
     let _history = HistoryKeeper::start(data.path(), drives.clone())?;
     let cores = usize::from(cores);

@@ -120,8 +120,7 @@ pub fn prepare(
         addresses,
         shutdown,
         buckets,
-        skipped_drives: Vec::new(),
-        drive_notes: Vec::new(),
+        drive_source: Arc::new(super::drives::NoDrives),
         ready: Mutex::new(Some(ready)),
     };
     Ok(Startup { data, port_claims, cores, memory, log_writer, admin_tls, plan })

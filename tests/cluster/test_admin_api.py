@@ -73,7 +73,7 @@ OPERATE = [("tune", {"repair_rate": 0}), ("tune", {"default_acls": False}), ("tu
 LOCAL = [("remove", {}), ("remove", {"node": "node3", "force": True, "confirmed": True, "accepted_loss": 1000}),
          ("drain", {"node": "node3", "confirmed": True}), ("undrain", {"node": "node3", "confirmed": True}),
          ("change-profile", {"profile": "1+1"}), ("change-profile", {"profile": "auto"}),
-         ("create-token", {}), ("create-token", {"ttl_ms": 60000}), ("read-backup", {}), ("confirm-recovery", {}), ("change-encryption", {}),
+         ("add-drive", {"path": "/absent"}), ("create-token", {}), ("create-token", {"ttl_ms": 60000}), ("read-backup", {}), ("confirm-recovery", {}), ("change-encryption", {}),
          ("tune", {"node": "node3", "zone": "a"}), ("tune", {"node": "node3", "host": "a"}), ("tune", {"backup_interval_ms": 1000}),
          ("tune", {"trust_clock": True, "repair_rate": 0})]
 

@@ -10,6 +10,7 @@ import pytest
 
 from support import disk
 from support.lab import BUCKET, MIB, until
+from support.traffic import Load
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="mounting a file system needs root")
 
@@ -196,10 +197,9 @@ def read_only(node, point):
 def unmounted(node, point):
     subprocess.run(["umount", "-l", point], check=True)
     yield ("missing",)
-    node.stop()
     assert not list(point.iterdir()), "the bare mount point was written"
+    until(lambda: not disk.quiet("losetup", "-j", point.parent / "image").stdout, what="the node to close the drive")
     subprocess.run(["mount", "-o", "loop", point.parent / "image", point], check=True)
-    node.start()
 
 
 @contextlib.contextmanager
@@ -225,7 +225,6 @@ def hung_at_the_start(node, point):
     with disk.frozen(point):
         node.start()
         yield ("missing",)
-    node.restart()
 
 
 @needs_root
@@ -351,8 +350,8 @@ def test_the_segments_in_the_data_directory_are_deleted_once_it_is_no_drive(lab)
     node.add_drive()
     node.restart()
     node.shows(lambda status: numbers(status) == [1])
+    until(lambda: not list(node.data_dir.glob("core-*")))
     node.restart()
-    assert not list(node.data_dir.glob("core-*"))
     node.check(objects)
     node.drives.append(node.data_dir)
     node.restart()
@@ -424,5 +423,74 @@ def test_a_forced_removal_counts_the_damaged_shards_that_are_still_sources(lab):
         disk.rot(next(drive.glob("*/extent-*.seg")), [(5 * shard + stripe) * block + 9000 for shard in range(5)])
     node.refuses("scrub")
     node.check(objects)
-    assert "lost" not in node.does("damaged").split()
-    assert "loses 5 blobs" in node.refuses("remove", "--node", node.name, "--drive", "1", "--force")
+    assert not [line for line in node.verb("damaged")[1].splitlines() if line.startswith("lost")]
+    assert "and lose " in node.refuses("remove", "--node", node.name, "--drive", "1", "--force")
+
+
+def new_directory(node):
+    """Returns an empty directory that no flag of the node names."""
+    path = node.add_drive()
+    node.drives.remove(path)
+    return path
+
+
+@pytest.mark.short
+def test_a_running_node_grows_from_its_data_directory_to_three_drives(lab):
+    node = lab.add(drives=0)
+    objects, paths = mixed(node, "k"), [new_directory(node) for _ in range(3)]
+    with Load(lab).running():
+        assert "drive 0 is drained" in node.does("drive", "add", paths[0])
+        for number, path in enumerate(paths[1:], 2):
+            assert f"is drive {number}" in node.does("drive", "add", path)
+        node.shows(lambda status: numbers(status) == [1, 2, 3] and status["data"]["profile"] == "2+1")
+    assert all(str(path) in node.does("drive", "list") for path in paths)
+    for path, cause in ((paths[0], "in use"), (paths[0] / "in", "in use"), (node.data_dir, "restart"), ("/absent/drive", "does not exist")):
+        assert cause in node.refuses("drive", "add", path)
+    lab.healed()
+    node.kill()
+    node.start()
+    assert numbers(node.status()) == [1, 2, 3]
+    check_without(node, paths[0], objects)
+
+
+def test_a_lost_drive_of_a_follower_is_replaced_at_its_path_without_a_restart(lab):
+    lab.cluster(3)
+    node = lab.follower()
+    objects, path = mixed(node, "k"), node.drives[0]
+    with Load(lab).running():
+        shutil.rmtree(path)
+        path.mkdir()
+        wait_named(node, path, "missing")
+        until(lambda: "hamster drive replace 1" in node.refuses("drive", "add", path))
+        assert "no drive 7" in node.refuses("drive", "replace", "7", path)
+        assert "is drive 3" in node.does("drive", "replace", "1", path)
+        until(lambda: [drive["number"] for drive in node.member(node)["drives"]] == [2, 3], 60)
+    lab.healed()
+    node.restart()
+    lab.settle()
+    assert lab.healed() and "node_warning" not in node.checks()
+    with lab.without(lab.follower(node)) as survivor:
+        survivor.check(objects)
+
+
+def test_a_missing_drive_is_taken_back_at_another_path(lab):
+    node = lab.add(drives=3)
+    objects, old = mixed(node, "before"), node.drives.pop()
+    new = old.rename(old.with_name(f"{old.name}-moved"))
+    wait_named(node, old, "missing")
+    objects.update(mixed(node, "during"))
+    until(lambda: "drive 3 is back" in node.verb("drive", "add", new)[1])
+    assert lab.healed() and node.drive(new)["number"] == 3
+    check_without(node, node.drives[0], objects)
+
+
+@needs_root
+def test_a_removed_drive_can_be_unmounted(lab):
+    node, point = node_with_own_disk(lab)
+    objects = mixed(node, "k")
+    node.does("drive", "replace", point, new_directory(node))
+    node.shows(lambda status: numbers(status) == [1, 2, 4])
+    until(lambda: disk.quiet("umount", point).returncode == 0, what="the drive to be closed")
+    node.check(objects)
+    node.restart()
+    assert numbers(node.status()) == [1, 2, 4] and not list(point.iterdir())

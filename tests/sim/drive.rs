@@ -8,9 +8,10 @@ use std::sync::Arc;
 use engine::drives::DriveConfig;
 use engine::io::sim::control::{self, Attachment};
 use engine::io::sim::{Fault, NodeId};
-use engine::io::{ALIGNMENT, DiskSpace};
+use engine::io::{ALIGNMENT, DiskSpace, read_small_file};
 use engine::placement::DriveId;
 use hamster::data_dir::drives::MARKER_FILE;
+use hamster::node::drives::{DriveSource, FoundDrive};
 use raft::state::record::DriveRecord;
 
 use crate::machine::DATA_DIR;
@@ -149,4 +150,23 @@ impl Drive {
 /// Whether a file belongs to a store.
 pub fn is_segment(path: &std::path::Path) -> bool {
     path.to_string_lossy().contains("/core-")
+}
+
+/// Finds a drive again once it is mounted, as the server does on the host's file system.
+pub struct Mounts;
+
+impl DriveSource for Mounts {
+    fn is_mounted(&self, old: &DriveConfig) -> bool {
+        let found = read_small_file(&old.disk.path().join(MARKER_FILE), ALIGNMENT as u64);
+        found.is_ok_and(|found| found == [old.number as u8; ALIGNMENT])
+    }
+
+    fn find_again(&self, old: &DriveConfig, _: &[u16], _: &[u32]) -> hamster::error::Result<FoundDrive> {
+        let disk = DiskSpace::new(old.disk.path());
+        disk.expect_marker(MARKER_FILE, vec![old.number as u8; ALIGNMENT]);
+        if !self.is_mounted(old) {
+            disk.set_missing("it was unmounted again".to_owned());
+        }
+        Ok(FoundDrive { config: DriveConfig { disk, ..*old }, records: Vec::new() })
+    }
 }

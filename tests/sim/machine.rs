@@ -309,8 +309,8 @@ impl Machine {
     /// Why the running process does not use a drive.
     pub fn missing_cause(&self, drive: &Drive) -> Option<String> {
         let drives = self.running.borrow().as_ref()?.drives.clone();
-        let Some(at) = drives.position(drive.id) else { return Some("it was not opened".to_owned()) };
-        drives.all()[at].disk.missing_cause().map(str::to_owned)
+        let Some(opened) = drives.get(drive.id) else { return Some("it was not opened".to_owned()) };
+        opened.disk.missing_cause().map(str::to_owned)
     }
 
     /// Whether the running process has compared its drives with the index, and knows of no orphan to collect.
@@ -319,8 +319,7 @@ impl Machine {
         let Some(Running { drives, registry, .. }) = running.as_ref() else { return false };
         let is_verified = |drive| drives.status(drive).is_verified || drives.status(drive).fault.is_some();
         let collects = |name| matches!(name, "inventory" | "orphan-gc");
-        drives.all().iter().all(is_verified)
-            && !registry.jobs().iter().any(|job| job.is_busy && collects(job.name))
+        drives.all().all(is_verified) && !registry.jobs().iter().any(|job| job.is_busy && collects(job.name))
     }
 
     /// Describes the drives to a new process, except those that its metadata shows as removed.
@@ -406,8 +405,7 @@ impl Machine {
             addresses,
             shutdown,
             buckets: (number == 1).then(|| BUCKET.to_owned()).into_iter().collect(),
-            skipped_drives: Vec::new(),
-            drive_notes: Vec::new(),
+            drive_source: Arc::new(crate::drive::Mounts),
             ready: Mutex::new(Some(Box::new(move |_: &Addresses| is_ready.store(true, Ordering::Relaxed)))),
         };
         self.clean.set(false);
@@ -486,7 +484,7 @@ impl Machine {
         }
         let in_order = control::is_running(self.id);
         let is_certain = self.running.borrow().as_ref().is_some_and(|running| {
-            running.drives.all().iter().all(|drive| drive.disk.orphan_events() == 0)
+            running.drives.all().all(|drive| drive.disk.orphan_events() == 0)
                 && running.unknown_outcomes == control::reach_count(OUTCOME_UNKNOWN)
         });
         self.clean.set(in_order && had_collected && is_certain);

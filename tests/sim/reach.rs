@@ -11,6 +11,8 @@ pub const SEEDS_MIN: u64 = 2000;
 /// The states that a run of [`SEEDS_MIN`] seeds must reach.
 pub const REACHED: &[&str] = &[
     "drive-passed-its-trial",
+    "drive-taken-back",
+    "removed-drive-closed",
     "repair-group-interrupted",
     "quota-exceeded",
     "version-expired",

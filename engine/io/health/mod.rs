@@ -47,7 +47,7 @@ pub enum DiskFault {
     Hung = 1,
     /// Writes return errors, as on a read-only file system.
     Failing = 2,
-    /// The drive is absent, unmounted or not the one that belongs there. This lasts until the node restarts.
+    /// The drive is absent, unmounted or not the one that belongs there. This lasts until the drive is opened again.
     Missing = 3,
 }
 
@@ -137,6 +137,9 @@ pub(super) struct Health {
     history: Mutex<DriveHistory>,
     trial: Mutex<Trial>,
     device: OnceLock<Device>,
+    /// Whether the monitor is to end, and whether its probe has not ended yet.
+    is_stopped: AtomicBool,
+    is_probing: AtomicBool,
     /// Why the drive is missing.
     missing: OnceLock<String>,
     /// The file that identifies the drive, and its contents.
@@ -334,7 +337,7 @@ impl DiskSpace {
         self.health.fault.load(Relaxed) == DiskFault::Hung as u8
     }
 
-    /// Takes the drive out of use until the node restarts. Open files may belong to another file system than its path now.
+    /// Takes the drive out of use until it is opened again, with a new instance. Open files may belong to another file system than its path now.
     pub fn set_missing(&self, cause: String) {
         let path = self.path().display();
         if self.health.missing.set(cause.clone()).is_ok() {
@@ -435,13 +438,28 @@ impl DiskSpace {
     /// Keeps [`DiskSpace::fault`] and the free space current for as long as this core runs. Call it on one core. `system` is the disk of
     /// the data directory, which may be this one.
     pub fn start_monitor(self: &Arc<DiskSpace>, system: &Arc<DiskSpace>) {
+        self.health.is_probing.store(true, Relaxed);
         spawn_urgent(self.clone().probe(system.clone()));
         spawn_urgent(self.clone().monitor());
         spawn_urgent(self.clone().keep_measuring());
     }
 
+    /// Ends the monitor of a drive that is closed.
+    pub(crate) fn stop_monitor(&self) {
+        self.health.is_stopped.store(true, Relaxed);
+    }
+
+    /// Whether the probe may still have its file open.
+    pub(crate) fn is_probing(&self) -> bool {
+        self.health.is_probing.load(Relaxed)
+    }
+
+    fn is_in_use(&self) -> bool {
+        self.missing_cause().is_none() && !self.health.is_stopped.load(Relaxed)
+    }
+
     async fn keep_measuring(self: Arc<DiskSpace>) {
-        while self.missing_cause().is_none() {
+        while self.is_in_use() {
             self.measure().await;
             sleep(TICK).await;
         }
@@ -449,7 +467,7 @@ impl DiskSpace {
 
     async fn monitor(self: Arc<DiskSpace>) {
         let mut detector = Detector::default();
-        loop {
+        while !self.health.is_stopped.load(Relaxed) || self.is_probing() {
             sleep(TICK).await;
             let samples = self.health.sources.each_ref().map(Counters::sample);
             let verdict = detector.tick(samples, self.take_trial_result());
@@ -502,8 +520,11 @@ impl DiskSpace {
     async fn probe(self: Arc<DiskSpace>, system: Arc<DiskSpace>) {
         let path = self.path().join(PROBE_FILE);
         let (mut open, mut was_failing, mut streak) = (None, false, 0);
-        while self.missing_cause().is_none() {
+        loop {
             sleep(PROBE_INTERVAL).await;
+            if !self.is_in_use() {
+                break;
+            }
             let began = now();
             let write = async {
                 self.check_marker().await?;
@@ -529,6 +550,8 @@ impl DiskSpace {
             was_failing = result.is_err();
             self.note_probe(began.elapsed(), &mut streak);
         }
+        drop(open);
+        self.health.is_probing.store(false, Relaxed);
     }
 }
 

@@ -103,7 +103,7 @@ fn a_drive_that_is_missing_or_cannot_be_opened_is_skipped_and_left_alone() {
     on_node(drives_in(directory.path(), 3, 2, 1), 1, write_all);
     for is_known in [true, false] {
         let drives = drives_in(directory.path(), 3, 2, 1);
-        let disk = drives.all()[0].disk.clone();
+        let disk = drives.all().next().expect("a drive").disk.clone();
         std::fs::remove_dir_all(disk.path()).expect("removed");
         match is_known {
             true => disk.set_missing("unmounted".to_owned()),
@@ -116,6 +116,6 @@ fn a_drive_that_is_missing_or_cannot_be_opened_is_skipped_and_left_alone() {
             assert_eq!(drive.delete(0, vec![DataId([1; 16])]).await, Err(DRIVE_MISSING));
             assert_eq!(drive.mark([(0, DataId([1; 16]))]).await, Err(DRIVE_MISSING));
         });
-        assert_eq!((disk.fault(), disk.path().is_dir()), (Some(DiskFault::Missing), false));
+        assert_eq!((disk.fault(), disk.path().is_dir()), (Some(crate::io::DiskFault::Missing), false));
     }
 }

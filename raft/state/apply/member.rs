@@ -6,7 +6,7 @@ use super::index::Derived;
 use super::{Change, Session};
 use crate::Result;
 use crate::state::census::{depends_on, depends_on_legacy};
-use crate::state::command::{ChangeMember, Join, JoinRefusal, Outcome};
+use crate::state::command::{ChangeMember, Join, JoinRefusal, Outcome, ReportDrives, TopologyRefusal};
 use crate::state::generation::SAFEGUARD_GENERATION;
 use crate::state::kv::Reader;
 use crate::state::record::{Bytes16, DriveRecord, DriveState, SettingsRecord};
@@ -185,6 +185,27 @@ impl<R: Reader> Session<'_, R> {
             self.change_record(number, &record, Consent::NotAsked, changes)?;
         }
         Ok(())
+    }
+
+    /// Adds the drives that a running node reports to its record.
+    pub(super) fn report_drives(
+        &mut self,
+        command: ReportDrives,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let Ok(number) = u16::try_from(command.node) else { return Ok(Outcome::InvalidRecord) };
+        let known = self.record::<MemberRecord>(&key::member(number))?;
+        let Some(known) = known.filter(|known| known.state() != MemberState::Removed) else {
+            return Ok(Outcome::TopologyRefused(TopologyRefusal::NotFound));
+        };
+        if command.drives.iter().any(|drive| u16::try_from(drive.number).is_err()) {
+            return Ok(Outcome::InvalidRecord);
+        }
+        let record = MemberRecord { drives: merge_drives(&known.drives, command.drives), ..known.clone() };
+        if record != known {
+            self.change_record(number, &record, Consent::NotAsked, changes)?;
+        }
+        Ok(Outcome::Done)
     }
 
     /// Changes a member's state if it still has the expected state. Removal is permanent.

@@ -213,6 +213,7 @@ impl<R: Reader> Session<'_, R> {
             CommandKind::ChangeEncryption(command) => self.change_encryption(command, changes),
             CommandKind::ChangeMember(command) => self.change_member(command, changes),
             CommandKind::ChangeTopology(command) => self.change_topology(command, changes),
+            CommandKind::ReportDrives(command) => self.report_drives(command, changes),
             CommandKind::ChangeLabels(command) => self.change_labels(command, changes),
             CommandKind::ChangeSettings(command) => self.change_settings(command, changes),
             CommandKind::SaveScrub(command) => Ok(self.save_scrub(&command)),

@@ -2,7 +2,7 @@
 
 use engine::placement::layout::Layout;
 
-use crate::state::record::{ProfileRecord, ScrubRecord};
+use crate::state::record::{DriveRecord, ProfileRecord, ScrubRecord};
 
 /// A change of the state of a node or a drive. Numbers are frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
@@ -138,6 +138,17 @@ pub struct ChangeSettings {
     /// Whether new buckets have ACLs enabled.
     #[prost(bool, optional, tag = "11")]
     pub acls_by_default: Option<bool>,
+}
+
+/// Records the drives that a running node has, as its start does. Since generation 8.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct ReportDrives {
+    /// The node's number.
+    #[prost(uint32, tag = "1")]
+    pub node: u32,
+    /// Its drives. Their states are ignored, and a drive that is not listed stays.
+    #[prost(message, repeated, tag = "2")]
+    pub drives: Vec<DriveRecord>,
 }
 
 /// Saves the progress of a node's scrub.

@@ -137,7 +137,7 @@ fn build(
         uptime_ms: stats.uptime().as_millis() as u64,
         waits_for: stats.waits_for(),
         warnings: stats.health().warnings,
-        drive_notes: admin.drive_notes.clone(),
+        drive_notes: admin.drive_keeper.source.notes().shared_file_systems,
         fallbacks: Fallback::describe_all(),
         suspect_shards: admin.drives.suspects_waiting() as u64,
         io: if Fallback::Epoll.is_enabled() { IoBackend::Epoll } else { IoBackend::IoUring }.into(),
@@ -253,8 +253,8 @@ fn drives(
         let id = DriveId::new(member.number, record.number as u16);
         let status = admin.peers.cluster.drive_status(id).unwrap_or_default();
         let stored = redundancy.drives.get(&id).copied().unwrap_or_default();
-        let own = match admin.drives.position(id) {
-            Some(at) => own_drive(&admin.drives.all()[at].disk, status),
+        let own = match admin.drives.get(id) {
+            Some(drive) => own_drive(&drive.disk, status),
             None => reported(reports, id).cloned().unwrap_or_default(),
         };
         let state = match topology.layout.drive(id).map(|drive| drive.role) {

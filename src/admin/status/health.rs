@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use engine::drives::repair_headroom;
 use engine::limits::RESERVE_BYTES;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -415,15 +414,15 @@ fn drive(health: &mut Health, status: &Status, member: &Member, drive: &Drive) {
         health.add(Severity::Warn, check, format!("{name} {problem}"), next_step);
     };
     let is_low = |free: &u64| {
-        *free
-            < RESERVE_BYTES
-                + repair_headroom(drive.capacity_bytes)
-                + free.saturating_add(drive.used_bytes) / ALMOST_FULL_DIVISOR
+        let room = drive.room_bytes.unwrap_or(free.saturating_sub(RESERVE_BYTES));
+        room < free.saturating_add(drive.used_bytes) / ALMOST_FULL_DIVISOR
     };
     let make_room = "add a drive or a node, enlarge it, or delete objects";
     if drive.fault.is_some() {
         let (fault, action) = match drive.fault() {
-            DiskFault::Missing => ("missing", "mount it, or do what its cause says, and restart the node"),
+            DiskFault::Missing => {
+                ("missing", "mount it, or do what its cause says; if it stays missing, restart the node")
+            }
             DiskFault::Hung => ("hung", "check dmesg"),
             DiskFault::Failing => ("failing or read-only", "check dmesg"),
         };

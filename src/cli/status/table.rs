@@ -9,6 +9,8 @@ use crate::admin::status::{
 };
 use crate::admin::text::{bytes, counted, duration};
 
+const DRIVE_HEADS: [&str; 8] = ["node", "drive", "path", "state", "shards", "used", "free", "capacity"];
+
 /// Formats the status: the verdict, the data, the members and their drives, the jobs, and this node's cores.
 pub fn table(status: &Status) -> String {
     let mut page = Page::default();
@@ -30,9 +32,11 @@ pub fn table(status: &Status) -> String {
     if status.members.iter().any(|member| member.drives.len() > 1 || member.drives.iter().any(has_problem)) {
         let rows =
             status.members.iter().flat_map(|member| member.drives.iter().map(|it| drive_row(member, it)));
-        page.table(["node", "drive", "path", "state", "shards", "used", "free", "capacity"], rows);
+        page.table(DRIVE_HEADS, rows);
     }
-    drive_faults(&mut page, status);
+    drive_counts(&mut page, &status.members, |drive| {
+        drive.slow || drive.counts.is_some_and(|it| it.has_faults())
+    });
     // The planner is busy whenever one of its jobs is.
     let is_shown =
         |job: &&Job| job.running && job.name != "planner" || job.error_within(RECENT_ERROR).is_some();
@@ -44,6 +48,20 @@ pub fn table(status: &Status) -> String {
     ];
     page.table(heads, status.cores.iter().map(core_row));
     page.0
+}
+
+/// Formats the drives of one member, with their counts and serial numbers.
+pub fn drives_of(member: &Member) -> String {
+    let mut page = Page::default();
+    page.table(DRIVE_HEADS, member.drives.iter().map(|drive| drive_row(member, drive)));
+    drive_counts(&mut page, std::slice::from_ref(member), |_| true);
+    for drive in &member.drives {
+        let serial = drive.serial.as_ref().map(|serial| format!("serial number {serial}"));
+        for text in serial.iter().chain(&drive.cause) {
+            page.paragraph(&format!("drive {}", drive.number), text);
+        }
+    }
+    page.0.trim_start().to_owned()
 }
 
 /// Formats all jobs, each with its last error.
@@ -188,14 +206,14 @@ fn drive_row(member: &Member, drive: &Drive) -> [String; 8] {
     ]
 }
 
-/// Lists the counts and the latency of the drives that have ever had a fault, or are slow.
-fn drive_faults(page: &mut Page, status: &Status) {
+/// Lists the counts and the latency of some drives.
+fn drive_counts(page: &mut Page, members: &[Member], is_shown: impl Fn(&Drive) -> bool) {
     let millis =
         |micros: Option<u64>| micros.map_or("-".to_owned(), |micros| format!("{:.1}", micros as f64 / 1e3));
     let mut rows = Vec::new();
-    for member in &status.members {
+    for member in members {
         for drive in &member.drives {
-            let Some(counts) = drive.counts.filter(|counts| counts.has_faults() || drive.slow) else {
+            let Some(counts) = drive.counts.filter(|_| is_shown(drive)) else {
                 continue;
             };
             rows.push([

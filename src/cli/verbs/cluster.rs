@@ -4,11 +4,11 @@ use clap::Args;
 
 use crate::cli::remote::{Connection, Remote};
 use crate::cli::{
-    Verb, can_stop, damaged, flags, jobs, metrics, profile, quota, status, topology, trace, tune,
+    Verb, can_stop, damaged, drive, flags, jobs, metrics, profile, quota, status, topology, trace, tune,
 };
 
 /// The verbs of the groups `observe` and `operate`.
-pub const VERBS: [Verb; 14] = [
+pub const VERBS: [Verb; 15] = [
     Verb {
         name: "status",
         group: "observe",
@@ -22,7 +22,7 @@ It also works without a quorum. Rates and latencies cover the last 5 to 10 secon
              and zones also leave a quorum
   seen by    how many of the other responding nodes can reach the member
   contact    when this node last had a connection to the member
-  used       size of the shards that belong there
+  used       space that the shards take there
   lag        committed Raft entries that the member has not applied yet
   busy       share of time in which the cores ran tasks
   queued     operations that wait; --json lists them by queue
@@ -101,6 +101,26 @@ Exit code: 0 yes, 1 no, 2 wrong command line, 3 the node could not be asked.",
         examples: &["hamster can-stop --data-dir /var/lib/hamster --node node-2"],
         flags: can_stop::Flags::augment_args,
         run: |matches, out| can_stop::run(flags(matches)?, out),
+    },
+    Verb {
+        name: "drive",
+        group: "operate",
+        summary: "Add, replace or list the drives of a running node",
+        description: "\
+Run it on the node's machine. The directory must exist, be empty, and belong to the node's user. The
+node remembers the drive, so its flags need no change. A node's first drive takes all object data out
+of its data directory. To take a drive away, see `hamster drain` and `hamster remove`.",
+        examples: &[
+            "hamster drive list --data-dir /var/lib/hamster",
+            "hamster drive add /mnt/disk4 --data-dir /var/lib/hamster",
+            "hamster drive replace 2 /mnt/disk2 --data-dir /var/lib/hamster",
+        ],
+        flags: |command| {
+            drive::Flags::augment_args(command)
+                .mut_args(|flag| flag.global(true))
+                .arg_required_else_help(false)
+        },
+        run: |matches, out| drive::run(flags(matches)?, out),
     },
     Verb {
         name: "drain",

@@ -29,7 +29,7 @@ struct HistoryRecord {
 
 impl HistoryRecord {
     fn of(drives: &NodeDrives) -> HistoryRecord {
-        let histories = drives.all().iter().map(|drive| (drive.id.number().into(), drive.disk.history()));
+        let histories = drives.all().map(|drive| (drive.id.number().into(), drive.disk.history()));
         HistoryRecord { drives: histories.collect() }
     }
 

@@ -340,8 +340,8 @@ fn a_data_directory_that_is_older_than_a_drive_is_refused() {
 
 #[test]
 fn drives_on_one_file_system_are_named() {
-    assert!(Machine::new().open("a").unwrap().notes.is_empty());
-    assert!(Machine::new().open("a b").unwrap().notes[0].starts_with("the drives 1, 2 share"));
+    assert!(Machine::new().open("a").unwrap().notes().is_empty());
+    assert!(Machine::new().open("a b").unwrap().notes()[0].starts_with("the drives 1, 2 share"));
 }
 
 /// V12: the list of drives is rebuilt from the member record, although one drive has moved and one is not mounted yet.

@@ -110,6 +110,7 @@ fn squeeze(command: &mut Command) {
             (name(&mut c.bucket), name(&mut c.key), id(&mut c.id), id(&mut c.marker_version_id));
         }
         Some(CommandKind::ChangeCa(c)) => c.node %= 4,
+        Some(CommandKind::ReportDrives(c)) => c.node %= 4,
         Some(
             CommandKind::Noop(_)
             | CommandKind::ChangeSettings(_)

@@ -154,7 +154,7 @@ pub fn corrupt(node: &Node, drive: &Drive, bits: usize, files: impl Fn(&Path) ->
     }
 }
 
-/// Takes a drive away for a time, from a running or a stopped node. The monitor restarts the node once it is back.
+/// Takes a drive away for a time, from a running or a stopped node. The node takes it back by itself.
 async fn unmount(cluster: &Cluster, node: &Node, duration: Duration, random: &mut Random) {
     let drive = node.any_drive(random);
     if drive.is_system() {

@@ -1,0 +1,245 @@
+//! Opens and closes the stores of a drive on all cores: at the start, and while the node runs.
+//!
+//! Guarantee: once [`LocalDrive::close`] has returned true, no write through that handle or its clones is in flight or can begin.
+//! The same directory may then be opened again.
+
+use std::cell::{Cell, OnceCell};
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{ByteStore, Home, Lane, LocalDrive, MeshRequest, MeshResponse, deadline};
+use crate::drives::{DriveConfig, NodeDrives};
+use crate::error::{Error, Result};
+use crate::io::{DiskFault, JoinHandle, Semaphore, spawn};
+use crate::limits::{MAX_OPEN_FILES, MIN_OPEN_FILES, WRITES_PER_DRIVE};
+use crate::segment::{Config, Files, Sizes};
+use crate::transport::mesh::Replier;
+
+/// One core's state of one drive.
+pub(super) struct DriveState {
+    /// By store; `None` for the stores of other cores, and of a missing drive.
+    pub(super) homes: Vec<Option<Home>>,
+    pub(super) files: Rc<Files>,
+    /// Whether a read has timed out.
+    pub(super) read_timed_out: Cell<bool>,
+    /// Bounds the writes of extents in flight.
+    pub(super) write_slots: Semaphore,
+    stage: Cell<Stage>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Open,
+    Closing,
+    Closed,
+}
+
+/// A request that each core gets about the drive in one slot. The response is a yes or no.
+#[derive(Clone, Copy, Debug)]
+pub enum SlotRequest {
+    /// Opens its stores.
+    Open(Sizes),
+    /// Asks whether no reader pins a shard of it.
+    IsUnpinned,
+    /// Begins to close its stores, and asks whether that is complete.
+    Close,
+}
+
+/// One core's state of all drives, by slot.
+pub(super) struct Slots {
+    drives: Arc<NodeDrives>,
+    core: usize,
+    states: Box<[OnceCell<Box<DriveState>>]>,
+}
+
+/// The tasks that open one core's stores of a drive, by store.
+type Opening = Vec<Option<JoinHandle<Result<Home>>>>;
+
+impl Slots {
+    /// Opens the stores of `core` on the drives that the node starts with, concurrently. A drive that fails or hangs is marked as
+    /// missing.
+    ///
+    /// # Errors
+    /// Those of [`Home::open`], for the data directory only.
+    pub(super) async fn open(
+        drives: Arc<NodeDrives>,
+        core: usize,
+        configure: impl Fn(Config) -> Config,
+    ) -> Result<Slots> {
+        let (count, initial) = drives.slot_counts();
+        let slots = Slots { drives, core, states: (0..count).map(|_| OnceCell::new()).collect() };
+        let all: Vec<Opening> = (0..initial).map(|slot| slots.begin_opening(slot, &configure)).collect();
+        for (slot, opening) in all.into_iter().enumerate() {
+            slots.finish_opening(slot, opening).await?;
+        }
+        Ok(slots)
+    }
+
+    /// Returns the state of a drive that all cores have opened.
+    pub(super) fn state(&self, slot: usize) -> &DriveState {
+        self.states[slot].get().unwrap_or_else(|| unreachable!("the drive in slot {slot} is not open"))
+    }
+
+    fn begin_opening(&self, slot: usize, configure: impl Fn(Config) -> Config) -> Opening {
+        let drive = self.drives.in_slot(slot);
+        let start = |store: usize| {
+            let is_own = self.drives.core_of(drive, store) == self.core && !drive.is_gone();
+            is_own.then(|| spawn(Home::open(configure(Config::new(&drive.disk, store)))))
+        };
+        (0..drive.stores).map(start).collect()
+    }
+
+    async fn finish_opening(&self, slot: usize, opening: Opening) -> Result<()> {
+        let disk = &self.drives.in_slot(slot).disk;
+        let is_system = Arc::ptr_eq(disk, &self.drives.system);
+        let mut homes = Vec::new();
+        let mut stage = Stage::Open;
+        for task in opening {
+            let Some(task) = task else {
+                homes.push(None);
+                continue;
+            };
+            let is_hung = || !is_system && disk.fault() == Some(DiskFault::Hung);
+            let opened = deadline::wait(pin!(task), Duration::MAX, is_hung).await;
+            if opened.is_none() {
+                // The task goes on, and may change the directory at any time. So the drive never counts as closed.
+                stage = Stage::Closing;
+            }
+            match opened.flatten().unwrap_or(Err(deadline::DISK_STALLED)) {
+                Ok(home) => homes.push(Some(home)),
+                Err(error) if is_system => return Err(error),
+                Err(error) => {
+                    disk.set_missing(format!("cannot open its segments: {error}"));
+                    homes.push(None);
+                }
+            }
+        }
+        let limit = (MAX_OPEN_FILES / self.drives.all().count().max(1)).max(MIN_OPEN_FILES);
+        let files = Rc::new(Files::with_limit(disk.path(), limit));
+        spawn(Files::keep_closing_idle(Rc::downgrade(&files)));
+        let write_slots = Semaphore::new(WRITES_PER_DRIVE);
+        let state = DriveState {
+            homes,
+            files,
+            read_timed_out: Cell::new(false),
+            write_slots,
+            stage: Cell::new(stage),
+        };
+        self.states[slot].get_or_init(|| Box::new(state));
+        Ok(())
+    }
+
+    /// Executes a request of any core.
+    pub(super) fn serve(self: &Rc<Self>, slot: usize, request: SlotRequest, replier: Replier<MeshResponse>) {
+        match request {
+            SlotRequest::Open(sizes) => {
+                let slots = self.clone();
+                spawn(async move {
+                    let opening = slots.begin_opening(slot, |config| Config { sizes, ..config });
+                    replier.send(MeshResponse::Slot(slots.finish_opening(slot, opening).await.is_ok()));
+                });
+            }
+            SlotRequest::IsUnpinned => {
+                let mut homes = self.state(slot).homes.iter().flatten();
+                replier.send(MeshResponse::Slot(homes.all(Home::is_unpinned)));
+            }
+            SlotRequest::Close => {
+                let stage = &self.state(slot).stage;
+                if stage.get() == Stage::Open {
+                    stage.set(Stage::Closing);
+                    spawn(self.clone().close(slot));
+                }
+                replier.send(MeshResponse::Slot(stage.get() == Stage::Closed));
+            }
+        }
+    }
+
+    async fn close(self: Rc<Self>, slot: usize) {
+        let state = self.state(slot);
+        state.files.close();
+        // A writer that gets a slot later finds the drive gone.
+        drop(state.write_slots.acquire(WRITES_PER_DRIVE).await);
+        for home in state.homes.iter().flatten() {
+            home.release().await;
+        }
+        state.stage.set(Stage::Closed);
+    }
+}
+
+impl ByteStore {
+    /// Opens a drive on all cores, and takes it into use. If it was open before, that opening must be closed. A drive whose stores
+    /// cannot be opened is marked as missing. Call it on the core that runs the monitors.
+    ///
+    /// # Errors
+    /// [`Error::Busy`] if the node has opened too many drives since its start, or is overloaded; [`Error::Closed`] if it is stopping.
+    pub async fn open_drive(&self, config: DriveConfig, sizes: Sizes) -> Result<LocalDrive> {
+        let drives = &self.0.drives;
+        let slot =
+            drives.fill_slot(config).ok_or(Error::Busy("the node has opened too many drives; restart it"))?;
+        let drive = LocalDrive { bytes: self.clone(), slot };
+        drive.disk().start_monitor(&drives.system);
+        // The slot must be open on all cores before anything else is asked of it, so an overloaded core is asked again.
+        let ask = |drive: LocalDrive, core: usize| async move {
+            loop {
+                match drive.ask(core, SlotRequest::Open(sizes)).await {
+                    Err(Error::Busy(_)) => continue,
+                    result => return result,
+                }
+            }
+        };
+        let tasks: Vec<_> = (0..self.cores()).map(|core| spawn(ask(drive.clone(), core))).collect();
+        for task in tasks {
+            task.await.ok_or(Error::Closed)??;
+        }
+        drives.make_current(slot);
+        spawn(drive.clone().run_trials());
+        Ok(drive)
+    }
+}
+
+impl LocalDrive {
+    async fn ask(&self, core: usize, request: SlotRequest) -> Result<bool> {
+        match self.bytes.0.mesh.call(core, Lane::Write, MeshRequest::Slot(self.slot, request)).await? {
+            MeshResponse::Slot(answer) => Ok(answer),
+            _ => Err(Error::Closed),
+        }
+    }
+
+    async fn ask_all(&self, request: SlotRequest) -> Result<bool> {
+        let mut all = true;
+        for core in 0..self.bytes.cores() {
+            all &= self.ask(core, request).await?;
+        }
+        Ok(all)
+    }
+
+    /// Whether no download pins a shard of the drive.
+    ///
+    /// # Errors
+    /// A core is overloaded or stopping.
+    pub async fn is_unpinned(&self) -> Result<bool> {
+        self.ask_all(SlotRequest::IsUnpinned).await
+    }
+
+    /// Makes the drive refuse all operations, and begins to close its files. Returns whether that is complete. Call it again until
+    /// it is, which takes for ever on a drive that hangs.
+    ///
+    /// # Errors
+    /// A core is overloaded or stopping.
+    pub async fn close(&self) -> Result<bool> {
+        self.shared().set_closed();
+        let is_closed = self.ask_all(SlotRequest::Close).await?;
+        if is_closed && !Arc::ptr_eq(self.disk(), &self.node_drives().system) {
+            self.disk().stop_monitor();
+            return Ok(!self.disk().is_probing());
+        }
+        Ok(is_closed)
+    }
+
+    /// Takes a closed drive off the node's list.
+    pub fn forget(self) {
+        self.node_drives().forget(self.slot);
+    }
+}

@@ -1,0 +1,68 @@
+//! `hamster drive`: adds, replaces and lists the drives of a running node.
+
+use std::path::{Path, PathBuf};
+
+use super::Out;
+use super::remote::Remote;
+use super::status::table;
+use crate::admin::api::{AddDrive, AddDriveRequest, GetStatus, StatusRequest};
+use crate::error::{Error, Result};
+
+/// The flags of `drive`.
+#[derive(clap::Args)]
+pub struct Flags {
+    #[command(flatten)]
+    remote: Remote,
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(clap::Subcommand)]
+enum Action {
+    /// Make an empty directory a drive, or take back a missing drive at another path
+    Add {
+        /// The directory
+        path: PathBuf,
+    },
+    /// Make an empty directory a drive, and move the shards of another drive off it
+    Replace {
+        /// Number or path of the old drive
+        old: String,
+        /// Directory of the new drive; it may be that of the old one if that is missing
+        path: PathBuf,
+    },
+    /// List the drives of the node, with their devices and the counts of their faults
+    List,
+}
+
+/// Runs an action.
+pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
+    match action {
+        Action::Add { path } => add(&remote, &path, None, out),
+        Action::Replace { old, path } => add(&remote, &path, Some(old), out),
+        Action::List => {
+            let status = remote.call::<GetStatus>(&StatusRequest { local_only: true })?;
+            let own = status.members.iter().find(|member| member.number == status.number);
+            let own = own.ok_or_else(|| Error::failed("the node does not know its drives yet: try again"))?;
+            remote.print(out, &own.drives, &table::drives_of(own))
+        }
+    }
+}
+
+fn add(remote: &Remote, path: &Path, replaces: Option<String>, out: Out<'_>) -> Result<()> {
+    let absolute = std::path::absolute(path).ok().and_then(|path| path.into_os_string().into_string().ok());
+    let path =
+        absolute.ok_or_else(|| Error::usage(format!("{} is no valid path in UTF-8", path.display())))?;
+    let added = remote.call::<AddDrive>(&AddDriveRequest { path: path.clone(), replaces })?;
+    let mut text = if added.is_new {
+        format!("{path} is drive {}; shards move to it in the background\n", added.number)
+    } else {
+        format!("drive {} is back, at {path}\n", added.number)
+    };
+    for number in &added.retired {
+        text.push_str(&format!(
+            "drive {number} is drained, and disappears from `hamster drive list` once it is empty\n"
+        ));
+    }
+    remote.print(out, &added, &text)
+}

@@ -1,0 +1,248 @@
+//! Changes the drives of a running node: adds one for an operator, closes those that are missing or removed so that they can be
+//! unmounted, and takes back one that is mounted again.
+//!
+//! A new drive is recorded in the data directory first, then opened, and then reported to the metadata, from which on it gets
+//! shards. After a crash in between, the next start reports it.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use engine::drives::DriveConfig;
+use engine::io::{Instant, Semaphore, now, spawn};
+use engine::segment::Sizes;
+use engine::shard::LocalDrive;
+use raft::state::command::{CommandKind, Outcome, ReportDrives};
+use raft::state::generation::SAFEGUARD_GENERATION;
+use raft::state::record::{DriveRecord, DriveState};
+
+use super::{Context, Job, JobError, Next, backoff, blocking};
+use crate::node::drives::{DriveSource, FoundDrive};
+use crate::telemetry::metrics::JobProgress;
+
+/// The time within which a directory must be examined and made a drive. Each of those steps has a shorter limit of its own.
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(60);
+/// After this long, another thread looks into a directory that hangs.
+const LOOK_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// A removed drive is closed after this long, even if downloads still read the old copies of its shards.
+const PIN_TIMEOUT: Duration = Duration::from_secs(600);
+/// The longest pause before a drive is taken back that keeps going missing. One that has worked for as long starts afresh.
+const RETURN_BACKOFF_MAX: Duration = Duration::from_secs(600);
+
+/// The job, and the handle with which admin operations add drives. It stays on core 0.
+#[derive(Clone)]
+pub struct DriveKeeper {
+    context: Context,
+    /// Finds the drives.
+    pub source: Arc<dyn DriveSource>,
+    sizes: Sizes,
+    state: Rc<State>,
+}
+
+struct State {
+    /// Held while a drive is opened or let go of.
+    changing: Semaphore,
+    drives: RefCell<BTreeMap<u16, Absence>>,
+    /// The records that the metadata may still lack.
+    unreported: RefCell<Option<Vec<DriveRecord>>>,
+}
+
+/// What is known of a drive that is or was missing, or is removed.
+#[derive(Default)]
+struct Absence {
+    /// Whether its files are closed, and its directory is unlocked.
+    is_released: bool,
+    /// Whether a task looks for it.
+    is_sought: bool,
+    /// How often it was taken back lately, and when last.
+    returns: u32,
+    returned_at: Instant,
+    /// When it was first seen as removed.
+    removed_at: Option<Instant>,
+}
+
+impl DriveKeeper {
+    /// Creates the job.
+    pub fn new(context: Context, source: Arc<dyn DriveSource>, sizes: Sizes) -> DriveKeeper {
+        let state =
+            State { changing: Semaphore::new(1), drives: RefCell::default(), unreported: RefCell::default() };
+        DriveKeeper { context, source, sizes, state: Rc::new(state) }
+    }
+
+    fn with_absence<T>(&self, drive: &LocalDrive, change: impl FnOnce(&mut Absence) -> T) -> T {
+        change(self.state.drives.borrow_mut().entry(drive.id().number()).or_default())
+    }
+
+    /// The numbers of this node's drives that the metadata shows as removed.
+    fn removed(&self) -> Vec<u32> {
+        let members = self.context.metadata.members();
+        let own = members.iter().filter(|member| member.number == self.context.cluster.number());
+        let drives = own.flat_map(|member| &member.record.drives);
+        drives.filter(|drive| drive.state() == DriveState::Removed).map(|drive| drive.number).collect()
+    }
+
+    /// The numbers of the drives that this process may still write.
+    fn in_use(&self) -> Vec<u16> {
+        let held = self.context.bytes.drives().filter(|drive| !self.with_absence(drive, |it| it.is_released));
+        held.map(|drive| drive.id().number()).collect()
+    }
+
+    /// Makes a directory a drive of this node, and returns its number. It goes on if the caller stops waiting.
+    ///
+    /// # Errors
+    /// Those of [`DriveSource::add`]; or the drive was added, but is not in use or not reported yet.
+    pub async fn add(&self, path: PathBuf, replaces: Option<u16>) -> Result<u16, JobError> {
+        let keeper = self.clone();
+        let task = spawn(async move {
+            let _changing = keeper.state.changing.acquire(1).await;
+            let source = keeper.source.clone();
+            let in_use = keeper.in_use();
+            let removed = keeper.removed();
+            let found =
+                blocking(SOURCE_TIMEOUT, move || source.add(&path, replaces, &in_use, &removed)).await?;
+            let drive = keeper.open(found).await?;
+            let number = drive.id().number();
+            keeper.report().await.map_err(|error| {
+                format!("drive {number} was added, and is used once the cluster has recorded it: {error}")
+            })?;
+            match drive.disk().missing_cause() {
+                Some(cause) => Err(format!("drive {number} was added, but is missing: {cause}").into()),
+                None => Ok(number),
+            }
+        });
+        task.await.ok_or("the node is stopping")?
+    }
+
+    /// Opens a drive on all cores. The caller holds `changing`.
+    async fn open(&self, FoundDrive { config, records }: FoundDrive) -> Result<LocalDrive, JobError> {
+        let bytes = &self.context.bytes;
+        if let Some(old) = bytes.drives().find(|drive| drive.id().number() == config.number) {
+            let history = old.disk().history();
+            config.disk.update_history(|new| *new = history);
+        }
+        let drive = bytes.open_drive(config, self.sizes).await?;
+        self.with_absence(&drive, |absence| absence.is_released = false);
+        if !records.is_empty() {
+            self.state.unreported.replace(Some(records));
+        }
+        tracing::info!(drive = %drive.id(), path = %drive.disk().path().display(), "opened a drive");
+        Ok(drive)
+    }
+
+    /// Commits the records that the metadata may lack. The caller holds `changing`.
+    async fn report(&self) -> Result<(), JobError> {
+        let Context { metadata, cluster, .. } = &self.context;
+        let unreported = self.state.unreported.borrow().clone();
+        // Until then a drive can only return to its path, so the record stays true.
+        let Some(drives) = unreported.filter(|_| metadata.generation() >= SAFEGUARD_GENERATION) else {
+            return Ok(());
+        };
+        let report = ReportDrives { node: cluster.number().into(), drives };
+        let outcome = metadata.commit(CommandKind::ReportDrives(report)).await?;
+        if outcome != Outcome::Done {
+            return Err(format!("the record of the drives was refused: {outcome:?}").into());
+        }
+        self.state.unreported.take();
+        Ok(())
+    }
+
+    /// Goes on closing a drive that is missing or removed.
+    async fn close(&self, drive: LocalDrive, is_removed: bool) -> Result<(), JobError> {
+        if is_removed && !drive.shared().is_gone() {
+            let removed_at = self.with_absence(&drive, |absence| *absence.removed_at.get_or_insert_with(now));
+            if removed_at.elapsed() < PIN_TIMEOUT && !drive.is_unpinned().await? {
+                return Ok(());
+            }
+        }
+        if !drive.close().await? {
+            return Ok(());
+        }
+        let source = self.source.clone();
+        let number = drive.id().number();
+        let release = move || {
+            source.release(number, is_removed);
+            Ok(())
+        };
+        blocking(SOURCE_TIMEOUT, release).await?;
+        self.with_absence(&drive, |absence| absence.is_released = true);
+        if is_removed {
+            engine::reach!("removed-drive-closed");
+            tracing::info!(drive = %drive.id(), path = %drive.disk().path().display(), "closed a removed drive");
+            drive.forget();
+        }
+        Ok(())
+    }
+
+    /// Starts to look for a missing drive that is closed, unless that is under way or the drive has only just returned.
+    fn seek(&self, drive: LocalDrive, progress: Arc<JobProgress>) {
+        let is_due = self.with_absence(&drive, |absence| {
+            let is_due = !absence.is_sought
+                && (absence.returns == 0
+                    || absence.returned_at.elapsed() > backoff(absence.returns, RETURN_BACKOFF_MAX));
+            absence.is_sought |= is_due;
+            is_due
+        });
+        if !is_due {
+            return;
+        }
+        let keeper = self.clone();
+        spawn(async move {
+            if let Err(error) = keeper.take_back(&drive).await {
+                progress.fail(&format_args!("cannot take back {}: {error}", drive.id()));
+            }
+            keeper.with_absence(&drive, |absence| absence.is_sought = false);
+        });
+    }
+
+    async fn take_back(&self, drive: &LocalDrive) -> Result<(), JobError> {
+        let old = DriveConfig {
+            number: drive.id().number(),
+            disk: drive.disk().clone(),
+            stores: drive.shared().stores as u16,
+        };
+        let source = self.source.clone();
+        let looked = old.clone();
+        // A directory that hangs keeps only this task and its thread waiting.
+        if !blocking(LOOK_TIMEOUT, move || Ok(source.is_mounted(&looked))).await? {
+            return Ok(());
+        }
+        let _changing = self.state.changing.acquire(1).await;
+        if !self.context.bytes.drive(drive.id()).is_some_and(|current| current.is_same(drive)) {
+            return Ok(());
+        }
+        self.with_absence(drive, |absence| {
+            let has_worked = absence.returned_at.elapsed() > 2 * RETURN_BACKOFF_MAX;
+            absence.returns = if has_worked { 1 } else { absence.returns + 1 };
+            absence.returned_at = now();
+        });
+        let source = self.source.clone();
+        let in_use = self.in_use();
+        let removed = self.removed();
+        let found = blocking(SOURCE_TIMEOUT, move || source.find_again(&old, &in_use, &removed)).await?;
+        engine::reach!("drive-taken-back");
+        self.open(found).await.map(drop)
+    }
+}
+
+impl Job for DriveKeeper {
+    const NAME: &'static str = "drives";
+
+    async fn step(&mut self, progress: &Arc<JobProgress>) -> Result<Next, JobError> {
+        let Some(_changing) = self.state.changing.try_acquire(1) else { return Ok(Next::Idle) };
+        let removed = self.removed();
+        for drive in self.context.bytes.drives().collect::<Vec<_>>() {
+            let is_removed = removed.contains(&drive.id().number().into());
+            let is_released = self.with_absence(&drive, |absence| absence.is_released);
+            if is_removed || drive.shared().is_gone() && !is_released {
+                self.close(drive, is_removed).await?;
+            } else if is_released {
+                self.seek(drive, progress.clone());
+            }
+        }
+        self.report().await?;
+        Ok(Next::Idle)
+    }
+}
