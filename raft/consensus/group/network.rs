@@ -288,7 +288,8 @@ impl PeerClient {
                 Ok(vote) => return validate::term(&vote).map(|()| vote),
                 Err(error) => error,
             };
-            if failing_since.is_none() {
+            let has_advanced = failing_since.is_none();
+            if has_advanced {
                 tracing::warn!(%error, "the transfer of a snapshot to member {} was interrupted, and will resume", self.number);
             }
             // openraft would try again with a later snapshot, and so from the beginning.
@@ -297,7 +298,10 @@ impl PeerClient {
                 return Err(error);
             }
             engine::reach!("snapshot-transfer-resumed");
-            sleep(LEADER_CHECK_INTERVAL).await;
+            // A chunk that overtakes another is dropped. A pause after each such chunk would slow the transfer a hundredfold.
+            if !has_advanced {
+                sleep(LEADER_CHECK_INTERVAL).await;
+            }
         }
     }
 
