@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 use std::io::Write;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -38,6 +39,8 @@ const DEBUG_LIMIT: (u32, Duration) = (100, Duration::from_secs(1));
 pub const AUDIT: &str = "hamster::audit";
 
 static LOG: OnceLock<EventLog> = OnceLock::new();
+/// Whether the last line is written. The threads that still run fail as the process ends, and their errors would hide the cause.
+static IS_FINISHED: AtomicBool = AtomicBool::new(false);
 
 /// The format of a line.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -104,6 +107,7 @@ pub fn start(settings: &Settings) -> Result<()> {
 /// writes nothing, if the log was not started.
 pub fn finish(error: Option<&Error>) -> bool {
     let Some(log) = LOG.get().filter(|log| !log.queue.is_disconnected()) else { return false };
+    IS_FINISHED.store(true, Ordering::Relaxed);
     let text = error.map_or_else(String::new, |error| match log.format {
         Format::Text => format!("hamster: {error}\n"),
         Format::Json => log.render(Level::ERROR, "hamster", &error.to_string(), Map::new()),
@@ -201,6 +205,9 @@ impl EventLog {
 
 impl<S: Subscriber> Layer<S> for &'static EventLog {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        if IS_FINISHED.load(Ordering::Relaxed) {
+            return;
+        }
         let bridged = event.normalized_metadata();
         let metadata = bridged.as_ref().unwrap_or(event.metadata());
         let (level, target) = (*metadata.level(), metadata.target());
