@@ -84,6 +84,10 @@ impl Metadata {
             "commands are committed on their home core"
         );
         if kind.generation() > self.generation() {
+            // The caller's core may have learned of the generation before this one.
+            Box::pin(self.read_barrier()).await?;
+        }
+        if kind.generation() > self.generation() {
             engine::reach!("command-awaits-the-upgrade");
             return Err(Error::UpgradeIncomplete(kind.generation()));
         }
