@@ -2,7 +2,8 @@
 //! no I/O.
 //!
 //! A blob gets the nearest drives of its partition ([`super::rendezvous`]) that let it tolerate the most failures
-//! ([`super::spread`]). Two shards never share a drive. With several nodes, no node gets more shards than the profile can lose.
+//! ([`super::spread`]). Two shards never share a drive. With several nodes, no node gets more shards than the profile can lose. On
+//! a single node, the same holds for several file systems.
 //!
 //! A profile that the drives cannot hold is *narrowed*: it keeps its parity and gets fewer data shards, so 8+4 becomes 7+4.
 
@@ -10,11 +11,12 @@ use std::cell::{Ref, RefCell};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use smallvec::SmallVec;
+use smallvec::{SmallVec, smallvec};
 
 use super::rendezvous::{Candidate, Orders, correct_weights, legacy_weight};
 use super::spread::{
-    self, Crowding, Domains, FILE_SYSTEM, HOST, LEVELS, NODE, Positions, Spread, Thresholds, Tolerated, ZONE,
+    self, Crowding, Domains, FILE_SYSTEM, HOST, LEVELS, Limit, NODE, Positions, Spread, Thresholds,
+    Tolerated, ZONE,
 };
 use super::{DriveId, DriveIds, Partition, Profile};
 
@@ -84,6 +86,8 @@ pub struct Layout {
     is_nested: bool,
     /// The number of nodes that have a drive which is not draining.
     nodes: usize,
+    /// The level on which every blob with parity must tolerate one failure; `None` if there is only one domain to choose from.
+    vital_level: Option<usize>,
     policy: Policy,
     profile: Profile,
     required_parity: u8,
@@ -131,6 +135,7 @@ impl Layout {
             drives,
             domains,
             nodes: 0,
+            vital_level: None,
             policy,
             profile: Profile::for_nodes(1),
             required_parity: 0,
@@ -138,24 +143,31 @@ impl Layout {
             tolerances: RefCell::default(),
             other_thresholds: RefCell::default(),
         };
-        layout.nodes = layout.drives_per_node(stays).count();
+        layout.nodes = layout.count_domains(NODE);
+        if layout.has_several_nodes() {
+            layout.vital_level = Some(NODE);
+        } else if !policy.is_legacy && layout.count_domains(FILE_SYSTEM) > 1 {
+            layout.vital_level = Some(FILE_SYSTEM);
+        }
         layout.choose_profile();
         layout
     }
 
     fn choose_profile(&mut self) {
-        let basic = Profile::for_nodes(if self.has_several_nodes() {
-            self.nodes
-        } else {
-            self.drives_per_node(stays).sum()
+        // Directories on the only file system still protect each other against bad blocks.
+        let basic = Profile::for_nodes(match self.vital_level {
+            Some(level) => self.count_domains(level),
+            None => self.drives.iter().filter(|drive| stays(drive)).count(),
         });
         let Policy { pinned, kept, is_legacy, .. } = self.policy;
         if is_legacy {
             self.profile = pinned.filter(|pinned| self.allows(*pinned)).unwrap_or(basic);
             self.required_parity = self.profile.m;
-        } else if let Some(pinned) = pinned.and_then(|pinned| self.narrow(pinned, stays)) {
-            self.profile = pinned;
-            self.required_parity = pinned.m;
+        } else if let Some(narrowed) = pinned.and_then(|pinned| self.narrow(pinned, stays)) {
+            self.profile = narrowed;
+            // A narrowed profile can take much more space than the operator has chosen.
+            self.required_parity =
+                if pinned == Some(narrowed) { narrowed.m } else { narrowed.m.min(basic.m.max(1)) };
         } else {
             let kept = kept.and_then(|kept| self.narrow(kept, stays));
             self.profile = kept.unwrap_or_else(|| self.widen(basic));
@@ -192,9 +204,12 @@ impl Layout {
         let with_kept = self.best_tolerance(kept);
         let with_default = self.best_tolerance(self.profile);
         let is_lost = |level: usize| {
-            before.count_domains(level) > 2 && with_default[level] < had[level].min(with_kept[level])
+            (level == FILE_SYSTEM || before.count_domains(level) > 2)
+                && with_default[level] < had[level].min(with_kept[level])
         };
-        self.profile.m < before.profile.m.min(kept.m) || (ZONE..=NODE).any(is_lost)
+        // The parity of directories on one file system has tolerated the loss of no disk.
+        let loses_parity = before.vital_level.is_some() && self.profile.m < before.profile.m.min(kept.m);
+        loses_parity || (0..LEVELS).any(is_lost)
     }
 
     /// Counts the domains of a level that have a drive which stays.
@@ -266,8 +281,23 @@ impl Layout {
 
     /// Returns how many shards the `usable` drives can hold of a blob with this much parity.
     fn room(&self, parity: u8, usable: impl Fn(&LayoutDrive) -> bool) -> usize {
-        let most = self.shards_per_node(parity);
-        self.drives_per_node(usable).map(|drives| drives.min(most)).sum()
+        let Limit { level, shards } = self.limit(parity);
+        let mut counts: SmallVec<[u16; 64]> = smallvec![0; self.drives.len()];
+        for (drive, domains) in self.drives.iter().zip(&self.domains) {
+            counts[usize::from(domains[level])] += u16::from(usable(drive));
+        }
+        counts.iter().map(|count| usize::from(*count).min(shards)).sum()
+    }
+
+    /// Whether the shards of one placement tolerate all failures that those of another do. Drives that are not in the layout do not
+    /// count.
+    pub fn is_as_safe(&self, one: (Profile, &[DriveId]), other: (Profile, &[DriveId])) -> bool {
+        let [one, other] = [one, other].map(|(profile, drives)| {
+            let positions = drives.iter().filter_map(|id| self.position(*id));
+            let domains: SmallVec<[Domains; 8]> = positions.map(|at| self.domains[at]).collect();
+            spread::tolerated(&domains, domains.len().saturating_sub(profile.k.into()))
+        });
+        one.iter().zip(other).all(|(own, other)| *own >= other)
     }
 
     /// Whether blobs may keep their profile although new ones get `wanted`. The drives that stay must hold it, and `wanted` must
@@ -307,20 +337,15 @@ impl Layout {
 
     fn search(&self, profile: Profile, usable: impl Fn(usize) -> bool) -> (Tolerated, Thresholds) {
         let usable: Vec<usize> = (0..self.drives.len()).filter(|at| usable(*at)).collect();
-        spread::best_thresholds(&self.domains, self.shards_per_node(profile.m), &usable, profile)
+        spread::best_thresholds(&self.domains, self.limit(profile.m), &usable, profile)
     }
 
-    /// The maximum number of shards on one node, of a blob with this much parity.
-    fn shards_per_node(&self, parity: u8) -> usize {
-        if self.has_several_nodes() { usize::from(parity.max(1)) } else { usize::MAX }
-    }
-
-    /// Returns the number of `usable` drives of each node that has any.
-    fn drives_per_node(&self, usable: impl Fn(&LayoutDrive) -> bool) -> impl Iterator<Item = usize> {
-        let nodes = self.drives.chunk_by(|a, b| a.id.node() == b.id.node());
-        nodes
-            .map(move |drives| drives.iter().filter(|drive| usable(drive)).count())
-            .filter(|count| *count > 0)
+    /// Returns the limit for the shards of a blob with this much parity.
+    fn limit(&self, parity: u8) -> Limit {
+        match self.vital_level {
+            Some(level) if level == NODE || parity > 0 => Limit { level, shards: parity.max(1).into() },
+            _ => Limit { level: NODE, shards: usize::MAX },
+        }
     }
 
     fn is_active(&self, at: usize) -> bool {
@@ -397,7 +422,7 @@ impl Layout {
     }
 
     fn spread(&self, profile: Profile, thresholds: Thresholds) -> Spread<'_> {
-        Spread { domains: &self.domains, node_limit: self.shards_per_node(profile.m), thresholds }
+        Spread { domains: &self.domains, limit: self.limit(profile.m), thresholds }
     }
 
     fn thresholds_among(&self, profile: Profile, usable: &Usable) -> Thresholds {

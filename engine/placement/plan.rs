@@ -105,6 +105,20 @@ pub enum Action {
     },
 }
 
+impl Action {
+    /// Returns the profile and the drives that a group's blobs have after this action.
+    pub fn outcome(&self, group: &Group) -> (Profile, DriveIds) {
+        match self {
+            Action::Move { shard, to } => {
+                let mut drives = group.drives.clone();
+                drives[*shard] = *to;
+                (group.profile, drives)
+            }
+            Action::Reencode { profile, to } => (*profile, to.clone()),
+        }
+    }
+}
+
 /// The next step for a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
@@ -223,9 +237,7 @@ impl Planner<'_> {
             shards().filter(|shard| self.role(*shard) == Some(Role::Draining) || self.is_rotting(*shard));
         let drain = draining.find_map(|shard| self.relocate(shard)).map(|action| (Reason::Drain, action));
         // The optional steps wait until the group is whole, so that they never compete with its repair.
-        let is_whole =
-            shards().all(|shard| self.stays(shard) && self.topology.is_available(self.group.drives[shard]));
-        if drain.is_some() || !is_whole {
+        if drain.is_some() || !self.is_whole() {
             return drain;
         }
         reencode
@@ -278,7 +290,28 @@ impl Planner<'_> {
         let is_urgent = reason != Reason::Optimize && !self.group.is_provisional;
         let accepts = |at| if is_urgent { self.accepts_repairs(at) } else { self.accepts_shards(at) };
         let to = self.layout.choose(self.group.partition, profile, accepts);
-        (sources >= needed && to.len() == profile.shards()).then_some(Action::Reencode { profile, to })
+        let is_possible = sources >= needed && to.len() == profile.shards();
+        (is_possible && !self.should_wait_for_drives(profile, &to))
+            .then_some(Action::Reencode { profile, to })
+    }
+
+    /// Whether a whole group would tolerate fewer failures with these new shards, while other drives are full or down.
+    fn should_wait_for_drives(&self, profile: Profile, to: &[DriveId]) -> bool {
+        !self.layout.policy().is_legacy
+            && self.is_whole()
+            && !self.are_all_drives_usable()
+            && !self.layout.is_as_safe((profile, to), (self.group.profile, &self.group.drives))
+    }
+
+    /// Whether all shards are available, and may remain on their drives.
+    fn is_whole(&self) -> bool {
+        let mut drives = self.group.drives.iter().enumerate();
+        drives.all(|(shard, drive)| self.stays(shard) && self.topology.is_available(*drive))
+    }
+
+    fn are_all_drives_usable(&self) -> bool {
+        let mut drives = self.layout.drives().iter().enumerate();
+        drives.all(|(at, drive)| drive.role != Role::Active || self.accepts_shards(at))
     }
 
     /// Moves a shard to the drive that spreads it best, if the shard can be copied or rebuilt.
@@ -311,9 +344,7 @@ impl Planner<'_> {
 
     /// Whether spreading is certain to end at the best placement, so that a step may give up a tolerance for a wider one.
     fn can_reach_best(&self) -> bool {
-        let is_usable =
-            |(at, drive): (usize, &LayoutDrive)| drive.role != Role::Active || self.accepts_shards(at);
-        self.layout.is_nested() && self.layout.drives().iter().enumerate().all(is_usable)
+        self.layout.is_nested() && self.are_all_drives_usable()
     }
 
     /// Moves a shard out of a failure domain that has more shards than necessary.

@@ -44,12 +44,19 @@ pub(super) const EVEN: Thresholds = [Some(0), Some(0), Some(0), None];
 /// What a further shard on a drive costs. Less is better.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Crowding {
-    /// The node would hold more shards than the profile can lose.
-    exceeds_node: bool,
+    /// The shard would exceed the [`Limit`].
+    exceeds_limit: bool,
     /// For each level, whether the shard would exceed the threshold.
     is_crowded: [bool; LEVELS],
     /// For each level, by how many shards. This evens out an excess that cannot be avoided.
     excess: [u8; LEVELS],
+}
+
+/// The most shards of a blob that one domain of a level may hold.
+#[derive(Clone, Copy)]
+pub(super) struct Limit {
+    pub(super) level: usize,
+    pub(super) shards: usize,
 }
 
 /// The rule by which the shards of one profile are spread.
@@ -57,8 +64,7 @@ pub(super) struct Crowding {
 pub(super) struct Spread<'a> {
     /// The domains of each drive of the layout.
     pub(super) domains: &'a [Domains],
-    /// The maximum number of shards on one node.
-    pub(super) node_limit: usize,
+    pub(super) limit: Limit,
     pub(super) thresholds: Thresholds,
 }
 
@@ -75,7 +81,7 @@ impl Spread<'_> {
             self.thresholds[level].map_or(0, |threshold| (sharing[level] + 1).saturating_sub(threshold))
         });
         Crowding {
-            exceeds_node: usize::from(sharing[NODE]) >= self.node_limit,
+            exceeds_limit: usize::from(sharing[self.limit.level]) >= self.limit.shards,
             is_crowded: excess.map(|excess| excess > 0),
             excess,
         }
@@ -89,7 +95,7 @@ impl Spread<'_> {
             if crowding == Crowding::default() {
                 return Some(at);
             }
-            if !crowding.exceeds_node && best.is_none_or(|(least, _)| crowding < least) {
+            if !crowding.exceeds_limit && best.is_none_or(|(least, _)| crowding < least) {
                 best = Some((crowding, at));
             }
         }
@@ -178,9 +184,9 @@ pub(super) fn tolerated(domains: &[Domains], margin: usize) -> Tolerated {
 /// them.
 pub(super) fn best_thresholds(
     domains: &[Domains],
-    node_limit: usize,
+    limit: Limit,
     usable: &[usize],
     profile: Profile,
 ) -> (Tolerated, Thresholds) {
-    Spread { domains, node_limit, thresholds: [None; LEVELS] }.search(usable, profile, 0)
+    Spread { domains, limit, thresholds: [None; LEVELS] }.search(usable, profile, 0)
 }

@@ -317,3 +317,20 @@ proptest! {
         prop_assert_eq!(place(&layout), place(&reversed));
     }
 }
+
+/// Regression: a second directory on one of two disks raised the profile to 2+1, which tolerated the loss of only the other disk.
+#[test]
+fn the_directories_of_a_single_node_on_one_of_its_file_systems_count_as_one_drive() {
+    let mut drives = nodes(&[3]);
+    drives[..2].iter_mut().for_each(|drive| drive.file_system = Some(1));
+    let two_disks = layout(drives.clone());
+    assert_eq!(two_disks.profile(), profile(1, 1));
+    assert!(!two_disks.allows(profile(2, 1)));
+    assert_eq!(two_disks.place(0, profile(1, 1), |id| id != drives[2].id), None, "both copies on one disk");
+    drives[2].file_system = Some(1);
+    assert_eq!(layout(drives).profile(), profile(2, 1));
+    let mut seven = nodes(&[7]);
+    seven[..6].iter_mut().for_each(|drive| drive.file_system = Some(1));
+    let one_disk = layout(seven[..6].to_vec());
+    assert!(!layout(seven).must_keep(one_disk.profile(), &one_disk), "4+2 would become 1+2");
+}

@@ -80,7 +80,12 @@ fn follow(topology: &Topology, mut group: Group) -> Group {
             }
         };
         for target in targets {
-            assert_eq!(topology.condition(*target), Condition::Up);
+            let is_in_place = matches!(step.action, Action::Move { shard, to } if group.is_damaged(shard) && group.drives[shard] == to);
+            match topology.condition(*target) {
+                Condition::AlmostFull => assert!(step.reason <= Reason::Drain, "{step:?}"),
+                Condition::Corrupting => assert!(is_in_place, "{step:?}"),
+                condition => assert_eq!(condition, Condition::Up),
+            }
             assert_eq!(layout.drive(*target).map(|drive| drive.role), Some(Role::Active));
         }
         group = next;
@@ -229,4 +234,16 @@ fn a_profile_that_fits_is_kept_if_the_new_one_is_worse_in_any_respect_or_an_old_
     assert!(!layout(nodes(&[2; 5])).may_keep(profile(4, 2), profile(3, 2)));
     let legacy = Policy { is_legacy: true, ..Policy::default() };
     assert!(Layout::new(nodes(&[2; 5]), legacy).may_keep(profile(4, 2), profile(3, 2)));
+}
+
+/// Regression: the new shards shared a zone, because the only drive of the third zone was full.
+#[test]
+fn optimize_waits_for_a_drive_without_which_it_would_lower_the_tolerance() {
+    let drives = (1..).zip(["a", "a", "b", "c"]).map(|(node, zone)| drive(node, 0, zone)).collect();
+    let wanted = Some(profile(2, 1));
+    let layout = Layout::new(drives, Policy { pinned: wanted, optimize_to: wanted, ..Policy::default() });
+    let topology = Topology::healthy(Rc::new(layout));
+    let pair = group(1, 1, &[1, 3]);
+    assert_eq!(reason(&topology, &pair), Some(Reason::Optimize));
+    assert_ne!(reason(&topology.with(4, Condition::Full), &pair), Some(Reason::Optimize));
 }

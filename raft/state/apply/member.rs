@@ -311,6 +311,11 @@ impl<R: Reader> Session<'_, R> {
 /// Adds the drives that a node reports to those on record. A drive that the node does not report stays.
 fn merge_drives(known: &[DriveRecord], reported: Vec<DriveRecord>) -> Vec<DriveRecord> {
     let mut drives = known.to_vec();
+    let is_present = |number| reported.iter().any(|new| new.number == number && new.capacity_bytes > 0);
+    let is_missing_sharer = |old: &DriveRecord| {
+        old.file_system != 0 && old.state() != DriveState::Removed && !is_present(old.number)
+    };
+    let missing: Vec<usize> = (0..known.len()).filter(|at| is_missing_sharer(&known[*at])).collect();
     for new in reported {
         let at = drives.iter().position(|drive| drive.number == new.number).unwrap_or_else(|| {
             drives.push(DriveRecord { number: new.number, ..DriveRecord::default() });
@@ -321,14 +326,20 @@ fn merge_drives(known: &[DriveRecord], reported: Vec<DriveRecord>) -> Vec<DriveR
             continue;
         }
         drive.path = new.path;
-        // The file system of a missing drive is unknown.
-        if new.capacity_bytes > 0 {
-            drive.capacity_bytes = new.capacity_bytes;
-            drive.file_system = new.file_system;
-        }
         if new.is_retired != drive.is_retired {
             drive.is_retired = new.is_retired;
             drive.set_state(if new.is_retired { DriveState::Draining } else { DriveState::Active });
+        }
+        if new.capacity_bytes == 0 {
+            continue;
+        }
+        drive.capacity_bytes = new.capacity_bytes;
+        // The node cannot tell the file system of a missing drive, so that stays with the drives that it has shared one with.
+        let before = std::mem::replace(&mut drive.file_system, new.file_system);
+        for sharer in missing.iter().filter(|at| known[**at].file_system == before) {
+            let id = if new.file_system == 0 { before } else { new.file_system };
+            drives[*sharer].file_system = id;
+            drives[at].file_system = id;
         }
     }
     drives

@@ -27,11 +27,17 @@ pub fn of(members: &[Member], profile: Profile) -> Space {
     let share = |drive: &Drive, bytes: Option<u64>| {
         bytes.unwrap_or(0) / sharing.get(&drive.file_system_id).copied().unwrap_or(1)
     };
-    let rooms_of = |member| -> Vec<u64> {
-        let trusted = active(member).filter(|drive| !drive.corrupting);
-        trusted.map(|drive| share(drive, drive.room_bytes.or(drive.free_bytes))).collect()
-    };
-    let nodes: Vec<Vec<u64>> = members.iter().map(rooms_of).filter(|rooms| !rooms.is_empty()).collect();
+    // A single node spreads the shards over its file systems as a cluster does over its nodes.
+    let is_single = members.iter().filter(|member| active(member).next().is_some()).count() == 1;
+    let mut domains: BTreeMap<(u32, u64), Vec<u64>> = BTreeMap::new();
+    for member in members {
+        for drive in active(member).filter(|drive| !drive.corrupting) {
+            let file_system = if is_single { drive.file_system_id } else { 0 };
+            let room = share(drive, drive.room_bytes.or(drive.free_bytes));
+            domains.entry((member.number, file_system)).or_default().push(room);
+        }
+    }
+    let nodes: Vec<Vec<u64>> = domains.into_values().collect();
     Space {
         free_bytes: members.iter().flat_map(active).map(|drive| share(drive, drive.free_bytes)).sum(),
         usable_bytes: usable_bytes(&nodes, profile),

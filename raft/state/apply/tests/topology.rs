@@ -290,12 +290,37 @@ fn a_forced_removal_loses_no_more_than_was_accepted() {
 
 #[test]
 fn damaged_shards_depend_on_a_drive_that_may_still_repair_them() {
-    use crate::state::census::depends_on;
+    use crate::state::census::{depends_on, depends_on_legacy};
     use engine::placement::group::Group;
     let drives = (1..=3).map(DriveId).collect();
     let group = Group { profile: Profile { k: 2, m: 1 }, drives, damaged: 0b011, ..Group::first_of(0) };
     let is_third = |drive| drive == DriveId(3);
     assert!(depends_on(&group, is_third, |_| true, |drive| !is_third(drive)));
-    assert!(!depends_on(&group, is_third, |_| true, |_| true), "repair has had all drives");
+    assert!(depends_on(&group, is_third, |_| true, |_| true), "the damage may be in different stripes");
+    assert!(!depends_on_legacy(&group, is_third, |_| true, |_| true));
     assert!(!depends_on(&group, is_third, is_third, |_| false), "the other drives were removed");
+}
+
+/// Regression: the missing drive counted as a second file system, so the others could take no write.
+#[test]
+fn a_missing_drive_stays_on_the_file_system_of_the_drives_that_it_has_shared_one_with() {
+    let mut world = World::with_members(&[3]);
+    let mut start = |drives: [(u64, u32); 3]| {
+        let record = |(number, (capacity_bytes, file_system))| DriveRecord {
+            number,
+            capacity_bytes,
+            file_system,
+            ..DriveRecord::default()
+        };
+        let drives = (0..).zip(drives).map(record).collect();
+        let generation = crate::state::generation::GENERATION;
+        world.start(1, MemberRecord { drives, generation, ..MemberRecord::default() });
+        Vec::from_iter(world.member(1).drives.iter().map(|drive| drive.file_system))
+    };
+    // The first start raises the generation.
+    start([(9, 1); 3]);
+    assert_eq!(start([(9, 1); 3]), [1, 1, 1]);
+    assert_eq!(start([(0, 0), (9, 2), (9, 2)]), [2, 2, 2]);
+    assert_eq!(start([(0, 0), (0, 0), (9, 0)]), [2, 2, 2]);
+    assert_eq!(start([(9, 0); 3]), [0, 0, 0]);
 }
