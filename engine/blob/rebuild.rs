@@ -1,4 +1,4 @@
-//! Writes a new instance of one shard to a drive of this node, for repair, drain and rebalancing.
+//! Writes a new instance of one shard to a drive, for repair, drain and rebalancing.
 //!
 //! Blocks are copied from the old shard where it has them intact. Any other block is rebuilt from any k intact blocks of its
 //! stripe, so shards with bad blocks in different stripes still serve as sources.
@@ -27,8 +27,7 @@ use crate::io;
 use crate::limits::{BLOCK_BYTES, REBUILD_BLOCKS, REBUILD_STEPS_IN_FLIGHT, SMALL_BLOB_BYTES};
 use crate::placement::Profile;
 use crate::shard::{
-    BlobRef, Blocks, ByteStore, Drive, Durable, Hold, Holder, LocalDrive, LocalWriter, Placement,
-    ShardReader, SmallBlob,
+    BlobRef, Blocks, ByteStore, Drive, Durable, Hold, Holder, Placement, ShardReader, ShardWriter, SmallBlob,
 };
 
 /// The shard to write, and where.
@@ -36,7 +35,7 @@ pub struct Target {
     /// The shard's index in the blob.
     pub index: u8,
     /// The drive.
-    pub drive: LocalDrive,
+    pub drive: Drive,
     /// A new data id, under which the drive stores the shard.
     pub stored_as: DataId,
 }
@@ -67,7 +66,7 @@ pub async fn rebuild_shard(
     }
     let sources = Rc::new(Sources::new(bytes, holders, blob, index, on_read));
     let single = Profile { k: 1, m: 0 };
-    let placement = Placement::over(bytes, single, [Drive::Local(drive.clone())])?;
+    let placement = Placement::over(bytes, single, [drive.clone()])?;
     let in_flight = placement.track_in_flight(stored_as);
     let durable = Durable::new(placement, BlobRef { data_id: stored_as, profile: single, ..blob }, in_flight);
     let header = BlobHeader {
@@ -97,14 +96,10 @@ pub async fn rebuild_shard(
 }
 
 /// Writes a large shard in steps, reading several steps ahead.
-async fn write_extents(
-    sources: &Rc<Sources>,
-    drive: &LocalDrive,
-    limiter: &RateLimiter,
-) -> Result<LocalWriter> {
+async fn write_extents(sources: &Rc<Sources>, drive: &Drive, limiter: &RateLimiter) -> Result<ShardWriter> {
     let Sources { bytes, blob, index, .. } = &**sources;
     let payload = Layout { profile: blob.profile, size: blob.size }.shard_payload(*index);
-    let mut writer = LocalWriter::new(drive, blob.partition, *index, Some(framed_len(payload)));
+    let mut writer = ShardWriter::new(drive, blob.partition, *index, Some(framed_len(payload)));
     let (holder, stripes, k) =
         (bytes.budget().background_holder(), block_count(payload), usize::from(blob.profile.k));
     // A power of two, so that no step crosses an extent boundary.

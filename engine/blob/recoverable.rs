@@ -3,10 +3,10 @@
 
 use std::rc::Rc;
 
-use super::run::{Run, read_run};
+use super::run::{Run, is_damage, read_run};
 use crate::budget::Class;
 use crate::erasure::{Layout, Position};
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::frame::block_count;
 use crate::limits::{BLOCK_BYTES, REBUILD_BLOCKS};
 use crate::shard::{BlobRef, ByteStore, Hold, Holder, ShardReader};
@@ -51,7 +51,7 @@ pub async fn is_recoverable(bytes: &ByteStore, blob: BlobRef, sources: &[Source]
         let mut known: Vec<usize> = stripes.clone().map(count_known).collect();
         for (index, reader) in &readers {
             let run = match read_run(bytes.clone(), reader.clone(), blob, *index, stripes.clone()).await {
-                Err(Error::NotFound | Error::Corrupt(_) | Error::Io { .. }) => Run::default(),
+                Err(error) if is_damage(&error) => Run::default(),
                 run => run?,
             };
             for (stripe, count) in stripes.clone().zip(&mut known) {

@@ -145,7 +145,12 @@ pub async fn verify_shard(
                 Err(error) if !is_damage(&error) => return Err(error),
                 Err(_) if is_faulty(&holder.drive) => return Err(Error::Busy("the drive is faulty")),
                 Err(error) if attempt == ATTEMPTS => return Ok(Verdict::Damaged(error)),
-                Err(_) => reader = open(),
+                Err(error) => {
+                    if attempt == 1 && !is_confined_to_shard(&error, &holder.drive).await {
+                        return Err(Error::Busy("the drive is faulty"));
+                    }
+                    reader = open();
+                }
             }
         }
         drop(held);
@@ -157,6 +162,17 @@ pub async fn verify_shard(
     Ok(Verdict::Intact(total))
 }
 
+/// Whether the drive works apart from a read that has failed. After a pulled cable every read fails, seconds before the drive counts
+/// as faulty, and its shards are intact.
+async fn is_confined_to_shard(error: &Error, drive: &Drive) -> bool {
+    match (error, drive) {
+        (Error::Io { kind, .. }, Drive::Local(drive)) if *kind != std::io::ErrorKind::NotFound => {
+            drive.disk().confirm_working().await
+        }
+        _ => true,
+    }
+}
+
 /// Whether a drive's errors say nothing about its shards. A drive that is only slow still tells the truth.
 fn is_faulty(drive: &Drive) -> bool {
     match drive {
@@ -166,7 +182,7 @@ fn is_faulty(drive: &Drive) -> bool {
 }
 
 /// Whether an error of a read is the shard's fault, rather than a shortage of this process, such as of file descriptors.
-fn is_damage(error: &Error) -> bool {
+pub(super) fn is_damage(error: &Error) -> bool {
     match error {
         Error::NotFound | Error::Corrupt(_) => true,
         Error::Io { during, kind, .. } => {

@@ -8,17 +8,22 @@
 //! fails, and never touches the files of the later one.
 
 mod pending;
+mod recent_errors;
 mod status;
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 pub use pending::{Arrivals, Suspects, UnconfirmedShard};
+pub use recent_errors::RecentErrors;
 pub use status::DriveStatus;
 
+use crate::error::{Error, Result};
 use crate::io::DiskSpace;
 use crate::limits::{DRIVE_SLOTS, LEAST_ROOM_BYTES, REPAIR_HEADROOM_DIVISOR, REPAIR_HEADROOM_MAX_BYTES};
 use crate::placement::{DriveId, Partition};
+
+pub(crate) const NO_FREE_SLOT: Error = Error::Busy("the node has opened too many drives; restart it");
 
 /// Returns the part of a file system of this size that clients leave for repair and drains, bytes.
 fn repair_headroom(total_bytes: u64) -> u64 {
@@ -93,6 +98,8 @@ pub struct NodeDrives {
     pub arrivals: Arrivals,
     /// The shards that reads found missing or corrupt.
     pub suspects: Suspects,
+    /// The drives, also of peers, that have just failed a write.
+    pub recent_errors: RecentErrors,
     slots: Box<[OnceLock<NodeDrive>]>,
     /// The number of slots that are filled, and of those that were at the start.
     filled: AtomicUsize,
@@ -109,6 +116,7 @@ impl NodeDrives {
             system,
             arrivals: Arrivals::default(),
             suspects: Suspects::default(),
+            recent_errors: RecentErrors::default(),
             slots: (0..drives.len() + DRIVE_SLOTS).map(|_| OnceLock::new()).collect(),
             filled: AtomicUsize::new(0),
             initial: drives.len(),
@@ -136,6 +144,14 @@ impl NodeDrives {
         });
         self.filled.store(slot + 1, Ordering::Release);
         Some(slot)
+    }
+
+    /// Checks that another drive can be opened.
+    ///
+    /// # Errors
+    /// [`Error::Busy`] if all slots are used.
+    pub fn check_free_slot(&self) -> Result<()> {
+        if self.filled.load(Ordering::Acquire) < self.slots.len() { Ok(()) } else { Err(NO_FREE_SLOT) }
     }
 
     /// Makes a drive's id lead to this slot instead of an earlier one.
@@ -208,12 +224,11 @@ impl NodeDrives {
         let disk = &drive.disk;
         let keeps_headroom = self.keeps_headroom.load(Ordering::Relaxed);
         let headroom = if keeps_headroom { repair_headroom(disk.total_bytes()) } else { 0 };
-        let all_room = disk.room_bytes();
-        let room = all_room.saturating_sub(headroom);
+        let room = disk.room_bytes().saturating_sub(headroom);
         DriveStatus {
             fault: disk.fault().or(self.system.fault()),
             is_full: room < LEAST_ROOM_BYTES,
-            has_repair_room: all_room >= LEAST_ROOM_BYTES,
+            has_repair_room: disk.room_bytes() >= LEAST_ROOM_BYTES,
             room_bytes: Some(room),
             is_verified: drive.is_verified.load(Ordering::Relaxed),
             is_slow: disk.is_slow(),

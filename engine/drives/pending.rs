@@ -122,6 +122,12 @@ impl Suspects {
         }
     }
 
+    /// Removes and returns all shards.
+    #[cfg(test)]
+    pub(crate) fn take_all(&self) -> Vec<UnconfirmedShard> {
+        std::mem::take(&mut *lock(&self.0)).into_values().flatten().collect()
+    }
+
     /// The number of shards of a drive that wait.
     pub fn waiting_on(&self, drive: DriveId) -> usize {
         lock(&self.0).get(&drive).map_or(0, BTreeSet::len)

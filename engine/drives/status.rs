@@ -22,7 +22,7 @@ pub struct DriveStatus {
     pub fault: Option<DiskFault>,
     /// Whether it has no room for the data of clients.
     pub is_full: bool,
-    /// Whether it has room for repair and drains, even if it is full.
+    /// Whether it has room for repair and drains, even if it is full. Nodes before generation 8 never say so.
     pub has_repair_room: bool,
     /// The largest shard of a client that fits, bytes; `None` if that is unknown. A peer's figure is up to a fifth too low.
     pub room_bytes: Option<u64>,
@@ -53,7 +53,7 @@ impl DriveStatus {
     }
 
     /// Whether a client's shard of this many bytes fits.
-    pub(crate) fn fits(self, bytes: u64) -> bool {
+    pub fn fits(self, bytes: u64) -> bool {
         !self.is_full && self.room_bytes.is_none_or(|room| room >= bytes)
     }
 

@@ -20,6 +20,8 @@ pub struct FileSystemSize {
     pub total_bytes: u64,
     /// The bytes available to an unprivileged writer.
     pub free_bytes: u64,
+    /// Its device number.
+    pub device: u64,
 }
 
 /// The space inside the files of stores.
@@ -104,13 +106,16 @@ impl DiskSpace {
 
     /// Asks the file system for its free bytes, and returns them.
     pub async fn measure(&self) -> u64 {
+        self.measure_size().await.map_or(u64::MAX, |size| size.free_bytes)
+    }
+
+    /// Like [`DiskSpace::measure`], but returns the whole result; `None` if the query fails.
+    pub(super) async fn measure_size(&self) -> Option<FileSystemSize> {
+        let size = measure_file_system(&self.path).await.ok();
+        self.total.store(size.map_or(0, |size| size.total_bytes), Ordering::Relaxed);
         // If the query fails, allow writes: they fail anyway if the disk is full, and the probe reports a fault.
-        let unknown = FileSystemSize { total_bytes: 0, free_bytes: u64::MAX };
-        let FileSystemSize { total_bytes, free_bytes: free } =
-            measure_file_system(&self.path).await.unwrap_or(unknown);
-        self.total.store(total_bytes, Ordering::Relaxed);
-        self.free.store(free, Ordering::Relaxed);
-        free
+        self.free.store(size.map_or(u64::MAX, |size| size.free_bytes), Ordering::Relaxed);
+        size
     }
 
     /// Returns the size of the file system at the last measurement, bytes; 0 before the first.

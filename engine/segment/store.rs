@@ -561,7 +561,10 @@ async fn reclaim_loop(shared: Rc<Shared>) {
                     tracing::warn!(core = shared.config.core, %error, "compaction failed and will be retried");
                     // The disk is failing: back off exponentially, up to a minute.
                     failures.set((failures.get() + 1).min(6));
-                    io::sleep(RECLAIM_EVERY * (1 << failures.get())).await;
+                    // A drive that is closed must not stay mounted for that long.
+                    for _ in (0..1 << failures.get()).take_while(|_| is_open()) {
+                        io::sleep(RECLAIM_EVERY).await;
+                    }
                     break;
                 }
             }

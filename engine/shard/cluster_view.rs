@@ -5,7 +5,7 @@
 //! If only one node or one drive of several remains, writes are refused: losing it would destroy acknowledged data.
 //!
 //! Writes also skip a node whose links keep failing ([`crate::transport::peer_health`]), or a drive that keeps corrupting shards,
-//! unless they are impossible without it. They avoid a slow or unstable drive if that costs no parity, and few drives are so.
+//! unless they are impossible without it. They avoid a drive that is slow or unstable, or has just failed a write, if that costs no fault tolerance, and few drives are so.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -20,7 +20,7 @@ use crate::frame::framed_len;
 use crate::ids::DataId;
 use crate::io::DiskFault;
 use crate::limits::SMALL_BLOB_BYTES;
-use crate::placement::layout::Layout;
+use crate::placement::layout::{Layout, Role};
 use crate::placement::plan::{Condition, Topology};
 use crate::placement::{DriveId, DriveIds, Partition, Profile};
 use crate::transport::link_pool::{Links, SkippedPeer};
@@ -53,7 +53,11 @@ impl ClusterView {
     /// Changes where new shards go.
     pub fn set_layout(&self, layout: Layout) {
         self.0.local.node_drives().set_keeps_headroom(layout.drives().len() > 1);
-        *self.0.layout.borrow_mut() = Rc::new(layout);
+        let mut current = self.0.layout.borrow_mut();
+        // An equal layout would only lose what was computed for the current one.
+        if current.drives() != layout.drives() || current.policy() != layout.policy() {
+            *current = Rc::new(layout);
+        }
     }
 
     /// The current layout.
@@ -130,7 +134,15 @@ impl ClusterView {
             self.drive_status(*drive)
                 .is_some_and(|status| status.fault.is_none() && (!status.is_verified || status.is_corrupting))
         };
-        let conditions = drives().map(|drive| self.condition(drive)).collect();
+        let condition = |drive| match self.condition(drive) {
+            // All nodes must plan alike, and earlier versions know only whether a drive that works is full.
+            Condition::Full | Condition::AlmostFull | Condition::Corrupting if layout.policy().is_legacy => {
+                let is_full = self.drive_status(drive).is_some_and(|status| status.is_full);
+                if is_full { Condition::Full } else { Condition::Up }
+            }
+            condition => condition,
+        };
+        let conditions = drives().map(condition).collect();
         let unverified = drives().filter(is_unverified).collect();
         Topology { layout, conditions, unverified }
     }
@@ -272,20 +284,29 @@ impl Write<'_> {
             |drive: DriveId, status: DriveStatus| !status.is_corrupting && !links.is_skipped(drive.node());
         // A small blob is written in one message, so a link that flaps hardly ever breaks under it.
         let is_streamed = self.size.is_none_or(|size| size > SMALL_BLOB_BYTES as u64);
+        let failed = self.cluster.0.local.node_drives().recent_errors.drives();
+        let is_doubtful = |drive, status: DriveStatus| status.is_limping() || failed.contains(&drive);
         let saw_limping = Cell::new(false);
         let is_preferred = |drive: DriveId, status: DriveStatus| {
-            saw_limping.set(saw_limping.get() || status.is_limping());
+            saw_limping.set(saw_limping.get() || is_doubtful(drive, status));
             is_up(drive, status) && !(is_streamed && links.is_on_probation(drive.node()))
         };
         let Some(placed) = self.place(is_preferred) else { return self.place(is_up) };
         if saw_limping.get() && self.few_drives_limp() {
-            let without = self.place(|drive, status| is_preferred(drive, status) && !status.is_limping());
-            if without.as_ref().is_some_and(|(profile, _)| profile.m >= placed.0.m) {
+            let without =
+                self.place(|drive, status| is_preferred(drive, status) && !is_doubtful(drive, status));
+            if without.as_ref().is_some_and(|without| self.is_as_safe(without, &placed)) {
                 crate::reach!("written-round-a-slow-drive");
                 return without;
             }
         }
         Some(placed)
+    }
+
+    /// Whether a placement uses only active drives, and tolerates all failures that another one does.
+    fn is_as_safe(&self, (profile, drives): &(Profile, DriveIds), other: &(Profile, DriveIds)) -> bool {
+        let is_active = |id: &DriveId| self.layout.drive(*id).is_some_and(|drive| drive.role == Role::Active);
+        drives.iter().all(is_active) && self.layout.is_as_safe((*profile, drives), (other.0, &other.1))
     }
 
     fn few_drives_limp(&self) -> bool {

@@ -17,7 +17,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A read times out after this many checks in which its drive was hung.
 const HUNG_READ_CHECKS: u32 = 4;
 
-pub(super) const DISK_STALLED: Error = Error::Busy("a disk of this node does not respond");
+/// The error of an operation that a drive of this node has not completed in time.
+pub const DISK_STALLED: Error = Error::Busy("a disk of this node does not respond");
 
 /// Waits for `operation`. Returns `None` after `limit`, or soon after `should_abort` becomes true. A pause of this
 /// process counts as one interval.

@@ -163,6 +163,7 @@ impl Durable {
             .zip(repeat_n(blob, profile.shards()))
             .map(|(drive, copy)| io::spawn(async move { drive.store(copy).await }));
         let mut results = join_shards(copies.collect()).await;
+        note_failures(&self.placement, &results);
         if let Some(blob) = spare {
             for _ in 0..SUBSTITUTES_MAX {
                 self.store_elsewhere(&blob, &mut results).await;
@@ -211,11 +212,21 @@ pub(crate) fn log_failed_shard(error: &Error) {
 /// # Errors
 /// The error of the first shard that failed; [`Error::Busy`] if too few are durable.
 pub(crate) async fn all_durable(
+    placement: &Placement,
     profile: Profile,
-    drives: &[DriveId],
     shards: SmallVec<[JoinHandle<Result<()>>; 1]>,
 ) -> Result<u64> {
-    acknowledge(profile, drives, join_shards(shards).await)
+    let results = join_shards(shards).await;
+    note_failures(placement, &results);
+    acknowledge(profile, &placement.drive_ids(profile), results)
+}
+
+fn note_failures(placement: &Placement, results: &ShardResults) {
+    for (drive, result) in placement.drives().iter().zip(results) {
+        if let Err(error) = result {
+            placement.note_failure(drive.id(), error);
+        }
+    }
 }
 
 /// For each shard, whether it is durable.

@@ -62,11 +62,7 @@ impl ByteStore {
 
     /// Takes the shards that reads have reported.
     pub(crate) fn take_suspects(&self) -> Vec<UnconfirmedShard> {
-        let suspects = &self.node_drives().suspects;
-        self.drives()
-            .flat_map(|drive| suspects.next(drive.id(), None, usize::MAX))
-            .inspect(|shard| suspects.remove(shard))
-            .collect()
+        self.node_drives().suspects.take_all()
     }
 }
 

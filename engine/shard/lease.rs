@@ -69,6 +69,8 @@ pub struct LocatedShard {
     pub store: usize,
     /// The record of a small blob, or the extents of a large one in order.
     pub locations: SmallVec<[Location; 1]>,
+    /// The opening of the drive that has located it, if that is known. A later opening knows nothing of the pins, and may reuse the space.
+    pub(super) slot: Option<usize>,
     returns: Option<Returns>,
 }
 
@@ -78,7 +80,7 @@ impl LocatedShard {
         locations: SmallVec<[Location; 1]>,
         returns: Option<&Returns>,
     ) -> LocatedShard {
-        LocatedShard { store, locations, returns: returns.cloned() }
+        LocatedShard { store, locations, slot: None, returns: returns.cloned() }
     }
 
     /// Maps an offset in the shard's framed bytes to a location and an offset within that location.

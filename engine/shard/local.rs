@@ -145,13 +145,15 @@ impl LocalDrive {
         shard: u8,
         hold: Hold,
     ) -> Result<LocatedShard> {
-        if let Some(home) = self.home(partition) {
-            return self.check_present().and_then(|()| home.locate(data_id, shard, hold));
-        }
-        match self.call(partition, Request::Locate { data_id, shard, hold }).await? {
-            Reply::Located(located) => Ok(located),
-            other => unexpected(&other),
-        }
+        let mut located = match self.home(partition) {
+            Some(home) => self.check_present().and_then(|()| home.locate(data_id, shard, hold))?,
+            None => match self.call(partition, Request::Locate { data_id, shard, hold }).await? {
+                Reply::Located(located) => located,
+                other => return unexpected(&other),
+            },
+        };
+        located.slot = Some(self.slot);
+        Ok(located)
     }
 
     /// Deletes blobs of one partition. The delete is durable on return.

@@ -37,6 +37,7 @@ use std::sync::Arc;
 use cache::HotBlobs;
 pub use client::RemoteDrive;
 pub use cluster_view::ClusterView;
+pub use deadline::DISK_STALLED;
 pub use drive::{Drive, Holder};
 pub(crate) use drive::{ShardReader, ShardWriter};
 pub use durable::{Claim, Durable};
@@ -51,7 +52,9 @@ pub use pin::Pins;
 pub use placement::Placement;
 pub use server::serve;
 pub use slots::SlotRequest;
-pub(crate) use writer::{Blocks, LocalWriter};
+pub(crate) use writer::Blocks;
+#[cfg(test)]
+pub(crate) use writer::LocalWriter;
 
 use crate::budget::{Budget, CoreMemory};
 use crate::buf::Buf;

@@ -73,15 +73,11 @@ impl ByteStore {
     /// # Errors
     /// Those of [`super::LocalDrive::locate`].
     pub(super) async fn locate_pinned(&self, name: ShardName, hold: Hold) -> Result<Rc<LocatedShard>> {
+        let drive = self.drive(name.drive).ok_or(DRIVE_MISSING)?;
         let pinned = self.0.pins.0.borrow().get(&name).map(|(located, _)| located.clone());
-        match pinned {
+        match pinned.filter(|located| located.slot == Some(drive.slot)) {
             Some(located) => Ok(located),
-            None => self
-                .drive(name.drive)
-                .ok_or(DRIVE_MISSING)?
-                .locate(name.partition, name.data_id, name.shard, hold)
-                .await
-                .map(Rc::new),
+            None => drive.locate(name.partition, name.data_id, name.shard, hold).await.map(Rc::new),
         }
     }
 
@@ -96,7 +92,10 @@ impl ByteStore {
                 Err(Error::NotFound) => continue,
                 located => located?,
             };
-            self.0.pins.0.borrow_mut().entry(name).or_insert((located, 0)).1 += 1;
+            let mut all = self.0.pins.0.borrow_mut();
+            // This replaces a pin from before the drive was opened again.
+            let count = all.get(&name).map_or(0, |(_, count)| *count);
+            all.insert(name, (located, count + 1));
             pins.names.push(name);
         }
         if pins.names.is_empty() { Err(Error::NotFound) } else { Ok(pins) }

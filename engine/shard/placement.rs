@@ -82,6 +82,13 @@ impl Placement {
         }
     }
 
+    /// Makes the next writes avoid a drive if its shard has failed with an error of the disk.
+    pub(crate) fn note_failure(&self, drive: DriveId, error: &Error) {
+        if let (Some(alternatives), Error::Io { .. }) = (&self.alternatives, error) {
+            alternatives.cluster.local().node_drives().recent_errors.add(drive);
+        }
+    }
+
     /// Whether a copy of a small blob may go to another drive if its own fails.
     pub(super) fn allows_substitutes(&self) -> bool {
         self.alternatives.is_some()

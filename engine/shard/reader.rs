@@ -25,6 +25,9 @@ pub(super) async fn read_located(
     offset: u64,
     len: usize,
 ) -> Result<(Buf, usize)> {
+    if located.slot.is_some_and(|slot| slot != drive.slot) {
+        return Err(super::local::DRIVE_MISSING);
+    }
     let len = len as u64;
     let (location, offset) = located
         .at(offset)

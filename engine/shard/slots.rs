@@ -3,14 +3,14 @@
 //! Guarantee: once [`LocalDrive::close`] has returned true, no write through that handle or its clones is in flight or can begin.
 //! The same directory may then be opened again.
 
-use std::cell::{Cell, OnceCell};
-use std::pin::pin;
+use std::cell::{Cell, OnceCell, RefCell};
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::{ByteStore, Home, Lane, LocalDrive, MeshRequest, MeshResponse, deadline};
-use crate::drives::{DriveConfig, NodeDrives};
+use crate::drives::{DriveConfig, NO_FREE_SLOT, NodeDrives};
 use crate::error::{Error, Result};
 use crate::io::{DiskFault, JoinHandle, Semaphore, spawn};
 use crate::limits::{MAX_OPEN_FILES, MIN_OPEN_FILES, WRITES_PER_DRIVE};
@@ -26,6 +26,8 @@ pub(super) struct DriveState {
     pub(super) read_timed_out: Cell<bool>,
     /// Bounds the writes of extents in flight.
     pub(super) write_slots: Semaphore,
+    /// The tasks that were still opening a store when the drive hung. They may change its directory at any time.
+    abandoned: RefCell<Vec<JoinHandle<Result<Home>>>>,
     stage: Cell<Stage>,
 }
 
@@ -95,17 +97,16 @@ impl Slots {
         let disk = &self.drives.in_slot(slot).disk;
         let is_system = Arc::ptr_eq(disk, &self.drives.system);
         let mut homes = Vec::new();
-        let mut stage = Stage::Open;
+        let mut abandoned = Vec::new();
         for task in opening {
-            let Some(task) = task else {
+            let Some(mut task) = task else {
                 homes.push(None);
                 continue;
             };
             let is_hung = || !is_system && disk.fault() == Some(DiskFault::Hung);
-            let opened = deadline::wait(pin!(task), Duration::MAX, is_hung).await;
+            let opened = deadline::wait(Pin::new(&mut task), Duration::MAX, is_hung).await;
             if opened.is_none() {
-                // The task goes on, and may change the directory at any time. So the drive never counts as closed.
-                stage = Stage::Closing;
+                abandoned.push(task);
             }
             match opened.flatten().unwrap_or(Err(deadline::DISK_STALLED)) {
                 Ok(home) => homes.push(Some(home)),
@@ -125,7 +126,8 @@ impl Slots {
             files,
             read_timed_out: Cell::new(false),
             write_slots,
-            stage: Cell::new(stage),
+            abandoned: RefCell::new(abandoned),
+            stage: Cell::new(Stage::Open),
         };
         self.states[slot].get_or_init(|| Box::new(state));
         Ok(())
@@ -164,6 +166,11 @@ impl Slots {
         for home in state.homes.iter().flatten() {
             home.release().await;
         }
+        for task in state.abandoned.take() {
+            if let Some(Ok(home)) = task.await {
+                home.release().await;
+            }
+        }
         state.stage.set(Stage::Closed);
     }
 }
@@ -176,8 +183,7 @@ impl ByteStore {
     /// [`Error::Busy`] if the node has opened too many drives since its start, or is overloaded; [`Error::Closed`] if it is stopping.
     pub async fn open_drive(&self, config: DriveConfig, sizes: Sizes) -> Result<LocalDrive> {
         let drives = &self.0.drives;
-        let slot =
-            drives.fill_slot(config).ok_or(Error::Busy("the node has opened too many drives; restart it"))?;
+        let slot = drives.fill_slot(config).ok_or(NO_FREE_SLOT)?;
         let drive = LocalDrive { bytes: self.clone(), slot };
         drive.disk().start_monitor(&drives.system);
         // The slot must be open on all cores before anything else is asked of it, so an overloaded core is asked again.

@@ -43,8 +43,13 @@ pub(super) async fn ask(admin: &Admin, request: CanStopRequest) -> RpcResult<Sto
         let writes = |excluded: &dyn Fn(DriveId) -> bool| tolerance::accepts_writes(&topology, excluded);
         reason = if found.count.blobs > 0 {
             let has_bad_link = topology.conditions.contains(&Condition::Skipped);
-            let next_step =
-                if has_bad_link { "mend the failing link first" } else { "wait for repair to finish" };
+            let next_step = if has_bad_link {
+                "mend the failing link first"
+            } else if topology.conditions.contains(&Condition::Corrupting) {
+                "replace the drive that keeps corrupting shards first"
+            } else {
+                "wait for repair to finish"
+            };
             Some(format!("{found} can't be read without {}; {next_step}", node.name))
         } else if writes(&|_| false) && !writes(&on_node) {
             Some("too few drives with room would be left for new objects".to_owned())
@@ -91,6 +96,11 @@ fn objection(status: &Status, node: &Member, counted: &[DriveId]) -> Option<Stri
             _ if is_needed && !member.reachable => return Some(format!("{name} is down")),
             Some(report) if is_needed && !report.waits_for.is_empty() => {
                 return Some(format!("{name} is not ready: it waits for {}", report.waits_for.join(", ")));
+            }
+            Some(report) if is_needed && report.lacks_metadata_space => {
+                return Some(format!(
+                    "{name} may have to stop: free space on the disk of its data directory"
+                ));
             }
             Some(report) if report.suspect_shards > 0 => {
                 return Some(format!("{name} is verifying shards that may be damaged; try again"));
@@ -146,6 +156,11 @@ mod tests {
         assert_eq!(objection_to(&status, 3), "", "it is down already");
         status.members[2].set_state(MemberState::Out);
         assert_eq!(objection_to(&status, 1), "1 of 3 voters would be left, which is not a quorum");
+
+        let mut status = cluster(3);
+        report(&mut status, 2).lacks_metadata_space = true;
+        assert!(objection_to(&status, 1).starts_with("n3 may have to stop"));
+        assert_eq!(objection_to(&status, 3), "");
 
         let mut status = cluster(3);
         status.members.push(Member { number: 4, state: MemberState::Joining.into(), ..Member::default() });

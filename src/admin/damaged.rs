@@ -139,7 +139,8 @@ pub(super) async fn list(admin: &Admin, DamagedRequest { cursor }: DamagedReques
                     {
                         continue;
                     }
-                    if dependents::survives(admin, &blob, exists, is_available, deadline).await == Some(true)
+                    // An operator may delete what is called lost, so that needs proof.
+                    if dependents::survives(admin, &blob, exists, is_available, deadline).await != Some(false)
                     {
                         damage = Damage::Unavailable;
                     }

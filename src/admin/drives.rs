@@ -1,25 +1,38 @@
 //! Adds a drive to this node while it runs.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use engine::io::DriveHistory;
+use engine::limits::RESERVE_BYTES;
+use engine::placement::DriveId;
+use engine::placement::group::Group;
+use engine::shard::LocalDrive;
 use raft::state::generation::SAFEGUARD_GENERATION;
 use raft::state::record::{DriveRecord, DriveState};
+use raft::state::topology::{Consent, layout, settings_after};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Admin;
-use crate::cluster::{ErrorCode, RpcResult};
+use super::text::bytes;
+use crate::cluster::{ErrorCode, RpcError, RpcResult};
+use crate::data_dir::drives::FileSystem;
+use crate::jobs::JobError;
 
 /// The request of [`super::api::AddDrive`]. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct AddDriveRequest {
-    /// The absolute path of a directory on the node's machine. It is empty, or holds a drive of the node that is missing.
+    /// The absolute path of a directory on the node's machine. It is empty, or holds a drive of the node that is missing, was
+    /// replaced, or keeps corrupting shards.
     #[prost(string, tag = "1")]
     pub path: String,
     /// The number or the path of the drive that the new one replaces.
     #[prost(string, optional, tag = "2")]
     pub replaces: Option<String>,
+    /// The operator has agreed to the consequences.
+    #[prost(bool, tag = "3")]
+    pub confirmed: bool,
 }
 
 /// The response of [`super::api::AddDrive`]. Field numbers are frozen.
@@ -28,12 +41,15 @@ pub struct AddedDrive {
     /// The drive's number on its node.
     #[prost(uint32, tag = "1")]
     pub number: u32,
-    /// Whether it is new, rather than a missing drive that has returned.
+    /// Whether it is new, rather than a drive that was taken back.
     #[prost(bool, tag = "2")]
     pub is_new: bool,
     /// The drives whose shards now move elsewhere, and that are then removed.
     #[prost(uint32, repeated, tag = "3")]
     pub retired: Vec<u32>,
+    /// What the operator must agree to. Unless it is empty, nothing was changed, and a confirmed request is needed.
+    #[prost(string, tag = "4")]
+    pub question: String,
 }
 
 /// The drives of this node that were not removed.
@@ -57,6 +73,118 @@ fn replaced(drives: &[DriveRecord], text: &str) -> RpcResult<u16> {
     }
 }
 
+/// Says so if objects would take more space once this node has one more drive, on a file system of its own, and the drive with the
+/// number `leaving` is drained.
+fn costlier_profile(admin: &Admin, leaving: Option<u16>) -> Option<String> {
+    let before = admin.peers.cluster.layout();
+    let node = admin.peers.number();
+    let mut members = admin.metadata.members().to_vec();
+    let drives = &mut members.iter_mut().find(|member| member.number == node)?.record.drives;
+    let number = drives.iter().map(|drive| drive.number + 1).max()?;
+    if let Some(old) = drives.iter_mut().find(|drive| Some(drive.number) == leaving.map(u32::from)) {
+        old.set_state(DriveState::Draining);
+    }
+    drives.push(DriveRecord { number, ..DriveRecord::default() });
+    let settings = settings_after(&before, &members, admin.metadata.settings(), Consent::NotAsked);
+    let old = before.profile();
+    let new = layout(&members, &settings).profile();
+    let [was, is] = [old, new].map(|profile| profile.shards() as f64 / f64::from(profile.k));
+    (is > was).then(|| {
+        format!(
+            "The profile changes from {old} to {new}, and the storage overhead from {was:.2}x to {is:.2}x; the new drive's \
+             size may then limit what can be stored. "
+        )
+    })
+}
+
+/// Returns the size of the shards that the records name on a drive of this node, bytes.
+async fn shard_bytes_on(admin: &Admin, number: u16) -> u64 {
+    let id = DriveId::new(admin.peers.number(), number);
+    let mut sum = 0;
+    let add = |group: Group, count| {
+        if group.drives.contains(&id) {
+            sum += group.shard_bytes(count);
+        }
+    };
+    admin.metadata.census().for_each(|_| true, add).await;
+    sum
+}
+
+/// Returns what the operator must agree to before a directory becomes a new drive; `None` if nothing.
+async fn question(
+    admin: &Admin,
+    path: &str,
+    replaces: Option<u16>,
+    drives: &[DriveRecord],
+) -> RpcResult<Option<String>> {
+    let FileSystem { sharer, free_bytes, holds_a_drive } =
+        admin.drive_keeper.inspect(path.into()).await.map_err(refusal)?;
+    if holds_a_drive {
+        return Ok(None);
+    }
+    let moves_out = replaces.is_none() && matches!(drives, [only] if only.number == 0 && !only.is_retired);
+    let leaving = if moves_out { Some(0) } else { replaces };
+    let mut facts = match sharer {
+        Some(sharer) => {
+            format!(
+                "{path} is on the file system of {sharer}, so its disk may not be mounted; one failure would take both. "
+            )
+        }
+        None => costlier_profile(admin, leaving).unwrap_or_default(),
+    };
+    if moves_out {
+        facts += "Unless a --drive names the data directory, all its shards move to the new drive. ";
+    }
+    let room = free_bytes.saturating_sub(RESERVE_BYTES);
+    let needed = match leaving {
+        Some(number) => shard_bytes_on(admin, number).await,
+        None => 0,
+    };
+    if room == 0 {
+        facts += &format!("It has no room for shards: only {} are free. ", bytes(free_bytes));
+    } else if room < needed {
+        facts += &format!("It has room for {}, but the old drive holds {}. ", bytes(room), bytes(needed));
+    }
+    Ok((!facts.is_empty()).then(|| format!("{facts}Use {path} as a drive?")))
+}
+
+/// Takes back a drive that is open, but was replaced or keeps corrupting shards.
+async fn reinstate(
+    admin: &Admin,
+    record: &DriveRecord,
+    drive: LocalDrive,
+    is_confirmed: bool,
+) -> RpcResult<AddedDrive> {
+    let number = record.number;
+    let is_corrupting = drive.disk().is_corrupting();
+    if !record.is_retired && !is_corrupting {
+        return Err(ErrorCode::FailedPrecondition
+            .with(format!("{} is in use already, as drive {number}", record.path)));
+    }
+    if is_corrupting && !drive.disk().history().is_found_clean() {
+        return Err(ErrorCode::FailedPrecondition.with(format!(
+            "drive {number} has kept corrupting shards: mend the cause, and repeat `hamster scrub` until it finds no damage"
+        )));
+    }
+    if is_corrupting && !is_confirmed {
+        let question = format!(
+            "Drive {number} has kept corrupting shards. Is the cause mended, so that it may get shards again?"
+        );
+        return Ok(AddedDrive { question, ..AddedDrive::default() });
+    }
+    if record.is_retired {
+        admin.drive_keeper.reinstate(drive.id().number()).await.map_err(refusal)?;
+    }
+    if is_corrupting {
+        drive.disk().update_history(DriveHistory::pardon);
+    }
+    Ok(AddedDrive { number, ..AddedDrive::default() })
+}
+
+fn refusal(error: JobError) -> RpcError {
+    ErrorCode::FailedPrecondition.with(error.to_string())
+}
+
 pub(super) async fn add(admin: &Admin, request: AddDriveRequest) -> RpcResult<AddedDrive> {
     let path = PathBuf::from(&request.path);
     if !path.is_absolute() {
@@ -69,9 +197,21 @@ pub(super) async fn add(admin: &Admin, request: AddDriveRequest) -> RpcResult<Ad
             .with("a running node can add a drive once all members are upgraded; until then, restart it with --drive"));
     }
     let before = own_drives(admin)?;
-    let replaces = request.replaces.map(|text| replaced(&before, &text)).transpose()?;
-    let added = admin.drive_keeper.add(path, replaces).await;
-    let number = u32::from(added.map_err(|error| ErrorCode::FailedPrecondition.with(error.to_string()))?);
+    let replaces = request.replaces.as_ref().map(|text| replaced(&before, text)).transpose()?;
+    if let Some(record) = before.iter().rfind(|record| Path::new(&record.path) == path && replaces.is_none())
+    {
+        let drive =
+            admin.peers.cluster.local().drive(DriveId::new(admin.peers.number(), record.number as u16));
+        if let Some(drive) = drive.filter(|drive| !drive.shared().is_gone()) {
+            return reinstate(admin, record, drive, request.confirmed).await;
+        }
+    }
+    if !request.confirmed
+        && let Some(question) = question(admin, &request.path, replaces, &before).await?
+    {
+        return Ok(AddedDrive { question, ..AddedDrive::default() });
+    }
+    let number = u32::from(admin.drive_keeper.add(path, replaces).await.map_err(refusal)?);
     let after = own_drives(admin)?;
     let was_retired = |old: &&DriveRecord| {
         !old.is_retired && after.iter().find(|new| new.number == old.number).is_none_or(|new| new.is_retired)
@@ -80,5 +220,6 @@ pub(super) async fn add(admin: &Admin, request: AddDriveRequest) -> RpcResult<Ad
         number,
         is_new: before.iter().all(|drive| drive.number != number),
         retired: before.iter().filter(was_retired).map(|drive| drive.number).collect(),
+        question: String::new(),
     })
 }

@@ -9,7 +9,7 @@ use engine::placement::DriveId;
 use super::Admin;
 use super::status::{self, Health, Severity, Status, json_name};
 use crate::limits::REPORT_INTERVAL;
-use crate::telemetry::metrics::ClusterStats;
+use crate::telemetry::metrics::{ClusterStats, DriveStats};
 
 /// For this long after the start, the verdict is not logged: the links and the drives' checks are not complete yet.
 const START_GRACE: Duration = Duration::from_secs(5);
@@ -39,6 +39,33 @@ pub async fn run(admin: Admin) {
     }
 }
 
+fn drive_stats(drive: &status::Drive) -> DriveStats {
+    let counts = drive.counts.unwrap_or_default();
+    let mut history = engine::io::DriveHistory::default();
+    history.read_errors = counts.read_errors;
+    history.write_errors = counts.write_errors;
+    history.corrupt_shards = counts.corrupt_shards;
+    history.slow_operations = counts.slow_operations;
+    history.hangs = counts.hangs;
+    DriveStats {
+        number: drive.number,
+        path: drive.path.clone(),
+        device: drive.device.clone(),
+        serial: drive.serial.clone(),
+        state: json_name(drive.state()),
+        has_fault: drive.fault.is_some(),
+        is_slow: drive.slow,
+        is_unstable: drive.unstable,
+        is_corrupting: drive.corrupting,
+        used_bytes: drive.used_bytes,
+        free_bytes: drive.free_bytes,
+        room_bytes: drive.room_bytes,
+        history,
+        read_latency_us: counts.read_latency_us,
+        write_latency_us: counts.write_latency_us,
+    }
+}
+
 fn stats(status: &Status) -> ClusterStats {
     let mut checks = BTreeMap::new();
     for check in &status.health.checks {
@@ -46,7 +73,7 @@ fn stats(status: &Status) -> ClusterStats {
         checks.entry(check.name.clone()).or_insert(check.status);
     }
     let own = status.members.iter().filter(|member| member.number == status.number);
-    let drives = own.flat_map(|member| &member.drives).cloned();
+    let drives = own.flat_map(|member| &member.drives).map(drive_stats);
     ClusterStats {
         health: status.health.status,
         checks,

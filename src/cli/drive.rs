@@ -15,11 +15,14 @@ pub struct Flags {
     remote: Remote,
     #[command(subcommand)]
     action: Action,
+    /// Do not ask, even if the directory shares its file system or is too small, objects take more space, or shards leave the data directory
+    #[arg(long, global = true)]
+    yes: bool,
 }
 
 #[derive(clap::Subcommand)]
 enum Action {
-    /// Make an empty directory a drive, or take back a missing drive at another path
+    /// Make an empty directory a drive, or take back a drive that has moved, was replaced or kept corrupting
     Add {
         /// The directory
         path: PathBuf,
@@ -36,10 +39,10 @@ enum Action {
 }
 
 /// Runs an action.
-pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
+pub fn run(Flags { remote, action, yes }: Flags, out: Out<'_>) -> Result<()> {
     match action {
-        Action::Add { path } => add(&remote, &path, None, out),
-        Action::Replace { old, path } => add(&remote, &path, Some(old), out),
+        Action::Add { path } => add(&remote, &path, None, yes, out),
+        Action::Replace { old, path } => add(&remote, &path, Some(old), yes, out),
         Action::List => {
             let status = remote.call::<GetStatus>(&StatusRequest { local_only: true })?;
             let own = status.members.iter().find(|member| member.number == status.number);
@@ -49,11 +52,16 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
     }
 }
 
-fn add(remote: &Remote, path: &Path, replaces: Option<String>, out: Out<'_>) -> Result<()> {
+fn add(remote: &Remote, path: &Path, replaces: Option<String>, yes: bool, out: Out<'_>) -> Result<()> {
     let absolute = std::path::absolute(path).ok().and_then(|path| path.into_os_string().into_string().ok());
     let path =
         absolute.ok_or_else(|| Error::usage(format!("{} is no valid path in UTF-8", path.display())))?;
-    let added = remote.call::<AddDrive>(&AddDriveRequest { path: path.clone(), replaces })?;
+    let request = AddDriveRequest { path: path.clone(), replaces, confirmed: yes };
+    let mut added = remote.call::<AddDrive>(&request)?;
+    if !added.question.is_empty() {
+        remote.confirm(out, &added, &added.question, yes)?;
+        added = remote.call::<AddDrive>(&AddDriveRequest { confirmed: true, ..request })?;
+    }
     let mut text = if added.is_new {
         format!("{path} is drive {}; shards move to it in the background\n", added.number)
     } else {
@@ -61,7 +69,7 @@ fn add(remote: &Remote, path: &Path, replaces: Option<String>, out: Out<'_>) -> 
     };
     for number in &added.retired {
         text.push_str(&format!(
-            "drive {number} is drained, and disappears from `hamster drive list` once it is empty\n"
+            "drive {number} is drained, and disappears from `hamster drive list` once it is empty; then leave out its --drive\n"
         ));
     }
     remote.print(out, &added, &text)

@@ -20,17 +20,20 @@ use raft::state::generation::SAFEGUARD_GENERATION;
 use raft::state::record::{DriveRecord, DriveState};
 
 use super::{Context, Job, JobError, Next, backoff, blocking};
-use crate::node::drives::{DriveSource, FoundDrive};
+use crate::data_dir::drives::{DriveSource, FileSystem, FoundDrive};
 use crate::telemetry::metrics::JobProgress;
 
 /// The time within which a directory must be examined and made a drive. Each of those steps has a shorter limit of its own.
-const SOURCE_TIMEOUT: Duration = Duration::from_secs(60);
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(120);
 /// After this long, another thread looks into a directory that hangs.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// A removed drive is closed after this long, even if downloads still read the old copies of its shards.
 const PIN_TIMEOUT: Duration = Duration::from_secs(600);
 /// The longest pause before a drive is taken back that keeps going missing. One that has worked for as long starts afresh.
 const RETURN_BACKOFF_MAX: Duration = Duration::from_secs(600);
+
+/// How often one drive is taken back by itself. Each time uses up a slot, which another drive may need.
+const RETURNS_MAX: u32 = 32;
 
 /// The job, and the handle with which admin operations add drives. It stays on core 0.
 #[derive(Clone)]
@@ -60,6 +63,8 @@ struct Absence {
     /// How often it was taken back lately, and when last.
     returns: u32,
     returned_at: Instant,
+    /// How often it was opened again since the node's start.
+    openings: u32,
     /// When it was first seen as removed.
     removed_at: Option<Instant>,
 }
@@ -67,8 +72,13 @@ struct Absence {
 impl DriveKeeper {
     /// Creates the job.
     pub fn new(context: Context, source: Arc<dyn DriveSource>, sizes: Sizes) -> DriveKeeper {
-        let state =
-            State { changing: Semaphore::new(1), drives: RefCell::default(), unreported: RefCell::default() };
+        // Until the upgrade is complete, the metadata drops the file systems that a start reports.
+        let is_incomplete = |records: &Vec<DriveRecord>| {
+            context.metadata.generation() < SAFEGUARD_GENERATION
+                && records.iter().any(|it| it.file_system != 0)
+        };
+        let unreported = RefCell::new(Some(source.initial_records()).filter(is_incomplete));
+        let state = State { changing: Semaphore::new(1), drives: RefCell::default(), unreported };
         DriveKeeper { context, source, sizes, state: Rc::new(state) }
     }
 
@@ -90,6 +100,31 @@ impl DriveKeeper {
         held.map(|drive| drive.id().number()).collect()
     }
 
+    /// See [`DriveSource::inspect`].
+    ///
+    /// # Errors
+    /// The directory does not exist or does not respond.
+    pub async fn inspect(&self, path: PathBuf) -> Result<FileSystem, JobError> {
+        let source = self.source.clone();
+        blocking(SOURCE_TIMEOUT, move || source.inspect(&path)).await
+    }
+
+    /// Ends the retirement of a drive. It goes on if the caller stops waiting.
+    ///
+    /// # Errors
+    /// Those of [`DriveSource::reinstate`]; or the change is not reported yet.
+    pub async fn reinstate(&self, number: u16) -> Result<(), JobError> {
+        let keeper = self.clone();
+        let task = spawn(async move {
+            let _changing = keeper.state.changing.acquire(1).await;
+            let source = keeper.source.clone();
+            let records = blocking(SOURCE_TIMEOUT, move || source.reinstate(number)).await?;
+            keeper.state.unreported.replace(Some(records));
+            keeper.report().await
+        });
+        task.await.ok_or("the node is stopping")?
+    }
+
     /// Makes a directory a drive of this node, and returns its number. It goes on if the caller stops waiting.
     ///
     /// # Errors
@@ -98,6 +133,7 @@ impl DriveKeeper {
         let keeper = self.clone();
         let task = spawn(async move {
             let _changing = keeper.state.changing.acquire(1).await;
+            keeper.context.bytes.node_drives().check_free_slot()?;
             let source = keeper.source.clone();
             let in_use = keeper.in_use();
             let removed = keeper.removed();
@@ -124,7 +160,10 @@ impl DriveKeeper {
             config.disk.update_history(|new| *new = history);
         }
         let drive = bytes.open_drive(config, self.sizes).await?;
-        self.with_absence(&drive, |absence| absence.is_released = false);
+        self.with_absence(&drive, |absence| {
+            absence.is_released = false;
+            absence.openings += 1;
+        });
         if !records.is_empty() {
             self.state.unreported.replace(Some(records));
         }
@@ -218,6 +257,10 @@ impl DriveKeeper {
             absence.returns = if has_worked { 1 } else { absence.returns + 1 };
             absence.returned_at = now();
         });
+        if self.with_absence(drive, |absence| absence.openings >= RETURNS_MAX) {
+            return Err("it keeps going missing: replace it, or take it back with `hamster drive add`".into());
+        }
+        self.context.bytes.node_drives().check_free_slot()?;
         let source = self.source.clone();
         let in_use = self.in_use();
         let removed = self.removed();

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use engine::blob::{RateLimiter, Verdict, verify_shard};
 use engine::drives::UnconfirmedShard;
-use engine::io::{Instant, Integrity, now, spawn, unix_ms};
+use engine::io::{DiskFault, Instant, Integrity, now, spawn, unix_ms};
 use engine::placement::group::BlobCount;
 use engine::placement::{DriveId, PARTITIONS, Partition};
 use engine::shard::LocalDrive;
@@ -33,6 +33,9 @@ const SLOWEST_RATE: u64 = 4 << 20;
 /// How often the position is saved: in a requested pass, whose progress an operator watches, and in a continuous pass.
 const SAVE_INTERVALS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(30)];
 
+/// The pass waits this long for a drive that hangs or fails, before it skips its shards. Skipping is as fast as reading the index.
+const FAULT_GRACE: Duration = Duration::from_secs(30);
+
 /// The scrub job.
 pub struct Scrub {
     context: Context,
@@ -48,12 +51,15 @@ pub struct Scrub {
     begun: u64,
     /// The drives that began their pass again because of a burst of corrupt shards.
     hurried: BTreeSet<DriveId>,
+    /// Since when each drive with a fault has had it.
+    faulty_since: BTreeMap<DriveId, Instant>,
 }
 
 /// The current pass on one drive.
 struct DrivePass {
     number: u64,
-    /// The drive's count of corrupt shards at the start; `None` if a part of the pass was skipped, or came before a restart.
+    /// The drive's count of corrupt shards at the start; `None` if the pass has met damage or skipped a shard, or began before a
+    /// restart.
     corrupt_before: Option<u64>,
 }
 
@@ -109,6 +115,7 @@ impl Scrub {
             passes: BTreeMap::new(),
             begun: 0,
             hurried: BTreeSet::new(),
+            faulty_since: BTreeMap::new(),
         }
     }
 
@@ -139,10 +146,20 @@ impl Scrub {
         record.drive_cursors = cursors;
     }
 
+    /// Whether a drive has a fault that may soon be over.
+    fn is_awaited(&mut self, drive: &LocalDrive) -> bool {
+        if drive.disk().fault().is_none_or(|fault| fault == DiskFault::Missing) {
+            self.faulty_since.remove(&drive.id());
+            return false;
+        }
+        self.faulty_since.entry(drive.id()).or_insert_with(now).elapsed() < FAULT_GRACE
+    }
+
     /// Starts a step on a drive if one is due. Returns whether the drive has shards to read before the partition `end`.
     fn start_step(&mut self, record: &mut ScrubRecord, drive: LocalDrive, mut end: Partition) -> bool {
         let id = drive.id();
         let history = drive.disk().history();
+        let is_awaited = self.is_awaited(&drive);
         if history.integrity() != Integrity::Suspect || drive.disk().fault().is_some() {
             self.hurried.remove(&id);
         } else if !is_requested(record) || key::partition_in_index(cursor_of(record, id)) >= PARTITIONS {
@@ -157,7 +174,7 @@ impl Scrub {
         if key::partition_in_index(&cursor) >= end {
             return false;
         }
-        if self.lanes.is_ready(id) {
+        if self.lanes.is_ready(id) && !is_awaited {
             let pass = self.passes.entry(id).or_insert_with(|| {
                 self.begun += 1;
                 DrivePass {
@@ -175,7 +192,7 @@ impl Scrub {
     /// Records the result of a step.
     fn end_step(&mut self, record: &mut ScrubRecord, id: DriveId, step: Advance) {
         let Some(pass) = self.passes.get_mut(&id).filter(|pass| pass.number == step.pass) else { return };
-        if step.found.skipped > 0 {
+        if step.found.skipped + step.found.damaged > 0 {
             pass.corrupt_before = None;
         }
         let is_complete = key::partition_in_index(&step.cursor) >= PARTITIONS;
@@ -183,7 +200,7 @@ impl Scrub {
             self.context.bytes.drive(id).filter(|drive| is_complete && drive.disk().fault().is_none())
         {
             drive.disk().update_history(|history| {
-                history.end_scrub(pass.corrupt_before == Some(history.corrupt_shards), is_requested(record));
+                history.end_scrub(pass.corrupt_before == Some(history.corrupt_shards));
             });
             self.hurried.remove(&id);
         }
@@ -267,10 +284,11 @@ impl DriveReader {
     /// Continues the pass for about a second, up to the partition `end`.
     async fn advance(self, mut step: Advance, end: Partition) -> Result<Advance, JobError> {
         let began = now();
+        let fault = self.drive.disk().fault();
         let start = step.cursor.clone().max(key::index_of_partition(0));
         let (entries, next) = self.context.metadata.entries_on(self.drive.id(), start, end).await?;
         for (number, some) in entries.chunks(SCRUB_CONCURRENCY).enumerate() {
-            if number > 0 && began.elapsed() > JOB_POLL_INTERVAL {
+            if number > 0 && (began.elapsed() > JOB_POLL_INTERVAL || self.drive.disk().fault() != fault) {
                 return Ok(step);
             }
             let tasks: Vec<_> = some.iter().map(|entry| spawn(self.clone().verify(entry.clone()))).collect();

@@ -4,7 +4,9 @@
 //! A damaged shard stays in its record, so that its good blocks can still be used. If it is found intact again, as after its
 //! file was restored, the mark is removed.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::sync::Arc;
 
 use engine::blob::{Verdict, verify_shard};
@@ -12,6 +14,7 @@ use engine::drives::UnconfirmedShard;
 use engine::io::{DriveHistory, spawn};
 use engine::placement::DriveId;
 use engine::placement::group::BlobCount;
+use engine::shard::DISK_STALLED;
 use raft::state::command::Outcome;
 use raft::state::record::BlobRecord;
 
@@ -23,10 +26,25 @@ use crate::telemetry::metrics::JobProgress;
 /// How often a shard is verified again because its record changed meanwhile.
 const ATTEMPTS: usize = 8;
 
+/// A shard counts as damaged after this many verifications in which its drive hung. A disk can retry a bad sector for minutes.
+const STALLS_MAX: u32 = 3;
+
+/// For each suspect that has stalled, the verifications of it alone that began while its drive worked, and ended because it hung.
+type Stalls = Rc<RefCell<BTreeMap<UnconfirmedShard, u32>>>;
+
 impl Context {
     /// Verifies a shard, and commits the result if it differs from the record. Returns whether the shard is damaged; false
     /// if no record names it.
     pub(super) async fn verify(&self, shard: UnconfirmedShard) -> Result<bool, JobError> {
+        self.verify_or_condemn(shard, false).await
+    }
+
+    /// Like [`Context::verify`]. If the shard `keeps_stalling`, it counts as damaged without being read again.
+    async fn verify_or_condemn(
+        &self,
+        shard: UnconfirmedShard,
+        keeps_stalling: bool,
+    ) -> Result<bool, JobError> {
         for _ in 0..ATTEMPTS {
             let Some((row, old)) = self.metadata.find_blob(shard.partition, shard.data_id).await? else {
                 return Ok(false);
@@ -34,7 +52,12 @@ impl Context {
             let found = (0..).zip(old.shards()).find(|(_, address)| address.drive == shard.drive);
             let (Some((index, address)), Some(blob)) = (found, old.to_ref()) else { return Ok(false) };
             let holder = self.cluster.holders([address].into_iter()).remove(0);
-            let verdict = verify_shard(&self.bytes, &holder, blob, index, None).await?;
+            engine::reach!("shard-keeps-stalling", keeps_stalling);
+            let verdict = if keeps_stalling {
+                Verdict::Damaged(DISK_STALLED)
+            } else {
+                verify_shard(&self.bytes, &holder, blob, index, None).await?
+            };
             let is_damaged = matches!(verdict, Verdict::Damaged(_));
             if is_damaged == address.is_damaged {
                 return Ok(is_damaged);
@@ -95,12 +118,13 @@ pub struct Verify {
     lanes: Lanes<()>,
     /// The last suspect of each drive that was tried. One whose state stays unknown has its next turn after all others.
     tried: BTreeMap<DriveId, UnconfirmedShard>,
+    stalls: Stalls,
 }
 
 impl Verify {
     /// Creates the job.
     pub fn new(context: Context) -> Verify {
-        Verify { context, lanes: Lanes::new(), tried: BTreeMap::new() }
+        Verify { context, lanes: Lanes::new(), tried: BTreeMap::new(), stalls: Stalls::default() }
     }
 }
 
@@ -108,14 +132,26 @@ impl Verify {
 async fn settle(
     context: Context,
     shards: Vec<UnconfirmedShard>,
+    stalls: Stalls,
     progress: Arc<JobProgress>,
 ) -> Result<(), JobError> {
     // The reader may have seen a record that this node has not applied yet.
     context.metadata.read_barrier().await?;
-    let results = context.verify_all(&shards).await;
-    for (shard, _) in shards.iter().zip(&results).filter(|(_, result)| result.is_ok()) {
-        context.bytes.node_drives().suspects.remove(shard);
-        progress.add(BlobCount::one(0));
+    let mut results = context.verify_all(&shards).await;
+    for (shard, result) in shards.iter().zip(&mut results) {
+        if result.as_ref().is_err_and(|error| error.downcast_ref() == Some(&DISK_STALLED)) {
+            // In a batch, the read may only have queued behind another.
+            let count = stalls.borrow().get(shard).unwrap_or(&0) + u32::from(shards.len() == 1);
+            stalls.borrow_mut().insert(*shard, count);
+            if count >= STALLS_MAX {
+                *result = context.verify_or_condemn(*shard, true).await;
+            }
+        }
+        if result.is_ok() {
+            stalls.borrow_mut().remove(shard);
+            context.bytes.node_drives().suspects.remove(shard);
+            progress.add(BlobCount::one(0));
+        }
     }
     results.into_iter().reduce(Result::or).map_or(Ok(()), |result| result.map(drop))
 }
@@ -131,11 +167,17 @@ impl Job for Verify {
         let _busy = progress.busy();
         // A faulty drive cannot tell which of its shards are damaged, so its suspects wait until it works.
         for drive in drives.all().filter(|drive| drive.disk.fault().is_none()) {
-            let shards =
+            let mut shards =
                 drives.suspects.next(drive.id, self.tried.get(&drive.id).copied(), VERIFY_CONCURRENCY);
+            if shards.iter().any(|shard| self.stalls.borrow().contains_key(shard)) {
+                shards.truncate(1);
+            }
             if let Some(last) = shards.last().filter(|_| self.lanes.is_ready(drive.id)) {
                 self.tried.insert(drive.id, *last);
-                self.lanes.start(drive.id, settle(self.context.clone(), shards, progress.clone()));
+                self.lanes.start(
+                    drive.id,
+                    settle(self.context.clone(), shards, self.stalls.clone(), progress.clone()),
+                );
             }
         }
         let next = if self.lanes.is_running() { Next::Continue } else { Next::Wait };

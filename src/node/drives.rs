@@ -12,66 +12,12 @@ use raft::state::read;
 use raft::state::record::{DriveRecord, DriveState};
 
 use super::Plan;
-use crate::data_dir::drives::{DRIVES_MAX, Drive, Drives, MARKER_FILE, Request, device};
+use crate::data_dir::drives::{
+    DRIVES_MAX, Drive, DriveNotes, DriveSource, Drives, FileSystem, FoundDrive, MARKER_FILE, Request, device,
+    device_and_free_bytes, with_deadline,
+};
 use crate::data_dir::{DataDir, files};
 use crate::error::{Error, Result};
-
-/// A drive that is ready to be opened by the cores.
-pub struct FoundDrive {
-    /// The drive.
-    pub config: DriveConfig,
-    /// The records of all drives of the node, for the metadata.
-    pub records: Vec<DriveRecord>,
-}
-
-/// What `status` says of a node's directories.
-#[derive(Clone, Default)]
-pub struct DriveNotes {
-    /// A sentence for each file system that several drives share.
-    pub shared_file_systems: Vec<String>,
-    /// A sentence for each `--drive` that is not used and is no missing drive either.
-    pub skipped: Vec<String>,
-}
-
-/// Where a running node finds its drives. The simulator has another than the host's file system.
-///
-/// `in_use` has the numbers of the drives that are open, and `removed` those that the metadata shows as removed.
-pub trait DriveSource: Send + Sync {
-    /// Whether a missing drive is at its path again. It blocks for as long as that hangs, and holds up no other call.
-    fn is_mounted(&self, _old: &DriveConfig) -> bool {
-        false
-    }
-
-    /// Returns a missing drive that [is mounted](DriveSource::is_mounted).
-    ///
-    /// # Errors
-    /// Those of [`DriveSource::add`].
-    fn find_again(&self, old: &DriveConfig, in_use: &[u16], removed: &[u32]) -> Result<FoundDrive> {
-        self.add(old.disk.path(), None, in_use, removed)
-    }
-
-    /// Makes an empty directory a new drive, or finds a missing drive in it. That is durable on return.
-    ///
-    /// # Errors
-    /// The directory cannot be used, or is not new although it `replaces` a drive.
-    fn add(
-        &self,
-        _path: &Path,
-        _replaces: Option<u16>,
-        _in_use: &[u16],
-        _removed: &[u32],
-    ) -> Result<FoundDrive> {
-        Err(Error::refused("this node cannot add drives"))
-    }
-
-    /// Lets go of the directory of a drive that is closed.
-    fn release(&self, _number: u16, _is_removed: bool) {}
-
-    /// Returns the notes. It does not block.
-    fn notes(&self) -> DriveNotes {
-        DriveNotes::default()
-    }
-}
 
 /// The source of a node that has not opened its drives yet.
 pub struct NoDrives;
@@ -91,6 +37,7 @@ struct HostDrives {
     data: Arc<DataDir>,
     node: Vec<u8>,
     cores: u16,
+    initial_records: Vec<DriveRecord>,
     /// Held for the whole of each operation. It owns the locks of the directories.
     drives: Mutex<Drives>,
     notes: Mutex<DriveNotes>,
@@ -145,6 +92,7 @@ pub(super) fn open(
         data: data.clone(),
         node: record.node.clone(),
         cores,
+        initial_records: open.records.clone(),
         drives: Mutex::new(drives),
         notes: Mutex::new(notes),
     });
@@ -202,6 +150,10 @@ impl DriveSource for HostDrives {
         if drives.all.len() >= DRIVES_MAX && !drives.all.iter().any(|drive| drive.path == path) {
             return Err(Error::usage(format!("a node can have at most {DRIVES_MAX} drives")));
         }
+        // An earlier call may have locked a directory after its caller had given up.
+        for drive in drives.all.iter_mut().filter(|drive| !in_use.contains(&drive.number)) {
+            drive.lock = None;
+        }
         let paths = &[path.to_owned()];
         let request =
             Request { node: &self.node, cores: self.cores, paths, replaces: replaces.as_slice(), removed };
@@ -223,10 +175,44 @@ impl DriveSource for HostDrives {
         Ok(FoundDrive { config, records: records(&drives) })
     }
 
+    fn inspect(&self, path: &Path) -> Result<FileSystem> {
+        let (device, free_bytes) = device_and_free_bytes(path)
+            .map_err(|cause| Error::refused(format!("cannot use {}: {cause}", path.display())))?;
+        let is_sharer = |drive: &&Drive| drive.device == Some(device) && drive.marker.is_some();
+        let mut sharer =
+            lock(&self.drives).all.iter().find(is_sharer).map(|drive| format!("drive {}", drive.number));
+        for (path, name) in [(self.data.path(), "the data directory"), (Path::new("/"), "the root directory")]
+        {
+            if sharer.is_none() && device_and_free_bytes(path).is_ok_and(|(other, _)| other == device) {
+                sharer = Some(name.to_owned());
+            }
+        }
+        let holds_a_drive = with_deadline(path, |path| Ok(path.join(MARKER_FILE).exists())) == Ok(true);
+        Ok(FileSystem { sharer, free_bytes, holds_a_drive })
+    }
+
+    fn reinstate(&self, number: u16) -> Result<Vec<DriveRecord>> {
+        let mut drives = lock(&self.drives);
+        self.data.reinstate_drive(number)?;
+        for drive in drives.all.iter_mut().filter(|drive| drive.number == number) {
+            drive.is_retired = false;
+        }
+        self.update_notes(&drives);
+        Ok(records(&drives))
+    }
+
+    fn initial_records(&self) -> Vec<DriveRecord> {
+        self.initial_records.clone()
+    }
+
     fn release(&self, number: u16, is_removed: bool) {
         let mut drives = lock(&self.drives);
         let Some(at) = drives.all.iter().position(|drive| drive.number == number) else { return };
-        drives.all[at].lock = None;
+        let drive = &mut drives.all[at];
+        drive.lock = None;
+        // Another disk may get the same device number.
+        drive.device = None;
+        drive.size = Err("it is closed".to_owned());
         if is_removed && drives.all.remove(at).marker.is_none() {
             self.data.remove_stores();
         }
@@ -241,17 +227,20 @@ impl DriveSource for HostDrives {
 /// Creates the directories of a drive's stores, inaccessible to other users. One that was lost is created again and filled by
 /// repair, unless the drive has the only copy of all data.
 fn create_stores(drive: &Drive, has_served: bool, is_only_copy: bool) -> std::result::Result<(), String> {
-    let mut is_changed = !has_served;
-    for path in store_paths(&drive.path, drive.stores) {
-        if has_served && !path.exists() {
-            if is_only_copy {
-                return Err(format!("{} is missing: {}", path.display(), raft::RESTORE_ADVICE));
+    let stores = drive.stores;
+    with_deadline(&drive.path, move |directory| {
+        let mut is_changed = !has_served;
+        for path in store_paths(directory, stores) {
+            if has_served && !path.exists() {
+                if is_only_copy {
+                    return Err(format!("{} is missing: {}", path.display(), raft::RESTORE_ADVICE));
+                }
+                is_changed = true;
+                tracing::error!("{} is missing; repair rebuilds its shards where it can", path.display());
             }
-            is_changed = true;
-            tracing::error!("{} is missing; repair rebuilds its shards where it can", path.display());
+            files::restrict_dir(&path).map_err(|error| error.to_string())?;
         }
-        files::restrict_dir(&path).map_err(|error| error.to_string())?;
-    }
-    // A read-only file system may refuse even a sync that has nothing to write.
-    if is_changed { files::sync_dir(&drive.path).map_err(|error| error.to_string()) } else { Ok(()) }
+        // A read-only file system may refuse even a sync that has nothing to write.
+        if is_changed { files::sync_dir(directory).map_err(|error| error.to_string()) } else { Ok(()) }
+    })
 }

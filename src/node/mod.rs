@@ -80,7 +80,7 @@ pub struct Plan {
     /// Buckets to create unless they exist.
     pub buckets: Vec<String>,
     /// Finds drives while the node runs.
-    pub drive_source: Arc<dyn drives::DriveSource>,
+    pub drive_source: Arc<dyn crate::data_dir::drives::DriveSource>,
     /// Called once, when the node serves on all of its ports.
     pub ready: Mutex<Option<Ready>>,
 }

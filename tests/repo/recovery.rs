@@ -13,7 +13,7 @@ const TABLES: [(char, &str); 8] = [
     ('L', "raft/consensus/wal/recovery.rs"),
     ('T', "raft/consensus/reconcile.rs"),
     ('D', "src/data_dir/mod.rs"),
-    ('V', "src/data_dir/drives/mod.rs"),
+    ('V', "src/data_dir/drives/matcher.rs"),
     ('R', "src/data_dir/replaced.rs"),
     ('I', "src/identity/mod.rs"),
 ];

@@ -10,6 +10,7 @@ use crate::crypto::{DataKey, WrappingKey};
 use crate::hash::Plan;
 use crate::io::DiskFault;
 use crate::limits::{BLOCK_PAYLOAD_BYTES, BODY_BUDGET_BYTES};
+use crate::shard::LocalDrive;
 use crate::shard::harness::{directory, drives_in, fill, flip, keep, open, pattern};
 use crate::shard::mesh_inits;
 
@@ -30,7 +31,7 @@ pub(crate) async fn rebuild(
     drive: &LocalDrive,
 ) -> Result<(Holder, u64)> {
     let (stored_as, read) = (new_id(), Rc::new(Cell::new(0)));
-    let (target, counter) = (Target { index, drive: drive.clone(), stored_as }, read.clone());
+    let (target, counter) = (Target { index, drive: Drive::Local(drive.clone()), stored_as }, read.clone());
     let on_read = Rc::new(move |bytes| counter.set(counter.get() + bytes as u64));
     rebuild_shard(bytes, shards, blob, target, &RateLimiter::new(u64::MAX), on_read).await?.keep();
     Ok((Holder { stored_as: Some(stored_as), ..Drive::Local(drive.clone()).into() }, read.get()))
@@ -267,7 +268,7 @@ fn a_new_shard_that_is_not_kept_is_deleted_and_the_old_one_is_not() {
         let stored = Stored::write(&bytes, (1, 1), 1_000_000, false).await;
         let (drive, stored_as) = (bytes.first_drive(), new_id());
         let (target, limiter) =
-            (Target { index: 0, drive: drive.clone(), stored_as }, RateLimiter::new(u64::MAX));
+            (Target { index: 0, drive: Drive::Local(drive.clone()), stored_as }, RateLimiter::new(u64::MAX));
         let new = rebuild_shard(&bytes, &stored.shards, stored.blob, target, &limiter, Rc::new(drop)).await;
         assert!(drive.locate(PARTITION, stored_as, 0, Hold::All).await.is_ok());
         new.expect("copied").discard().await;

@@ -455,6 +455,7 @@ impl BlobWriter {
     /// Skips a shard that cannot be written, if enough other shards remain.
     fn skip_shard(&mut self, shard: usize, error: Error) -> Result<()> {
         log_failed_shard(&error);
+        self.placement.note_failure(self.placement.drives()[shard].id(), &error);
         let lost = self.lost | 1 << shard;
         if self.shards.len() - (lost.count_ones() as usize) < write_quorum(self.profile()) {
             return Err(failure_of_shard(error, self.shards.len()));
@@ -581,12 +582,8 @@ impl BlobWriter {
                 let blob = self.blob;
                 io::spawn(async move { shard?.finish(blob).await })
             };
-            let durable = all_durable(
-                profile,
-                &self.placement.drive_ids(profile),
-                written.into_iter().map(finish).collect(),
-            )
-            .await;
+            let durable =
+                all_durable(&self.placement, profile, written.into_iter().map(finish).collect()).await;
             if let Some(hurry) = hurry {
                 hurry.flush();
             }

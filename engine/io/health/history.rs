@@ -3,6 +3,10 @@
 //! One bad region can cost hundreds of shards, so a count alone does not condemn a drive. A burst of corrupt shards has it
 //! scrubbed at once, which finds all that were damaged by then. Only a further burst shows that the drive goes on corrupting.
 
+use crate::io::unix_ms;
+
+/// For this long after a clean scrub, an operator may take a corrupting drive back: one day, in milliseconds.
+const CLEAN_SCRUB_VALID_MS: u64 = 24 * 3600 * 1000;
 /// This many corrupt shards are a burst.
 const BURST_SHARDS: u64 = 10;
 
@@ -30,6 +34,9 @@ pub struct DriveHistory {
     /// Whether a burst was followed by a complete scrub, and no later scrub has found the drive clean.
     #[prost(bool, tag = "7")]
     had_burst: bool,
+    /// When a scrub of the corrupting drive ended without a finding, milliseconds since 1970; 0 if a corrupt shard was found since.
+    #[prost(uint64, tag = "8")]
+    found_clean_ms: u64,
 }
 
 /// How far a drive can be trusted to return what it was given.
@@ -50,6 +57,7 @@ impl DriveHistory {
     pub fn add_corrupt_shard(&mut self) {
         self.corrupt_shards += 1;
         self.recent_corrupt_shards += 1;
+        self.found_clean_ms = 0;
     }
 
     /// Returns the drive's integrity.
@@ -62,15 +70,27 @@ impl DriveHistory {
         }
     }
 
-    /// Records that a scrub has read the whole drive. `is_clean` tells that no corrupt shard was found meanwhile, and
-    /// `is_requested` that an operator has asked for the scrub.
-    pub fn end_scrub(&mut self, is_clean: bool, is_requested: bool) {
+    /// Records that a scrub has read the whole drive. `is_clean` tells that it has found no damage.
+    pub fn end_scrub(&mut self, is_clean: bool) {
         match self.integrity() {
             // A drained drive is always clean, so only an operator can give it another chance.
-            Integrity::Corrupting if !(is_clean && is_requested) => return,
-            Integrity::Suspect | Integrity::Corrupting => self.had_burst = true,
+            Integrity::Corrupting => {
+                self.found_clean_ms = if is_clean { unix_ms() } else { 0 };
+                return;
+            }
+            Integrity::Suspect => self.had_burst = true,
             Integrity::Sound | Integrity::Scarred => self.had_burst &= !is_clean,
         }
+        self.recent_corrupt_shards = 0;
+    }
+
+    /// Whether a recent scrub has found the shards of a corrupting drive intact. Mending its cause does not mend them.
+    pub fn is_found_clean(&self) -> bool {
+        unix_ms().saturating_sub(self.found_clean_ms) < CLEAN_SCRUB_VALID_MS
+    }
+
+    /// Gives a corrupting drive another chance. One more burst condemns it again.
+    pub fn pardon(&mut self) {
         self.recent_corrupt_shards = 0;
     }
 }
@@ -89,22 +109,21 @@ mod tests {
         let mut history = DriveHistory::default();
         assert_eq!(corrupt(&mut history, BURST_SHARDS - 1), Integrity::Sound);
         assert_eq!(corrupt(&mut history, 1000), Integrity::Suspect);
-        history.end_scrub(false, false);
+        history.end_scrub(false);
         assert_eq!(history.integrity(), Integrity::Scarred);
-        history.end_scrub(true, false);
+        history.end_scrub(true);
         assert_eq!((history.integrity(), history.corrupt_shards), (Integrity::Sound, 1009));
     }
 
     #[test]
-    fn a_second_burst_lasts_until_an_operator_asks_for_a_scrub_that_is_clean() {
+    fn a_second_burst_lasts_until_an_operator_takes_the_drive_back() {
         let mut history = DriveHistory::default();
         corrupt(&mut history, BURST_SHARDS);
-        history.end_scrub(false, true);
+        history.end_scrub(false);
         assert_eq!(corrupt(&mut history, BURST_SHARDS), Integrity::Corrupting);
-        history.end_scrub(false, true);
-        history.end_scrub(true, false);
+        history.end_scrub(true);
         assert_eq!(history.integrity(), Integrity::Corrupting);
-        history.end_scrub(true, true);
+        history.pardon();
         assert_eq!(history.integrity(), Integrity::Scarred);
         assert_eq!(corrupt(&mut history, BURST_SHARDS), Integrity::Corrupting);
     }

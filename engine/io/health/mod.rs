@@ -7,7 +7,7 @@
 mod detector;
 mod history;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -26,6 +26,8 @@ pub const PROBE_FILE: &str = "probe";
 /// The offset in [`PROBE_FILE`] of the probe count, which is followed by its complement.
 const COUNT_OFFSET: usize = 8;
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// The longest wait for the next probe.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(15);
 /// A probe is slow if it takes this long. A hard disk with a full queue needs about a third of it.
 const SLOW_PROBE: Duration = Duration::from_millis(500);
 /// This many probes in a row make a disk slow, and as many fast ones end that.
@@ -148,6 +150,8 @@ pub(super) struct Health {
     stores: OnceLock<Vec<PathBuf>>,
     /// The last probe count that is durable on this disk.
     probe_count: AtomicU64,
+    /// The [`Instant`] at which the last probe began that found no fault.
+    good_probe_began: AtomicU64,
 }
 
 /// Returns the probe count in the contents of a [`PROBE_FILE`]; `None` if it has none or is corrupt.
@@ -449,6 +453,19 @@ impl DiskSpace {
         self.health.is_stopped.store(true, Relaxed);
     }
 
+    /// Waits for a probe that begins after this call, and returns whether it has found the disk working. A disk that has no monitor
+    /// counts as working.
+    pub(crate) async fn confirm_working(&self) -> bool {
+        let asked = now();
+        while self.is_probing() && Instant(self.health.good_probe_began.load(Relaxed)) < asked {
+            if self.fault().is_some() || asked.elapsed() > CONFIRMATION_TIMEOUT {
+                return false;
+            }
+            sleep(TICK / 10).await;
+        }
+        self.fault().is_none()
+    }
+
     /// Whether the probe may still have its file open.
     pub(crate) fn is_probing(&self) -> bool {
         self.health.is_probing.load(Relaxed)
@@ -459,8 +476,17 @@ impl DiskSpace {
     }
 
     async fn keep_measuring(self: Arc<DiskSpace>) {
+        let mut first_device = None;
         while self.is_in_use() {
-            self.measure().await;
+            // A copy of the drive has the same marker, while the open files still belong to the original.
+            if let Some(size) = self.measure_size().await
+                && *first_device.get_or_insert(size.device) != size.device
+                && self.health.marker.get().is_some()
+            {
+                self.set_missing(
+                    "another file system is at its path, so the drive was unmounted or swapped".to_owned(),
+                );
+            }
             sleep(TICK).await;
         }
     }
@@ -517,6 +543,17 @@ impl DiskSpace {
         }
     }
 
+    /// Creates the file only if the drive has none. After a hang, its path may lead to another disk or to a bare mount point.
+    async fn open_probe_file(&self, path: &Path) -> io::Result<File> {
+        match File::open(path).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                self.check_marker().await?;
+                if self.missing_cause().is_some() { Err(error) } else { File::create(path).await }
+            }
+            file => file,
+        }
+    }
+
     async fn probe(self: Arc<DiskSpace>, system: Arc<DiskSpace>) {
         let path = self.path().join(PROBE_FILE);
         let (mut open, mut was_failing, mut streak) = (None, false, 0);
@@ -534,7 +571,7 @@ impl DiskSpace {
                 }
                 let file = match open.take() {
                     Some(file) => file,
-                    None => File::create(&path).await?,
+                    None => self.open_probe_file(&path).await?,
                 };
                 let count = system.health.probe_count.load(Relaxed) + u64::from(Arc::ptr_eq(&self, &system));
                 file.write_at(probe_page(count), 0).await?;
@@ -548,6 +585,9 @@ impl DiskSpace {
                 tracing::warn!(path = %path.display(), %error, "cannot write the disk probe");
             }
             was_failing = result.is_err();
+            if !result.as_ref().is_err_and(is_fault) {
+                self.health.good_probe_began.store(began.0, Relaxed);
+            }
             self.note_probe(began.elapsed(), &mut streak);
         }
         drop(open);

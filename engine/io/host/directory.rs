@@ -36,10 +36,12 @@ pub async fn list_or_create_dir(path: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Returns the size and the free space of the file system of `path`.
 pub async fn measure_file_system(path: &Path) -> io::Result<FileSystemSize> {
-    let stat = query(path, |path| Ok(rustix::fs::statvfs(&path)?)).await?;
+    let (stat, device) =
+        query(path, |path| Ok((rustix::fs::statvfs(&path)?, rustix::fs::stat(&path)?.st_dev))).await?;
     Ok(FileSystemSize {
         total_bytes: stat.f_blocks * stat.f_frsize,
         free_bytes: stat.f_bavail * stat.f_frsize,
+        device,
     })
 }
 

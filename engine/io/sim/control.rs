@@ -531,18 +531,36 @@ pub fn trace(line: impl FnOnce() -> String) {
     with(|world| world.trace(line));
 }
 
+/// Sets for how long a disk retries an unreadable page before it reports the error.
+pub fn set_retry_time(node: NodeId, time: Duration) {
+    with(|world| world.nodes[node].retry_time = time);
+}
+
+/// Makes a written page unreadable, in a random file whose path matches `filter`.
+pub fn spoil_page(node: NodeId, filter: impl Fn(&Path) -> bool) {
+    if let Some((file, at)) = flip_any_bit(node, filter) {
+        with(|world| world.nodes[node].disk.mark_bad(file, at));
+        record_fault(Fault::ReadError, "that page cannot be read");
+    }
+}
+
 /// Flips a bit in a random file whose path matches `filter`. Returns whether a bit was flipped.
 pub fn flip_bit(node: NodeId, filter: impl Fn(&Path) -> bool) -> bool {
+    flip_any_bit(node, filter).is_some()
+}
+
+/// Returns the file and the offset of the byte.
+fn flip_any_bit(node: NodeId, filter: impl Fn(&Path) -> bool) -> Option<(super::disk::FileId, u64)> {
     with(|world| {
         let files: Vec<_> =
             world.nodes[node].disk.files().into_iter().filter(|(path, _)| filter(path)).collect();
         let World { nodes, random, .. } = &mut *world;
         let index = random.index(files.len().max(1));
-        let Some((path, file)) = files.get(index) else { return false };
+        let (path, file) = files.get(index)?;
         let length = nodes[node].disk.length(*file);
-        let Some(at) = nodes[node].disk.flip_bit(*file, 0, length, random) else { return false };
+        let at = nodes[node].disk.flip_bit(*file, 0, length, random)?;
         world.damaged.insert(path.clone());
         world.fault(Fault::BitRot, || format!("{} at {at}", path.display()));
-        true
+        Some((*file, at))
     })
 }

@@ -127,7 +127,11 @@ impl File {
     pub async fn read_at(&self, pos: u64, len: usize) -> io::Result<Buf> {
         assert!(pos.is_multiple_of(ALIGNMENT as u64) && len.is_multiple_of(ALIGNMENT));
         let (file, path) = (self.file, self.path.clone());
-        operate(self.disk()?, len, move |world, node| {
+        let retries = |world: &mut World, node: NodeId| {
+            let node = &world.nodes[node];
+            if node.disk.is_bad(file, pos, len) { node.retry_time } else { Duration::ZERO }
+        };
+        operate_for(self.disk()?, retries, len, move |world, node| {
             may_flip_bit(world, node, file, &path, pos, len);
             may_fail_to_read(world, node, file, &path, pos, len)?;
             let mut buf = Buf::with_capacity(len);
@@ -414,7 +418,7 @@ pub async fn measure_file_system(path: &Path) -> io::Result<FileSystemSize> {
     let total_bytes = with(|world| disk(world, path).map(|disk| disk.total_bytes()))?;
     let free_bytes = free_bytes(path)?;
     crate::io::yield_now().await;
-    Ok(FileSystemSize { total_bytes, free_bytes })
+    Ok(FileSystemSize { total_bytes, free_bytes, device: 0 })
 }
 
 /// Stands for the threads of a directory. Simulated disks share nothing.

@@ -72,6 +72,8 @@ pub struct Node {
     pub slow_until: u64,
     /// Its disk completes no operation before this time.
     pub hung_until: u64,
+    /// Its disk retries an unreadable page for this long before it reports the error.
+    pub retry_time: Duration,
     /// Its disk is read-only until this time, except for this directory.
     pub read_only: (u64, Option<&'static str>),
     /// Every read, write and sync of its disk fails.
@@ -116,6 +118,7 @@ impl Node {
             rates: FaultRates::default(),
             slow_until: 0,
             hung_until: 0,
+            retry_time: Duration::ZERO,
             read_only: (0, None),
             is_dead: false,
             awaits_send: Vec::new(),

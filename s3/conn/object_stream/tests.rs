@@ -149,8 +149,10 @@ async fn relocate(service: &Service, data_id: Bytes16, content: Option<&[u8]>) -
         Some(content) => BlobRecord { part_number: old.part_number, ..write(service, content).await },
         None => {
             let (stored_as, holders) = (metadata.new_data_id(), service.cluster.holders(old.shards()));
-            let (target, limiter) =
-                (Target { index: 0, drive: drive.clone(), stored_as }, RateLimiter::new(u64::MAX));
+            let (target, limiter) = (
+                Target { index: 0, drive: engine::shard::Drive::Local(drive.clone()), stored_as },
+                RateLimiter::new(u64::MAX),
+            );
             let copy = rebuild_shard(
                 &service.bytes,
                 &holders,

@@ -137,6 +137,8 @@ fn build(
         uptime_ms: stats.uptime().as_millis() as u64,
         waits_for: stats.waits_for(),
         warnings: stats.health().warnings,
+        lacks_metadata_space: admin.peers.cluster.local().node_drives().system.unclaimed_bytes()
+            < engine::limits::RESERVE_BYTES / 2,
         drive_notes: admin.drive_keeper.source.notes().shared_file_systems,
         fallbacks: Fallback::describe_all(),
         suspect_shards: admin.drives.suspects_waiting() as u64,

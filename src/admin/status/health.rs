@@ -20,6 +20,8 @@ pub const RECENT_ERROR: Duration = JOB_BACKOFF_MAX.saturating_mul(2);
 const FLAPPING_GAP_MS: u64 = 10_000;
 /// A drive is almost full when less than this part of the space for its shards is free: one twentieth.
 const ALMOST_FULL_DIVISOR: u64 = 20;
+/// So is one with less room than this, bytes.
+const ALMOST_FULL_BYTES: u64 = 64 << 20;
 
 /// How bad a finding is. Numbers are frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration, Serialize, JsonSchema)]
@@ -179,6 +181,10 @@ fn blobs(health: &mut Health, status: &Status) {
     };
     let mut bring_back = "bring back the nodes and drives that are down; `hamster damaged` lists the objects";
     let mut unreadable = "that cannot be read now";
+    let mut drives = status.members.iter().flat_map(|member| &member.drives);
+    if drives.any(|drive| drive.fault.is_some() && drive.fault() != DiskFault::Missing) {
+        unreadable = "that can be read only from faulty drives, if at all";
+    }
     if data.skips_drives {
         unreadable = "that this node can read only over failing links, if at all";
         bring_back = "mend the network and bring back what is down; other nodes may still read these objects";
@@ -415,14 +421,15 @@ fn drive(health: &mut Health, status: &Status, member: &Member, drive: &Drive) {
     };
     let is_low = |free: &u64| {
         let room = drive.room_bytes.unwrap_or(free.saturating_sub(RESERVE_BYTES));
-        room < free.saturating_add(drive.used_bytes) / ALMOST_FULL_DIVISOR
+        room < (free.saturating_add(drive.used_bytes) / ALMOST_FULL_DIVISOR).max(ALMOST_FULL_BYTES)
     };
     let make_room = "add a drive or a node, enlarge it, or delete objects";
     if drive.fault.is_some() {
         let (fault, action) = match drive.fault() {
-            DiskFault::Missing => {
-                ("missing", "mount it, or do what its cause says; if it stays missing, restart the node")
-            }
+            DiskFault::Missing => (
+                "missing",
+                "mount it, or do what its cause says; at another path, give that to `hamster drive add` on its node",
+            ),
             DiskFault::Hung => ("hung", "check dmesg"),
             DiskFault::Failing => ("failing or read-only", "check dmesg"),
         };
@@ -432,7 +439,7 @@ fn drive(health: &mut Health, status: &Status, member: &Member, drive: &Drive) {
         warn("drive_fault", &format!("is {fault}{cause}"), &next_step);
     } else if drive.corrupting {
         let next_step = format!(
-            "replace it, or run `hamster drain {flags}` and remove it; if the cause is mended, a clean `hamster scrub` takes it back"
+            "replace it, or run `hamster drain {flags}` and remove it; if the cause is mended, run `hamster scrub`, and then `hamster drive add` on its node"
         );
         warn(
             "drive_corrupting",

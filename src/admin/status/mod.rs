@@ -143,6 +143,9 @@ pub struct Status {
     /// Problems that do not keep the node from serving.
     #[prost(string, repeated, tag = "20")]
     pub warnings: Vec<String>,
+    /// Whether the disk of its data directory has used up most of its reserve, so that the node may soon have to stop.
+    #[prost(bool, tag = "28")]
+    pub lacks_metadata_space: bool,
     /// Those of the warnings that only name a slower way of doing I/O.
     #[prost(string, repeated, tag = "21")]
     #[serde(skip)]

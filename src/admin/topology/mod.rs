@@ -285,8 +285,7 @@ async fn propose_undrain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
     let Proposal { command, member, after, tolerance, report, .. } = &mut proposal;
     if member.record.drives.iter().any(|drive| Some(drive.number) == command.drive && drive.is_retired) {
         return Err(ErrorCode::FailedPrecondition.with(format!(
-            "{} was given up by --drive or --replaces-drive, and would drain again at the next start: name a data \
-             directory with --drive to keep it; add a replaced drive again, emptied, after its removal",
+            "{} was replaced by another drive: to keep it, give its path to `hamster drive add` on its node",
             report.name
         )));
     }
@@ -334,6 +333,11 @@ async fn propose_removal(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
         let lost =
             dependents::find(admin, leaving, |drive| dependents::is_dependable(topology, drive)).await?;
         report.lost = lost.count.into();
+        engine::reach!("loss-stated", lost.count.blobs > 0);
+        // Before generation 8, apply overlooks some of these blobs.
+        if request.confirmed && lost.count.blobs > request.accepted_loss {
+            return Err(refused(TopologyRefusal::WouldLoseData(lost.count), &report.name));
+        }
         if lost.count.blobs <= request.accepted_loss {
             // Apply cannot read shards, so it also counts the blobs that were found to survive.
             command.accepted_loss = request.accepted_loss.max(lost.at_risk.blobs);
@@ -443,7 +447,7 @@ pub(super) fn refused(refusal: TopologyRefusal, name: &str) -> RpcError {
         }
         TopologyRefusal::ProfileDoesNotFit => format!(
             "the profile {name} does not fit: it needs K+M drives that are not draining and, with several nodes, M of at \
-             least 1 and at most M shards on each node"
+             least 1 and at most M shards on each node; on one node, at most M on each of several file systems"
         ),
     })
 }

@@ -193,7 +193,7 @@ Exit code: 0 all shards are intact, 1 some are damaged or were not read.",
         summary: "Show or pin the erasure-coding profile",
         description: "\
 An object is stored as K data and M parity shards, and survives the loss of any M. By default the
-profile follows the number of nodes or, on a single node, of drives. Existing objects are re-encoded
+profile follows the numbers of nodes and of drives. Existing objects are re-encoded
 at once if the new profile has more parity, and otherwise by `hamster optimize`.",
         examples: &["hamster profile", "hamster profile 8+3", "hamster profile auto --yes"],
         flags: profile::Flags::augment_args,

@@ -20,8 +20,9 @@
 //! | V13 | as V12, but unclaimed, even if a `--drive` names it   | perhaps a test of a backup       | the drive is missing; nothing is written           |
 //! | V14 | as V8, but it has stores and the record was rebuilt   | it is newer than the backup      | skip it until it is claimed; nothing is written    |
 //! | V15 | as V2 or V5, but the directory does not exist         | a typing error, or no mount      | refuse, unless it is in or beside the data directory |
+//! | V16 | as V2, but a drive has moved from there to elsewhere  | its flag was left in             | skip it                                            |
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::{DrivesRecord, Known};
 use crate::error::{Error, Result};
@@ -50,8 +51,8 @@ pub struct Wishes<'a> {
     pub replaces: &'a [u32],
     /// The numbers of the drives that were removed.
     pub removed: &'a [u32],
-    /// The absolute path of the data directory.
-    pub data_dir: &'a Path,
+    /// The directories in which that of a new drive may be created.
+    pub creates_in: &'a [PathBuf],
 }
 
 /// The answer of [`match_drives`].
@@ -127,6 +128,10 @@ pub fn match_drives(
             other => others.push((path, other.clone())),
         }
     }
+    let Matching { record, whereabouts, .. } = &mut matcher.matching;
+    for (known, _) in record.drives.iter().zip(&*whereabouts).filter(|(_, it)| **it == Whereabouts::Present) {
+        record.vacated.retain(|path| *path != known.path);
+    }
     matcher.check_flags(&others)?;
     for (path, finding) in others {
         if let Some(number) = matcher.explain(path, finding) {
@@ -169,7 +174,11 @@ impl Matcher<'_> {
             Some(at) if self.matching.whereabouts[at] == Whereabouts::Present => {
                 return Err(format!("it holds a copy of drive {number}"));
             }
-            Some(at) => self.settle(at, path, Whereabouts::Present),
+            Some(at) => {
+                let former = self.drives()[at].path.clone();
+                self.matching.record.vacated.push(former);
+                self.settle(at, path, Whereabouts::Present);
+            }
             None if number > self.before.last_number && !is_taken => {
                 self.add(
                     Known { number, path: path.to_owned(), nonce, ..Known::default() },
@@ -211,7 +220,11 @@ impl Matcher<'_> {
 
     /// Whether an empty directory at this path becomes a new drive.
     fn is_vacant(&self, path: &String) -> bool {
-        self.wishes.given.contains(path) && self.expected_at(path).is_none_or(|at| self.is_replaced(at))
+        let is_free = match self.expected_at(path) {
+            Some(at) => self.is_replaced(at),
+            None => !self.matching.record.vacated.contains(path),
+        };
+        is_free && self.wishes.given.contains(path)
     }
 
     /// Refuses wrong flags before anything is written.
@@ -223,11 +236,8 @@ impl Matcher<'_> {
                 "--replaces-drive {number}: this node has no such drive; `hamster status` lists the drives"
             )));
         }
-        // Elsewhere than in or beside the data directory, a new drive would fill the wrong file system.
-        let may_create = |path: &str| {
-            let parent = Path::new(path).parent();
-            parent == self.wishes.data_dir.parent() || parent == Some(self.wishes.data_dir)
-        };
+        let may_create =
+            |path: &str| self.wishes.creates_in.iter().any(|place| Path::new(path).parent() == Some(place));
         let is_mistyped = |(path, finding): &&(&String, Finding)| {
             *finding == Finding::Absent && self.is_vacant(path) && !may_create(path)
         };
@@ -247,11 +257,20 @@ impl Matcher<'_> {
             (Finding::Unusable(cause), _) => cause,
             _ if self.is_vacant(path) && last_number < u16::MAX.into() => return Some(last_number + 1),
             _ if self.is_vacant(path) => "this node has used all of its drive numbers".to_owned(),
+            (_, Some(at)) if self.is_removed(at) => format!(
+                "drive {} was removed from there; leave out its flag, or for a new disk run `hamster drive add {path}`",
+                self.drives()[at].number
+            ),
             (_, Some(at)) => format!(
                 "its directory is empty or absent: mount the drive, or if this is a new disk, run `hamster drive replace {0} {path}`, \
                  or restart with --replaces-drive {0}",
                 self.drives()[at].number
             ),
+            (_, None) if self.matching.record.vacated.contains(path) => {
+                format!(
+                    "its drive has moved to another path; change the flag, or for a new disk run `hamster drive add {path}`"
+                )
+            }
             (_, None) => return None,
         };
         match expected.filter(|at| !self.is_removed(*at)) {
@@ -313,7 +332,9 @@ impl Matcher<'_> {
 
 /// Says why a drive that was removed is not used.
 pub fn removed_cause(number: u32) -> String {
-    format!("it holds drive {number}, which was removed; leave out its flag")
+    format!(
+        "it holds a drive {number} that was removed or never taken into use; leave out its flag, or empty it to use it as a new drive"
+    )
 }
 
 #[cfg(test)]

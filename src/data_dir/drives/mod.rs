@@ -9,6 +9,7 @@ pub mod device;
 mod history;
 mod matcher;
 mod probe;
+mod source;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -20,8 +21,9 @@ pub use history::HistoryKeeper;
 use matcher::{
     Decision, Finding, Matching, Whereabouts, Wishes, match_drives, paths_to_examine, removed_cause,
 };
-pub use probe::MARKER_FILE;
+pub use probe::{MARKER_FILE, device_and_free_bytes, with_deadline};
 use probe::{Marker, Opened};
+pub use source::{DriveNotes, DriveSource, FileSystem, FoundDrive};
 
 use super::files::{self, Secrecy};
 use super::record::{self, RecordType};
@@ -43,6 +45,9 @@ struct DrivesRecord {
     /// Whether it was rebuilt from metadata. Another data directory of the node may then exist, and add drives of its own.
     #[prost(bool, tag = "3")]
     is_rebuilt: bool,
+    /// The paths from which a drive has moved. A flag that still names one would otherwise fill a bare mount point.
+    #[prost(string, repeated, tag = "4")]
+    vacated: Vec<String>,
 }
 
 impl DrivesRecord {
@@ -74,6 +79,10 @@ struct Known {
     is_default: bool,
     #[prost(bool, tag = "6")]
     is_retired: bool,
+    /// If it was missing at a start and has not been seen since: the data directory's probe count at the first such start. The
+    /// count goes on rising without the drive, and would hide that the drive is newer.
+    #[prost(uint64, optional, tag = "7")]
+    missing_at_count: Option<u64>,
 }
 
 impl Known {
@@ -180,7 +189,7 @@ impl Survey {
             let marker = Marker { node: node.to_vec(), number, nonce: engine::io::random_u64() };
             let format =
                 move |path: &Path| Ok(probe::Found::Own(marker.clone(), probe::format(path, &marker)?));
-            self.note(&path, probe::for_each(vec![path.clone().into()], format).remove(0));
+            self.note(&path, with_deadline(Path::new(&path), format));
         }
     }
 }
@@ -196,12 +205,12 @@ impl DataDir {
         let (given, names_data_dir) = self.given_paths(request.paths)?;
         let replaces: Vec<u32> = request.replaces.iter().copied().map(u32::from).collect();
         let removed = request.removed;
-        let wishes =
-            Wishes { given: &given, names_data_dir, replaces: &replaces, removed, data_dir: &self.path };
+        let creates_in = &self.places_for_new_directories();
+        let wishes = Wishes { given: &given, names_data_dir, replaces: &replaces, removed, creates_in };
         let mut survey = Survey::default();
         survey.examine(&paths_to_examine(&old, wishes), &old, request);
         let mut matching = survey.match_with(&old, wishes, request.node)?;
-        let probe_count = self.check_age(&matching, &survey)?;
+        let probe_count = self.begin_count(&mut matching, &survey)?;
         let mut all = Vec::new();
         for at in 0..matching.record.drives.len() {
             if !removed.contains(&matching.record.drives[at].number) {
@@ -213,6 +222,7 @@ impl DataDir {
         record
             .drives
             .retain(|it| !removed.contains(&it.number) || it.path.is_empty() || given.contains(&it.path));
+        record.vacated.retain(|path| given.contains(path));
         if record != old {
             self.write_drives(&record)?;
         }
@@ -227,7 +237,7 @@ impl DataDir {
     /// # Errors
     /// The directory cannot be used for that. The record is then unchanged.
     pub fn open_drive(&self, request: Request<'_>, in_use: &[u16]) -> Result<(Drive, Vec<u32>)> {
-        let old = self.read_drives()?.unwrap_or_default();
+        let mut old = self.read_drives()?.unwrap_or_default();
         let (given, _) = self.given_paths(request.paths)?;
         let [path] = &given[..] else {
             return Err(Error::usage(
@@ -241,22 +251,19 @@ impl DataDir {
         };
         if let Some(known) = old.drives.iter().filter(is_in_use).find(overlaps) {
             return Err(Error::usage(format!(
-                "{path} is, contains or lies in drive {}, which is in use",
+                "{path} is, contains or lies in drive {}, which is in use: if that drive has only just gone missing, try again; if it \
+                 hangs, mount the new disk at another path",
                 known.number
             )));
         }
         // The operator has named the path, so the drive that was removed from it does not hold it any more.
+        old.vacated.retain(|vacated| vacated != path);
         let was_here = old.drives.iter().filter(|known| known.path == *path).map(|known| known.number);
         let mut replaces: Vec<u32> = was_here.filter(|number| request.removed.contains(number)).collect();
         replaces.extend(request.replaces.iter().copied().map(u32::from));
         let removed = request.removed;
-        let wishes = Wishes {
-            given: &given,
-            names_data_dir: false,
-            replaces: &replaces,
-            removed,
-            data_dir: &self.path,
-        };
+        let wishes =
+            Wishes { given: &given, names_data_dir: false, replaces: &replaces, removed, creates_in: &[] };
         let mut survey = Survey::default();
         for known in old.drives.iter().filter(is_in_use).filter(|known| !known.path.is_empty()) {
             survey
@@ -277,44 +284,77 @@ impl DataDir {
                 return Err(Error::refused(sentence));
             }
         };
-        self.check_age(&matching, &survey)?;
+        self.check_age(&mut matching, &survey, probe::read_probe_count(&self.path))?;
         let drive = self.describe(&mut matching, at, &mut survey, request)?;
-        if matching.record != old {
-            self.write_drives(&matching.record)?;
+        let record = matching.record;
+        self.write_drives(&record)?;
+        let retired = record.drives.iter().filter(|known| known.is_retired);
+        Ok((drive, retired.map(|known| known.number).collect()))
+    }
+
+    /// Records that the node keeps a drive that it had given up for others.
+    ///
+    /// # Errors
+    /// The file `drives` cannot be read or written.
+    pub fn reinstate_drive(&self, number: u16) -> Result<()> {
+        let mut record = self.read_drives()?.unwrap_or_default();
+        for known in record.drives.iter_mut().filter(|known| known.number == u32::from(number)) {
+            known.is_retired = false;
+            known.is_default = false;
         }
-        Ok((
-            drive,
-            matching
-                .record
-                .drives
-                .iter()
-                .filter(|known| known.is_retired)
-                .map(|known| known.number)
-                .collect(),
-        ))
+        self.write_drives(&record)
+    }
+
+    /// Returns the directories in which a start creates a drive that does not exist: the data directory, and its parent if that
+    /// is on the same file system. Elsewhere, a typing error would fill the wrong one.
+    fn places_for_new_directories(&self) -> Vec<PathBuf> {
+        let own = std::path::absolute(&self.path).unwrap_or(self.path.clone());
+        let device = |path: &Path| probe::measure(path).ok().map(|(_, device)| device);
+        let parent = own.parent().filter(|parent| device(parent) == device(&own)).map(Path::to_owned);
+        parent.into_iter().chain([own]).collect()
+    }
+
+    /// Returns the probe count from which a start goes on, and records it for the drives that are missing.
+    fn begin_count(&self, matching: &mut Matching, survey: &Survey) -> Result<u64> {
+        let own = probe::read_probe_count(&self.path);
+        if own.is_none() {
+            // That is how `recover` accepts newer drives.
+            matching.record.drives.iter_mut().for_each(|known| known.missing_at_count = None);
+        }
+        self.check_age(matching, survey, own)?;
+        let newest = survey.opened.values().filter_map(|opened| opened.probe_count).max();
+        // Counts rise more slowly than seconds, so the time also exceeds those of the drives that are missing.
+        let count = own.unwrap_or((engine::io::unix_ms() / 1000).max(newest.unwrap_or(0)));
+        for (known, whereabouts) in matching.record.drives.iter_mut().zip(&matching.whereabouts) {
+            if *whereabouts != Whereabouts::Present && !known.path.is_empty() {
+                known.missing_at_count.get_or_insert(count);
+            }
+        }
+        Ok(count)
     }
 
     /// Refuses a data directory that is older than a drive, because orphan collection would delete the shards that its
-    /// metadata does not name. Returns the probe count from which the node goes on.
-    fn check_age(&self, matching: &Matching, survey: &Survey) -> Result<u64> {
-        let drives = matching.record.drives.iter().zip(&matching.whereabouts);
-        let present = drives.filter(|(_, whereabouts)| **whereabouts == Whereabouts::Present);
-        let counts = present
-            .filter_map(|(known, _)| Some((survey.opened.get(&known.path)?.probe_count?, &known.path)));
-        match (probe::read_probe_count(&self.path), counts.max()) {
+    /// metadata does not name. `own` is the data directory's probe count.
+    fn check_age(&self, matching: &mut Matching, survey: &Survey, own: Option<u64>) -> Result<()> {
+        for (known, whereabouts) in matching.record.drives.iter_mut().zip(&matching.whereabouts) {
+            let opened = survey.opened.get(&known.path).filter(|_| *whereabouts == Whereabouts::Present);
+            let Some(opened) = opened else { continue };
+            let highest = known.missing_at_count.take().or(own);
             // A crash may have lost the last count, after a restart had read it.
-            (Some(own), Some((count, path))) if count.saturating_sub(own) > 1 => {
-                Err(Error::refused(format!(
-                    "{} is an older copy of the data directory that used the drive {path}, and would delete the newer \
+            if highest
+                .zip(opened.probe_count)
+                .is_some_and(|(highest, count)| count.saturating_sub(highest) > 1)
+            {
+                return Err(Error::refused(format!(
+                    "{} is an older copy of the data directory that used the drive {}, and would delete the newer \
                      objects: start with the current data directory, or {}",
                     self.path.display(),
+                    known.path,
                     raft::RESTORE_ADVICE
-                )))
+                )));
             }
-            (Some(own), _) => Ok(own),
-            // Counts rise more slowly than seconds, so this also exceeds those of the drives that are missing.
-            (None, newest) => Ok((engine::io::unix_ms() / 1000).max(newest.map_or(0, |(count, _)| count))),
         }
+        Ok(())
     }
 
     /// Describes the drive at this position of the record, and decides its number of stores if it is new.
@@ -331,7 +371,9 @@ impl DataDir {
         let path = if known.path.is_empty() { self.path.clone() } else { PathBuf::from(&known.path) };
         if known.stores == 0 {
             // A drive that is newer than a restored record has its stores already.
-            let existing = super::core_dirs(&path)?.last().map(|last| *last as u32 + 1);
+            let list = |path: &Path| super::core_dirs(path).map_err(|error| error.to_string());
+            let existing =
+                with_deadline(&path, list).map_err(Error::refused)?.last().map(|last| *last as u32 + 1);
             known.stores = existing.unwrap_or(u32::from(request.cores).div_ceil(staying as u32));
         }
         let mut lock = None;

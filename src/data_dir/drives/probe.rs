@@ -17,7 +17,7 @@ use crate::data_dir::record::{self, RecordType};
 pub const MARKER_FILE: &str = "drive";
 const MARKER_RECORD: RecordType = RecordType { tag: *b"driv", version: 1 };
 /// The names that a directory may hold and still count as empty.
-const IGNORED: [&str; 2] = ["lost+found", "drive.new"];
+const IGNORED: [&str; 3] = ["lost+found", "drive.new", PROBE_FILE];
 /// The time within which a drive must respond at start-up. It may have to spin up first.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -83,6 +83,30 @@ pub fn for_each<T: Send + 'static>(
             .map_err(|_| format!("it did not respond within {TIMEOUT:?}"))?
     };
     threads.into_iter().map(wait).collect()
+}
+
+/// Runs `work` for one path, like [`for_each`].
+pub fn with_deadline<T: Send + 'static>(
+    path: &Path,
+    work: impl Fn(&Path) -> Result<T, String> + Clone + Send + 'static,
+) -> Result<T, String> {
+    for_each(vec![path.to_owned()], work).remove(0)
+}
+
+/// Returns the device and the free bytes of a directory's file system.
+pub fn device_and_free_bytes(path: &Path) -> Result<(u64, u64), String> {
+    let query = |path: &Path| {
+        let stat = rustix::fs::statvfs(path)?;
+        Ok((std::fs::metadata(path)?.dev(), stat.f_bavail * stat.f_frsize))
+    };
+    with_deadline(path, move |path| {
+        query(path).map_err(|error: std::io::Error| match error.kind() {
+            ErrorKind::NotFound => {
+                "it does not exist: check the path, and that its disk is mounted".to_owned()
+            }
+            _ => error.to_string(),
+        })
+    })
 }
 
 /// Examines a directory. It locks and writes only a drive of this `node` whose number passes `check`. The error is why the

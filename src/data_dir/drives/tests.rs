@@ -1,4 +1,4 @@
-//! A test for each row of the table in `mod.rs`, and for sequences of them.
+//! A test for each row of the table in `matcher.rs`, and for sequences of them.
 
 use std::fs;
 
@@ -62,6 +62,17 @@ impl Machine {
         first
     }
 
+    /// Does what `drive add` does while drive 1 is in use.
+    fn add(&self, name: &str) -> Result<u16> {
+        let Machine { node, cores, removed, .. } = self;
+        let request = Request { node, cores: *cores, paths: &[self.path(name)], replaces: &[], removed };
+        self.data.open_drive(request, &[1]).map(|(drive, _)| drive.number)
+    }
+
+    fn set_probe_count(&self, name: &str, count: u64) {
+        probe::write_probe_count(&self.path(name), count).unwrap();
+    }
+
     /// Does what `recover` does with metadata that has drives 1, 2, ... at the `recorded` names, and with these `--drive` flags.
     fn adopt(&self, recorded: &str, flags: &str) {
         let drives = (1..).zip(recorded.split_whitespace()).map(|(number, name)| DriveRecord {
@@ -118,6 +129,7 @@ fn the_data_directory_is_the_drive_and_keeps_its_stores_when_the_cores_change() 
 fn empty_directories_are_added_and_retire_only_a_default_drive() {
     let machine = Machine::with("");
     fs::create_dir_all(machine.path("a/lost+found")).unwrap();
+    fs::create_dir_all(machine.path("b/c")).unwrap();
     assert_eq!(machine.start("a b/c"), "0data- 1a 2b/c");
     assert_eq!(machine.stores(""), [4, 2, 2]);
     assert_eq!(machine.open("").unwrap().all[1].marker, fs::read(machine.path("a/drive")).ok());
@@ -243,7 +255,7 @@ fn a_removed_drive_is_not_used_again_and_neither_is_its_number() {
 /// V8: a crash while drives were added.
 #[test]
 fn drives_that_are_newer_than_the_record_are_added_in_any_order() {
-    for (flags, found) in [("a b c", "1a 2b 3c"), ("c d b", "1a 3c 2b 4d")] {
+    for (flags, found) in [("a b c", "1a 2b 3c"), ("c d b", "1a 3c 4d 2b")] {
         let machine = Machine::with("a");
         machine.forgetting(|| drop(machine.start("b c")));
         assert_eq!(machine.start(flags), found);
@@ -336,6 +348,63 @@ fn a_data_directory_that_is_older_than_a_drive_is_refused() {
     assert_eq!(machine.open("").unwrap().probe_count, 12);
     set("data", 10);
     assert!(machine.open("").is_err(), "a copy from before the last start");
+}
+
+/// Regression: the count of the data directory overtook that of the drive while the drive was not mounted.
+#[test]
+fn a_drive_that_is_newer_than_the_data_directory_is_refused_however_late_it_is_mounted() {
+    for (count, is_newer) in [(11, false), (50, true)] {
+        let machine = Machine::with("a b");
+        machine.remount("b", "shelf");
+        for (name, count) in [("data", 10), ("a", 10), ("shelf", count)] {
+            machine.set_probe_count(name, count);
+        }
+        assert_eq!(machine.start(""), "1a 2b?");
+        machine.set_probe_count("data", 1000);
+        assert_eq!(machine.add("shelf").is_err(), is_newer);
+        machine.set_probe_count("shelf", if is_newer { count } else { 1000 });
+        assert_eq!(machine.open("shelf").is_err(), is_newer);
+        machine.adopt("a b", "");
+        assert_eq!(machine.start("shelf"), "1a 2shelf");
+    }
+}
+
+#[test]
+fn the_path_of_a_replacement_that_has_moved_is_skipped_too() {
+    let mut machine = Machine::with("a b");
+    machine.remount("b", "dead");
+    assert_eq!(machine.start("a b 2"), "1a 2b?- 3b");
+    machine.removed = vec![2];
+    machine.remount("b", "moved");
+    assert_eq!((machine.start("a b moved").as_str(), machine.files("b")), ("1a 3moved !", 0));
+}
+
+/// V15: a typing error.
+#[test]
+fn a_directory_that_does_not_exist_is_created_only_by_a_start_and_near_the_data_directory() {
+    let machine = Machine::with("a");
+    fs::create_dir(machine.path("mnt")).unwrap();
+    assert!(machine.open("b mnt/dsik").unwrap_err().to_string().contains("does not exist"));
+    assert!(machine.add("b").unwrap_err().to_string().contains("does not exist"));
+    assert!(!machine.path("b").exists() && machine.files("mnt") == 0);
+    assert_eq!(machine.start("b data/c"), "1a 2b 3data/c");
+}
+
+/// V16: regression test. The next start made a drive of the bare mount point.
+#[test]
+fn the_flag_of_a_drive_that_was_taken_back_at_another_path_is_skipped() {
+    let machine = Machine::with("a b");
+    machine.remount("b", "moved");
+    assert_eq!(machine.add("moved"), Ok(2));
+    assert_eq!((machine.start("a b").as_str(), machine.files("b")), ("1a 2moved !", 0));
+    assert_eq!(machine.add("b"), Ok(3));
+    assert_eq!(machine.start("a b"), "1a 2moved 3b");
+    machine.remount("b", "far");
+    assert_eq!(
+        (machine.start("a b far").as_str(), machine.files("b")),
+        ("1a 2moved 3far !", 0),
+        "moved between two starts"
+    );
 }
 
 #[test]

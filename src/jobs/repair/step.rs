@@ -7,13 +7,15 @@ use std::sync::Arc;
 use engine::blob::read::BlobReader;
 use engine::blob::rebuild::{Target, rebuild_shard};
 use engine::blob::write::BlobWriter;
+use engine::drives::UnconfirmedShard;
 use engine::erasure::Layout;
 use engine::frame::framed_len;
 use engine::hash::Plan;
+use engine::io::Integrity;
 use engine::limits::{RESERVE_BYTES, SMALL_BLOB_BYTES};
-use engine::placement::plan::{Action, Reason, Step};
+use engine::placement::plan::{Action, Condition, Reason, Step};
 use engine::placement::{DriveId, Profile};
-use engine::shard::{BlobRef, Durable};
+use engine::shard::{BlobRef, Durable, LocalDrive};
 use raft::state::command::Outcome;
 use raft::state::record::BlobRecord;
 use s3::request::encryption::KeyResolver;
@@ -40,7 +42,9 @@ impl Shared {
         progress: &Arc<JobProgress>,
     ) -> Result<bool, JobError> {
         let blob = old.to_ref().ok_or("the blob's record is out of range")?;
-        let (durable, new) = match &step.action {
+        let detour = self.detour(step, &old);
+        let action = detour.as_ref().unwrap_or(&step.action);
+        let (durable, new) = match action {
             Action::Move { shard, to } => {
                 self.move_shard(&old, blob, (*shard as u8, *to), step.reason, progress).await?
             }
@@ -49,7 +53,62 @@ impl Shared {
         let change = change_blob(row, old, new);
         let outcome =
             self.context.metadata.commit_durable(durable, change, raft::CancellationToken::NEVER).await?;
+        if let Action::Move { to, .. } = *action {
+            self.read_back_if_doubtful(UnconfirmedShard {
+                drive: to,
+                partition: blob.partition,
+                data_id: blob.data_id,
+            });
+        }
         Ok(outcome == Outcome::Done)
+    }
+
+    /// Has a new shard verified if its drive has just had many corrupt ones. A drive that corrupts everything is then named at once,
+    /// and not after the next scrub.
+    fn read_back_if_doubtful(&self, shard: UnconfirmedShard) {
+        let drives = self.context.bytes.node_drives();
+        let integrity = drives.get(shard.drive).map(|drive| drive.disk.history().integrity());
+        if matches!(integrity, Some(Integrity::Suspect | Integrity::Scarred)) {
+            // If the queue is full, the shards in it tell as much.
+            drives.suspects.add(shard);
+        }
+    }
+
+    /// Whether a drive has room for a shard of a repair. Peers report only the room that they have for clients.
+    fn has_room(&self, id: DriveId, shard_bytes: u64) -> bool {
+        match self.context.bytes.drive(id) {
+            Some(drive) => shard_bytes <= drive.disk().room_bytes(),
+            None => self.context.cluster.drive_status(id).is_none_or(|status| status.fits(shard_bytes)),
+        }
+    }
+
+    /// Returns another action for a blob whose new shards are too large for the drives of the `step`; `None` if they fit, or there
+    /// is no other. The planner knows no sizes, and would choose those drives for ever.
+    fn detour(&self, step: &Step, blob: &BlobRecord) -> Option<Action> {
+        let group = blob.group()?;
+        let (profile, targets) = match &step.action {
+            Action::Move { to, .. } => (group.profile, std::slice::from_ref(to)),
+            Action::Reencode { profile, to } => (*profile, &to[..]),
+        };
+        let shard_bytes = framed_len(blob.size.div_ceil(profile.k.into()));
+        if step.reason > Reason::Drain || targets.iter().all(|id| self.has_room(*id, shard_bytes)) {
+            return None;
+        }
+        let mut topology = self.context.cluster.topology();
+        for (drive, condition) in topology.layout.drives().iter().zip(&mut topology.conditions) {
+            if matches!(condition, Condition::Up | Condition::AlmostFull)
+                && !self.has_room(drive.id, shard_bytes)
+            {
+                *condition = Condition::Full;
+            }
+        }
+        let other = topology.plan(&group).filter(|other| other.reason <= Reason::Drain)?;
+        let (profile, drives) = other.action.outcome(&group);
+        let (planned_profile, planned_drives) = step.action.outcome(&group);
+        // A missing shard is better rebuilt anywhere. A drain has promised the operator a tolerance, and waits for room instead.
+        let is_degraded = step.margin < group.profile.m.into();
+        let is_as_safe = topology.layout.is_as_safe((profile, &drives), (planned_profile, &planned_drives));
+        (is_degraded || is_as_safe).then_some(other.action)
     }
 
     async fn move_shard(
@@ -61,10 +120,17 @@ impl Shared {
         progress: &Arc<JobProgress>,
     ) -> Result<(Durable, BlobRecord), JobError> {
         let Context { metadata, bytes, cluster, .. } = &self.context;
-        let drive = bytes.drive(to).ok_or_else(|| format!("{to} is missing"))?;
+        let drive = cluster.drive(to);
         let size = shard_bytes(&blob, index);
-        if reason == Reason::Rebalance && drive.disk().unclaimed_bytes() < REBALANCE_RESERVE_BYTES + size {
+        let is_almost_full = |own: LocalDrive| own.disk().unclaimed_bytes() < REBALANCE_RESERVE_BYTES + size;
+        if reason == Reason::Rebalance && bytes.drive(to).is_some_and(is_almost_full) {
             return Err(format!("{to} is almost full: lower its node's capacity with `hamster tune`").into());
+        }
+        if !self.has_room(to, size) {
+            return Err(format!(
+                "{to} has no room for its {size} bytes, and no other drive may take them: add one, or delete objects"
+            )
+            .into());
         }
         let (stored_as, holders, counter) =
             (metadata.new_data_id(), cluster.holders(old.shards()), progress.clone());

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use engine::io::DriveHistory;
 use engine::placement::plan::Reason;
 use engine::placement::redundancy::State;
 use raft::state::record::UsageRecord;
 
 use super::families::Families;
 use super::{JobStats, StatsRegistry};
-use crate::admin::status::{Drive, DriveCounts, json_name};
 
 /// The cluster's health as this node sees it without asking its peers.
 #[derive(Clone, Debug, Default)]
@@ -21,7 +21,7 @@ pub struct ClusterStats {
     /// The tolerated failures, by domain.
     pub tolerates: Vec<(&'static str, u32)>,
     /// This node's drives.
-    pub drives: Vec<Drive>,
+    pub drives: Vec<DriveStats>,
     /// When this node last completed a scrub pass, milliseconds since 1970.
     pub scrub_finished_ms: Option<u64>,
     /// The time that a pass of the continuous scrub should take.
@@ -30,6 +30,41 @@ pub struct ClusterStats {
     pub generation: u32,
     /// The number of members, and of those that vote.
     pub members: (usize, usize),
+}
+
+/// One drive of this node.
+#[derive(Clone, Debug)]
+pub struct DriveStats {
+    /// Its number.
+    pub number: u32,
+    /// Its directory.
+    pub path: String,
+    /// The name of its block device, if the system tells it.
+    pub device: Option<String>,
+    /// The serial number of its hardware, if the system tells it.
+    pub serial: Option<String>,
+    /// `active`, `out` or `draining`.
+    pub state: String,
+    /// Whether it is missing, hung or failing.
+    pub has_fault: bool,
+    /// Whether it takes much too long.
+    pub is_slow: bool,
+    /// Whether it hangs or fails again and again.
+    pub is_unstable: bool,
+    /// Whether it keeps corrupting shards.
+    pub is_corrupting: bool,
+    /// The space that its shards take, bytes.
+    pub used_bytes: u64,
+    /// The free space of its file system, bytes; `None` if it cannot be measured.
+    pub free_bytes: Option<u64>,
+    /// Its room for the shards of new objects, bytes; `None` if it cannot be measured.
+    pub room_bytes: Option<u64>,
+    /// The counts of its faults.
+    pub history: DriveHistory,
+    /// The mean duration of its recent reads, microseconds.
+    pub read_latency_us: Option<u64>,
+    /// The mean duration of its recent writes and syncs, microseconds.
+    pub write_latency_us: Option<u64>,
 }
 
 /// Adds the families of this module.
@@ -108,12 +143,10 @@ fn buckets(out: &mut Families, buckets: &[(String, UsageRecord)]) {
     });
 }
 
-fn drives(out: &mut Families, drives: &[Drive]) {
+fn drives(out: &mut Families, drives: &[DriveStats]) {
     let help = "1 for the state of each drive of this node: active, out or draining";
     let family = out.gauge("hamster_drive_state", help, &["drive", "state"]);
-    drives
-        .iter()
-        .for_each(|drive| family.sample(&[&drive.number.to_string(), &json_name(drive.state())], 1.0));
+    drives.iter().for_each(|drive| family.sample(&[&drive.number.to_string(), &drive.state], 1.0));
     let help = "1 for each drive of this node, with its directory, block device and serial number";
     let family = out.gauge("hamster_drive_info", help, &["drive", "path", "device", "serial"]);
     for drive in drives {
@@ -121,7 +154,7 @@ fn drives(out: &mut Families, drives: &[Drive]) {
             [&drive.device, &drive.serial].map(|label| label.as_deref().unwrap_or_default());
         family.sample(&[&drive.number.to_string(), &drive.path, device, serial], 1.0);
     }
-    let mut gauge = |name, help, value: fn(&Drive) -> Option<u64>| {
+    let mut gauge = |name, help, value: fn(&DriveStats) -> Option<u64>| {
         let family = out.gauge(name, help, &["drive"]);
         for drive in drives {
             value(drive)
@@ -130,26 +163,27 @@ fn drives(out: &mut Families, drives: &[Drive]) {
         }
     };
     gauge("hamster_drive_fault", "1 when the drive is missing, hung or failing", |it| {
-        Some(it.fault.is_some().into())
+        Some(it.has_fault.into())
     });
     gauge("hamster_drive_used_bytes", "Space that the shards take on the drive", |it| Some(it.used_bytes));
     gauge("hamster_drive_free_bytes", "Free bytes on the file system of the drive", |it| it.free_bytes);
     gauge("hamster_drive_room_bytes", "Room for the shards of new objects on the drive", |it| it.room_bytes);
-    gauge("hamster_drive_slow", "1 when the drive is slow", |it| Some(it.slow.into()));
+    gauge("hamster_drive_slow", "1 when the drive is slow", |it| Some(it.is_slow.into()));
     gauge("hamster_drive_unstable", "1 when the drive hangs or fails again and again", |it| {
-        Some(it.unstable.into())
+        Some(it.is_unstable.into())
     });
     gauge("hamster_drive_corrupting", "1 when the drive keeps corrupting shards", |it| {
-        Some(it.corrupting.into())
+        Some(it.is_corrupting.into())
     });
-    let counted = drives.iter().filter_map(|drive| Some((drive.number.to_string(), drive.counts?)));
-    drive_counts(out, &counted.collect::<Vec<_>>());
+    drive_counts(out, drives);
 }
 
-fn drive_counts(out: &mut Families, drives: &[(String, DriveCounts)]) {
-    let mut counter = |name, help, value: fn(&DriveCounts) -> u64| {
+fn drive_counts(out: &mut Families, drives: &[DriveStats]) {
+    let mut counter = |name, help, value: fn(&DriveHistory) -> u64| {
         let family = out.counter(name, help, &["drive"]);
-        drives.iter().for_each(|(number, counts)| family.sample(&[number], value(counts) as f64));
+        drives
+            .iter()
+            .for_each(|drive| family.sample(&[&drive.number.to_string()], value(&drive.history) as f64));
     };
     counter("hamster_drive_read_errors_total", "Reads of the drive that failed", |it| it.read_errors);
     counter("hamster_drive_write_errors_total", "Writes and syncs of the drive that failed", |it| {
@@ -166,9 +200,10 @@ fn drive_counts(out: &mut Families, drives: &[(String, DriveCounts)]) {
     counter("hamster_drive_hangs_total", "Times that the drive has hung", |it| it.hangs);
     let help = "Mean duration of the drive's recent reads, and of its writes and syncs";
     let family = out.gauge("hamster_drive_latency_seconds", help, &["drive", "kind"]);
-    for (number, counts) in drives {
-        for (kind, micros) in [("read", counts.read_latency_us), ("write", counts.write_latency_us)] {
-            micros.into_iter().for_each(|micros| family.sample(&[number, kind], micros as f64 / 1e6));
+    for drive in drives {
+        let number = drive.number.to_string();
+        for (kind, micros) in [("read", drive.read_latency_us), ("write", drive.write_latency_us)] {
+            micros.into_iter().for_each(|micros| family.sample(&[&number, kind], micros as f64 / 1e6));
         }
     }
 }

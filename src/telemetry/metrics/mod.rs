@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-pub use cluster::ClusterStats;
+pub use cluster::{ClusterStats, DriveStats};
 use engine::budget::Shortages;
 use engine::io::Instant;
 use engine::placement::redundancy::Redundancy;

@@ -95,6 +95,8 @@ fn stuck_work_names_its_cause() {
     status.data.stuck = SOME;
     let message = |status: &Status| verdict(status).checks.remove(0).message;
     kill(&mut status, 2);
+    assert!(message(&status).ends_with("no other drive may take its shards"), "{}", message(&status));
+    status.data.awaiting_out_delay = SOME;
     assert!(message(&status).ends_with("only after 10m"), "{}", message(&status));
     status.members[2].drives[0].set_state(DriveState::Out);
     assert!(message(&status).contains("no drive is left"), "{}", message(&status));

@@ -77,9 +77,12 @@ impl Machine {
         assert_eq!(self.disks[path], Finding::Empty, "only an empty directory that exists is written");
         assert!(wishes.given.contains(path) && number > self.record.last_number);
         if let Some(known) = self.record.drives.iter().rfind(|known| known.path == *path) {
+            // A drive that has traded places with this one may be the one that is replaced.
             let has_moved =
                 paths_to_examine(&self.record, wishes).iter().any(|other| self.holds(other, known));
-            assert!(has_moved || wishes.replaces.contains(&known.number), "{path} may be a bare mount point");
+            let is_replaced =
+                wishes.replaces.contains(&known.number) || has_moved && !wishes.replaces.is_empty();
+            assert!(is_replaced, "{path} may be a bare mount point");
         }
     }
 
@@ -132,8 +135,7 @@ proptest! {
                 Step::Remove(number) => removed.extend(machine.record.drives.iter().map(|it| it.number).find(|it| *it == number)),
                 Step::Start { given, replaces, names_data_dir, crashes } => {
                     let given: Vec<String> = given.into_iter().map(path).collect();
-                    let data_dir = Path::new("/var/lib/hamster");
-                    let wishes = Wishes { given: &given, names_data_dir, replaces: replaces.as_slice(), removed: &removed, data_dir };
+                    let wishes = Wishes { given: &given, names_data_dir, replaces: replaces.as_slice(), removed: &removed, creates_in: &[] };
                     let Some(matching) = machine.start(wishes) else { continue };
                     machine.check(wishes, &matching);
                     if !crashes {

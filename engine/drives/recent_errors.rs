@@ -1,0 +1,42 @@
+//! The drives of the cluster on which a write of this node has just failed. A drive counts as failing only after some seconds of
+//! errors, and a client's retries come sooner than that.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use crate::io::{Instant, now};
+use crate::placement::DriveId;
+
+/// For this long after an error, writes prefer other drives. It is short enough for the errors of a drive that is tried again to
+/// add up to a fault.
+const MEMORY: Duration = Duration::from_secs(3);
+
+/// The times of the last errors. All cores share it.
+#[derive(Debug, Default)]
+pub struct RecentErrors {
+    expiries: Mutex<BTreeMap<DriveId, Instant>>,
+    /// The latest of them, so that no write takes the lock while all drives work.
+    last_expiry: AtomicU64,
+}
+
+impl RecentErrors {
+    /// Records that a write to a drive has returned an error.
+    pub(crate) fn add(&self, drive: DriveId) {
+        let expiry = now() + MEMORY;
+        self.expiries.lock().unwrap_or_else(PoisonError::into_inner).insert(drive, expiry);
+        self.last_expiry.fetch_max(expiry.0, Ordering::Relaxed);
+    }
+
+    /// Returns the drives that writes should avoid now.
+    pub(crate) fn drives(&self) -> Vec<DriveId> {
+        let time = now();
+        if self.last_expiry.load(Ordering::Relaxed) <= time.0 {
+            return Vec::new();
+        }
+        let mut expiries = self.expiries.lock().unwrap_or_else(PoisonError::into_inner);
+        expiries.retain(|_, expiry| *expiry > time);
+        expiries.keys().copied().collect()
+    }
+}

@@ -1,0 +1,96 @@
+//! How a running node finds, adds and lets go of the directories of its drives.
+
+use std::path::Path;
+
+use engine::drives::DriveConfig;
+use raft::state::record::DriveRecord;
+
+use crate::error::{Error, Result};
+
+/// A drive that is ready to be opened by the cores.
+pub struct FoundDrive {
+    /// The drive.
+    pub config: DriveConfig,
+    /// The records of all drives of the node, for the metadata.
+    pub records: Vec<DriveRecord>,
+}
+
+/// The file system of a directory that may become a drive.
+pub struct FileSystem {
+    /// Names something else on it: a drive, the data directory or the root directory.
+    pub sharer: Option<String>,
+    /// Its free bytes.
+    pub free_bytes: u64,
+    /// Whether the directory is marked as a drive, so that it cannot become a new one.
+    pub holds_a_drive: bool,
+}
+
+/// What `status` says of a node's directories.
+#[derive(Clone, Default)]
+pub struct DriveNotes {
+    /// A sentence for each file system that several drives share.
+    pub shared_file_systems: Vec<String>,
+    /// A sentence for each `--drive` that is not used and is no missing drive either.
+    pub skipped: Vec<String>,
+}
+
+/// Where a running node finds its drives. The simulator has another than the host's file system.
+///
+/// `in_use` has the numbers of the drives that are open, and `removed` those that the metadata shows as removed.
+pub trait DriveSource: Send + Sync {
+    /// Whether a missing drive is at its path again. It blocks for as long as that hangs, and holds up no other call.
+    fn is_mounted(&self, _old: &DriveConfig) -> bool {
+        false
+    }
+
+    /// Returns a missing drive that [is mounted](DriveSource::is_mounted).
+    ///
+    /// # Errors
+    /// Those of [`DriveSource::add`].
+    fn find_again(&self, old: &DriveConfig, in_use: &[u16], removed: &[u32]) -> Result<FoundDrive> {
+        self.add(old.disk.path(), None, in_use, removed)
+    }
+
+    /// Makes an empty directory a new drive, or finds a missing drive in it. That is durable on return.
+    ///
+    /// # Errors
+    /// The directory cannot be used, or is not new although it `replaces` a drive.
+    fn add(
+        &self,
+        _path: &Path,
+        _replaces: Option<u16>,
+        _in_use: &[u16],
+        _removed: &[u32],
+    ) -> Result<FoundDrive> {
+        Err(Error::refused("this node cannot add drives"))
+    }
+
+    /// Looks at the file system of a directory that may become a drive.
+    ///
+    /// # Errors
+    /// The directory does not exist or does not respond.
+    fn inspect(&self, _path: &Path) -> Result<FileSystem> {
+        Err(Error::refused("this node cannot add drives"))
+    }
+
+    /// Ends the retirement of a drive, durably. Returns the records of all drives.
+    ///
+    /// # Errors
+    /// The record of the drives cannot be written.
+    fn reinstate(&self, _number: u16) -> Result<Vec<DriveRecord>> {
+        Err(Error::refused("this node cannot add drives"))
+    }
+
+    /// Returns the records of the drives that the node has started with. It does not block.
+    fn initial_records(&self) -> Vec<DriveRecord> {
+        Vec::new()
+    }
+
+    /// Lets go of the directory of a drive that is closed.
+    fn release(&self, _number: u16, _is_removed: bool) {}
+
+    /// Returns the notes. It does not block.
+    fn notes(&self) -> DriveNotes {
+        DriveNotes::default()
+    }
+}
