@@ -5,6 +5,7 @@ mod drives;
 mod faults;
 mod links;
 mod log_end;
+mod loss;
 mod mistakes;
 mod monitor;
 mod promises;

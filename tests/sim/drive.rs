@@ -11,7 +11,7 @@ use engine::io::sim::{Fault, NodeId};
 use engine::io::{ALIGNMENT, DiskSpace, read_small_file};
 use engine::placement::DriveId;
 use hamster::data_dir::drives::MARKER_FILE;
-use hamster::node::drives::{DriveSource, FoundDrive};
+use hamster::data_dir::drives::{DriveSource, FoundDrive};
 use raft::state::record::DriveRecord;
 
 use crate::machine::DATA_DIR;

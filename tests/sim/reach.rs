@@ -170,6 +170,8 @@ pub const REACHED: &[&str] = &[
 pub const RARE: &[&str] = &[
     "client-left-during-its-commit",
     "scrub-skipped-a-shard",
+    "shard-keeps-stalling",
+    "loss-stated",
     "written-round-a-slow-drive",
     // These need one particular fault of a cluster at the right moment.
     "command-cancelled",

@@ -166,10 +166,39 @@ impl Topology {
         if self.is_as_safe(wide, basic) { wide } else { basic }
     }
 
+    /// Checks that new blobs tolerate no fewer failures of drives than they did `before`, unless an operator has agreed to that by
+    /// giving up a drive or by changing the profile. The drives of a node that is `replaced` are not given up.
+    ///
+    /// # Errors
+    /// They do.
+    pub fn check_parity_kept(&self, before: &Topology, replaced: Option<u16>) -> Result<(), String> {
+        let staying = self.staying();
+        let is_given_up = |drive: &DriveId| !staying.contains(drive) && Some(drive.node()) != replaced;
+        // `profile auto` ends a kept profile.
+        let has_changed_profile =
+            self.pinned != before.pinned || before.kept.is_some() && self.kept.is_none();
+        if before.is_legacy() || has_changed_profile || before.staying().iter().any(is_given_up) {
+            return Ok(());
+        }
+        let (old, new) = (before.profile(), self.profile());
+        // A second node cannot hold as many shards as a first one, but protects against the loss of a node.
+        let is_second_node = self.has_several_nodes() && !before.has_several_nodes();
+        if new.1 < old.1 && !is_second_node || replaced.is_some() && self.pinned.is_some() && new != old {
+            return Err(format!("the profile has fallen from {old:?} to {new:?} without consent"));
+        }
+        Ok(())
+    }
+
     /// The parity that every blob gets without `optimize`.
     fn required_parity(&self) -> u32 {
         let (_, m) = self.profile();
-        if self.pinned.is_some() { m } else { m.min(self.basic_profile().1) }
+        let basic = self.basic_profile().1;
+        match self.pinned {
+            _ if self.is_legacy() => m,
+            Some(pinned) if self.fits(pinned) => m,
+            Some(_) => m.min(basic.max(1)),
+            None => m.min(basic),
+        }
     }
 
     /// Whether a profile tolerates as many failures of each kind as another.
@@ -223,7 +252,9 @@ impl Topology {
     ) -> Result<(), String> {
         let live: Vec<DriveId> = self.staying().into_iter().filter(|drive| live.contains(drive)).collect();
         let (own, (k, m)) = ((blob.k, blob.m), self.profile_of(blob));
-        let is_weaker = || blob.m == m && self.is_as_safe((k, m), own) && !self.is_as_safe(own, (k, m));
+        let is_weaker = || {
+            !self.is_legacy() && blob.m == m && self.is_as_safe((k, m), own) && !self.is_as_safe(own, (k, m))
+        };
         let may_keep = !is_optimized
             && !blob.is_provisional
             && blob.m >= self.required_parity()
@@ -245,6 +276,10 @@ impl Topology {
         let others: Vec<&Site> = self.sites.iter().filter(is_free).filter(has_room).collect();
         if !others.is_empty() && chosen.iter().any(|site| on_node(site) > self.node_limit(blob.m)) {
             return Err(format!("placement: a blob has too many shards at one node: {blob:?}"));
+        }
+        if self.is_legacy() {
+            return check_spread(&chosen, &others)
+                .map_err(|what| format!("placement: a blob is on {what}: {blob:?}"));
         }
         let found = tolerated(&chosen, blob.m);
         let best = self.best_tolerance(own, &live);

@@ -28,6 +28,9 @@ const FAR_BEHIND: u64 = 50;
 /// A rebuild that began while a drive was out may still be committed this long after the drive has returned.
 const REBUILD_IN_FLIGHT: Duration = Duration::from_secs(10);
 
+/// A write that was placed by an earlier layout may be committed this long after the change.
+const STALE_LAYOUT: Duration = Duration::from_secs(30);
+
 /// The cluster's metadata at one moment.
 struct View {
     rows: Arc<MemoryKv>,
@@ -48,6 +51,8 @@ pub async fn run(cluster: Rc<Cluster>) {
     let (mut view, mut random, mut working) = (View::of(cluster.rows()), control::random(), Vec::new());
     // The number of intervals since several nodes have had drives.
     let mut several_for = 0;
+    // When the profile last had no parity.
+    let mut lacked_parity_at = now();
     // When each drive was last out, if that is recent.
     let mut was_out = BTreeMap::<DriveId, Instant>::new();
     while !cluster.has_failed() {
@@ -67,12 +72,22 @@ pub async fn run(cluster: Rc<Cluster>) {
             cluster.shared.verify(check::census::check(&view.rows));
             cluster.shared.verify(check::usage::check(&view.rows));
             cluster.shared.verify(cluster.data_ids.borrow_mut().observe(&view.rows));
-            for blob in view.blobs.values() {
+            cluster
+                .shared
+                .verify(view.topology.check_parity_kept(&before.topology, replaced(&before, &view)));
+            let needs_parity = lacked_parity_at.elapsed() > STALE_LAYOUT && view.topology.profile().1 > 0;
+            for (id, blob) in &view.blobs {
+                if needs_parity && blob.m == 0 && !before.blobs.contains_key(id) {
+                    cluster.shared.violation(format!("a blob was written without parity: {blob:?}"));
+                }
                 cluster.shared.verify(check_placed(blob, &before, &view, &was_out, several_for > 10));
             }
             cluster.shared.verify(destroy_removed(&cluster, &view, &mut random));
         }
         several_for += 1;
+        if view.topology.profile().1 == 0 || view.topology.is_legacy() {
+            lacked_parity_at = now();
+        }
         if cluster.is_loaded.get() && !view.topology.has_several_nodes() {
             cluster.was_alone.set(Some(now()));
         }
@@ -82,6 +97,16 @@ pub async fn run(cluster: Rc<Cluster>) {
         cluster.shared.verify(watch_drives(&cluster, &mut working, &mut random));
         cluster.shared.verify(update_availability(&cluster, &view));
     }
+}
+
+/// Returns the member that a replacement, which has not served yet, has taken the place of between two views.
+fn replaced(before: &View, after: &View) -> Option<u16> {
+    let newest = after.members.last().filter(|_| after.members.len() == before.members.len() + 1)?;
+    let is_pending = newest.record.state() == MemberState::Joining && newest.record.is_replacement;
+    let mut pairs = before.members.iter().zip(&after.members);
+    let (old, _) =
+        pairs.find(|(old, new)| old.record.is_counted() && new.record.state() == MemberState::Removed)?;
+    is_pending.then_some(old.number)
 }
 
 /// Checks a blob that was written or moved between two views.

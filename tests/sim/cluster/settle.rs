@@ -7,10 +7,13 @@ use std::time::Duration;
 use engine::io::sim::{Fault, Random, control};
 use engine::io::{now, sleep};
 use engine::placement::DriveId;
-use hamster::admin::api::{ChangeProfile, JobAction, Optimize, ProfileRequest, ProgressState, Scrub};
+use hamster::admin::api::{
+    ChangeProfile, JobAction, Optimize, ProfileRequest, ProgressState, Scrub, ScrubReport,
+};
 
 use super::faults::SHUTDOWN_TIMEOUT;
-use super::{CONVERGE_TIMEOUT, Cluster, Node, drives, promises, recovery, rotation, upgrade, verbs};
+use super::{CONVERGE_TIMEOUT, Cluster, Node, drives, loss, promises, recovery, rotation, upgrade, verbs};
+use crate::check::availability::DISK_RECOVERY;
 use crate::check::blobs::StopState;
 use crate::check::limits::NEXT_REPORT;
 use crate::check::placement::Topology;
@@ -28,6 +31,11 @@ const SETTLE_TIME: Duration = Duration::from_secs(30);
 const HANDOVER_TIME: Duration = Duration::from_millis(1000);
 /// The number of bits that the corruption test flips on each drive of one node.
 const FLIPPED_BITS: usize = 30;
+/// The number of bad sectors of a drive that retries them, and the time for which it does.
+const STALLING_SECTORS: usize = 3;
+const SECTOR_RETRY_TIME: Duration = Duration::from_secs(30);
+/// After this many scrubs, a minute apart, the shards on those sectors must be repaired.
+const STALLING_PASSES_MAX: usize = 8;
 /// After this many passes over all keys, reads must find no more corruption.
 const READ_PASSES_MAX: usize = 8;
 
@@ -63,6 +71,12 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     check_statuses(cluster, random).await?;
     check_reads(cluster).await?;
     check_new_blobs(cluster).await?;
+    if lost.is_none() && random.one_in(4) {
+        loss::check_statement(cluster, random).await?;
+        cluster.eventually(|| check_drives_used(cluster)).await?;
+        cluster.eventually(|| check_redundancy(cluster, false)).await?;
+        cluster.availability.wait_until_steady().await;
+    }
     match random.index(6) {
         0 => {
             cluster.availability.is_flooded.set(true);
@@ -80,7 +94,8 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
         check_handover(cluster).await?;
     }
     if let Some(node) = cluster.expendable(cluster.victim(random)) {
-        match random.index(5) {
+        match random.index(6) {
+            5 => check_stalling_sectors(cluster, &node, random).await?,
             0 => check_read_repair(cluster, &node).await?,
             3 => check_scrub(cluster, &node, random).await?,
             1 | 2 if machines.len() >= 3 => check_node_loss(cluster, &node, random).await?,
@@ -121,16 +136,7 @@ async fn heal(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     cluster.eventually(|| check_drives_used(cluster)).await?;
     cluster.wait_until_ready().await?;
     cluster.availability.wait_until_steady().await;
-    cluster.demand::<Scrub>(&verbs::job(JobAction::Start)).await?;
-    retry(cluster, async || {
-        let report = cluster.demand::<Scrub>(&verbs::job(JobAction::Show)).await?;
-        let finished = report.nodes.iter().filter(|node| node.finished && node.reachable).count();
-        let is_done = report.progress.state() == ProgressState::Done || cluster.lost.get().is_some();
-        (is_done && finished == cluster.nodes().len())
-            .then_some(())
-            .ok_or(format!("the scrub does not end: {report:?}"))
-    })
-    .await?;
+    scrub(cluster).await?;
     cluster.eventually(|| check_redundancy(cluster, false)).await?;
     for node in cluster.nodes() {
         node.damaged.set(false);
@@ -139,8 +145,26 @@ async fn heal(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     Ok(())
 }
 
+/// Scrubs all nodes that are up, and returns the report.
+async fn scrub(cluster: &Cluster) -> Result<ScrubReport, String> {
+    let mut report = cluster.demand::<Scrub>(&verbs::job(JobAction::Start)).await?;
+    retry(cluster, async || {
+        report = cluster.demand::<Scrub>(&verbs::job(JobAction::Show)).await?;
+        let finished = report.nodes.iter().filter(|node| node.finished && node.reachable).count();
+        let is_done = report.progress.state() == ProgressState::Done || cluster.lost.get().is_some();
+        (is_done && finished == cluster.nodes().len())
+            .then_some(())
+            .ok_or(format!("the scrub does not end: {report:?}"))
+    })
+    .await?;
+    Ok(report)
+}
+
 /// Repeats a check that asks the cluster, until it passes.
-async fn retry(cluster: &Cluster, mut check: impl AsyncFnMut() -> Result<(), String>) -> Result<(), String> {
+pub(super) async fn retry(
+    cluster: &Cluster,
+    mut check: impl AsyncFnMut() -> Result<(), String>,
+) -> Result<(), String> {
     let began = now();
     while let Err(what) = check().await {
         if began.elapsed() > CONVERGE_TIMEOUT || cluster.has_failed() {
@@ -323,6 +347,38 @@ async fn check_scrub(cluster: &Cluster, victim: &Node, random: &mut Random) -> R
         0 => Ok(()),
         found => Err(format!("{found} reads find corruption after a scrub and repair")),
     }
+}
+
+/// Gives a drive bad sectors that it retries for so long that it counts as hung. Checks that their shards are recorded as damaged
+/// and rebuilt all the same, so that a scrub comes to skip nothing.
+async fn check_stalling_sectors(cluster: &Cluster, victim: &Node, random: &mut Random) -> Result<(), String> {
+    let drive = victim.any_drive(random);
+    if drive.is_system() {
+        return Ok(());
+    }
+    victim.note_loss(&drive, Loss::Silent);
+    drive.impaired.update(|count| count + 1);
+    cluster.availability.excuse(DISK_RECOVERY);
+    control::set_retry_time(drive.disk, SECTOR_RETRY_TIME);
+    for _ in 0..STALLING_SECTORS {
+        control::spoil_page(drive.disk, |path| path.to_string_lossy().contains("extent-"));
+    }
+    let mut passes = 0;
+    loop {
+        let report = scrub(cluster).await?;
+        if report.nodes.iter().all(|node| node.skipped + node.damaged == 0) {
+            break;
+        }
+        passes += 1;
+        if passes == STALLING_PASSES_MAX {
+            return Err(format!("liveness: shards on stalling sectors are not repaired: {report:?}"));
+        }
+        sleep(2 * SETTLE_TIME).await;
+    }
+    control::set_retry_time(drive.disk, Duration::ZERO);
+    cluster.impair_drive(&drive, SECTOR_RETRY_TIME).await;
+    drive.impaired.update(|count| count - 1);
+    heal(cluster, random).await
 }
 
 /// Corrupts large blobs at one node. Checks that every key stays readable, and that the corruption found by reads is
