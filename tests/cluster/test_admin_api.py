@@ -73,7 +73,7 @@ OPERATE = [("tune", {"repair_rate": 0}), ("tune", {"default_acls": False}), ("tu
 LOCAL = [("remove", {}), ("remove", {"node": "node3", "force": True, "confirmed": True, "accepted_loss": 1000}),
          ("drain", {"node": "node3", "confirmed": True}), ("undrain", {"node": "node3", "confirmed": True}),
          ("change-profile", {"profile": "1+1"}), ("change-profile", {"profile": "auto"}),
-         ("add-drive", {"path": "/absent"}), ("create-token", {}), ("create-token", {"ttl_ms": 60000}), ("read-backup", {}), ("confirm-recovery", {}), ("change-encryption", {}),
+         ("optimize", {"action": "start", "confirmed": True}), ("add-drive", {}), ("add-drive", {"path": "/absent", "confirmed": True}), ("create-token", {}), ("create-token", {"ttl_ms": 60000}), ("read-backup", {}), ("confirm-recovery", {}), ("change-encryption", {}),
          ("tune", {"node": "node3", "zone": "a"}), ("tune", {"node": "node3", "host": "a"}), ("tune", {"backup_interval_ms": 1000}),
          ("tune", {"trust_clock": True, "repair_rate": 0})]
 
@@ -94,7 +94,7 @@ def test_no_s3_credential_can_destroy_data_or_obtain_the_keys_of_the_cluster(nod
     # Without the confirmation, a drain that lowers the profile only states that.
     assert call(admin, "drain", node="node3")[1]["applied"] is False
     status = node.status()
-    assert status["data"]["profile"] == "2+1" and [member["state"] for member in status["members"]] == ["active"] * 3
+    assert status["data"]["profile"] == "4+2" and [member["state"] for member in status["members"]] == ["active"] * 3
     until(lambda: any("CreateToken" in line and "denied" in line and admin.key_name in line for line in node.log().splitlines()))
 
 

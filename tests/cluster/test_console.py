@@ -25,7 +25,7 @@ _numbers = itertools.count(1)
 
 @pytest.fixture(scope="module", params=["healthy", "one-down"])
 def cluster(request):
-    lab = Lab()
+    lab = Lab(drives=3)
     for zone in "abc":
         lab.add(zone=zone)
     lab.settle()
@@ -197,7 +197,7 @@ def test_cluster_map_prediction_and_drain(console, cluster):
     console.close_dialog()
 
     console.submit(f"Drain {leader.name}", "Drain")
-    console.sees("profile: 2+1 -> 1+1", console.dialog)
+    console.sees("profile: 4+2 -> 2+2", console.dialog)
     console.sees("on a node's machine", console.dialog)
     command = console.dialog.locator("code").last.inner_text().split()
     console.look("drain")

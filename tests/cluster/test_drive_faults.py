@@ -84,6 +84,7 @@ def corrupting(victim):
         victim.node.shows(lambda status: not status["data"]["pending"]["repair"]["blobs"])
     yield "drive_corrupting"
     victim.node.does("scrub")
+    victim.node.does("drive", "add", victim.point, "--yes")
 
 
 def drive_warnings(node):
@@ -108,9 +109,12 @@ def test_a_drive_that_half_works_is_named_and_costs_no_request(lab, mount, nodes
     lab.settle()
     asked = lab.nodes[0]
     objects = {**asked.fill("small", 20, 5000), **asked.fill("large", 30, 300_000)}
-    with Load(lab).running():
+    others = {*objects, "without retries", *(f"during{number}" for number in range(6))}
+    with Load(lab).running(others):
         with fault(victim) as check:
             until(lambda: any(it["name"] == check for it in drive_warnings(asked)), 60, check)
+            # `status` asks the drive's node, while writes learn of the fault with the next ping.
+            time.sleep(2)
             # A drive that flaps would be used again meanwhile.
             deadline = time.monotonic() + (14 if fault is failing_writes else 1)
             s3 = asked.s3()

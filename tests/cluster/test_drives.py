@@ -5,6 +5,7 @@ import os
 import shutil
 import socket
 import subprocess
+import time
 
 import pytest
 
@@ -173,9 +174,9 @@ def test_a_directory_of_the_previous_format_is_refused_and_not_changed(lab):
 
 
 def node_with_own_disk(lab):
-    """Returns a node with three drives, of which the last is a mount point."""
-    node = lab.node()
-    node.drives.append(disk.mounted("a faulty drive", 1024))
+    """Returns a node with three drives on three file systems, and the last of them, which is a mount point."""
+    node = lab.node(drives=1)
+    node.drives += [disk.mounted("a faulty drive", 1024) for _ in range(2)]
     node.start()
     node.set_up()
     return node, node.drives[-1]
@@ -378,7 +379,10 @@ def test_a_drive_that_keeps_corrupting_is_named_and_drained_also_after_a_restart
     lab.healed()
     assert node.drive(rotten)["shards"] == 0
     node.check(objects)
+    assert "hamster scrub" in node.refuses("drive", "add", rotten, "--yes")
     node.does("scrub")
+    assert "corrupting" in node.refuses("drive", "add", rotten) and node.drive(rotten)["corrupting"]
+    node.does("drive", "add", rotten, "--yes")
     until(lambda: node.drive(rotten)["shards"], what="shards to return")
 
 
@@ -438,14 +442,16 @@ def new_directory(node):
 def test_a_running_node_grows_from_its_data_directory_to_three_drives(lab):
     node = lab.add(drives=0)
     objects, paths = mixed(node, "k"), [new_directory(node) for _ in range(3)]
-    with Load(lab).running():
-        assert "drive 0 is drained" in node.does("drive", "add", paths[0])
+    question = node.refuses("drive", "add", paths[0])
+    assert "file system of the data directory" in question and "all its shards move" in question and not list(paths[0].iterdir())
+    with Load(lab).running(objects):
+        assert "drive 0 is drained" in node.does("drive", "add", paths[0], "--yes")
         for number, path in enumerate(paths[1:], 2):
-            assert f"is drive {number}" in node.does("drive", "add", path)
+            assert f"is drive {number}" in node.does("drive", "add", path, "--yes")
         node.shows(lambda status: numbers(status) == [1, 2, 3] and status["data"]["profile"] == "2+1")
-    assert all(str(path) in node.does("drive", "list") for path in paths)
+    assert all(str(path) in node.does("drive", "list", "--json") for path in paths)
     for path, cause in ((paths[0], "in use"), (paths[0] / "in", "in use"), (node.data_dir, "restart"), ("/absent/drive", "does not exist")):
-        assert cause in node.refuses("drive", "add", path)
+        assert cause in node.refuses("drive", "add", path, "--yes")
     lab.healed()
     node.kill()
     node.start()
@@ -457,13 +463,13 @@ def test_a_lost_drive_of_a_follower_is_replaced_at_its_path_without_a_restart(la
     lab.cluster(3)
     node = lab.follower()
     objects, path = mixed(node, "k"), node.drives[0]
-    with Load(lab).running():
+    with Load(lab).running(objects):
         shutil.rmtree(path)
         path.mkdir()
         wait_named(node, path, "missing")
-        until(lambda: "hamster drive replace 1" in node.refuses("drive", "add", path))
+        until(lambda: "hamster drive replace 1" in node.refuses("drive", "add", path, "--yes"))
         assert "no drive 7" in node.refuses("drive", "replace", "7", path)
-        assert "is drive 3" in node.does("drive", "replace", "1", path)
+        assert "is drive 3" in node.does("drive", "replace", "1", path, "--yes")
         until(lambda: [drive["number"] for drive in node.member(node)["drives"]] == [2, 3], 60)
     lab.healed()
     node.restart()
@@ -479,7 +485,7 @@ def test_a_missing_drive_is_taken_back_at_another_path(lab):
     new = old.rename(old.with_name(f"{old.name}-moved"))
     wait_named(node, old, "missing")
     objects.update(mixed(node, "during"))
-    until(lambda: "drive 3 is back" in node.verb("drive", "add", new)[1])
+    until(lambda: "drive 3 is back" in node.verb("drive", "add", new, "--yes")[1])
     assert lab.healed() and node.drive(new)["number"] == 3
     check_without(node, node.drives[0], objects)
 
@@ -488,9 +494,90 @@ def test_a_missing_drive_is_taken_back_at_another_path(lab):
 def test_a_removed_drive_can_be_unmounted(lab):
     node, point = node_with_own_disk(lab)
     objects = mixed(node, "k")
-    node.does("drive", "replace", point, new_directory(node))
+    node.does("drive", "replace", point, new_directory(node), "--yes")
     node.shows(lambda status: numbers(status) == [1, 2, 4])
     until(lambda: disk.quiet("umount", point).returncode == 0, what="the drive to be closed")
     node.check(objects)
     node.restart()
     assert numbers(node.status()) == [1, 2, 4] and not list(point.iterdir())
+
+
+@needs_root
+@pytest.mark.parametrize("nodes", [1, 4])
+def test_a_drain_passes_over_a_drive_that_has_room_only_for_small_shards(lab, nodes):
+    """The other drive with room belongs to the same node, or to another."""
+    points = [disk.mounted("a full drive", 1024) for _ in range(4)]
+    for drives in [points] if nodes == 1 else [[point] for point in points]:
+        node = lab.node(drives=0, cores=1)
+        node.drives = drives
+        node.start()
+    node.set_up()
+    lab.settle()
+    node.does("profile", "1+1", "--yes")
+    node.does("tune", "--repair-rate", "400MiB")
+    objects = {**node.fill("large", 8, 30 * MIB), **node.fill("small", 40, 5000)}
+    disk.fill(points[0], 270 * MIB)
+    time.sleep(2)
+    node.does("drain", "--node", node.name, *(["--drive", "4"] if nodes == 1 else []), "--yes")
+    assert node.drive(points[-1])["shards"] == 0
+    node.check(objects)
+
+
+@needs_root
+def test_the_shards_of_a_drive_whose_cable_is_pulled_are_not_called_corrupt(lab):
+    node, point = node_with_own_disk(lab)
+    objects = node.fill("k", 40, 300_000)
+    node.check(objects)
+    disk.shut_down(point)
+    # Only the first attempt that meets the drive fails.
+    s3 = node.s3(2)
+    for _ in range(10):
+        s3.put_object(Bucket=BUCKET, Key="retried once", Body=bytes(MIB))
+    node.check(objects)
+    wait_named(node, point, "failing")
+    with unmounted(node, point):
+        pass
+    until(lambda: not node.drive(point)["fault"], what="the drive to be taken back")
+    lab.healed()
+    assert node.drive(point)["counts"]["corrupt_shards"] == 0
+
+
+@needs_root
+def test_a_small_second_disk_needs_consent_and_limits_the_usable_space(lab):
+    node = lab.add(drives=6)
+    point = disk.mounted("a small drive", 520)
+    assert "from 4+2 to 1+1" in node.refuses("drive", "add", point)
+    node.does("drive", "add", point, "--yes")
+    assert node.status()["data"]["usable_bytes"] < 520 * MIB - 256 * MIB
+
+
+@needs_root
+def test_a_replacement_that_is_too_small_needs_consent_and_can_be_taken_back(lab):
+    node, point = node_with_own_disk(lab)
+    objects = node.fill("k", 10, 20 * MIB)
+    small = disk.mounted("a small drive", 340)
+    assert "the old drive holds" in node.refuses("drive", "replace", point, small)
+    node.does("drive", "replace", point, small, "--yes")
+    assert "hamster drive add" in node.refuses("undrain", "--node", node.name, "--drive", point)
+    assert "drive 3 is back" in node.does("drive", "add", point)
+    node.does("drain", "--node", node.name, "--drive", small, "--yes")
+    node.restart()
+    assert node.drive(point)["state"] == "active"
+    check_without(node, node.drives[0], objects)
+
+
+@needs_root
+def test_a_copy_that_is_mounted_over_a_drive_is_noticed(lab):
+    node, point = node_with_own_disk(lab)
+    objects = mixed(node, "before")
+    copy = disk.mounted("a copied drive", 1024)
+    subprocess.run(["cp", "-a", f"{point}/.", copy], check=True)
+    subprocess.run(["mount", "--bind", copy, point], check=True)
+    try:
+        node.wait_logged("another file system is at its path")
+        until(lambda: not node.drive(point)["fault"], what="the copy to be taken into use")
+        objects.update(mixed(node, "after"))
+        lab.healed()
+        check_without(node, node.drives[0], objects)
+    finally:
+        disk.quiet("umount", "-l", point)

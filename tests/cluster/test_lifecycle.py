@@ -76,10 +76,10 @@ def test_three_whole_lifecycles_keep_every_byte_and_waste_no_space(lab, tmp_path
             lab.retire(lab.leader(), "--yes")
         # The ten drives could still hold 4+2, but two shards of each blob would then share a node.
         assert lab.healed()["tolerates"]["nodes"] == 2
-        with story.step("shrink to three", "2+1", optimized=False):
+        with story.step("shrink to three", "4+2", optimized=False):
             for node in lab.running()[:2]:
                 lab.retire(node, "--yes")
-        with story.step("drop the third copies of small objects", "2+1"):
+        with story.step("widen the stripes", "4+2"):
             lab.follower().does("optimize")
     with lab.without(lab.leader()) as survivor:
         story.kept.finish(survivor)
@@ -94,7 +94,7 @@ def test_one_drive_grows_to_seven_nodes_in_three_zones_and_shrinks_again(lab):
             first.add_drive()
         first.restart()
         first.shows(lambda status: [drive["number"] for drive in status["members"][0]["drives"]] == [1, 2, 3, 4])
-    assert first.status()["data"]["tolerates"] == {"drives": 1, "nodes": 0, "hosts": 0, "zones": 0}
+    assert first.status()["data"]["tolerates"] == {"drives": 0, "nodes": 0, "hosts": 0, "zones": 0}, "one file system"
     with story.step("three nodes", "2+1"):
         for zone in "bc":
             lab.add(zone=zone)
@@ -114,7 +114,7 @@ def test_one_drive_grows_to_seven_nodes_in_three_zones_and_shrinks_again(lab):
     with story.step("back to three nodes", "2+1"):
         for node in lab.nodes[:4]:
             lab.retire(node, "--yes")
-        lab.follower().does("optimize")
+        lab.follower().does("optimize", "--yes")
     assert lab.nodes[4].status()["data"]["tolerates"] == {"drives": 1, "nodes": 1, "hosts": 1, "zones": 1}
     with story.step("back to one node", "1+0"):
         for node in lab.nodes[4:6]:
@@ -141,7 +141,8 @@ def overwritten_while_stopped(node, drive):
 @pytest.mark.parametrize("accident", [deleted, overwritten, overwritten_while_stopped])
 def test_a_destroyed_drive_is_healed_without_a_read(lab, accident):
     """The load never touches the data set. The data set is read only after a second failure, which needs the rebuilt shards."""
-    nodes = lab.cluster(3)
+    # 4+2 needs two drives of each node, so the third is the spare.
+    nodes = lab.cluster(3, drives=3)
     story, owner = Story(lab), nodes[1]
     owner.does("tune", "--out-delay", "3s")
     with story.load.running():

@@ -183,7 +183,7 @@ def test_a_download_survives_the_repair_of_its_object(lab):
     def is_replaced():
         # A client that reads nothing is disconnected.
         received.append(stream.read(BLOCK))
-        return sum(node.metric("hamster_index_entries") for node in lab.nodes) == 36 and not first.blobs("other_profile")
+        return sum(node.metric("hamster_index_entries") for node in lab.nodes) == 12 * 6 and not first.blobs("other_profile")
 
     until(is_replaced, 60, "the old shards to be deleted")
     assert b"".join(received) + stream.read() == b"".join(parts)

@@ -59,12 +59,12 @@ def test_a_drain_asks_before_it_lowers_the_profile_and_undrain_takes_it_back(lab
     asked = lab.follower()
     node = lab.follower(asked)
     said = asked.refuses("drain", "--node", node.name)
-    assert "3+2" in said and "2+1" in said and "--yes" in said, said
+    assert "3+2 -> 4+2" in said and "nodes 2 -> 1 (REDUCED)" in said and "--yes" in said, said
     assert asked.member(node)["state"] == "active"
     assert at_a_terminal(asked, "n\n", "drain", "--node", node.name) == 1 and asked.member(node)["state"] == "active"
     assert at_a_terminal(asked, "y\n", "drain", "--node", node.name) == 0
     data = lab.healed()
-    assert (data["profile"], data["tolerates"]["nodes"], asked.shards(node)) == ("2+1", 1, 0)
+    assert (data["profile"], data["tolerates"]["nodes"], asked.shards(node)) == ("4+2", 1, 0)
     asked.does("undrain", "--node", node.name)
     asked.shows(lambda status: status["data"]["profile"] == "3+2" and status["data"]["tolerates"]["nodes"] == 2)
     with lab.without(*lab.nodes[:2]) as survivor:
@@ -168,14 +168,15 @@ def test_a_pinned_profile_spreads_over_many_drives(lab):
     objects.update({**asked.fill("after", 5, MIB), **mixed(asked)})
     data = lab.healed()
     assert "8+4" in asked.does("profile") and (data["profile"], data["other_profile"]["blobs"]) == ("8+4", 0)
-    assert (data["tolerates"]["drives"], data["tolerates"]["nodes"]) == (4, 1)
+    assert (data["tolerates"]["drives"], data["tolerates"]["nodes"]) == (1, 1), "the drives of a node share a file system"
     with lab.without(nodes[0]) as survivor:
         survivor.check({**objects, **mixed(survivor, "degraded")})
     assert "--yes" in asked.refuses("profile", "auto")
     asked.does("profile", "auto", "--yes")
-    asked.does("optimize")
+    assert "fewer failures" in asked.refuses("optimize")
+    asked.does("optimize", "--yes")
     data = lab.healed()
-    assert (data["profile"], data["other_profile"]["blobs"]) == ("2+1", 0)
+    assert (data["profile"], data["other_profile"]["blobs"]) == ("4+2", 0)
     asked.check(objects)
 
 
@@ -184,7 +185,7 @@ def test_copies_become_shards_only_by_optimize(lab):
     lab.add()
     lab.settle()
     asked, before = lab.follower(), lab.healed()
-    assert (before["profile"], before["other_profile"]["blobs"]) == ("2+1", 8) and "optimize" in asked.screen()
+    assert (before["profile"], before["other_profile"]["blobs"]) == ("4+2", 8) and "optimize" in asked.screen()
     asked.does("tune", "--repair-rate", "1MiB")
     asked.does("optimize", "--no-wait")
     asked.shows(lambda status: status["data"]["pending"]["optimize"]["blobs"])
@@ -195,7 +196,8 @@ def test_copies_become_shards_only_by_optimize(lab):
         asked.does("optimize", "--no-wait")
         asked.check(objects)
     asked.shows(lambda status: not status["data"]["other_profile"]["blobs"])
-    assert lab.healed()["used_bytes"] == pytest.approx(before["used_bytes"] * 0.75, rel=0.05)
+    # The old shards count until they are deleted.
+    asked.shows(lambda status: status["data"]["used_bytes"] == pytest.approx(8 * 8 * MIB * 1.5, rel=0.05))
     asked.check(objects)
 
 

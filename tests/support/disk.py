@@ -2,7 +2,9 @@
 
 import atexit
 import contextlib
+import fcntl
 import os
+import struct
 import subprocess
 import threading
 
@@ -10,6 +12,8 @@ from .server import temp_dir
 from .skips import skip
 
 MIB = 1 << 20
+EXT4_IOC_SHUTDOWN = 0x8004587D
+EXT4_GOING_FLAGS_LOGFLUSH = 1
 
 
 def quiet(*command):
@@ -122,3 +126,12 @@ def overwrite(paths):
                 file.write(noise[: size - offset])
             file.flush()
             os.fsync(file.fileno())
+
+
+def shut_down(point):
+    """Makes every operation on an ext4 file system fail until it is mounted again, as a pulled cable does."""
+    descriptor = os.open(point, os.O_RDONLY)
+    try:
+        fcntl.ioctl(descriptor, EXT4_IOC_SHUTDOWN, struct.pack("I", EXT4_GOING_FLAGS_LOGFLUSH))
+    finally:
+        os.close(descriptor)

@@ -40,7 +40,7 @@ def flaws(status):
     found = [f"{name}: {count['blobs']} blobs" for name, count in counts.items() if count["blobs"]]
     for member in status["members"]:
         drives = member["drives"] if member["reachable"] else []
-        found += [f"{member['name']}: {drive['path']} is not verified" for drive in drives if not (drive["verified"] or drive["fault"])]
+        found += [f"{member['name']}: {drive['path']} is not verified" for drive in drives if not (drive["verified"] or drive["fault"] or drive["corrupting"])]
     return found
 
 

@@ -232,8 +232,10 @@ def check(session, bucket, key, possible):
     raise Lost(f"{key} holds {describe(reply.body)}, which is none of {possible}; first difference from the acknowledged at byte {at}")
 
 
-def verify_all(server, bucket, workers):
-    """Checks every key of every client byte for byte, then the bucket's listing. Returns one line per failure."""
+def verify_all(server, bucket, workers, others=()):
+    """Checks every key of every client byte for byte, then the bucket's listing, which may also have the keys `others`.
+
+    Returns one line per failure."""
     failures = []
 
     def run(worker):
@@ -249,7 +251,7 @@ def verify_all(server, bucket, workers):
         thread.join()
     if not failures:
         want = sorted((key, length(content)) for w in workers for key, content in w.held.items() if content is not ABSENT)
-        got = Session(server).list_sizes(bucket)
+        got = [entry for entry in Session(server).list_sizes(bucket) if entry[0] not in others]
         if got != want:
             failures.append(f"the list differs: missing {sorted(set(want) - set(got))[:5]}, extra {sorted(set(got) - set(want))[:5]}")
     return failures

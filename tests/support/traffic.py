@@ -24,8 +24,8 @@ class Load:
         self.lab, self.seeds, self.workers = lab, random.Random(), [None] * clients
 
     @contextlib.contextmanager
-    def running(self):
-        """Runs the clients. Afterwards, all that they have ever written must be intact."""
+    def running(self, others=()):
+        """Runs the clients. Afterwards, all that they have ever written must be intact. The bucket may also hold the keys `others`."""
         stop = threading.Event()
         self.workers = [
             ClusterWorker(number, self.lab, self.seeds, stop, before=old, keys=8, pause_seconds=0.05)
@@ -42,7 +42,7 @@ class Load:
             for worker in self.workers:
                 worker.join(90)
         assert [worker.error or worker.fault for worker in self.workers] == [None] * len(self.workers)
-        failures = verify_all(self.lab.running()[0].user, self.lab.bucket, self.workers)
+        failures = verify_all(self.lab.running()[0].user, self.lab.bucket, self.workers, others)
         assert not failures, failures
 
     def writes(self):
