@@ -183,7 +183,7 @@ impl Topology {
         let (old, new) = (before.profile(), self.profile());
         // A second node cannot hold as many shards as a first one, but protects against the loss of a node.
         let is_second_node = self.has_several_nodes() && !before.has_several_nodes();
-        if new.1 < old.1 && !is_second_node || replaced.is_some() && self.pinned.is_some() && new != old {
+        if new.1 < old.1 && !is_second_node || replaced.is_some() && !self.fits(old) {
             return Err(format!("the profile has fallen from {old:?} to {new:?} without consent"));
         }
         Ok(())

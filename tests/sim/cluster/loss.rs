@@ -3,7 +3,8 @@
 use engine::io::sim::Random;
 use engine::io::sim::control::Attachment;
 use engine::placement::DriveId;
-use hamster::admin::api::{ChangeRequest, Remove};
+use hamster::admin::api::{ChangeRequest, Remove, Tune, TuneRequest};
+use raft::state::kv::Kv;
 use raft::state::record::BlobRecord;
 
 use super::Cluster;
@@ -15,6 +16,8 @@ use crate::operator;
 
 /// A drive that holds no shard is removed without a question. Repair cannot empty one with this many during one request.
 const SHARDS_MIN: usize = 3;
+/// Longer than the check waits for a true statement.
+const LONG_OUT_DELAY_MS: u64 = 600_000;
 
 /// Unplugs as many drives of a blob as it tolerates, or one less, and asks what the removal of a further one would lose. The
 /// cluster must be settled.
@@ -27,6 +30,10 @@ pub async fn check_statement(cluster: &Cluster, random: &mut Random) -> Result<(
     let Some(removed) = holders.pop() else { return Ok(()) };
     holders.retain(|drive| !drive.is_system());
     holders.truncate(blob.m.saturating_sub(random.one_in(4).into()) as usize);
+    // Repair would soon make any statement true.
+    let out_delay_ms =
+        raft::state::read::settings(&cluster.rows().snapshot()).expect("the rows are valid").out_delay_ms;
+    set_out_delay(cluster, LONG_OUT_DELAY_MS).await?;
     for drive in &holders {
         drive.detach(Attachment::Unplugged);
     }
@@ -36,7 +43,15 @@ pub async fn check_statement(cluster: &Cluster, random: &mut Random) -> Result<(
         drive.attach();
     }
     cluster.availability.excuse(DISK_RECOVERY);
-    result
+    result?;
+    set_out_delay(cluster, out_delay_ms).await
+}
+
+async fn set_out_delay(cluster: &Cluster, delay_ms: u64) -> Result<(), String> {
+    cluster
+        .demand::<Tune>(&TuneRequest { out_delay_ms: Some(delay_ms), ..TuneRequest::default() })
+        .await
+        .map(drop)
 }
 
 async fn compare(cluster: &Cluster, removed: DriveId, random: &mut Random) -> Result<(), String> {
