@@ -57,8 +57,12 @@ impl World {
     }
 
     fn replace(&mut self, node: u64, unavailable_drives: &[u32], force: bool) -> Outcome {
-        let member =
-            Some(MemberRecord { node_id: id(100 + node), name: node.to_string(), ..MemberRecord::default() });
+        let member = Some(MemberRecord {
+            node_id: id(100 + node),
+            name: node.to_string(),
+            generation: SAFEGUARD_GENERATION,
+            ..MemberRecord::default()
+        });
         let (token_id, replaces, unavailable_drives) =
             (id(node), Some(id(node)), unavailable_drives.to_vec());
         let join = Join {
@@ -197,6 +201,18 @@ fn a_node_is_replaced_only_if_its_blobs_can_be_rebuilt_without_it() {
         Outcome::Joined { number: 6 },
         "what is lost cannot be lost again"
     );
+}
+
+#[test]
+fn a_replacement_counts_with_the_drives_of_its_predecessor_until_it_has_reported_its_own() {
+    let mut world = World::with_members(&[4, 4, 4]);
+    for node in 1..=3 {
+        let reported = MemberRecord { generation: SAFEGUARD_GENERATION, ..world.member(node as usize) };
+        world.start(node, reported);
+    }
+    assert_eq!(world.pin(8, 4), Ok(()));
+    assert_eq!(world.replace(2, &[], false), Outcome::Joined { number: 4 });
+    assert_eq!(world.layout().profile(), Profile { k: 8, m: 4 });
 }
 
 #[test]
