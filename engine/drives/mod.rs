@@ -230,6 +230,7 @@ impl NodeDrives {
             is_full: room < LEAST_ROOM_BYTES,
             has_repair_room: disk.room_bytes() >= LEAST_ROOM_BYTES,
             room_bytes: Some(room),
+            repair_room_bytes: Some(disk.room_bytes()),
             is_verified: drive.is_verified.load(Ordering::Relaxed),
             is_slow: disk.is_slow(),
             is_unstable: disk.is_unstable(),

@@ -1,7 +1,8 @@
 //! What a node tells its peers of each of its drives, and the encoding of that report in a pong.
 //!
 //! A report is a list of three-byte entries: a drive's number (little-endian), and a value. The first entry of a drive holds its
-//! flags, and the second its room. Nodes before generation 8 send only the first, and ignore the second.
+//! flags, the second its room for clients, and the third its room for repair. Nodes before generation 8 send only the first, and
+//! ignore the others.
 //!
 //! | bits of the flags | meaning |
 //! |---|---|
@@ -26,6 +27,8 @@ pub struct DriveStatus {
     pub has_repair_room: bool,
     /// The largest shard of a client that fits, bytes; `None` if that is unknown. A peer's figure is up to a fifth too low.
     pub room_bytes: Option<u64>,
+    /// Like `room_bytes`, for a shard of a repair or a drain, which may use the headroom that clients leave.
+    pub repair_room_bytes: Option<u64>,
     /// Whether it has compared its contents with the placement index since the node started.
     pub is_verified: bool,
     /// Whether it works, but takes much too long.
@@ -57,6 +60,14 @@ impl DriveStatus {
         !self.is_full && self.room_bytes.is_none_or(|room| room >= bytes)
     }
 
+    /// Whether a shard of a repair or a drain fits, given its length in bytes.
+    pub fn fits_repair(self, bytes: u64) -> bool {
+        match self.repair_room_bytes {
+            Some(room) => room >= bytes,
+            None => self.fits(bytes),
+        }
+    }
+
     /// Appends the entries of the drive with this number to a report.
     pub(super) fn append_to(self, report: &mut Vec<u8>, number: u16) {
         let flags = u8::from(self.is_full)
@@ -66,7 +77,9 @@ impl DriveStatus {
             | u8::from(self.has_repair_room) << 5
             | u8::from(self.is_unstable) << 6
             | u8::from(self.is_corrupting) << 7;
-        for value in [flags].into_iter().chain(self.room_bytes.map(encode_room)) {
+        let rooms =
+            [self.room_bytes, self.repair_room_bytes].into_iter().map_while(|room| room.map(encode_room));
+        for value in [flags].into_iter().chain(rooms) {
             report.extend_from_slice(&number.to_le_bytes());
             report.push(value);
         }
@@ -87,6 +100,7 @@ impl DriveStatus {
             is_unstable: has(6),
             is_corrupting: has(7),
             room_bytes: values.next().map(decode_room),
+            repair_room_bytes: values.next().map(decode_room),
         }
     }
 }
@@ -123,6 +137,23 @@ mod tests {
             let least = (room / 5 * 4).saturating_sub(ALIGNMENT as u64);
             prop_assert!((least..=room).contains(&got.room_bytes.unwrap()));
         }
+    }
+
+    /// Regression: a repair passed over a peer that was full only for clients, and the blob stayed degraded.
+    #[test]
+    fn a_peer_that_is_full_for_clients_reports_its_room_for_repair() {
+        let sent = DriveStatus {
+            is_full: true,
+            room_bytes: Some(0),
+            repair_room_bytes: Some(1 << 30),
+            ..DriveStatus::default()
+        };
+        let mut report = Vec::new();
+        sent.append_to(&mut report, 1);
+        let got = DriveStatus::in_report(&report, 1);
+        assert!(!got.fits(1));
+        assert!(got.fits_repair(1 << 30));
+        assert!(!got.fits_repair(2 << 30));
     }
 
     #[test]

@@ -74,12 +74,9 @@ impl Shared {
         }
     }
 
-    /// Whether a drive has room for a shard of a repair. Peers report only the room that they have for clients.
+    /// Whether a drive has room for a shard of a repair.
     fn has_room(&self, id: DriveId, shard_bytes: u64) -> bool {
-        match self.context.bytes.drive(id) {
-            Some(drive) => shard_bytes <= drive.disk().room_bytes(),
-            None => self.context.cluster.drive_status(id).is_none_or(|status| status.fits(shard_bytes)),
-        }
+        self.context.cluster.drive_status(id).is_none_or(|status| status.fits_repair(shard_bytes))
     }
 
     /// Returns another action for a blob whose new shards are too large for the drives of the `step`; `None` if they fit, or there
