@@ -291,16 +291,62 @@ impl Planner<'_> {
         let accepts = |at| if is_urgent { self.accepts_repairs(at) } else { self.accepts_shards(at) };
         let to = self.layout.choose(self.group.partition, profile, accepts);
         let is_possible = sources >= needed && to.len() == profile.shards();
-        (is_possible && !self.should_wait_for_drives(profile, &to))
-            .then_some(Action::Reencode { profile, to })
+        if !is_possible {
+            return None;
+        }
+        let action = Action::Reencode { profile, to };
+        if (0..self.group.drives.len()).all(|shard| self.is_sound(shard))
+            && !self.are_all_drives_usable()
+            && self.ideal_reencoding().is_some_and(|ideal| self.should_wait_for(&ideal, &action))
+        {
+            return None;
+        }
+        Some(action)
     }
 
-    /// Whether a whole group would tolerate fewer failures with these new shards, while other drives are full or down.
-    fn should_wait_for_drives(&self, profile: Profile, to: &[DriveId]) -> bool {
-        !self.layout.policy().is_legacy
-            && self.is_whole()
-            && !self.are_all_drives_usable()
-            && !self.layout.is_as_safe((profile, to), (self.group.profile, &self.group.drives))
+    /// Returns how the group would be re-encoded if all active drives worked and had room.
+    fn ideal_reencoding(&self) -> Option<Action> {
+        let profile = self.group.wanted(self.layout.profile());
+        let to = self.layout.choose(self.group.partition, profile, |at| self.is_active(at));
+        (to.len() == profile.shards()).then_some(Action::Reencode { profile, to })
+    }
+
+    /// Returns how a shard would leave its drive if all active drives worked and had room.
+    fn ideal_relocation(&self, shard: usize) -> Option<Action> {
+        let must_reencode =
+            reencode_reason(self.layout, self.group).is_some_and(|reason| reason != Reason::Optimize);
+        if must_reencode && let Some(action) = self.ideal_reencoding() {
+            return Some(action);
+        }
+        let others = self.others(shard);
+        let at =
+            self.layout.best(self.group.partition, self.group.profile, &others, |at| self.is_active(at))?;
+        Some(Action::Move { shard, to: self.layout.drives()[at].id })
+    }
+
+    /// Whether an `action` had better wait until drives that are full or down allow the `ideal` one: it would lower the group's
+    /// fault tolerance, and further than that does.
+    fn should_wait_for(&self, ideal: &Action, action: &Action) -> bool {
+        // All nodes must plan alike, and earlier versions never wait.
+        if self.layout.policy().is_legacy {
+            return false;
+        }
+        let (profile, drives) = action.outcome(self.group);
+        let (ideal_profile, ideal_drives) = ideal.outcome(self.group);
+        !self.layout.is_as_safe((profile, &drives), (self.group.profile, &self.group.drives))
+            && !self.layout.is_as_safe((profile, &drives), (ideal_profile, &ideal_drives))
+    }
+
+    /// Whether a shard counts for the group's fault tolerance, even if its drive is draining.
+    fn is_sound(&self, shard: usize) -> bool {
+        !self.group.is_damaged(shard)
+            && matches!(self.role(shard), Some(Role::Active | Role::Draining))
+            && self.topology.is_available(self.group.drives[shard])
+            && !self.is_rotting(shard)
+    }
+
+    fn is_active(&self, at: usize) -> bool {
+        self.layout.drives()[at].role == Role::Active
     }
 
     /// Whether all shards are available, and may remain on their drives.
@@ -324,7 +370,15 @@ impl Planner<'_> {
         }
         let best = self.layout.best(*partition, *profile, &self.others(shard), |at| self.accepts_repairs(at));
         if let Some(at) = best {
-            return Some(Action::Move { shard, to: self.layout.drives()[at].id });
+            let action = Action::Move { shard, to: self.layout.drives()[at].id };
+            // A missing shard is better rebuilt anywhere, but a drain has promised the operator a tolerance.
+            if self.is_sound(shard)
+                && !self.are_all_drives_usable()
+                && self.ideal_relocation(shard).is_some_and(|ideal| self.should_wait_for(&ideal, &action))
+            {
+                return None;
+            }
+            return Some(action);
         }
         // A shard that may rot again is better than none.
         let is_last_resort =
@@ -363,8 +417,7 @@ impl Planner<'_> {
     /// Moves a shard to one of the drives that a new blob would get if all active drives worked.
     fn rebalance(&self) -> Option<Action> {
         let Group { partition, profile, drives, .. } = self.group;
-        let own =
-            self.layout.choose(*partition, *profile, |at| self.layout.drives()[at].role == Role::Active);
+        let own = self.layout.choose(*partition, *profile, |at| self.is_active(at));
         (0..drives.len()).filter(|shard| !own.contains(&drives[*shard])).find_map(|shard| {
             let (from, others) = (self.layout.position(drives[shard])?, self.others(shard));
             let is_own = |at: usize| self.accepts_shards(at) && own.contains(&self.layout.drives()[at].id);

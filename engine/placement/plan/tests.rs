@@ -247,3 +247,26 @@ fn optimize_waits_for_a_drive_without_which_it_would_lower_the_tolerance() {
     assert_eq!(reason(&topology, &pair), Some(Reason::Optimize));
     assert_ne!(reason(&topology.with(4, Condition::Full), &pair), Some(Reason::Optimize));
 }
+
+/// Regression: while other nodes were full or down, a drain put two of three copies on one node.
+#[test]
+fn a_drain_waits_for_a_drive_without_which_it_would_lower_the_tolerance() {
+    let topology = healthy(with_role(nodes(&[1, 2, 1, 1]), 3, Role::Draining));
+    let copies = group(1, 2, &[1, 2, 3]);
+    assert_eq!(tolerance(&topology, &follow(&topology, copies.clone())).nodes, 2);
+    for condition in [Condition::Full, Condition::Down] {
+        let hindered = topology.clone().with(4, condition);
+        assert_eq!(hindered.plan(&copies), None);
+        assert_eq!(hindered.clone().with(1, Condition::Down).plan(&copies), None);
+        let lost = hindered.with(3, Condition::Down);
+        assert_eq!(reason(&lost, &copies), Some(Reason::Repair), "a missing copy does not wait");
+    }
+}
+
+#[test]
+fn a_drain_that_reencodes_waits_for_such_a_drive_too() {
+    let topology = healthy(with_role(nodes(&[2; 6]), 6, Role::Draining));
+    let wide = group(4, 2, &[1, 2, 3, 4, 5, 6]);
+    assert_eq!(reason(&topology, &wide), Some(Reason::Drain));
+    assert_eq!(topology.with(5, Condition::Full).plan(&wide), None);
+}

@@ -100,12 +100,7 @@ impl Shared {
             }
         }
         let other = topology.plan(&group).filter(|other| other.reason <= Reason::Drain)?;
-        let (profile, drives) = other.action.outcome(&group);
-        let (planned_profile, planned_drives) = step.action.outcome(&group);
-        // A missing shard is better rebuilt anywhere. A drain has promised the operator a tolerance, and waits for room instead.
-        let is_degraded = step.margin < group.profile.m.into();
-        let is_as_safe = topology.layout.is_as_safe((profile, &drives), (planned_profile, &planned_drives));
-        (is_degraded || is_as_safe).then_some(other.action)
+        Some(other.action)
     }
 
     async fn move_shard(
