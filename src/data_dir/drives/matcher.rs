@@ -220,9 +220,12 @@ impl Matcher<'_> {
 
     /// Whether an empty directory at this path becomes a new drive.
     fn is_vacant(&self, path: &String) -> bool {
+        let is_vacated = self.matching.record.vacated.contains(path);
         let is_free = match self.expected_at(path) {
+            // The drive that has moved away may be the replacement, whose flags were left in.
+            Some(at) if is_vacated && (self.drives()[at].is_retired || self.is_removed(at)) => false,
             Some(at) => self.is_replaced(at),
-            None => !self.matching.record.vacated.contains(path),
+            None => !is_vacated,
         };
         is_free && self.wishes.given.contains(path)
     }

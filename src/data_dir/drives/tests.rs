@@ -376,7 +376,9 @@ fn the_path_of_a_replacement_that_has_moved_is_skipped_too() {
     assert_eq!(machine.start("a b 2"), "1a 2b?- 3b");
     machine.removed = vec![2];
     machine.remount("b", "moved");
-    assert_eq!((machine.start("a b moved").as_str(), machine.files("b")), ("1a 3moved !", 0));
+    for flags in ["a b moved", "a b moved 2", "a b moved 2"] {
+        assert_eq!((machine.start(flags).as_str(), machine.files("b")), ("1a 3moved !", 0));
+    }
 }
 
 /// V15: a typing error.
