@@ -47,7 +47,7 @@ pub struct AddedDrive {
     /// The drives whose shards now move elsewhere, and that are then removed.
     #[prost(uint32, repeated, tag = "3")]
     pub retired: Vec<u32>,
-    /// What the operator must agree to. Unless it is empty, nothing was changed, and a confirmed request is needed.
+    /// What the operator must agree to. Unless it is empty, a confirmed request is needed.
     #[prost(string, tag = "4")]
     pub question: String,
 }
@@ -73,28 +73,37 @@ fn replaced(drives: &[DriveRecord], text: &str) -> RpcResult<u16> {
     }
 }
 
-/// Says so if objects would take more space once this node has one more drive, on a file system of its own, and the drive with the
-/// number `leaving` is drained.
-fn costlier_profile(admin: &Admin, leaving: Option<u16>) -> Option<String> {
+/// Says so if objects would take more space once `change` has been made to the drives of this node.
+fn costlier_profile(admin: &Admin, change: impl FnOnce(&mut Vec<DriveRecord>)) -> Option<String> {
     let before = admin.peers.cluster.layout();
     let node = admin.peers.number();
     let mut members = admin.metadata.members().to_vec();
-    let drives = &mut members.iter_mut().find(|member| member.number == node)?.record.drives;
-    let number = drives.iter().map(|drive| drive.number + 1).max()?;
-    if let Some(old) = drives.iter_mut().find(|drive| Some(drive.number) == leaving.map(u32::from)) {
-        old.set_state(DriveState::Draining);
-    }
-    drives.push(DriveRecord { number, ..DriveRecord::default() });
+    change(&mut members.iter_mut().find(|member| member.number == node)?.record.drives);
     let settings = settings_after(&before, &members, admin.metadata.settings(), Consent::NotAsked);
     let old = before.profile();
     let new = layout(&members, &settings).profile();
     let [was, is] = [old, new].map(|profile| profile.shards() as f64 / f64::from(profile.k));
     (is > was).then(|| {
         format!(
-            "The profile changes from {old} to {new}, and the storage overhead from {was:.2}x to {is:.2}x; the new drive's \
+            "The profile changes from {old} to {new}, and the storage overhead from {was:.2}x to {is:.2}x; the smallest drive's \
              size may then limit what can be stored. "
         )
     })
+}
+
+fn set_state(drives: &mut [DriveRecord], number: u32, state: DriveState) {
+    if let Some(drive) = drives.iter_mut().find(|drive| drive.number == number) {
+        drive.set_state(state);
+    }
+}
+
+/// Adds the record of a drive on a file system of its own, and drains the drive with the number `leaving`.
+fn add_record(drives: &mut Vec<DriveRecord>, leaving: Option<u16>) {
+    if let Some(old) = leaving {
+        set_state(drives, old.into(), DriveState::Draining);
+    }
+    let number = drives.iter().map(|drive| drive.number + 1).max().unwrap_or(1);
+    drives.push(DriveRecord { number, ..DriveRecord::default() });
 }
 
 /// Returns the size of the shards that the records name on a drive of this node, bytes.
@@ -130,7 +139,7 @@ async fn question(
                 "{path} is on the file system of {sharer}, so its disk may not be mounted; one failure would take both. "
             )
         }
-        None => costlier_profile(admin, leaving).unwrap_or_default(),
+        None => costlier_profile(admin, |drives| add_record(drives, leaving)).unwrap_or_default(),
     };
     if moves_out {
         facts += "Unless a --drive names the data directory, all its shards move to the new drive. ";
@@ -166,19 +175,43 @@ async fn reinstate(
             "drive {number} has kept corrupting shards: mend the cause, and repeat `hamster scrub` until it finds no damage"
         )));
     }
-    if is_corrupting && !is_confirmed {
-        let question = format!(
-            "Drive {number} has kept corrupting shards. Is the cause mended, so that it may get shards again?"
+    let mut question = String::new();
+    if record.is_retired {
+        let activate = |drives: &mut Vec<DriveRecord>| set_state(drives, number, DriveState::Active);
+        if let Some(cost) = costlier_profile(admin, activate) {
+            question = format!("{cost}Use drive {number} again?");
+        }
+    }
+    if is_corrupting {
+        question = format!(
+            "Drive {number} has kept corrupting shards. Is the cause mended, so that it may get shards again? {question}"
         );
-        return Ok(AddedDrive { question, ..AddedDrive::default() });
+    }
+    if !question.is_empty() && !is_confirmed {
+        return Ok(AddedDrive { question: question.trim_end().to_owned(), ..AddedDrive::default() });
     }
     if record.is_retired {
         admin.drive_keeper.reinstate(drive.id().number()).await.map_err(refusal)?;
+        if own_drives(admin)?.iter().all(|drive| drive.number != number) {
+            return Err(removed_meanwhile(number));
+        }
     }
     if is_corrupting {
         drive.disk().update_history(DriveHistory::pardon);
     }
     Ok(AddedDrive { number, ..AddedDrive::default() })
+}
+
+fn removed_meanwhile(number: u32) -> RpcError {
+    ErrorCode::FailedPrecondition.with(format!(
+        "drive {number} held no more shards and has been removed: to use its disk, empty the directory and add it again"
+    ))
+}
+
+/// Returns the drive of this node that has this number, if it is open.
+fn open_drive(admin: &Admin, number: u32) -> Option<LocalDrive> {
+    let id = DriveId::new(admin.peers.number(), number as u16);
+    admin.peers.cluster.local().drive(id).filter(|drive| !drive.shared().is_gone())
 }
 
 fn refusal(error: JobError) -> RpcError {
@@ -199,12 +232,9 @@ pub(super) async fn add(admin: &Admin, request: AddDriveRequest) -> RpcResult<Ad
     let before = own_drives(admin)?;
     let replaces = request.replaces.as_ref().map(|text| replaced(&before, text)).transpose()?;
     if let Some(record) = before.iter().rfind(|record| Path::new(&record.path) == path && replaces.is_none())
+        && let Some(drive) = open_drive(admin, record.number)
     {
-        let drive =
-            admin.peers.cluster.local().drive(DriveId::new(admin.peers.number(), record.number as u16));
-        if let Some(drive) = drive.filter(|drive| !drive.shared().is_gone()) {
-            return reinstate(admin, record, drive, request.confirmed).await;
-        }
+        return reinstate(admin, record, drive, request.confirmed).await;
     }
     if !request.confirmed
         && let Some(question) = question(admin, &request.path, replaces, &before).await?
@@ -213,6 +243,16 @@ pub(super) async fn add(admin: &Admin, request: AddDriveRequest) -> RpcResult<Ad
     }
     let number = u32::from(admin.drive_keeper.add(path, replaces).await.map_err(refusal)?);
     let after = own_drives(admin)?;
+    let Some(record) = after.iter().find(|drive| drive.number == number) else {
+        return Err(removed_meanwhile(number));
+    };
+    // A drive that was replaced while it was missing has turned up.
+    if record.is_retired
+        && replaces.is_none()
+        && let Some(drive) = open_drive(admin, number)
+    {
+        return reinstate(admin, record, drive, request.confirmed).await;
+    }
     let was_retired = |old: &&DriveRecord| {
         !old.is_retired && after.iter().find(|new| new.number == old.number).is_none_or(|new| new.is_retired)
     };

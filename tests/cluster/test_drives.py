@@ -490,6 +490,19 @@ def test_a_missing_drive_is_taken_back_at_another_path(lab):
     check_without(node, node.drives[0], objects)
 
 
+def test_a_replaced_drive_that_turns_up_elsewhere_is_taken_back_with_consent_to_its_cost(lab):
+    node = lab.add(drives=1)
+    objects = node.fill("k", 10, 300_000)
+    old = node.drives.pop()
+    moved = old.rename(old.with_name(f"{old.name}-moved"))
+    wait_named(node, old, "missing")
+    node.does("drive", "replace", "1", new_directory(node), "--yes")
+    assert "storage overhead" in node.refuses("drive", "add", moved)
+    assert "drive 1 is back" in node.does("drive", "add", moved, "--yes")
+    assert node.drive(moved)["state"] == "active"
+    node.check(objects)
+
+
 @needs_root
 def test_a_removed_drive_can_be_unmounted(lab):
     node, point = node_with_own_disk(lab)
