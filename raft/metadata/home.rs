@@ -85,7 +85,7 @@ impl Metadata {
         );
         if kind.generation() > self.generation() {
             // The caller's core may have learned of the generation before this one.
-            Box::pin(self.read_barrier()).await?;
+            Box::pin(self.wait_for_cores()).await?;
         }
         if kind.generation() > self.generation() {
             engine::reach!("command-awaits-the-upgrade");
