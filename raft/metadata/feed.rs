@@ -4,7 +4,7 @@
 //! Also tracks each core's position in the feed, and maps a command to the partition that determines its home core.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use engine::io::sleep;
@@ -68,6 +68,8 @@ pub struct Progress {
     applied: AtomicU64,
     /// How often a caller was told that the outcome of its command is unknown.
     unknown_outcomes: AtomicU64,
+    /// The latest generation of the cluster that any core has seen.
+    generation: AtomicU32,
     /// The counts of the placement groups.
     pub census: SharedCensus,
     /// The hashes of the applied entries.
@@ -90,9 +92,20 @@ impl Progress {
             cores,
             applied: AtomicU64::new(0),
             unknown_outcomes: AtomicU64::new(0),
+            generation: AtomicU32::new(0),
             census: SharedCensus::default(),
             digests: Digests::default(),
         }
+    }
+
+    /// Records that a core has seen this generation of the cluster.
+    pub fn raise_generation(&self, generation: u32) {
+        self.generation.fetch_max(generation, Ordering::Release);
+    }
+
+    /// Returns the latest generation of the cluster that any core has seen; 0 before the first.
+    pub fn generation(&self) -> u32 {
+        self.generation.load(Ordering::Acquire)
     }
 
     /// Counts a command whose caller is about to be told that its outcome is unknown.

@@ -83,11 +83,8 @@ impl Metadata {
             self.0.core,
             "commands are committed on their home core"
         );
-        if kind.generation() > self.generation() {
-            // The caller's core may have learned of the generation before this one.
-            Box::pin(self.wait_for_cores()).await?;
-        }
-        if kind.generation() > self.generation() {
+        // The caller's core may have learned of the generation before this one.
+        if kind.generation() > self.generation().max(self.0.progress.generation()) {
             engine::reach!("command-awaits-the-upgrade");
             return Err(Error::UpgradeIncomplete(kind.generation()));
         }

@@ -462,6 +462,7 @@ impl Metadata {
     }
 
     fn set_settings(&self, settings: SettingsRecord) {
+        self.0.progress.raise_generation(settings.generation());
         self.0.settings.set(settings);
         self.set_members(self.members());
     }
