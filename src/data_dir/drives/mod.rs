@@ -1,7 +1,7 @@
 //! Finds this node's drives: at each start, and while it runs.
 //!
 //! The file `drives` in the data directory lists the drives, and the file `drive` on each one identifies it. So a drive is
-//! recognised at any path, and is remembered when its flag is left out. [`probe`] looks into the directories, and [`matcher`]
+//! recognised at any path, and is remembered when its flag is left out. `probe` looks into the directories, and `matcher`
 //! decides what they are.
 
 mod adopt;

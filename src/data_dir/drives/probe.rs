@@ -85,7 +85,7 @@ pub fn for_each<T: Send + 'static>(
     threads.into_iter().map(wait).collect()
 }
 
-/// Runs `work` for one path, like [`for_each`].
+/// Runs `work` for one path, like `for_each`.
 pub fn with_deadline<T: Send + 'static>(
     path: &Path,
     work: impl Fn(&Path) -> Result<T, String> + Clone + Send + 'static,
