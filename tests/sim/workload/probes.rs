@@ -235,7 +235,10 @@ impl Probes {
         if let Some(modified_s) = response.header("last-modified").and_then(http_date)
             && found.began > self.availability.wrong_clock_until.get()
         {
-            let possible = found.unix_ms / 1000 - 2..=unix_ms() / 1000 + ORDINARY_SKEW.as_secs() + 2;
+            // A leader whose clocks have stood still is behind until it hears from its peers.
+            let was_frozen = self.shared.history.borrow().was_frozen_since(found.invoked);
+            let slack_s = if was_frozen { ORDINARY_SKEW.as_secs() } else { 2 };
+            let possible = found.unix_ms / 1000 - slack_s..=unix_ms() / 1000 + ORDINARY_SKEW.as_secs() + 2;
             if !possible.contains(&modified_s.cast_unsigned()) {
                 return Err(format!("Last-Modified is {modified_s}, outside {possible:?}"));
             }
