@@ -497,7 +497,8 @@ def test_a_replaced_drive_that_turns_up_elsewhere_is_taken_back_with_consent_to_
     moved = old.rename(old.with_name(f"{old.name}-moved"))
     wait_named(node, old, "missing")
     node.does("drive", "replace", "1", new_directory(node), "--yes")
-    assert "storage overhead" in node.refuses("drive", "add", moved)
+    # The node holds the drive's lock until it has closed it.
+    until(lambda: "storage overhead" in node.refuses("drive", "add", moved))
     assert "drive 1 is back" in node.does("drive", "add", moved, "--yes")
     assert node.drive(moved)["state"] == "active"
     node.check(objects)
