@@ -1,7 +1,7 @@
 //! Limits the bandwidth of a background job, across all cores of a node.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crate::io::{self, Instant};
@@ -13,18 +13,52 @@ const SHORTEST_PAUSE: Duration = Duration::from_millis(1);
 /// A limiter that was idle saves up the bytes of this much time, which makes up for late timers.
 const BURST: Duration = Duration::from_millis(20);
 
-/// Limits the bytes per second of any number of tasks, on any cores.
+/// Limits the bytes per second of any number of tasks, on any cores. Tasks are served in the order of their arrival, so a
+/// task never waits for more than the bytes that were requested before its own.
 #[derive(Debug)]
 pub struct RateLimiter {
     bytes_per_second: AtomicU64,
-    /// The bytes transferred ahead of the rate, and when that was computed.
-    ahead: Mutex<(f64, Instant)>,
+    queue: Mutex<Queue>,
+}
+
+/// Two running totals of bytes. A request's ticket is the total that was requested before it, and its turn comes when the
+/// rate has allowed that much.
+#[derive(Debug, Default)]
+struct Queue {
+    requested: f64,
+    allowed: f64,
+    /// When `allowed` was computed.
+    updated: Instant,
+}
+
+impl Queue {
+    fn advance(&mut self, rate: f64, now: Instant) {
+        let earned = rate * (now - self.updated).as_secs_f64();
+        let limit = self.requested + rate * BURST.as_secs_f64();
+        self.allowed = (self.allowed + earned).min(limit);
+        self.updated = now;
+    }
+
+    /// Adds a request to the end of the queue, and returns its ticket.
+    fn join(&mut self, bytes: usize, rate: f64, now: Instant) -> f64 {
+        self.advance(rate, now);
+        let ticket = self.requested;
+        self.requested += bytes as f64;
+        ticket
+    }
+
+    /// Returns how long a ticket has to wait at this rate; `None` if its turn has come.
+    fn delay(&mut self, ticket: f64, rate: f64, now: Instant) -> Option<Duration> {
+        self.advance(rate, now);
+        let bytes_ahead = ticket - self.allowed;
+        (bytes_ahead > 0.0).then(|| Duration::from_secs_f64(bytes_ahead / rate))
+    }
 }
 
 impl RateLimiter {
     /// Creates a limiter.
     pub fn new(bytes_per_second: u64) -> RateLimiter {
-        RateLimiter { bytes_per_second: bytes_per_second.into(), ahead: Mutex::default() }
+        RateLimiter { bytes_per_second: bytes_per_second.into(), queue: Mutex::default() }
     }
 
     /// The rate, bytes per second.
@@ -37,20 +71,65 @@ impl RateLimiter {
         self.bytes_per_second.store(bytes_per_second, Ordering::Relaxed);
     }
 
-    /// Waits until `bytes` more may be transferred.
+    /// Waits until `bytes` more may be transferred. The bytes count even if the future is dropped.
     pub async fn acquire(&self, bytes: usize) {
-        while let Some(pause) = self.try_acquire(bytes) {
-            io::sleep(pause.clamp(SHORTEST_PAUSE, LONGEST_PAUSE)).await;
+        let ticket = self.queue().join(bytes, self.positive_rate(), io::now());
+        while let Some(delay) = self.delay(ticket) {
+            io::sleep(delay.clamp(SHORTEST_PAUSE, LONGEST_PAUSE)).await;
         }
     }
 
-    /// Takes `bytes` from the budget, or returns how long to wait.
-    fn try_acquire(&self, bytes: usize) -> Option<Duration> {
-        let rate = self.rate().max(1) as f64;
-        let mut state = self.ahead.lock().unwrap_or_else(PoisonError::into_inner);
-        let now = io::now();
-        let ahead = (state.0 - rate * (now - state.1).as_secs_f64()).max(-rate * BURST.as_secs_f64());
-        *state = (if ahead > 0.0 { ahead } else { ahead + bytes as f64 }, now);
-        (ahead > 0.0).then(|| Duration::from_secs_f64(ahead / rate))
+    fn delay(&self, ticket: f64) -> Option<Duration> {
+        self.queue().delay(ticket, self.positive_rate(), io::now())
+    }
+
+    fn positive_rate(&self) -> f64 {
+        self.rate().max(1) as f64
+    }
+
+    fn queue(&self) -> MutexGuard<'_, Queue> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const RATE: f64 = 1000.0;
+
+    fn at(seconds: u64) -> Instant {
+        Instant::default() + Duration::from_secs(seconds)
+    }
+
+    /// Regression: whichever task woke first was served, so a critical repair lost to rebalancing for minutes.
+    #[test]
+    fn later_requests_do_not_delay_an_earlier_one() {
+        let mut queue = Queue::default();
+        queue.join(2000, RATE, at(0));
+        let early = queue.join(1000, RATE, at(0));
+        assert_eq!(queue.delay(early, RATE, at(0)), Some(Duration::from_secs(2)));
+
+        let late = queue.join(1000, RATE, at(2));
+        assert_eq!(queue.delay(late, RATE, at(2)), Some(Duration::from_secs(1)));
+        assert_eq!(queue.delay(early, RATE, at(2)), None);
+    }
+
+    #[test]
+    fn a_new_rate_applies_to_requests_that_already_wait() {
+        let mut queue = Queue::default();
+        queue.join(9000, RATE, at(0));
+        let ticket = queue.join(1, RATE, at(0));
+        assert_eq!(queue.delay(ticket, RATE, at(1)), Some(Duration::from_secs(8)));
+        assert_eq!(queue.delay(ticket, 4.0 * RATE, at(1)), Some(Duration::from_secs(2)));
+    }
+
+    #[test]
+    fn an_idle_limiter_saves_up_only_a_short_burst() {
+        let mut queue = Queue::default();
+        let first = queue.join(1020, RATE, at(3600));
+        let second = queue.join(1, RATE, at(3600));
+        assert_eq!(queue.delay(first, RATE, at(3600)), None);
+        assert_eq!(queue.delay(second, RATE, at(3600)), Some(Duration::from_secs(1)));
     }
 }
