@@ -336,12 +336,7 @@ impl<K: Kv> ApplyThread<K> {
         if let Some(digest) = self.progress.digests.latest() {
             batch.put(DIGEST, digest.to_row());
         }
-        let announce = || {
-            for (core, _) in updates.iter().enumerate().filter(|(_, update)| !update.is_empty()) {
-                self.progress.announce(core, last.log_id.index);
-            }
-        };
-        announce();
+        self.progress.announce_batch(&updates, last.log_id.index);
         preemption_point().await;
         let writing = now();
         self.kv.write(batch)?;

@@ -66,6 +66,8 @@ pub struct Progress {
     cores: Vec<CoreProgress>,
     /// The last applied index. Set after the updates were sent to the cores.
     applied: AtomicU64,
+    /// The last announced index with a change that every core caches, such as that of a bucket.
+    broadcast: AtomicU64,
     /// How often a caller was told that the outcome of its command is unknown.
     unknown_outcomes: AtomicU64,
     /// The latest generation of the cluster that any core has seen.
@@ -91,6 +93,7 @@ impl Progress {
         Progress {
             cores,
             applied: AtomicU64::new(0),
+            broadcast: AtomicU64::new(0),
             unknown_outcomes: AtomicU64::new(0),
             generation: AtomicU32::new(0),
             census: SharedCensus::default(),
@@ -140,6 +143,23 @@ impl Progress {
     /// Records that a core will get an update up to `index`. Call it before the store is written.
     pub fn announce(&self, core: usize, index: u64) {
         self.cores[core].announced.store(index, Ordering::Release);
+    }
+
+    /// Announces the updates of a batch that ends at `index`, one for each core. Call it before the store is written.
+    pub fn announce_batch(&self, updates: &[Applied], index: u64) {
+        for (core, update) in updates.iter().enumerate() {
+            if !update.is_empty() {
+                self.announce(core, index);
+            }
+        }
+        if updates[0].changes.iter().any(|change| audience(change) == Audience::AllCores) {
+            self.broadcast.store(index, Ordering::Release);
+        }
+    }
+
+    /// Returns the last announced index with a change that every core caches.
+    pub fn broadcast(&self) -> u64 {
+        self.broadcast.load(Ordering::Acquire)
     }
 
     /// Records that a core has processed its updates up to `index`.
@@ -196,24 +216,47 @@ pub fn partition_of(kind: &CommandKind) -> Option<Partition> {
     }
 }
 
+/// The cores that must learn of a change.
+#[derive(Clone, Copy, PartialEq)]
+enum Audience {
+    AllCores,
+    /// The home core of the command's key.
+    Home,
+    /// The home core of this partition.
+    HomeOf(Partition),
+    Nobody,
+}
+
+fn audience(change: &Change) -> Audience {
+    match change {
+        Change::Bucket { .. }
+        | Change::AccessKey { .. }
+        | Change::Members(_)
+        | Change::Settings(_)
+        | Change::Encryption(_) => Audience::AllCores,
+        Change::Key { .. } | Change::Blobs { .. } => Audience::Home,
+        Change::Reclaim(ReclaimEntry { blob, .. }) => {
+            Audience::HomeOf(u16::try_from(blob.partition).unwrap_or(0) % PARTITIONS)
+        }
+        // Uploads are read from the store; no core caches them.
+        Change::Upload { .. } => Audience::Nobody,
+    }
+}
+
 /// Routes one command's changes to the per-core updates. `home` is the home core of the command's key; a command
 /// changes at most one key.
 pub fn distribute(updates: &mut [Applied], home: usize, changes: &mut Vec<Change>) {
     let cores = updates.len();
     for change in changes.drain(..) {
-        match &change {
-            Change::Bucket { .. }
-            | Change::AccessKey { .. }
-            | Change::Members(_)
-            | Change::Settings(_)
-            | Change::Encryption(_) => updates.iter_mut().for_each(|core| core.changes.push(change.clone())),
-            Change::Key { .. } | Change::Blobs { .. } => updates[home].changes.push(change),
-            Change::Reclaim(ReclaimEntry { blob, .. }) => {
-                let partition = u16::try_from(blob.partition).unwrap_or(0) % PARTITIONS;
-                updates[home_core(partition, cores)].changes.push(change);
+        match audience(&change) {
+            Audience::AllCores => {
+                for update in updates.iter_mut() {
+                    update.changes.push(change.clone());
+                }
             }
-            // Uploads are read from the store; no core caches them.
-            Change::Upload { .. } => {}
+            Audience::Home => updates[home].changes.push(change),
+            Audience::HomeOf(partition) => updates[home_core(partition, cores)].changes.push(change),
+            Audience::Nobody => {}
         }
     }
 }

@@ -2,8 +2,9 @@
 //!
 //! A read must see every write that any node acknowledged before the read began. It therefore obtains the commit index
 //! from the leader, and waits until this node has applied that index and all cores have processed the changes. Waiting
-//! reads share one request to the leader. Only a node whose group has never had other members skips the barrier, and only
-//! while it has told no caller that an outcome is unknown: such a command must not take effect after a later read.
+//! reads share one request to the leader. Only a node whose group has never had other members skips the request, and only
+//! while it has told no caller that an outcome is unknown: such a command must not take effect after a later read. It still
+//! waits for the changes that every core caches, because the cores learn of them one after another.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::sync::atomic::Ordering;
@@ -40,6 +41,11 @@ impl Metadata {
     pub async fn read_barrier(&self) -> Result<()> {
         let unknown_outcomes = self.0.progress.unknown_outcomes();
         if self.0.alone.load(Ordering::Acquire) && unknown_outcomes == self.0.read_index_queue.settled.get() {
+            // Another core may already have answered from a changed bucket that this core has yet to learn of.
+            if self.0.seen_index.get() < self.0.progress.broadcast() {
+                engine::reach!("read-waits-for-a-changed-bucket");
+                Box::pin(self.wait_for_cores()).await?;
+            }
             return Ok(());
         }
         let index = self.read_index().await?;

@@ -50,6 +50,7 @@ const OF_CLUSTERS: &[&str] = &[
     "emptied-founder-founds-again",
     "stale-directory-votes",
     "leader-clock-is-trusted",
+    "late-core-serves-a-deleted-bucket",
     "outcome-of-another-command",
     "parts-not-repaired",
     "stalling-shard-never-recorded",

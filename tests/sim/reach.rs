@@ -150,6 +150,7 @@ pub const REACHED: &[&str] = &[
     "piece-crosses-extents",
     "read-gives-up-on-the-log",
     "read-waits-for-the-log",
+    "read-waits-for-a-changed-bucket",
     "read-without-a-leader",
     "reclaimed-for-a-removed-node",
     "repaired-in-vain",
