@@ -183,7 +183,9 @@ impl Topology {
         let (old, new) = (before.profile(), self.profile());
         // A second node cannot hold as many shards as a first one, but protects against the loss of a node.
         let is_second_node = self.has_several_nodes() && !before.has_several_nodes();
-        if new.1 < old.1 && !is_second_node || replaced.is_some() && !self.fits(old) {
+        let has_less_parity = new.1 < old.1 && !is_second_node;
+        let has_narrowed = !self.fits(old) || self.pinned.is_some() && new != old;
+        if has_less_parity || replaced.is_some() && has_narrowed {
             return Err(format!("the profile has fallen from {old:?} to {new:?} without consent"));
         }
         Ok(())
