@@ -21,7 +21,10 @@ type Request = (u64, flume::Sender<Duration>);
 
 /// Appends sequentially, as one connection does.
 async fn write(store: Store, writer: u32, rounds: u64) {
-    let origin = Origin { incarnation: writer, ..Origin::default() };
+    let origin = Origin {
+        incarnation: writer,
+        ..Origin::default()
+    };
     let body = frame(&[7; PAYLOAD_BYTES], DataId::default(), 0);
     for number in 0..rounds {
         let blob = BlobHeader {
@@ -38,7 +41,9 @@ async fn write(store: Store, writer: u32, rounds: u64) {
 
 /// Runs the requested rounds on an executor that outlives the samples: opening a store fills segments with zeros.
 async fn serve(directory: &Path, writers: u64, requests: flume::Receiver<Request>) {
-    let store = Store::open(Config::new(&DiskSpace::new(directory), 0)).await.expect("a store");
+    let store = Store::open(Config::new(&DiskSpace::new(directory), 0))
+        .await
+        .expect("a store");
     let mut tasks = 0;
     while let Ok((rounds, reply)) = requests.recv_async().await {
         let start = io::now();
@@ -58,9 +63,12 @@ async fn serve(directory: &Path, writers: u64, requests: flume::Receiver<Request
 
 fn append(c: &mut Criterion) {
     let mut group = c.benchmark_group("append 4 KiB");
-    group.sample_size(20).measurement_time(Duration::from_secs(3));
+    group
+        .sample_size(20)
+        .measurement_time(Duration::from_secs(3));
     for writers in [1, 64] {
-        let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary directory");
+        let directory =
+            tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary directory");
         let (sender, requests) = flume::bounded::<Request>(1);
         let path = directory.path().to_owned();
         let body = move || io::block_on(serve(&path, writers, requests)).expect("an executor");

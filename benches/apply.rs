@@ -29,7 +29,10 @@ fn id(number: u64) -> [u8; 16] {
 /// A PUT of key `key`, the `number`th command.
 fn put(key: u64, number: u64) -> Command {
     let data_id = Bytes16::from(id(number));
-    let headers = ObjectHeaders { content_type: Some("image/jpeg".into()), ..ObjectHeaders::default() };
+    let headers = ObjectHeaders {
+        content_type: Some("image/jpeg".into()),
+        ..ObjectHeaders::default()
+    };
     let version = VersionRecord {
         version_id: data_id,
         modified_ms: NOW_MS + number,
@@ -61,11 +64,18 @@ fn apply(applier: &mut Applier, kv: &MemoryKv, entry: &[u8]) -> raft::state::kv:
     let snapshot = kv.snapshot();
     let mut session = applier.begin(&snapshot);
     let mut changes = Vec::new();
-    let entry = Proposal::from_bytes(entry.to_vec()).take_commands().expect("commands");
-    session.begin_entry(raft::consensus::proposal::Stamp::at(entry.at_ms)).expect("a time");
+    let entry = Proposal::from_bytes(entry.to_vec())
+        .take_commands()
+        .expect("commands");
+    session
+        .begin_entry(raft::consensus::proposal::Stamp::at(entry.at_ms))
+        .expect("a time");
     for command in entry.commands {
         let outcome = session.apply(command, &mut changes).expect("an outcome");
-        assert!(matches!(outcome, Some(Outcome::Written { .. } | Outcome::Done)), "{outcome:?}");
+        assert!(
+            matches!(outcome, Some(Outcome::Written { .. } | Outcome::Done)),
+            "{outcome:?}"
+        );
     }
     black_box(&changes);
     session.finish()
@@ -74,11 +84,19 @@ fn apply(applier: &mut Applier, kv: &MemoryKv, entry: &[u8]) -> raft::state::kv:
 fn puts(c: &mut Criterion) {
     let kv = MemoryKv::new();
     let mut applier = Applier::new();
-    let bucket = CreateBucket { name: "photos".into(), owner: "owner".into(), ..CreateBucket::default() };
+    let bucket = CreateBucket {
+        name: "photos".into(),
+        owner: "owner".into(),
+        ..CreateBucket::default()
+    };
     let mut commands = vec![command(0, CommandKind::CreateBucket(bucket))];
     commands.extend((1..=KEYS).map(|n| put(2 * n, n)));
     for some in commands.chunks(1024) {
-        let batch = apply(&mut applier, &kv, Proposal::of(NOW_MS, some.to_vec()).bytes());
+        let batch = apply(
+            &mut applier,
+            &kv,
+            Proposal::of(NOW_MS, some.to_vec()).bytes(),
+        );
         kv.write(batch).expect("rows in memory");
     }
 
@@ -89,7 +107,9 @@ fn puts(c: &mut Criterion) {
     for (name, odd) in [("new key", 1), ("overwrite", 0)] {
         let group_of = |n| put(2 * (n * step + 1) + odd, KEYS + 1 + n);
         let entry = Proposal::of(NOW_MS, (0..GROUP).map(group_of).collect());
-        group.bench_function(name, |b| b.iter(|| apply(&mut applier, &kv, black_box(entry.bytes()))));
+        group.bench_function(name, |b| {
+            b.iter(|| apply(&mut applier, &kv, black_box(entry.bytes())))
+        });
     }
     group.finish();
 }

@@ -7,7 +7,11 @@ use engine::frame::{BlockId, block_len, close_block, verify_block};
 use engine::ids::DataId;
 use engine::limits::BLOCK_PAYLOAD_BYTES;
 
-const PLACE: BlockId = BlockId { data_id: DataId([7; 16]), shard: 0, block: 3 };
+const PLACE: BlockId = BlockId {
+    data_id: DataId([7; 16]),
+    shard: 0,
+    block: 3,
+};
 
 fn blocks(c: &mut Criterion) {
     let mut group = c.benchmark_group("frame");
@@ -22,7 +26,12 @@ fn blocks(c: &mut Criterion) {
         });
         let len = close_block(&mut area, payload, None, PLACE);
         group.bench_function(BenchmarkId::new("verify", payload), |b| {
-            b.iter(|| verify_block(black_box(&area[..len]), PLACE).expect("a good block").payload.len());
+            b.iter(|| {
+                verify_block(black_box(&area[..len]), PLACE)
+                    .expect("a good block")
+                    .payload
+                    .len()
+            });
         });
     }
     group.finish();

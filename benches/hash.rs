@@ -46,11 +46,16 @@ fn stitched(c: &mut Criterion) {
     let [(mut md5, mut sha256), (mut other_md5, mut other_sha256)] =
         [(); 2].map(|()| (Md5::new(), Sha256::new()));
     group.throughput(Throughput::Bytes(PIECE_BYTES as u64));
-    group.bench_function("1", |b| b.iter(|| update_stitched([(&mut md5, &mut sha256, &piece)])));
+    group.bench_function("1", |b| {
+        b.iter(|| update_stitched([(&mut md5, &mut sha256, &piece)]))
+    });
     group.throughput(Throughput::Bytes(2 * PIECE_BYTES as u64));
     group.bench_function("2", |b| {
         b.iter(|| {
-            update_stitched([(&mut md5, &mut sha256, &piece), (&mut other_md5, &mut other_sha256, &piece)])
+            update_stitched([
+                (&mut md5, &mut sha256, &piece),
+                (&mut other_md5, &mut other_sha256, &piece),
+            ])
         });
     });
     group.finish();

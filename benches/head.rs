@@ -44,13 +44,21 @@ fn parse(c: &mut Criterion) {
         // One head for all requests of a connection, as the server does it.
         let mut head = RequestHead::new();
         group.bench_function(BenchmarkId::from_parameter(name), |b| {
-            b.iter(|| head.parse(black_box(text)).expect("a good head").expect("a whole head"));
+            b.iter(|| {
+                head.parse(black_box(text))
+                    .expect("a good head")
+                    .expect("a whole head")
+            });
         });
         group.bench_function(BenchmarkId::new(name, "in two pieces"), |b| {
             b.iter(|| {
-                let first = head.parse(black_box(&text[..text.len() / 2])).expect("a good start");
+                let first = head
+                    .parse(black_box(&text[..text.len() / 2]))
+                    .expect("a good start");
                 assert!(first.is_none());
-                head.parse(black_box(text)).expect("a good head").expect("a whole head")
+                head.parse(black_box(text))
+                    .expect("a good head")
+                    .expect("a whole head")
             });
         });
     }

@@ -11,16 +11,32 @@ const ENTRIES: u64 = 1_000_000;
 
 /// Returns keys in the order that a core generates them, oldest first.
 fn keys(count: u64) -> Vec<Key> {
-    let origin = Origin { node: 1, incarnation: 1, core: 0 };
-    (0..count).map(|number| key(DataId(origin.id(number)))).collect()
+    let origin = Origin {
+        node: 1,
+        incarnation: 1,
+        core: 0,
+    };
+    (0..count)
+        .map(|number| key(DataId(origin.id(number))))
+        .collect()
 }
 
 fn key(data_id: DataId) -> Key {
-    Key { data_id, shard: 0, extent: 0 }
+    Key {
+        data_id,
+        shard: 0,
+        extent: 0,
+    }
 }
 
 fn slot(n: usize) -> IndexSlot {
-    IndexSlot { segment: 1, offset: n as u32, length: 4136, in_extent: false, last: true }
+    IndexSlot {
+        segment: 1,
+        offset: n as u32,
+        length: 4136,
+        in_extent: false,
+        last: true,
+    }
 }
 
 fn filled(keys: &[Key]) -> Index {
@@ -34,7 +50,9 @@ fn filled(keys: &[Key]) -> Index {
 fn fill(c: &mut Criterion) {
     let mut group = c.benchmark_group("index fill");
     let keys = keys(FILL_ENTRIES);
-    group.throughput(Throughput::Elements(FILL_ENTRIES)).sample_size(20);
+    group
+        .throughput(Throughput::Elements(FILL_ENTRIES))
+        .sample_size(20);
     group.bench_function("from empty", |b| b.iter(|| filled(black_box(&keys))));
     group.finish();
 }
@@ -51,8 +69,12 @@ fn of_a_million(c: &mut Criterion) {
         keys[(mix64(counter) % ENTRIES) as usize]
     };
     group.throughput(Throughput::Elements(1));
-    group.bench_function("get", |b| b.iter(|| index.get(&any(present)).expect("an entry")));
-    group.bench_function("get of an absent one", |b| b.iter(|| index.get(&any(absent))));
+    group.bench_function("get", |b| {
+        b.iter(|| index.get(&any(present)).expect("an entry"))
+    });
+    group.bench_function("get of an absent one", |b| {
+        b.iter(|| index.get(&any(absent)))
+    });
     group.bench_function("shard", |b| b.iter(|| index.shard(any(present).data_id, 0)));
     group.bench_function("insert and remove", |b| {
         b.iter(|| {

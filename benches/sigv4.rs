@@ -27,16 +27,23 @@ const PRESIGNED: &str = "GET /test.txt?X-Amz-Algorithm=AWS4-HMAC-SHA256&\
 
 fn verifier() -> Verifier {
     let secret = Secret::new("wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY");
-    Verifier::new("us-east-1", Credentials::single("AKIAIOSFODNN7EXAMPLE", secret))
+    Verifier::new(
+        "us-east-1",
+        Credentials::single("AKIAIOSFODNN7EXAMPLE", secret),
+    )
 }
 
 fn verify(c: &mut Criterion) {
     let mut group = c.benchmark_group("sigv4");
     for (name, text) in [("header", HEADER), ("presigned", PRESIGNED)] {
         let mut head = RequestHead::new();
-        head.parse(text.as_bytes()).expect("a good head").expect("a whole head");
+        head.parse(text.as_bytes())
+            .expect("a good head")
+            .expect("a whole head");
         let check = |verifier: &mut Verifier| {
-            verifier.verify(black_box(&head), None, black_box(THEN)).expect("a good signature")
+            verifier
+                .verify(black_box(&head), None, black_box(THEN))
+                .expect("a good signature")
         };
         group.bench_function(BenchmarkId::new(name, "cached key"), |b| {
             let mut verifier = verifier();

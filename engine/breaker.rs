@@ -66,8 +66,9 @@ impl CircuitBreaker {
 
     /// Returns whether a probe is due. If so, the caller must run one and call [`CircuitBreaker::end_probe`].
     pub fn begin_probe(&mut self, now: Instant) -> bool {
-        let is_due =
-            self.state == BreakerState::Open && !self.is_probing && now - self.failed_at >= self.backoff();
+        let is_due = self.state == BreakerState::Open
+            && !self.is_probing
+            && now - self.failed_at >= self.backoff();
         self.is_probing |= is_due;
         is_due
     }
@@ -86,7 +87,8 @@ impl CircuitBreaker {
 
     /// Whether the part has failed repeatedly, and is still skipped or on probation.
     pub fn keeps_failing(&self, now: Instant) -> bool {
-        self.probation_end().is_some_and(|end| self.state == BreakerState::Open || now < end)
+        self.probation_end()
+            .is_some_and(|end| self.state == BreakerState::Open || now < end)
     }
 
     /// Returns the time until which the part should get only work that is cheap to repeat; `None` after a single failure. The
@@ -136,7 +138,10 @@ mod tests {
             breaker.end_probe(true, now);
             breaker.record_success();
             assert_eq!(breaker.probation_end(), is_repeated.then_some(end));
-            assert_eq!(breaker.keeps_failing(Instant(end.as_nanos() - 1)), is_repeated);
+            assert_eq!(
+                breaker.keeps_failing(Instant(end.as_nanos() - 1)),
+                is_repeated
+            );
             assert!(!breaker.keeps_failing(end));
         }
     }
@@ -147,7 +152,10 @@ mod tests {
         let mut now = Instant(0);
         assert!(!breaker.begin_probe(now + BREAKER_MEMORY));
         assert!(breaker.record_failure(now));
-        assert!(!breaker.record_success(), "work that was in flight proves nothing");
+        assert!(
+            !breaker.record_success(),
+            "work that was in flight proves nothing"
+        );
         wait_for_probe(&mut breaker, &mut now);
         assert!(!breaker.begin_probe(now), "one probe at a time");
         breaker.end_probe(true, now);
@@ -163,7 +171,10 @@ mod tests {
         let mut waits = Vec::new();
         for _ in 0..7 {
             breaker.record_failure(now);
-            assert!(!breaker.record_failure(now), "the other work in flight fails too");
+            assert!(
+                !breaker.record_failure(now),
+                "the other work in flight fails too"
+            );
             waits.push(wait_for_probe(&mut breaker, &mut now).as_secs());
             breaker.end_probe(true, now);
             breaker.record_success();
@@ -187,6 +198,9 @@ mod tests {
         breaker.end_probe(false, now);
         assert_eq!(breaker.state(), BreakerState::Open);
         assert!(breaker.keeps_failing(now + BREAKER_MEMORY));
-        assert_eq!(wait_for_probe(&mut breaker, &mut now), 2 * BREAKER_BACKOFF.0);
+        assert_eq!(
+            wait_for_probe(&mut breaker, &mut now),
+            2 * BREAKER_BACKOFF.0
+        );
     }
 }

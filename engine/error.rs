@@ -69,7 +69,11 @@ impl Error {
     pub fn io(during: &'static str, error: &std::io::Error) -> Error {
         match error.kind() {
             std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => Error::Full,
-            kind => Error::Io { during, kind, message: error.to_string().into() },
+            kind => Error::Io {
+                during,
+                kind,
+                message: error.to_string().into(),
+            },
         }
     }
 }
@@ -91,10 +95,17 @@ impl fmt::Display for Error {
             Error::Unreachable => f.write_str("a peer node is unreachable"),
             Error::Corrupt(corrupt) => write!(f, "stored data is corrupt: {corrupt}"),
             Error::Unsupported(what) => {
-                write!(f, "this version of Hamster does not support {what}; upgrade this node")
+                write!(
+                    f,
+                    "this version of Hamster does not support {what}; upgrade this node"
+                )
             }
-            Error::TooLarge { size, max } => write!(f, "blob size {size} exceeds the limit of {max} bytes"),
-            Error::Io { during, message, .. } => write!(f, "{during}: {message}"),
+            Error::TooLarge { size, max } => {
+                write!(f, "blob size {size} exceeds the limit of {max} bytes")
+            }
+            Error::Io {
+                during, message, ..
+            } => write!(f, "{during}: {message}"),
         }
     }
 }

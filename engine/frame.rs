@@ -63,7 +63,11 @@ pub const fn padded(payload: usize) -> usize {
 
 /// Length of a block with `payload` bytes, including padding and trailer; 0 for an empty payload.
 pub const fn block_len(payload: usize) -> usize {
-    if payload == 0 { 0 } else { padded(payload) + BLOCK_TRAILER_BYTES }
+    if payload == 0 {
+        0
+    } else {
+        padded(payload) + BLOCK_TRAILER_BYTES
+    }
 }
 
 /// Number of blocks in a shard of `payload` bytes.
@@ -80,12 +84,17 @@ pub const fn framed_len(payload: u64) -> u64 {
 /// Payload bytes in block `block` of a shard of `payload` bytes; 0 past its end.
 pub fn payload_of_block(payload: u64, block: u64) -> usize {
     let start = block.saturating_mul(BLOCK_PAYLOAD_BYTES as u64);
-    payload.saturating_sub(start).min(BLOCK_PAYLOAD_BYTES as u64) as usize
+    payload
+        .saturating_sub(start)
+        .min(BLOCK_PAYLOAD_BYTES as u64) as usize
 }
 
 /// Returns the block that holds the payload byte at `offset`, and the offset of that byte in the block.
 pub const fn block_of(offset: u64) -> (u64, usize) {
-    (offset / BLOCK_PAYLOAD_BYTES as u64, (offset % BLOCK_PAYLOAD_BYTES as u64) as usize)
+    (
+        offset / BLOCK_PAYLOAD_BYTES as u64,
+        (offset % BLOCK_PAYLOAD_BYTES as u64) as usize,
+    )
 }
 
 /// Returns the offset of block `block` in the framed shard.
@@ -120,7 +129,10 @@ fn checksum(covered: [&[u8]; 2], id: BlockId) -> u32 {
 /// # Panics
 /// If the payload is empty or too long, or `area` is too short.
 pub fn close_block(area: &mut [u8], payload: usize, tag: Option<Tag>, id: BlockId) -> usize {
-    assert!((1..=BLOCK_PAYLOAD_BYTES).contains(&payload), "block of {payload} bytes");
+    assert!(
+        (1..=BLOCK_PAYLOAD_BYTES).contains(&payload),
+        "block of {payload} bytes"
+    );
     let len = block_len(payload);
     let (body, trailer) = area[..len].split_at_mut(len - BLOCK_TRAILER_BYTES);
     body[payload..].fill(0);
@@ -178,11 +190,17 @@ pub fn content_of(block: &[u8], number: u32) -> Result<Content<'_>> {
     if block_len(payload) != block.len() {
         return Err(corrupt);
     }
-    Ok(Content { payload: &body[..payload], tag: tag_of(block) })
+    Ok(Content {
+        payload: &body[..payload],
+        tag: tag_of(block),
+    })
 }
 
 fn word(trailer: &[u8], range: Range<usize>) -> u32 {
-    trailer[range].iter().rev().fold(0, |word, byte| word << 8 | u32::from(*byte))
+    trailer[range]
+        .iter()
+        .rev()
+        .fold(0, |word, byte| word << 8 | u32::from(*byte))
 }
 
 /// Frames a whole payload that is not encrypted: for benchmarks and tests.
@@ -191,7 +209,11 @@ pub fn frame(payload: &[u8], data_id: DataId, shard: u8) -> Vec<u8> {
     let mut at = 0;
     for (index, chunk) in payload.chunks(BLOCK_PAYLOAD_BYTES).enumerate() {
         framed[at..at + chunk.len()].copy_from_slice(chunk);
-        let id = BlockId { data_id, shard, block: index as u32 };
+        let id = BlockId {
+            data_id,
+            shard,
+            block: index as u32,
+        };
         at += close_block(&mut framed[at..], chunk.len(), None, id);
     }
     framed
@@ -204,7 +226,11 @@ mod tests {
     use super::*;
 
     const ID: DataId = DataId([7; 16]);
-    const BLOCK_ID: BlockId = BlockId { data_id: ID, shard: 2, block: 5 };
+    const BLOCK_ID: BlockId = BlockId {
+        data_id: ID,
+        shard: 2,
+        block: 5,
+    };
 
     fn closed(payload: &[u8], id: BlockId) -> Vec<u8> {
         closed_with(payload, None, id)
@@ -228,11 +254,25 @@ mod tests {
             "00000000000000000000000000000000",
             "0100000000000000"
         );
-        let hex = |block: &[u8]| block.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+        let hex = |block: &[u8]| {
+            block
+                .iter()
+                .map(|byte| format!("{byte:02x}"))
+                .collect::<String>()
+        };
         assert_eq!(hex(&block), golden);
         let encrypted = closed_with(b"hello", Some([9; 16]), BLOCK_ID);
-        assert_eq!(hex(&encrypted[12..]), ["05000000", &"09".repeat(16), "0101000000000000"].concat());
-        assert_eq!(verify_block(&encrypted, BLOCK_ID), Ok(Content { payload: b"hello", tag: Some([9; 16]) }));
+        assert_eq!(
+            hex(&encrypted[12..]),
+            ["05000000", &"09".repeat(16), "0101000000000000"].concat()
+        );
+        assert_eq!(
+            verify_block(&encrypted, BLOCK_ID),
+            Ok(Content {
+                payload: b"hello",
+                tag: Some([9; 16])
+            })
+        );
     }
 
     #[test]
@@ -241,7 +281,11 @@ mod tests {
         for bit in 0..block.len() * 8 {
             let mut corrupt = block.clone();
             corrupt[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(verify_block(&corrupt, BLOCK_ID), Err(Error::Corrupt(Corrupt::Block(5))), "bit {bit}");
+            assert_eq!(
+                verify_block(&corrupt, BLOCK_ID),
+                Err(Error::Corrupt(Corrupt::Block(5))),
+                "bit {bit}"
+            );
         }
         assert!(verify_block(&block, BLOCK_ID).is_ok());
     }
@@ -250,9 +294,18 @@ mod tests {
     fn a_block_with_another_id_is_refused() {
         let block = closed(b"payload", BLOCK_ID);
         for id in [
-            BlockId { block: 6, ..BLOCK_ID },
-            BlockId { shard: 1, ..BLOCK_ID },
-            BlockId { data_id: DataId([8; 16]), ..BLOCK_ID },
+            BlockId {
+                block: 6,
+                ..BLOCK_ID
+            },
+            BlockId {
+                shard: 1,
+                ..BLOCK_ID
+            },
+            BlockId {
+                data_id: DataId([8; 16]),
+                ..BLOCK_ID
+            },
         ] {
             assert!(verify_block(&block, id).is_err());
         }
@@ -270,7 +323,10 @@ mod tests {
             let (body, rest) = block.split_at(trailer);
             let crc = checksum([body, &rest[LENGTH.start..]], BLOCK_ID);
             block[trailer..trailer + 4].copy_from_slice(&crc.to_le_bytes());
-            assert!(matches!(verify_block(&block, BLOCK_ID), Err(Error::Unsupported(_))));
+            assert!(matches!(
+                verify_block(&block, BLOCK_ID),
+                Err(Error::Unsupported(_))
+            ));
         }
     }
 

@@ -164,8 +164,11 @@ impl Origin {
     pub fn of(id: [u8; 16]) -> Option<(Origin, u64)> {
         let value = u128::from_be_bytes(id);
         let (high, low) = ((value >> 64) as u64, value as u64);
-        let origin =
-            Origin { node: (high >> 48) as u16, incarnation: (high >> 16) as u32, core: high as u16 & 0xfff };
+        let origin = Origin {
+            node: (high >> 48) as u16,
+            incarnation: (high >> 16) as u32,
+            core: high as u16 & 0xfff,
+        };
         (high >> 12 & 0xf == 8 && low >> 62 == 0b10).then_some((origin, low & (u64::MAX >> 2)))
     }
 }
@@ -249,7 +252,10 @@ mod tests {
 
     #[test]
     fn counting_past_the_random_part_moves_to_the_next_millisecond() {
-        let mut generator = IdGenerator { last_ms: 9, last_random: (1 << RANDOM_BITS) - 1 };
+        let mut generator = IdGenerator {
+            last_ms: 9,
+            last_random: (1 << RANDOM_BITS) - 1,
+        };
         let id = DataId(generator.next(9, 0));
         assert_eq!(id.unix_ms(), 10);
     }
@@ -263,13 +269,26 @@ mod tests {
 
     #[test]
     fn an_id_encodes_its_origin_and_sequence_number() {
-        for (node, incarnation, core, count) in
-            [(0, 0, 0, 0), (1, 2, 3, 4), (u16::MAX, u32::MAX, 4095, u64::MAX >> 2)]
-        {
-            let origin = Origin { node, incarnation, core };
+        for (node, incarnation, core, count) in [
+            (0, 0, 0, 0),
+            (1, 2, 3, 4),
+            (u16::MAX, u32::MAX, 4095, u64::MAX >> 2),
+        ] {
+            let origin = Origin {
+                node,
+                incarnation,
+                core,
+            };
             assert_eq!(Origin::of(origin.id(count)), Some((origin, count)));
         }
-        let id = DataId(Origin { node: 1, incarnation: 2, core: 3 }.id(4));
+        let id = DataId(
+            Origin {
+                node: 1,
+                incarnation: 2,
+                core: 3,
+            }
+            .id(4),
+        );
         assert_eq!(id.to_string(), "00010000-0002-8003-8000-000000000004");
         assert_eq!(Origin::of(IdGenerator::new().next(5, 6)), None);
         assert_eq!(Origin::of([0; 16]), None);

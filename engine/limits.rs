@@ -99,7 +99,11 @@ pub const LINK_BULK_BYTES: usize = 16 * BLOCK_BYTES + 2 * LINK_BODY_BYTES;
 pub const LINK_WINDOW_BYTES: usize =
     (LINK_BULK_BYTES + LINK_BODY_BYTES + 4096) * if cfg!(sim) { 1 } else { 2 };
 /// The largest window of a channel, bytes. A sender adds the link's bandwidth-delay product to [`LINK_WINDOW_BYTES`], up to this.
-pub const LINK_WINDOW_MAX_BYTES: usize = if cfg!(sim) { LINK_WINDOW_BYTES } else { 12 << 20 };
+pub const LINK_WINDOW_MAX_BYTES: usize = if cfg!(sim) {
+    LINK_WINDOW_BYTES
+} else {
+    12 << 20
+};
 /// The bandwidth for which windows and read-ahead are sized, bytes per second: 10 Gbit/s. Unit tests must not depend on timing.
 pub const LINK_BYTES_PER_SECOND: u64 = if cfg!(test) { 0 } else { 1_250_000_000 };
 /// Most bytes that one read requests ahead because of the bandwidth-delay product.
@@ -112,7 +116,11 @@ pub const LINK_SHARE_BYTES: usize = 160 << 10;
 pub const LINK_STREAM_SHARE_BYTES: usize = 1 << 10;
 /// Flow-control credit that all channels of a link share beyond their own parts, bytes. So the channels that a peer
 /// opens make a node buffer at most 88 MiB per link.
-pub const LINK_POOL_BYTES: usize = if cfg!(sim) { LINK_WINDOW_BYTES } else { 32 << 20 };
+pub const LINK_POOL_BYTES: usize = if cfg!(sim) {
+    LINK_WINDOW_BYTES
+} else {
+    32 << 20
+};
 /// Maximum number of bytes of a long message that are sent before other messages are interleaved.
 pub const LINK_FRAME_BYTES: usize = 128 << 10;
 /// Bytes of small messages queued for a link's socket, above which further small messages are interleaved with long
@@ -133,8 +141,10 @@ pub const LINK_EXERCISE_BYTES: usize = if cfg!(sim) { 2 << 10 } else { 16 << 10 
 /// How often a node sends that message to each peer.
 pub const LINK_EXERCISE_INTERVAL: Duration = Duration::from_secs(2);
 /// The shortest and the longest time for which a circuit breaker stays open before a probe.
-pub const BREAKER_BACKOFF: (Duration, Duration) =
-    (Duration::from_secs(1), Duration::from_secs(if cfg!(sim) { 8 } else { 30 }));
+pub const BREAKER_BACKOFF: (Duration, Duration) = (
+    Duration::from_secs(1),
+    Duration::from_secs(if cfg!(sim) { 8 } else { 30 }),
+);
 /// A circuit breaker forgets the failures of a part that has had none for this long.
 pub const BREAKER_MEMORY: Duration = Duration::from_secs(if cfg!(sim) { 30 } else { 120 });
 
@@ -207,20 +217,24 @@ pub const ORPHANS_PER_BATCH: usize = 1000;
 pub const TUNES_HASH_KERNELS: bool = !cfg!(sim);
 
 const _: () = assert!(BLOCK_BYTES == 65_536);
-const _: () =
-    assert!(EXTENT_BLOCKS.is_multiple_of(PIECE_BLOCKS) && PIECE_BLOCKS.is_multiple_of(SLICE_BLOCKS));
+const _: () = assert!(
+    EXTENT_BLOCKS.is_multiple_of(PIECE_BLOCKS) && PIECE_BLOCKS.is_multiple_of(SLICE_BLOCKS)
+);
 // A body of unknown size can still be stored as a small blob while it fits its first buffer, which is one slice.
 const _: () = assert!(SMALL_BLOB_BYTES < SLICE_PAYLOAD_BYTES);
 const _: () = assert!(COPY_CONCURRENCY * 3 * PIECE_BLOCKS * BLOCK_BYTES <= BODY_BUDGET_BYTES / 2);
 // A small copy reads three blocks and writes one record.
-const _: () =
-    assert!(SMALL_COPY_CONCURRENCY * (4 * BLOCK_BYTES + MAX_RECORD_BODY_BYTES) <= BODY_BUDGET_BYTES / 2);
+const _: () = assert!(
+    SMALL_COPY_CONCURRENCY * (4 * BLOCK_BYTES + MAX_RECORD_BODY_BYTES) <= BODY_BUDGET_BYTES / 2
+);
 // A simulated node has room for fewer uploads.
 const WIDE_UPLOADS: usize = if cfg!(sim) { 1 } else { 8 };
-const _: () =
-    assert!((WRITES_IN_FLIGHT + 1) * PIECE_BLOCKS * BLOCK_BYTES * WIDE_UPLOADS <= BODY_BUDGET_BYTES);
-const _: () =
-    assert!(2 * SMALL_BLOB_BYTES < SMALL_RESERVE_BYTES && SMALL_RESERVE_BYTES < BODY_BUDGET_BYTES / 4);
+const _: () = assert!(
+    (WRITES_IN_FLIGHT + 1) * PIECE_BLOCKS * BLOCK_BYTES * WIDE_UPLOADS <= BODY_BUDGET_BYTES
+);
+const _: () = assert!(
+    2 * SMALL_BLOB_BYTES < SMALL_RESERVE_BYTES && SMALL_RESERVE_BYTES < BODY_BUDGET_BYTES / 4
+);
 const _: () = assert!(SMALL_BLOB_BYTES + 3 * BLOCK_TRAILER_BYTES <= MAX_RECORD_BODY_BYTES);
 const _: () = assert!(MAX_RECORD_BODY_BYTES * 2 <= MAX_BATCH_BYTES);
 const _: () = assert!(MAX_DELETES_PER_RECORD * 24 <= MAX_RECORD_BODY_BYTES);

@@ -37,7 +37,12 @@ fn hash(key: &[u8]) -> u64 {
 impl<V: Clone> LruCache<V> {
     /// Creates a cache that holds at most `bytes` of entries.
     pub fn new(bytes: usize) -> LruCache<V> {
-        LruCache { young: HashTable::new(), old: HashTable::new(), young_bytes: 0, half_bytes: bytes / 2 }
+        LruCache {
+            young: HashTable::new(),
+            old: HashTable::new(),
+            young_bytes: 0,
+            half_bytes: bytes / 2,
+        }
     }
 
     /// Returns the value of a key, and marks the entry as recently used.
@@ -46,14 +51,24 @@ impl<V: Clone> LruCache<V> {
         if let Some(entry) = self.young.find(hash, |entry| *entry.key == *key) {
             return Some(entry.value.clone());
         }
-        let (entry, _) = self.old.find_entry(hash, |entry| *entry.key == *key).ok()?.remove();
+        let (entry, _) = self
+            .old
+            .find_entry(hash, |entry| *entry.key == *key)
+            .ok()?
+            .remove();
         let value = entry.value.clone();
         self.add(hash, entry);
         Some(value)
     }
 
     /// Stores a value of `bytes` bytes, unless the key has a value for which `replaces` returns false.
-    pub fn insert(&mut self, key: &[u8], value: V, bytes: usize, replaces: impl FnOnce(&V) -> bool) {
+    pub fn insert(
+        &mut self,
+        key: &[u8],
+        value: V,
+        bytes: usize,
+        replaces: impl FnOnce(&V) -> bool,
+    ) {
         let hash = hash(key);
         let bytes = ENTRY_OVERHEAD_BYTES + key.len() + bytes;
         if let Some(entry) = self.young.find_mut(hash, |entry| *entry.key == *key) {
@@ -74,7 +89,9 @@ impl<V: Clone> LruCache<V> {
 
     /// Removes a key's value if `matches` returns true for it.
     pub fn remove_if(&mut self, key: &[u8], matches: impl Fn(&V) -> bool) {
-        let (hash, is_it) = (hash(key), |entry: &Item<V>| *entry.key == *key && matches(&entry.value));
+        let (hash, is_it) = (hash(key), |entry: &Item<V>| {
+            *entry.key == *key && matches(&entry.value)
+        });
         if let Ok(found) = self.young.find_entry(hash, is_it) {
             self.young_bytes -= found.remove().0.bytes;
         } else if let Ok(found) = self.old.find_entry(hash, is_it) {
@@ -85,7 +102,8 @@ impl<V: Clone> LruCache<V> {
     /// Adds a key that the younger generation does not have.
     fn add(&mut self, hash: u64, entry: Item<V>) {
         self.young_bytes += entry.bytes;
-        self.young.insert_unique(hash, entry, |entry| self::hash(&entry.key));
+        self.young
+            .insert_unique(hash, entry, |entry| self::hash(&entry.key));
         self.rotate_if_full();
     }
 

@@ -56,15 +56,26 @@ impl fmt::Display for Error {
         match self {
             Self::InvalidName(why) => write!(f, "invalid name: {why}"),
             Self::TooLarge { bytes, limit } => {
-                write!(f, "command size {bytes} exceeds the limit of {limit} bytes: split the request")
+                write!(
+                    f,
+                    "command size {bytes} exceeds the limit of {limit} bytes: split the request"
+                )
             }
-            Self::Unavailable(why) => write!(f, "metadata is temporarily unavailable ({why}): try again"),
+            Self::Unavailable(why) => {
+                write!(f, "metadata is temporarily unavailable ({why}): try again")
+            }
             Self::OutcomeLost => {
-                write!(f, "the command's outcome was lost while this node caught up: read the current state")
+                write!(
+                    f,
+                    "the command's outcome was lost while this node caught up: read the current state"
+                )
             }
             Self::OutcomeUnknown => write!(f, "the command's outcome is not known yet: try again"),
             Self::Bytes(error) => error.fmt(f),
-            Self::Store(why) => write!(f, "the metadata store failed ({why}): check the disk, then restart"),
+            Self::Store(why) => write!(
+                f,
+                "the metadata store failed ({why}): check the disk, then restart"
+            ),
             Self::Refused(why) => f.write_str(why),
             Self::TooOld { needed, supported } => write!(
                 f,
@@ -77,7 +88,10 @@ impl fmt::Display for Error {
                  `hamster status` shows"
             ),
             Self::StoreDamaged(why) => write!(f, "the metadata store is damaged ({why})"),
-            Self::Poisoned => write!(f, "the metadata store failed earlier: check the disk, then restart"),
+            Self::Poisoned => write!(
+                f,
+                "the metadata store failed earlier: check the disk, then restart"
+            ),
             Self::Corrupt { what, why } => write!(f, "corrupt {what}: {why}"),
         }
     }
@@ -101,7 +115,8 @@ impl Error {
     /// Returns the error for a log entry that only a later version of this program can apply.
     pub(crate) fn later_version() -> Error {
         Error::Refused(
-            "the Raft log has entries from a later version of Hamster: start that version".to_owned(),
+            "the Raft log has entries from a later version of Hamster: start that version"
+                .to_owned(),
         )
     }
 }

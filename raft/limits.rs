@@ -7,7 +7,8 @@ pub const APPLY_QUEUE: usize = if cfg!(sim) { 2 } else { 16 };
 /// Interval at which the leader reconciles the Raft membership.
 pub const MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(if cfg!(sim) { 200 } else { 1000 });
 /// The default time in which the continuous scrub reads every shard once.
-pub const SCRUB_INTERVAL: Duration = Duration::from_secs(if cfg!(sim) { 3600 } else { 14 * 24 * 3600 });
+pub const SCRUB_INTERVAL: Duration =
+    Duration::from_secs(if cfg!(sim) { 3600 } else { 14 * 24 * 3600 });
 /// Maximum number of rows that one read of a background job returns.
 pub const JOB_BATCH: usize = if cfg!(sim) { 7 } else { 256 };
 /// Maximum number of counts in one row of the census.
@@ -49,7 +50,8 @@ pub const APPEND_ENTRIES_MAX: usize = if cfg!(sim) { 8 } else { usize::MAX };
 /// Maximum number of unanswered append requests to one member.
 pub const APPENDS_IN_FLIGHT: usize = if cfg!(sim) { 3 } else { 16 };
 /// One further append request may be in flight for each such part of the round-trip time.
-pub const ROUND_TRIP_PER_APPEND: Duration = Duration::from_micros(if cfg!(sim) { 100 } else { 500 });
+pub const ROUND_TRIP_PER_APPEND: Duration =
+    Duration::from_micros(if cfg!(sim) { 100 } else { 500 });
 /// Maximum number of unanswered chunks of a snapshot.
 pub const SNAPSHOT_CHUNKS_IN_FLIGHT: usize = if cfg!(sim) { 3 } else { 8 };
 /// Rows that one turn of a scan may read: enough for a page of 1,000 keys with a few versions each.
@@ -65,4 +67,8 @@ pub const KEYS_MAX: usize = 10_000;
 /// Maximum number of a key's pairs: its current one, and those in their grace periods.
 pub const KEY_PAIRS_MAX: usize = 4;
 /// The length of a day in lifecycle rules, milliseconds. All members must be built with the same value.
-pub const LIFECYCLE_DAY_MS: u64 = if cfg!(any(sim, feature = "short-days")) { 10_000 } else { 86_400_000 };
+pub const LIFECYCLE_DAY_MS: u64 = if cfg!(any(sim, feature = "short-days")) {
+    10_000
+} else {
+    86_400_000
+};

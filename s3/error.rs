@@ -174,7 +174,10 @@ impl Code {
     pub fn with(self, message: impl Into<String>) -> S3Error {
         S3Error {
             code: self,
-            detail: Some(Box::new(Detail { message: Some(message.into()), ..Detail::default() })),
+            detail: Some(Box::new(Detail {
+                message: Some(message.into()),
+                ..Detail::default()
+            })),
         }
     }
 
@@ -215,13 +218,19 @@ impl S3Error {
 
     /// The message for the client.
     pub fn message(&self) -> &str {
-        self.detail.as_ref().and_then(|d| d.message.as_deref()).unwrap_or(self.code.message())
+        self.detail
+            .as_ref()
+            .and_then(|d| d.message.as_deref())
+            .unwrap_or(self.code.message())
     }
 
     /// Adds a field to the body, as AWS does for some codes (`Key`, `Region`, `Condition`, ...). `name` must be an XML
     /// name.
     pub fn field(mut self, name: &'static str, value: impl Into<String>) -> S3Error {
-        self.detail.get_or_insert_default().fields.push((name, value.into()));
+        self.detail
+            .get_or_insert_default()
+            .fields
+            .push((name, value.into()));
         self
     }
 
@@ -238,12 +247,20 @@ impl S3Error {
 
     /// The value of an added field.
     pub fn field_value(&self, name: &str) -> Option<&str> {
-        self.detail.as_ref()?.fields.iter().find(|(n, _)| *n == name).map(|(_, v)| v.as_str())
+        self.detail
+            .as_ref()?
+            .fields
+            .iter()
+            .find(|(n, _)| *n == name)
+            .map(|(_, v)| v.as_str())
     }
 
     /// Adds a header to the response: the validators of a 304, the `Content-Range` of a 416, the `Allow` of a 405.
     pub fn header(mut self, name: &'static str, value: impl Into<String>) -> S3Error {
-        self.detail.get_or_insert_default().headers.push((name, value.into()));
+        self.detail
+            .get_or_insert_default()
+            .headers
+            .push((name, value.into()));
         self
     }
 
@@ -251,7 +268,9 @@ impl S3Error {
     pub fn headers(&self) -> impl Iterator<Item = (&'static str, &str)> {
         let retryable = matches!(self.code, Code::SlowDown | Code::ServiceUnavailable);
         let added = self.detail.iter().flat_map(|detail| &detail.headers);
-        added.map(|(name, value)| (*name, value.as_str())).chain(retryable.then_some(("Retry-After", "1")))
+        added
+            .map(|(name, value)| (*name, value.as_str()))
+            .chain(retryable.then_some(("Retry-After", "1")))
     }
 
     /// Delays the response until `instant`. The connection waits after the request has released everything that it holds.
@@ -291,7 +310,14 @@ impl S3Error {
         let mut xml = Xml::document(out);
         xml.open("ErrorResponse xmlns=\"https://sts.amazonaws.com/doc/2011-06-15/\"");
         xml.open("Error");
-        xml.text("Type", if self.status() < 500 { "Sender" } else { "Receiver" });
+        xml.text(
+            "Type",
+            if self.status() < 500 {
+                "Sender"
+            } else {
+                "Receiver"
+            },
+        );
         xml.text("Code", self.code.name());
         xml.text("Message", self.message());
         xml.close("Error");
@@ -323,7 +349,10 @@ mod tests {
         for code in Code::ALL {
             assert!(code.status() >= 300 && code.status() < 600, "{code:?}");
             assert!(!code.message().is_empty());
-            let server = matches!(code.fault(), Fault::Later | Fault::Server | Fault::Unsupported);
+            let server = matches!(
+                code.fault(),
+                Fault::Later | Fault::Server | Fault::Unsupported
+            );
             assert_eq!(server, code.status() >= 500, "{code:?}");
         }
     }
@@ -342,12 +371,22 @@ mod tests {
 
     #[test]
     fn temporary_refusals_say_when_to_retry() {
-        let headers = |error: S3Error| error.headers().map(|(n, v)| format!("{n}: {v}")).collect::<Vec<_>>();
+        let headers = |error: S3Error| {
+            error
+                .headers()
+                .map(|(n, v)| format!("{n}: {v}"))
+                .collect::<Vec<_>>()
+        };
         assert_eq!(headers(Code::SlowDown.into()), ["Retry-After: 1"]);
         assert_eq!(headers(Code::InternalError.into()), [""; 0]);
-        let refused =
-            Code::MethodNotAllowed.with("no").header("Allow", "DELETE").header("x-amz-delete-marker", "true");
-        assert_eq!(headers(refused), ["Allow: DELETE", "x-amz-delete-marker: true"]);
+        let refused = Code::MethodNotAllowed
+            .with("no")
+            .header("Allow", "DELETE")
+            .header("x-amz-delete-marker", "true");
+        assert_eq!(
+            headers(refused),
+            ["Allow: DELETE", "x-amz-delete-marker: true"]
+        );
         assert!(std::mem::size_of::<S3Error>() <= 16);
     }
 }

@@ -75,7 +75,11 @@ pub const DELETE_OBJECTS_MAX: usize = 1000;
 /// How many blobs of one object are located at the same time.
 pub const LOCATE_CONCURRENCY: usize = if cfg!(sim) { 1 } else { 32 };
 /// A larger reply body is charged to the memory budget while it is sent. Smaller ones fit the connection's own allowance.
-pub const UNCHARGED_REPLY_BYTES: usize = if cfg!(sim) { 1 << 10 } else { engine::limits::FREE_INPUT_BYTES };
+pub const UNCHARGED_REPLY_BYTES: usize = if cfg!(sim) {
+    1 << 10
+} else {
+    engine::limits::FREE_INPUT_BYTES
+};
 /// The number of concurrent deletes per DeleteObjects request: enough to share group commits.
 pub const DELETE_CONCURRENCY: usize = if cfg!(sim) { 2 } else { 128 };
 /// The number of requests of one class that a core works on at the same time. It exceeds what fills the disks and the group

@@ -62,7 +62,13 @@ pub enum Class {
 
 impl Class {
     /// Every class, in order.
-    pub const ALL: [Class; 5] = [Class::Get, Class::Put, Class::List, Class::Delete, Class::Other];
+    pub const ALL: [Class; 5] = [
+        Class::Get,
+        Class::Put,
+        Class::List,
+        Class::Delete,
+        Class::Other,
+    ];
 
     /// The class's name in metrics.
     pub fn name(self) -> &'static str {
@@ -232,7 +238,11 @@ pub(crate) use operations;
 
 /// Interprets the action of a row. An unknown or empty name fails the build, so no operation is without a check.
 const fn action(name: &str) -> Option<Action> {
-    if name.eq_ignore_ascii_case("in the handler") { None } else { Some(Action::of(name)) }
+    if name.eq_ignore_ascii_case("in the handler") {
+        None
+    } else {
+        Some(Action::of(name))
+    }
 }
 
 macro_rules! rows {
@@ -276,13 +286,23 @@ impl Operation {
 
     /// Whether its `versionId` parameter selects the version that it acts on.
     pub fn takes_version(self) -> bool {
-        let Row { target, action, selectors, .. } = self.row();
-        *target == Target::Object && *action != Some(Action::PUT_OBJECT) && !selectors.contains(&"uploadId")
+        let Row {
+            target,
+            action,
+            selectors,
+            ..
+        } = self.row();
+        *target == Target::Object
+            && *action != Some(Action::PUT_OBJECT)
+            && !selectors.contains(&"uploadId")
     }
 
     /// Whether its credentials are in its body, so that its caller is unknown when its handler begins.
     pub fn authenticates_late(self) -> bool {
-        matches!(self, Operation::PostObject | Operation::SecurityTokenService)
+        matches!(
+            self,
+            Operation::PostObject | Operation::SecurityTokenService
+        )
     }
 
     /// The error for an operation that Hamster does not implement.
@@ -296,13 +316,20 @@ pub fn rows_for(target: Target, method: Option<Method>) -> impl Iterator<Item = 
     let applies = move |(on, by): &(Target, Method)| {
         (*on == target || *on == Target::Any) && method.is_none_or(|method| method == *by)
     };
-    KINDS.iter().zip(ROWS).filter(move |(kind, _)| applies(kind)).map(|(_, row)| row)
+    KINDS
+        .iter()
+        .zip(ROWS)
+        .filter(move |(kind, _)| applies(kind))
+        .map(|(_, row)| row)
 }
 
 impl Row {
     /// The query parameter that turns a plain request into this operation.
     pub fn subresource(&self) -> Option<&'static str> {
-        self.selectors.first().copied().filter(|selector| !selector.contains('=') && !is_header(selector))
+        self.selectors
+            .first()
+            .copied()
+            .filter(|selector| !selector.contains('=') && !is_header(selector))
     }
 }
 
@@ -329,7 +356,10 @@ mod tests {
             for earlier in &ROWS[..at] {
                 let covers = (earlier.target == later.target || earlier.target == Target::Any)
                     && earlier.method == later.method
-                    && earlier.selectors.iter().all(|selector| later.selectors.contains(selector));
+                    && earlier
+                        .selectors
+                        .iter()
+                        .all(|selector| later.selectors.contains(selector));
                 assert!(!covers, "{} hides {}", earlier.name, later.name);
             }
         }

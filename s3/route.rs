@@ -53,7 +53,12 @@ impl Route {
         };
         let operation =
             select(target, head.method(), head).map_err(|error| with_allow(error, target, head))?;
-        Ok(Route { bucket, key, operation, virtual_host: host_bucket.is_some() })
+        Ok(Route {
+            bucket,
+            key,
+            operation,
+            virtual_host: host_bucket.is_some(),
+        })
     }
 }
 
@@ -69,11 +74,21 @@ pub fn bucket_of_host<'a>(host: &'a [u8], domains: &[String]) -> Option<&'a str>
         _ => host,
     };
     let fits = |domain: &&String| {
-        let Some(at) = host.len().checked_sub(domain.len() + 1).filter(|at| *at > 0) else { return false };
-        host.as_bytes()[at] == b'.' && host.as_bytes()[at + 1..].eq_ignore_ascii_case(domain.as_bytes())
+        let Some(at) = host
+            .len()
+            .checked_sub(domain.len() + 1)
+            .filter(|at| *at > 0)
+        else {
+            return false;
+        };
+        host.as_bytes()[at] == b'.'
+            && host.as_bytes()[at + 1..].eq_ignore_ascii_case(domain.as_bytes())
     };
-    let domain =
-        domains.iter().filter(|domain| !domain.is_empty()).filter(fits).max_by_key(|domain| domain.len())?;
+    let domain = domains
+        .iter()
+        .filter(|domain| !domain.is_empty())
+        .filter(fits)
+        .max_by_key(|domain| domain.len())?;
     Some(&host[..host.len() - domain.len() - 1])
 }
 
@@ -91,7 +106,8 @@ fn select(target: Target, method: Method, head: &RequestHead) -> Result<Operatio
                 None => query.has(selector),
             }
     };
-    let found = rows_for(target, Some(method)).find(|row| row.selectors.iter().all(|s| has_selector(s)));
+    let found =
+        rows_for(target, Some(method)).find(|row| row.selectors.iter().all(|s| has_selector(s)));
     if query.raw().is_empty() {
         return found.map(|row| row.operation).ok_or_else(not_allowed);
     }
@@ -101,14 +117,21 @@ fn select(target: Target, method: Method, head: &RequestHead) -> Result<Operatio
         require_part_params(query)?;
     }
     // A subresource that does not support the method is not a plain request.
-    if is_plain && rows_for(target, None).filter_map(Row::subresource).any(|name| query.has(name)) {
+    if is_plain
+        && rows_for(target, None)
+            .filter_map(Row::subresource)
+            .any(|name| query.has(name))
+    {
         return Err(not_allowed());
     }
     match found {
-        Some(Row { operation: Operation::ListObjects, .. })
-            if !matches!(query.get_raw("list-type"), None | Some(b"" | b"1")) =>
-        {
-            Err(Code::InvalidArgument.with("list-type must be 2.").field("ArgumentName", "list-type"))
+        Some(Row {
+            operation: Operation::ListObjects,
+            ..
+        }) if !matches!(query.get_raw("list-type"), None | Some(b"" | b"1")) => {
+            Err(Code::InvalidArgument
+                .with("list-type must be 2.")
+                .field("ArgumentName", "list-type"))
         }
         Some(row) => Ok(row.operation),
         None => Err(not_allowed()),
@@ -145,9 +168,16 @@ fn with_allow(error: S3Error, target: Target, head: &RequestHead) -> S3Error {
     if !is_refusal(&error) {
         return error;
     }
-    let allowed =
-        METHODS.iter().filter(|(method, _)| !select(target, *method, head).is_err_and(|e| is_refusal(&e)));
-    error.header("Allow", allowed.map(|(_, name)| *name).collect::<Vec<_>>().join(", "))
+    let allowed = METHODS
+        .iter()
+        .filter(|(method, _)| !select(target, *method, head).is_err_and(|e| is_refusal(&e)));
+    error.header(
+        "Allow",
+        allowed
+            .map(|(_, name)| *name)
+            .collect::<Vec<_>>()
+            .join(", "),
+    )
 }
 
 /// The names of the parameters that change which operation a request selects.

@@ -26,7 +26,9 @@ const REGION: &str = "us-east-1";
 /// The head of a PutObject with these header lines, each ended by CR LF.
 pub fn head(headers: &str) -> RequestHead {
     let mut head = RequestHead::new();
-    head.parse(format!("PUT /b/k HTTP/1.1\r\nHost: h\r\n{headers}\r\n").as_bytes()).unwrap().unwrap();
+    head.parse(format!("PUT /b/k HTTP/1.1\r\nHost: h\r\n{headers}\r\n").as_bytes())
+        .unwrap()
+        .unwrap();
     head
 }
 
@@ -41,13 +43,17 @@ pub fn on_a_node(test: impl AsyncFnOnce(Rc<Service>, SocketAddr)) {
     let drives = config.drives.clone();
     let (node, mut metadata) = raft::assemble(config, Arc::new(MemoryKv::new())).unwrap();
     block_on(async {
-        let bytes =
-            ByteStore::open(shard::mesh_inits(1).pop().unwrap(), drives, |config| config).await.unwrap();
+        let bytes = ByteStore::open(shard::mesh_inits(1).pop().unwrap(), drives, |config| config)
+            .await
+            .unwrap();
         let metadata = metadata.pop().unwrap().start(&bytes);
         let node = node.start(async { Ok(()) }).await.unwrap();
         let (balancer, inbox) = Balancer::for_cores(1, 100).pop().unwrap();
         let config = ServiceConfig {
-            settings: Arc::new(Settings { region: REGION.to_owned(), ..Settings::default() }),
+            settings: Arc::new(Settings {
+                region: REGION.to_owned(),
+                ..Settings::default()
+            }),
             core: 0,
             started_ms: unix_ms(),
             balancer,
@@ -65,7 +71,10 @@ pub fn on_a_node(test: impl AsyncFnOnce(Rc<Service>, SocketAddr)) {
         let listener = Listener::bind(([127, 0, 0, 1], 0).into()).unwrap();
         let address = listener.local_addr().unwrap();
         serve(&service, vec![listener], inbox);
-        let made = Client::connect(address).await.request("PUT /bucket", &[], "").await;
+        let made = Client::connect(address)
+            .await
+            .request("PUT /bucket", &[], "")
+            .await;
         assert!(made.0.starts_with("HTTP/1.1 200 "), "{made:?}");
         test(service, address).await;
         bytes.close().await;
@@ -93,7 +102,9 @@ pub fn sts_request() -> String {
     let body_hash = hex::encode(Sha256::digest(&body));
     let canonical = format!("POST\n/\n\nhost:h\nx-amz-date:{time}\n\nhost;x-amz-date\n{body_hash}");
     let hash = hex::encode(Sha256::digest(canonical));
-    let (scope, signature) = sign(&time, "sts", |scope| format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{hash}"));
+    let (scope, signature) = sign(&time, "sts", |scope| {
+        format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{hash}")
+    });
     format!(
         "POST / HTTP/1.1\r\nhost: h\r\nx-amz-date: {time}\r\ncontent-length: {}\r\nauthorization: AWS4-HMAC-SHA256 \
          Credential={ACCESS_KEY}/{scope},SignedHeaders=host;x-amz-date,Signature={signature}\r\n\r\n{body}",
@@ -105,10 +116,16 @@ pub fn sts_request() -> String {
 pub fn form_request() -> String {
     let time = current_amz_date();
     let mut conditions = vec![serde_json::json!({"bucket": "bucket"})];
-    for name in ["$key", "$x-amz-algorithm", "$x-amz-credential", "$x-amz-date"] {
+    for name in [
+        "$key",
+        "$x-amz-algorithm",
+        "$x-amz-credential",
+        "$x-amz-date",
+    ] {
         conditions.push(serde_json::json!(["starts-with", name, ""]));
     }
-    let policy = serde_json::json!({"expiration": "2999-01-01T00:00:00Z", "conditions": conditions});
+    let policy =
+        serde_json::json!({"expiration": "2999-01-01T00:00:00Z", "conditions": conditions});
     let policy = base64_encode(policy.to_string().as_bytes());
     let (scope, signature) = sign(&time, "s3", |_| policy.clone());
     let mut body = String::new();
@@ -121,7 +138,8 @@ pub fn form_request() -> String {
         ("x-amz-signature", &signature),
         ("file", "content"),
     ] {
-        body += &format!("--x\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n{value}\r\n");
+        body +=
+            &format!("--x\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n{value}\r\n");
     }
     body += "--x--\r\n";
     format!(
@@ -141,12 +159,19 @@ pub struct Client {
 impl Client {
     pub async fn connect(address: SocketAddr) -> Client {
         let stream = Stream::connect(address).await.unwrap();
-        Client { stream, received: Vec::new(), version: "HTTP/1.1" }
+        Client {
+            stream,
+            received: Vec::new(),
+            version: "HTTP/1.1",
+        }
     }
 
     /// Makes the client send HTTP/1.0 requests.
     pub fn with_http_1_0(self) -> Client {
-        Client { version: "HTTP/1.0", ..self }
+        Client {
+            version: "HTTP/1.0",
+            ..self
+        }
     }
 
     /// Sends a signed request. `line` is the method and target; the query must be sorted and URL-encoded.
@@ -167,16 +192,24 @@ impl Client {
         let (time, length) = (amz_date(unix_ms() / 1000), length.to_string());
         let time = std::str::from_utf8(&time).unwrap();
         let mut headers = headers.to_vec();
-        headers.extend([("host", "h"), ("x-amz-date", time), ("content-length", &length)]);
+        headers.extend([
+            ("host", "h"),
+            ("x-amz-date", time),
+            ("content-length", &length),
+        ]);
         headers.push(("x-amz-content-sha256", "UNSIGNED-PAYLOAD"));
         headers.sort_unstable();
         let names: Vec<&str> = headers.iter().map(|(name, _)| *name).collect();
         let names = names.join(";");
-        let lines: String = headers.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
+        let lines: String = headers
+            .iter()
+            .map(|(name, value)| format!("{name}:{value}\n"))
+            .collect();
         let canonical = format!("{method}\n{path}\n{query}\n{lines}\n{names}\nUNSIGNED-PAYLOAD");
         let hash = hex::encode(Sha256::digest(canonical));
-        let (scope, signature) =
-            sign(time, "s3", |scope| format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{hash}"));
+        let (scope, signature) = sign(time, "s3", |scope| {
+            format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{hash}")
+        });
         let lines = lines.replace('\n', "\r\n");
         let version = self.version;
         format!(
@@ -240,11 +273,17 @@ impl Client {
     }
 
     /// Sends a request and returns the head and body of the reply, which must not be chunked.
-    pub async fn request(&mut self, line: &str, headers: &[(&str, &str)], body: &str) -> (String, String) {
+    pub async fn request(
+        &mut self,
+        line: &str,
+        headers: &[(&str, &str)],
+        body: &str,
+    ) -> (String, String) {
         self.send(line, headers, body).await;
         let head = self.head().await;
-        let length =
-            head.split_once("Content-Length: ").map_or("0", |(_, rest)| rest.split("\r\n").next().unwrap());
+        let length = head
+            .split_once("Content-Length: ")
+            .map_or("0", |(_, rest)| rest.split("\r\n").next().unwrap());
         let body = self.take(length.parse().unwrap()).await;
         (head, body)
     }

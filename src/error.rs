@@ -49,7 +49,9 @@ impl Error {
 impl fmt::Display for Error {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Usage(message) | Self::Refused(message) | Self::Failed(message) => out.write_str(message),
+            Self::Usage(message) | Self::Refused(message) | Self::Failed(message) => {
+                out.write_str(message)
+            }
             Self::No => Ok(()),
         }
     }
@@ -64,7 +66,11 @@ pub fn note(text: fmt::Arguments<'_>) {
 
 /// Replaces line breaks by spaces: operators grep for these lines, and supervisors show only the last one.
 fn one_line(message: String) -> String {
-    if message.contains(['\n', '\r']) { message.replace(['\n', '\r'], " ") } else { message }
+    if message.contains(['\n', '\r']) {
+        message.replace(['\n', '\r'], " ")
+    } else {
+        message
+    }
 }
 
 #[cfg(test)]

@@ -39,7 +39,8 @@ mod tests {
         let (opener, latch) = latch();
         let other = latch.clone();
         engine::io::block_on(async {
-            let early = engine::io::timeout(std::time::Duration::from_millis(5), latch.wait()).await;
+            let early =
+                engine::io::timeout(std::time::Duration::from_millis(5), latch.wait()).await;
             assert!(early.is_err());
             drop(opener);
             latch.wait().await;

@@ -7,7 +7,10 @@ use std::process::{Child, Command, Output, Stdio};
 
 fn hamster(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_hamster"));
-    command.args(arguments).env_remove("HAMSTER_ACCESS_KEY_ID").env_remove("HAMSTER_SECRET_ACCESS_KEY");
+    command
+        .args(arguments)
+        .env_remove("HAMSTER_ACCESS_KEY_ID")
+        .env_remove("HAMSTER_SECRET_ACCESS_KEY");
     command
 }
 
@@ -40,11 +43,21 @@ struct Node {
 impl Node {
     /// Starts `command` and waits until it prints a line with `mark`.
     fn start(mut command: Command, mark: &str) -> Node {
-        let child = command.stdout(Stdio::piped()).stderr(Stdio::inherit()).spawn().unwrap();
-        let mut node = Node { child, printed: String::new() };
+        let child = command
+            .stdout(Stdio::piped())
+            .stderr(Stdio::inherit())
+            .spawn()
+            .unwrap();
+        let mut node = Node {
+            child,
+            printed: String::new(),
+        };
         let mut lines = BufReader::new(node.child.stdout.take().unwrap()).lines();
         loop {
-            let line = lines.next().expect("a line before the process ends").unwrap();
+            let line = lines
+                .next()
+                .expect("a line before the process ends")
+                .unwrap();
             node.printed.push_str(&line);
             node.printed.push('\n');
             if line.contains(mark) {
@@ -67,17 +80,40 @@ impl Drop for Node {
     }
 }
 
-const PORTS: [&str; 6] = ["-s3", "127.0.0.1:0", "-listen", "127.0.0.1:0", "-admin", "127.0.0.1:0"];
+const PORTS: [&str; 6] = [
+    "-s3",
+    "127.0.0.1:0",
+    "-listen",
+    "127.0.0.1:0",
+    "-admin",
+    "127.0.0.1:0",
+];
 
 fn serve(data: &Path, more: &[&str]) -> Command {
-    let mut command = hamster(&["serve", "--cores", "1", "--data-dir", data.to_str().unwrap()]);
+    let mut command = hamster(&[
+        "serve",
+        "--cores",
+        "1",
+        "--data-dir",
+        data.to_str().unwrap(),
+    ]);
     command.args(PORTS).args(more);
-    command.env("HAMSTER_ACCESS_KEY_ID", "key").env("HAMSTER_SECRET_ACCESS_KEY", "a-secret-of-mine");
+    command
+        .env("HAMSTER_ACCESS_KEY_ID", "key")
+        .env("HAMSTER_SECRET_ACCESS_KEY", "a-secret-of-mine");
     command
 }
 
 fn init(data: &Path) -> Output {
-    run(&["init", "-data-dir", data.to_str().unwrap(), "--zone", "z1", "--capacity", "10TiB"])
+    run(&[
+        "init",
+        "-data-dir",
+        data.to_str().unwrap(),
+        "--zone",
+        "z1",
+        "--capacity",
+        "10TiB",
+    ])
 }
 
 #[test]
@@ -86,16 +122,31 @@ fn help_lists_the_verbs_in_every_spelling_and_version_prints_one_line() {
         let output = run(spelling);
         assert!(output.status.success());
         let text = text(&output.stdout);
-        for verb in ["init", "token", "join", "serve", "quickstart", "status", "metrics", "version", "help"] {
-            assert!(text.contains(&format!("  {verb} ")), "{verb} is not in {text}");
+        for verb in [
+            "init",
+            "token",
+            "join",
+            "serve",
+            "quickstart",
+            "status",
+            "metrics",
+            "version",
+            "help",
+        ] {
+            assert!(
+                text.contains(&format!("  {verb} ")),
+                "{verb} is not in {text}"
+            );
         }
     }
     for spelling in ["version", "--version", "-V"] {
-        assert_eq!(text(&run(&[spelling]).stdout), format!("hamster {}\n", env!("CARGO_PKG_VERSION")));
+        assert_eq!(
+            text(&run(&[spelling]).stdout),
+            format!("hamster {}\n", env!("CARGO_PKG_VERSION"))
+        );
     }
     let flags = text(&run(&["help", "serve"]).stdout);
-    let all =
-        "--data-dir --s3 --no-s3 --s3-health --trust-proxy --listen --admin --region --domain --cores --cpus";
+    let all = "--data-dir --s3 --no-s3 --s3-health --trust-proxy --listen --admin --region --domain --cores --cpus";
     for flag in all.split(' ') {
         assert!(flags.contains(flag), "{flag} is not in {flags}");
     }
@@ -109,25 +160,57 @@ fn a_wrong_command_line_is_one_line_and_exit_code_2() {
     refused(&run(&["serve", "--s3", "9000"]), 2, &["IP:PORT"]);
     refused(&run(&["serve", "--cores", "0"]), 2, &["cores"]);
     refused(&run(&["serve", "--tls-cert", "x"]), 2, &["--tls-key"]);
-    refused(&run(&["serve", "--no-s3", "--s3", "127.0.0.1:1"]), 2, &["--no-s3"]);
-    refused(&run(&["serve", "--no-s3", "--trust-proxy", "10.0.0.0/8"]), 2, &["--no-s3"]);
-    refused(&run(&["serve", "--trust-proxy", "10.1.2.3/8"]), 2, &["--trust-proxy", "10.0.0.0/8"]);
-    refused(&run(&["serve", "--trust-proxy", "0.0.0.0/0"]), 2, &["every client"]);
+    refused(
+        &run(&["serve", "--no-s3", "--s3", "127.0.0.1:1"]),
+        2,
+        &["--no-s3"],
+    );
+    refused(
+        &run(&["serve", "--no-s3", "--trust-proxy", "10.0.0.0/8"]),
+        2,
+        &["--no-s3"],
+    );
+    refused(
+        &run(&["serve", "--trust-proxy", "10.1.2.3/8"]),
+        2,
+        &["--trust-proxy", "10.0.0.0/8"],
+    );
+    refused(
+        &run(&["serve", "--trust-proxy", "0.0.0.0/0"]),
+        2,
+        &["every client"],
+    );
     refused(
         &run(&["serve", "--s3-health", "/health"]),
         2,
         &["bucket named health", "--s3-health-over-bucket"],
     );
-    refused(&run(&["serve", "--s3-health-over-bucket"]), 2, &["--s3-health"]);
-    refused(&run(&["serve", "--admin", "127.0.0.1:9000"]), 2, &["--s3", "--admin", "127.0.0.1:9000"]);
+    refused(
+        &run(&["serve", "--s3-health-over-bucket"]),
+        2,
+        &["--s3-health"],
+    );
+    refused(
+        &run(&["serve", "--admin", "127.0.0.1:9000"]),
+        2,
+        &["--s3", "--admin", "127.0.0.1:9000"],
+    );
     refused(&run(&["serve", "--cpus", "3-1"]), 2, &["--cpus", "0-3,8"]);
-    refused(&run(&["serve", "--cpus", "0,0"]), 2, &["CPU 0 is listed twice"]);
+    refused(
+        &run(&["serve", "--cpus", "0,0"]),
+        2,
+        &["CPU 0 is listed twice"],
+    );
     refused(&run(&["init", "--zone", "a b"]), 2, &["--zone"]);
     refused(&run(&["serve", "--zone", "a"]), 2, &["--zone", "--token"]);
     refused(&run(&["token", "--ttl", "0s"]), 2, &["720h"]);
     refused(&run(&["token", "--address", "7946"]), 2, &["HOST:PORT"]);
     refused(&run(&["join"]), 2, &["--token"]);
-    refused(&run(&["join", "--token", "hamster-join-x"]), 2, &["whole line"]);
+    refused(
+        &run(&["join", "--token", "hamster-join-x"]),
+        2,
+        &["whole line"],
+    );
     refused(&run(&["init", "--capacity", "much"]), 2, &["10TiB"]);
 }
 
@@ -154,10 +237,22 @@ fn serve_refuses_with_one_line_that_says_what_to_do() {
 
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
-    let mut clash =
-        hamster(&["serve", "--no-s3", "--cores", "1", "--admin", "127.0.0.1:0", "--listen", &address]);
+    let mut clash = hamster(&[
+        "serve",
+        "--no-s3",
+        "--cores",
+        "1",
+        "--admin",
+        "127.0.0.1:0",
+        "--listen",
+        &address,
+    ]);
     clash.args(["--data-dir", data.to_str().unwrap()]);
-    refused(&clash.output().unwrap(), 3, &[&address, "is taken", "--listen"]);
+    refused(
+        &clash.output().unwrap(),
+        3,
+        &[&address, "is taken", "--listen"],
+    );
 
     let mut unreadable = serve(&data, &[]);
     unreadable
@@ -166,13 +261,32 @@ fn serve_refuses_with_one_line_that_says_what_to_do() {
     refused(&unreadable.output().unwrap(), 3, &["/does/not/exist"]);
 
     let no_pem = data.join("identity/node");
-    let invalid =
-        serve(&data, &["--tls-cert", no_pem.to_str().unwrap(), "--tls-key", no_pem.to_str().unwrap()])
-            .output();
+    let invalid = serve(
+        &data,
+        &[
+            "--tls-cert",
+            no_pem.to_str().unwrap(),
+            "--tls-key",
+            no_pem.to_str().unwrap(),
+        ],
+    )
+    .output();
     refused(&invalid.unwrap(), 3, &["--tls-cert"]);
-    let unwritable = serve(&data, &["--access-log", "json", "--access-log-file", "/does/not/exist"]).output();
+    let unwritable = serve(
+        &data,
+        &[
+            "--access-log",
+            "json",
+            "--access-log-file",
+            "/does/not/exist",
+        ],
+    )
+    .output();
     refused(&unwritable.unwrap(), 3, &["/does/not/exist"]);
-    assert!(!data.join("drives").exists(), "a refusal does not record the drives");
+    assert!(
+        !data.join("drives").exists(),
+        "a refusal does not record the drives"
+    );
 
     std::fs::remove_file(data.join("identity/node.key")).unwrap();
     refused(&serve(&data, &[]).output().unwrap(), 3, &["node.key"]);
@@ -185,11 +299,18 @@ fn a_node_starts_answers_and_drains_and_one_directory_has_one_node() {
     init(&data);
     let mut node = Node::start(serve(&data, &[]), "ready:");
 
-    refused(&serve(&data, &[]).output().unwrap(), 3, &["another hamster", "process"]);
+    refused(
+        &serve(&data, &[]).output().unwrap(),
+        3,
+        &["another hamster", "process"],
+    );
 
     let status = run(&["status", "--data-dir", data.to_str().unwrap()]);
     let table = text(&status.stdout);
-    assert!(status.status.success() && table.contains("z1") && table.contains("10.0 TiB"), "{table}");
+    assert!(
+        status.status.success() && table.contains("z1") && table.contains("10.0 TiB"),
+        "{table}"
+    );
     let json = run(&["status", "--json", "--data-dir", data.to_str().unwrap()]);
     assert!(text(&json.stdout).contains("\"cluster_id\""));
     let metrics = run(&["metrics", "-data-dir", data.to_str().unwrap()]);
@@ -197,15 +318,25 @@ fn a_node_starts_answers_and_drains_and_one_directory_has_one_node() {
 
     let admin = node.printed.rsplit("admin ").next().unwrap().trim();
     let mut socket = TcpStream::connect(admin).unwrap();
-    socket.write_all(b"GET /health/ready HTTP/1.1\r\n\r\n").unwrap();
+    socket
+        .write_all(b"GET /health/ready HTTP/1.1\r\n\r\n")
+        .unwrap();
     let mut reply = String::new();
     socket.read_to_string(&mut reply).unwrap();
     assert!(reply.starts_with("HTTP/1.1 200 "), "{reply}");
 
     assert_eq!(node.terminate(), Some(0));
     let stopped = run(&["status", "--data-dir", data.to_str().unwrap()]);
-    refused(&stopped, 3, &["cannot connect to the node", "hamster serve"]);
-    refused(&serve(&data, &["--cores", "2"]).output().unwrap(), 2, &["--cores"]);
+    refused(
+        &stopped,
+        3,
+        &["cannot connect to the node", "hamster serve"],
+    );
+    refused(
+        &serve(&data, &["--cores", "2"]).output().unwrap(),
+        2,
+        &["--cores"],
+    );
 }
 
 #[test]
@@ -215,8 +346,16 @@ fn the_verbs_of_a_single_node_report_refuse_and_keep_their_settings() {
     init(&data);
     let verb = |arguments: &[&str]| {
         // These are meant for `serve`.
-        let meant_for_serve = [("HAMSTER_NODE", "1"), ("HAMSTER_ZONE", "z2"), ("HAMSTER_DRIVE", "7")];
-        hamster(arguments).env("HAMSTER_DATA_DIR", &data).envs(meant_for_serve).output().unwrap()
+        let meant_for_serve = [
+            ("HAMSTER_NODE", "1"),
+            ("HAMSTER_ZONE", "z2"),
+            ("HAMSTER_DRIVE", "7"),
+        ];
+        hamster(arguments)
+            .env("HAMSTER_DATA_DIR", &data)
+            .envs(meant_for_serve)
+            .output()
+            .unwrap()
     };
     let said = |arguments: &[&str]| {
         let output = verb(arguments);
@@ -227,27 +366,62 @@ fn the_verbs_of_a_single_node_report_refuse_and_keep_their_settings() {
     let mut node = Node::start(serve(&data, &[]), "ready:");
     assert!(said(&["scrub"]).contains("no damage"));
     let status = said(&["status"]);
-    assert!(status.starts_with("health ") && status.contains("tolerates no failure"), "{status}");
-    assert!(status.lines().all(|line| line.chars().count() <= 100), "{status}");
+    assert!(
+        status.starts_with("health ") && status.contains("tolerates no failure"),
+        "{status}"
+    );
+    assert!(
+        status.lines().all(|line| line.chars().count() <= 100),
+        "{status}"
+    );
     assert_eq!(said(&["profile"]), "profile 1+0 (auto)\n");
     assert!(said(&["jobs"]).contains("scrub") && said(&["optimize"]).contains("all blobs have"));
     assert!(said(&["damaged", "--json"]).contains("\"truncated\": false"));
 
     let no = verb(&["can-stop"]);
-    assert!(no.status.code() == Some(1) && text(&no.stdout).contains("the only node"), "{no:?}");
+    assert!(
+        no.status.code() == Some(1) && text(&no.stdout).contains("the only node"),
+        "{no:?}"
+    );
     refused(&verb(&["can-stop", "--node", "9"]), 2, &["no member"]);
     refused(&verb(&["drain"]), 2, &["--node"]);
-    refused(&verb(&["drain", "--node", "1", "--drive", "7"]), 1, &["no drive with the number"]);
-    refused(&verb(&["drain", "--node", "1", "--yes"]), 1, &["no drive would be left"]);
-    refused(&verb(&["remove", "--node", "1", "--force", "--yes"]), 1, &["no drive would be left"]);
+    refused(
+        &verb(&["drain", "--node", "1", "--drive", "7"]),
+        1,
+        &["no drive with the number"],
+    );
+    refused(
+        &verb(&["drain", "--node", "1", "--yes"]),
+        1,
+        &["no drive would be left"],
+    );
+    refused(
+        &verb(&["remove", "--node", "1", "--force", "--yes"]),
+        1,
+        &["no drive would be left"],
+    );
     refused(&verb(&["profile", "4+2"]), 1, &["4+2 does not fit"]);
     refused(&verb(&["tune", "--out-delay", "0s"]), 2, &["at least 1s"]);
 
-    said(&["tune", "--repair-rate", "7MiB", "--out-delay", "90s", "--node", "1", "--host", "h2"]);
+    said(&[
+        "tune",
+        "--repair-rate",
+        "7MiB",
+        "--out-delay",
+        "90s",
+        "--node",
+        "1",
+        "--host",
+        "h2",
+    ]);
     assert_eq!(node.terminate(), Some(0));
     let _node = Node::start(serve(&data, &[]), "ready:");
     let settings = said(&["tune", "--node", "1"]);
-    for line in ["repair-rate 7.0 MiB/s\n", "out-delay 1m 30s\n", "zone z1, host h2"] {
+    for line in [
+        "repair-rate 7.0 MiB/s\n",
+        "out-delay 1m 30s\n",
+        "zone z1, host h2",
+    ] {
         assert!(settings.contains(line), "{settings}");
     }
     assert!(said(&["tune", "--out-delay", "default"]).contains("out-delay 10m\n"));
@@ -255,9 +429,15 @@ fn the_verbs_of_a_single_node_report_refuse_and_keep_their_settings() {
 
 /// Runs `hamster token`, and returns the token and the standard error output.
 fn token(data: &Path, more: &[&str]) -> (String, String) {
-    let output = hamster(&["token", "--data-dir", data.to_str().unwrap()]).args(more).output().unwrap();
+    let output = hamster(&["token", "--data-dir", data.to_str().unwrap()])
+        .args(more)
+        .output()
+        .unwrap();
     let (token, notes) = (text(&output.stdout), text(&output.stderr));
-    assert!(output.status.success() && token.lines().count() == 1, "{token}{notes}");
+    assert!(
+        output.status.success() && token.lines().count() == 1,
+        "{token}{notes}"
+    );
     (token.trim_end().to_owned(), notes)
 }
 
@@ -268,26 +448,68 @@ fn a_token_is_issued_offline_and_used_at_a_running_node() {
     init(&data);
     init(&other);
     let (offline, notes) = token(&data, &[]);
-    assert!(notes.contains("127.0.0.1:7946") && notes.contains("--address") && notes.contains("--advertise"));
-    assert_eq!(token(&data, &["--address", "storage.example.com:7946", "--ttl", "30m"]).1, "");
+    assert!(
+        notes.contains("127.0.0.1:7946")
+            && notes.contains("--address")
+            && notes.contains("--advertise")
+    );
+    assert_eq!(
+        token(
+            &data,
+            &["--address", "storage.example.com:7946", "--ttl", "30m"]
+        )
+        .1,
+        ""
+    );
 
-    let join = |token: &str| run(&["join", "--token", token, "--data-dir", new.to_str().unwrap()]);
+    let join = |token: &str| {
+        run(&[
+            "join",
+            "--token",
+            token,
+            "--data-dir",
+            new.to_str().unwrap(),
+        ])
+    };
     refused(&join(&offline[..40]), 2, &["whole line"]);
     assert!(!new.exists(), "a refusal leaves nothing behind");
 
     // A node that has joined needs no token.
     let foreign = token(&other, &[]).0;
-    refused(&serve(&data, &["--token", &foreign]).output().unwrap(), 3, &["another cluster", "--data-dir"]);
+    refused(
+        &serve(&data, &["--token", &foreign]).output().unwrap(),
+        3,
+        &["another cluster", "--data-dir"],
+    );
     let mut node = Node::start(serve(&data, &["--token", &offline]), "ready:");
     let second = token(&data, &[]).0;
-    refused(&join(&second), 1, &["cannot join through", "another --node"]);
+    refused(
+        &join(&second),
+        1,
+        &["cannot join through", "another --node"],
+    );
     let join_as = |name: &str| {
         let path = dir.path().join(name);
-        run(&["join", "--node", name, "--token", &second, "--data-dir", path.to_str().unwrap()])
+        run(&[
+            "join",
+            "--node",
+            name,
+            "--token",
+            &second,
+            "--data-dir",
+            path.to_str().unwrap(),
+        ])
     };
     let joined = join_as("second");
-    assert!(joined.status.success() && text(&joined.stdout).contains("number 2"), "{joined:?}");
-    refused(&join_as("third"), 1, &["cannot join through", "another node has joined"]);
+    assert!(
+        joined.status.success() && text(&joined.stdout).contains("number 2"),
+        "{joined:?}"
+    );
+    refused(
+        &join_as("third"),
+        1,
+        &["cannot join through", "another node has joined"],
+    );
     assert_eq!(node.terminate(), Some(0));
     refused(&join(&token(&data, &[]).0), 1, &["cannot connect to"]);
 }
@@ -296,7 +518,10 @@ fn a_token_is_issued_offline_and_used_at_a_running_node() {
 fn allowed_cpus() -> Vec<String> {
     use rustix::thread::{CpuSet, sched_getaffinity};
     let allowed = sched_getaffinity(None).unwrap();
-    (0..CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu)).map(|cpu| cpu.to_string()).collect()
+    (0..CpuSet::MAX_CPU)
+        .filter(|cpu| allowed.is_set(*cpu))
+        .map(|cpu| cpu.to_string())
+        .collect()
 }
 
 /// The name of each thread of a node, and the CPUs that it may use.
@@ -305,7 +530,14 @@ fn threads(node: &Node) -> Vec<(String, String)> {
     let thread = |task: std::io::Result<std::fs::DirEntry>| {
         // The thread may have ended since the listing.
         let status = std::fs::read_to_string(task.unwrap().path().join("status")).ok()?;
-        let field = |name| status.lines().find_map(|line| line.strip_prefix(name)).unwrap().trim().to_owned();
+        let field = |name| {
+            status
+                .lines()
+                .find_map(|line| line.strip_prefix(name))
+                .unwrap()
+                .trim()
+                .to_owned()
+        };
         Some((field("Name:"), field("Cpus_allowed_list:")))
     };
     tasks.filter_map(thread).collect()
@@ -319,16 +551,25 @@ fn all_threads_of_a_node_keep_to_the_cpus_that_it_is_given() {
     let cpu = allowed_cpus().remove(0);
     let start = |more: &[&str]| {
         let mut command = hamster(&["serve", "--no-s3", "--data-dir", data.to_str().unwrap()]);
-        command.args(["--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"]).args(more);
+        command
+            .args(["--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"])
+            .args(more);
         command
     };
-    refused(&start(&["--cpus", "1023"]).output().unwrap(), 3, &["CPU 1023 is not available", "--cpus"]);
+    refused(
+        &start(&["--cpus", "1023"]).output().unwrap(),
+        3,
+        &["CPU 1023 is not available", "--cpus"],
+    );
 
     // Without --cores the first start takes one core per CPU of the list.
     let mut node = Node::start(start(&["--cpus", &cpu]), "ready:");
     let threads = threads(&node);
     assert!(threads.iter().all(|(_, cpus)| *cpus == cpu), "{threads:?}");
-    assert!(threads.len() > 3, "cores, the watchdog, the metadata store's threads");
+    assert!(
+        threads.len() > 3,
+        "cores, the watchdog, the metadata store's threads"
+    );
     assert_eq!(node.terminate(), Some(0));
     // The CPU list and the number of cores may change between starts.
     let mut node = Node::start(start(&["--cores", "2"]), "ready:");
@@ -342,14 +583,24 @@ fn each_core_is_pinned_to_one_of_the_cpus() {
     init(&data);
     let cpus: Vec<_> = allowed_cpus().into_iter().take(2).collect();
     let mut command = hamster(&["serve", "--no-s3", "--data-dir", data.to_str().unwrap()]);
-    command.args(["--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--cpus", &cpus.join(",")]);
+    command.args([
+        "--listen",
+        "127.0.0.1:0",
+        "--admin",
+        "127.0.0.1:0",
+        "--cpus",
+        &cpus.join(","),
+    ]);
     let mut node = Node::start(command, "ready:");
     let mut cores = threads(&node);
     cores.retain(|(name, _)| name.starts_with("core-"));
     cores.sort();
     // A thread that a core has just started has the core's name and CPU until it first runs.
     cores.dedup();
-    assert_eq!(cores.into_iter().map(|(_, cpus)| cpus).collect::<Vec<_>>(), cpus);
+    assert_eq!(
+        cores.into_iter().map(|(_, cpus)| cpus).collect::<Vec<_>>(),
+        cpus
+    );
     assert_eq!(node.terminate(), Some(0));
 }
 
@@ -359,9 +610,22 @@ fn a_killed_node_restarts_immediately_on_the_same_port() {
     let data = dir.path().join("data");
     init(&data);
     let first = Node::start(serve(&data, &[]), "ready:");
-    let admin = first.printed.rsplit("admin ").next().unwrap().trim().to_owned();
+    let admin = first
+        .printed
+        .rsplit("admin ")
+        .next()
+        .unwrap()
+        .trim()
+        .to_owned();
     drop(first);
-    let mut again = hamster(&["serve", "--no-s3", "--listen", "127.0.0.1:0", "--admin", &admin]);
+    let mut again = hamster(&[
+        "serve",
+        "--no-s3",
+        "--listen",
+        "127.0.0.1:0",
+        "--admin",
+        &admin,
+    ]);
     again.args(["--data-dir", data.to_str().unwrap()]);
     let mut second = Node::start(again, "ready:");
     assert_eq!(second.terminate(), Some(0));
@@ -377,7 +641,11 @@ fn quickstart_prints_lines_to_paste_and_a_second_run_keeps_the_credential() {
     };
     let exported = |node: &Node, name: &str| {
         let start = format!("export {name}=");
-        let line = node.printed.lines().find_map(|line| line.strip_prefix(&start)).map(str::to_owned);
+        let line = node
+            .printed
+            .lines()
+            .find_map(|line| line.strip_prefix(&start))
+            .map(str::to_owned);
         line.unwrap_or_else(|| panic!("{name} is not in {}", node.printed))
     };
     let mut first = start();

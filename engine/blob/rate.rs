@@ -58,7 +58,10 @@ impl Queue {
 impl RateLimiter {
     /// Creates a limiter.
     pub fn new(bytes_per_second: u64) -> RateLimiter {
-        RateLimiter { bytes_per_second: bytes_per_second.into(), queue: Mutex::default() }
+        RateLimiter {
+            bytes_per_second: bytes_per_second.into(),
+            queue: Mutex::default(),
+        }
     }
 
     /// The rate, bytes per second.
@@ -68,7 +71,8 @@ impl RateLimiter {
 
     /// Changes the rate, bytes per second.
     pub fn set_rate(&self, bytes_per_second: u64) {
-        self.bytes_per_second.store(bytes_per_second, Ordering::Relaxed);
+        self.bytes_per_second
+            .store(bytes_per_second, Ordering::Relaxed);
     }
 
     /// Waits until `bytes` more may be transferred. The bytes count even if the future is dropped.
@@ -108,7 +112,10 @@ mod tests {
         let mut queue = Queue::default();
         queue.join(2000, RATE, at(0));
         let early = queue.join(1000, RATE, at(0));
-        assert_eq!(queue.delay(early, RATE, at(0)), Some(Duration::from_secs(2)));
+        assert_eq!(
+            queue.delay(early, RATE, at(0)),
+            Some(Duration::from_secs(2))
+        );
 
         let late = queue.join(1000, RATE, at(2));
         assert_eq!(queue.delay(late, RATE, at(2)), Some(Duration::from_secs(1)));
@@ -120,8 +127,14 @@ mod tests {
         let mut queue = Queue::default();
         queue.join(9000, RATE, at(0));
         let ticket = queue.join(1, RATE, at(0));
-        assert_eq!(queue.delay(ticket, RATE, at(1)), Some(Duration::from_secs(8)));
-        assert_eq!(queue.delay(ticket, 4.0 * RATE, at(1)), Some(Duration::from_secs(2)));
+        assert_eq!(
+            queue.delay(ticket, RATE, at(1)),
+            Some(Duration::from_secs(8))
+        );
+        assert_eq!(
+            queue.delay(ticket, 4.0 * RATE, at(1)),
+            Some(Duration::from_secs(2))
+        );
     }
 
     #[test]
@@ -130,6 +143,9 @@ mod tests {
         let first = queue.join(1020, RATE, at(3600));
         let second = queue.join(1, RATE, at(3600));
         assert_eq!(queue.delay(first, RATE, at(3600)), None);
-        assert_eq!(queue.delay(second, RATE, at(3600)), Some(Duration::from_secs(1)));
+        assert_eq!(
+            queue.delay(second, RATE, at(3600)),
+            Some(Duration::from_secs(1))
+        );
     }
 }

@@ -27,7 +27,8 @@ use crate::io;
 use crate::limits::{BLOCK_BYTES, REBUILD_BLOCKS, REBUILD_STEPS_IN_FLIGHT, SMALL_BLOB_BYTES};
 use crate::placement::Profile;
 use crate::shard::{
-    BlobRef, Blocks, ByteStore, Drive, Durable, Hold, Holder, Placement, ShardReader, ShardWriter, SmallBlob,
+    BlobRef, Blocks, ByteStore, Drive, Durable, Hold, Holder, Placement, ShardReader, ShardWriter,
+    SmallBlob,
 };
 
 /// The shard to write, and where.
@@ -54,12 +55,18 @@ pub async fn rebuild_shard(
     limiter: &RateLimiter,
     on_read: Rc<dyn Fn(usize)>,
 ) -> Result<Durable> {
-    let Target { index, drive, stored_as } = target;
+    let Target {
+        index,
+        drive,
+        stored_as,
+    } = target;
     if !blob.profile.is_valid()
         || blob.profile.shards() != holders.len()
         || usize::from(index) >= holders.len()
     {
-        return Err(Error::Invalid("the blob's profile does not match its list of drives"));
+        return Err(Error::Invalid(
+            "the blob's profile does not match its list of drives",
+        ));
     }
     if blob.size == 0 {
         return Err(Error::Invalid("an empty blob has no shards"));
@@ -68,7 +75,15 @@ pub async fn rebuild_shard(
     let single = Profile { k: 1, m: 0 };
     let placement = Placement::over(bytes, single, [drive.clone()])?;
     let in_flight = placement.track_in_flight(stored_as);
-    let durable = Durable::new(placement, BlobRef { data_id: stored_as, profile: single, ..blob }, in_flight);
+    let durable = Durable::new(
+        placement,
+        BlobRef {
+            data_id: stored_as,
+            profile: single,
+            ..blob
+        },
+        in_flight,
+    );
     let header = BlobHeader {
         data_id: stored_as,
         k: blob.profile.k,
@@ -88,20 +103,41 @@ pub async fn rebuild_shard(
             .background_holder()
             .acquire(Class::Large, 3 * framed_len(blob.size) as usize)
             .await?;
-        drive.store(SmallBlob { header, framed: sources.step(blocks).await? }).await?;
+        drive
+            .store(SmallBlob {
+                header,
+                framed: sources.step(blocks).await?,
+            })
+            .await?;
     } else {
-        write_extents(&sources, &drive, limiter).await?.finish(header).await?;
+        write_extents(&sources, &drive, limiter)
+            .await?
+            .finish(header)
+            .await?;
     }
     Ok(durable)
 }
 
 /// Writes a large shard in steps, reading several steps ahead.
-async fn write_extents(sources: &Rc<Sources>, drive: &Drive, limiter: &RateLimiter) -> Result<ShardWriter> {
-    let Sources { bytes, blob, index, .. } = &**sources;
-    let payload = Layout { profile: blob.profile, size: blob.size }.shard_payload(*index);
+async fn write_extents(
+    sources: &Rc<Sources>,
+    drive: &Drive,
+    limiter: &RateLimiter,
+) -> Result<ShardWriter> {
+    let Sources {
+        bytes, blob, index, ..
+    } = &**sources;
+    let payload = Layout {
+        profile: blob.profile,
+        size: blob.size,
+    }
+    .shard_payload(*index);
     let mut writer = ShardWriter::new(drive, blob.partition, *index, Some(framed_len(payload)));
-    let (holder, stripes, k) =
-        (bytes.budget().background_holder(), block_count(payload), usize::from(blob.profile.k));
+    let (holder, stripes, k) = (
+        bytes.budget().background_holder(),
+        block_count(payload),
+        usize::from(blob.profile.k),
+    );
     // A power of two, so that no step crosses an extent boundary.
     let step = (REBUILD_BLOCKS / k.div_ceil(4).next_power_of_two()).max(1) as u64;
     let (mut next, mut written, mut reading) = (0, 0, VecDeque::new());
@@ -122,12 +158,21 @@ async fn write_extents(sources: &Rc<Sources>, drive: &Drive, limiter: &RateLimit
             reading.push_back(io::spawn(async move {
                 let buf = sources.step(range).await?;
                 held.shrink(len);
-                Ok::<_, Error>(Blocks { buf, held: Some(held), unhashed: Ranges::new() })
+                Ok::<_, Error>(Blocks {
+                    buf,
+                    held: Some(held),
+                    unhashed: Ranges::new(),
+                })
             }));
         }
-        let Some(read) = reading.pop_front() else { break };
+        let Some(read) = reading.pop_front() else {
+            break;
+        };
         let blocks = read.await.ok_or(Error::Closed)??;
-        let (len, extent_bytes) = (blocks.buf.len(), holder.extent_bytes(written * BLOCK_BYTES as u64));
+        let (len, extent_bytes) = (
+            blocks.buf.len(),
+            holder.extent_bytes(written * BLOCK_BYTES as u64),
+        );
         writer.append(&holder, extent_bytes, blocks, len).await?;
         written += step;
     }
@@ -156,9 +201,18 @@ impl Sources {
     ) -> Sources {
         let mut order: Vec<(u8, &Holder)> = (0..).zip(holders).collect();
         order.sort_by_key(|(at, holder)| {
-            (holder.read_rank().0, *at != index, !matches!(holder.drive, Drive::Local(_)))
+            (
+                holder.read_rank().0,
+                *at != index,
+                !matches!(holder.drive, Drive::Local(_)),
+            )
         });
-        let reader = |(at, holder)| (at, Rc::new(ShardReader::new(holder, blob, at, Hold::All, None)));
+        let reader = |(at, holder)| {
+            (
+                at,
+                Rc::new(ShardReader::new(holder, blob, at, Hold::All, None)),
+            )
+        };
         Sources {
             bytes: bytes.clone(),
             blob,
@@ -176,9 +230,14 @@ impl Sources {
         out.set_len((stripes.end - stripes.start) as usize * BLOCK_BYTES);
         for (stripe, area) in stripes.clone().zip(out.chunks_mut(BLOCK_BYTES)) {
             while let Some(lacking) = self.restore(&runs, stripe, area)? {
-                let Some((next, _)) = untried.first() else { return Err(failed) };
-                let (now, later) =
-                    untried.split_at(if *next == self.index { 1 } else { lacking.min(untried.len()) });
+                let Some((next, _)) = untried.first() else {
+                    return Err(failed);
+                };
+                let (now, later) = untried.split_at(if *next == self.index {
+                    1
+                } else {
+                    lacking.min(untried.len())
+                });
                 untried = later;
                 let start = |(at, shard): &(u8, Rc<ShardReader>)| {
                     (
@@ -213,24 +272,46 @@ impl Sources {
     /// Writes the new shard's block of a stripe to `area`. If `runs` do not suffice, returns how many blocks they lack.
     fn restore(&self, runs: &[(u8, Run)], stripe: u64, area: &mut [u8]) -> Result<Option<usize>> {
         let shard = self.blob.shard_at(self.index);
-        let mut same = runs.iter().filter(|(at, _)| self.blob.shard_at(*at) == shard);
+        let mut same = runs
+            .iter()
+            .filter(|(at, _)| self.blob.shard_at(*at) == shard);
         if let Some(block) = same.find_map(|(_, run)| run.block(stripe)) {
             area[..block.len()].copy_from_slice(block);
             return Ok(None);
         }
-        let layout = Layout { profile: self.blob.profile, size: self.blob.size };
+        let layout = Layout {
+            profile: self.blob.profile,
+            size: self.blob.size,
+        };
         let k = usize::from(self.blob.profile.k);
         // A data shard that ends before this stripe counts as known, even if it is lost.
         let others = (0..self.shards.len() as u8).filter(|at| self.blob.shard_at(*at) != shard);
         let content = |at: u8| {
-            let block = runs.iter().filter(|(from, _)| *from == at).find_map(|(_, run)| run.block(stripe));
-            Some((at, verified(block, layout.payload(Position { shard: at, stripe }), stripe)?))
+            let block = runs
+                .iter()
+                .filter(|(from, _)| *from == at)
+                .find_map(|(_, run)| run.block(stripe));
+            Some((
+                at,
+                verified(
+                    block,
+                    layout.payload(Position { shard: at, stripe }),
+                    stripe,
+                )?,
+            ))
         };
         let known: SmallVec<[_; 4]> = others.filter_map(content).take(k).collect();
         if known.len() < k {
             return Ok(Some(k - known.len()));
         }
-        restore_block(layout, self.blob.data_id, Position { shard, stripe }, &known, area).map(|_| None)
+        restore_block(
+            layout,
+            self.blob.data_id,
+            Position { shard, stripe },
+            &known,
+            area,
+        )
+        .map(|_| None)
     }
 }
 

@@ -27,30 +27,45 @@ pub enum Source {
 /// # Errors
 /// A drive or node does not respond, or no memory is free: the answer is then unknown.
 pub async fn is_recoverable(bytes: &ByteStore, blob: BlobRef, sources: &[Source]) -> Result<bool> {
-    let layout = Layout { profile: blob.profile, size: blob.size };
+    let layout = Layout {
+        profile: blob.profile,
+        size: blob.size,
+    };
     let mut readers = Vec::new();
     for (index, source) in (0..).zip(sources) {
         if let Source::Damaged(holder) = source {
-            readers.push((index, Rc::new(ShardReader::new(holder, blob, index, Hold::All, None))));
+            readers.push((
+                index,
+                Rc::new(ShardReader::new(holder, blob, index, Hold::All, None)),
+            ));
         }
     }
-    let _held =
-        bytes.budget().background_holder().acquire(Class::Large, REBUILD_BLOCKS * BLOCK_BYTES).await?;
+    let _held = bytes
+        .budget()
+        .background_holder()
+        .acquire(Class::Large, REBUILD_BLOCKS * BLOCK_BYTES)
+        .await?;
     let stripe_count = block_count(layout.shard_payload(0));
     for first in (0..stripe_count).step_by(REBUILD_BLOCKS) {
         let stripes = first..stripe_count.min(first + REBUILD_BLOCKS as u64);
         // A data shard that ends before a stripe is known there, even if it is lost.
-        let is_empty =
-            |index: u8, stripe| layout.payload(Position { shard: blob.shard_at(index), stripe }) == 0;
+        let is_empty = |index: u8, stripe| {
+            layout.payload(Position {
+                shard: blob.shard_at(index),
+                stripe,
+            }) == 0
+        };
         let count_known = |stripe| {
-            let known = (0..)
-                .zip(sources)
-                .filter(|(index, source)| matches!(source, Source::Trusted) || is_empty(*index, stripe));
+            let known = (0..).zip(sources).filter(|(index, source)| {
+                matches!(source, Source::Trusted) || is_empty(*index, stripe)
+            });
             known.count()
         };
         let mut known: Vec<usize> = stripes.clone().map(count_known).collect();
         for (index, reader) in &readers {
-            let run = match read_run(bytes.clone(), reader.clone(), blob, *index, stripes.clone()).await {
+            let run = match read_run(bytes.clone(), reader.clone(), blob, *index, stripes.clone())
+                .await
+            {
                 Err(error) if is_damage(&error) => Run::default(),
                 run => run?,
             };

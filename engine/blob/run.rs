@@ -46,12 +46,22 @@ impl Run {
         stripes: Range<u64>,
     ) -> Result<()> {
         let (buf, start) = reader.read(stripes.clone()).await?;
-        let (layout, mut result) = (Layout { profile: blob.profile, size: blob.size }, Ok(()));
+        let (layout, mut result) = (
+            Layout {
+                profile: blob.profile,
+                size: blob.size,
+            },
+            Ok(()),
+        );
         for (stripe, from) in stripes.zip((start..).step_by(BLOCK_BYTES)) {
             let payload = layout.payload(Position { shard, stripe });
             let (range, id) = (
                 from..from + block_len(payload),
-                BlockId { data_id: blob.data_id, shard, block: stripe as u32 },
+                BlockId {
+                    data_id: blob.data_id,
+                    shard,
+                    block: stripe as u32,
+                },
             );
             match buf.get(range.clone()).map(|block| verify_block(block, id)) {
                 Some(Ok(content)) if content.payload.len() == payload => {
@@ -69,13 +79,22 @@ impl Run {
 /// Returns the content of a block of a [`Run`], or the empty content if the block's `payload` is 0 bytes.
 pub(super) fn verified(block: Option<&[u8]>, payload: usize, stripe: u64) -> Option<Content<'_>> {
     match payload {
-        0 => Some(Content { payload: &[], tag: None }),
+        0 => Some(Content {
+            payload: &[],
+            tag: None,
+        }),
         _ => content_of(block?, stripe as u32).ok(),
     }
 }
 
 fn blocks_of_shard(blob: &BlobRef, index: u8) -> u64 {
-    block_count(Layout { profile: blob.profile, size: blob.size }.shard_payload(blob.shard_at(index)))
+    block_count(
+        Layout {
+            profile: blob.profile,
+            size: blob.size,
+        }
+        .shard_payload(blob.shard_at(index)),
+    )
 }
 
 /// Reads the blocks that the shard with this index has in `stripes`, and reports it if any is bad.
@@ -94,15 +113,23 @@ pub(super) async fn read_run(
     if stripes.is_empty() {
         return Ok(run);
     }
-    let Err(error) = run.read(&reader, blob, shard, stripes.clone()).await else { return Ok(run) };
+    let Err(error) = run.read(&reader, blob, shard, stripes.clone()).await else {
+        return Ok(run);
+    };
     bytes.note_failed_read(&reader, &error);
     if run.buffers.is_empty() && matches!(error, Error::Io { .. } | Error::Corrupt(_)) {
         for stripe in stripes {
             // A block that fails is left out; the failure was reported above.
-            run.read(&reader, blob, shard, stripe..stripe + 1).await.ok();
+            run.read(&reader, blob, shard, stripe..stripe + 1)
+                .await
+                .ok();
         }
     }
-    if run.blocks.is_empty() { Err(error) } else { Ok(run) }
+    if run.blocks.is_empty() {
+        Err(error)
+    } else {
+        Ok(run)
+    }
 }
 
 /// The result of verifying a shard.
@@ -133,17 +160,28 @@ pub async fn verify_shard(
     let open = || ShardReader::new(holder, blob, index, Hold::All, None);
     let (mut reader, memory) = (open(), bytes.budget().background_holder());
     let step = REBUILD_BLOCKS.max(4);
-    for stripes in (0..blocks).step_by(step).map(|start| start..blocks.min(start + step as u64)) {
+    for stripes in (0..blocks)
+        .step_by(step)
+        .map(|start| start..blocks.min(start + step as u64))
+    {
         let len = blob.framed(blob.shard_at(index), &stripes);
         if let Some(limiter) = limiter {
             limiter.acquire(len.max(io::ALIGNMENT)).await;
         }
-        let (held, began) = (memory.acquire(Class::Large, len + io::ALIGNMENT).await?, io::now());
+        let (held, began) = (
+            memory.acquire(Class::Large, len + io::ALIGNMENT).await?,
+            io::now(),
+        );
         for attempt in 1.. {
-            match Run::default().read(&reader, blob, blob.shard_at(index), stripes.clone()).await {
+            match Run::default()
+                .read(&reader, blob, blob.shard_at(index), stripes.clone())
+                .await
+            {
                 Ok(()) => break,
                 Err(error) if !is_damage(&error) => return Err(error),
-                Err(_) if is_faulty(&holder.drive) => return Err(Error::Busy("the drive is faulty")),
+                Err(_) if is_faulty(&holder.drive) => {
+                    return Err(Error::Busy("the drive is faulty"));
+                }
                 Err(error) if attempt == ATTEMPTS => return Ok(Verdict::Damaged(error)),
                 Err(error) => {
                     if attempt == 1 && !is_confined_to_shard(&error, &holder.drive).await {

@@ -122,8 +122,12 @@ impl Ledger {
     pub(super) fn release(&mut self, class: Class, account: Account, bytes: usize) {
         self.held[class as usize] -= bytes;
         if class.is_body() {
-            let held = self.accounts.get_mut(&account).zip(self.credentials.get_mut(&account.credential));
-            let (of_account, of_credential) = held.unwrap_or_else(|| unreachable!("the bytes were taken"));
+            let held = self
+                .accounts
+                .get_mut(&account)
+                .zip(self.credentials.get_mut(&account.credential));
+            let (of_account, of_credential) =
+                held.unwrap_or_else(|| unreachable!("the bytes were taken"));
             *of_account -= bytes;
             *of_credential -= bytes;
         }
@@ -133,15 +137,25 @@ impl Ledger {
     pub(super) fn queue(&mut self, class: Class, account: Account, bytes: usize) -> u64 {
         self.tickets += 1;
         self.waiting_bytes[class as usize] += bytes;
-        let waiting = Waiting { ticket: self.tickets, bytes };
-        self.queues[class as usize].entry(account).or_default().push_back(waiting);
+        let waiting = Waiting {
+            ticket: self.tickets,
+            bytes,
+        };
+        self.queues[class as usize]
+            .entry(account)
+            .or_default()
+            .push_back(waiting);
         self.tickets
     }
 
     /// Removes a request that no longer waits. Returns false if it was already served.
     pub(super) fn dequeue(&mut self, class: Class, account: Account, ticket: u64) -> bool {
-        let Some(queue) = self.queues[class as usize].get_mut(&account) else { return false };
-        let Some(at) = queue.iter().position(|waiting| waiting.ticket == ticket) else { return false };
+        let Some(queue) = self.queues[class as usize].get_mut(&account) else {
+            return false;
+        };
+        let Some(at) = queue.iter().position(|waiting| waiting.ticket == ticket) else {
+            return false;
+        };
         self.waiting_bytes[class as usize] -= queue.remove(at).map_or(0, |waiting| waiting.bytes);
         if queue.is_empty() {
             self.queues[class as usize].remove(&account);
@@ -151,7 +165,9 @@ impl Ledger {
 
     /// Serves the next waiter if its bytes are free, and returns its ticket. Smaller requests do not overtake it.
     pub(super) fn next(&mut self) -> Option<u64> {
-        [Class::Input, Class::Small, Class::Large].into_iter().find_map(|class| self.next_of(class))
+        [Class::Input, Class::Small, Class::Large]
+            .into_iter()
+            .find_map(|class| self.next_of(class))
     }
 
     fn next_of(&mut self, class: Class) -> Option<u64> {
@@ -160,7 +176,11 @@ impl Ledger {
             .iter()
             .filter_map(|(account, queue)| Some((*account, *queue.front()?)))
             .min_by_key(|(account, waiting)| {
-                let of_credential = self.credentials.get(&account.credential).copied().unwrap_or(0);
+                let of_credential = self
+                    .credentials
+                    .get(&account.credential)
+                    .copied()
+                    .unwrap_or(0);
                 (of_credential, self.held_by(*account), waiting.ticket)
             })?;
         if bytes > self.free(class) {

@@ -211,7 +211,9 @@ impl Budget {
     /// Grants free memory to the waiters, in the ledger's fair order.
     fn serve(&self) {
         loop {
-            let Some(ticket) = self.0.ledger.borrow_mut().next() else { return };
+            let Some(ticket) = self.0.ledger.borrow_mut().next() else {
+                return;
+            };
             let waiter = self.0.waiters.borrow_mut().remove(&ticket);
             let Waiter { mut permit, sender } =
                 waiter.unwrap_or_else(|| unreachable!("a ticket has its waiter"));
@@ -260,7 +262,14 @@ impl Budget {
             let waiting = ledger.waiting(Class::Small) + ledger.waiting(Class::Large);
             let (free, free_input) = (ledger.free(Class::Small), ledger.free(Class::Input));
             let (space, threshold) = (ledger.held(Class::Space), self.space_threshold());
-            (free, waiting, free_input, ledger.fair_share(), space, threshold)
+            (
+                free,
+                waiting,
+                free_input,
+                ledger.fair_share(),
+                space,
+                threshold,
+            )
         };
         let mut stalled: Vec<_> = {
             let holders = self.0.holders.borrow();
@@ -294,11 +303,29 @@ impl Budget {
             }
         };
         let bodies = |holder: &BudgetHolder| holder.bodies.get();
-        reclaim(Demand::Shrink, bodies, self.ample_bytes() + waiting, free, SHRINK_AFTER_STALL);
+        reclaim(
+            Demand::Shrink,
+            bodies,
+            self.ample_bytes() + waiting,
+            free,
+            SHRINK_AFTER_STALL,
+        );
         // The waiters need not all be served at once.
         let soon = waiting.min(self.memory().bodies / 8);
-        reclaim(Demand::Evict, bodies, self.memory().bodies / 4 + soon, free, ABORT_AFTER_STALL);
-        reclaim(Demand::Evict, |holder| holder.space.get(), space, threshold, ABORT_AFTER_STALL);
+        reclaim(
+            Demand::Evict,
+            bodies,
+            self.memory().bodies / 4 + soon,
+            free,
+            ABORT_AFTER_STALL,
+        );
+        reclaim(
+            Demand::Evict,
+            |holder| holder.space.get(),
+            space,
+            threshold,
+            ABORT_AFTER_STALL,
+        );
         reclaim(
             Demand::Evict,
             |holder| holder.input.get(),
@@ -323,10 +350,21 @@ impl BudgetHolder {
     /// Acquires `bytes` without waiting, if they are free and the class has no waiters.
     pub fn try_acquire(self: &Rc<Self>, class: Class, bytes: usize) -> Option<BudgetPermit> {
         let account = self.account.get();
-        let taken = self.budget.0.ledger.borrow_mut().try_take(class, account, bytes);
+        let taken = self
+            .budget
+            .0
+            .ledger
+            .borrow_mut()
+            .try_take(class, account, bytes);
         self.budget.reclaim_if_needed();
         taken.then(|| {
-            let mut permit = BudgetPermit { holder: self.clone(), account, class, bytes, granted: false };
+            let mut permit = BudgetPermit {
+                holder: self.clone(),
+                account,
+                class,
+                bytes,
+                granted: false,
+            };
             permit.grant();
             permit
         })
@@ -340,7 +378,9 @@ impl BudgetHolder {
             return EXTENT_BYTES;
         }
         crate::reach!("extent-shortened");
-        received.next_power_of_two().clamp((PIECE_BLOCKS * BLOCK_BYTES) as u64, EXTENT_BYTES)
+        received
+            .next_power_of_two()
+            .clamp((PIECE_BLOCKS * BLOCK_BYTES) as u64, EXTENT_BYTES)
     }
 
     /// Checks that `bytes` of disk space could be reserved for a body now.
@@ -348,13 +388,19 @@ impl BudgetHolder {
     /// # Errors
     /// [`Error::Busy`] if the budget is used up.
     pub fn check_space(&self, bytes: usize) -> Result<()> {
-        let reserve = if bytes > SMALL_SPACE_BYTES { SMALL_SPACE_RESERVE_BYTES } else { 0 };
+        let reserve = if bytes > SMALL_SPACE_BYTES {
+            SMALL_SPACE_RESERVE_BYTES
+        } else {
+            0
+        };
         if self.budget.held(Class::Space) + bytes + reserve <= SPACE_BUDGET_BYTES {
             return Ok(());
         }
         crate::reach!("space-refused");
         self.budget.count(|shortages| shortages.refused += 1);
-        Err(Error::Busy("the disk space for bodies in progress is reserved"))
+        Err(Error::Busy(
+            "the disk space for bodies in progress is reserved",
+        ))
     }
 
     /// Acquires `bytes` of disk space for a body, without waiting. `disk_share` is how many more bytes this core's
@@ -363,7 +409,10 @@ impl BudgetHolder {
     /// # Errors
     /// [`Error::Busy`] if the budget is used up.
     pub fn reserve_space(self: &Rc<Self>, bytes: usize, disk_share: usize) -> Result<BudgetPermit> {
-        self.budget.0.disk_limit.set(self.budget.held(Class::Space).saturating_add(disk_share));
+        self.budget
+            .0
+            .disk_limit
+            .set(self.budget.held(Class::Space).saturating_add(disk_share));
         self.check_space(bytes)?;
         let space = self.try_acquire(Class::Space, bytes);
         Ok(space.unwrap_or_else(|| unreachable!("space has no waiters and was just checked")))
@@ -383,15 +432,39 @@ impl BudgetHolder {
         crate::reach!("memory-waited-for");
         let account = self.account.get();
         let (sender, served) = oneshot();
-        let ticket = self.budget.0.ledger.borrow_mut().queue(class, account, bytes);
-        let permit = BudgetPermit { holder: self.clone(), account, class, bytes, granted: false };
-        self.budget.0.waiters.borrow_mut().insert(ticket, Waiter { permit, sender });
-        let _guard = WaitGuard { budget: &self.budget, class, account, ticket };
+        let ticket = self
+            .budget
+            .0
+            .ledger
+            .borrow_mut()
+            .queue(class, account, bytes);
+        let permit = BudgetPermit {
+            holder: self.clone(),
+            account,
+            class,
+            bytes,
+            granted: false,
+        };
+        self.budget
+            .0
+            .waiters
+            .borrow_mut()
+            .insert(ticket, Waiter { permit, sender });
+        let _guard = WaitGuard {
+            budget: &self.budget,
+            class,
+            account,
+            ticket,
+        };
         // This account may hold less than the earlier waiters, and so be first in line.
         self.budget.serve();
         self.budget.reclaim_if_needed();
         // Clients may be waiting for memory that background work already holds, so it times out long before they do.
-        let timeout = if self.is_background { BUDGET_WAIT / 4 } else { BUDGET_WAIT };
+        let timeout = if self.is_background {
+            BUDGET_WAIT / 4
+        } else {
+            BUDGET_WAIT
+        };
         match io::timeout(timeout, served).await {
             Ok(Ok(permit)) => {
                 crate::reach!("memory-served-after-a-wait");
@@ -422,7 +495,10 @@ impl BudgetHolder {
             self.waits_since.set(Some(io::now()));
         }
         let mut waker = self.waker.borrow_mut();
-        if waker.as_ref().is_none_or(|waker| !waker.will_wake(cx.waker())) {
+        if waker
+            .as_ref()
+            .is_none_or(|waker| !waker.will_wake(cx.waker()))
+        {
             *waker = Some(cx.waker().clone());
         }
         Poll::Pending
@@ -453,7 +529,9 @@ impl BudgetHolder {
 
     /// Returns the duration of the current wait for the client.
     pub fn waiting(&self) -> Duration {
-        self.waits_since.get().map_or(Duration::ZERO, |since| since.elapsed())
+        self.waits_since
+            .get()
+            .map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Whether the request waits for its client.
@@ -511,7 +589,13 @@ struct WaitGuard<'a> {
 
 impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
-        if self.budget.0.ledger.borrow_mut().dequeue(self.class, self.account, self.ticket) {
+        if self
+            .budget
+            .0
+            .ledger
+            .borrow_mut()
+            .dequeue(self.class, self.account, self.ticket)
+        {
             let waiter = self.budget.0.waiters.borrow_mut().remove(&self.ticket);
             drop(waiter);
             // The next waiter may want less.
@@ -544,8 +628,20 @@ impl BudgetPermit {
     pub fn split(&mut self, bytes: usize) -> BudgetPermit {
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
-        let BudgetPermit { ref holder, account, class, granted: booked, .. } = *self;
-        BudgetPermit { holder: holder.clone(), account, class, bytes, granted: booked }
+        let BudgetPermit {
+            ref holder,
+            account,
+            class,
+            granted: booked,
+            ..
+        } = *self;
+        BudgetPermit {
+            holder: holder.clone(),
+            account,
+            class,
+            bytes,
+            granted: booked,
+        }
     }
 
     fn release(&self, bytes: usize) {
@@ -555,7 +651,11 @@ impl BudgetPermit {
         let held = self.holder.held(self.class);
         held.set(held.get() - bytes);
         let budget = &self.holder.budget;
-        budget.0.ledger.borrow_mut().release(self.class, self.account, bytes);
+        budget
+            .0
+            .ledger
+            .borrow_mut()
+            .release(self.class, self.account, bytes);
         budget.serve();
     }
 }

@@ -31,8 +31,10 @@ fn stalled_clients_release_memory_to_waiters() {
     block_on(async {
         let budget = Budget::new();
         let holders: Vec<_> = (0..80).map(|_| budget.holder()).collect();
-        let tasks: Vec<_> =
-            holders.iter().map(|holder| spawn_stalled(holder.clone(), Class::Large, MIB, 64 << 10)).collect();
+        let tasks: Vec<_> = holders
+            .iter()
+            .map(|holder| spawn_stalled(holder.clone(), Class::Large, MIB, 64 << 10))
+            .collect();
         while budget.held(Class::Large) < 70 * MIB {
             io::yield_now().await;
         }
@@ -42,7 +44,11 @@ fn stalled_clients_release_memory_to_waiters() {
             taken.push(good.acquire(Class::Large, MIB).await.expect("memory, soon"));
         }
         assert_eq!(budget.shortages().refused, 0);
-        assert_eq!(budget.shortages().evicted, 0, "shrinking frees enough memory");
+        assert_eq!(
+            budget.shortages().evicted,
+            0,
+            "shrinking frees enough memory"
+        );
         drop((taken, tasks));
     })
     .expect("executor");
@@ -67,9 +73,16 @@ fn background_work_defers_to_clients() {
     block_on(async {
         let budget = Budget::new();
         let client = budget.holder();
-        let held = client.try_acquire(Class::Large, BODY_BUDGET_BYTES / 2 + 1).expect("memory");
+        let held = client
+            .try_acquire(Class::Large, BODY_BUDGET_BYTES / 2 + 1)
+            .expect("memory");
         let holder = budget.background_holder();
-        let waits = spawn(async move { holder.acquire(Class::Large, MIB).await.map(|held| held.bytes()) });
+        let waits = spawn(async move {
+            holder
+                .acquire(Class::Large, MIB)
+                .await
+                .map(|held| held.bytes())
+        });
         sleep(RECLAIM_INTERVAL).await;
         assert_eq!(budget.held(Class::Large), held.bytes());
         drop(held);
@@ -84,13 +97,20 @@ fn background_work_times_out_before_a_client_does() {
     block_on(async {
         let budget = Budget::new();
         let (client, work) = (budget.holder(), budget.background_holder());
-        let read = work.try_acquire(Class::Large, BODY_BUDGET_BYTES / 2).expect("memory");
+        let read = work
+            .try_acquire(Class::Large, BODY_BUDGET_BYTES / 2)
+            .expect("memory");
         let writes = spawn(async move {
-            let written = work.acquire(Class::Large, BODY_BUDGET_BYTES / 2 + MIB).await.map(drop);
+            let written = work
+                .acquire(Class::Large, BODY_BUDGET_BYTES / 2 + MIB)
+                .await
+                .map(drop);
             drop(read);
             written
         });
-        let held = client.acquire(Class::Large, BODY_BUDGET_BYTES / 2 + MIB).await;
+        let held = client
+            .acquire(Class::Large, BODY_BUDGET_BYTES / 2 + MIB)
+            .await;
         assert!(held.is_ok());
         assert!(matches!(writes.await, Some(Err(Error::Busy(_)))));
     })
@@ -113,8 +133,14 @@ fn longest_stalled_holders_are_evicted_if_shrinking_is_not_enough() {
             taken.push(good.acquire(Class::Large, MIB).await.expect("memory, soon"));
         }
         assert_eq!(budget.shortages().refused, 0);
-        assert_eq!(tasks.remove(0).await.expect("ended"), [Demand::Shrink, Demand::Evict]);
-        assert!(holders[77].demand.get() != Some(Demand::Evict), "the newest holder stays");
+        assert_eq!(
+            tasks.remove(0).await.expect("ended"),
+            [Demand::Shrink, Demand::Evict]
+        );
+        assert!(
+            holders[77].demand.get() != Some(Demand::Evict),
+            "the newest holder stays"
+        );
     })
     .expect("executor");
 }
@@ -124,12 +150,20 @@ fn acquire_times_out() {
     block_on(async {
         let budget = Budget::new();
         let (busy, other) = (budget.holder(), budget.holder());
-        let all = busy.try_acquire(Class::Large, BODY_BUDGET_BYTES - SMALL_RESERVE_BYTES).expect("all");
+        let all = busy
+            .try_acquire(Class::Large, BODY_BUDGET_BYTES - SMALL_RESERVE_BYTES)
+            .expect("all");
         let began = now();
-        assert!(matches!(other.acquire(Class::Large, 1).await, Err(Error::Busy(_))));
+        assert!(matches!(
+            other.acquire(Class::Large, 1).await,
+            Err(Error::Busy(_))
+        ));
         assert!(began.elapsed() >= BUDGET_WAIT && began.elapsed() < 2 * BUDGET_WAIT);
         assert_eq!(budget.shortages().refused, 1);
-        assert!(other.try_acquire(Class::Small, 1).is_some(), "small bodies have their reserve");
+        assert!(
+            other.try_acquire(Class::Small, 1).is_some(),
+            "small bodies have their reserve"
+        );
         drop(all);
         assert!(other.try_acquire(Class::Large, MIB).is_some());
         assert_eq!(budget.free(), BODY_BUDGET_BYTES);
@@ -172,12 +206,21 @@ fn the_address_that_holds_most_is_evicted_first() {
     block_on(async {
         let budget = Budget::new();
         let (modest, greedy) = (budget.holder(), budget.holder());
-        modest.set_account(Account { credential: 1, address: 1 });
-        greedy.set_account(Account { credential: 1, address: 2 });
+        modest.set_account(Account {
+            credential: 1,
+            address: 1,
+        });
+        greedy.set_account(Account {
+            credential: 1,
+            address: 2,
+        });
         let first = spawn_stalled(modest.clone(), Class::Large, 5 * MIB, 5 * MIB);
         io::yield_now().await;
         let second = spawn_stalled(greedy.clone(), Class::Large, 70 * MIB, 70 * MIB);
-        assert_eq!(second.await.expect("ended"), [Demand::Shrink, Demand::Evict]);
+        assert_eq!(
+            second.await.expect("ended"),
+            [Demand::Shrink, Demand::Evict]
+        );
         assert!(modest.waits_since.get().is_some());
         assert_ne!(modest.demand.get(), Some(Demand::Evict));
         drop(first);
@@ -219,7 +262,8 @@ fn a_client_that_trickles_bytes_counts_as_stalled() {
         let held = holder.try_acquire(Class::Large, 70 * MIB).expect("memory");
         let dripping = spawn(async move {
             loop {
-                let demand = io::timeout(SHRINK_AFTER_STALL / 2, poll_fn(|cx| holder.poll_demand(cx)));
+                let demand =
+                    io::timeout(SHRINK_AFTER_STALL / 2, poll_fn(|cx| holder.poll_demand(cx)));
                 if let Ok(Demand::Evict) = demand.await {
                     return drop(held);
                 }
@@ -237,7 +281,9 @@ fn a_client_that_trickles_bytes_counts_as_stalled() {
 /// Spawns a task that reserves an extent's space for a stalled client, and ends when evicted.
 fn spawn_reserver(holder: Rc<BudgetHolder>, disk_share: usize) -> io::JoinHandle<()> {
     spawn(async move {
-        let held = holder.reserve_space(EXTENT_BYTES as usize, disk_share).expect("space");
+        let held = holder
+            .reserve_space(EXTENT_BYTES as usize, disk_share)
+            .expect("space");
         while poll_fn(|cx| holder.poll_demand(cx)).await != Demand::Evict {}
         drop(held);
     })
@@ -250,20 +296,32 @@ fn slow_clients_give_up_the_space_that_they_reserved() {
         let budget = Budget::new();
         let most = SPACE_BUDGET_BYTES - SMALL_SPACE_RESERVE_BYTES;
         let slots = most / EXTENT_BYTES as usize;
-        let mut tasks: Vec<_> = (0..slots).map(|_| spawn_reserver(budget.holder(), usize::MAX)).collect();
+        let mut tasks: Vec<_> = (0..slots)
+            .map(|_| spawn_reserver(budget.holder(), usize::MAX))
+            .collect();
         while budget.held(Class::Space) < most {
             io::yield_now().await;
         }
         let good = budget.holder();
         let refused = good.reserve_space(EXTENT_BYTES as usize, usize::MAX);
-        assert!(matches!(refused, Err(Error::Busy(_))), "a space reservation fails without waiting");
-        let small =
-            good.reserve_space(SMALL_SPACE_BYTES, usize::MAX).expect("bodies of a few MiB have a reserve");
+        assert!(
+            matches!(refused, Err(Error::Busy(_))),
+            "a space reservation fails without waiting"
+        );
+        let small = good
+            .reserve_space(SMALL_SPACE_BYTES, usize::MAX)
+            .expect("bodies of a few MiB have a reserve");
         drop(small);
         sleep(ABORT_AFTER_STALL + 2 * RECLAIM_INTERVAL).await;
-        assert_eq!(budget.shortages().evicted as usize, slots / 3, "until half of the budget is free");
+        assert_eq!(
+            budget.shortages().evicted as usize,
+            slots / 3,
+            "until half of the budget is free"
+        );
         tasks.remove(0).await.expect("the oldest has ended");
-        let held = good.reserve_space(slots / 3 * EXTENT_BYTES as usize, usize::MAX).expect("space");
+        let held = good
+            .reserve_space(slots / 3 * EXTENT_BYTES as usize, usize::MAX)
+            .expect("space");
         drop((held, tasks));
     })
     .expect("executor");
@@ -273,7 +331,9 @@ fn slow_clients_give_up_the_space_that_they_reserved() {
 fn a_nearly_full_disk_evicts_slow_clients_before_the_budget_is_used_up() {
     block_on(async {
         let budget = Budget::new();
-        let ample: Vec<_> = (0..6).map(|_| spawn_reserver(budget.holder(), usize::MAX)).collect();
+        let ample: Vec<_> = (0..6)
+            .map(|_| spawn_reserver(budget.holder(), usize::MAX))
+            .collect();
         sleep(ABORT_AFTER_STALL + 2 * RECLAIM_INTERVAL).await;
         assert_eq!(budget.shortages().evicted, 0, "the disk has room");
         let crowded = spawn_reserver(budget.holder(), 0);

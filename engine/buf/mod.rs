@@ -66,12 +66,18 @@ impl Buf {
     /// Creates an empty buffer for at least `capacity` bytes. Its memory has arbitrary contents until written.
     pub fn with_capacity(capacity: usize) -> Buf {
         let capacity = capacity.max(1).next_multiple_of(PAGE_BYTES);
-        Buf { memory: Some(allocate(capacity)), len: 0 }
+        Buf {
+            memory: Some(allocate(capacity)),
+            len: 0,
+        }
     }
 
     /// Creates a buffer without memory.
     pub fn empty() -> Buf {
-        Buf { memory: None, len: 0 }
+        Buf {
+            memory: None,
+            len: 0,
+        }
     }
 
     /// Returns the capacity in bytes.
@@ -82,7 +88,9 @@ impl Buf {
     /// Returns a pointer to the whole capacity, for the kernel. The memory does not move while the buffer lives.
     #[cfg(not(any(sim, feature = "glommio")))]
     pub(crate) fn as_raw_ptr(&self) -> *mut u8 {
-        self.memory.as_ref().map_or(std::ptr::null_mut(), Memory::pointer)
+        self.memory
+            .as_ref()
+            .map_or(std::ptr::null_mut(), Memory::pointer)
     }
 
     /// Sets the length. Bytes between the old and the new length are whatever the memory held.
@@ -90,7 +98,11 @@ impl Buf {
     /// # Panics
     /// If `len` exceeds the capacity.
     pub fn set_len(&mut self, len: usize) {
-        assert!(len <= self.capacity(), "length {len} exceeds the buffer's capacity of {}", self.capacity());
+        assert!(
+            len <= self.capacity(),
+            "length {len} exceeds the buffer's capacity of {}",
+            self.capacity()
+        );
         self.len = len;
     }
 
@@ -126,7 +138,9 @@ impl Buf {
 /// Returns memory to this core's pool if its size is pooled.
 fn recycle(memory: Memory) {
     let capacity = memory.length();
-    let Some(class) = class_of(capacity) else { return };
+    let Some(class) = class_of(capacity) else {
+        return;
+    };
     // The thread may be ending: then the memory is freed.
     let _ = POOL.try_with(|pool| {
         let mut free = pool.free.borrow_mut();
@@ -135,7 +149,9 @@ fn recycle(memory: Memory) {
         while free_bytes > pool.limit.get() {
             // Evict from the class with the most free memory, whose size may no longer be in demand.
             let fullest = (0..CLASSES).max_by_key(|class| class * free[*class].len());
-            free_bytes -= fullest.and_then(|class| free[class].pop()).map_or(free_bytes, |it| it.length());
+            free_bytes -= fullest
+                .and_then(|class| free[class].pop())
+                .map_or(free_bytes, |it| it.length());
         }
         pool.free_bytes.set(free_bytes);
     });
@@ -167,13 +183,17 @@ impl Drop for Buf {
 impl Deref for Buf {
     type Target = [u8];
     fn deref(&self) -> &[u8] {
-        self.memory.as_ref().map_or(&[], |memory| &memory.bytes()[..self.len])
+        self.memory
+            .as_ref()
+            .map_or(&[], |memory| &memory.bytes()[..self.len])
     }
 }
 
 impl DerefMut for Buf {
     fn deref_mut(&mut self) -> &mut [u8] {
-        self.memory.as_mut().map_or(&mut [], |memory| &mut memory.bytes_mut()[..self.len])
+        self.memory
+            .as_mut()
+            .map_or(&mut [], |memory| &mut memory.bytes_mut()[..self.len])
     }
 }
 
@@ -185,5 +205,7 @@ impl std::fmt::Debug for Buf {
 
 /// Whether all bytes are zero. Checks a chunk at a time, so that the compiler can vectorise it, unlike a plain `all`.
 pub fn is_zero(bytes: &[u8]) -> bool {
-    bytes.chunks(512).all(|chunk| chunk.iter().fold(0, |any, byte| any | byte) == 0)
+    bytes
+        .chunks(512)
+        .all(|chunk| chunk.iter().fold(0, |any, byte| any | byte) == 0)
 }

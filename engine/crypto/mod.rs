@@ -51,7 +51,10 @@ fn nonce(block: u64) -> [u8; 12] {
 
 impl DataKey {
     fn new(key: &[u8; KEY_BYTES], blob: DataId) -> DataKey {
-        DataKey { cipher: Rc::new(Cipher::new(key)), blob }
+        DataKey {
+            cipher: Rc::new(Cipher::new(key)),
+            blob,
+        }
     }
 
     /// Decrypts block `block` of the blob's payload.
@@ -78,7 +81,10 @@ impl Encryptor {
     pub(crate) fn ephemeral(blob: DataId) -> Encryptor {
         let mut key = Zeroizing::new([0; KEY_BYTES]);
         fill_random(&mut *key);
-        Encryptor { key: DataKey::new(&key, blob), next: 0 }
+        Encryptor {
+            key: DataKey::new(&key, blob),
+            next: 0,
+        }
     }
 
     /// Returns the data key, for decryption.
@@ -104,7 +110,10 @@ mod tests {
     /// Stored blobs depend on this format. The expected bytes are those of another implementation (aes-gcm 0.11).
     #[test]
     fn the_bytes_of_an_encrypted_block_never_change() {
-        let mut encryptor = Encryptor { key: DataKey::new(&[1; KEY_BYTES], BLOB), next: 5 };
+        let mut encryptor = Encryptor {
+            key: DataKey::new(&[1; KEY_BYTES], BLOB),
+            next: 5,
+        };
         let mut payload = *b"some payload";
         let tag = encryptor.encrypt(&mut payload);
         assert_eq!(hex(&payload), "900eba72c0221fd03cb35935");
@@ -128,9 +137,18 @@ mod tests {
         };
         assert_eq!(open(key, 1, 1, &tags[1]), Ok(b"two".to_vec()));
         assert!(open(key, 0, 1, &tags[1]).is_err(), "moved within its blob");
-        let other = DataKey { blob: DataId([8; 16]), ..key.clone() };
-        assert!(open(&other, 1, 1, &tags[1]).is_err(), "moved to another blob");
+        let other = DataKey {
+            blob: DataId([8; 16]),
+            ..key.clone()
+        };
+        assert!(
+            open(&other, 1, 1, &tags[1]).is_err(),
+            "moved to another blob"
+        );
         assert!(open(key, 1, 1, &tags[0]).is_err());
-        assert!(key.decrypt(1, &mut blocks[1][..2], &tags[1]).is_err(), "cut short");
+        assert!(
+            key.decrypt(1, &mut blocks[1][..2], &tags[1]).is_err(),
+            "cut short"
+        );
     }
 }

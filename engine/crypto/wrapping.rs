@@ -25,11 +25,17 @@ pub struct WrappingKey {
 impl WrappingKey {
     /// Creates a wrapping key from raw key bytes.
     pub fn new(key: &[u8; KEY_BYTES]) -> WrappingKey {
-        let mac = Hmac::new_from_slice(key).unwrap_or_else(|_| unreachable!("HMAC takes keys of any length"));
-        let mut wrapping = WrappingKey { mac, fingerprint: 0 };
+        let mac = Hmac::new_from_slice(key)
+            .unwrap_or_else(|_| unreachable!("HMAC takes keys of any length"));
+        let mut wrapping = WrappingKey {
+            mac,
+            fingerprint: 0,
+        };
         let fingerprint = wrapping.derive(b"hamster key fingerprint", &[]);
-        wrapping.fingerprint =
-            fingerprint.iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte));
+        wrapping.fingerprint = fingerprint
+            .iter()
+            .take(8)
+            .fold(0, |number, byte| number << 8 | u64::from(*byte));
         wrapping
     }
 
@@ -65,8 +71,12 @@ impl WrappingKey {
         let (bytes, tag) = rest.split_at_mut(KEY_BYTES);
         front.copy_from_slice(&nonce);
         bytes.copy_from_slice(key);
-        let computed = self.cipher_for(blob).encrypt_inout_detached(&nonce.into(), &blob.0, bytes.into());
-        tag.copy_from_slice(&computed.unwrap_or_else(|_| unreachable!("a key is shorter than GCM's limit")));
+        let computed =
+            self.cipher_for(blob)
+                .encrypt_inout_detached(&nonce.into(), &blob.0, bytes.into());
+        tag.copy_from_slice(
+            &computed.unwrap_or_else(|_| unreachable!("a key is shorter than GCM's limit")),
+        );
         wrapped
     }
 
@@ -76,7 +86,12 @@ impl WrappingKey {
         let mut key = Zeroizing::new(*bytes);
         let cipher = self.cipher_for(blob);
         cipher
-            .decrypt_inout_detached(nonce.into(), &blob.0, (&mut key[..]).into(), tag.try_into().ok()?)
+            .decrypt_inout_detached(
+                nonce.into(),
+                &blob.0,
+                (&mut key[..]).into(),
+                tag.try_into().ok()?,
+            )
             .ok()?;
         Some(key)
     }
@@ -85,7 +100,13 @@ impl WrappingKey {
     pub fn new_data_key(&self, blob: DataId) -> (Encryptor, [u8; WRAPPED_KEY_BYTES]) {
         let mut key = Zeroizing::new([0; KEY_BYTES]);
         fill_random(&mut *key);
-        (Encryptor { key: DataKey::new(&key, blob), next: 0 }, self.wrap(blob, &key))
+        (
+            Encryptor {
+                key: DataKey::new(&key, blob),
+                next: 0,
+            },
+            self.wrap(blob, &key),
+        )
     }
 
     /// Unwraps a data key. `blob` is the data id at the time of encryption. Returns `None` if another key wrapped it.
@@ -137,8 +158,9 @@ mod tests {
         let (mut encryptor, wrapped) = old.new_data_key(BLOB);
         let mut payload = *b"payload";
         let tag = encryptor.encrypt(&mut payload);
-        let opens =
-            |key: Option<DataKey>| key.is_some_and(|key| key.decrypt(0, &mut payload.clone(), &tag).is_ok());
+        let opens = |key: Option<DataKey>| {
+            key.is_some_and(|key| key.decrypt(0, &mut payload.clone(), &tag).is_ok())
+        };
         assert!(opens(old.unwrap(BLOB, &wrapped)));
         assert!(new.unwrap(BLOB, &wrapped).is_none());
         assert!(old.unwrap(DataId([8; 16]), &wrapped).is_none());
@@ -160,7 +182,13 @@ mod tests {
             .step_by(2)
             .map(|at| u8::from_str_radix(&bytes[at..at + 2], 16).expect("hexadecimal"))
             .collect();
-        assert_eq!(key.unwrap_bytes(BLOB, &wrapped).as_deref(), Some(&[2; KEY_BYTES]));
-        assert_ne!(key.wrap(BLOB, &[2; KEY_BYTES]), key.wrap(BLOB, &[2; KEY_BYTES]));
+        assert_eq!(
+            key.unwrap_bytes(BLOB, &wrapped).as_deref(),
+            Some(&[2; KEY_BYTES])
+        );
+        assert_ne!(
+            key.wrap(BLOB, &[2; KEY_BYTES]),
+            key.wrap(BLOB, &[2; KEY_BYTES])
+        );
     }
 }

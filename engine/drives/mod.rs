@@ -20,10 +20,13 @@ pub use status::DriveStatus;
 
 use crate::error::{Error, Result};
 use crate::io::DiskSpace;
-use crate::limits::{DRIVE_SLOTS, LEAST_ROOM_BYTES, REPAIR_HEADROOM_DIVISOR, REPAIR_HEADROOM_MAX_BYTES};
+use crate::limits::{
+    DRIVE_SLOTS, LEAST_ROOM_BYTES, REPAIR_HEADROOM_DIVISOR, REPAIR_HEADROOM_MAX_BYTES,
+};
 use crate::placement::{DriveId, Partition};
 
-pub(crate) const NO_FREE_SLOT: Error = Error::Busy("the node has opened too many drives; restart it");
+pub(crate) const NO_FREE_SLOT: Error =
+    Error::Busy("the node has opened too many drives; restart it");
 
 /// Returns the part of a file system of this size that clients leave for repair and drains, bytes.
 fn repair_headroom(total_bytes: u64) -> u64 {
@@ -110,27 +113,44 @@ pub struct NodeDrives {
 
 impl NodeDrives {
     /// Describes the drives of a node with this many cores.
-    pub fn new(node: u16, cores: usize, system: Arc<DiskSpace>, drives: Vec<DriveConfig>) -> Arc<NodeDrives> {
+    pub fn new(
+        node: u16,
+        cores: usize,
+        system: Arc<DiskSpace>,
+        drives: Vec<DriveConfig>,
+    ) -> Arc<NodeDrives> {
         let all = NodeDrives {
             node,
             system,
             arrivals: Arrivals::default(),
             suspects: Suspects::default(),
             recent_errors: RecentErrors::default(),
-            slots: (0..drives.len() + DRIVE_SLOTS).map(|_| OnceLock::new()).collect(),
+            slots: (0..drives.len() + DRIVE_SLOTS)
+                .map(|_| OnceLock::new())
+                .collect(),
             filled: AtomicUsize::new(0),
             initial: drives.len(),
             cores,
             keeps_headroom: AtomicBool::new(false),
         };
-        for slot in drives.into_iter().filter_map(|config| all.fill_slot(config)) {
+        for slot in drives
+            .into_iter()
+            .filter_map(|config| all.fill_slot(config))
+        {
             all.make_current(slot);
         }
         Arc::new(all)
     }
 
     /// Puts a drive into the next slot, to which its id does not lead yet; `None` if all are used. Only one core may call this.
-    pub(crate) fn fill_slot(&self, DriveConfig { number, disk, stores }: DriveConfig) -> Option<usize> {
+    pub(crate) fn fill_slot(
+        &self,
+        DriveConfig {
+            number,
+            disk,
+            stores,
+        }: DriveConfig,
+    ) -> Option<usize> {
         let slot = self.filled.load(Ordering::Acquire);
         let first_store = (0..slot).map(|earlier| self.in_slot(earlier).stores).sum();
         self.slots.get(slot)?.get_or_init(|| NodeDrive {
@@ -151,7 +171,11 @@ impl NodeDrives {
     /// # Errors
     /// [`Error::Busy`] if all slots are used.
     pub fn check_free_slot(&self) -> Result<()> {
-        if self.filled.load(Ordering::Acquire) < self.slots.len() { Ok(()) } else { Err(NO_FREE_SLOT) }
+        if self.filled.load(Ordering::Acquire) < self.slots.len() {
+            Ok(())
+        } else {
+            Err(NO_FREE_SLOT)
+        }
     }
 
     /// Makes a drive's id lead to this slot instead of an earlier one.
@@ -165,7 +189,9 @@ impl NodeDrives {
 
     /// Makes no id lead to this slot any more.
     pub(crate) fn forget(&self, slot: usize) {
-        self.in_slot(slot).is_current.store(false, Ordering::Release);
+        self.in_slot(slot)
+            .is_current
+            .store(false, Ordering::Release);
     }
 
     /// Describes a node whose only drive is its data directory, with one store per core.
@@ -174,7 +200,11 @@ impl NodeDrives {
             node,
             cores,
             disk.clone(),
-            vec![DriveConfig { number: 0, disk, stores: cores as u16 }],
+            vec![DriveConfig {
+                number: 0,
+                disk,
+                stores: cores as u16,
+            }],
         )
     }
 
@@ -192,16 +222,22 @@ impl NodeDrives {
     /// passes both cannot miss the drive.
     pub(crate) fn current_slots(&self) -> impl Iterator<Item = usize> {
         let filled = self.slots.iter().map_while(OnceLock::get).enumerate();
-        filled.filter(|(_, drive)| drive.is_current.load(Ordering::Acquire)).map(|(slot, _)| slot)
+        filled
+            .filter(|(_, drive)| drive.is_current.load(Ordering::Acquire))
+            .map(|(slot, _)| slot)
     }
 
     pub(crate) fn slot_of(&self, id: DriveId) -> Option<usize> {
         // Most ids that are asked for are those of other nodes.
-        self.current_slots().take_while(|_| id.node() == self.node).find(|slot| self.in_slot(*slot).id == id)
+        self.current_slots()
+            .take_while(|_| id.node() == self.node)
+            .find(|slot| self.in_slot(*slot).id == id)
     }
 
     pub(crate) fn in_slot(&self, slot: usize) -> &NodeDrive {
-        self.slots[slot].get().unwrap_or_else(|| unreachable!("slot {slot} is not filled"))
+        self.slots[slot]
+            .get()
+            .unwrap_or_else(|| unreachable!("slot {slot} is not filled"))
     }
 
     /// The number of slots, and of those that were filled at the start.
@@ -223,7 +259,11 @@ impl NodeDrives {
     pub fn status(&self, drive: &NodeDrive) -> DriveStatus {
         let disk = &drive.disk;
         let keeps_headroom = self.keeps_headroom.load(Ordering::Relaxed);
-        let headroom = if keeps_headroom { repair_headroom(disk.total_bytes()) } else { 0 };
+        let headroom = if keeps_headroom {
+            repair_headroom(disk.total_bytes())
+        } else {
+            0
+        };
         let room = disk.room_bytes().saturating_sub(headroom);
         DriveStatus {
             fault: disk.fault().or(self.system.fault()),
@@ -250,13 +290,18 @@ impl NodeDrives {
     /// Returns the number of suspect shards on the drives that have no fault. The others are verified once their drives work.
     pub fn suspects_waiting(&self) -> usize {
         let working = self.all().filter(|drive| drive.disk.fault().is_none());
-        working.map(|drive| self.suspects.waiting_on(drive.id)).sum()
+        working
+            .map(|drive| self.suspects.waiting_on(drive.id))
+            .sum()
     }
 
     /// Monitors the data directory and all drives for as long as this core runs. Call it on one core.
     pub fn start_monitors(&self) {
         self.system.start_monitor(&self.system);
-        for drive in self.all().filter(|drive| !Arc::ptr_eq(&drive.disk, &self.system)) {
+        for drive in self
+            .all()
+            .filter(|drive| !Arc::ptr_eq(&drive.disk, &self.system))
+        {
             drive.disk.start_monitor(&self.system);
         }
     }

@@ -56,7 +56,10 @@ impl Arrivals {
 
     /// Records that a shard's write has ended, successfully or not.
     pub(crate) fn end(&self, shard: UnconfirmedShard) {
-        if let Some((_, ended)) = self.table(shard.data_id).get_mut(&(shard.drive, shard.data_id)) {
+        if let Some((_, ended)) = self
+            .table(shard.data_id)
+            .get_mut(&(shard.drive, shard.data_id))
+        {
             *ended = Some(now());
         }
     }
@@ -64,7 +67,10 @@ impl Arrivals {
     /// Forgets a shard whose write has ended: it is referenced, queued for reclaim, or deleted.
     pub fn remove(&self, drive: DriveId, data_id: DataId) {
         let mut table = self.table(data_id);
-        if table.get(&(drive, data_id)).is_some_and(|(_, ended)| ended.is_some()) {
+        if table
+            .get(&(drive, data_id))
+            .is_some_and(|(_, ended)| ended.is_some())
+        {
             table.remove(&(drive, data_id));
         }
     }
@@ -75,7 +81,11 @@ impl Arrivals {
         for table in &self.0 {
             for (&(drive, data_id), &(partition, ended)) in lock(table).iter() {
                 if ended.is_some_and(|ended| now - ended >= age) {
-                    found.push(UnconfirmedShard { drive, partition, data_id });
+                    found.push(UnconfirmedShard {
+                        drive,
+                        partition,
+                        data_id,
+                    });
                 }
             }
         }
@@ -110,9 +120,18 @@ impl Suspects {
         count: usize,
     ) -> Vec<UnconfirmedShard> {
         let all = lock(&self.0);
-        let Some(queue) = all.get(&drive) else { return Vec::new() };
-        let later = queue.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
-        later.chain(queue).take(count.min(queue.len())).copied().collect()
+        let Some(queue) = all.get(&drive) else {
+            return Vec::new();
+        };
+        let later = queue.range((
+            after.map_or(Bound::Unbounded, Bound::Excluded),
+            Bound::Unbounded,
+        ));
+        later
+            .chain(queue)
+            .take(count.min(queue.len()))
+            .copied()
+            .collect()
     }
 
     /// Removes a shard whose state is known.
@@ -125,7 +144,10 @@ impl Suspects {
     /// Removes and returns all shards.
     #[cfg(test)]
     pub(crate) fn take_all(&self) -> Vec<UnconfirmedShard> {
-        std::mem::take(&mut *lock(&self.0)).into_values().flatten().collect()
+        std::mem::take(&mut *lock(&self.0))
+            .into_values()
+            .flatten()
+            .collect()
     }
 
     /// The number of shards of a drive that wait.
@@ -140,7 +162,11 @@ mod tests {
 
     fn shard(drive: u16, number: usize) -> UnconfirmedShard {
         let data_id = DataId((number as u128).to_be_bytes());
-        UnconfirmedShard { drive: DriveId::new(1, drive), partition: 0, data_id }
+        UnconfirmedShard {
+            drive: DriveId::new(1, drive),
+            partition: 0,
+            data_id,
+        }
     }
 
     #[test]
@@ -151,6 +177,9 @@ mod tests {
         assert!((0..3).all(|number| suspects.add(shard(2, number))));
         let next = |after, count| suspects.next(DriveId::new(1, 2), after, count);
         assert_eq!(next(None, 2), [shard(2, 0), shard(2, 1)]);
-        assert_eq!(next(Some(shard(2, 1)), 9), [shard(2, 2), shard(2, 0), shard(2, 1)]);
+        assert_eq!(
+            next(Some(shard(2, 1)), 9),
+            [shard(2, 2), shard(2, 0), shard(2, 1)]
+        );
     }
 }

@@ -25,7 +25,10 @@ impl RecentErrors {
     /// Records that a write to a drive has returned an error.
     pub(crate) fn add(&self, drive: DriveId) {
         let expiry = now() + MEMORY;
-        self.expiries.lock().unwrap_or_else(PoisonError::into_inner).insert(drive, expiry);
+        self.expiries
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(drive, expiry);
         self.last_expiry.fetch_max(expiry.0, Ordering::Relaxed);
     }
 

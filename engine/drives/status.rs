@@ -42,7 +42,10 @@ pub struct DriveStatus {
 impl DriveStatus {
     /// The status of a drive that its node does not have.
     pub(crate) fn missing() -> DriveStatus {
-        DriveStatus { fault: Some(DiskFault::Missing), ..DriveStatus::default() }
+        DriveStatus {
+            fault: Some(DiskFault::Missing),
+            ..DriveStatus::default()
+        }
     }
 
     /// Whether reads use it only if the other drives are not enough.
@@ -77,8 +80,9 @@ impl DriveStatus {
             | u8::from(self.has_repair_room) << 5
             | u8::from(self.is_unstable) << 6
             | u8::from(self.is_corrupting) << 7;
-        let rooms =
-            [self.room_bytes, self.repair_room_bytes].into_iter().map_while(|room| room.map(encode_room));
+        let rooms = [self.room_bytes, self.repair_room_bytes]
+            .into_iter()
+            .map_while(|room| room.map(encode_room));
         for value in [flags].into_iter().chain(rooms) {
             report.extend_from_slice(&number.to_le_bytes());
             report.push(value);
@@ -87,9 +91,15 @@ impl DriveStatus {
 
     /// Finds a drive in a node's report. A drive that the node does not list is missing.
     pub(crate) fn in_report(report: &[u8], number: u16) -> DriveStatus {
-        let entries = report.as_chunks::<3>().0.iter().filter(|entry| entry[..2] == number.to_le_bytes());
+        let entries = report
+            .as_chunks::<3>()
+            .0
+            .iter()
+            .filter(|entry| entry[..2] == number.to_le_bytes());
         let mut values = entries.map(|[_, _, value]| *value);
-        let Some(flags) = values.next() else { return DriveStatus::missing() };
+        let Some(flags) = values.next() else {
+            return DriveStatus::missing();
+        };
         let has = |bit: u8| flags & 1 << bit != 0;
         DriveStatus {
             is_full: has(0),
@@ -160,6 +170,9 @@ mod tests {
     fn the_drive_of_an_earlier_version_has_room_until_it_is_full() {
         assert!(DriveStatus::in_report(&[1, 0, 2], 1).fits(u64::MAX));
         assert!(!DriveStatus::in_report(&[1, 0, 3], 1).fits(1));
-        assert_eq!(DriveStatus::in_report(&[1, 0, 2], 2), DriveStatus::missing());
+        assert_eq!(
+            DriveStatus::in_report(&[1, 0, 2], 2),
+            DriveStatus::missing()
+        );
     }
 }

@@ -55,12 +55,18 @@ fn zero_padded<T>(bytes: &[u8], length: usize, with: impl FnOnce(&[u8]) -> T) ->
 /// # Errors
 /// [`Error::Invalid`] if the block counts do not match the profile, or the lengths do not match each other.
 pub fn encode(profile: Profile, data: &[&[u8]], parity: &mut [&mut [u8]]) -> Result<()> {
-    let Some(length) = parity.first().map(|parity| parity.len()) else { return Ok(()) };
+    let Some(length) = parity.first().map(|parity| parity.len()) else {
+        return Ok(());
+    };
     if data.len() != usize::from(profile.k) || parity.len() != usize::from(profile.m) {
         return Err(Error::Invalid("the stripe does not match the profile"));
     }
-    if data.iter().any(|data| data.len() > length) || parity.iter().any(|parity| parity.len() != length) {
-        return Err(Error::Invalid("the block lengths of the stripe do not match"));
+    if data.iter().any(|data| data.len() > length)
+        || parity.iter().any(|parity| parity.len() != length)
+    {
+        return Err(Error::Invalid(
+            "the block lengths of the stripe do not match",
+        ));
     }
     if let ([parity], [first, others @ ..]) = (&mut *parity, data) {
         parity[..first.len()].copy_from_slice(first);
@@ -73,7 +79,9 @@ pub fn encode(profile: Profile, data: &[&[u8]], parity: &mut [&mut [u8]]) -> Res
 
 /// `out += bytes`, with `bytes` zero-padded.
 fn xor(out: &mut [u8], bytes: &[u8]) {
-    out.iter_mut().zip(bytes).for_each(|(out, byte)| *out ^= byte);
+    out.iter_mut()
+        .zip(bytes)
+        .for_each(|(out, byte)| *out ^= byte);
 }
 
 fn encode_with_library(data: &[&[u8]], parity: &mut [&mut [u8]], length: usize) -> Result<()> {
@@ -103,17 +111,33 @@ fn encode_with_library(data: &[&[u8]], parity: &mut [&mut [u8]], length: usize) 
 /// # Errors
 /// [`Error::Invalid`] if fewer than k others are known, or lengths don't fit.
 pub fn rebuild(profile: Profile, known: &[(u8, &[u8])], wanted: u8, out: &mut [u8]) -> Result<()> {
-    let mut known = known.get(..profile.k.into()).ok_or(Error::Invalid("fewer than k blocks"))?.to_vec();
-    if out.len() % 2 == 1 || known.iter().any(|(shard, bytes)| *shard == wanted || bytes.len() > out.len()) {
-        return Err(Error::Invalid("a block of the stripe has a wrong length or shard index"));
+    let mut known = known
+        .get(..profile.k.into())
+        .ok_or(Error::Invalid("fewer than k blocks"))?
+        .to_vec();
+    if out.len() % 2 == 1
+        || known
+            .iter()
+            .any(|(shard, bytes)| *shard == wanted || bytes.len() > out.len())
+    {
+        return Err(Error::Invalid(
+            "a block of the stripe has a wrong length or shard index",
+        ));
     }
     known.sort_unstable_by_key(|(shard, _)| *shard);
     FACTORS.with_borrow_mut(|kept| {
-        let index = match kept.iter().position(|factors| factors.matches(profile, &known, wanted)) {
+        let index = match kept
+            .iter()
+            .position(|factors| factors.matches(profile, &known, wanted))
+        {
             Some(index) => index,
             None => {
                 kept.truncate(MAX_FACTORS - 1);
-                kept.push(Factors::find(profile, known.iter().map(|(shard, _)| *shard).collect(), wanted)?);
+                kept.push(Factors::find(
+                    profile,
+                    known.iter().map(|(shard, _)| *shard).collect(),
+                    wanted,
+                )?);
                 kept.len() - 1
             }
         };
@@ -131,7 +155,10 @@ fn add_product(out: &mut [u8], bytes: &[u8], log: GfElement) {
         return xor(out, bytes);
     }
     let mut product = [[0; CHUNK]; CHUNKS];
-    for (out, bytes) in out.chunks_mut(CHUNK * CHUNKS).zip(bytes.chunks(CHUNK * CHUNKS)) {
+    for (out, bytes) in out
+        .chunks_mut(CHUNK * CHUNKS)
+        .zip(bytes.chunks(CHUNK * CHUNKS))
+    {
         let (end, half) = (out.len() / CHUNK * CHUNK, out.len() % CHUNK / 2);
         let flat = product.as_flattened_mut();
         flat[..bytes.len()].copy_from_slice(bytes);
@@ -167,13 +194,27 @@ impl Factors {
     fn find(profile: Profile, known: Vec<u8>, wanted: u8) -> Result<Factors> {
         let offset = |index: usize| index / (CHUNK / 2) * CHUNK + index % (CHUNK / 2);
         let mut stripe = vec![vec![0; known.len().div_ceil(CHUNK / 2) * CHUNK]; known.len()];
-        stripe.iter_mut().enumerate().for_each(|(index, shard)| shard[offset(index)] = 1);
-        let stripe: Vec<(u8, &[u8])> = known.iter().copied().zip(stripe.iter().map(Vec::as_slice)).collect();
+        stripe
+            .iter_mut()
+            .enumerate()
+            .for_each(|(index, shard)| shard[offset(index)] = 1);
+        let stripe: Vec<(u8, &[u8])> = known
+            .iter()
+            .copied()
+            .zip(stripe.iter().map(Vec::as_slice))
+            .collect();
         let sum = decode(profile, &stripe, wanted)?;
-        let factor = |index| u16::from_le_bytes([sum[offset(index)], sum[offset(index) + CHUNK / 2]]);
-        let logs =
-            (0..known.len()).map(|index| tables::get_exp_log().log[usize::from(factor(index))]).collect();
-        Ok(Factors { profile, known, wanted, logs })
+        let factor =
+            |index| u16::from_le_bytes([sum[offset(index)], sum[offset(index) + CHUNK / 2]]);
+        let logs = (0..known.len())
+            .map(|index| tables::get_exp_log().log[usize::from(factor(index))])
+            .collect();
+        Ok(Factors {
+            profile,
+            known,
+            wanted,
+            logs,
+        })
     }
 }
 
@@ -195,13 +236,24 @@ fn decode(profile: Profile, known: &[(u8, &[u8])], wanted: u8) -> Result<Vec<u8>
     let restored = decoder.decode().map_err(failed)?;
     let data = |shard: usize| {
         let known = known.iter().find(|(known, _)| usize::from(*known) == shard);
-        known.map_or_else(|| restored.restored_original(shard).unwrap_or_default(), |(_, bytes)| bytes)
+        known.map_or_else(
+            || restored.restored_original(shard).unwrap_or_default(),
+            |(_, bytes)| bytes,
+        )
     };
-    let Some(parity) = usize::from(wanted).checked_sub(k) else { return Ok(data(wanted.into()).to_vec()) };
+    let Some(parity) = usize::from(wanted).checked_sub(k) else {
+        return Ok(data(wanted.into()).to_vec());
+    };
     let mut all = vec![vec![0; length]; m];
     let data: Vec<&[u8]> = (0..k).map(data).collect();
-    encode(profile, &data, &mut all.iter_mut().map(Vec::as_mut_slice).collect::<Vec<_>>())?;
-    all.into_iter().nth(parity).ok_or(Error::Invalid("the shard index is outside the profile"))
+    encode(
+        profile,
+        &data,
+        &mut all.iter_mut().map(Vec::as_mut_slice).collect::<Vec<_>>(),
+    )?;
+    all.into_iter()
+        .nth(parity)
+        .ok_or(Error::Invalid("the shard index is outside the profile"))
 }
 
 #[cfg(test)]
@@ -215,8 +267,12 @@ mod tests {
 
     fn parity(profile: Profile, data: &[&[u8]], length: usize) -> Vec<Vec<u8>> {
         let mut parity = vec![vec![0xaa; length]; profile.m.into()];
-        encode(profile, data, &mut parity.iter_mut().map(Vec::as_mut_slice).collect::<Vec<_>>())
-            .expect("codes");
+        encode(
+            profile,
+            data,
+            &mut parity.iter_mut().map(Vec::as_mut_slice).collect::<Vec<_>>(),
+        )
+        .expect("codes");
         parity
     }
 
@@ -224,7 +280,10 @@ mod tests {
     #[test]
     fn the_bytes_of_parity_never_change() {
         let found = parity(SIX, &[b"one", b"two two", b"", b"four4444"], 8);
-        assert_eq!([hex(&found[0]), hex(&found[1])], ["316083c45e5f7df3", "4c16fc961e1c26c7"]);
+        assert_eq!(
+            [hex(&found[0]), hex(&found[1])],
+            ["316083c45e5f7df3", "4c16fc961e1c26c7"]
+        );
     }
 
     fn hex(bytes: &[u8]) -> String {
@@ -234,9 +293,23 @@ mod tests {
     #[test]
     fn too_few_shards_and_other_lengths_are_refused() {
         let mut out = [0; 8];
-        assert!(rebuild(SIX, &[(0, &[1; 8]), (1, &[2; 8]), (4, &[3; 8])], 2, &mut out).is_err());
         assert!(
-            rebuild(SIX, &[(0, &[1; 9]), (1, &[2; 8]), (4, &[3; 8]), (5, &[3; 8])], 2, &mut out).is_err()
+            rebuild(
+                SIX,
+                &[(0, &[1; 8]), (1, &[2; 8]), (4, &[3; 8])],
+                2,
+                &mut out
+            )
+            .is_err()
+        );
+        assert!(
+            rebuild(
+                SIX,
+                &[(0, &[1; 9]), (1, &[2; 8]), (4, &[3; 8]), (5, &[3; 8])],
+                2,
+                &mut out
+            )
+            .is_err()
         );
         assert!(encode(SIX, &[&[1_u8; 8][..]; 3], &mut [&mut [0; 8], &mut [0; 8]]).is_err());
         assert!(encode(SIX, &[&[1_u8; 9][..]; 4], &mut [&mut [0; 8], &mut [0; 8]]).is_err());

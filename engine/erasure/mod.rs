@@ -36,7 +36,10 @@ impl Position {
     /// Returns the position of block `block` of the payload.
     pub fn of_block(profile: Profile, block: u64) -> Position {
         let k = u64::from(profile.k);
-        Position { shard: (block % k) as u8, stripe: block / k }
+        Position {
+            shard: (block % k) as u8,
+            stripe: block / k,
+        }
     }
 }
 
@@ -59,16 +62,30 @@ impl Layout {
     /// payload of its stripe, padded.
     pub fn payload(&self, position: Position) -> usize {
         let k = self.profile.k;
-        let in_stripe = if position.shard < k { position.shard } else { 0 };
-        let payload = payload_of_block(self.size, position.stripe * u64::from(k) + u64::from(in_stripe));
-        if position.shard < k || k == 1 { payload } else { padded(payload) }
+        let in_stripe = if position.shard < k {
+            position.shard
+        } else {
+            0
+        };
+        let payload = payload_of_block(
+            self.size,
+            position.stripe * u64::from(k) + u64::from(in_stripe),
+        );
+        if position.shard < k || k == 1 {
+            payload
+        } else {
+            padded(payload)
+        }
     }
 
     /// Payload bytes of a whole shard. Only its last block can be short.
     pub fn shard_payload(&self, shard: u8) -> u64 {
         let stripes = self.stripes();
         let last = stripes.saturating_sub(1);
-        match self.payload(Position { shard, stripe: last }) {
+        match self.payload(Position {
+            shard,
+            stripe: last,
+        }) {
             // The last stripe has no block of this shard, so all its blocks are full.
             0 => last * BLOCK_PAYLOAD_BYTES as u64,
             payload => last * BLOCK_PAYLOAD_BYTES as u64 + payload as u64,
@@ -84,7 +101,10 @@ mod tests {
 
     #[test]
     fn the_diagram_in_the_module_comment_is_correct() {
-        let layout = Layout { profile: Profile { k: 2, m: 1 }, size: 5 * BLOCK_PAYLOAD_BYTES as u64 };
+        let layout = Layout {
+            profile: Profile { k: 2, m: 1 },
+            size: 5 * BLOCK_PAYLOAD_BYTES as u64,
+        };
         let positions: Vec<(u8, u64)> = (0..5)
             .map(|block| Position::of_block(layout.profile, block))
             .map(|Position { shard, stripe }| (shard, stripe))
@@ -101,11 +121,16 @@ mod tests {
     fn parity_is_as_long_as_the_longest_block_of_its_stripe() {
         let payloads = |profile: Profile, size| {
             let layout = Layout { profile, size };
-            (0..profile.shards()).map(|shard| layout.shard_payload(shard as u8)).collect::<Vec<_>>()
+            (0..profile.shards())
+                .map(|shard| layout.shard_payload(shard as u8))
+                .collect::<Vec<_>>()
         };
         assert_eq!(payloads(Profile { k: 2, m: 1 }, 0), [0, 0, 0]);
         assert_eq!(payloads(Profile { k: 2, m: 1 }, 5), [5, 0, 8]);
-        assert_eq!(payloads(Profile { k: 2, m: 1 }, 65_504 + 5), [65_504, 5, 65_504]);
+        assert_eq!(
+            payloads(Profile { k: 2, m: 1 }, 65_504 + 5),
+            [65_504, 5, 65_504]
+        );
         assert_eq!(payloads(Profile { k: 1, m: 1 }, 5), [5, 5]);
     }
 

@@ -26,19 +26,43 @@ pub fn restore_block(
     area: &mut [u8],
 ) -> Result<usize> {
     let known = known.get(..profile.k.into()).ok_or(Error::NotFound)?;
-    let payload_at = |shard| Layout { profile, size }.payload(Position { shard, stripe: lost.stripe });
+    let payload_at = |shard| {
+        Layout { profile, size }.payload(Position {
+            shard,
+            stripe: lost.stripe,
+        })
+    };
     let payload = payload_at(lost.shard);
     match known {
         [(_, copy)] => area[..payload].copy_from_slice(copy.payload),
         _ => {
-            let payloads: SmallVec<[_; MAX_K]> =
-                known.iter().map(|(shard, content)| (*shard, content.payload)).collect();
-            rebuild(profile, &payloads, lost.shard, &mut area[..payload_at(profile.k)])?;
+            let payloads: SmallVec<[_; MAX_K]> = known
+                .iter()
+                .map(|(shard, content)| (*shard, content.payload))
+                .collect();
+            rebuild(
+                profile,
+                &payloads,
+                lost.shard,
+                &mut area[..payload_at(profile.k)],
+            )?;
         }
     }
-    let tags: SmallVec<[_; MAX_K]> = known.iter().map(|(shard, content)| (*shard, content.tag)).collect();
+    let tags: SmallVec<[_; MAX_K]> = known
+        .iter()
+        .map(|(shard, content)| (*shard, content.tag))
+        .collect();
     let tag = restore_tag(profile, &tags, lost.shard)?;
-    Ok(close_block(area, payload, tag, BlockId { data_id, shard: lost.shard, block: lost.stripe as u32 }))
+    Ok(close_block(
+        area,
+        payload,
+        tag,
+        BlockId {
+            data_id,
+            shard: lost.shard,
+            block: lost.stripe as u32,
+        },
+    ))
 }
 
 /// Reconstructs a block's authentication tag from k other tags of its stripe; `None` if the blob is not encrypted. Tags
@@ -46,14 +70,20 @@ pub fn restore_block(
 ///
 /// # Errors
 /// The errors of [`rebuild`].
-pub fn restore_tag(profile: Profile, known: &[(u8, Option<Tag>)], wanted: u8) -> Result<Option<Tag>> {
+pub fn restore_tag(
+    profile: Profile,
+    known: &[(u8, Option<Tag>)],
+    wanted: u8,
+) -> Result<Option<Tag>> {
     if known.iter().all(|(_, tag)| tag.is_none()) {
         return Ok(None);
     }
     if let [(_, copy)] = known {
         return Ok(*copy);
     }
-    let bytes = known.iter().map(|(shard, tag)| (*shard, tag.as_ref().map_or(&[][..], |tag| &tag[..])));
+    let bytes = known
+        .iter()
+        .map(|(shard, tag)| (*shard, tag.as_ref().map_or(&[][..], |tag| &tag[..])));
     let known: SmallVec<[_; MAX_K]> = bytes.collect();
     let mut tag = Tag::default();
     rebuild(profile, &known, wanted, &mut tag)?;

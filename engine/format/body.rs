@@ -74,7 +74,10 @@ impl Publish {
     /// # Panics
     /// If the offset is not a multiple of the unit, or beyond 32 GiB.
     pub fn encode(&self) -> [u8; PUBLISH_BYTES] {
-        assert!(self.offset.is_multiple_of(UNIT_BYTES) && self.offset / UNIT_BYTES <= u64::from(u32::MAX));
+        assert!(
+            self.offset.is_multiple_of(UNIT_BYTES)
+                && self.offset / UNIT_BYTES <= u64::from(u32::MAX)
+        );
         let mut out = [0; PUBLISH_BYTES];
         out[..4].copy_from_slice(&self.segment.to_le_bytes());
         out[4..8].copy_from_slice(&((self.offset / UNIT_BYTES) as u32).to_le_bytes());

@@ -64,7 +64,11 @@ pub struct SegmentEntry {
 impl SegmentEntry {
     /// Creates the entry of a tombstone in the record at offset `record`.
     pub fn tombstone(tombstone: Tombstone, record: u64) -> SegmentEntry {
-        let Tombstone { data_id, oldest, newest } = tombstone;
+        let Tombstone {
+            data_id,
+            oldest,
+            newest,
+        } = tombstone;
         SegmentEntry {
             data_id,
             shard: 0,
@@ -112,7 +116,10 @@ impl FooterTrailer {
     pub fn decode(bytes: &[u8], salt: Salt, segment_bytes: u64) -> Result<FooterTrailer> {
         let mut trailer = [0; TRAILER_BYTES];
         trailer.copy_from_slice(bytes.get(..TRAILER_BYTES).ok_or(Corrupt::Short)?);
-        let found = Salt { segment: u32_at(&trailer, 12), generation: u32_at(&trailer, 16) };
+        let found = Salt {
+            segment: u32_at(&trailer, 12),
+            generation: u32_at(&trailer, 16),
+        };
         if trailer[..4] != MAGIC || found != salt {
             return Err(Corrupt::Magic.into());
         }
@@ -133,7 +140,12 @@ impl FooterTrailer {
         {
             return Err(Corrupt::Field("footer offset").into());
         }
-        Ok(FooterTrailer { salt, entries, offset, entries_crc: u32_at(&trailer, 32) })
+        Ok(FooterTrailer {
+            salt,
+            entries,
+            offset,
+            entries_crc: u32_at(&trailer, 32),
+        })
     }
 }
 
@@ -172,8 +184,15 @@ fn decode_entry(bytes: &[u8]) -> Result<SegmentEntry> {
     let (length, a, b) = (u32_at(bytes, 28), u32_at(bytes, 32), u32_at(bytes, 36));
     let kind = match bytes[16] {
         1 => EntryKind::Blob { length },
-        2 => EntryKind::Tombstone { oldest: a, newest: b },
-        3 => EntryKind::Publish(Publish { segment: a, offset: u64::from(b) * UNIT_BYTES, length }),
+        2 => EntryKind::Tombstone {
+            oldest: a,
+            newest: b,
+        },
+        3 => EntryKind::Publish(Publish {
+            segment: a,
+            offset: u64::from(b) * UNIT_BYTES,
+            length,
+        }),
         _ => return Err(Error::Unsupported("an unknown kind of footer entry")),
     };
     Ok(SegmentEntry {

@@ -194,8 +194,14 @@ impl RecordHeader {
     /// # Errors
     /// [`Corrupt::Short`] or [`Corrupt::Body`].
     pub fn check_body<'a>(&self, after_header: &'a [u8]) -> Result<&'a [u8], Corrupt> {
-        let body = after_header.get(..self.body_bytes as usize).ok_or(Corrupt::Short)?;
-        if crc32c(body) == self.body_crc { Ok(body) } else { Err(Corrupt::Body) }
+        let body = after_header
+            .get(..self.body_bytes as usize)
+            .ok_or(Corrupt::Short)?;
+        if crc32c(body) == self.body_crc {
+            Ok(body)
+        } else {
+            Err(Corrupt::Body)
+        }
     }
 }
 

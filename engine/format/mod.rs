@@ -22,7 +22,8 @@ mod segment_header;
 
 pub use body::{Publish, Tombstone, decode_tombstones, encode_tombstones};
 pub use footer::{
-    ENTRY_BYTES, EntryKind, FooterTrailer, SegmentEntry, TRAILER_BYTES, decode_entries, encode_entries,
+    ENTRY_BYTES, EntryKind, FooterTrailer, SegmentEntry, TRAILER_BYTES, decode_entries,
+    encode_entries,
 };
 pub use header::{BlobHeader, HEADER_BYTES, RecordHeader, RecordKind, Salt};
 pub use segment_header::{SEGMENT_HEADER_BYTES, SegmentHeader};

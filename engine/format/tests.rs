@@ -5,7 +5,10 @@ use crate::error::{Corrupt, Error};
 use crate::hash::crc32c;
 use crate::ids::DataId;
 
-const SALT: Salt = Salt { segment: 7, generation: 3 };
+const SALT: Salt = Salt {
+    segment: 7,
+    generation: 3,
+};
 
 fn sample() -> RecordHeader {
     RecordHeader {
@@ -48,8 +51,13 @@ fn a_record_header_has_these_bytes() {
 
 #[test]
 fn a_segment_header_has_these_bytes() {
-    let header =
-        SegmentHeader { segment: 7, generation: 3, core: 1, length: 1 << 26, created_ms: 1_700_000_000_000 };
+    let header = SegmentHeader {
+        segment: 7,
+        generation: 3,
+        core: 1,
+        length: 1 << 26,
+        created_ms: 1_700_000_000_000,
+    };
     let bytes = header.encode();
     assert_eq!(SegmentHeader::decode(&bytes), Ok(header));
     assert_eq!(
@@ -69,14 +77,25 @@ fn a_footer_has_these_bytes() {
             record: 4096,
             kind: EntryKind::Blob { length: 5 },
         },
-        SegmentEntry::tombstone(Tombstone { data_id: DataId([2; 16]), oldest: 3, newest: 4 }, 8192),
+        SegmentEntry::tombstone(
+            Tombstone {
+                data_id: DataId([2; 16]),
+                oldest: 3,
+                newest: 4,
+            },
+            8192,
+        ),
         SegmentEntry {
             data_id: DataId([3; 16]),
             shard: 0,
             extent: 1,
             last: false,
             record: 8200,
-            kind: EntryKind::Publish(Publish { segment: 9, offset: 65536, length: 77 }),
+            kind: EntryKind::Publish(Publish {
+                segment: 9,
+                offset: 65536,
+                length: 77,
+            }),
         },
     ];
     let bytes = encode_entries(&entries);
@@ -87,7 +106,12 @@ fn a_footer_has_these_bytes() {
          00000000010400004d0000000900000000200000"
     );
     assert_eq!(decode_entries(&bytes).as_deref(), Ok(&entries[..]));
-    let trailer = FooterTrailer { salt: SALT, entries: 3, offset: 12288, entries_crc: crc32c(&bytes) };
+    let trailer = FooterTrailer {
+        salt: SALT,
+        entries: 3,
+        offset: 12288,
+        entries_crc: crc32c(&bytes),
+    };
     let encoded = trailer.encode();
     assert_eq!(FooterTrailer::decode(&encoded, SALT, 1 << 20), Ok(trailer));
     assert_eq!(
@@ -98,10 +122,24 @@ fn a_footer_has_these_bytes() {
 
 #[test]
 fn a_trailer_of_another_use_of_the_file_does_not_count_and_one_beyond_the_file_is_damaged() {
-    let trailer = FooterTrailer { salt: SALT, entries: 3, offset: 12288, entries_crc: 0 };
-    let other = Salt { segment: 7, generation: 4 };
-    assert_eq!(FooterTrailer::decode(&trailer.encode(), other, 1 << 20), Err(Corrupt::Magic.into()));
-    let far = FooterTrailer { entries: u32::MAX, ..trailer };
+    let trailer = FooterTrailer {
+        salt: SALT,
+        entries: 3,
+        offset: 12288,
+        entries_crc: 0,
+    };
+    let other = Salt {
+        segment: 7,
+        generation: 4,
+    };
+    assert_eq!(
+        FooterTrailer::decode(&trailer.encode(), other, 1 << 20),
+        Err(Corrupt::Magic.into())
+    );
+    let far = FooterTrailer {
+        entries: u32::MAX,
+        ..trailer
+    };
     assert_eq!(
         FooterTrailer::decode(&far.encode(), SALT, 1 << 20),
         Err(Corrupt::Field("footer offset").into())
@@ -113,8 +151,17 @@ fn a_header_of_another_segment_or_generation_is_refused() {
     let mut bytes = [0; HEADER_BYTES];
     sample().encode(SALT, &mut bytes);
     assert_eq!(RecordHeader::decode(&bytes, SALT), Ok(sample()));
-    for salt in [Salt { segment: 8, ..SALT }, Salt { generation: 4, ..SALT }] {
-        assert_eq!(RecordHeader::decode(&bytes, salt), Err(Corrupt::Header.into()));
+    for salt in [
+        Salt { segment: 8, ..SALT },
+        Salt {
+            generation: 4,
+            ..SALT
+        },
+    ] {
+        assert_eq!(
+            RecordHeader::decode(&bytes, salt),
+            Err(Corrupt::Header.into())
+        );
     }
 }
 
@@ -125,7 +172,13 @@ fn an_encrypted_record_an_unknown_kind_and_a_later_version_are_unsupported_not_c
         sample().encode(SALT, &mut bytes);
         bytes[at] = value;
         RecordHeader::put_in_batch(&mut bytes, SALT, 5, 8192);
-        assert!(matches!(RecordHeader::decode(&bytes, SALT), Err(Error::Unsupported(_))), "{at}");
+        assert!(
+            matches!(
+                RecordHeader::decode(&bytes, SALT),
+                Err(Error::Unsupported(_))
+            ),
+            "{at}"
+        );
     }
 }
 
@@ -149,37 +202,49 @@ fn a_body_is_checked_for_length_and_content() {
 }
 
 fn any_header() -> impl Strategy<Value = RecordHeader> {
-    let blob = (any::<[u8; 16]>(), any::<[u8; 4]>(), any::<(u16, u16, bool)>(), any::<(u32, u64, u64)>());
-    (0..3usize, blob, 0..=262_144u32, any::<(u32, u32)>(), 0..=256u32).prop_map(
-        |(
-            kind,
-            (id, bytes, (partition, extent, last), (blocks, payload_bytes, created_ms)),
-            body,
-            crc,
-            pages,
-        )| {
-            RecordHeader {
-                kind: [RecordKind::Blob, RecordKind::Delete, RecordKind::Publish][kind],
-                blob: BlobHeader {
-                    data_id: DataId(id),
-                    shard: bytes[0],
-                    k: bytes[1],
-                    m: bytes[2],
-                    codec: bytes[3],
-                    partition,
-                    extent,
-                    last,
-                    blocks,
-                    payload_bytes,
-                    created_ms,
-                },
-                body_bytes: body,
-                body_crc: crc.0,
-                batch: crc.1,
-                batch_bytes: pages * 4096,
-            }
-        },
+    let blob = (
+        any::<[u8; 16]>(),
+        any::<[u8; 4]>(),
+        any::<(u16, u16, bool)>(),
+        any::<(u32, u64, u64)>(),
+    );
+    (
+        0..3usize,
+        blob,
+        0..=262_144u32,
+        any::<(u32, u32)>(),
+        0..=256u32,
     )
+        .prop_map(
+            |(
+                kind,
+                (id, bytes, (partition, extent, last), (blocks, payload_bytes, created_ms)),
+                body,
+                crc,
+                pages,
+            )| {
+                RecordHeader {
+                    kind: [RecordKind::Blob, RecordKind::Delete, RecordKind::Publish][kind],
+                    blob: BlobHeader {
+                        data_id: DataId(id),
+                        shard: bytes[0],
+                        k: bytes[1],
+                        m: bytes[2],
+                        codec: bytes[3],
+                        partition,
+                        extent,
+                        last,
+                        blocks,
+                        payload_bytes,
+                        created_ms,
+                    },
+                    body_bytes: body,
+                    body_crc: crc.0,
+                    batch: crc.1,
+                    batch_bytes: pages * 4096,
+                }
+            },
+        )
 }
 
 proptest! {

@@ -26,7 +26,10 @@ impl Autotuner {
         let variant = self.next();
         let began: Instant = now();
         work(variant);
-        self.record(variant, began.elapsed().as_nanos() as f32 / units.max(1) as f32);
+        self.record(
+            variant,
+            began.elapsed().as_nanos() as f32 / units.max(1) as f32,
+        );
     }
 
     fn next(&self) -> usize {
@@ -34,7 +37,11 @@ impl Autotuner {
         self.calls.set(call.wrapping_add(1));
         let [first, second] = &self.costs;
         let faster = usize::from(second.get() < first.get());
-        if call.is_multiple_of(PROBE_EVERY) { 1 - faster } else { faster }
+        if call.is_multiple_of(PROBE_EVERY) {
+            1 - faster
+        } else {
+            faster
+        }
     }
 
     fn record(&self, variant: usize, cost: f32) {

@@ -13,13 +13,19 @@ pub(super) struct BlockBuffer {
 
 impl Default for BlockBuffer {
     fn default() -> BlockBuffer {
-        BlockBuffer { seen: 0, rest: [0; BLOCK] }
+        BlockBuffer {
+            seen: 0,
+            rest: [0; BLOCK],
+        }
     }
 }
 
 impl BlockBuffer {
     /// Adds bytes. Returns the block that they complete, if an earlier call began one, and the whole blocks after it.
-    pub(super) fn add<'a>(&mut self, mut bytes: &'a [u8]) -> (Option<[u8; BLOCK]>, &'a [[u8; BLOCK]]) {
+    pub(super) fn add<'a>(
+        &mut self,
+        mut bytes: &'a [u8],
+    ) -> (Option<[u8; BLOCK]>, &'a [[u8; BLOCK]]) {
         let fill = (self.seen % BLOCK as u64) as usize;
         self.seen += bytes.len() as u64;
         let mut completed = None;
@@ -41,7 +47,11 @@ impl BlockBuffer {
     /// `encode`.
     pub(super) fn padding(&self, encode: impl Fn(u64) -> [u8; 8]) -> ([u8; 2 * BLOCK], usize) {
         let fill = (self.seen % BLOCK as u64) as usize;
-        let length_at = if fill < BLOCK - 8 { BLOCK - 8 - fill } else { 2 * BLOCK - 8 - fill };
+        let length_at = if fill < BLOCK - 8 {
+            BLOCK - 8 - fill
+        } else {
+            2 * BLOCK - 8 - fill
+        };
         let mut padding = [0; 2 * BLOCK];
         padding[0] = 0x80;
         padding[length_at..length_at + 8].copy_from_slice(&encode(self.seen.wrapping_mul(8)));

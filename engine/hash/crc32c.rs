@@ -110,7 +110,8 @@ mod x86 {
         for word in words {
             state = _mm_crc32_u64(state, u64::from_le_bytes(*word));
         }
-        rest.iter().fold(state as u32, |state, byte| _mm_crc32_u8(state, *byte))
+        rest.iter()
+            .fold(state as u32, |state, byte| _mm_crc32_u8(state, *byte))
     }
 
     /// Adds all whole groups of three parts of `PART` bytes. Returns the state and the bytes left.
@@ -128,10 +129,18 @@ mod x86 {
             for ((x, y), z) in first.iter().zip(second).zip(third) {
                 if PART == LONG {
                     for line in [x, y, z] {
-                        _mm_prefetch::<_MM_HINT_T0>(line.as_ptr().wrapping_add(PREFETCH_BYTES).cast());
+                        _mm_prefetch::<_MM_HINT_T0>(
+                            line.as_ptr().wrapping_add(PREFETCH_BYTES).cast(),
+                        );
                     }
                 }
-                for ((x, y), z) in x.as_chunks().0.iter().zip(y.as_chunks().0).zip(z.as_chunks().0) {
+                for ((x, y), z) in x
+                    .as_chunks()
+                    .0
+                    .iter()
+                    .zip(y.as_chunks().0)
+                    .zip(z.as_chunks().0)
+                {
                     state = _mm_crc32_u64(state, u64::from_le_bytes(*x));
                     b = _mm_crc32_u64(b, u64::from_le_bytes(*y));
                     c = _mm_crc32_u64(c, u64::from_le_bytes(*z));
@@ -155,8 +164,12 @@ mod tests {
     #[test]
     fn the_crc_is_correct_however_the_bytes_are_split() {
         assert_eq!(crc32c(b"123456789"), 0xe306_9283);
-        let bytes: Vec<u8> = (0..140_000u32).map(|at| (at.wrapping_mul(0x9e37_79b1) >> 24) as u8).collect();
-        for len in [0, 1, 7, 8, 9, 4031, 4032, 4096, 65_471, 65_472, 65_536, 69_553, 140_000] {
+        let bytes: Vec<u8> = (0..140_000u32)
+            .map(|at| (at.wrapping_mul(0x9e37_79b1) >> 24) as u8)
+            .collect();
+        for len in [
+            0, 1, 7, 8, 9, 4031, 4032, 4096, 65_471, 65_472, 65_536, 69_553, 140_000,
+        ] {
             let whole = crc32c(&bytes[..len]);
             let mut portable = Crc32c::new();
             portable.update_portable(&bytes[..len]);

@@ -45,7 +45,10 @@ impl Cpu {
             Cpu { vectors, sha }
         }
         #[cfg(not(target_arch = "x86_64"))]
-        Cpu { vectors: Vectors::None, sha: false }
+        Cpu {
+            vectors: Vectors::None,
+            sha: false,
+        }
     }
 
     /// Returns every subset of this CPU's features.
@@ -126,7 +129,10 @@ pub(super) unsafe fn gather<L: Lanes, const WORDS: usize>(states: &[[u32; WORDS]
 /// # Safety
 /// The CPU has the instructions of `L`.
 #[inline(always)]
-pub(super) unsafe fn scatter<L: Lanes, const WORDS: usize>(vectors: [L; WORDS], states: &mut [[u32; WORDS]]) {
+pub(super) unsafe fn scatter<L: Lanes, const WORDS: usize>(
+    vectors: [L; WORDS],
+    states: &mut [[u32; WORDS]],
+) {
     for (word, vector) in vectors.into_iter().enumerate() {
         let mut words = [0; 16];
         // SAFETY: the caller has the instructions.
@@ -316,7 +322,12 @@ pub(super) mod x86 {
         #[inline(always)]
         unsafe fn rotate<const L: i32, const R: i32>(self) -> Self {
             // SAFETY: here and below, the caller has AVX2.
-            Avx2(unsafe { _mm256_or_si256(_mm256_slli_epi32::<L>(self.0), _mm256_srli_epi32::<R>(self.0)) })
+            Avx2(unsafe {
+                _mm256_or_si256(
+                    _mm256_slli_epi32::<L>(self.0),
+                    _mm256_srli_epi32::<R>(self.0),
+                )
+            })
         }
         #[inline(always)]
         unsafe fn shift<const R: i32>(self) -> Self {
@@ -328,7 +339,10 @@ pub(super) mod x86 {
             // SAFETY: see rotate.
             unsafe {
                 let order = _mm_set_epi64x(0x0c0d_0e0f_0809_0a0b, 0x0405_0607_0001_0203);
-                Avx2(_mm256_shuffle_epi8(self.0, _mm256_broadcastsi128_si256(order)))
+                Avx2(_mm256_shuffle_epi8(
+                    self.0,
+                    _mm256_broadcastsi128_si256(order),
+                ))
             }
         }
         #[inline(always)]
@@ -348,14 +362,18 @@ pub(super) mod x86 {
         unsafe fn majority(self, b: Self, c: Self) -> Self {
             // SAFETY: see rotate.
             unsafe {
-                let differ = _mm256_and_si256(_mm256_xor_si256(self.0, b.0), _mm256_xor_si256(b.0, c.0));
+                let differ =
+                    _mm256_and_si256(_mm256_xor_si256(self.0, b.0), _mm256_xor_si256(b.0, c.0));
                 Avx2(_mm256_xor_si256(differ, b.0))
             }
         }
         #[inline(always)]
         unsafe fn add_g(self, b: Self, c: Self, d: Self) -> Self {
             // SAFETY: see rotate.
-            unsafe { self.add(Avx2(_mm256_andnot_si256(d.0, c.0))).add(Avx2(_mm256_and_si256(d.0, b.0))) }
+            unsafe {
+                self.add(Avx2(_mm256_andnot_si256(d.0, c.0)))
+                    .add(Avx2(_mm256_and_si256(d.0, b.0)))
+            }
         }
         #[inline(always)]
         unsafe fn add_i(self, b: Self, c: Self, d: Self) -> Self {

@@ -93,7 +93,9 @@ macro_rules! step {
         const SINE: u32 = T[$n];
         for i in 0..I {
             let sum = $a[i].add($w[i][WORD].add(L::splat(SINE))).barrier();
-            $a[i] = add!($op, sum, $b[i], $c[i], $d[i]).rotate::<$shift, { 32 - $shift }>().add($b[i]);
+            $a[i] = add!($op, sum, $b[i], $c[i], $d[i])
+                .rotate::<$shift, { 32 - $shift }>()
+                .add($b[i]);
         }
     }};
 }
@@ -203,7 +205,11 @@ unsafe fn avx2<const I: usize>(states: &mut [[u32; 4]], inputs: &[&[[u8; BLOCK]]
 
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx512f")]
-unsafe fn avx512<const I: usize>(states: &mut [[u32; 4]], inputs: &[&[[u8; BLOCK]]], blocks: usize) {
+unsafe fn avx512<const I: usize>(
+    states: &mut [[u32; 4]],
+    inputs: &[&[[u8; BLOCK]]],
+    blocks: usize,
+) {
     // SAFETY: AVX-512F is enabled for this function.
     unsafe { compress::<Avx512, I>(states, inputs, blocks, &mut ()) }
 }
@@ -281,7 +287,11 @@ mod tests {
         ] {
             let mut md5 = Md5::new();
             md5.update(text.as_bytes());
-            let hex: String = md5.finish().iter().map(|byte| format!("{byte:02x}")).collect();
+            let hex: String = md5
+                .finish()
+                .iter()
+                .map(|byte| format!("{byte:02x}"))
+                .collect();
             assert_eq!(hex, digest, "{text}");
         }
     }

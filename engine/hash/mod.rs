@@ -77,7 +77,9 @@ impl ChecksumAlgorithm {
     pub const fn value_len(self) -> usize {
         match self {
             ChecksumAlgorithm::Crc32 | ChecksumAlgorithm::Crc32c => 4,
-            ChecksumAlgorithm::Crc64Nvme | ChecksumAlgorithm::XxHash64 | ChecksumAlgorithm::XxHash3 => 8,
+            ChecksumAlgorithm::Crc64Nvme
+            | ChecksumAlgorithm::XxHash64
+            | ChecksumAlgorithm::XxHash3 => 8,
             ChecksumAlgorithm::Md5 | ChecksumAlgorithm::XxHash128 => 16,
             ChecksumAlgorithm::Sha1 => 20,
             ChecksumAlgorithm::Sha256 => 32,
@@ -135,12 +137,21 @@ impl Checksum {
     /// Combines two checksums into that of the concatenated data; `next` covers `next_len` bytes. Multipart uploads
     /// with full-object checksums need this. `None` if the algorithms differ or can't be combined.
     pub fn followed_by(&self, next: &Checksum, next_len: u64) -> Option<Checksum> {
-        let algorithm = self.algorithm.crc().filter(|_| self.algorithm == next.algorithm)?;
+        let algorithm = self
+            .algorithm
+            .crc()
+            .filter(|_| self.algorithm == next.algorithm)?;
         let number = |checksum: &Checksum| {
-            checksum.as_bytes().iter().fold(0u64, |value, byte| value << 8 | u64::from(*byte))
+            checksum
+                .as_bytes()
+                .iter()
+                .fold(0u64, |value, byte| value << 8 | u64::from(*byte))
         };
         let combined = crc_fast::checksum_combine(algorithm, number(self), number(next), next_len);
-        Some(Checksum::from_suffix(self.algorithm, &combined.to_be_bytes()))
+        Some(Checksum::from_suffix(
+            self.algorithm,
+            &combined.to_be_bytes(),
+        ))
     }
 }
 
@@ -175,9 +186,13 @@ impl ChecksumState {
     /// Creates the initial state.
     pub fn new(algorithm: ChecksumAlgorithm) -> ChecksumState {
         let inner = match algorithm {
-            ChecksumAlgorithm::Crc32 => Inner::Crc(crc_fast::Digest::new(CrcAlgorithm::Crc32IsoHdlc)),
+            ChecksumAlgorithm::Crc32 => {
+                Inner::Crc(crc_fast::Digest::new(CrcAlgorithm::Crc32IsoHdlc))
+            }
             ChecksumAlgorithm::Crc32c => Inner::Crc32c(Crc32c::new()),
-            ChecksumAlgorithm::Crc64Nvme => Inner::Crc(crc_fast::Digest::new(CrcAlgorithm::Crc64Nvme)),
+            ChecksumAlgorithm::Crc64Nvme => {
+                Inner::Crc(crc_fast::Digest::new(CrcAlgorithm::Crc64Nvme))
+            }
             ChecksumAlgorithm::Sha1 => Inner::Sha1(sha1::Sha1::new()),
             ChecksumAlgorithm::Sha256 => Inner::Sha256(Sha256::new()),
             ChecksumAlgorithm::Sha512 => Inner::Sha512(Box::default()),

@@ -124,9 +124,17 @@ impl HashService {
             lane: (plan.md5 || sha256 || plan.chunks).then(|| {
                 let (md5, sha256) = (plan.md5.then(Md5::new), sha256.then(Sha256::new));
                 let chunks = plan.chunks.then(Chunks::new);
-                Rc::new(RefCell::new(Lane { md5, sha256, chunks, ..Lane::default() }))
+                Rc::new(RefCell::new(Lane {
+                    md5,
+                    sha256,
+                    chunks,
+                    ..Lane::default()
+                }))
             }),
-            checksum: plan.checksum.filter(|_| !checksum_is_sha256).map(ChecksumState::new),
+            checksum: plan
+                .checksum
+                .filter(|_| !checksum_is_sha256)
+                .map(ChecksumState::new),
             checksum_is_sha256,
         }
     }
@@ -163,7 +171,9 @@ impl Queue {
                 self.draining.set(false);
                 return;
             }
-            batch.iter().for_each(|lane| lane.borrow_mut().queued = false);
+            batch
+                .iter()
+                .for_each(|lane| lane.borrow_mut().queued = false);
             while advance(&batch) {
                 io::yield_if_needed().await;
             }
@@ -188,7 +198,11 @@ impl Queue {
             let waiting = self.waiting.borrow();
             let length = |lane: &SharedLane| lane.borrow().job.as_ref().map_or(0, Job::bytes);
             let flush_requested = waiting.iter().any(|lane| lane.borrow().flush_requested);
-            (waiting.len(), waiting.iter().map(length).max().unwrap_or(0), flush_requested)
+            (
+                waiting.len(),
+                waiting.iter().map(length).max().unwrap_or(0),
+                flush_requested,
+            )
         };
         if hurried || longest < GATHER_MIN_BYTES || self.is_complete() {
             return;
@@ -201,7 +215,11 @@ impl Queue {
         let _ = io::timeout(Duration::from_nanos(longest as u64), self.completed()).await;
         let came = self.waiting.borrow().len() > ready;
         self.skipped.set(0);
-        self.backoff.set(if came { 0 } else { (2 * self.backoff.get() + 1).min(MAX_BACKOFF) });
+        self.backoff.set(if came {
+            0
+        } else {
+            (2 * self.backoff.get() + 1).min(MAX_BACKOFF)
+        });
     }
 
     /// Whether every request in flight has a buffer here, or the batch is full.
@@ -235,7 +253,10 @@ struct Streams<'a, F: HashFunction> {
 
 impl<F: HashFunction> Default for Streams<'_, F> {
     fn default() -> Self {
-        Streams { streams: SmallVec::new(), inputs: SmallVec::new() }
+        Streams {
+            streams: SmallVec::new(),
+            inputs: SmallVec::new(),
+        }
     }
 }
 
@@ -260,7 +281,15 @@ fn advance(lanes: &[SharedLane]) -> bool {
     let (mut md5s, mut sha256s) = (Streams::default(), Streams::default());
     let mut more = false;
     for lane in &mut held {
-        let Lane { md5, sha256, job: Some(job), .. } = &mut **lane else { continue };
+        let Lane {
+            md5,
+            sha256,
+            job: Some(job),
+            ..
+        } = &mut **lane
+        else {
+            continue;
+        };
         if let Some(range) = job.ranges.get(job.hashed) {
             let bytes = &job.buf[range.clone()];
             job.hashed += 1;
@@ -291,15 +320,29 @@ fn add_stitched(lanes: &mut [RefMut<'_, Lane>]) -> bool {
     }
     let mut bodies: SmallVec<[_; stitch::BODIES_MAX]> = SmallVec::new();
     for lane in lanes.iter_mut() {
-        let Lane { md5: Some(md5), sha256, chunks, job: Some(job), .. } = &mut **lane else { continue };
+        let Lane {
+            md5: Some(md5),
+            sha256,
+            chunks,
+            job: Some(job),
+            ..
+        } = &mut **lane
+        else {
+            continue;
+        };
         (job.hashed, job.chunked) = (job.ranges.len(), true);
         let parts = job.ranges.iter().map(|range| &job.buf[range.clone()]);
         bodies.push(match chunks {
             Some(chunks) => {
                 let split = chunks.split(parts).into_iter().enumerate().rev();
-                let pieces = split
-                    .flat_map(|(index, pieces)| pieces.into_iter().rev().map(move |piece| (index, piece)));
-                stitch::Body { md5, pieces: pieces.collect(), sha256s: &mut chunks.open }
+                let pieces = split.flat_map(|(index, pieces)| {
+                    pieces.into_iter().rev().map(move |piece| (index, piece))
+                });
+                stitch::Body {
+                    md5,
+                    pieces: pieces.collect(),
+                    sha256s: &mut chunks.open,
+                }
             }
             None => stitch::Body {
                 md5,
@@ -310,7 +353,10 @@ fn add_stitched(lanes: &mut [RefMut<'_, Lane>]) -> bool {
     }
     stitch::update(&mut bodies);
     drop(bodies);
-    lanes.iter_mut().filter_map(|lane| lane.chunks.as_mut()).for_each(Chunks::close);
+    lanes
+        .iter_mut()
+        .filter_map(|lane| lane.chunks.as_mut())
+        .for_each(Chunks::close);
     true
 }
 
@@ -318,7 +364,11 @@ fn add_stitched(lanes: &mut [RefMut<'_, Lane>]) -> bool {
 fn add_chunks(lanes: &mut [RefMut<'_, Lane>]) {
     let mut split: SmallVec<[(&mut Chunks, Split<'_>); 4]> = SmallVec::new();
     for lane in lanes {
-        if let Lane { chunks: Some(chunks), job: Some(job), .. } = &mut **lane
+        if let Lane {
+            chunks: Some(chunks),
+            job: Some(job),
+            ..
+        } = &mut **lane
             && !job.chunked
             && split.len() < CHUNKED_JOBS_MAX
         {
@@ -327,7 +377,11 @@ fn add_chunks(lanes: &mut [RefMut<'_, Lane>]) {
             split.push((chunks, pieces));
         }
     }
-    let rounds = split.iter().flat_map(|(_, chunks)| chunks).map(|pieces| pieces.len()).max();
+    let rounds = split
+        .iter()
+        .flat_map(|(_, chunks)| chunks)
+        .map(|pieces| pieces.len())
+        .max();
     for round in 0..rounds.unwrap_or(0) {
         let mut sha256s = Streams::default();
         for (chunks, pieces) in &mut split {
@@ -351,7 +405,11 @@ type Split<'a> = SmallVec<[Pieces<'a>; 6]>;
 
 impl Chunks {
     fn new() -> Chunks {
-        Chunks { open: smallvec![Sha256::new()], ends: SmallVec::new(), digests: VecDeque::new() }
+        Chunks {
+            open: smallvec![Sha256::new()],
+            ends: SmallVec::new(),
+            digests: VecDeque::new(),
+        }
     }
 
     /// Opens the chunks that begin in the consecutive `parts`, and returns the pieces of each open chunk.
@@ -380,7 +438,8 @@ impl Chunks {
     /// Completes all open chunks except the last, which continues.
     fn close(&mut self) {
         let last = self.open.len() - 1;
-        self.digests.extend(self.open.drain(..last).map(Sha256::finish));
+        self.digests
+            .extend(self.open.drain(..last).map(Sha256::finish));
     }
 }
 
@@ -422,7 +481,13 @@ impl BodyHash {
         let requests = io::requests_in_flight();
         let deferred = deferred && requests >= DEFER_MIN_REQUESTS;
         let chunked = lane.borrow().chunks.is_none();
-        let job = Job { buf, ranges, deferred, hashed: 0, chunked };
+        let job = Job {
+            buf,
+            ranges,
+            deferred,
+            hashed: 0,
+            chunked,
+        };
         let immediately = requests < 2 || job.bytes() < QUEUE_MIN_BYTES;
         lane.borrow_mut().job = Some(job);
         if immediately {
@@ -445,7 +510,10 @@ impl BodyHash {
 
     /// Returns a handle that stops the early reply of this body's buffer.
     pub fn flush_handle(&self) -> FlushHandle {
-        FlushHandle { service: self.service.clone(), lane: self.lane.clone() }
+        FlushHandle {
+            service: self.service.clone(),
+            lane: self.lane.clone(),
+        }
     }
 
     /// Adds bytes immediately, without batching.
@@ -475,13 +543,28 @@ impl BodyHash {
 
     /// Returns the SHA-256 of the next completed chunk, if it has been computed.
     pub fn next_chunk(&mut self) -> Option<[u8; 32]> {
-        self.lane.as_ref()?.borrow_mut().chunks.as_mut()?.digests.pop_front()
+        self.lane
+            .as_ref()?
+            .borrow_mut()
+            .chunks
+            .as_mut()?
+            .digests
+            .pop_front()
     }
 
     /// Returns the digests of all added bytes.
     pub fn finish(mut self) -> Digests {
         self.finish_pending();
-        let Lane { md5, sha256, chunks, .. } = self.lane.as_ref().map(|lane| lane.take()).unwrap_or_default();
+        let Lane {
+            md5,
+            sha256,
+            chunks,
+            ..
+        } = self
+            .lane
+            .as_ref()
+            .map(|lane| lane.take())
+            .unwrap_or_default();
         let sha256 = sha256.map(Sha256::finish);
         let chunks = chunks.map(|mut chunks| {
             chunks.split([&[][..]].into_iter());
@@ -509,14 +592,24 @@ impl BodyHash {
 
     /// Completes a job whose caller stopped waiting, to keep the order of the bytes.
     fn finish_pending(&self) {
-        let Some(lane) = self.lane.as_ref().filter(|lane| lane.borrow().job.is_some()) else { return };
+        let Some(lane) = self
+            .lane
+            .as_ref()
+            .filter(|lane| lane.borrow().job.is_some())
+        else {
+            return;
+        };
         self.leave_queue(lane);
         complete(lane);
         lane.borrow_mut().job = None;
     }
 
     fn leave_queue(&self, lane: &SharedLane) {
-        self.service.0.waiting.borrow_mut().retain(|queued| !Rc::ptr_eq(queued, lane));
+        self.service
+            .0
+            .waiting
+            .borrow_mut()
+            .retain(|queued| !Rc::ptr_eq(queued, lane));
         lane.borrow_mut().queued = false;
         self.service.0.changed.notify();
     }
@@ -524,7 +617,11 @@ impl BodyHash {
 
 impl Drop for BodyHash {
     fn drop(&mut self) {
-        if let Some(lane) = self.lane.as_ref().filter(|lane| lane.borrow().job.is_some()) {
+        if let Some(lane) = self
+            .lane
+            .as_ref()
+            .filter(|lane| lane.borrow().job.is_some())
+        {
             // The queued buffer of an abandoned body need not be hashed.
             self.leave_queue(lane);
             lane.borrow_mut().job = None;
@@ -546,7 +643,10 @@ mod tests {
         let waiting = io::block_on(async {
             let _requests = (io::begin_request(), io::begin_request());
             let service = HashService::new();
-            let mut body = service.open(Plan { md5: true, ..Plan::default() });
+            let mut body = service.open(Plan {
+                md5: true,
+                ..Plan::default()
+            });
             for _ in 0..2 {
                 let mut buf = Buf::with_capacity(QUEUE_MIN_BYTES);
                 buf.set_len(QUEUE_MIN_BYTES);

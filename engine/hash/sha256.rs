@@ -62,8 +62,13 @@ impl HashFunction for Function {
                 // SAFETY: the CPU has the instructions.
                 unsafe {
                     match (states.first_chunk_mut(), inputs) {
-                        (Some(both), [first, second]) => super::sha_ni::compress(both, [first, second]),
-                        _ => super::sha_ni::compress(std::array::from_mut(&mut states[0]), [inputs[0]]),
+                        (Some(both), [first, second]) => {
+                            super::sha_ni::compress(both, [first, second])
+                        }
+                        _ => super::sha_ni::compress(
+                            std::array::from_mut(&mut states[0]),
+                            [inputs[0]],
+                        ),
                     }
                 }
             }
@@ -125,8 +130,12 @@ unsafe fn extend<L: Lanes>(mut message: [L; 16], schedule: &mut Schedule) {
             let word = message[round % 16];
             word.add(L::splat(K[round])).store(words);
             let (next, last) = (message[at(1)], message[at(14)]);
-            let sigma0 = next.rotate::<25, 7>().parity(next.rotate::<14, 18>(), next.shift::<3>());
-            let sigma1 = last.rotate::<15, 17>().parity(last.rotate::<13, 19>(), last.shift::<10>());
+            let sigma0 = next
+                .rotate::<25, 7>()
+                .parity(next.rotate::<14, 18>(), next.shift::<3>());
+            let sigma1 = last
+                .rotate::<15, 17>()
+                .parity(last.rotate::<13, 19>(), last.shift::<10>());
             message[round % 16] = word.add(sigma0).add(message[at(9)]).add(sigma1);
         }
     }
@@ -134,9 +143,13 @@ unsafe fn extend<L: Lanes>(mut message: [L; 16], schedule: &mut Schedule) {
 
 macro_rules! round {
     ($words:expr, $a:ident $b:ident $c:ident $d:ident $e:ident $f:ident $g:ident $h:ident) => {
-        let sum1 = $e.rotate::<26, 6>().parity($e.rotate::<21, 11>(), $e.rotate::<7, 25>());
+        let sum1 = $e
+            .rotate::<26, 6>()
+            .parity($e.rotate::<21, 11>(), $e.rotate::<7, 25>());
         let sum = $h.add($words).add($e.choose($f, $g)).add(sum1);
-        let sum0 = $a.rotate::<30, 2>().parity($a.rotate::<19, 13>(), $a.rotate::<10, 22>());
+        let sum0 = $a
+            .rotate::<30, 2>()
+            .parity($a.rotate::<19, 13>(), $a.rotate::<10, 22>());
         $d = $d.add(sum);
         $h = sum.add($a.majority($b, $c)).add(sum0);
     };

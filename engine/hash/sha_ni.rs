@@ -30,7 +30,13 @@ impl<'a, const I: usize> Streams<'a, I> {
         // SAFETY: the caller has the instructions.
         unsafe {
             let zero = [_mm_setzero_si128(); I];
-            let mut streams = Streams { inputs, abef: zero, cdgh: zero, before: [zero; 2], words: [zero; 4] };
+            let mut streams = Streams {
+                inputs,
+                abef: zero,
+                cdgh: zero,
+                before: [zero; 2],
+                words: [zero; 4],
+            };
             for (i, state) in states.iter().enumerate() {
                 let [a, b, c, d, e, f, g, h] = state.map(u32::cast_signed);
                 streams.abef[i] = _mm_set_epi32(a, b, e, f);
@@ -44,8 +50,9 @@ impl<'a, const I: usize> Streams<'a, I> {
     fn store(&self, states: &mut [[u32; 8]; I]) {
         for (i, state) in states.iter_mut().enumerate() {
             // SAFETY: both types are 32 bytes, and any bits are valid.
-            let [f, e, b, a, h, g, d, c] =
-                unsafe { std::mem::transmute::<[__m128i; 2], [u32; 8]>([self.abef[i], self.cdgh[i]]) };
+            let [f, e, b, a, h, g, d, c] = unsafe {
+                std::mem::transmute::<[__m128i; 2], [u32; 8]>([self.abef[i], self.cdgh[i]])
+            };
             *state = [a, b, c, d, e, f, g, h];
         }
     }
@@ -76,10 +83,15 @@ impl<const I: usize> Stitched for Streams<'_, I> {
             for i in 0..I {
                 let sum = _mm_add_epi32(w0[i], k);
                 self.cdgh[i] = _mm_sha256rnds2_epu32(self.cdgh[i], self.abef[i], sum);
-                self.abef[i] =
-                    _mm_sha256rnds2_epu32(self.abef[i], self.cdgh[i], _mm_shuffle_epi32::<0x0e>(sum));
-                let sum =
-                    _mm_add_epi32(_mm_sha256msg1_epu32(w0[i], w1[i]), _mm_alignr_epi8::<4>(w3[i], w2[i]));
+                self.abef[i] = _mm_sha256rnds2_epu32(
+                    self.abef[i],
+                    self.cdgh[i],
+                    _mm_shuffle_epi32::<0x0e>(sum),
+                );
+                let sum = _mm_add_epi32(
+                    _mm_sha256msg1_epu32(w0[i], w1[i]),
+                    _mm_alignr_epi8::<4>(w3[i], w2[i]),
+                );
                 next[i] = _mm_sha256msg2_epu32(sum, w3[i]);
             }
         }

@@ -28,9 +28,13 @@ pub(super) struct Body<'a> {
 impl Body<'_> {
     /// Removes the next `length` bytes, which must lie in one piece. Returns them with their digests.
     fn take(&mut self, length: usize) -> (&mut Md5, &mut Sha256, &[u8]) {
-        let (index, piece) = self.pieces.pop().unwrap_or_else(|| unreachable!("the body has bytes left"));
+        let (index, piece) = self
+            .pieces
+            .pop()
+            .unwrap_or_else(|| unreachable!("the body has bytes left"));
         let (taken, rest) = piece.split_at(length);
-        self.pieces.extend((!rest.is_empty()).then_some((index, rest)));
+        self.pieces
+            .extend((!rest.is_empty()).then_some((index, rest)));
         (self.md5, &mut self.sha256s[index], taken)
     }
 }
@@ -38,7 +42,9 @@ impl Body<'_> {
 /// Adds the pieces of at most [`BODIES_MAX`] bodies to their digests.
 pub(super) fn update(bodies: &mut [Body<'_>]) {
     loop {
-        let mut unfinished = bodies.iter_mut().filter_map(|body| Some((body.pieces.last()?.1.len(), body)));
+        let mut unfinished = bodies
+            .iter_mut()
+            .filter_map(|body| Some((body.pieces.last()?.1.len(), body)));
         match (unfinished.next(), unfinished.next()) {
             (Some((first_length, first)), Some((second_length, second))) => {
                 let length = first_length.min(second_length);
@@ -53,10 +59,14 @@ pub(super) fn update(bodies: &mut [Body<'_>]) {
 /// Adds each input to both of its digests.
 pub fn update_each<const I: usize>(mut lanes: [(&mut Md5, &mut Sha256, &[u8]); I]) {
     let cpu = Cpu::detect();
-    let inputs =
-        lanes.each_mut().map(|(md5, sha256, bytes)| (md5.begin(cpu, bytes), sha256.begin(cpu, bytes)));
+    let inputs = lanes
+        .each_mut()
+        .map(|(md5, sha256, bytes)| (md5.begin(cpu, bytes), sha256.begin(cpu, bytes)));
     // The streams may be at different offsets in their blocks, so their numbers of whole blocks may differ by one.
-    let shortest = inputs.iter().map(|(md5, sha256)| md5.len().min(sha256.len())).min();
+    let shortest = inputs
+        .iter()
+        .map(|(md5, sha256)| md5.len().min(sha256.len()))
+        .min();
     let common = shortest.filter(|_| is_available()).unwrap_or(0);
     #[cfg(target_arch = "x86_64")]
     if common > 0 {
@@ -65,7 +75,10 @@ pub fn update_each<const I: usize>(mut lanes: [(&mut Md5, &mut Sha256, &[u8]); I
         let md5 = (&mut md5s, inputs.map(|(md5, _)| &md5[..common]));
         // SAFETY: `is_available` says that the CPU has the instructions.
         unsafe {
-            super::sha_ni::compress_with_md5(md5, (&mut sha256s, inputs.map(|(_, sha256)| &sha256[..common])))
+            super::sha_ni::compress_with_md5(
+                md5,
+                (&mut sha256s, inputs.map(|(_, sha256)| &sha256[..common])),
+            )
         };
         for (i, (md5, sha256, _)) in lanes.iter_mut().enumerate() {
             (md5.state, sha256.state) = (md5s[i], sha256s[i]);

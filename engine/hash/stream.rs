@@ -37,7 +37,10 @@ pub struct Stream<F: HashFunction> {
 
 impl<F: HashFunction> Default for Stream<F> {
     fn default() -> Stream<F> {
-        Stream { state: F::INITIAL, blocks: BlockBuffer::default() }
+        Stream {
+            state: F::INITIAL,
+            blocks: BlockBuffer::default(),
+        }
     }
 }
 
@@ -135,9 +138,16 @@ pub(super) fn simulate<const WORDS: usize>(states: &mut [[u32; WORDS]], inputs: 
         for pair in blocks.as_flattened().as_chunks::<16>().0 {
             let pair = u128::from_le_bytes(*pair);
             even = (even ^ pair as u64).wrapping_mul(ODD).rotate_left(29);
-            odd = (odd ^ (pair >> 64) as u64).wrapping_mul(ODD).rotate_left(29);
+            odd = (odd ^ (pair >> 64) as u64)
+                .wrapping_mul(ODD)
+                .rotate_left(29);
         }
-        let words = [even as u32, (even >> 32) as u32, odd as u32, (odd >> 32) as u32];
+        let words = [
+            even as u32,
+            (even >> 32) as u32,
+            odd as u32,
+            (odd >> 32) as u32,
+        ];
         state[..4].copy_from_slice(&words);
     }
 }
@@ -169,7 +179,10 @@ mod tests {
                 all.extend(piece.iter().flatten());
             }
             let inputs: Vec<&[u8]> = pieces.iter().flatten().map(Vec::as_slice).collect();
-            let with_piece = digests.iter_mut().zip(&pieces).filter(|(_, piece)| piece.is_some());
+            let with_piece = digests
+                .iter_mut()
+                .zip(&pieces)
+                .filter(|(_, piece)| piece.is_some());
             let mut streams: Vec<&mut Stream<F>> = with_piece.map(|(digest, _)| digest).collect();
             update_many_with(cpu, &mut streams, &inputs);
         }
@@ -202,8 +215,16 @@ mod tests {
             let (mut md5, mut sha256) = (Md5::new(), Sha256::new());
             md5.update(&bytes[..len]);
             sha256.update(&bytes[..len]);
-            assert_eq!(md5.finish(), <[u8; 16]>::from(md5::Md5::digest(&bytes[..len])), "{len} bytes");
-            assert_eq!(sha256.finish(), <[u8; 32]>::from(sha2::Sha256::digest(&bytes[..len])), "{len} bytes");
+            assert_eq!(
+                md5.finish(),
+                <[u8; 16]>::from(md5::Md5::digest(&bytes[..len])),
+                "{len} bytes"
+            );
+            assert_eq!(
+                sha256.finish(),
+                <[u8; 32]>::from(sha2::Sha256::digest(&bytes[..len])),
+                "{len} bytes"
+            );
         }
     }
 }

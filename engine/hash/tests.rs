@@ -20,8 +20,14 @@ fn checksums_have_their_published_values() {
         (ChecksumAlgorithm::Crc32, "cbf43926"),
         (ChecksumAlgorithm::Crc32c, "e3069283"),
         (ChecksumAlgorithm::Crc64Nvme, "ae8b14860a799888"),
-        (ChecksumAlgorithm::Sha1, "f7c3bc1d808e04732adf679965ccc34ca7ae3441"),
-        (ChecksumAlgorithm::Sha256, "15e2b0d3c33891ebb0f1ef609ec419420c20e320ce94c65fbc8c3312448eb225"),
+        (
+            ChecksumAlgorithm::Sha1,
+            "f7c3bc1d808e04732adf679965ccc34ca7ae3441",
+        ),
+        (
+            ChecksumAlgorithm::Sha256,
+            "15e2b0d3c33891ebb0f1ef609ec419420c20e320ce94c65fbc8c3312448eb225",
+        ),
         (
             ChecksumAlgorithm::Sha512,
             "d9e6762dd1c8eaf6d61b3c6192fc408d4d6d5f1176d0c29169bc24e71c3f274a\
@@ -30,7 +36,10 @@ fn checksums_have_their_published_values() {
         (ChecksumAlgorithm::Md5, "25f9e794323b453885f5181f1b624d0b"),
         (ChecksumAlgorithm::XxHash64, "8cb841db40e6ae83"),
         (ChecksumAlgorithm::XxHash3, "72dcb18b67a17dff"),
-        (ChecksumAlgorithm::XxHash128, "33119477ede5dcd5e9716427681d5860"),
+        (
+            ChecksumAlgorithm::XxHash128,
+            "33119477ede5dcd5e9716427681d5860",
+        ),
     ] {
         let made = Checksum::of(algorithm, b"123456789");
         assert_eq!(hex(made.as_bytes()), value, "{algorithm:?}");
@@ -41,9 +50,19 @@ fn checksums_have_their_published_values() {
 
 #[test]
 fn crcs_of_parts_combine_into_the_crc_of_the_whole() {
-    for algorithm in [ChecksumAlgorithm::Crc32, ChecksumAlgorithm::Crc32c, ChecksumAlgorithm::Crc64Nvme] {
-        let (first, second) = (Checksum::of(algorithm, b"first part, "), Checksum::of(algorithm, b"second"));
-        assert_eq!(first.followed_by(&second, 6), Some(Checksum::of(algorithm, b"first part, second")));
+    for algorithm in [
+        ChecksumAlgorithm::Crc32,
+        ChecksumAlgorithm::Crc32c,
+        ChecksumAlgorithm::Crc64Nvme,
+    ] {
+        let (first, second) = (
+            Checksum::of(algorithm, b"first part, "),
+            Checksum::of(algorithm, b"second"),
+        );
+        assert_eq!(
+            first.followed_by(&second, 6),
+            Some(Checksum::of(algorithm, b"first part, second"))
+        );
     }
     let sha = Checksum::of(ChecksumAlgorithm::Sha1, b"");
     assert_eq!(sha.followed_by(&sha, 0), None);
@@ -157,8 +176,14 @@ fn a_body_abandoned_while_it_waits_disturbs_no_other() {
         let _requests = (io::begin_request(), io::begin_request());
         let service = HashService::new();
         let bytes = vec![3; 10_000];
-        let mut abandoned = service.open(Plan { md5: true, ..Plan::default() });
-        let mut kept = service.open(Plan { md5: true, ..Plan::default() });
+        let mut abandoned = service.open(Plan {
+            md5: true,
+            ..Plan::default()
+        });
+        let mut kept = service.open(Plan {
+            md5: true,
+            ..Plan::default()
+        });
         let (buf, ranges) = one_range(&bytes);
         let mut waiting = Box::pin(abandoned.update(buf, ranges, false));
         std::future::poll_fn(|cx| {
@@ -168,10 +193,16 @@ fn a_body_abandoned_while_it_waits_disturbs_no_other() {
         .await;
         drop(waiting);
         // The piece is added although its future was dropped.
-        assert_eq!(abandoned.finish().md5, Some(<::md5::Md5 as ::md5::Digest>::digest(&bytes).into()));
+        assert_eq!(
+            abandoned.finish().md5,
+            Some(<::md5::Md5 as ::md5::Digest>::digest(&bytes).into())
+        );
         let (buf, ranges) = one_range(&bytes);
         kept.update(buf, ranges, false).await;
-        assert_eq!(kept.finish().md5, Some(<::md5::Md5 as ::md5::Digest>::digest(&bytes).into()));
+        assert_eq!(
+            kept.finish().md5,
+            Some(<::md5::Md5 as ::md5::Digest>::digest(&bytes).into())
+        );
     });
 }
 
@@ -179,14 +210,18 @@ fn a_body_abandoned_while_it_waits_disturbs_no_other() {
 fn a_body_waits_only_while_another_request_is_in_flight() {
     run(async {
         let service = HashService::new();
-        let mut body = service.open(Plan { md5: true, ..Plan::default() });
+        let mut body = service.open(Plan {
+            md5: true,
+            ..Plan::default()
+        });
         let _own = io::begin_request();
         for (others, waits) in [(0, false), (1, true)] {
             let _others: Vec<_> = (0..others).map(|_| io::begin_request()).collect();
             let (buf, ranges) = one_range(&[7; 4096]);
             let mut taken = Box::pin(body.update(buf, ranges, false));
-            let waited =
-                std::future::poll_fn(|cx| std::task::Poll::Ready(taken.as_mut().poll(cx).is_pending()));
+            let waited = std::future::poll_fn(|cx| {
+                std::task::Poll::Ready(taken.as_mut().poll(cx).is_pending())
+            });
             assert_eq!(waited.await, waits, "{others} other requests");
         }
     });
@@ -200,7 +235,10 @@ fn a_large_piece_waits_for_a_batch_and_futile_waits_back_off() {
         let service = HashService::new();
         let mut waits = 0;
         for _ in 0..64 {
-            let mut body = service.open(Plan { md5: true, ..Plan::default() });
+            let mut body = service.open(Plan {
+                md5: true,
+                ..Plan::default()
+            });
             let (buf, ranges) = one_range(&[5; 1 << 20]);
             let body = io::spawn(async move { body.update(buf, ranges, false).await });
             // Without a wait, it is hashed after the tasks that are ready now.
@@ -221,10 +259,16 @@ fn deferred_buffers_are_hashed_together_on_a_flush_or_with_an_urgent_buffer() {
         let service = HashService::new();
         for urgent in [false, true] {
             let wait = |deferred| {
-                let mut body = service.open(Plan { md5: true, ..Plan::default() });
+                let mut body = service.open(Plan {
+                    md5: true,
+                    ..Plan::default()
+                });
                 let handle = body.flush_handle();
                 let (buf, ranges) = one_range(&[5; 5000]);
-                (io::spawn(async move { body.update(buf, ranges, deferred).await }), handle)
+                (
+                    io::spawn(async move { body.update(buf, ranges, deferred).await }),
+                    handle,
+                )
             };
             let waiting = [wait(true), wait(true), wait(true)];
             io::sleep(Duration::from_millis(20)).await;
@@ -246,10 +290,17 @@ fn deferred_buffers_are_hashed_together_on_a_flush_or_with_an_urgent_buffer() {
 fn a_buffer_that_was_flushed_before_it_was_queued_does_not_wait() {
     run(async {
         let _requests: Vec<_> = (0..5).map(|_| io::begin_request()).collect();
-        let mut body = HashService::new().open(Plan { md5: true, ..Plan::default() });
+        let mut body = HashService::new().open(Plan {
+            md5: true,
+            ..Plan::default()
+        });
         body.flush_handle().flush();
         let (buf, ranges) = one_range(&[5; 5000]);
-        assert!(io::timeout(Duration::from_secs(10), body.update(buf, ranges, true)).await.is_ok());
+        assert!(
+            io::timeout(Duration::from_secs(10), body.update(buf, ranges, true))
+                .await
+                .is_ok()
+        );
     });
 }
 
@@ -259,14 +310,20 @@ fn an_abandoned_deferred_buffer_leaves_the_queue() {
         let _requests: Vec<_> = (0..5).map(|_| io::begin_request()).collect();
         let service = HashService::new();
         for _ in 0..2 {
-            let mut body = service.open(Plan { md5: true, ..Plan::default() });
+            let mut body = service.open(Plan {
+                md5: true,
+                ..Plan::default()
+            });
             let (buf, ranges) = one_range(&[5; 5000]);
             let abandoned = io::timeout(Duration::from_millis(5), body.update(buf, ranges, true));
             assert!(abandoned.await.is_err());
             drop(body);
             assert_eq!(service.depth(), 0);
         }
-        let mut body = service.open(Plan { md5: true, ..Plan::default() });
+        let mut body = service.open(Plan {
+            md5: true,
+            ..Plan::default()
+        });
         let (buf, ranges) = one_range(&[5; 5000]);
         body.update(buf, ranges, false).await;
     });

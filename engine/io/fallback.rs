@@ -41,7 +41,10 @@ impl Fallback {
 
     /// Returns one sentence for each enabled fallback, with the advice in parentheses.
     pub fn describe_all() -> Vec<String> {
-        in_use().iter().map(|(fallback, advice)| format!("{} ({advice})", fallback.effect())).collect()
+        in_use()
+            .iter()
+            .map(|(fallback, advice)| format!("{} ({advice})", fallback.effect()))
+            .collect()
     }
 
     fn effect(self) -> &'static str {

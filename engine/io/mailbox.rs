@@ -51,7 +51,9 @@ pub fn mailboxes<T: Send>(cores: usize, capacity: usize) -> (Vec<Sender<T>>, Vec
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    mutex
+        .lock()
+        .unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
 impl<T> Shared<T> {
@@ -98,9 +100,15 @@ impl<T> Sender<T> {
         poll_fn(|cx| self.poll_send(cx, &mut held)).await
     }
 
-    fn poll_send(&self, cx: &mut Context<'_>, held: &mut Option<T>) -> Poll<Result<(), SendError<T>>> {
+    fn poll_send(
+        &self,
+        cx: &mut Context<'_>,
+        held: &mut Option<T>,
+    ) -> Poll<Result<(), SendError<T>>> {
         for registered in [false, true] {
-            let Some(message) = held.take() else { return Poll::Ready(Ok(())) };
+            let Some(message) = held.take() else {
+                return Poll::Ready(Ok(()));
+            };
             if self.0.receiver_dropped.load(Ordering::Acquire) {
                 return Poll::Ready(Err(SendError(message)));
             }

@@ -26,21 +26,25 @@ mod uring;
 pub use fallback::{Fallback, HAS_EPOLL};
 #[cfg(all(not(sim), feature = "glommio"))]
 use glommio as machine;
-pub use health::{Device, DiskFault, DriveHistory, Integrity, IoSource, PROBE_FILE, probe_count, probe_page};
+pub use health::{
+    Device, DiskFault, DriveHistory, Integrity, IoSource, PROBE_FILE, probe_count, probe_page,
+};
 pub use machine::{
-    Accepted, Executors, File, Isolation, JoinHandle, Listener, Parked, RequestInFlight, Sleep, Spool,
-    Stream, begin_request, block_on, busy_share, close_sockets, create_dir_all, end_process, file_exists,
-    file_identity, fill_random, free_bytes, is_core_blocked, isolate, list_or_create_dir, log_line,
-    measure_file_system, now, preemption_point, read_dir, read_small_file, remove_file, rename,
-    requests_in_flight, resolve, run_executors, sleep, spawn, spawn_thread, spawn_urgent, spawn_worker,
-    sync_dir, unix_ms, yield_if_needed,
+    Accepted, Executors, File, Isolation, JoinHandle, Listener, Parked, RequestInFlight, Sleep,
+    Spool, Stream, begin_request, block_on, busy_share, close_sockets, create_dir_all, end_process,
+    file_exists, file_identity, fill_random, free_bytes, is_core_blocked, isolate,
+    list_or_create_dir, log_line, measure_file_system, now, preemption_point, read_dir,
+    read_small_file, remove_file, rename, requests_in_flight, resolve, run_executors, sleep, spawn,
+    spawn_thread, spawn_urgent, spawn_worker, sync_dir, unix_ms, yield_if_needed,
 };
 pub use mailbox::{Receiver, SendError, Sender, mailbox, mailboxes};
 pub use pacer::{Pacer, Writer, Writers};
 #[cfg(sim)]
 use sim as machine;
 pub use space::{Claim, DiskSpace, FileSystemSize, StoreUsage};
-pub use sync::{Canceled, Event, OneshotReceiver, OneshotSender, Permit, Semaphore, oneshot, yield_now};
+pub use sync::{
+    Canceled, Event, OneshotReceiver, OneshotSender, Permit, Semaphore, oneshot, yield_now,
+};
 pub use time::{Elapsed, Instant, timeout};
 #[cfg(all(not(sim), not(feature = "glommio")))]
 use uring as machine;
@@ -50,7 +54,11 @@ pub const ALIGNMENT: usize = 4096;
 
 /// Locked memory that the rings of one core take, rounded up. Newer kernels count the rings' queues as well. glommio
 /// has three rings and registers 512 KiB with each.
-pub const LOCKED_BYTES_PER_CORE: u64 = if cfg!(feature = "glommio") { 2 << 20 } else { 128 << 10 };
+pub const LOCKED_BYTES_PER_CORE: u64 = if cfg!(feature = "glommio") {
+    2 << 20
+} else {
+    128 << 10
+};
 
 /// Rounds `bytes` up to the next multiple of [`ALIGNMENT`].
 pub const fn align_up(bytes: u64) -> u64 {

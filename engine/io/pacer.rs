@@ -58,7 +58,13 @@ impl Pacer {
     /// Creates the pacer of a log whose `writers` are spread over `cores` cores. It waits for one core's share of the
     /// writers, since the cores do not run in lockstep.
     pub fn new(writers: Writers, cores: usize) -> Pacer {
-        Pacer { writers, cores, last: Cell::default(), wanted: Cell::default(), enough: Event::new() }
+        Pacer {
+            writers,
+            cores,
+            last: Cell::default(),
+            wanted: Cell::default(),
+            enough: Event::new(),
+        }
     }
 
     /// Returns the target batch size in records: three quarters of the writers per core.
@@ -68,7 +74,9 @@ impl Pacer {
 
     /// Returns how long a batch may still wait for more records: until 6 ms after the previous batch started.
     pub fn time_left(&self) -> Duration {
-        self.last.get().map_or(Duration::ZERO, |last| INTERVAL_MAX.saturating_sub(last.elapsed()))
+        self.last.get().map_or(Duration::ZERO, |last| {
+            INTERVAL_MAX.saturating_sub(last.elapsed())
+        })
     }
 
     /// Waits until the target number of records is queued or [`Pacer::time_left`] has elapsed. `queued` is the number
@@ -114,7 +122,9 @@ mod tests {
         block_on(async {
             let writers = Writers::default();
             let pacer = Pacer::new(writers.clone(), 1);
-            let waits = || pin!(pacer.wait(1)).poll(&mut Context::from_waker(Waker::noop())) == Poll::Pending;
+            let waits = || {
+                pin!(pacer.wait(1)).poll(&mut Context::from_waker(Waker::noop())) == Poll::Pending
+            };
             pacer.started();
             let downloads: Vec<_> = (0..16).map(|_| begin_request()).collect();
             let lone = writers.enter();

@@ -89,14 +89,19 @@ impl DiskSpace {
             return None;
         }
         let before = self.claimed.fetch_add(bytes, Ordering::AcqRel);
-        let claim = Claim { space: self.clone(), bytes };
+        let claim = Claim {
+            space: self.clone(),
+            bytes,
+        };
         // Measure again after claiming: growth that is no longer claimed shows up in the free bytes.
         (self.measure().await >= needed(before)).then_some(claim)
     }
 
     /// Returns the bytes that are free and not claimed, by the last measurement. The monitor repeats that every second.
     pub fn unclaimed_bytes(&self) -> u64 {
-        self.free.load(Ordering::Relaxed).saturating_sub(self.claimed.load(Ordering::Relaxed))
+        self.free
+            .load(Ordering::Relaxed)
+            .saturating_sub(self.claimed.load(Ordering::Relaxed))
     }
 
     /// Returns the free bytes at the last measurement; `None` before the first, and if it failed.
@@ -106,15 +111,21 @@ impl DiskSpace {
 
     /// Asks the file system for its free bytes, and returns them.
     pub async fn measure(&self) -> u64 {
-        self.measure_size().await.map_or(u64::MAX, |size| size.free_bytes)
+        self.measure_size()
+            .await
+            .map_or(u64::MAX, |size| size.free_bytes)
     }
 
     /// Like [`DiskSpace::measure`], but returns the whole result; `None` if the query fails.
     pub(super) async fn measure_size(&self) -> Option<FileSystemSize> {
         let size = measure_file_system(&self.path).await.ok();
-        self.total.store(size.map_or(0, |size| size.total_bytes), Ordering::Relaxed);
+        self.total
+            .store(size.map_or(0, |size| size.total_bytes), Ordering::Relaxed);
         // If the query fails, allow writes: they fail anyway if the disk is full, and the probe reports a fault.
-        self.free.store(size.map_or(u64::MAX, |size| size.free_bytes), Ordering::Relaxed);
+        self.free.store(
+            size.map_or(u64::MAX, |size| size.free_bytes),
+            Ordering::Relaxed,
+        );
         size
     }
 
@@ -134,15 +145,22 @@ impl DiskSpace {
     /// Replaces the usage that one store has published before.
     pub(crate) fn replace_usage(&self, old: StoreUsage, new: StoreUsage) {
         // Additions wrap, so this also subtracts.
-        self.live.fetch_add(new.live_bytes.wrapping_sub(old.live_bytes), Ordering::Relaxed);
-        self.reusable.fetch_add(new.reusable_bytes.wrapping_sub(old.reusable_bytes), Ordering::Relaxed);
+        self.live.fetch_add(
+            new.live_bytes.wrapping_sub(old.live_bytes),
+            Ordering::Relaxed,
+        );
+        self.reusable.fetch_add(
+            new.reusable_bytes.wrapping_sub(old.reusable_bytes),
+            Ordering::Relaxed,
+        );
     }
 
     /// Returns the bytes of new shards that fit, and leave [`RESERVE_BYTES`] for deletes and metadata. Growth in progress is
     /// for new shards too, so claims do not count.
     pub fn room_bytes(&self) -> u64 {
         let free = self.free.load(Ordering::Relaxed);
-        free.saturating_sub(RESERVE_BYTES).saturating_add(self.reusable.load(Ordering::Relaxed))
+        free.saturating_sub(RESERVE_BYTES)
+            .saturating_add(self.reusable.load(Ordering::Relaxed))
     }
 
     /// Records that the disk may hold an orphan: a shard that no record will ever reference.
@@ -177,31 +195,44 @@ mod tests {
 
     #[test]
     fn claims_of_all_cores_together_leave_the_reserve() {
-        let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("temporary directory");
+        let directory =
+            tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("temporary directory");
         let space = DiskSpace::new(directory.path());
         let free = block_on(space.measure());
         // Other processes use the disk too, so the claims are orders of magnitude larger than their likely usage.
         let (step, reserve) = (free / 16, free / 2);
         let claims: Vec<_> = std::thread::scope(|threads| {
-            let cores: Vec<_> =
-                (0..12).map(|_| threads.spawn(|| block_on(space.claim(step, reserve)))).collect();
-            cores.into_iter().filter_map(|core| core.join().expect("ran")).collect()
+            let cores: Vec<_> = (0..12)
+                .map(|_| threads.spawn(|| block_on(space.claim(step, reserve))))
+                .collect();
+            cores
+                .into_iter()
+                .filter_map(|core| core.join().expect("ran"))
+                .collect()
         });
-        assert!((6..=8).contains(&claims.len()), "{} of 8 claims fit", claims.len());
+        assert!(
+            (6..=8).contains(&claims.len()),
+            "{} of 8 claims fit",
+            claims.len()
+        );
         assert!(space.unclaimed_bytes() < reserve + 3 * step);
         assert!(
             block_on(space.claim(step, reserve / 4)).is_some(),
             "a smaller reserve leaves room for more claims"
         );
         drop(claims);
-        assert!(block_on(space.claim(step, reserve)).is_some(), "a dropped claim frees its bytes");
+        assert!(
+            block_on(space.claim(step, reserve)).is_some(),
+            "a dropped claim frees its bytes"
+        );
     }
 
     /// Regression: claims were counted before they were refused. On a nearly full disk, one core's claim for a whole
     /// segment made the much smaller claim of another core fail.
     #[test]
     fn a_claim_that_is_too_large_does_not_get_others_refused() {
-        let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("temporary directory");
+        let directory =
+            tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("temporary directory");
         let space = DiskSpace::new(directory.path());
         let free = block_on(space.measure());
         let done = std::sync::atomic::AtomicBool::new(false);
@@ -211,7 +242,9 @@ mod tests {
                     assert!(block_on(space.claim(free, free / 2)).is_none());
                 }
             });
-            let fitted = (0..5000).filter(|_| block_on(space.claim(1, free / 2)).is_some()).count();
+            let fitted = (0..5000)
+                .filter(|_| block_on(space.claim(1, free / 2)).is_some())
+                .count();
             done.store(true, Ordering::Relaxed);
             fitted
         });

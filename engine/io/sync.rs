@@ -144,7 +144,10 @@ pub struct Permit {
 impl Semaphore {
     /// Creates a semaphore with `units` available.
     pub fn new(units: usize) -> Semaphore {
-        Semaphore(Rc::new(SemaphoreState { free: Cell::new(units), waiters: RefCell::default() }))
+        Semaphore(Rc::new(SemaphoreState {
+            free: Cell::new(units),
+            waiters: RefCell::default(),
+        }))
     }
 
     /// Returns the number of available units.
@@ -158,14 +161,19 @@ impl Semaphore {
             return None;
         }
         self.0.free.set(self.0.free.get() - units);
-        Some(Permit { semaphore: self.clone(), units })
+        Some(Permit {
+            semaphore: self.clone(),
+            units,
+        })
     }
 
     /// Acquires `units`, waiting for at most `limit`. Returns `None` on timeout.
     pub async fn acquire_within(&self, units: usize, limit: Duration) -> Option<Permit> {
         match self.try_acquire(units) {
             // Boxed, so that the state of this rare wait does not enlarge every caller.
-            None => Box::pin(super::timeout(limit, self.acquire(units))).await.ok(),
+            None => Box::pin(super::timeout(limit, self.acquire(units)))
+                .await
+                .ok(),
             permit => permit,
         }
     }
@@ -182,7 +190,10 @@ impl Semaphore {
             waker: RefCell::new(None),
         });
         self.0.waiters.borrow_mut().push_back(waiter.clone());
-        let guard = WaitGuard { semaphore: self.clone(), waiter };
+        let guard = WaitGuard {
+            semaphore: self.clone(),
+            waiter,
+        };
         std::future::poll_fn(|cx| {
             if guard.waiter.granted.get() {
                 return Poll::Ready(());
@@ -192,7 +203,10 @@ impl Semaphore {
         })
         .await;
         guard.waiter.granted.set(false);
-        Permit { semaphore: self.clone(), units }
+        Permit {
+            semaphore: self.clone(),
+            units,
+        }
     }
 
     fn release(&self, units: usize) {
@@ -205,7 +219,9 @@ impl Semaphore {
             let next = {
                 let mut waiters = self.0.waiters.borrow_mut();
                 match waiters.front() {
-                    Some(waiter) if waiter.cancelled.get() || waiter.wanted <= self.0.free.get() => {
+                    Some(waiter)
+                        if waiter.cancelled.get() || waiter.wanted <= self.0.free.get() =>
+                    {
                         waiters.pop_front()
                     }
                     _ => None,

@@ -24,9 +24,18 @@ fn a_file_reads_back_what_was_written() {
         assert_eq!(file.len().await.expect("length"), 12288);
         let back = file.read_at(4096, 16384).await.expect("read");
         assert_eq!(back.len(), 8192);
-        assert!(back[..5000].iter().all(|byte| *byte == 7) && back[5000..].iter().all(|byte| *byte == 0));
+        assert!(
+            back[..5000].iter().all(|byte| *byte == 7)
+                && back[5000..].iter().all(|byte| *byte == 0)
+        );
         file.punch_hole(4096, 4096).await.expect("punch");
-        assert!(file.read_at(4096, 4096).await.expect("read").iter().all(|byte| *byte == 0));
+        assert!(
+            file.read_at(4096, 4096)
+                .await
+                .expect("read")
+                .iter()
+                .all(|byte| *byte == 0)
+        );
     })
     .expect("executor");
 }
@@ -34,7 +43,10 @@ fn a_file_reads_back_what_was_written() {
 #[test]
 fn a_timeout_ends_a_wait_and_passes_a_value_through() {
     run(async {
-        assert_eq!(timeout(Duration::from_millis(5), std::future::pending::<()>()).await, Err(Elapsed));
+        assert_eq!(
+            timeout(Duration::from_millis(5), std::future::pending::<()>()).await,
+            Err(Elapsed)
+        );
         assert_eq!(timeout(Duration::from_secs(5), async { 3 }).await, Ok(3));
     });
 }
@@ -44,7 +56,11 @@ fn a_semaphore_serves_in_order_and_survives_an_abandoned_wait() {
     run(async {
         let semaphore = Semaphore::new(2);
         let first = semaphore.acquire(2).await;
-        assert!(timeout(Duration::from_millis(2), semaphore.acquire(1)).await.is_err());
+        assert!(
+            timeout(Duration::from_millis(2), semaphore.acquire(1))
+                .await
+                .is_err()
+        );
         drop(first);
         assert_eq!(semaphore.available(), 2);
         let _both = semaphore.acquire(2).await;
@@ -107,7 +123,11 @@ fn an_accepted_connection_is_served_by_the_core_that_it_is_handed_to() {
         async move {
             if core == 1 {
                 let receiver = shared.1.lock().expect("lock").take();
-                let accepted = receiver.expect("one core receives").recv().await.expect("a connection");
+                let accepted = receiver
+                    .expect("one core receives")
+                    .recv()
+                    .await
+                    .expect("a connection");
                 let mut stream = accepted.into_stream();
                 let mut bytes = [0; 16];
                 let count = stream.read(&mut bytes).await.expect("read");
@@ -115,10 +135,15 @@ fn an_accepted_connection_is_served_by_the_core_that_it_is_handed_to() {
                 return;
             }
             let listener = Listener::bind("127.0.0.1:0".parse().expect("address")).expect("bind");
-            let mut near = Stream::connect(listener.local_addr().expect("address")).await.expect("connect");
+            let mut near = Stream::connect(listener.local_addr().expect("address"))
+                .await
+                .expect("connect");
             near.write_all(b"hello").await.expect("write");
             let accepted = listener.accept_unbound().await.expect("accept");
-            assert!(shared.0.send(accepted).await.is_ok(), "the other core receives");
+            assert!(
+                shared.0.send(accepted).await.is_ok(),
+                "the other core receives"
+            );
             let mut bytes = [0; 16];
             let count = near.read(&mut bytes).await.expect("read");
             assert_eq!(&bytes[..count], b"hello");
@@ -133,7 +158,9 @@ fn an_accepted_connection_is_served_by_the_core_that_it_is_handed_to() {
 fn bytes_put_back_are_read_again_first() {
     run(async {
         let listener = Listener::bind("127.0.0.1:0".parse().expect("address")).expect("bind");
-        let mut near = Stream::connect(listener.local_addr().expect("address")).await.expect("connect");
+        let mut near = Stream::connect(listener.local_addr().expect("address"))
+            .await
+            .expect("connect");
         let mut far = listener.accept().await.expect("accept");
         near.write_all(b"abcdef").await.expect("write");
         let mut bytes = [0; 4];
@@ -155,7 +182,9 @@ fn bytes_put_back_are_read_again_first() {
 fn eof_is_reported_when_it_arrives_with_data() {
     run(async {
         let listener = Listener::bind("127.0.0.1:0".parse().expect("address")).expect("bind");
-        let mut near = Stream::connect(listener.local_addr().expect("address")).await.expect("connect");
+        let mut near = Stream::connect(listener.local_addr().expect("address"))
+            .await
+            .expect("connect");
         let mut far = listener.accept().await.expect("accept");
         near.write_all(b"last words").await.expect("write");
         near.close().await.expect("close");
@@ -164,7 +193,9 @@ fn eof_is_reported_when_it_arrives_with_data() {
         let mut bytes = [0; 64];
         assert_eq!(far.read(&mut bytes).await.expect("read"), 10);
         assert_eq!(far.read(&mut bytes).await.expect("end"), 0);
-        far.write_all(b"answer").await.expect("the other direction is open");
+        far.write_all(b"answer")
+            .await
+            .expect("the other direction is open");
         assert_eq!(near.read(&mut bytes).await.expect("read"), 6);
     });
 }
@@ -175,18 +206,22 @@ fn eof_is_reported_when_it_arrives_with_data() {
 fn a_stream_dropped_while_bytes_arrive_is_closed() {
     run(async {
         let listener = Listener::bind("127.0.0.1:0".parse().expect("address")).expect("bind");
-        let mut near = Stream::connect(listener.local_addr().expect("address")).await.expect("connect");
+        let mut near = Stream::connect(listener.local_addr().expect("address"))
+            .await
+            .expect("connect");
         let mut far = listener.accept().await.expect("accept");
         let mut bytes = [0; 8];
         let polled =
-            std::future::poll_fn(|cx| Poll::Ready(near.poll_read(cx, &mut bytes).is_pending())).await;
+            std::future::poll_fn(|cx| Poll::Ready(near.poll_read(cx, &mut bytes).is_pending()))
+                .await;
         assert!(polled, "there is nothing to read");
         // The kernel watches the socket from now on.
         sleep(Duration::from_millis(5)).await;
         far.write_all(b"x").await.expect("write");
         drop(near);
-        let ended =
-            timeout(Duration::from_secs(10), far.read(&mut bytes)).await.expect("the connection is closed");
+        let ended = timeout(Duration::from_secs(10), far.read(&mut bytes))
+            .await
+            .expect("the connection is closed");
         assert!(!matches!(ended, Ok(1..)), "{ended:?}");
     });
 }
@@ -260,7 +295,10 @@ fn more_connections_than_the_ring_has_entries_are_all_served() {
             }
             for stream in &mut streams {
                 let mut byte = [9; 1];
-                assert_eq!((stream.read(&mut byte).await.expect("read"), byte[0]), (1, round));
+                assert_eq!(
+                    (stream.read(&mut byte).await.expect("read"), byte[0]),
+                    (1, round)
+                );
             }
         }
     });
@@ -269,8 +307,13 @@ fn more_connections_than_the_ring_has_entries_are_all_served() {
 #[test]
 fn connecting_to_a_closed_port_is_refused() {
     run(async {
-        let address = Listener::bind("127.0.0.1:0".parse().expect("address")).expect("bind").local_addr();
-        let error = Stream::connect(address.expect("address")).await.err().expect("the port is closed");
+        let address = Listener::bind("127.0.0.1:0".parse().expect("address"))
+            .expect("bind")
+            .local_addr();
+        let error = Stream::connect(address.expect("address"))
+            .await
+            .err()
+            .expect("the port is closed");
         assert_eq!(error.kind(), std::io::ErrorKind::ConnectionRefused);
     });
 }
@@ -302,7 +345,12 @@ fn abandoned_operations_run_to_completion() {
     });
     let bytes = std::fs::read(&path).expect("the file");
     for at in 0..600 {
-        assert!(bytes[at * ALIGNMENT..][..ALIGNMENT].iter().all(|byte| *byte == at as u8), "page {at}");
+        assert!(
+            bytes[at * ALIGNMENT..][..ALIGNMENT]
+                .iter()
+                .all(|byte| *byte == at as u8),
+            "page {at}"
+        );
     }
 }
 
@@ -412,7 +460,8 @@ fn a_core_with_many_requests_in_flight_still_serves_a_lone_event() {
         assert_eq!(requests_in_flight(), 50);
         sleep(Duration::from_millis(1)).await;
         let (sender, mut receiver) = mailbox::<u32>(1);
-        let thread = spawn_thread("sender", move || assert!(sender.try_send(1).is_ok())).expect("thread");
+        let thread =
+            spawn_thread("sender", move || assert!(sender.try_send(1).is_ok())).expect("thread");
         assert_eq!(receiver.recv().await, Some(1));
         thread.join().expect("the thread ends");
         drop(busy);
@@ -460,8 +509,9 @@ fn a_task_that_exceeds_the_time_slice_ends_the_round() {
 fn an_urgent_task_overtakes_a_backlog_and_does_not_starve_it() {
     let finished = std::rc::Rc::new(std::cell::Cell::new(0));
     let seen = block_on(async {
-        let count =
-            |finished: std::rc::Rc<std::cell::Cell<u32>>| async move { finished.update(|count| count + 1) };
+        let count = |finished: std::rc::Rc<std::cell::Cell<u32>>| async move {
+            finished.update(|count| count + 1)
+        };
         (0..1000).for_each(|_| drop(spawn(count(finished.clone()))));
         let finished = finished.clone();
         let urgent = spawn_urgent(async move {

@@ -38,8 +38,17 @@ pub const fn write_quorum(profile: Profile) -> usize {
 /// Whether the shards that are not `missing` (bit i is shard i) survive the loss of any one node. True if all `drives` are
 /// on one node, where that is not promised.
 pub fn survives_node_loss(profile: Profile, drives: &[DriveId], missing: u64) -> bool {
-    let durable = || drives.iter().enumerate().filter(|(shard, _)| missing >> shard & 1 == 0);
-    let without = |lost: &DriveId| durable().filter(|(_, drive)| drive.node() != lost.node()).count();
+    let durable = || {
+        drives
+            .iter()
+            .enumerate()
+            .filter(|(shard, _)| missing >> shard & 1 == 0)
+    };
+    let without = |lost: &DriveId| {
+        durable()
+            .filter(|(_, drive)| drive.node() != lost.node())
+            .count()
+    };
     drives.iter().all(|drive| drive.node() == drives[0].node())
         || drives.iter().all(|lost| without(lost) >= profile.k.into())
 }
@@ -50,7 +59,10 @@ pub fn survives_node_loss(profile: Profile, drives: &[DriveId], missing: u64) ->
 /// If there is not one state per shard.
 pub fn decide(profile: Profile, shards: &[ShardState]) -> Decision {
     assert_eq!(shards.len(), profile.shards(), "one state per shard");
-    let failed = shards.iter().filter(|state| **state == ShardState::Failed).count();
+    let failed = shards
+        .iter()
+        .filter(|state| **state == ShardState::Failed)
+        .count();
     let quorum = write_quorum(profile);
     if shards.len() - failed < quorum {
         return Decision::Refuse;
@@ -58,8 +70,13 @@ pub fn decide(profile: Profile, shards: &[ShardState]) -> Decision {
     if shards.contains(&ShardState::Pending) {
         return Decision::Wait;
     }
-    let missing = shards.iter().enumerate().filter(|(_, state)| **state == ShardState::Failed);
-    Decision::Acknowledge { missing: missing.fold(0, |set, (shard, _)| set | 1 << shard) }
+    let missing = shards
+        .iter()
+        .enumerate()
+        .filter(|(_, state)| **state == ShardState::Failed);
+    Decision::Acknowledge {
+        missing: missing.fold(0, |set, (shard, _)| set | 1 << shard),
+    }
 }
 
 #[cfg(test)]
@@ -79,34 +96,62 @@ mod tests {
             (one, &[Failed], Decision::Refuse),
             (pair, &[Durable, Durable], healthy),
             (pair, &[Durable, Failed], Decision::Refuse),
-            (six, &[Durable, Durable, Durable, Durable, Durable, Pending], Decision::Wait),
+            (
+                six,
+                &[Durable, Durable, Durable, Durable, Durable, Pending],
+                Decision::Wait,
+            ),
             (six, &[Durable; 6], healthy),
             (
                 six,
                 &[Durable, Durable, Failed, Durable, Durable, Durable],
                 Decision::Acknowledge { missing: 0b100 },
             ),
-            (six, &[Durable, Durable, Failed, Durable, Durable, Pending], Decision::Wait),
-            (six, &[Durable, Durable, Failed, Durable, Failed, Pending], Decision::Refuse),
+            (
+                six,
+                &[Durable, Durable, Failed, Durable, Durable, Pending],
+                Decision::Wait,
+            ),
+            (
+                six,
+                &[Durable, Durable, Failed, Durable, Failed, Pending],
+                Decision::Refuse,
+            ),
         ];
         for (profile, shards, decision) in table {
-            assert_eq!(decide(*profile, shards), *decision, "{profile:?} {shards:?}");
+            assert_eq!(
+                decide(*profile, shards),
+                *decision,
+                "{profile:?} {shards:?}"
+            );
         }
     }
 
     #[test]
     fn a_write_with_missing_shards_must_survive_the_loss_of_its_fullest_node() {
         let survives = |nodes: [u16; 6], missing| {
-            let drives: Vec<_> = (0..).zip(nodes).map(|(number, node)| DriveId::new(node, number)).collect();
+            let drives: Vec<_> = (0..)
+                .zip(nodes)
+                .map(|(number, node)| DriveId::new(node, number))
+                .collect();
             survives_node_loss(Profile { k: 4, m: 2 }, &drives, missing)
         };
         assert!(survives([1, 2, 3, 4, 5, 6], 0b100));
         assert!(!survives([1, 2, 3, 4, 5, 6], 0b101));
         assert!(survives([1, 1, 2, 2, 3, 3], 0));
         assert!(!survives([1, 1, 2, 2, 3, 3], 0b1));
-        assert!(survives([1, 1, 2, 3, 4, 5], 0b10), "the node with two shards got only one");
+        assert!(
+            survives([1, 1, 2, 3, 4, 5], 0b10),
+            "the node with two shards got only one"
+        );
         assert!(!survives([1, 1, 2, 3, 4, 5], 0b100));
-        assert!(!survives([1, 1, 1, 1, 1, 2], 0b10_0000), "all durable shards are on one of two nodes");
-        assert!(survives([1; 6], 0b1), "a single node promises nothing about its own loss");
+        assert!(
+            !survives([1, 1, 1, 1, 1, 2], 0b10_0000),
+            "all durable shards are on one of two nodes"
+        );
+        assert!(
+            survives([1; 6], 0b1),
+            "a single node promises nothing about its own loss"
+        );
     }
 }

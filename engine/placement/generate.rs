@@ -17,18 +17,28 @@ pub(super) fn profile(k: u8, m: u8) -> Profile {
 /// An active drive whose node is a machine of its own.
 pub(super) fn drive(node: u16, number: u16, zone: &str) -> LayoutDrive {
     let (id, host) = (DriveId::new(node, number), format!("host {node}"));
-    LayoutDrive { id, weight: 1 << 40, zone: zone.to_owned(), host, ..LayoutDrive::default() }
+    LayoutDrive {
+        id,
+        weight: 1 << 40,
+        zone: zone.to_owned(),
+        host,
+        ..LayoutDrive::default()
+    }
 }
 
 /// Equal drives in one zone: `counts` has their number for each node.
 pub(super) fn nodes(counts: &[u16]) -> Vec<LayoutDrive> {
-    let of_node = |(node, count): (u16, &u16)| (0..*count).map(move |number| drive(node, number, "a"));
+    let of_node =
+        |(node, count): (u16, &u16)| (0..*count).map(move |number| drive(node, number, "a"));
     (1..).zip(counts).flat_map(of_node).collect()
 }
 
 /// Gives all drives of a node a role.
 pub(super) fn with_role(mut drives: Vec<LayoutDrive>, node: u16, role: Role) -> Vec<LayoutDrive> {
-    drives.iter_mut().filter(|drive| drive.id.node() == node).for_each(|drive| drive.role = role);
+    drives
+        .iter_mut()
+        .filter(|drive| drive.id.node() == node)
+        .for_each(|drive| drive.role = role);
     drives
 }
 
@@ -38,7 +48,13 @@ pub(super) fn layout(drives: Vec<LayoutDrive>) -> Layout {
 }
 
 pub(super) fn pinned(drives: Vec<LayoutDrive>, profile: Profile) -> Layout {
-    Layout::new(drives, Policy { pinned: Some(profile), ..Policy::default() })
+    Layout::new(
+        drives,
+        Policy {
+            pinned: Some(profile),
+            ..Policy::default()
+        },
+    )
 }
 
 pub(super) fn healthy(drives: Vec<LayoutDrive>) -> Topology {
@@ -48,14 +64,20 @@ pub(super) fn healthy(drives: Vec<LayoutDrive>) -> Topology {
 /// An undamaged group of large blobs on the first drives of these nodes.
 pub(super) fn group(k: u8, m: u8, nodes: &[u16]) -> Group {
     let drives = nodes.iter().map(|node| DriveId::new(*node, 0)).collect();
-    Group { profile: profile(k, m), drives, ..Group::first_of(7) }
+    Group {
+        profile: profile(k, m),
+        drives,
+        ..Group::first_of(7)
+    }
 }
 
 impl Topology {
     /// Changes the condition of all drives of a node.
     pub(super) fn with(mut self, node: u16, condition: Condition) -> Topology {
         let drives = self.layout.drives().iter().zip(&mut self.conditions);
-        drives.filter(|(drive, _)| drive.id.node() == node).for_each(|(_, old)| *old = condition);
+        drives
+            .filter(|(drive, _)| drive.id.node() == node)
+            .for_each(|(_, old)| *old = condition);
         self
     }
 }
@@ -90,32 +112,54 @@ pub(super) fn layouts_of(
     drives: usize,
     are_nested: impl Strategy<Value = bool>,
 ) -> impl Strategy<Value = Layout> {
-    let role =
-        |active| prop_oneof![active => Just(Role::Active), 1 => Just(Role::Out), 1 => Just(Role::Draining)];
+    let role = |active| prop_oneof![active => Just(Role::Active), 1 => Just(Role::Out), 1 => Just(Role::Draining)];
     let file_system = prop::option::weighted(0.2, 0..2u32);
-    let drives =
-        prop::collection::vec((prop_oneof![1..5u64, any::<u64>()], role(20), file_system), 1..=drives);
+    let drives = prop::collection::vec(
+        (prop_oneof![1..5u64, any::<u64>()], role(20), file_system),
+        1..=drives,
+    );
     let nodes = prop::collection::vec((0..12u8, 0..4u8, role(12), drives), 1..=nodes);
     let labels = (1..=4u8, any::<bool>(), are_nested);
     let settings = (prop::option::of(profiles()), any::<bool>());
-    (nodes, labels, settings).prop_map(|(nodes, (zones, shares_hosts, is_nested), (pinned, optimizes))| {
-        let mut all = Vec::new();
-        for (node, (zone, host, node_role, drives)) in (1..).zip(nodes) {
-            for (number, (weight, role, file_system)) in (0..).zip(drives) {
-                let plain = drive(node, number, &(zone % zones).to_string());
-                let host = match (shares_hosts, is_nested) {
-                    (false, _) => plain.host.clone(),
-                    (true, true) => format!("{}.{host}", plain.zone),
-                    (true, false) => host.to_string(),
-                };
-                let role = if node_role == Role::Active { role } else { node_role };
-                all.push(LayoutDrive { weight, host, role, file_system, ..plain });
+    (nodes, labels, settings).prop_map(
+        |(nodes, (zones, shares_hosts, is_nested), (pinned, optimizes))| {
+            let mut all = Vec::new();
+            for (node, (zone, host, node_role, drives)) in (1..).zip(nodes) {
+                for (number, (weight, role, file_system)) in (0..).zip(drives) {
+                    let plain = drive(node, number, &(zone % zones).to_string());
+                    let host = match (shares_hosts, is_nested) {
+                        (false, _) => plain.host.clone(),
+                        (true, true) => format!("{}.{host}", plain.zone),
+                        (true, false) => host.to_string(),
+                    };
+                    let role = if node_role == Role::Active {
+                        role
+                    } else {
+                        node_role
+                    };
+                    all.push(LayoutDrive {
+                        weight,
+                        host,
+                        role,
+                        file_system,
+                        ..plain
+                    });
+                }
             }
-        }
-        let policy = Policy { pinned, ..Policy::default() };
-        let profile = Layout::new(all.clone(), policy).profile();
-        Layout::new(all, Policy { optimize_to: optimizes.then_some(profile), ..policy })
-    })
+            let policy = Policy {
+                pinned,
+                ..Policy::default()
+            };
+            let profile = Layout::new(all.clone(), policy).profile();
+            Layout::new(
+                all,
+                Policy {
+                    optimize_to: optimizes.then_some(profile),
+                    ..policy
+                },
+            )
+        },
+    )
 }
 
 /// Layouts whose drives are in any condition.
@@ -128,12 +172,22 @@ pub(super) fn topologies() -> impl Strategy<Value = Topology> {
         Condition::AlmostFull,
         Condition::Corrupting,
     ]);
-    let state = (prop_oneof![8 => Just(Condition::Up), 1 => others], prop::bool::weighted(0.05));
+    let state = (
+        prop_oneof![8 => Just(Condition::Up), 1 => others],
+        prop::bool::weighted(0.05),
+    );
     (layouts(), prop::collection::vec(state, 36)).prop_map(|(layout, states)| {
         let states = || layout.drives().iter().zip(&states);
-        let unverified = states().filter(|(_, state)| state.1).map(|(drive, _)| drive.id).collect();
+        let unverified = states()
+            .filter(|(_, state)| state.1)
+            .map(|(drive, _)| drive.id)
+            .collect();
         let conditions = states().map(|(_, state)| state.0).collect();
-        Topology { layout: Rc::new(layout), conditions, unverified }
+        Topology {
+            layout: Rc::new(layout),
+            conditions,
+            unverified,
+        }
     })
 }
 
@@ -168,7 +222,11 @@ impl GroupSeed {
     /// damaged, were never written, or are on a drive that was removed.
     pub(super) fn in_layout(&self, layout: &Layout) -> Group {
         let profile = self.profile.unwrap_or(layout.profile());
-        let profile = if self.is_small { profile.for_small() } else { profile };
+        let profile = if self.is_small {
+            profile.for_small()
+        } else {
+            profile
+        };
         let mut free: Vec<DriveId> = layout.drives().iter().map(|drive| drive.id).collect();
         let (mut drives, mut damaged) = (DriveIds::new(), 0);
         for (shard, (pick, fate)) in (0..).zip(&self.shards[..profile.shards()]) {
@@ -179,8 +237,20 @@ impl GroupSeed {
                 _ => free.swap_remove(pick.index(free.len())),
             });
         }
-        let GroupSeed { partition, is_small, is_provisional, .. } = *self;
-        Group { partition, profile, is_small, is_provisional, damaged, drives }
+        let GroupSeed {
+            partition,
+            is_small,
+            is_provisional,
+            ..
+        } = *self;
+        Group {
+            partition,
+            profile,
+            is_small,
+            is_provisional,
+            damaged,
+            drives,
+        }
     }
 }
 

@@ -59,7 +59,14 @@ impl Group {
     /// The lowest group of a partition, as a bound of ranges. No blob is in it.
     pub fn first_of(partition: Partition) -> Group {
         let (profile, drives) = (Profile { k: 0, m: 0 }, DriveIds::new());
-        Group { partition, profile, is_small: false, is_provisional: false, damaged: 0, drives }
+        Group {
+            partition,
+            profile,
+            is_small: false,
+            is_provisional: false,
+            damaged: 0,
+            drives,
+        }
     }
 
     /// Whether the shard with this index is known to be missing or corrupt.
@@ -82,7 +89,11 @@ impl Group {
 
     /// The profile that its blobs should have if large blobs should have `profile`.
     pub fn wanted(&self, profile: Profile) -> Profile {
-        if self.is_small { profile.for_small() } else { profile }
+        if self.is_small {
+            profile.for_small()
+        } else {
+            profile
+        }
     }
 
     /// The approximate size of one shard of each of `count` blobs, bytes.
@@ -100,11 +111,14 @@ impl Group {
     /// | 1 per 8 shards | `damaged` |
     /// | 4 per shard | the drive |
     pub fn encode(&self, out: &mut Vec<u8>) {
-        let flags = if self.is_small { SMALL } else { 0 } | if self.is_provisional { PROVISIONAL } else { 0 };
+        let flags = if self.is_small { SMALL } else { 0 }
+            | if self.is_provisional { PROVISIONAL } else { 0 };
         out.extend_from_slice(&self.partition.to_be_bytes());
         out.extend_from_slice(&[self.profile.k, self.profile.m, flags]);
         out.extend_from_slice(&self.damaged.to_be_bytes()[8 - self.drives.len().div_ceil(8)..]);
-        self.drives.iter().for_each(|drive| out.extend_from_slice(&drive.0.to_be_bytes()));
+        self.drives
+            .iter()
+            .for_each(|drive| out.extend_from_slice(&drive.0.to_be_bytes()));
     }
 
     /// Decodes the group at the start of `bytes`, and returns the bytes after it; `None` if they are malformed.
@@ -121,8 +135,15 @@ impl Group {
             profile,
             is_small: flags & SMALL != 0,
             is_provisional: flags & PROVISIONAL != 0,
-            damaged: damaged.iter().fold(0, |mask, byte| mask << 8 | u64::from(*byte)),
-            drives: drives.as_chunks().0.iter().map(|drive| DriveId(u32::from_be_bytes(*drive))).collect(),
+            damaged: damaged
+                .iter()
+                .fold(0, |mask, byte| mask << 8 | u64::from(*byte)),
+            drives: drives
+                .as_chunks()
+                .0
+                .iter()
+                .map(|drive| DriveId(u32::from_be_bytes(*drive)))
+                .collect(),
         };
         Some((group, rest))
     }
@@ -142,13 +163,27 @@ mod tests {
 
     fn groups() -> impl Strategy<Value = Group> {
         let drives = prop::collection::vec(any::<u32>().prop_map(DriveId), 64);
-        (0..PARTITIONS, 1..=40u8, 0..=24u8, any::<(bool, bool, u64)>(), drives).prop_map(
-            |(partition, k, m, (is_small, is_provisional, damaged), drives)| {
-                let (profile, shards) = (Profile { k, m }, usize::from(k + m));
-                let (damaged, drives) = (damaged >> (64 - shards), drives[..shards].into());
-                Group { partition, profile, is_small, is_provisional, damaged, drives }
-            },
+        (
+            0..PARTITIONS,
+            1..=40u8,
+            0..=24u8,
+            any::<(bool, bool, u64)>(),
+            drives,
         )
+            .prop_map(
+                |(partition, k, m, (is_small, is_provisional, damaged), drives)| {
+                    let (profile, shards) = (Profile { k, m }, usize::from(k + m));
+                    let (damaged, drives) = (damaged >> (64 - shards), drives[..shards].into());
+                    Group {
+                        partition,
+                        profile,
+                        is_small,
+                        is_provisional,
+                        damaged,
+                        drives,
+                    }
+                },
+            )
     }
 
     #[test]
@@ -164,8 +199,17 @@ mod tests {
         let golden = [0x0a, 0xbc, 2, 1, 2, 4, 3, 4, 1, 2, 0, 0, 0, 0, 0, 0, 0, 1];
         assert_eq!(encoded(&group), golden);
         let drives = [DriveId::FIRST; 9][..].into();
-        let wide = Group { profile: Profile { k: 1, m: 8 }, is_small: true, damaged: 0x102, drives, ..group };
-        assert_eq!(encoded(&wide)[..11], [0x0a, 0xbc, 1, 8, 3, 1, 2, 0, 0, 0, 1]);
+        let wide = Group {
+            profile: Profile { k: 1, m: 8 },
+            is_small: true,
+            damaged: 0x102,
+            drives,
+            ..group
+        };
+        assert_eq!(
+            encoded(&wide)[..11],
+            [0x0a, 0xbc, 1, 8, 3, 1, 2, 0, 0, 0, 1]
+        );
         // The partition, k, the number of shards and the flags.
         for (at, byte) in [(0, 0x10), (2, 0), (3, 63), (4, 4)] {
             let mut malformed = [&golden[..], &[0; 300]].concat();

@@ -117,9 +117,13 @@ fn number_domains(drives: &[LayoutDrive], policy: Policy) -> Vec<Domains> {
     let mut all = Vec::with_capacity(drives.len());
     for (at, drive) in (0..).zip(drives) {
         let zone = *zones.entry(&drive.zone).or_insert(at);
-        let host = *hosts.entry((&drive.host, policy.is_legacy.then_some(zone))).or_insert(at);
+        let host = *hosts
+            .entry((&drive.host, policy.is_legacy.then_some(zone)))
+            .or_insert(at);
         let node = *nodes.entry(drive.id.node()).or_insert(at);
-        let file_system = drive.file_system.map_or(at, |id| *file_systems.entry((node, id)).or_insert(at));
+        let file_system = drive
+            .file_system
+            .map_or(at, |id| *file_systems.entry((node, id)).or_insert(at));
         all.push([zone, host, node, file_system]);
     }
     all
@@ -131,7 +135,9 @@ impl Layout {
         drives.sort_unstable_by_key(|drive| drive.id);
         let domains = number_domains(&drives, policy);
         let mut layout = Layout {
-            is_nested: domains.iter().all(|own| own[ZONE] == domains[usize::from(own[HOST])][ZONE]),
+            is_nested: domains
+                .iter()
+                .all(|own| own[ZONE] == domains[usize::from(own[HOST])][ZONE]),
             drives,
             domains,
             nodes: 0,
@@ -159,15 +165,25 @@ impl Layout {
             Some(level) => self.count_domains(level),
             None => self.drives.iter().filter(|drive| stays(drive)).count(),
         });
-        let Policy { pinned, kept, is_legacy, .. } = self.policy;
+        let Policy {
+            pinned,
+            kept,
+            is_legacy,
+            ..
+        } = self.policy;
         if is_legacy {
-            self.profile = pinned.filter(|pinned| self.allows(*pinned)).unwrap_or(basic);
+            self.profile = pinned
+                .filter(|pinned| self.allows(*pinned))
+                .unwrap_or(basic);
             self.required_parity = self.profile.m;
         } else if let Some(narrowed) = pinned.and_then(|pinned| self.narrow(pinned, stays)) {
             self.profile = narrowed;
             // A narrowed profile can take much more space than the operator has chosen.
-            self.required_parity =
-                if pinned == Some(narrowed) { narrowed.m } else { narrowed.m.min(basic.m.max(1)) };
+            self.required_parity = if pinned == Some(narrowed) {
+                narrowed.m
+            } else {
+                narrowed.m.min(basic.m.max(1))
+            };
         } else {
             let kept = kept.and_then(|kept| self.narrow(kept, stays));
             self.profile = kept.unwrap_or_else(|| self.widen(basic));
@@ -178,19 +194,33 @@ impl Layout {
     /// Returns the profile with two parity shards that takes the same space as `basic`, if the drives can hold it and it
     /// tolerates no fewer failures of any kind; otherwise `basic`.
     fn widen(&self, basic: Profile) -> Profile {
-        let wide = Profile { k: 2 * basic.k, m: 2 };
+        let wide = Profile {
+            k: 2 * basic.k,
+            m: 2,
+        };
         if basic.m != 1 || !self.has_several_nodes() || !self.fits(wide, stays) {
             return basic;
         }
-        if self.compare(wide, basic).contains(&Ordering::Less) { basic } else { wide }
+        if self.compare(wide, basic).contains(&Ordering::Less) {
+            basic
+        } else {
+            wide
+        }
     }
 
     /// Returns `wanted`, or the profile closest to it that the `usable` drives can hold. That has fewer data shards, and less
     /// parity only if even one data shard does not fit. `None` if it would lose all parity, or has none despite several nodes.
-    pub fn narrow(&self, wanted: Profile, usable: impl Fn(&LayoutDrive) -> bool) -> Option<Profile> {
+    pub fn narrow(
+        &self,
+        wanted: Profile,
+        usable: impl Fn(&LayoutDrive) -> bool,
+    ) -> Option<Profile> {
         let least = u8::from(wanted.m > 0 || self.has_several_nodes());
         (least..=wanted.m).rev().find_map(|m| {
-            let k = self.room(m, &usable).saturating_sub(m.into()).min(wanted.k.into());
+            let k = self
+                .room(m, &usable)
+                .saturating_sub(m.into())
+                .min(wanted.k.into());
             (k > 0).then_some(Profile { k: k as u8, m })
         })
     }
@@ -199,7 +229,9 @@ impl Layout {
     /// tolerance that they would otherwise lose. Two zones or hosts do not count: the cluster cannot do without either, since one
     /// of them holds its quorum.
     pub fn must_keep(&self, earlier: Profile, before: &Layout) -> bool {
-        let Some(kept) = self.narrow(earlier, stays) else { return false };
+        let Some(kept) = self.narrow(earlier, stays) else {
+            return false;
+        };
         let had = before.best_tolerance(before.profile);
         let with_kept = self.best_tolerance(kept);
         let with_default = self.best_tolerance(self.profile);
@@ -208,14 +240,22 @@ impl Layout {
                 && with_default[level] < had[level].min(with_kept[level])
         };
         // The parity of directories on one file system has tolerated the loss of no disk.
-        let loses_parity = before.vital_level.is_some() && self.profile.m < before.profile.m.min(kept.m);
+        let loses_parity =
+            before.vital_level.is_some() && self.profile.m < before.profile.m.min(kept.m);
         loses_parity || (0..LEVELS).any(is_lost)
     }
 
     /// Counts the domains of a level that have a drive which stays.
     fn count_domains(&self, level: usize) -> usize {
-        let staying = self.drives.iter().zip(&self.domains).filter(|(drive, _)| stays(drive));
-        staying.map(|(_, domains)| domains[level]).collect::<BTreeSet<_>>().len()
+        let staying = self
+            .drives
+            .iter()
+            .zip(&self.domains)
+            .filter(|(drive, _)| stays(drive));
+        staying
+            .map(|(_, domains)| domains[level])
+            .collect::<BTreeSet<_>>()
+            .len()
     }
 
     /// The drives, ordered by id.
@@ -271,7 +311,9 @@ impl Layout {
 
     /// Whether an operator may pin this profile: the drives that stay can hold it, and with several nodes it has parity.
     pub fn allows(&self, profile: Profile) -> bool {
-        profile.is_supported() && (profile.m > 0 || !self.has_several_nodes()) && self.fits(profile, stays)
+        profile.is_supported()
+            && (profile.m > 0 || !self.has_several_nodes())
+            && self.fits(profile, stays)
     }
 
     /// Whether the `usable` drives can hold all shards of a profile.
@@ -286,7 +328,10 @@ impl Layout {
         for (drive, domains) in self.drives.iter().zip(&self.domains) {
             counts[usize::from(domains[level])] += u16::from(usable(drive));
         }
-        counts.iter().map(|count| usize::from(*count).min(shards)).sum()
+        counts
+            .iter()
+            .map(|count| usize::from(*count).min(shards))
+            .sum()
     }
 
     /// Whether the shards of one placement tolerate all failures that those of another do. Drives that are not in the layout do not
@@ -319,7 +364,8 @@ impl Layout {
     /// Whether blobs of this profile would tolerate fewer failures of some kind with the profile `wanted`.
     pub fn is_safer(&self, profile: Profile, wanted: Profile) -> bool {
         profile.m > wanted.m
-            || (self.fits(profile, stays) && self.compare(wanted, profile).contains(&Ordering::Less))
+            || (self.fits(profile, stays)
+                && self.compare(wanted, profile).contains(&Ordering::Less))
     }
 
     /// Compares the failures of zones, hosts and nodes that two profiles tolerate.
@@ -332,7 +378,9 @@ impl Layout {
     /// Returns the failures that a profile tolerates on the drives that stay.
     fn best_tolerance(&self, profile: Profile) -> Tolerated {
         let mut known = self.tolerances.borrow_mut();
-        *known.entry(profile).or_insert_with(|| self.search(profile, |at| stays(&self.drives[at])).0)
+        *known
+            .entry(profile)
+            .or_insert_with(|| self.search(profile, |at| stays(&self.drives[at])).0)
     }
 
     fn search(&self, profile: Profile, usable: impl Fn(usize) -> bool) -> (Tolerated, Thresholds) {
@@ -343,8 +391,14 @@ impl Layout {
     /// Returns the limit for the shards of a blob with this much parity.
     fn limit(&self, parity: u8) -> Limit {
         match self.vital_level {
-            Some(level) if level == NODE || parity > 0 => Limit { level, shards: parity.max(1).into() },
-            _ => Limit { level: NODE, shards: usize::MAX },
+            Some(level) if level == NODE || parity > 0 => Limit {
+                level,
+                shards: parity.max(1).into(),
+            },
+            _ => Limit {
+                level: NODE,
+                shards: usize::MAX,
+            },
         }
     }
 
@@ -375,13 +429,28 @@ impl Layout {
     }
 
     /// Chooses drives for the shards of a profile, in shard order, among the `usable` positions; fewer if they do not fit.
-    pub fn choose(&self, partition: Partition, profile: Profile, usable: impl Fn(usize) -> bool) -> DriveIds {
+    pub fn choose(
+        &self,
+        partition: Partition,
+        profile: Profile,
+        usable: impl Fn(usize) -> bool,
+    ) -> DriveIds {
         let usable: Usable = (0..self.drives.len()).map(usable).collect();
         let rule = self.rule(profile);
-        let is_usual = self.policy.is_legacy || (0..usable.len()).all(|at| usable[at] == self.is_active(at));
-        let thresholds = if is_usual { rule.thresholds } else { self.thresholds_among(profile, &usable) };
+        let is_usual =
+            self.policy.is_legacy || (0..usable.len()).all(|at| usable[at] == self.is_active(at));
+        let thresholds = if is_usual {
+            rule.thresholds
+        } else {
+            self.thresholds_among(profile, &usable)
+        };
         let spread = self.spread(profile, thresholds);
-        let candidates = rule.orders.of(partition).iter().map(|at| usize::from(*at)).filter(|at| usable[*at]);
+        let candidates = rule
+            .orders
+            .of(partition)
+            .iter()
+            .map(|at| usize::from(*at))
+            .filter(|at| usable[*at]);
         let mut chosen = spread.choose(candidates.clone(), profile.shards());
         if !self.is_nested {
             spread.improve(candidates, &mut chosen);
@@ -398,8 +467,9 @@ impl Layout {
         writable: impl Fn(DriveId) -> bool,
     ) -> Option<DriveId> {
         let others: Positions = others.iter().filter_map(|id| self.position(*id)).collect();
-        let at =
-            self.best(partition, profile, &others, |at| self.is_active(at) && writable(self.drives[at].id))?;
+        let at = self.best(partition, profile, &others, |at| {
+            self.is_active(at) && writable(self.drives[at].id)
+        })?;
         Some(self.drives[at].id)
     }
 
@@ -412,22 +482,36 @@ impl Layout {
         usable: impl Fn(usize) -> bool,
     ) -> Option<usize> {
         let rule = self.rule(profile);
-        let candidates = rule.orders.of(partition).iter().map(|at| usize::from(*at)).filter(|at| usable(*at));
-        self.spread(profile, rule.thresholds).best(candidates, others)
+        let candidates = rule
+            .orders
+            .of(partition)
+            .iter()
+            .map(|at| usize::from(*at))
+            .filter(|at| usable(*at));
+        self.spread(profile, rule.thresholds)
+            .best(candidates, others)
     }
 
     /// Returns the cost of a shard on the drive at a position, given the positions of the `others`.
     pub(super) fn crowding(&self, profile: Profile, at: usize, others: &[usize]) -> Crowding {
-        self.spread(profile, self.rule(profile).thresholds).crowding(at, others)
+        self.spread(profile, self.rule(profile).thresholds)
+            .crowding(at, others)
     }
 
     fn spread(&self, profile: Profile, thresholds: Thresholds) -> Spread<'_> {
-        Spread { domains: &self.domains, limit: self.limit(profile.m), thresholds }
+        Spread {
+            domains: &self.domains,
+            limit: self.limit(profile.m),
+            thresholds,
+        }
     }
 
     fn thresholds_among(&self, profile: Profile, usable: &Usable) -> Thresholds {
         let mut known = self.other_thresholds.borrow_mut();
-        if let Some((.., thresholds)) = known.iter().find(|(of, set, _)| *of == profile && set == usable) {
+        if let Some((.., thresholds)) = known
+            .iter()
+            .find(|(of, set, _)| *of == profile && set == usable)
+        {
             return *thresholds;
         }
         let (_, thresholds) = self.search(profile, |at| usable[at]);
@@ -446,24 +530,37 @@ impl Layout {
             let (_, thresholds) = self.search(profile, |at| self.is_active(at));
             (thresholds, self.weights(profile, thresholds))
         };
-        let orders = Orders::new(self.drives.iter().map(|drive| drive.id).zip(weights).collect());
-        self.rules.borrow_mut().insert(profile, Rule { thresholds, orders });
+        let orders = Orders::new(
+            self.drives
+                .iter()
+                .map(|drive| drive.id)
+                .zip(weights)
+                .collect(),
+        );
+        self.rules
+            .borrow_mut()
+            .insert(profile, Rule { thresholds, orders });
         Ref::map(self.rules.borrow(), |rules| &rules[&profile])
     }
 
     /// Returns the weights with which each active drive gets its share of the shards of a profile.
     fn weights(&self, profile: Profile, thresholds: Thresholds) -> Vec<u64> {
         let unit_level = (0..LEVELS).find(|level| thresholds[*level] == Some(1));
-        let group_level = (0..unit_level.unwrap_or(LEVELS)).find(|level| thresholds[*level].is_some());
+        let group_level =
+            (0..unit_level.unwrap_or(LEVELS)).find(|level| thresholds[*level].is_some());
         let candidate = |position: usize| Candidate {
             position,
             weight: self.drives[position].weight.max(1),
             unit: unit_level.map_or(position as u16, |level| self.domains[position][level]),
             group: group_level.map_or(0, |level| self.domains[position][level]),
         };
-        let active: Vec<Candidate> =
-            (0..self.drives.len()).filter(|at| self.is_active(*at)).map(candidate).collect();
-        let group_limit = group_level.and_then(|level| thresholds[level]).map_or(usize::MAX, usize::from);
+        let active: Vec<Candidate> = (0..self.drives.len())
+            .filter(|at| self.is_active(*at))
+            .map(candidate)
+            .collect();
+        let group_limit = group_level
+            .and_then(|level| thresholds[level])
+            .map_or(usize::MAX, usize::from);
         let mut weights = vec![1; self.drives.len()];
         for (position, weight) in correct_weights(&active, profile.shards(), group_limit) {
             weights[position] = weight;
@@ -476,7 +573,13 @@ impl Layout {
     fn legacy_weights(&self) -> Vec<u64> {
         let shards = self.profile.shards();
         for level in ZONE..=FILE_SYSTEM {
-            let domain = |at: usize| if level == FILE_SYSTEM { at as u16 } else { self.domains[at][level] };
+            let domain = |at: usize| {
+                if level == FILE_SYSTEM {
+                    at as u16
+                } else {
+                    self.domains[at][level]
+                }
+            };
             let mut sums: BTreeMap<u16, u128> = BTreeMap::new();
             for at in (0..self.drives.len()).filter(|at| self.is_active(*at)) {
                 *sums.entry(domain(at)).or_default() += u128::from(self.drives[at].weight.max(1));
@@ -484,7 +587,8 @@ impl Layout {
             if (2..sums.len()).contains(&shards) {
                 let total = sums.values().sum();
                 let corrected = |(at, drive): (usize, &LayoutDrive)| {
-                    sums.get(&domain(at)).map_or(1, |sum| legacy_weight(drive.weight, *sum, total, shards))
+                    sums.get(&domain(at))
+                        .map_or(1, |sum| legacy_weight(drive.weight, *sum, total, shards))
                 };
                 return self.drives.iter().enumerate().map(corrected).collect();
             }

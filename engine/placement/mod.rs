@@ -132,7 +132,10 @@ impl Profile {
 
     /// Whether an operator can choose this profile. Without parity there is only one shard.
     pub const fn is_supported(self) -> bool {
-        self.k > 0 && self.k <= Profile::MAX.k && self.m <= Profile::MAX.m && (self.m > 0 || self.k == 1)
+        self.k > 0
+            && self.k <= Profile::MAX.k
+            && self.m <= Profile::MAX.m
+            && (self.m > 0 || self.k == 1)
     }
 
     /// The basic profile for this many nodes, or for a single node with this many drives (0 counts as 1). The default may be
@@ -159,7 +162,11 @@ impl Profile {
 
     /// The profile of a blob of `size` bytes.
     pub const fn for_size(self, size: u64) -> Profile {
-        if size <= SMALL_BLOB_BYTES as u64 { self.for_small() } else { self }
+        if size <= SMALL_BLOB_BYTES as u64 {
+            self.for_small()
+        } else {
+            self
+        }
     }
 
     /// Number of shards.
@@ -190,14 +197,26 @@ mod tests {
         for index in 0..409_600u32 {
             counts[usize::from(partition_of_key("b", format!("dir/{index:08}").as_bytes()))] += 1;
         }
-        assert!(counts.iter().all(|count| (40..180).contains(count)), "{:?}", counts.iter().max());
+        assert!(
+            counts.iter().all(|count| (40..180).contains(count)),
+            "{:?}",
+            counts.iter().max()
+        );
         let on_core_0 = counts.iter().step_by(3).sum::<u32>();
         assert!((130_000..143_000).contains(&on_core_0));
     }
 
     #[test]
     fn profiles_follow_the_number_of_nodes() {
-        let table = [(1, 1, 0), (2, 1, 1), (3, 2, 1), (4, 2, 1), (5, 3, 2), (6, 4, 2), (100, 4, 2)];
+        let table = [
+            (1, 1, 0),
+            (2, 1, 1),
+            (3, 2, 1),
+            (4, 2, 1),
+            (5, 3, 2),
+            (6, 4, 2),
+            (100, 4, 2),
+        ];
         for (nodes, k, m) in table {
             assert_eq!(Profile::for_nodes(nodes), Profile { k, m });
             assert_eq!(Profile::for_nodes(nodes).for_small(), Profile { k: 1, m });

@@ -37,7 +37,10 @@ pub enum Condition {
 impl Condition {
     /// Whether the drive's shards count as available.
     pub fn is_available(self) -> bool {
-        !matches!(self, Condition::Down | Condition::Faulty | Condition::Skipped)
+        !matches!(
+            self,
+            Condition::Down | Condition::Faulty | Condition::Skipped
+        )
     }
 }
 
@@ -77,8 +80,13 @@ pub enum Reason {
 
 impl Reason {
     /// All reasons, in order.
-    pub const ALL: [Reason; 5] =
-        [Reason::Repair, Reason::Drain, Reason::Spread, Reason::Optimize, Reason::Rebalance];
+    pub const ALL: [Reason; 5] = [
+        Reason::Repair,
+        Reason::Drain,
+        Reason::Spread,
+        Reason::Optimize,
+        Reason::Rebalance,
+    ];
 
     /// The name in `status`, in metrics and in the log.
     pub fn name(self) -> &'static str {
@@ -148,8 +156,13 @@ impl Step {
 impl Topology {
     /// The topology in which every drive works, except those that are out.
     pub fn healthy(layout: Rc<Layout>) -> Topology {
-        let condition =
-            |drive: &LayoutDrive| if drive.role == Role::Out { Condition::Down } else { Condition::Up };
+        let condition = |drive: &LayoutDrive| {
+            if drive.role == Role::Out {
+                Condition::Down
+            } else {
+                Condition::Up
+            }
+        };
         Topology {
             conditions: layout.drives().iter().map(condition).collect(),
             layout,
@@ -159,7 +172,9 @@ impl Topology {
 
     /// The condition of a drive; [`Condition::Down`] if it is not in the layout.
     pub fn condition(&self, drive: DriveId) -> Condition {
-        self.layout.position(drive).map_or(Condition::Down, |at| self.conditions[at])
+        self.layout
+            .position(drive)
+            .map_or(Condition::Down, |at| self.conditions[at])
     }
 
     /// Whether a drive's shards count as available.
@@ -174,28 +189,51 @@ impl Topology {
 
     /// Whether a group has a shard on a drive that is down, which another drive can take once that is marked out.
     pub fn is_rebuilt_when_out(&self, group: &Group) -> bool {
-        let planner = Planner { topology: self, layout: &self.layout, group };
-        let available = group.drives.iter().filter(|drive| self.is_available(**drive));
-        let others: Positions = available.filter_map(|drive| self.layout.position(*drive)).collect();
+        let planner = Planner {
+            topology: self,
+            layout: &self.layout,
+            group,
+        };
+        let available = group
+            .drives
+            .iter()
+            .filter(|drive| self.is_available(**drive));
+        let others: Positions = available
+            .filter_map(|drive| self.layout.position(*drive))
+            .collect();
         let is_awaited = |(shard, drive): (usize, &DriveId)| {
             planner.role(shard) == Some(Role::Active) && !self.is_available(*drive)
         };
         group.drives.iter().enumerate().any(is_awaited)
             && self
                 .layout
-                .best(group.partition, group.profile, &others, |at| planner.accepts_repairs(at))
+                .best(group.partition, group.profile, &others, |at| {
+                    planner.accepts_repairs(at)
+                })
                 .is_some()
     }
 
     /// Returns the next step for a group; `None` if it needs nothing, or nothing can be done now.
     pub fn plan(&self, group: &Group) -> Option<Step> {
-        let planner = Planner { topology: self, layout: &self.layout, group };
+        let planner = Planner {
+            topology: self,
+            layout: &self.layout,
+            group,
+        };
         let margin = group.margin(|drive| self.is_available(drive));
         let (reason, action) = planner.next()?;
         // A draining drive that is down has left its blobs degraded.
         let is_degraded = margin < group.profile.m.into();
-        let reason = if reason == Reason::Drain && is_degraded { Reason::Repair } else { reason };
-        Some(Step { reason, margin, action })
+        let reason = if reason == Reason::Drain && is_degraded {
+            Reason::Repair
+        } else {
+            reason
+        };
+        Some(Step {
+            reason,
+            margin,
+            action,
+        })
     }
 }
 
@@ -223,19 +261,27 @@ impl Planner<'_> {
     fn next(&self) -> Option<(Reason, Action)> {
         let reencode = reencode_reason(self.layout, self.group)
             .and_then(|reason| Some((reason, self.reencode(reason)?)));
-        if reencode.as_ref().is_some_and(|(reason, _)| *reason != Reason::Optimize) {
+        if reencode
+            .as_ref()
+            .is_some_and(|(reason, _)| *reason != Reason::Optimize)
+        {
             return reencode;
         }
         let shards = || 0..self.group.drives.len();
         let is_lost = |shard: &usize| {
             self.group.is_damaged(*shard) || self.role(*shard).is_none_or(|role| role == Role::Out)
         };
-        if let Some(action) = shards().filter(is_lost).find_map(|shard| self.relocate(shard)) {
+        if let Some(action) = shards()
+            .filter(is_lost)
+            .find_map(|shard| self.relocate(shard))
+        {
             return Some((Reason::Repair, action));
         }
-        let mut draining =
-            shards().filter(|shard| self.role(*shard) == Some(Role::Draining) || self.is_rotting(*shard));
-        let drain = draining.find_map(|shard| self.relocate(shard)).map(|action| (Reason::Drain, action));
+        let mut draining = shards()
+            .filter(|shard| self.role(*shard) == Some(Role::Draining) || self.is_rotting(*shard));
+        let drain = draining
+            .find_map(|shard| self.relocate(shard))
+            .map(|action| (Reason::Drain, action));
         // The optional steps wait until the group is whole, so that they never compete with its repair.
         if drain.is_some() || !self.is_whole() {
             return drain;
@@ -246,12 +292,16 @@ impl Planner<'_> {
     }
 
     fn role(&self, shard: usize) -> Option<Role> {
-        self.layout.drive(self.group.drives[shard]).map(|drive| drive.role)
+        self.layout
+            .drive(self.group.drives[shard])
+            .map(|drive| drive.role)
     }
 
     /// Whether a shard is intact and may remain on its drive.
     fn stays(&self, shard: usize) -> bool {
-        !self.group.is_damaged(shard) && self.role(shard) == Some(Role::Active) && !self.is_rotting(shard)
+        !self.group.is_damaged(shard)
+            && self.role(shard) == Some(Role::Active)
+            && !self.is_rotting(shard)
     }
 
     fn is_rotting(&self, shard: usize) -> bool {
@@ -264,31 +314,48 @@ impl Planner<'_> {
     }
 
     fn accepts_shards(&self, at: usize) -> bool {
-        self.topology.conditions[at] == Condition::Up && self.layout.drives()[at].role == Role::Active
+        self.topology.conditions[at] == Condition::Up
+            && self.layout.drives()[at].role == Role::Active
     }
 
     /// Whether a drive takes the shards of repairs and drains, which may use the room that clients leave.
     fn accepts_repairs(&self, at: usize) -> bool {
-        matches!(self.topology.conditions[at], Condition::Up | Condition::AlmostFull)
-            && self.layout.drives()[at].role == Role::Active
+        matches!(
+            self.topology.conditions[at],
+            Condition::Up | Condition::AlmostFull
+        ) && self.layout.drives()[at].role == Role::Active
     }
 
     /// The positions of the other shards, except those that will be rebuilt elsewhere because their drives are out.
     fn others(&self, shard: usize) -> Positions {
         let others = (0..self.group.drives.len())
             .filter(|other| *other != shard && self.role(*other) != Some(Role::Out));
-        others.filter_map(|other| self.layout.position(self.group.drives[other])).collect()
+        others
+            .filter_map(|other| self.layout.position(self.group.drives[other]))
+            .collect()
     }
 
     fn reencode(&self, reason: Reason) -> Option<Action> {
-        let sources = (0..self.group.drives.len()).filter(|shard| self.is_source(*shard)).count();
+        let sources = (0..self.group.drives.len())
+            .filter(|shard| self.is_source(*shard))
+            .count();
         // A damaged shard helps only where the others have good blocks, so it needs at least one spare.
         let needed = usize::from(self.group.profile.k)
-            + usize::from(self.group.margin(|drive| self.topology.condition(drive) != Condition::Down) < 0);
+            + usize::from(
+                self.group
+                    .margin(|drive| self.topology.condition(drive) != Condition::Down)
+                    < 0,
+            );
         let profile = self.group.wanted(self.layout.profile());
         // A blob that was written round a full drive must not follow it there.
         let is_urgent = reason != Reason::Optimize && !self.group.is_provisional;
-        let accepts = |at| if is_urgent { self.accepts_repairs(at) } else { self.accepts_shards(at) };
+        let accepts = |at| {
+            if is_urgent {
+                self.accepts_repairs(at)
+            } else {
+                self.accepts_shards(at)
+            }
+        };
         let to = self.layout.choose(self.group.partition, profile, accepts);
         let is_possible = sources >= needed && to.len() == profile.shards();
         if !is_possible {
@@ -297,7 +364,9 @@ impl Planner<'_> {
         let action = Action::Reencode { profile, to };
         if (0..self.group.drives.len()).all(|shard| self.is_sound(shard))
             && !self.are_all_drives_usable()
-            && self.ideal_reencoding().is_some_and(|ideal| self.should_wait_for(&ideal, &action))
+            && self
+                .ideal_reencoding()
+                .is_some_and(|ideal| self.should_wait_for(&ideal, &action))
         {
             return None;
         }
@@ -307,21 +376,29 @@ impl Planner<'_> {
     /// Returns how the group would be re-encoded if all active drives worked and had room.
     fn ideal_reencoding(&self) -> Option<Action> {
         let profile = self.group.wanted(self.layout.profile());
-        let to = self.layout.choose(self.group.partition, profile, |at| self.is_active(at));
+        let to = self
+            .layout
+            .choose(self.group.partition, profile, |at| self.is_active(at));
         (to.len() == profile.shards()).then_some(Action::Reencode { profile, to })
     }
 
     /// Returns how a shard would leave its drive if all active drives worked and had room.
     fn ideal_relocation(&self, shard: usize) -> Option<Action> {
-        let must_reencode =
-            reencode_reason(self.layout, self.group).is_some_and(|reason| reason != Reason::Optimize);
+        let must_reencode = reencode_reason(self.layout, self.group)
+            .is_some_and(|reason| reason != Reason::Optimize);
         if must_reencode && let Some(action) = self.ideal_reencoding() {
             return Some(action);
         }
         let others = self.others(shard);
-        let at =
-            self.layout.best(self.group.partition, self.group.profile, &others, |at| self.is_active(at))?;
-        Some(Action::Move { shard, to: self.layout.drives()[at].id })
+        let at = self
+            .layout
+            .best(self.group.partition, self.group.profile, &others, |at| {
+                self.is_active(at)
+            })?;
+        Some(Action::Move {
+            shard,
+            to: self.layout.drives()[at].id,
+        })
     }
 
     /// Whether an `action` had better wait until drives that are full or down allow the `ideal` one: it would lower the group's
@@ -333,8 +410,12 @@ impl Planner<'_> {
         }
         let (profile, drives) = action.outcome(self.group);
         let (ideal_profile, ideal_drives) = ideal.outcome(self.group);
-        !self.layout.is_as_safe((profile, &drives), (self.group.profile, &self.group.drives))
-            && !self.layout.is_as_safe((profile, &drives), (ideal_profile, &ideal_drives))
+        !self
+            .layout
+            .is_as_safe((profile, &drives), (self.group.profile, &self.group.drives))
+            && !self
+                .layout
+                .is_as_safe((profile, &drives), (ideal_profile, &ideal_drives))
     }
 
     /// Whether a shard counts for the group's fault tolerance, even if its drive is draining.
@@ -362,28 +443,46 @@ impl Planner<'_> {
 
     /// Moves a shard to the drive that spreads it best, if the shard can be copied or rebuilt.
     fn relocate(&self, shard: usize) -> Option<Action> {
-        let Group { partition, profile, drives, .. } = self.group;
+        let Group {
+            partition,
+            profile,
+            drives,
+            ..
+        } = self.group;
         let can_copy = self.is_source(shard) && !self.group.is_damaged(shard);
         let sources = (0..drives.len()).filter(|other| *other != shard && self.is_source(*other));
         if !can_copy && sources.count() < profile.k.into() {
             return None;
         }
-        let best = self.layout.best(*partition, *profile, &self.others(shard), |at| self.accepts_repairs(at));
+        let best = self
+            .layout
+            .best(*partition, *profile, &self.others(shard), |at| {
+                self.accepts_repairs(at)
+            });
         if let Some(at) = best {
-            let action = Action::Move { shard, to: self.layout.drives()[at].id };
+            let action = Action::Move {
+                shard,
+                to: self.layout.drives()[at].id,
+            };
             // A missing shard is better rebuilt anywhere, but a drain has promised the operator a tolerance.
             if self.is_sound(shard)
                 && !self.are_all_drives_usable()
-                && self.ideal_relocation(shard).is_some_and(|ideal| self.should_wait_for(&ideal, &action))
+                && self
+                    .ideal_relocation(shard)
+                    .is_some_and(|ideal| self.should_wait_for(&ideal, &action))
             {
                 return None;
             }
             return Some(action);
         }
         // A shard that may rot again is better than none.
-        let is_last_resort =
-            self.group.is_damaged(shard) && self.is_rotting(shard) && self.role(shard) == Some(Role::Active);
-        is_last_resort.then(|| Action::Move { shard, to: drives[shard] })
+        let is_last_resort = self.group.is_damaged(shard)
+            && self.is_rotting(shard)
+            && self.role(shard) == Some(Role::Active);
+        is_last_resort.then(|| Action::Move {
+            shard,
+            to: drives[shard],
+        })
     }
 
     /// Whether a whole group tolerates fewer failures, wider domains first, if a shard moves between two positions.
@@ -403,30 +502,53 @@ impl Planner<'_> {
 
     /// Moves a shard out of a failure domain that has more shards than necessary.
     fn spread(&self) -> Option<Action> {
-        let Group { partition, profile, drives, .. } = self.group;
+        let Group {
+            partition,
+            profile,
+            drives,
+            ..
+        } = self.group;
         (0..drives.len()).rev().find_map(|shard| {
             let (from, others) = (self.layout.position(drives[shard])?, self.others(shard));
-            let to = self.layout.best(*partition, *profile, &others, |at| self.accepts_shards(at))?;
-            let is_better =
-                self.layout.crowding(*profile, to, &others) < self.layout.crowding(*profile, from, &others);
+            let to = self
+                .layout
+                .best(*partition, *profile, &others, |at| self.accepts_shards(at))?;
+            let is_better = self.layout.crowding(*profile, to, &others)
+                < self.layout.crowding(*profile, from, &others);
             let is_safe = || !self.weakens(&others, from, to) || self.can_reach_best();
-            (is_better && is_safe()).then(|| Action::Move { shard, to: self.layout.drives()[to].id })
+            (is_better && is_safe()).then(|| Action::Move {
+                shard,
+                to: self.layout.drives()[to].id,
+            })
         })
     }
 
     /// Moves a shard to one of the drives that a new blob would get if all active drives worked.
     fn rebalance(&self) -> Option<Action> {
-        let Group { partition, profile, drives, .. } = self.group;
-        let own = self.layout.choose(*partition, *profile, |at| self.is_active(at));
-        (0..drives.len()).filter(|shard| !own.contains(&drives[*shard])).find_map(|shard| {
-            let (from, others) = (self.layout.position(drives[shard])?, self.others(shard));
-            let is_own = |at: usize| self.accepts_shards(at) && own.contains(&self.layout.drives()[at].id);
-            let to = self.layout.best(*partition, *profile, &others, is_own)?;
-            let is_no_worse =
-                self.layout.crowding(*profile, to, &others) <= self.layout.crowding(*profile, from, &others);
-            (is_no_worse && !self.weakens(&others, from, to))
-                .then(|| Action::Move { shard, to: self.layout.drives()[to].id })
-        })
+        let Group {
+            partition,
+            profile,
+            drives,
+            ..
+        } = self.group;
+        let own = self
+            .layout
+            .choose(*partition, *profile, |at| self.is_active(at));
+        (0..drives.len())
+            .filter(|shard| !own.contains(&drives[*shard]))
+            .find_map(|shard| {
+                let (from, others) = (self.layout.position(drives[shard])?, self.others(shard));
+                let is_own = |at: usize| {
+                    self.accepts_shards(at) && own.contains(&self.layout.drives()[at].id)
+                };
+                let to = self.layout.best(*partition, *profile, &others, is_own)?;
+                let is_no_worse = self.layout.crowding(*profile, to, &others)
+                    <= self.layout.crowding(*profile, from, &others);
+                (is_no_worse && !self.weakens(&others, from, to)).then(|| Action::Move {
+                    shard,
+                    to: self.layout.drives()[to].id,
+                })
+            })
     }
 }
 

@@ -30,12 +30,25 @@ pub enum State {
 
 impl State {
     /// All states, in order.
-    pub const ALL: [State; 6] =
-        [State::Healthy, State::Misplaced, State::Degraded, State::Critical, State::Unavailable, State::Lost];
+    pub const ALL: [State; 6] = [
+        State::Healthy,
+        State::Misplaced,
+        State::Degraded,
+        State::Critical,
+        State::Unavailable,
+        State::Lost,
+    ];
 
     /// The name in `status` and in metrics.
     pub fn name(self) -> &'static str {
-        ["healthy", "misplaced", "degraded", "critical", "unavailable", "lost"][self as usize]
+        [
+            "healthy",
+            "misplaced",
+            "degraded",
+            "critical",
+            "unavailable",
+            "lost",
+        ][self as usize]
     }
 }
 
@@ -101,11 +114,17 @@ impl Redundancy {
         if assessment.has_other_profile {
             self.other_profile += count;
         }
-        let (all, own) = (self.tolerance.get_or_insert(assessment.tolerance), assessment.tolerance);
+        let (all, own) = (
+            self.tolerance.get_or_insert(assessment.tolerance),
+            assessment.tolerance,
+        );
         (all.drives, all.nodes) = (all.drives.min(own.drives), all.nodes.min(own.nodes));
         (all.hosts, all.zones) = (all.hosts.min(own.hosts), all.zones.min(own.zones));
         for drive in group.drives.iter().filter(|drive| **drive != DriveId::NONE) {
-            *self.drives.entry(*drive).or_default() += BlobCount { bytes: group.shard_bytes(count), ..count };
+            *self.drives.entry(*drive).or_default() += BlobCount {
+                bytes: group.shard_bytes(count),
+                ..count
+            };
         }
     }
 
@@ -119,14 +138,23 @@ impl Topology {
     /// Assesses a group. `healthy` is [`Topology::healthy`] of the same layout.
     pub fn assess(&self, healthy: &Topology, group: &Group) -> Assessment {
         let is_misplaced = || {
-            let is_draining =
-                |drive: &DriveId| self.layout.drive(*drive).is_some_and(|drive| drive.role != Role::Active);
+            let is_draining = |drive: &DriveId| {
+                self.layout
+                    .drive(*drive)
+                    .is_some_and(|drive| drive.role != Role::Active)
+            };
             group.drives.iter().any(is_draining)
-                || healthy.plan(group).is_some_and(|step| step.reason <= Reason::Spread)
+                || healthy
+                    .plan(group)
+                    .is_some_and(|step| step.reason <= Reason::Spread)
         };
-        let state = self
-            .availability(group)
-            .unwrap_or_else(|| if is_misplaced() { State::Misplaced } else { State::Healthy });
+        let state = self.availability(group).unwrap_or_else(|| {
+            if is_misplaced() {
+                State::Misplaced
+            } else {
+                State::Healthy
+            }
+        });
         let work = self.plan(group).map(|step| step.reason);
         Assessment {
             state,
@@ -147,7 +175,11 @@ impl Topology {
         } else if margin < group.profile.m.into()
             || reencode_reason(&self.layout, group) == Some(Reason::Repair)
         {
-            Some(if margin == 0 { State::Critical } else { State::Degraded })
+            Some(if margin == 0 {
+                State::Critical
+            } else {
+                State::Degraded
+            })
         } else {
             None
         }
@@ -161,7 +193,12 @@ impl Topology {
             .collect();
         let margin = domains.len().saturating_sub(group.profile.k.into());
         let [zones, hosts, nodes, drives] = tolerated(&domains, margin).map(u32::from);
-        Tolerance { drives, nodes, hosts, zones }
+        Tolerance {
+            drives,
+            nodes,
+            hosts,
+            zones,
+        }
     }
 }
 

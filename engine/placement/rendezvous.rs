@@ -33,7 +33,10 @@ pub(super) struct Orders {
 
 impl Orders {
     pub(super) fn new(drives: Vec<(DriveId, u64)>) -> Orders {
-        Orders { drives, by_partition: vec![OnceCell::new(); PARTITIONS.into()].into() }
+        Orders {
+            drives,
+            by_partition: vec![OnceCell::new(); PARTITIONS.into()].into(),
+        }
     }
 
     /// Returns the positions of the drives, nearest first.
@@ -41,7 +44,11 @@ impl Orders {
         self.by_partition[usize::from(partition % PARTITIONS)].get_or_init(|| {
             let mut order = Vec::with_capacity(self.drives.len());
             for (at, (id, weight)) in (0..).zip(&self.drives) {
-                order.push((u128::from(distance(partition, *id)), u128::from(*weight).max(1), at));
+                order.push((
+                    u128::from(distance(partition, *id)),
+                    u128::from(*weight).max(1),
+                    at,
+                ));
             }
             // By distance divided by weight. The sort is stable, so equal drives stay ordered by id.
             order.sort_by(|(a_distance, a_weight, _), (b_distance, b_weight, _)| {
@@ -74,36 +81,59 @@ pub(super) fn correct_weights(
 ) -> Vec<(usize, u64)> {
     let mut groups: BTreeMap<u16, BTreeMap<u16, f64>> = BTreeMap::new();
     for candidate in candidates {
-        *groups.entry(candidate.group).or_default().entry(candidate.unit).or_default() +=
-            candidate.weight as f64;
+        *groups
+            .entry(candidate.group)
+            .or_default()
+            .entry(candidate.unit)
+            .or_default() += candidate.weight as f64;
     }
     let capacity = |units: &BTreeMap<u16, f64>| units.len().min(group_limit) as f64;
     let weight_of = |units: &BTreeMap<u16, f64>| units.values().sum::<f64>();
-    let share = |units: &BTreeMap<u16, f64>, scale: f64| capacity(units).min(scale * weight_of(units));
-    let share_scale = solve(shards as f64, |scale| groups.values().map(|units| share(units, scale)).sum());
+    let share =
+        |units: &BTreeMap<u16, f64>, scale: f64| capacity(units).min(scale * weight_of(units));
+    let share_scale = solve(shards as f64, |scale| {
+        groups.values().map(|units| share(units, scale)).sum()
+    });
     // If every group is used to its limit, or there is only one, a unit competes only within its group.
-    let is_independent = groups.len() == 1 || groups.values().map(capacity).sum::<f64>() <= shards as f64;
+    let is_independent =
+        groups.len() == 1 || groups.values().map(capacity).sum::<f64>() <= shards as f64;
     let mut scales = BTreeMap::new();
     for (group, units) in &groups {
-        let limit = if is_independent { units.len() } else { group_limit };
+        let limit = if is_independent {
+            units.len()
+        } else {
+            group_limit
+        };
         let wanted = share(units, share_scale).min(capacity(units) * PROBABILITY_MAX);
         let is_plain = shards == 1 || (is_independent && capacity(units) == 1.0);
         // For small probabilities, the correction leaves the ratios of the weights as they are.
         let wanted = if is_plain { wanted / 1024.0 } else { wanted };
-        scales.insert(*group, solve(wanted, |scale| expected_shards(units.values(), scale, limit)));
+        scales.insert(
+            *group,
+            solve(wanted, |scale| {
+                expected_shards(units.values(), scale, limit)
+            }),
+        );
     }
     let correct = |candidate: &Candidate| {
         let unit_weight = groups[&candidate.group][&candidate.unit];
         let left_out = 1.0 - (scales[&candidate.group] * unit_weight).min(PROBABILITY_MAX);
         let corrected = (minus_log2((left_out * u64::MAX as f64) as u64) << 16) as f64;
-        (candidate.position, (corrected * candidate.weight as f64 / unit_weight) as u64)
+        (
+            candidate.position,
+            (corrected * candidate.weight as f64 / unit_weight) as u64,
+        )
     };
     candidates.iter().map(correct).collect()
 }
 
 /// Returns the expected number of units that are among the nearest, counting at most `limit`, if each is with the probability
 /// `scale` times its weight.
-fn expected_shards<'a>(weights: impl ExactSizeIterator<Item = &'a f64>, scale: f64, limit: usize) -> f64 {
+fn expected_shards<'a>(
+    weights: impl ExactSizeIterator<Item = &'a f64>,
+    scale: f64,
+    limit: usize,
+) -> f64 {
     let is_limited = limit < weights.len();
     let probabilities = weights.map(|weight| (scale * weight).min(PROBABILITY_MAX));
     if !is_limited {
@@ -114,12 +144,16 @@ fn expected_shards<'a>(weights: impl ExactSizeIterator<Item = &'a f64>, scale: f
     exactly[0] = 1.0;
     for probability in probabilities {
         for count in (1..limit).rev() {
-            exactly[count] = exactly[count] * (1.0 - probability) + exactly[count - 1] * probability;
+            exactly[count] =
+                exactly[count] * (1.0 - probability) + exactly[count - 1] * probability;
         }
         exactly[0] *= 1.0 - probability;
     }
-    let shortfall: f64 =
-        exactly.iter().enumerate().map(|(count, chance)| (limit - count) as f64 * chance).sum();
+    let shortfall: f64 = exactly
+        .iter()
+        .enumerate()
+        .map(|(count, chance)| (limit - count) as f64 * chance)
+        .sum();
     limit as f64 - shortfall
 }
 
@@ -147,7 +181,9 @@ fn solve(wanted: f64, function: impl Fn(f64) -> f64) -> f64 {
 pub(super) fn legacy_weight(weight: u64, domain_weight: u128, total: u128, shards: usize) -> u64 {
     // As a fraction of 2^32. No domain can get more than one shard of every blob.
     let share = ((domain_weight * shards as u128) << 32) / total;
-    let left_out = (1u128 << 32).saturating_sub(share).clamp(1 << 24, (1 << 32) - 1);
+    let left_out = (1u128 << 32)
+        .saturating_sub(share)
+        .clamp(1 << 24, (1 << 32) - 1);
     let corrected = u128::from(minus_log2((left_out << 32) as u64)) << 16;
     u64::try_from(corrected * u128::from(weight) / domain_weight).unwrap_or(u64::MAX)
 }
@@ -184,7 +220,9 @@ mod tests {
         for (partition, drive) in [(0, 1), (17, 2), (4095, 9), (3, 0x2_0001)] {
             let hash = mix64(mix64(u64::from(drive)) ^ u64::from(partition)) | 1;
             let exact = 64.0 - (hash as f64).log2();
-            let found = distance(partition, DriveId(drive)) as f64 / f64::from(1 << 16) / f64::from(1 << 16);
+            let found = distance(partition, DriveId(drive)) as f64
+                / f64::from(1 << 16)
+                / f64::from(1 << 16);
             assert!((found - exact).abs() < 1e-6, "{found} for {exact}");
         }
     }

@@ -78,7 +78,9 @@ impl Spread<'_> {
             }
         }
         let excess: [u8; LEVELS] = std::array::from_fn(|level| {
-            self.thresholds[level].map_or(0, |threshold| (sharing[level] + 1).saturating_sub(threshold))
+            self.thresholds[level].map_or(0, |threshold| {
+                (sharing[level] + 1).saturating_sub(threshold)
+            })
         });
         Crowding {
             exceeds_limit: usize::from(sharing[self.limit.level]) >= self.limit.shards,
@@ -88,7 +90,11 @@ impl Spread<'_> {
     }
 
     /// Returns the first of the `candidates` that is least crowded, given the positions of the `others`.
-    pub(super) fn best(&self, candidates: impl Iterator<Item = usize>, others: &[usize]) -> Option<usize> {
+    pub(super) fn best(
+        &self,
+        candidates: impl Iterator<Item = usize>,
+        others: &[usize],
+    ) -> Option<usize> {
         let mut best: Option<(Crowding, usize)> = None;
         for at in candidates.filter(|at| !others.contains(at)) {
             let crowding = self.crowding(at, others);
@@ -103,10 +109,16 @@ impl Spread<'_> {
     }
 
     /// Chooses `count` of the `candidates`, preferring earlier ones; fewer if they do not fit.
-    pub(super) fn choose(&self, candidates: impl Iterator<Item = usize> + Clone, count: usize) -> Positions {
+    pub(super) fn choose(
+        &self,
+        candidates: impl Iterator<Item = usize> + Clone,
+        count: usize,
+    ) -> Positions {
         let mut chosen = Positions::new();
         while chosen.len() < count {
-            let Some(next) = self.best(candidates.clone(), &chosen) else { break };
+            let Some(next) = self.best(candidates.clone(), &chosen) else {
+                break;
+            };
             chosen.push(next);
         }
         chosen
@@ -114,7 +126,11 @@ impl Spread<'_> {
 
     /// Moves single shards for as long as that makes them less crowded. After [`Spread::choose`], that is possible only if the
     /// domains do not nest.
-    pub(super) fn improve(&self, candidates: impl Iterator<Item = usize> + Clone, chosen: &mut Positions) {
+    pub(super) fn improve(
+        &self,
+        candidates: impl Iterator<Item = usize> + Clone,
+        chosen: &mut Positions,
+    ) {
         let mut shard = 0;
         while shard < chosen.len() {
             let mut others = chosen.clone();
@@ -131,9 +147,12 @@ impl Spread<'_> {
 
     /// Returns how many domains of a level may certainly fail if a blob is placed on the `usable` drives by this rule.
     fn guaranteed(&self, usable: &[usize], profile: Profile, level: usize) -> u8 {
-        let Some(threshold) = self.thresholds[level] else { return 0 };
+        let Some(threshold) = self.thresholds[level] else {
+            return 0;
+        };
         let chosen = self.choose(usable.iter().copied(), profile.shards());
-        let is_excess = |shard: &usize| self.crowding(chosen[*shard], &chosen[..*shard]).is_crowded[level];
+        let is_excess =
+            |shard: &usize| self.crowding(chosen[*shard], &chosen[..*shard]).is_crowded[level];
         let excess = (0..chosen.len()).filter(is_excess).count() as u8;
         profile.m.saturating_sub(excess) / threshold
     }
@@ -149,7 +168,11 @@ impl Spread<'_> {
             option.thresholds[level] = Some(threshold);
             options.push((option.guaranteed(usable, profile, level), option));
         }
-        let most = options.iter().map(|(tolerated, _)| *tolerated).max().unwrap_or(0);
+        let most = options
+            .iter()
+            .map(|(tolerated, _)| *tolerated)
+            .max()
+            .unwrap_or(0);
         if most == 0 {
             return self.search(usable, profile, level + 1);
         }
@@ -158,10 +181,14 @@ impl Spread<'_> {
             // The highest threshold allows every placement that tolerates one failure.
             options.truncate(1);
         }
-        let results = options.into_iter().map(|(_, option)| option.search(usable, profile, level + 1));
+        let results = options
+            .into_iter()
+            .map(|(_, option)| option.search(usable, profile, level + 1));
         // Of equal results this takes the last, whose thresholds are the highest and leave the most to the weights.
-        let (mut tolerated, thresholds) =
-            results.rev().max_by_key(|(tolerated, _)| *tolerated).unwrap_or_default();
+        let (mut tolerated, thresholds) = results
+            .rev()
+            .max_by_key(|(tolerated, _)| *tolerated)
+            .unwrap_or_default();
         tolerated[level] = most;
         (tolerated, thresholds)
     }
@@ -176,7 +203,9 @@ pub(super) fn tolerated(domains: &[Domains], margin: usize) -> Tolerated {
         // The worst failures hit the domains with the most shards.
         let mut sizes: SmallVec<[usize; 8]> = all.chunk_by(u16::eq).map(<[u16]>::len).collect();
         sizes.sort_unstable_by(|a, b| b.cmp(a));
-        (1..=sizes.len()).take_while(|count| sizes[..*count].iter().sum::<usize>() <= margin).count() as u8
+        (1..=sizes.len())
+            .take_while(|count| sizes[..*count].iter().sum::<usize>() <= margin)
+            .count() as u8
     })
 }
 
@@ -188,5 +217,10 @@ pub(super) fn best_thresholds(
     usable: &[usize],
     profile: Profile,
 ) -> (Tolerated, Thresholds) {
-    Spread { domains, limit, thresholds: [None; LEVELS] }.search(usable, profile, 0)
+    Spread {
+        domains,
+        limit,
+        thresholds: [None; LEVELS],
+    }
+    .search(usable, profile, 0)
 }

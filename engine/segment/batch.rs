@@ -10,7 +10,8 @@ use super::index::IndexSlot;
 use crate::buf::Buf;
 use crate::error::{Error, Result};
 use crate::format::{
-    BlobHeader, ENTRY_BYTES, HEADER_BYTES, RecordHeader, RecordKind, Salt, SegmentEntry, record_bytes,
+    BlobHeader, ENTRY_BYTES, HEADER_BYTES, RecordHeader, RecordKind, Salt, SegmentEntry,
+    record_bytes,
 };
 use crate::hash::crc32c;
 use crate::io;
@@ -31,7 +32,10 @@ pub(super) struct Outcome<T = BatchLocation> {
 
 impl<T> Default for Outcome<T> {
     fn default() -> Outcome<T> {
-        Outcome { result: RefCell::default(), waiters: RefCell::default() }
+        Outcome {
+            result: RefCell::default(),
+            waiters: RefCell::default(),
+        }
     }
 }
 
@@ -67,7 +71,11 @@ pub(super) struct PendingEntry {
 impl PendingEntry {
     /// Creates the entry of a new record, as opposed to a compaction's copy.
     pub(super) fn new(entry: SegmentEntry) -> PendingEntry {
-        PendingEntry { entry, moved: None, frees: Vec::new() }
+        PendingEntry {
+            entry,
+            moved: None,
+            frees: Vec::new(),
+        }
     }
 }
 
@@ -124,7 +132,8 @@ impl Batch {
     fn make_room(&mut self, more: usize) {
         let wanted = self.buf.len() + more;
         if wanted > self.buf.capacity() {
-            let mut larger = Buf::with_capacity(wanted.max(self.buf.capacity() * 2).min(MAX_BATCH_BYTES));
+            let mut larger =
+                Buf::with_capacity(wanted.max(self.buf.capacity() * 2).min(MAX_BATCH_BYTES));
             larger.extend_from_slice(&self.buf);
             self.buf = larger;
         }
@@ -147,7 +156,13 @@ impl Batch {
             batch: 0,
             batch_bytes: 0,
         };
-        header.encode(Salt { segment: 0, generation: 0 }, &mut self.buf[start..]);
+        header.encode(
+            Salt {
+                segment: 0,
+                generation: 0,
+            },
+            &mut self.buf[start..],
+        );
         self.buf.pad_to(crate::format::UNIT_BYTES as usize);
         self.records.push(start as u32);
         start as u64
@@ -196,7 +211,11 @@ impl Queue {
     /// Creates a queue whose batches hold up to `max_batch_bytes`, or more for a single larger record.
     pub(super) fn new(max_batch_bytes: usize) -> Queue {
         let max_batch_bytes = max_batch_bytes.min(MAX_BATCH_BYTES);
-        Queue { batches: RefCell::default(), max_batch_bytes, closed: Cell::new(false) }
+        Queue {
+            batches: RefCell::default(),
+            max_batch_bytes,
+            closed: Cell::new(false),
+        }
     }
 
     /// Number of queued records.
@@ -215,16 +234,22 @@ impl Queue {
             return Err(Error::Closed);
         }
         let mut batches = self.batches.borrow_mut();
-        let fits =
-            batches.back().is_some_and(|batch| batch.buf.len() + record.bytes() <= self.max_batch_bytes);
+        let fits = batches
+            .back()
+            .is_some_and(|batch| batch.buf.len() + record.bytes() <= self.max_batch_bytes);
         if !fits {
             batches.push_back(Batch::new());
         }
-        let Some(batch) = batches.back_mut() else { return Err(Error::Closed) };
+        let Some(batch) = batches.back_mut() else {
+            return Err(Error::Closed);
+        };
         let offset = batch.push(record);
         pending(offset, &mut batch.pending);
         batch._room.extend(room);
-        Ok(Ticket { offset, outcome: batch.outcome.clone() })
+        Ok(Ticket {
+            offset,
+            outcome: batch.outcome.clone(),
+        })
     }
 
     pub(super) fn take(&self) -> Option<Batch> {

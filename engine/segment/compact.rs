@@ -75,7 +75,12 @@ impl Shared {
         let reusable = self.state.borrow().logs.reusable();
         let mut result = Ok(!reusable.is_empty());
         for id in reusable {
-            let found = self.state.borrow().logs.get(id).map(|segment| segment.length);
+            let found = self
+                .state
+                .borrow()
+                .logs
+                .get(id)
+                .map(|segment| segment.length);
             let Some(length) = found else { continue };
             self.files.forget(self.config.core, Class::Log, id);
             crate::reach!("dead-log-retired");
@@ -88,15 +93,32 @@ impl Shared {
     }
 
     async fn punch(&self, low_space: bool) -> Result<bool> {
-        let keep = if low_space { 0 } else { self.config.sizes.kept_free_extent_bytes };
-        let ranges = self.state.borrow_mut().extents.take_for_punching(keep, low_space);
+        let keep = if low_space {
+            0
+        } else {
+            self.config.sizes.kept_free_extent_bytes
+        };
+        let ranges = self
+            .state
+            .borrow_mut()
+            .extents
+            .take_for_punching(keep, low_space);
         let (mut any, mut tails) = (false, Vec::new());
         for at in ranges {
             let punch = async {
-                let file = self.files.get(self.config.core, Class::Extent, at.segment).await?;
-                file.punch_hole(at.offset, at.length).await.map_err(|error| Error::io("punch a hole", &error))
+                let file = self
+                    .files
+                    .get(self.config.core, Class::Extent, at.segment)
+                    .await?;
+                file.punch_hole(at.offset, at.length)
+                    .await
+                    .map_err(|error| Error::io("punch a hole", &error))
             };
-            let result = if Fallback::NoHolePunching.is_enabled() { Ok(()) } else { punch.await };
+            let result = if Fallback::NoHolePunching.is_enabled() {
+                Ok(())
+            } else {
+                punch.await
+            };
             let extents = &mut self.state.borrow_mut().extents;
             if Fallback::NoHolePunching.is_enabled() {
                 // The range keeps its disk space. As a sparse range, it could not be reused on a full disk.
@@ -128,8 +150,13 @@ impl Shared {
     async fn truncate_tail(&self, at: Reservation) -> bool {
         let _growing = self.growing.acquire(1).await;
         let truncate = async {
-            let file = self.files.get(self.config.core, Class::Extent, at.segment).await?;
-            file.truncate(at.offset).await.map_err(|error| Error::io("truncate an extent segment", &error))
+            let file = self
+                .files
+                .get(self.config.core, Class::Extent, at.segment)
+                .await?;
+            file.truncate(at.offset)
+                .await
+                .map_err(|error| Error::io("truncate an extent segment", &error))
         };
         // The file may have grown during the wait.
         let is_tail = self.state.borrow().extents.is_tail(at);
@@ -148,19 +175,33 @@ impl Shared {
     async fn compact(self: &Rc<Self>, id: u32) -> Result<()> {
         let (stage, generation, length) = {
             let mut state = self.state.borrow_mut();
-            let Some(segment) = state.logs.get(id) else { return Ok(()) };
+            let Some(segment) = state.logs.get(id) else {
+                return Ok(());
+            };
             let found = (segment.stage, segment.generation, segment.length);
             state.logs.set_stage(id, Stage::Compacting);
             state.logs.shadow(id);
             found
         };
         crate::reach!("compaction-begun");
-        let result = self.rewrite(id, Salt { segment: id, generation }, length).await;
+        let result = self
+            .rewrite(
+                id,
+                Salt {
+                    segment: id,
+                    generation,
+                },
+                length,
+            )
+            .await;
         let mut state = self.state.borrow_mut();
         match result {
             Ok(()) => {
                 crate::reach!("compaction-finished");
-                crate::reach!("compacted-log-still-read", state.logs.get(id).is_some_and(|log| log.pins > 0));
+                crate::reach!(
+                    "compacted-log-still-read",
+                    state.logs.get(id).is_some_and(|log| log.pins > 0)
+                );
                 state.logs.set_stage(id, Stage::Dead);
                 drop(state);
                 self.counters.borrow_mut().compactions += 1;
@@ -190,23 +231,40 @@ impl Shared {
         let mut outcomes: Vec<Rc<Outcome>> = Vec::new();
         let mut tombstones = Vec::new();
         let mut damaged = None;
-        let mut window = ReadWindow { end: length, start: 0, range: ReadRange::default() };
+        let mut window = ReadWindow {
+            end: length,
+            start: 0,
+            range: ReadRange::default(),
+        };
         for entry in &loaded.entries {
             if let EntryKind::Tombstone { oldest, newest } = entry.kind {
-                tombstones.push(Tombstone { data_id: entry.data_id, oldest, newest: newest.min(id) });
+                tombstones.push(Tombstone {
+                    data_id: entry.data_id,
+                    oldest,
+                    newest: newest.min(id),
+                });
                 continue;
             }
             if self.live_original(entry, id).is_none() {
                 continue;
             }
             match self.copy(&file, &mut window, entry, salt).await {
-                Ok(Some(outcome)) if !outcomes.last().is_some_and(|last| Rc::ptr_eq(last, &outcome)) => {
+                Ok(Some(outcome))
+                    if !outcomes
+                        .last()
+                        .is_some_and(|last| Rc::ptr_eq(last, &outcome)) =>
+                {
                     outcomes.push(outcome);
                 }
                 Ok(_) => {}
                 Err(error @ Error::Corrupt(cause)) => {
                     let data_id = Some(entry.data_id);
-                    self.report_damage(Damage { segment: id, offset: entry.record, data_id, cause });
+                    self.report_damage(Damage {
+                        segment: id,
+                        offset: entry.record,
+                        data_id,
+                        cause,
+                    });
                     damaged = Some(error);
                 }
                 Err(error) => return Err(error),
@@ -219,9 +277,19 @@ impl Shared {
         for outcome in outcomes {
             outcome.get().await?;
         }
-        if damaged.is_none() && self.state.borrow().logs.get(id).is_some_and(|segment| segment.live > 0) {
+        if damaged.is_none()
+            && self
+                .state
+                .borrow()
+                .logs
+                .get(id)
+                .is_some_and(|segment| segment.live > 0)
+        {
             // A live record of this segment was not found.
-            loaded.bad.into_iter().for_each(|damage| self.report_damage(damage));
+            loaded
+                .bad
+                .into_iter()
+                .for_each(|damage| self.report_damage(damage));
             damaged = Some(Corrupt::Body.into());
         }
         damaged.map_or(Ok(()), Err)
@@ -241,8 +309,9 @@ impl Shared {
                 let slot = blob_slot(entry, id, length);
                 (state.index.get(&key) == Some(slot)).then_some(Moved::Blob(slot))
             }
-            EntryKind::Publish(at) => (state.extents.publisher(at.segment, at.offset) == Some((key, id)))
-                .then_some(Moved::Publish(id)),
+            EntryKind::Publish(at) => (state.extents.publisher(at.segment, at.offset)
+                == Some((key, id)))
+            .then_some(Moved::Publish(id)),
             EntryKind::Tombstone { .. } => None,
         }
     }
@@ -258,13 +327,19 @@ impl Shared {
             EntryKind::Blob { length } => length as usize,
             _ => crate::format::Publish::BYTES,
         };
-        let bytes = window.read(file, entry.record, record_bytes(body_bytes)).await?;
+        let bytes = window
+            .read(file, entry.record, record_bytes(body_bytes))
+            .await?;
         let header = RecordHeader::decode(bytes, salt)?;
         let body = header.check_body(&bytes[HEADER_BYTES..])?;
         if header.blob.data_id != entry.data_id || body.len() != body_bytes {
             return Err(Corrupt::Field("record").into());
         }
-        let record = NewRecord { kind: header.kind, blob: header.blob, body: &[body] };
+        let record = NewRecord {
+            kind: header.kind,
+            blob: header.blob,
+            body: &[body],
+        };
         let room = self.permit(&record).await;
         // Check again after the wait: a copy that followed its blob's tombstone would undo the delete.
         let Some(moved) = self.live_original(entry, salt.segment) else {
@@ -273,7 +348,10 @@ impl Shared {
         };
         let ticket = self.push(&record, room, |offset, pending| {
             pending.push(PendingEntry {
-                entry: SegmentEntry { record: offset, ..*entry },
+                entry: SegmentEntry {
+                    record: offset,
+                    ..*entry
+                },
                 moved: Some(moved),
                 frees: Vec::new(),
             });
@@ -286,7 +364,9 @@ impl Shared {
         let needed = |tombstone: &&Tombstone| {
             let state = self.state.borrow();
             // A blob that was stored again under its id must not be deleted by a copy written after it.
-            state.logs.tombstone_needed(id, (tombstone.oldest, tombstone.newest))
+            state
+                .logs
+                .tombstone_needed(id, (tombstone.oldest, tombstone.newest))
                 && !state.index.contains(tombstone.data_id)
         };
         if !tombstones.iter().any(|tombstone| needed(&tombstone)) {
@@ -299,13 +379,21 @@ impl Shared {
         let (mut chunks, mut outcomes) = (tombstones.chunks(MAX_DELETES_PER_RECORD), Vec::new());
         while let Some(chunk) = chunks.next() {
             let body = encode_tombstones(chunk);
-            let record = NewRecord { kind: RecordKind::Delete, blob: Default::default(), body: &[&body] };
-            let ticket = self.push(&record, room.take_if(|_| chunks.len() == 0), |offset, pending| {
-                pending.extend(chunk.iter().map(|tombstone| PendingEntry {
-                    moved: Some(Moved::Tombstone),
-                    ..PendingEntry::new(SegmentEntry::tombstone(*tombstone, offset))
-                }));
-            })?;
+            let record = NewRecord {
+                kind: RecordKind::Delete,
+                blob: Default::default(),
+                body: &[&body],
+            };
+            let ticket = self.push(
+                &record,
+                room.take_if(|_| chunks.len() == 0),
+                |offset, pending| {
+                    pending.extend(chunk.iter().map(|tombstone| PendingEntry {
+                        moved: Some(Moved::Tombstone),
+                        ..PendingEntry::new(SegmentEntry::tombstone(*tombstone, offset))
+                    }));
+                },
+            )?;
             outcomes.push(ticket.outcome);
         }
         Ok(outcomes)
@@ -330,11 +418,19 @@ impl ReadWindow {
             let wanted = wanted.min(self.end.saturating_sub(self.start)) as usize;
             self.range = open::read(file, self.start, wanted).await;
         }
-        if self.range.unreadable.iter().any(|page| *page < end && offset < page + PAGE_BYTES as u64) {
+        if self
+            .range
+            .unreadable
+            .iter()
+            .any(|page| *page < end && offset < page + PAGE_BYTES as u64)
+        {
             crate::reach!("unreadable-record-left-behind");
             return Err(Corrupt::Unreadable.into());
         }
         let from = (offset - self.start) as usize;
-        self.range.bytes.get(from..from + length).ok_or(Error::Corrupt(Corrupt::Short))
+        self.range
+            .bytes
+            .get(from..from + length)
+            .ok_or(Error::Corrupt(Corrupt::Short))
     }
 }

@@ -95,7 +95,14 @@ impl Extents {
     /// Registers a segment whose file is `file_bytes` long. Unclaimed ranges become free in
     /// [`Extents::finish_recovery`] or, for a new segment, in [`Extents::grow`].
     pub(super) fn add_segment(&mut self, id: u32, file_bytes: u64, missing: bool) {
-        let old = self.segments.insert(id, Segment { file_bytes, missing, ..Segment::default() });
+        let old = self.segments.insert(
+            id,
+            Segment {
+                file_bytes,
+                missing,
+                ..Segment::default()
+            },
+        );
         assert!(old.is_none(), "extent segment {id} was added twice");
         self.untrimmed.insert(id);
     }
@@ -126,7 +133,9 @@ impl Extents {
 
     fn free(&mut self, segment: u32, offset: u64) {
         if let Some(taken) = self.untake(segment, offset) {
-            self.free_space(segment).backed.add(segment, offset, taken.length);
+            self.free_space(segment)
+                .backed
+                .add(segment, offset, taken.length);
         }
     }
 
@@ -142,10 +151,17 @@ impl Extents {
     /// Reserves a backed range.
     pub(super) fn reserve(&mut self, length: u64) -> Option<Reservation> {
         let length = align_up(length);
-        let Reservation { segment, offset, .. } = self.usable.backed.take(length, length)?;
+        let Reservation {
+            segment, offset, ..
+        } = self.usable.backed.take(length, length)?;
         self.reserved += 1;
         self.take(segment, offset, length, RangeState::Reserved(self.reserved));
-        Some(Reservation { segment, offset, length, number: self.reserved })
+        Some(Reservation {
+            segment,
+            offset,
+            length,
+            number: self.reserved,
+        })
     }
 
     /// Removes a sparse range of `least` to `most` bytes from the free list, so that the caller can allocate it on
@@ -156,17 +172,28 @@ impl Extents {
 
     /// Adds a free range that has space on disk.
     pub(super) fn add_backed(&mut self, at: Reservation) {
-        self.free_space(at.segment).backed.add(at.segment, at.offset, at.length);
+        self.free_space(at.segment)
+            .backed
+            .add(at.segment, at.offset, at.length);
     }
 
     /// Adds a free range that may have no space on disk.
     pub(super) fn add_sparse(&mut self, at: Reservation) {
-        self.free_space(at.segment).sparse.add(at.segment, at.offset, at.length);
+        self.free_space(at.segment)
+            .sparse
+            .add(at.segment, at.offset, at.length);
     }
 
     fn take(&mut self, segment: u32, offset: u64, length: u64, state: RangeState) {
         if let Some(segment) = self.segments.get_mut(&segment) {
-            let old = segment.taken.insert(offset, TakenRange { length, state, pins: 0 });
+            let old = segment.taken.insert(
+                offset,
+                TakenRange {
+                    length,
+                    state,
+                    pins: 0,
+                },
+            );
             assert!(old.is_none(), "the range is already taken");
             self.taken_bytes += length;
         }
@@ -185,13 +212,17 @@ impl Extents {
     pub(super) fn grow(&mut self, id: u32, new_length: u64) {
         if let Some(segment) = self.segments.get_mut(&id) {
             let old_length = std::mem::replace(&mut segment.file_bytes, new_length);
-            self.free_space(id).backed.add(id, old_length, new_length - old_length);
+            self.free_space(id)
+                .backed
+                .add(id, old_length, new_length - old_length);
         }
     }
 
     /// Whether a range ends where its segment's file ends.
     pub(super) fn is_tail(&self, at: Reservation) -> bool {
-        self.segments.get(&at.segment).is_some_and(|segment| segment.file_bytes == at.offset + at.length)
+        self.segments
+            .get(&at.segment)
+            .is_some_and(|segment| segment.file_bytes == at.offset + at.length)
     }
 
     /// Notes that a free range at the end of a segment's file was cut off.
@@ -219,7 +250,10 @@ impl Extents {
 
     /// Whether a writer holds this reservation.
     pub(super) fn is_reserved(&self, at: Reservation) -> bool {
-        let taken = self.segments.get(&at.segment).and_then(|segment| segment.taken.get(&at.offset));
+        let taken = self
+            .segments
+            .get(&at.segment)
+            .and_then(|segment| segment.taken.get(&at.offset));
         taken.is_some_and(|taken| taken.state == RangeState::Reserved(at.number))
     }
 
@@ -245,15 +279,25 @@ impl Extents {
 
     /// Notes that a publish record became durable in log segment `log`. Frees the reservation's unused tail.
     pub(super) fn published(&mut self, segment: u32, offset: u64, length: u64, key: Key, log: u32) {
-        let Some(taken) = self.segments.get_mut(&segment).and_then(|it| it.taken.get_mut(&offset)) else {
+        let Some(taken) = self
+            .segments
+            .get_mut(&segment)
+            .and_then(|it| it.taken.get_mut(&offset))
+        else {
             return;
         };
         let wanted = align_up(length);
         assert!(wanted <= taken.length, "an extent must fit its reservation");
         let rest = taken.length - wanted;
-        *taken = TakenRange { length: wanted, state: RangeState::Published { key, log }, pins: taken.pins };
+        *taken = TakenRange {
+            length: wanted,
+            state: RangeState::Published { key, log },
+            pins: taken.pins,
+        };
         self.taken_bytes -= rest;
-        self.free_space(segment).backed.add(segment, offset + wanted, rest);
+        self.free_space(segment)
+            .backed
+            .add(segment, offset + wanted, rest);
     }
 
     /// Replays a publish record. Returns the older extents that it overlaps and so supersedes.
@@ -280,20 +324,29 @@ impl Extents {
                 .map(|(start, _)| *start)
                 .collect();
             for start in overlapping {
-                if let Some(TakenRange { state: RangeState::Published { key, log }, .. }) =
-                    self.untake(segment, start)
+                if let Some(TakenRange {
+                    state: RangeState::Published { key, log },
+                    ..
+                }) = self.untake(segment, start)
                 {
                     superseded.push((key, log));
                 }
             }
         }
-        self.take(segment, offset, end - offset, RangeState::Published { key, log });
+        self.take(
+            segment,
+            offset,
+            end - offset,
+            RangeState::Published { key, log },
+        );
         superseded
     }
 
     /// Whether a range that ends at `end` lies within its file.
     pub(super) fn in_file(&self, segment: u32, end: u64) -> bool {
-        self.segments.get(&segment).is_some_and(|segment| !segment.missing && end <= segment.file_bytes)
+        self.segments
+            .get(&segment)
+            .is_some_and(|segment| !segment.missing && end <= segment.file_bytes)
     }
 
     /// Returns the key of an extent and the log segment of its publish record.
@@ -306,8 +359,15 @@ impl Extents {
 
     /// Notes that the publish record was copied to another log segment.
     pub(super) fn republished(&mut self, segment: u32, offset: u64, to: u32) {
-        let taken = self.segments.get_mut(&segment).and_then(|segment| segment.taken.get_mut(&offset));
-        if let Some(TakenRange { state: RangeState::Published { log, .. }, .. }) = taken {
+        let taken = self
+            .segments
+            .get_mut(&segment)
+            .and_then(|segment| segment.taken.get_mut(&offset));
+        if let Some(TakenRange {
+            state: RangeState::Published { log, .. },
+            ..
+        }) = taken
+        {
             *log = to;
         }
     }
@@ -326,8 +386,12 @@ impl Extents {
 
     /// Ends a delete that became durable: the space is free once its last reader has finished.
     pub(super) fn end_delete(&mut self, id: u32, offset: u64) {
-        let Some(segment) = self.segments.get_mut(&id) else { return };
-        let Some(taken) = segment.taken.get_mut(&offset) else { return };
+        let Some(segment) = self.segments.get_mut(&id) else {
+            return;
+        };
+        let Some(taken) = segment.taken.get_mut(&offset) else {
+            return;
+        };
         if taken.state == RangeState::Deleting {
             taken.state = RangeState::Deleted;
             crate::reach!("extent-deleted-while-read", taken.pins > 0);
@@ -350,8 +414,11 @@ impl Extents {
     pub(super) fn finish_recovery(&mut self, damaged: bool) {
         for (&id, segment) in &mut self.segments {
             segment.withheld = damaged;
-            let sparse =
-                if segment.is_usable() { &mut self.usable.sparse } else { &mut self.unusable.sparse };
+            let sparse = if segment.is_usable() {
+                &mut self.usable.sparse
+            } else {
+                &mut self.unusable.sparse
+            };
             let mut at = 0;
             for (offset, taken) in &segment.taken {
                 if *offset > at {
@@ -369,13 +436,22 @@ impl Extents {
 
     /// Releases the withheld space: all extents are known.
     pub(super) fn end_withholding(&mut self) {
-        let withheld: Vec<u32> =
-            self.segments.iter().filter(|(_, it)| it.withheld).map(|(id, _)| *id).collect();
-        withheld.into_iter().for_each(|id| self.change(id, |segment| segment.withheld = false));
+        let withheld: Vec<u32> = self
+            .segments
+            .iter()
+            .filter(|(_, it)| it.withheld)
+            .map(|(id, _)| *id)
+            .collect();
+        withheld
+            .into_iter()
+            .for_each(|id| self.change(id, |segment| segment.withheld = false));
     }
 
     pub(super) fn pin(&mut self, segment: u32, offset: u64) -> bool {
-        let taken = self.segments.get_mut(&segment).and_then(|segment| segment.taken.get_mut(&offset));
+        let taken = self
+            .segments
+            .get_mut(&segment)
+            .and_then(|segment| segment.taken.get_mut(&offset));
         taken.is_some_and(|taken| {
             taken.pins += 1;
             true
@@ -383,8 +459,12 @@ impl Extents {
     }
 
     pub(super) fn unpin(&mut self, id: u32, offset: u64) {
-        let Some(segment) = self.segments.get_mut(&id) else { return };
-        let Some(taken) = segment.taken.get_mut(&offset) else { return };
+        let Some(segment) = self.segments.get_mut(&id) else {
+            return;
+        };
+        let Some(taken) = segment.taken.get_mut(&offset) else {
+            return;
+        };
         assert!(taken.pins > 0, "unpinned an extent that is not pinned");
         taken.pins -= 1;
         if taken.pins == 0 && taken.state == RangeState::Deleted {
@@ -406,13 +486,19 @@ impl Extents {
         while let excess @ 1.. = self.backed_bytes().saturating_sub(keep) {
             out.extend(self.usable.backed.take_last(align_up(excess)));
         }
-        let is_known =
-            |id: &u32| self.segments.get(id).is_some_and(|segment| !segment.missing && !segment.withheld);
+        let is_known = |id: &u32| {
+            self.segments
+                .get(id)
+                .is_some_and(|segment| !segment.missing && !segment.withheld)
+        };
         for id in self.sealed.iter().filter(|id| is_known(id)) {
             out.extend(self.unusable.backed.take_segment(*id));
         }
-        let trimmed: Vec<u32> =
-            if untrimmed { self.untrimmed.extract_if(.., is_known).collect() } else { Vec::new() };
+        let trimmed: Vec<u32> = if untrimmed {
+            self.untrimmed.extract_if(.., is_known).collect()
+        } else {
+            Vec::new()
+        };
         for id in trimmed {
             out.extend(self.free_space(id).sparse.take_segment(id));
         }
@@ -421,7 +507,11 @@ impl Extents {
 
     /// Returns the number of segments, bytes taken, and bytes free for new extents in the files.
     pub(super) fn totals(&self) -> (usize, u64, u64) {
-        (self.segments.len(), self.taken_bytes, self.usable.backed.bytes() + self.usable.sparse.bytes())
+        (
+            self.segments.len(),
+            self.taken_bytes,
+            self.usable.backed.bytes() + self.usable.sparse.bytes(),
+        )
     }
 }
 

@@ -63,7 +63,11 @@ impl Files {
             return Err(Error::Busy("a drive is closed"));
         }
         let path = segment_path(&self.data_dir, core, class, segment);
-        let file = Rc::new(File::open(&path).await.map_err(|error| Error::io(OPEN_A_SEGMENT, &error))?);
+        let file = Rc::new(
+            File::open(&path)
+                .await
+                .map_err(|error| Error::io(OPEN_A_SEGMENT, &error))?,
+        );
         self.insert(key, file.clone());
         Ok(file)
     }
@@ -74,7 +78,10 @@ impl Files {
         }
         let mut open = self.open.borrow_mut();
         if open.len() >= self.limit
-            && let Some(oldest) = open.iter().min_by_key(|(_, (_, used))| *used).map(|(key, _)| *key)
+            && let Some(oldest) = open
+                .iter()
+                .min_by_key(|(_, (_, used))| *used)
+                .map(|(key, _)| *key)
         {
             open.remove(&oldest);
         }
@@ -91,7 +98,10 @@ impl Files {
     fn close_idle(&self) {
         let mut open = self.open.borrow_mut();
         let checks = self.checks.replace(self.checks.get() + 1);
-        crate::reach!("idle-file-closed", open.values().any(|(_, used)| *used < checks));
+        crate::reach!(
+            "idle-file-closed",
+            open.values().any(|(_, used)| *used < checks)
+        );
         open.retain(|_, (_, used)| *used >= checks);
     }
 
@@ -138,7 +148,10 @@ pub(super) async fn read_range(file: &File, offset: u64, length: usize) -> Resul
     let from = io::align_down(offset);
     let start = (offset - from) as usize;
     let aligned = io::align_up((start + length) as u64) as usize;
-    let buf = file.read_at(from, aligned).await.map_err(|error| Error::io("read a segment", &error))?;
+    let buf = file
+        .read_at(from, aligned)
+        .await
+        .map_err(|error| Error::io("read a segment", &error))?;
     if buf.len() < start + length {
         return Err(Corrupt::Short.into());
     }
@@ -154,18 +167,26 @@ mod tests {
     /// removed files was not freed.
     #[test]
     fn a_file_that_was_not_used_for_a_while_is_closed() {
-        let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("temporary directory");
+        let directory =
+            tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("temporary directory");
         io::block_on(async {
             let data = directory.path();
             io::create_dir_all(&core_dir(data, 1)).expect("directory");
-            File::create(&segment_path(data, 1, Class::Log, 7)).await.expect("creates");
+            File::create(&segment_path(data, 1, Class::Log, 7))
+                .await
+                .expect("creates");
             let files = Rc::new(Files::new(data));
             files.get(1, Class::Log, 7).await.expect("opens");
-            io::remove_file(&segment_path(data, 1, Class::Log, 7)).await.expect("removes");
+            io::remove_file(&segment_path(data, 1, Class::Log, 7))
+                .await
+                .expect("removes");
             files.close_idle();
             files.get(1, Class::Log, 7).await.expect("is still open");
             files.close_idle();
-            files.get(1, Class::Log, 7).await.expect("it was used since the last check");
+            files
+                .get(1, Class::Log, 7)
+                .await
+                .expect("it was used since the last check");
             files.close_idle();
             files.close_idle();
             assert!(files.get(1, Class::Log, 7).await.is_err(), "closed");

@@ -57,15 +57,40 @@ struct IndexEntry {
 
 const _: () = assert!(size_of::<IndexEntry>() == 32);
 
-const EMPTY: IndexEntry =
-    IndexEntry { id: [0; 16], shard: 0, flags: 0, extent: 0, segment: 0, offset: 0, length: 0 };
+const EMPTY: IndexEntry = IndexEntry {
+    id: [0; 16],
+    shard: 0,
+    flags: 0,
+    extent: 0,
+    segment: 0,
+    offset: 0,
+    length: 0,
+};
 
 impl IndexEntry {
     fn new(key: Key, slot: IndexSlot) -> IndexEntry {
-        let flags = USED | if slot.last { LAST } else { 0 } | if slot.in_extent { EXTENT } else { 0 };
-        let Key { data_id, shard, extent } = key;
-        let IndexSlot { segment, offset, length, .. } = slot;
-        IndexEntry { id: data_id.0, shard, flags, extent, segment, offset, length }
+        let flags =
+            USED | if slot.last { LAST } else { 0 } | if slot.in_extent { EXTENT } else { 0 };
+        let Key {
+            data_id,
+            shard,
+            extent,
+        } = key;
+        let IndexSlot {
+            segment,
+            offset,
+            length,
+            ..
+        } = slot;
+        IndexEntry {
+            id: data_id.0,
+            shard,
+            flags,
+            extent,
+            segment,
+            offset,
+            length,
+        }
     }
 
     fn used(&self) -> bool {
@@ -73,7 +98,11 @@ impl IndexEntry {
     }
 
     fn key(&self) -> Key {
-        Key { data_id: DataId(self.id), shard: self.shard, extent: self.extent }
+        Key {
+            data_id: DataId(self.id),
+            shard: self.shard,
+            extent: self.extent,
+        }
     }
 
     fn slot(&self) -> IndexSlot {
@@ -122,12 +151,20 @@ impl Table {
     }
 
     fn next(&self, at: usize) -> usize {
-        if at + 1 == self.slots.len() { 0 } else { at + 1 }
+        if at + 1 == self.slots.len() {
+            0
+        } else {
+            at + 1
+        }
     }
 
     /// Returns the slots in the probe run of `hash`, up to the first empty one.
     fn probe_run(&self, hash: u64) -> impl Iterator<Item = usize> {
-        let mut at = if self.slots.is_empty() { 0 } else { self.home(hash) };
+        let mut at = if self.slots.is_empty() {
+            0
+        } else {
+            self.home(hash)
+        };
         std::iter::from_fn(move || {
             let here = at;
             if !self.slots.get(here)?.used() {
@@ -184,7 +221,13 @@ impl Table {
     fn remove_at(&mut self, at: usize) -> IndexEntry {
         let removed = self.slots[at];
         let capacity = self.slots.len();
-        let distance = |from: usize, to: usize| if to >= from { to - from } else { to + capacity - from };
+        let distance = |from: usize, to: usize| {
+            if to >= from {
+                to - from
+            } else {
+                to + capacity - from
+            }
+        };
         let mut hole = at;
         let mut probe = self.next(at);
         while self.slots[probe].used() {
@@ -204,7 +247,10 @@ impl Table {
 impl Index {
     /// Creates an empty index.
     pub fn new() -> Index {
-        Index { tables: (0..INDEX_TABLES).map(|_| Table::default()).collect(), recovered: false }
+        Index {
+            tables: (0..INDEX_TABLES).map(|_| Table::default()).collect(),
+            recovered: false,
+        }
     }
 
     fn table(&self, hash: u64) -> &Table {
@@ -262,14 +308,18 @@ impl Index {
         let hash = hash(&data_id.0);
         let table = self.table(hash);
         let entries = table.probe_run(hash).map(|at| &table.slots[at]);
-        entries.filter(move |entry| entry.id == data_id.0).map(IndexEntry::slot)
+        entries
+            .filter(move |entry| entry.id == data_id.0)
+            .map(IndexEntry::slot)
     }
 
     /// Whether the index holds any shard of the blob.
     pub fn contains(&self, data_id: DataId) -> bool {
         let hash = hash(&data_id.0);
         let table = self.table(hash);
-        table.probe_run(hash).any(|at| table.slots[at].id == data_id.0)
+        table
+            .probe_run(hash)
+            .any(|at| table.slots[at].id == data_id.0)
     }
 
     /// Removes one entry.
@@ -289,7 +339,12 @@ impl Index {
         let table = &mut self.tables[table_of(hash)];
         let mut removed = SmallVec::new();
         loop {
-            let Some(at) = table.probe_run(hash).find(|&at| table.slots[at].id == data_id.0) else { break };
+            let Some(at) = table
+                .probe_run(hash)
+                .find(|&at| table.slots[at].id == data_id.0)
+            else {
+                break;
+            };
             let entry = table.remove_at(at);
             removed.push((entry.key(), entry.slot()));
         }
@@ -308,28 +363,39 @@ impl Index {
     pub fn mark(&mut self, data_id: DataId) -> bool {
         let hash = hash(&data_id.0);
         let table = &mut self.tables[table_of(hash)];
-        let places: SmallVec<[usize; 8]> =
-            table.probe_run(hash).filter(|&at| table.slots[at].id == data_id.0).collect();
+        let places: SmallVec<[usize; 8]> = table
+            .probe_run(hash)
+            .filter(|&at| table.slots[at].id == data_id.0)
+            .collect();
         let mut expected = 0;
         for &at in &places {
             let entry = &mut table.slots[at];
             entry.flags |= MARKED;
-            expected += if entry.flags & LAST == 0 { 0 } else { usize::from(entry.extent) + 1 };
+            expected += if entry.flags & LAST == 0 {
+                0
+            } else {
+                usize::from(entry.extent) + 1
+            };
         }
         expected > 0 && expected == places.len()
     }
 
     /// Removes the marks in table number `table` (of [`Index::tables`]).
     pub fn unmark(&mut self, table: usize) {
-        self.tables[table].slots.iter_mut().for_each(|entry| entry.flags &= !MARKED);
+        self.tables[table]
+            .slots
+            .iter_mut()
+            .for_each(|entry| entry.flags &= !MARKED);
     }
 
     /// Returns the blobs without a marked entry in table number `table` (of [`Index::tables`]).
     pub fn unmarked(&self, table: usize) -> Vec<DataId> {
         let table = &self.tables[table];
         let is_marked = |id: &[u8; 16]| {
-            let mut entries =
-                table.probe_run(hash(id)).map(|at| &table.slots[at]).filter(|entry| entry.id == *id);
+            let mut entries = table
+                .probe_run(hash(id))
+                .map(|at| &table.slots[at])
+                .filter(|entry| entry.id == *id);
             entries.any(|entry| entry.flags & MARKED != 0)
         };
         let mut ids: Vec<DataId> = table

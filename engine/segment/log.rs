@@ -98,12 +98,28 @@ pub(super) struct ActiveSegment {
 
 impl ActiveSegment {
     pub(super) fn new(prepared: PreparedSegment) -> ActiveSegment {
-        let PreparedSegment { id, generation, length, file } = prepared;
-        ActiveSegment { id, generation, length, file, tail: PAGE_BYTES as u64, batch: 0, entries: Vec::new() }
+        let PreparedSegment {
+            id,
+            generation,
+            length,
+            file,
+        } = prepared;
+        ActiveSegment {
+            id,
+            generation,
+            length,
+            file,
+            tail: PAGE_BYTES as u64,
+            batch: 0,
+            entries: Vec::new(),
+        }
     }
 
     pub(super) fn salt(&self) -> Salt {
-        Salt { segment: self.id, generation: self.generation }
+        Salt {
+            segment: self.id,
+            generation: self.generation,
+        }
     }
 
     /// Whether the batch and the footer that it entails fit.
@@ -161,7 +177,10 @@ impl Shared {
 
     pub(super) fn take_id(&self) -> u32 {
         let id = self.next_id.get();
-        self.next_id.set(id.checked_add(1).unwrap_or_else(|| unreachable!("all 2^32 segment ids are used")));
+        self.next_id.set(
+            id.checked_add(1)
+                .unwrap_or_else(|| unreachable!("all 2^32 segment ids are used")),
+        );
         id
     }
 
@@ -216,7 +235,9 @@ impl Shared {
             live_bytes: log_live_bytes + extent_live_bytes,
             reusable_bytes: state.extents.backed_bytes(),
         };
-        self.config.disk.replace_usage(self.published.replace(usage), usage);
+        self.config
+            .disk
+            .replace_usage(self.published.replace(usage), usage);
     }
 
     /// Whether `bytes` of new data leave the reserve untouched.
@@ -226,7 +247,11 @@ impl Shared {
 
     /// Whether there is too little space to grow by a whole step.
     pub(super) fn low_on_space(&self) -> bool {
-        !self.has_room(self.config.extent_growth_bytes.max(self.config.sizes.log_segment_bytes))
+        !self.has_room(
+            self.config
+                .extent_growth_bytes
+                .max(self.config.sizes.log_segment_bytes),
+        )
     }
 }
 
@@ -245,7 +270,10 @@ pub(super) async fn run(shared: Rc<Shared>, mut active: Option<ActiveSegment>) {
             None => shared.work.wait().await,
         }
     }
-    shared.ended.set(Ok(BatchLocation { segment: 0, offset: 0 }));
+    shared.ended.set(Ok(BatchLocation {
+        segment: 0,
+        offset: 0,
+    }));
 }
 
 async fn flush(shared: &Rc<Shared>, active: &mut Option<ActiveSegment>, mut batch: Batch) {
@@ -261,7 +289,11 @@ async fn flush(shared: &Rc<Shared>, active: &mut Option<ActiveSegment>, mut batc
                 dead |= pending.moved.is_some() || !pending.frees.is_empty();
             }
             drop(state);
-            shared.counters.borrow_mut().record_batch(records, placed_bytes(active, placed), took_us);
+            shared.counters.borrow_mut().record_batch(
+                records,
+                placed_bytes(active, placed),
+                took_us,
+            );
             batch.outcome.set(Ok(placed));
             if dead {
                 shared.reclaim.notify();
@@ -271,7 +303,10 @@ async fn flush(shared: &Rc<Shared>, active: &mut Option<ActiveSegment>, mut batc
             crate::reach!("batch-failed");
             tracing::error!(core = shared.config.core, %error, "group commit to the log failed");
             let mut state = shared.state.borrow_mut();
-            batch.pending.iter().for_each(|pending| state.apply_failed(pending));
+            batch
+                .pending
+                .iter()
+                .for_each(|pending| state.apply_failed(pending));
             drop(state);
             shared.counters.borrow_mut().failed_batches += 1;
             // The next start may still find the batch's blobs, or the blobs that it should have deleted.
@@ -282,7 +317,9 @@ async fn flush(shared: &Rc<Shared>, active: &mut Option<ActiveSegment>, mut batc
 }
 
 fn placed_bytes(active: &Option<ActiveSegment>, placed: BatchLocation) -> u64 {
-    active.as_ref().map_or(0, |active| active.tail - placed.offset)
+    active
+        .as_ref()
+        .map_or(0, |active| active.tail - placed.offset)
 }
 
 /// Writes and syncs a batch. On success its entries' offsets count from the segment's start.
@@ -308,11 +345,18 @@ async fn write(
                 into.entries.push(pending.entry);
             }
             shared.state.borrow_mut().logs.add_used(into.id, bytes);
-            Ok(BatchLocation { segment: into.id, offset })
+            Ok(BatchLocation {
+                segment: into.id,
+                offset,
+            })
         }
         Err(error) => {
             crate::reach!("log-abandoned");
-            shared.state.borrow_mut().logs.set_stage(into.id, Stage::Unsealed);
+            shared
+                .state
+                .borrow_mut()
+                .logs
+                .set_stage(into.id, Stage::Unsealed);
             *active = None;
             Err(error)
         }
@@ -324,7 +368,10 @@ async fn write_synced(shared: &Shared, file: &File, buf: Buf, offset: u64) -> Re
     let fail = shared.fail.take();
     #[cfg(test)]
     if fail == Some(Fail::Write) {
-        return Err(Error::io("write a log segment", &std::io::Error::other("injected")));
+        return Err(Error::io(
+            "write a log segment",
+            &std::io::Error::other("injected"),
+        ));
     }
     shared
         .track(file.write_at(buf, offset))
@@ -332,20 +379,38 @@ async fn write_synced(shared: &Shared, file: &File, buf: Buf, offset: u64) -> Re
         .map_err(|error| Error::io("write a log segment", &error))?;
     #[cfg(test)]
     if fail == Some(Fail::Sync) {
-        return Err(Error::io("sync a log segment", &std::io::Error::other("injected")));
+        return Err(Error::io(
+            "sync a log segment",
+            &std::io::Error::other("injected"),
+        ));
     }
-    shared.track(file.sync_data()).await.map_err(|error| Error::io("sync a log segment", &error))
+    shared
+        .track(file.sync_data())
+        .await
+        .map_err(|error| Error::io("sync a log segment", &error))
 }
 
 /// Seals the active segment and opens the next.
 async fn rotate(shared: &Rc<Shared>, active: &mut Option<ActiveSegment>) -> Result<()> {
     if let Some(full) = active.take() {
-        shared.state.borrow_mut().logs.set_stage(full.id, Stage::Sealing);
+        shared
+            .state
+            .borrow_mut()
+            .logs
+            .set_stage(full.id, Stage::Sealing);
         shared.spawn_task(seal(shared.clone(), full)).await;
     }
     let prepared = shared.take_prepared().await?;
-    shared.state.borrow_mut().logs.add(prepared.id, prepared.generation, prepared.length, Stage::Active);
-    shared.files.insert((shared.config.core, Class::Log, prepared.id), prepared.file.clone());
+    shared.state.borrow_mut().logs.add(
+        prepared.id,
+        prepared.generation,
+        prepared.length,
+        Stage::Active,
+    );
+    shared.files.insert(
+        (shared.config.core, Class::Log, prepared.id),
+        prepared.file.clone(),
+    );
     *active = Some(ActiveSegment::new(prepared));
     prepare_in_background(shared).await;
     Ok(())
@@ -374,7 +439,10 @@ pub(super) async fn seal(shared: Rc<Shared>, full: ActiveSegment) {
         }
     };
     crate::reach!("log-sealed", stage == Stage::Sealed);
-    crate::reach!("log-sealed-to-the-brim", full.room() <= 2 * PAGE_BYTES as u64);
+    crate::reach!(
+        "log-sealed-to-the-brim",
+        full.room() <= 2 * PAGE_BYTES as u64
+    );
     crate::reach!("footer-failed", stage == Stage::Unsealed);
     shared.state.borrow_mut().logs.set_stage(full.id, stage);
     shared.reclaim.notify();
@@ -401,6 +469,8 @@ async fn write_footer(full: &ActiveSegment) -> std::io::Result<()> {
     let mut page = Buf::with_capacity(PAGE_BYTES);
     page.extend_from_slice(&trailer.encode());
     page.pad_to(PAGE_BYTES);
-    full.file.write_at(page, full.length - PAGE_BYTES as u64).await?;
+    full.file
+        .write_at(page, full.length - PAGE_BYTES as u64)
+        .await?;
     full.file.sync_data().await
 }

@@ -52,7 +52,8 @@ impl LogSegment {
 
     /// The needed share in thousandths, if the segment may be compacted.
     fn rank(&self) -> Option<u64> {
-        matches!(self.stage, Stage::Sealed | Stage::Unsealed).then(|| self.needed() * 1000 / self.used.max(1))
+        matches!(self.stage, Stage::Sealed | Stage::Unsealed)
+            .then(|| self.needed() * 1000 / self.used.max(1))
     }
 }
 
@@ -108,10 +109,15 @@ impl Logs {
 
     /// Changes a segment, and the totals and the order with it.
     fn change(&mut self, id: u32, change: impl FnOnce(&mut LogSegment)) {
-        let Some(segment) = self.segments.get_mut(&id) else { return };
+        let Some(segment) = self.segments.get_mut(&id) else {
+            return;
+        };
         let (used, needed, rank) = (segment.used, segment.needed(), segment.rank());
         change(segment);
-        (self.used, self.needed) = (self.used - used + segment.used, self.needed - needed + segment.needed());
+        (self.used, self.needed) = (
+            self.used - used + segment.used,
+            self.needed - needed + segment.needed(),
+        );
         if segment.rank() != rank {
             rank.map(|rank| self.ranked.remove(&(rank, id)));
             self.ranked.extend(segment.rank().map(|rank| (rank, id)));
@@ -127,14 +133,21 @@ impl Logs {
     /// Removes a segment whose file is no longer a log segment.
     pub(super) fn remove(&mut self, id: u32) -> Option<LogSegment> {
         self.change(id, |segment| {
-            (segment.stage, segment.used, segment.live, segment.tombstones) = (Stage::Dead, 0, 0, 0)
+            (
+                segment.stage,
+                segment.used,
+                segment.live,
+                segment.tombstones,
+            ) = (Stage::Dead, 0, 0, 0)
         });
         self.shadowed.remove(&id);
         self.dead.remove(&id);
         let removed = self.segments.remove(&id)?;
         for witness in &removed.witnesses {
             if let Some(filed) = self.tombstones.get_mut(witness) {
-                filed.extract_if((id, (0, 0))..=(id, (u32::MAX, u32::MAX)), |_, _| true).for_each(drop);
+                filed
+                    .extract_if((id, (0, 0))..=(id, (u32::MAX, u32::MAX)), |_, _| true)
+                    .for_each(drop);
             }
         }
         for ((holder, range), bytes) in self.tombstones.remove(&id).unwrap_or_default() {
@@ -157,7 +170,11 @@ impl Logs {
 
     pub(super) fn sub_live(&mut self, id: u32, bytes: u64) {
         self.change(id, |segment| {
-            assert!(segment.live >= bytes, "segment {id}: {bytes} dead > {} live bytes", segment.live);
+            assert!(
+                segment.live >= bytes,
+                "segment {id}: {bytes} dead > {} live bytes",
+                segment.live
+            );
             segment.live -= bytes;
         });
     }
@@ -182,10 +199,18 @@ impl Logs {
     }
 
     fn file_tombstones(&mut self, id: u32, range: TombstoneRange, bytes: u64) {
-        let Some(witness) = self.witness(id, range).filter(|_| self.segments.contains_key(&id)) else {
+        let Some(witness) = self
+            .witness(id, range)
+            .filter(|_| self.segments.contains_key(&id))
+        else {
             return;
         };
-        *self.tombstones.entry(witness).or_default().entry((id, range)).or_default() += bytes;
+        *self
+            .tombstones
+            .entry(witness)
+            .or_default()
+            .entry((id, range))
+            .or_default() += bytes;
         self.change(id, |segment| {
             segment.tombstones += bytes;
             segment.witnesses.insert(witness);
@@ -195,7 +220,9 @@ impl Logs {
     /// Returns a segment of the range other than `id`.
     fn witness(&self, id: u32, (oldest, newest): TombstoneRange) -> Option<u32> {
         let mut in_range = (oldest <= newest).then(|| self.segments.range(oldest..=newest))?;
-        in_range.find(|(other, _)| **other != id).map(|(other, _)| *other)
+        in_range
+            .find(|(other, _)| **other != id)
+            .map(|(other, _)| *other)
     }
 
     /// Whether a tombstone in segment `id` with this range is still needed once `id` is removed.
@@ -205,8 +232,14 @@ impl Logs {
 
     /// Bytes that the active segment still has for batches and its footer.
     pub(super) fn active_room(&self) -> u64 {
-        let mut active = self.segments.values().rev().filter(|segment| segment.stage == Stage::Active);
-        active.next().map_or(0, |segment| segment.length.saturating_sub(segment.used))
+        let mut active = self
+            .segments
+            .values()
+            .rev()
+            .filter(|segment| segment.stage == Stage::Active);
+        active
+            .next()
+            .map_or(0, |segment| segment.length.saturating_sub(segment.used))
     }
 
     /// Bytes of a segment that compaction would have to copy.
@@ -216,7 +249,10 @@ impl Logs {
 
     /// Returns the segment with the smallest live share, if that share is below `percent` percent.
     pub(super) fn victim(&self, percent: u64) -> Option<u32> {
-        self.ranked.first().filter(|(rank, _)| *rank < percent * 10).map(|(_, id)| *id)
+        self.ranked
+            .first()
+            .filter(|(rank, _)| *rank < percent * 10)
+            .map(|(_, id)| *id)
     }
 
     pub(super) fn pin(&mut self, id: u32) -> bool {
@@ -228,8 +264,13 @@ impl Logs {
 
     /// Removes a reader. Returns whether the segment can now be reused.
     pub(super) fn unpin(&mut self, id: u32) -> bool {
-        let Some(segment) = self.segments.get_mut(&id) else { return false };
-        assert!(segment.pins > 0, "unpinned log segment {id}, which is not pinned");
+        let Some(segment) = self.segments.get_mut(&id) else {
+            return false;
+        };
+        assert!(
+            segment.pins > 0,
+            "unpinned log segment {id}, which is not pinned"
+        );
         segment.pins -= 1;
         segment.pins == 0 && segment.stage == Stage::Dead
     }
@@ -260,9 +301,15 @@ mod tests {
     fn a_tombstone_is_needed_while_another_segment_may_hold_a_record_of_the_blob() {
         let mut logs = logs(&[1, 2, 3]);
         assert!(logs.tombstone_needed(3, (1, 1)));
-        assert!(!logs.tombstone_needed(3, (3, 3)), "a record in the tombstone's own segment goes with it");
+        assert!(
+            !logs.tombstone_needed(3, (3, 3)),
+            "a record in the tombstone's own segment goes with it"
+        );
         assert!(logs.tombstone_needed(3, (2, 3)));
-        assert!(logs.tombstone_needed(1, (1, 2)), "the range includes its end");
+        assert!(
+            logs.tombstone_needed(1, (1, 2)),
+            "the range includes its end"
+        );
         logs.remove(1);
         assert!(!logs.tombstone_needed(3, (1, 1)));
     }

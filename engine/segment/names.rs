@@ -13,8 +13,12 @@ pub(super) enum Role {
     New,
 }
 
-const PREFIXES: [(Role, &str); 4] =
-    [(Role::Log, "log-"), (Role::Extent, "extent-"), (Role::Free, "free-"), (Role::New, "new-")];
+const PREFIXES: [(Role, &str); 4] = [
+    (Role::Log, "log-"),
+    (Role::Extent, "extent-"),
+    (Role::Free, "free-"),
+    (Role::New, "new-"),
+];
 
 /// Returns the directory of a core's segments.
 pub fn core_dir(data_dir: &Path, core: usize) -> PathBuf {
@@ -31,7 +35,10 @@ pub fn segment_path(data_dir: &Path, core: usize, class: Class, segment: u32) ->
 }
 
 pub(super) fn file_name(role: Role, segment: u32) -> String {
-    let prefix = PREFIXES.iter().find(|(known, _)| *known == role).map_or("", |(_, prefix)| prefix);
+    let prefix = PREFIXES
+        .iter()
+        .find(|(known, _)| *known == role)
+        .map_or("", |(_, prefix)| prefix);
     format!("{prefix}{segment:08x}.seg")
 }
 
@@ -40,7 +47,10 @@ pub(super) fn parse(path: &Path) -> Option<(Role, u32)> {
     PREFIXES.iter().find_map(|(role, prefix)| {
         let digits = stem.strip_prefix(prefix)?;
         let canonical = digits.len() == 8 && !digits.starts_with('+');
-        canonical.then(|| u32::from_str_radix(digits, 16).ok()).flatten().map(|id| (*role, id))
+        canonical
+            .then(|| u32::from_str_radix(digits, 16).ok())
+            .flatten()
+            .map(|id| (*role, id))
     })
 }
 
@@ -51,9 +61,18 @@ mod tests {
     #[test]
     fn names_parse_back_and_foreign_files_are_ignored() {
         for role in [Role::Log, Role::Extent, Role::Free, Role::New] {
-            assert_eq!(parse(Path::new(&file_name(role, 0xbeef))), Some((role, 0xbeef)));
+            assert_eq!(
+                parse(Path::new(&file_name(role, 0xbeef))),
+                Some((role, 0xbeef))
+            );
         }
-        for junk in ["log-1.seg", "log-0000000g.seg", "lost+found", "log-+0000001.seg", "log-00000001"] {
+        for junk in [
+            "log-1.seg",
+            "log-0000000g.seg",
+            "lost+found",
+            "log-+0000001.seg",
+            "log-00000001",
+        ] {
             assert_eq!(parse(Path::new(junk)), None, "{junk}");
         }
     }

@@ -78,7 +78,15 @@ impl LoadedSegment {
     /// Creates the contents of a segment that has no entries and whose batches end at `tail`.
     fn empty(tail: u64) -> LoadedSegment {
         let (entries, bad) = (Vec::new(), Vec::new());
-        LoadedSegment { entries, tail, batch: 0, from_footer: false, footer_torn: false, torn: false, bad }
+        LoadedSegment {
+            entries,
+            tail,
+            batch: 0,
+            from_footer: false,
+            footer_torn: false,
+            torn: false,
+            bad,
+        }
     }
 }
 
@@ -99,7 +107,10 @@ fn unless_read_only(result: std::io::Result<()>) -> Result<()> {
 pub(super) async fn open(config: Config) -> Result<(Rc<Shared>, Option<ActiveSegment>)> {
     let dir = core_dir(&config.data_dir, config.core);
     let mut files: BTreeMap<Role, Vec<u32>> = BTreeMap::new();
-    for path in io::list_or_create_dir(&dir).await.map_err(|error| failed(&error))? {
+    for path in io::list_or_create_dir(&dir)
+        .await
+        .map_err(|error| failed(&error))?
+    {
         if let Some((role, id)) = names::parse(&path) {
             files.entry(role).or_default().push(id);
         }
@@ -113,12 +124,25 @@ pub(super) async fn open(config: Config) -> Result<(Rc<Shared>, Option<ActiveSeg
     let mut state = State::default();
     load_extents(&dir, &ids(Role::Extent), &mut state.extents).await?;
     let report = Report::default();
-    let mut replay = Replay { config: &config, dir: &dir, state, report, unsealed: Vec::new(), newest: 0 };
+    let mut replay = Replay {
+        config: &config,
+        dir: &dir,
+        state,
+        report,
+        unsealed: Vec::new(),
+        newest: 0,
+    };
     for id in ids(Role::Log) {
         replay.log(id).await?;
     }
     replay.check_extents();
-    let Replay { mut state, mut report, unsealed, newest, .. } = replay;
+    let Replay {
+        mut state,
+        mut report,
+        unsealed,
+        newest,
+        ..
+    } = replay;
     // The id of a lost extent segment is still referenced by its blobs, and must not be reused.
     let next = next.max(state.extents.newest_id() + 1);
     state.extents.finish_recovery(report.damaged > 0);
@@ -138,8 +162,9 @@ pub(super) async fn open(config: Config) -> Result<(Rc<Shared>, Option<ActiveSeg
 
 async fn load_extents(dir: &Path, ids: &[u32], extents: &mut Extents) -> Result<()> {
     for &id in ids {
-        let file =
-            File::open(&dir.join(file_name(Role::Extent, id))).await.map_err(|error| failed(&error))?;
+        let file = File::open(&dir.join(file_name(Role::Extent, id)))
+            .await
+            .map_err(|error| failed(&error))?;
         let length = file.len().await.map_err(|error| failed(&error))?;
         crate::reach!("extent-file-not-grown-yet", length == 0);
         extents.add_segment(id, io::align_down(length), false);
@@ -179,38 +204,69 @@ impl Replay<'_> {
             Ok(header) => header,
             Err(Error::Corrupt(cause)) => {
                 crate::reach!("log-header-damaged");
-                self.report.add(Damage { segment: id, offset: 0, data_id: None, cause });
+                self.report.add(Damage {
+                    segment: id,
+                    offset: 0,
+                    data_id: None,
+                    cause,
+                });
                 self.state.logs.add(id, 0, length, Stage::Damaged);
                 self.newest = id;
                 return Ok(());
             }
             Err(error) => return Err(error),
         };
-        let salt = Salt { segment: id, generation: header.generation };
+        let salt = Salt {
+            segment: id,
+            generation: header.generation,
+        };
         let loaded = load_batches(&file, salt, header.length).await?;
         let stage = match (loaded.from_footer, loaded.bad.is_empty()) {
             (true, _) => Stage::Sealed,
             (false, true) => Stage::Unsealed,
             (false, false) => Stage::Damaged,
         };
-        self.state.logs.add(id, header.generation, header.length, stage);
+        self.state
+            .logs
+            .add(id, header.generation, header.length, stage);
         if loaded.tail > PAGE_BYTES as u64 || stage == Stage::Damaged {
             self.newest = id;
         }
-        self.state.logs.add_used(id, loaded.tail - PAGE_BYTES as u64);
+        self.state
+            .logs
+            .add_used(id, loaded.tail - PAGE_BYTES as u64);
         self.report.from_footer += usize::from(loaded.from_footer);
         self.report.scanned += usize::from(!loaded.from_footer);
         self.report.torn_tails += usize::from(loaded.torn);
         self.report.torn_footers += usize::from(loaded.footer_torn);
-        loaded.bad.iter().for_each(|damage| self.report.add(damage.clone()));
+        loaded
+            .bad
+            .iter()
+            .for_each(|damage| self.report.add(damage.clone()));
         for entry in &loaded.entries {
             self.state.replay(entry, id);
         }
         if stage == Stage::Unsealed {
-            let LoadedSegment { entries, tail, batch, footer_torn, .. } = loaded;
+            let LoadedSegment {
+                entries,
+                tail,
+                batch,
+                footer_torn,
+                ..
+            } = loaded;
             let (generation, length) = (header.generation, header.length);
-            self.unsealed
-                .push((ActiveSegment { id, generation, length, file, tail, batch, entries }, footer_torn));
+            self.unsealed.push((
+                ActiveSegment {
+                    id,
+                    generation,
+                    length,
+                    file,
+                    tail,
+                    batch,
+                    entries,
+                },
+                footer_torn,
+            ));
         }
         io::yield_if_needed().await;
         Ok(())
@@ -236,10 +292,19 @@ impl Replay<'_> {
     fn check_extents(&mut self) {
         for (key, slot) in self.state.index.iter().filter(|(_, slot)| slot.in_extent) {
             let offset = super::state::slot_offset(slot);
-            if !self.state.extents.in_file(slot.segment, offset + u64::from(slot.length)) {
+            if !self
+                .state
+                .extents
+                .in_file(slot.segment, offset + u64::from(slot.length))
+            {
                 crate::reach!("extent-outside-its-file");
                 let data_id = Some(key.data_id);
-                self.report.add(Damage { segment: slot.segment, offset, data_id, cause: Corrupt::Short });
+                self.report.add(Damage {
+                    segment: slot.segment,
+                    offset,
+                    data_id,
+                    cause: Corrupt::Short,
+                });
             }
         }
     }
@@ -262,29 +327,49 @@ async fn resume(
     let mut active = None;
     for (segment, footer_torn) in unsealed.into_iter().rev() {
         let id = segment.id;
-        let is_next =
-            segment.batch == 0 && id > newest && segment.length == shared.config.sizes.log_segment_bytes;
+        let is_next = segment.batch == 0
+            && id > newest
+            && segment.length == shared.config.sizes.log_segment_bytes;
         if segment.batch > 0 && id == newest && !footer_torn {
             crate::reach!("log-continued-at-open");
             shared.state.borrow_mut().logs.set_stage(id, Stage::Active);
-            shared.files.insert((shared.config.core, Class::Log, id), segment.file.clone());
+            shared
+                .files
+                .insert((shared.config.core, Class::Log, id), segment.file.clone());
             active = Some(segment);
         } else if segment.batch > 0 {
             crate::reach!("log-sealed-at-open");
             crate::reach!("last-log-sealed-at-open", id == newest);
             shared.state.borrow_mut().logs.set_stage(id, Stage::Sealing);
-            shared.spawn_task(super::log::seal(shared.clone(), segment)).await;
+            shared
+                .spawn_task(super::log::seal(shared.clone(), segment))
+                .await;
         } else {
             shared.state.borrow_mut().logs.remove(id);
-            let ActiveSegment { generation, length, file, .. } = segment;
-            if is_next && shared.pool.offer_ready(PreparedSegment { id, generation, length, file }) {
+            let ActiveSegment {
+                generation,
+                length,
+                file,
+                ..
+            } = segment;
+            if is_next
+                && shared.pool.offer_ready(PreparedSegment {
+                    id,
+                    generation,
+                    length,
+                    file,
+                })
+            {
                 crate::reach!("prepared-log-kept-at-open");
                 continue;
             }
             crate::reach!("unused-log-retired-at-open");
             match shared.retire(id, length).await {
                 // The next start finds the empty segment again.
-                Err(Error::Io { kind: ErrorKind::ReadOnlyFilesystem, .. }) => {}
+                Err(Error::Io {
+                    kind: ErrorKind::ReadOnlyFilesystem,
+                    ..
+                }) => {}
                 retired => retired?,
             }
         }
@@ -305,7 +390,11 @@ pub(super) async fn load_batches(file: &File, salt: Salt, length: u64) -> Result
             Ok(entries) => {
                 crate::reach!("log-loaded-from-its-footer");
                 let tail = trailer.offset;
-                return Ok(LoadedSegment { entries, from_footer: true, ..LoadedSegment::empty(tail) });
+                return Ok(LoadedSegment {
+                    entries,
+                    from_footer: true,
+                    ..LoadedSegment::empty(tail)
+                });
             }
             Err(Error::Corrupt(cause)) => Some((cause, Some(trailer.offset))),
             Err(error) => return Err(error),
@@ -323,7 +412,12 @@ pub(super) async fn load_batches(file: &File, salt: Salt, length: u64) -> Result
         if !loaded.footer_torn {
             crate::reach!("footer-damaged");
             let offset = length - PAGE_BYTES as u64;
-            loaded.bad.push(Damage { segment: salt.segment, offset, data_id: None, cause });
+            loaded.bad.push(Damage {
+                segment: salt.segment,
+                offset,
+                data_id: None,
+                cause,
+            });
         }
     }
     Ok(loaded)
@@ -339,7 +433,9 @@ async fn load_footer(file: &File, trailer: &FooterTrailer) -> Result<Vec<Segment
         if !found.unreadable.is_empty() {
             return Err(Corrupt::Unreadable.into());
         }
-        let Some(got) = found.bytes.get(..piece) else { return Err(Corrupt::Short.into()) };
+        let Some(got) = found.bytes.get(..piece) else {
+            return Err(Corrupt::Short.into());
+        };
         bytes.extend_from_slice(got);
     }
     if crc32c(&bytes) != trailer.entries_crc {
@@ -355,26 +451,46 @@ async fn scan(file: &File, salt: Salt, length: u64) -> Result<LoadedSegment> {
     while at < length {
         let held = window.0 + window.1.bytes.len() as u64;
         if at < window.0 || (at + MAX_BATCH_BYTES as u64 > held && held < length) {
-            window = (at, read(file, at, SCAN_BYTES.min((length - at) as usize)).await);
+            window = (
+                at,
+                read(file, at, SCAN_BYTES.min((length - at) as usize)).await,
+            );
             let unreadable = |offset: &u64| Damage {
                 segment: salt.segment,
                 offset: *offset,
                 data_id: None,
                 cause: Corrupt::Unreadable,
             };
-            loaded.bad.extend(window.1.unreadable.iter().map(unreadable));
+            loaded
+                .bad
+                .extend(window.1.unreadable.iter().map(unreadable));
         }
-        let Some(bytes) = window.1.bytes.get((at - window.0) as usize..) else { break };
+        let Some(bytes) = window.1.bytes.get((at - window.0) as usize..) else {
+            break;
+        };
         let bytes = &bytes[..bytes.len().min((length - at) as usize)];
         let found = read_batch(bytes, at, salt)?;
         let whole = matches!(&found, ParsedBatch::Whole { number, .. } if *number > loaded.batch);
         let later = if whole {
             None
         } else {
-            find_later(file, salt, at + PAGE_BYTES as u64, length, &found, loaded.batch).await?
+            find_later(
+                file,
+                salt,
+                at + PAGE_BYTES as u64,
+                length,
+                &found,
+                loaded.batch,
+            )
+            .await?
         };
         match decide(found, at, salt.segment, loaded.batch, later) {
-            BatchAction::Replay { number, entries, bad, next } => {
+            BatchAction::Replay {
+                number,
+                entries,
+                bad,
+                next,
+            } => {
                 loaded.entries.extend(entries);
                 loaded.bad.extend(bad);
                 loaded.batch = number;
@@ -405,7 +521,9 @@ async fn find_later(
         _ => last,
     };
     while at < length {
-        let bytes = read(file, at, SCAN_BYTES.min((length - at) as usize)).await.bytes;
+        let bytes = read(file, at, SCAN_BYTES.min((length - at) as usize))
+            .await
+            .bytes;
         if bytes.is_empty() {
             break;
         }
@@ -434,7 +552,10 @@ thread_local! {
 
 async fn try_read(file: &File, at: u64, length: usize) -> std::io::Result<Buf> {
     #[cfg(test)]
-    if UNREADABLE.get().is_some_and(|offset| (at..at + length as u64).contains(&offset)) {
+    if UNREADABLE
+        .get()
+        .is_some_and(|offset| (at..at + length as u64).contains(&offset))
+    {
         return Err(std::io::ErrorKind::Other.into());
     }
     file.read_at(at, length).await
@@ -446,9 +567,15 @@ pub(super) async fn read(file: &File, at: u64, length: usize) -> ReadRange {
         return ReadRange::default();
     }
     if let Ok(bytes) = try_read(file, at, length).await {
-        return ReadRange { bytes, unreadable: Vec::new() };
+        return ReadRange {
+            bytes,
+            unreadable: Vec::new(),
+        };
     }
-    let mut found = ReadRange { bytes: Buf::with_capacity(length), unreadable: Vec::new() };
+    let mut found = ReadRange {
+        bytes: Buf::with_capacity(length),
+        unreadable: Vec::new(),
+    };
     for offset in (at..at + length as u64).step_by(PAGE_BYTES) {
         let mut page = try_read(file, offset, PAGE_BYTES).await;
         for _ in 1..PAGE_READS {

@@ -124,26 +124,44 @@ impl Shared {
             self.pool.starved.set(false);
             crate::reach!("free-segment-reused");
             let opened = File::open(&path).await;
-            if opened.as_ref().is_err_and(|error| error.kind() != ErrorKind::NotFound) {
+            if opened
+                .as_ref()
+                .is_err_and(|error| error.kind() != ErrorKind::NotFound)
+            {
                 self.pool.add(old);
             }
             let file = opened.map_err(|error| failed(&error))?;
-            return self.init_segment(file, Role::Free, old).await.map_err(|error| failed(&error));
+            return self
+                .init_segment(file, Role::Free, old)
+                .await
+                .map_err(|error| failed(&error));
         }
-        let claim =
-            self.config.disk.claim(self.config.sizes.log_segment_bytes, self.config.reserve_bytes / 2).await;
+        let claim = self
+            .config
+            .disk
+            .claim(
+                self.config.sizes.log_segment_bytes,
+                self.config.reserve_bytes / 2,
+            )
+            .await;
         self.pool.starved.set(claim.is_none());
         crate::reach!("no-space-for-a-log-segment", claim.is_none());
-        let Some(growth) = claim else { return Err(Error::Full) };
+        let Some(growth) = claim else {
+            return Err(Error::Full);
+        };
         let name = self.take_id();
         let filled = self.zero_fill(name).await;
         growth.settle().await;
         match filled {
-            Ok(file) => self.init_segment(file, Role::New, name).await.map_err(|error| failed(&error)),
+            Ok(file) => self
+                .init_segment(file, Role::New, name)
+                .await
+                .map_err(|error| failed(&error)),
             Err(error) => {
                 crate::reach!("filling-a-segment-failed");
                 // The likely reason is lack of space: remove the partial file.
-                if let Err(error) = io::remove_file(&self.dir.join(file_name(Role::New, name))).await
+                if let Err(error) =
+                    io::remove_file(&self.dir.join(file_name(Role::New, name))).await
                     && error.kind() != ErrorKind::NotFound
                 {
                     tracing::warn!(segment = name, %error, "cannot remove an unfinished log segment");
@@ -154,7 +172,9 @@ impl Shared {
     }
 
     async fn zero_fill(&self, name: u32) -> std::io::Result<File> {
-        let file = self.track(File::create(&self.dir.join(file_name(Role::New, name)))).await?;
+        let file = self
+            .track(File::create(&self.dir.join(file_name(Role::New, name))))
+            .await?;
         let length = self.config.sizes.log_segment_bytes;
         let mut at = 0;
         while at < length {
@@ -170,22 +190,42 @@ impl Shared {
         Ok(file)
     }
 
-    async fn init_segment(&self, file: File, role: Role, name: u32) -> std::io::Result<PreparedSegment> {
+    async fn init_segment(
+        &self,
+        file: File,
+        role: Role,
+        name: u32,
+    ) -> std::io::Result<PreparedSegment> {
         let id = self.take_id();
         // The generation is random, not counted: a client that could guess it could send a body that recovery takes for
         // records.
         let generation = io::random_u64() as u32;
         let length = self.config.sizes.log_segment_bytes;
         let core = self.config.core as u32;
-        let header = SegmentHeader { segment: id, generation, core, length, created_ms: io::unix_ms() };
+        let header = SegmentHeader {
+            segment: id,
+            generation,
+            core,
+            length,
+            created_ms: io::unix_ms(),
+        };
         let mut page = Buf::with_capacity(PAGE_BYTES);
         page.extend_from_slice(&header.encode());
         page.pad_to(PAGE_BYTES);
         self.track(file.write_at(page, 0)).await?;
         file.sync_data().await?;
-        io::rename(&self.dir.join(file_name(role, name)), &self.dir.join(file_name(Role::Log, id))).await?;
+        io::rename(
+            &self.dir.join(file_name(role, name)),
+            &self.dir.join(file_name(Role::Log, id)),
+        )
+        .await?;
         io::sync_dir(&self.dir).await?;
-        Ok(PreparedSegment { id, generation, length, file: Rc::new(file) })
+        Ok(PreparedSegment {
+            id,
+            generation,
+            length,
+            file: Rc::new(file),
+        })
     }
 
     /// Turns a dead log segment into a free file, or removes it if enough are kept. It may be called again
@@ -193,9 +233,13 @@ impl Shared {
     pub(super) async fn retire(&self, id: u32, length: u64) -> Result<()> {
         let path = self.dir.join(file_name(Role::Log, id));
         let free = self.dir.join(file_name(Role::Free, id));
-        let mut keep =
-            length == self.config.sizes.log_segment_bytes && self.pool.len() < self.config.free_log_segments;
-        let result = if keep { io::rename(&path, &free).await } else { io::remove_file(&path).await };
+        let mut keep = length == self.config.sizes.log_segment_bytes
+            && self.pool.len() < self.config.free_log_segments;
+        let result = if keep {
+            io::rename(&path, &free).await
+        } else {
+            io::remove_file(&path).await
+        };
         match result {
             // An earlier attempt got this far, and then failed to sync the directory.
             Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -206,9 +250,14 @@ impl Shared {
         }
         #[cfg(test)]
         if self.fail_dir_sync.take() {
-            return Err(Error::io("sync a data directory", &std::io::Error::other("injected")));
+            return Err(Error::io(
+                "sync a data directory",
+                &std::io::Error::other("injected"),
+            ));
         }
-        io::sync_dir(&self.dir).await.map_err(|error| Error::io("sync a data directory", &error))?;
+        io::sync_dir(&self.dir)
+            .await
+            .map_err(|error| Error::io("sync a data directory", &error))?;
         if keep {
             self.pool.add(id);
         }
@@ -222,7 +271,9 @@ impl Shared {
         {
             crate::reach!("free-segment-removed");
             let path = self.dir.join(file_name(Role::Free, id));
-            io::remove_file(&path).await.map_err(|error| Error::io("remove a free segment", &error))?;
+            io::remove_file(&path)
+                .await
+                .map_err(|error| Error::io("remove a free segment", &error))?;
         }
         Ok(())
     }

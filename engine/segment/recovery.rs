@@ -72,11 +72,20 @@ impl Report {
 #[allow(missing_docs)]
 pub enum ParsedBatch {
     /// All records verify.
-    Whole { number: u32, length: u64, entries: Vec<SegmentEntry> },
+    Whole {
+        number: u32,
+        length: u64,
+        entries: Vec<SegmentEntry>,
+    },
     /// There is no valid first header.
     Nothing,
     /// The first header is valid, but not everything after it.
-    Partial { number: u32, length: u64, entries: Vec<SegmentEntry>, bad: Vec<Damage> },
+    Partial {
+        number: u32,
+        length: u64,
+        entries: Vec<SegmentEntry>,
+        bad: Vec<Damage>,
+    },
 }
 
 /// The action that recovery takes for a [`ParsedBatch`].
@@ -84,7 +93,12 @@ pub enum ParsedBatch {
 #[allow(missing_docs)]
 pub enum BatchAction {
     /// Replay the entries, report the damage and continue at offset `next`.
-    Replay { number: u32, entries: Vec<SegmentEntry>, bad: Vec<Damage>, next: u64 },
+    Replay {
+        number: u32,
+        entries: Vec<SegmentEntry>,
+        bad: Vec<Damage>,
+        next: u64,
+    },
     /// The batches end here. `torn`: an unacknowledged batch was cut off.
     End { torn: bool },
 }
@@ -101,13 +115,20 @@ pub(super) fn first_header(page: &[u8], salt: Salt) -> Result<Option<RecordHeade
 /// Reads the batch at the start of `bytes`, which lie at `offset` in the segment and either hold
 /// [`crate::limits::MAX_BATCH_BYTES`] or end with the segment.
 pub fn read_batch(bytes: &[u8], offset: u64, salt: Salt) -> Result<ParsedBatch> {
-    let Some(first) = first_header(bytes, salt)? else { return Ok(ParsedBatch::Nothing) };
+    let Some(first) = first_header(bytes, salt)? else {
+        return Ok(ParsedBatch::Nothing);
+    };
     let (number, length) = (first.batch, u64::from(first.batch_bytes));
     let mut entries = Vec::new();
     let mut bad = Vec::new();
     let complete = (length as usize).min(bytes.len());
     if complete < length as usize {
-        bad.push(Damage { segment: salt.segment, offset, data_id: None, cause: Corrupt::Short });
+        bad.push(Damage {
+            segment: salt.segment,
+            offset,
+            data_id: None,
+            cause: Corrupt::Short,
+        });
     }
     let batch = &bytes[..complete];
     let mut at = 0;
@@ -134,27 +155,44 @@ pub fn read_batch(bytes: &[u8], offset: u64, salt: Salt) -> Result<ParsedBatch> 
                 continue;
             }
         };
-        let result =
-            header.check_body(&batch[at + HEADER_BYTES..]).and_then(|body| entries_of(&header, body, record));
+        let result = header
+            .check_body(&batch[at + HEADER_BYTES..])
+            .and_then(|body| entries_of(&header, body, record));
         match result {
             Ok(found) => entries.extend(found),
             Err(cause) => {
                 let data_id = Some(header.blob.data_id);
-                bad.push(Damage { segment: salt.segment, offset: record, data_id, cause });
+                bad.push(Damage {
+                    segment: salt.segment,
+                    offset: record,
+                    data_id,
+                    cause,
+                });
             }
         }
         at += record_bytes(header.body_bytes as usize);
     }
     Ok(if bad.is_empty() {
-        ParsedBatch::Whole { number, length, entries }
+        ParsedBatch::Whole {
+            number,
+            length,
+            entries,
+        }
     } else {
-        ParsedBatch::Partial { number, length, entries, bad }
+        ParsedBatch::Partial {
+            number,
+            length,
+            entries,
+            bad,
+        }
     })
 }
 
 fn next_record(batch: &[u8], after: usize, salt: Salt, number: u32) -> Option<usize> {
     let mut offsets = (after + 8..batch.len().saturating_sub(HEADER_BYTES)).step_by(8);
-    offsets.find(|&at| RecordHeader::decode(&batch[at..], salt).is_ok_and(|header| header.batch == number))
+    offsets.find(|&at| {
+        RecordHeader::decode(&batch[at..], salt).is_ok_and(|header| header.batch == number)
+    })
 }
 
 /// Returns the index entries of a verified record.
@@ -169,21 +207,46 @@ pub(super) fn entries_of(
                 .map(|tombstone| SegmentEntry::tombstone(tombstone, record))
                 .collect());
         }
-        RecordKind::Blob => EntryKind::Blob { length: header.body_bytes },
+        RecordKind::Blob => EntryKind::Blob {
+            length: header.body_bytes,
+        },
         RecordKind::Publish => EntryKind::Publish(Publish::decode(body)?),
     };
     let blob = &header.blob;
     let (data_id, shard, extent, last) = (blob.data_id, blob.shard, blob.extent, blob.last);
-    Ok(vec![SegmentEntry { data_id, shard, extent, last, record, kind }])
+    Ok(vec![SegmentEntry {
+        data_id,
+        shard,
+        extent,
+        last,
+        record,
+        kind,
+    }])
 }
 
 /// Applies the table in the module comment. `last` is the number of the last batch replayed. `later` is the offset of
 /// the next batch with a higher number, if there is one.
-pub fn decide(found: ParsedBatch, offset: u64, segment: u32, last: u32, later: Option<u64>) -> BatchAction {
+pub fn decide(
+    found: ParsedBatch,
+    offset: u64,
+    segment: u32,
+    last: u32,
+    later: Option<u64>,
+) -> BatchAction {
     match (found, later) {
-        (ParsedBatch::Whole { number, length, entries }, _) if number > last => {
-            BatchAction::Replay { number, entries, bad: Vec::new(), next: offset + length }
-        }
+        (
+            ParsedBatch::Whole {
+                number,
+                length,
+                entries,
+            },
+            _,
+        ) if number > last => BatchAction::Replay {
+            number,
+            entries,
+            bad: Vec::new(),
+            next: offset + length,
+        },
         (ParsedBatch::Nothing, None) => BatchAction::End { torn: false },
         (ParsedBatch::Whole { .. }, None) => {
             crate::reach!("older-batch-at-the-end");
@@ -195,21 +258,49 @@ pub fn decide(found: ParsedBatch, offset: u64, segment: u32, last: u32, later: O
         }
         (ParsedBatch::Nothing | ParsedBatch::Whole { .. }, Some(next)) => {
             crate::reach!("batch-lost-before-a-later-one");
-            let bad = vec![Damage { segment, offset, data_id: None, cause: Corrupt::Header }];
-            BatchAction::Replay { number: last, entries: Vec::new(), bad, next }
+            let bad = vec![Damage {
+                segment,
+                offset,
+                data_id: None,
+                cause: Corrupt::Header,
+            }];
+            BatchAction::Replay {
+                number: last,
+                entries: Vec::new(),
+                bad,
+                next,
+            }
         }
-        (ParsedBatch::Partial { number, entries, bad, .. }, Some(next)) => {
+        (
+            ParsedBatch::Partial {
+                number,
+                entries,
+                bad,
+                ..
+            },
+            Some(next),
+        ) => {
             crate::reach!("batch-damaged-before-a-later-one");
             // A batch with an older number is stale data from an earlier tail: do not replay it.
-            let (number, entries) = if number > last { (number, entries) } else { (last, Vec::new()) };
-            BatchAction::Replay { number, entries, bad, next }
+            let (number, entries) = if number > last {
+                (number, entries)
+            } else {
+                (last, Vec::new())
+            };
+            BatchAction::Replay {
+                number,
+                entries,
+                bad,
+                next,
+            }
         }
     }
 }
 
 /// Returns the offset of the first batch in `bytes` with a number above `last`. `bytes` starts at `offset`.
 pub fn later_batch(bytes: &[u8], offset: u64, salt: Salt, last: u32) -> Option<u64> {
-    let starts = |page: &[u8]| matches!(first_header(page, salt), Ok(Some(header)) if header.batch > last);
+    let starts =
+        |page: &[u8]| matches!(first_header(page, salt), Ok(Some(header)) if header.batch > last);
     let at = bytes.chunks_exact(PAGE_BYTES).position(starts)?;
     Some(offset + (at * PAGE_BYTES) as u64)
 }

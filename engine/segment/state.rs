@@ -44,19 +44,35 @@ pub(super) fn blob_bytes(length: u32) -> u64 {
 }
 
 pub(super) fn key_of(entry: &SegmentEntry) -> Key {
-    Key { data_id: entry.data_id, shard: entry.shard, extent: entry.extent }
+    Key {
+        data_id: entry.data_id,
+        shard: entry.shard,
+        extent: entry.extent,
+    }
 }
 
 /// Returns the index slot of a blob record in a log segment.
 pub(super) fn blob_slot(entry: &SegmentEntry, segment: u32, length: u32) -> IndexSlot {
     let offset = ((entry.record + HEADER_BYTES as u64) / UNIT_BYTES) as u32;
-    IndexSlot { segment, offset, length, in_extent: false, last: entry.last }
+    IndexSlot {
+        segment,
+        offset,
+        length,
+        in_extent: false,
+        last: entry.last,
+    }
 }
 
 /// Returns the index slot of an extent.
 pub(super) fn extent_slot(entry: &SegmentEntry, at: Publish) -> IndexSlot {
     let offset = (at.offset / UNIT_BYTES) as u32;
-    IndexSlot { segment: at.segment, offset, length: at.length, in_extent: true, last: entry.last }
+    IndexSlot {
+        segment: at.segment,
+        offset,
+        length: at.length,
+        in_extent: true,
+        last: entry.last,
+    }
 }
 
 pub(super) fn slot_offset(slot: IndexSlot) -> u64 {
@@ -84,7 +100,8 @@ impl State {
                 }
             }
             (EntryKind::Publish(at), None) => {
-                self.extents.published(at.segment, at.offset, u64::from(at.length), key, log);
+                self.extents
+                    .published(at.segment, at.offset, u64::from(at.length), key, log);
                 self.add(key, extent_slot(entry, at), log);
             }
             (EntryKind::Publish(at), Some(moved)) => {
@@ -152,7 +169,9 @@ impl State {
             EntryKind::Blob { length } => self.add(key, blob_slot(entry, log, length), log),
             EntryKind::Publish(at) => {
                 let slot = extent_slot(entry, at);
-                let superseded = self.extents.replay(at.segment, at.offset, u64::from(at.length), key, log);
+                let superseded =
+                    self.extents
+                        .replay(at.segment, at.offset, u64::from(at.length), key, log);
                 for (old, publisher) in superseded {
                     crate::reach!("overlapping-extents-replayed");
                     self.logs.sub_live(publisher, PUBLISH_RECORD_BYTES);
@@ -175,8 +194,17 @@ impl State {
 
     /// Indexes a record. A record that it replaces is dead, and stays in its segment as an older copy.
     fn add(&mut self, key: Key, slot: IndexSlot, log: u32) {
-        self.logs.add_live(log, if slot.in_extent { PUBLISH_RECORD_BYTES } else { blob_bytes(slot.length) });
-        let Some(old) = self.index.insert(key, slot) else { return };
+        self.logs.add_live(
+            log,
+            if slot.in_extent {
+                PUBLISH_RECORD_BYTES
+            } else {
+                blob_bytes(slot.length)
+            },
+        );
+        let Some(old) = self.index.insert(key, slot) else {
+            return;
+        };
         if (old.segment, old.offset, old.in_extent) == (slot.segment, slot.offset, slot.in_extent) {
             return;
         }
@@ -209,8 +237,14 @@ impl State {
     /// If the blob is not stored here, the range is `None` and no tombstone is needed. Also retries an earlier failed
     /// delete.
     pub(super) fn delete(&mut self, data_id: DataId) -> Deletion {
-        crate::reach!("failed-delete-retried", self.failed_deletes.contains_key(&data_id));
-        crate::reach!("delete-while-a-copy-is-queued", self.queued_copies.contains_key(&data_id));
+        crate::reach!(
+            "failed-delete-retried",
+            self.failed_deletes.contains_key(&data_id)
+        );
+        crate::reach!(
+            "delete-while-a-copy-is-queued",
+            self.queued_copies.contains_key(&data_id)
+        );
         let mut deletion = self.failed_deletes.remove(&data_id).unwrap_or_default();
         for (_, slot) in self.index.remove_blob(data_id) {
             if let Some(holder) = self.forget(slot, false) {
@@ -223,7 +257,14 @@ impl State {
         deletion.range = deletion.range.map(|(oldest, newest)| {
             let (oldest, newest) = self.logs.tombstone_range(oldest, newest);
             // A queued copy lands before the tombstone, in a segment that is not known yet: use the widest range.
-            (oldest, if self.queued_copies.contains_key(&data_id) { u32::MAX } else { newest })
+            (
+                oldest,
+                if self.queued_copies.contains_key(&data_id) {
+                    u32::MAX
+                } else {
+                    newest
+                },
+            )
         });
         deletion
     }

@@ -71,7 +71,9 @@ impl Stats {
             compactions: self.compactions + other.compactions,
             orphans_deleted: self.orphans_deleted + other.orphans_deleted,
             damaged: self.damaged + other.damaged,
-            batch_sizes: std::array::from_fn(|bucket| self.batch_sizes[bucket] + other.batch_sizes[bucket]),
+            batch_sizes: std::array::from_fn(|bucket| {
+                self.batch_sizes[bucket] + other.batch_sizes[bucket]
+            }),
             commit_us: [self.commit_us, other.commit_us]
                 .into_iter()
                 .flatten()

@@ -19,7 +19,8 @@ use super::stats::Stats;
 use super::{Class, Config, Location, open};
 use crate::error::{Corrupt, Error, Result};
 use crate::format::{
-    BlobHeader, EntryKind, Publish, RecordKind, SegmentEntry, Tombstone, UNIT_BYTES, encode_tombstones,
+    BlobHeader, EntryKind, Publish, RecordKind, SegmentEntry, Tombstone, UNIT_BYTES,
+    encode_tombstones,
 };
 use crate::ids::DataId;
 use crate::io::{self, File};
@@ -80,7 +81,11 @@ impl Store {
     /// [`Error::Full`], [`Error::Invalid`] for more than [`MAX_RECORD_BODY_BYTES`], [`Error::Io`], [`Error::Closed`].
     pub async fn append_blob(&self, blob: BlobHeader, parts: &[&[u8]]) -> Result<Location> {
         let shared = &self.shared;
-        let record = NewRecord { kind: RecordKind::Blob, blob, body: parts };
+        let record = NewRecord {
+            kind: RecordKind::Blob,
+            blob,
+            body: parts,
+        };
         let bytes = record.body_bytes();
         if bytes > MAX_RECORD_BODY_BYTES {
             return Err(Error::Invalid("the blob is too large for a log record"));
@@ -138,7 +143,9 @@ impl Store {
         let shared = &self.shared;
         let config = &shared.config;
         let least = io::align_up(length);
-        let most = config.extent_growth_bytes.clamp(least, config.sizes.extent_segment_bytes.max(least));
+        let most = config
+            .extent_growth_bytes
+            .clamp(least, config.sizes.extent_segment_bytes.max(least));
         for step in [most, least] {
             if let Some(claim) = config.disk.claim(step, config.reserve_bytes).await {
                 crate::reach!("extents-grow-by-less-than-a-step", step < most);
@@ -161,8 +168,14 @@ impl Store {
         let sparse = shared.state.borrow_mut().extents.take_sparse(least, step);
         if let Some(at) = sparse {
             let backed = async {
-                let file = shared.files.get(config.core, Class::Extent, at.segment).await?;
-                shared.track(file.allocate(at.offset, at.length)).await.map_err(|error| extend(&error))
+                let file = shared
+                    .files
+                    .get(config.core, Class::Extent, at.segment)
+                    .await?;
+                shared
+                    .track(file.allocate(at.offset, at.length))
+                    .await
+                    .map_err(|error| extend(&error))
             };
             let backed = backed.await;
             let extents = &mut shared.state.borrow_mut().extents;
@@ -174,11 +187,19 @@ impl Store {
             }
             return backed;
         }
-        let found = shared.state.borrow().extents.growable(step, config.sizes.extent_segment_bytes);
+        let found = shared
+            .state
+            .borrow()
+            .extents
+            .growable(step, config.sizes.extent_segment_bytes);
         let (id, grown, file) = match found {
             Some((id, grown)) => {
                 crate::reach!("extent-segment-grown");
-                (id, grown, shared.files.get(config.core, Class::Extent, id).await?)
+                (
+                    id,
+                    grown,
+                    shared.files.get(config.core, Class::Extent, id).await?,
+                )
             }
             None => {
                 crate::reach!("extent-segment-created");
@@ -193,11 +214,16 @@ impl Store {
                     .map_err(|error| Error::io("sync a data directory", &error))?;
                 shared.state.borrow_mut().extents.add_segment(id, 0, false);
                 let file = Rc::new(file);
-                shared.files.insert((config.core, Class::Extent, id), file.clone());
+                shared
+                    .files
+                    .insert((config.core, Class::Extent, id), file.clone());
                 (id, 0, file)
             }
         };
-        shared.track(file.allocate(grown, step)).await.map_err(|error| extend(&error))?;
+        shared
+            .track(file.allocate(grown, step))
+            .await
+            .map_err(|error| extend(&error))?;
         // A publish record may become durable before the bytes of its extent, but must not point beyond its file. The
         // sync goes through the shared rounds, because a failure may also lose other writers' bytes in this file.
         let synced = async { shared.start_sync(id).await?.get().await }.await;
@@ -235,7 +261,9 @@ impl Store {
                 && shared.state.borrow().extents.is_reserved(item.at)
         };
         if !items.iter().all(fits) {
-            return Err(Error::Invalid("an extent is empty, unreserved or larger than its reservation"));
+            return Err(Error::Invalid(
+                "an extent is empty, unreserved or larger than its reservation",
+            ));
         }
         let segments: BTreeSet<u32> = items.iter().map(|item| item.at.segment).collect();
         let mut syncs = Vec::with_capacity(segments.len());
@@ -266,9 +294,17 @@ impl Store {
         let mut result = Ok(());
         for item in items {
             shared.state.borrow_mut().extents.publishing(item.at);
-            let at = Publish { segment: item.at.segment, offset: item.at.offset, length: item.length };
+            let at = Publish {
+                segment: item.at.segment,
+                offset: item.at.offset,
+                length: item.length,
+            };
             let body = at.encode();
-            let record = NewRecord { kind: RecordKind::Publish, blob: item.blob, body: &[&body] };
+            let record = NewRecord {
+                kind: RecordKind::Publish,
+                blob: item.blob,
+                body: &[&body],
+            };
             let room = shared.permit(&record).await;
             let entry = entry_of(&item.blob, EntryKind::Publish(at));
             let ticket = shared
@@ -277,7 +313,10 @@ impl Store {
                 })
                 // Earlier extents of the blob are already queued.
                 .inspect_err(|_| self.note_orphans())?;
-            if !outcomes.last().is_some_and(|last| Rc::ptr_eq(last, &ticket.outcome)) {
+            if !outcomes
+                .last()
+                .is_some_and(|last| Rc::ptr_eq(last, &ticket.outcome))
+            {
                 outcomes.push(ticket.outcome);
             }
         }
@@ -293,12 +332,20 @@ impl Store {
     /// [`Error::NotFound`] if none of the shard is here, [`Error::Corrupt`] if some of it is missing.
     pub fn locate(&self, data_id: DataId, shard: u8) -> Result<SmallVec<[Location; 1]>> {
         let found = self.shared.state.borrow().index.shard(data_id, shard);
-        let Some((_, last)) = found.last() else { return Err(Error::NotFound) };
-        let in_order = found.iter().enumerate().all(|(at, (extent, _))| at == usize::from(*extent));
+        let Some((_, last)) = found.last() else {
+            return Err(Error::NotFound);
+        };
+        let in_order = found
+            .iter()
+            .enumerate()
+            .all(|(at, (extent, _))| at == usize::from(*extent));
         if !in_order || !last.last {
             return Err(Corrupt::Field("extents").into());
         }
-        Ok(found.into_iter().map(|(extent, slot)| location(extent, slot)).collect())
+        Ok(found
+            .into_iter()
+            .map(|(extent, slot)| location(extent, slot))
+            .collect())
     }
 
     /// Prevents the reuse of locations while they are read. Call it after [`Store::locate`], with no `await` in
@@ -363,7 +410,11 @@ impl Store {
             for &data_id in chunk {
                 let deletion = shared.state.borrow_mut().delete(data_id);
                 if let Some((oldest, newest)) = deletion.range {
-                    tombstones.push(Tombstone { data_id, oldest, newest });
+                    tombstones.push(Tombstone {
+                        data_id,
+                        oldest,
+                        newest,
+                    });
                     frees.push(deletion.extents);
                 }
             }
@@ -371,12 +422,21 @@ impl Store {
                 continue;
             }
             let body = encode_tombstones(&tombstones);
-            let blob = BlobHeader { created_ms: io::unix_ms(), ..BlobHeader::default() };
-            let record = NewRecord { kind: RecordKind::Delete, blob, body: &[&body] };
+            let blob = BlobHeader {
+                created_ms: io::unix_ms(),
+                ..BlobHeader::default()
+            };
+            let record = NewRecord {
+                kind: RecordKind::Delete,
+                blob,
+                body: &[&body],
+            };
             let ticket = shared.push(&record, room, |record, pending| {
-                pending.extend(tombstones.iter().zip(frees).map(|(tombstone, frees)| PendingEntry {
-                    frees,
-                    ..PendingEntry::new(SegmentEntry::tombstone(*tombstone, record))
+                pending.extend(tombstones.iter().zip(frees).map(|(tombstone, frees)| {
+                    PendingEntry {
+                        frees,
+                        ..PendingEntry::new(SegmentEntry::tombstone(*tombstone, record))
+                    }
                 }));
             })?;
             outcomes.push(ticket.outcome);
@@ -394,7 +454,13 @@ impl Store {
     /// Returns the ids of all blobs, for checks in the simulator.
     #[cfg(sim)]
     pub fn data_ids(&self) -> std::collections::BTreeSet<DataId> {
-        self.shared.state.borrow().index.iter().map(|(key, _)| key.data_id).collect()
+        self.shared
+            .state
+            .borrow()
+            .index
+            .iter()
+            .map(|(key, _)| key.data_id)
+            .collect()
     }
 
     /// Whether free extent space is withheld from reuse, because damage may have hidden publish records.
@@ -412,9 +478,16 @@ impl Store {
     pub fn mark(&self, data_id: DataId) -> bool {
         let mut state = self.shared.state.borrow_mut();
         let is_complete = state.index.mark(data_id);
-        let in_file =
-            |slot: IndexSlot| state.extents.in_file(slot.segment, slot_offset(slot) + u64::from(slot.length));
-        is_complete && state.index.slots_of(data_id).all(|slot| !slot.in_extent || in_file(slot))
+        let in_file = |slot: IndexSlot| {
+            state
+                .extents
+                .in_file(slot.segment, slot_offset(slot) + u64::from(slot.length))
+        };
+        is_complete
+            && state
+                .index
+                .slots_of(data_id)
+                .all(|slot| !slot.in_extent || in_file(slot))
     }
 
     /// Removes all marks. Blobs that are stored from now on are marked.
@@ -528,7 +601,10 @@ impl Store {
         shared.files.close();
         shared.pool.drop_ready();
         shared.state.borrow_mut().index = super::Index::default();
-        shared.config.disk.replace_usage(shared.published.take(), io::StoreUsage::default());
+        shared
+            .config
+            .disk
+            .replace_usage(shared.published.take(), io::StoreUsage::default());
     }
 
     /// Makes the next data sync of an extent segment fail.
@@ -573,13 +649,36 @@ async fn reclaim_loop(shared: Rc<Shared>) {
 }
 
 fn entry_of(blob: &BlobHeader, kind: EntryKind) -> SegmentEntry {
-    let BlobHeader { data_id, shard, extent, last, .. } = *blob;
-    SegmentEntry { data_id, shard, extent, last, record: 0, kind }
+    let BlobHeader {
+        data_id,
+        shard,
+        extent,
+        last,
+        ..
+    } = *blob;
+    SegmentEntry {
+        data_id,
+        shard,
+        extent,
+        last,
+        record: 0,
+        kind,
+    }
 }
 
 fn location(extent: u16, slot: IndexSlot) -> Location {
-    let class = if slot.in_extent { Class::Extent } else { Class::Log };
+    let class = if slot.in_extent {
+        Class::Extent
+    } else {
+        Class::Log
+    };
     let offset = slot_offset(slot);
     debug_assert!(offset.is_multiple_of(UNIT_BYTES));
-    Location { class, segment: slot.segment, offset, length: slot.length, extent }
+    Location {
+        class,
+        segment: slot.segment,
+        offset,
+        length: slot.length,
+        extent,
+    }
 }

@@ -57,7 +57,8 @@ impl Shared {
         self.check_sealed(segment)?;
         let (round, must_run) = self.syncs.join(segment);
         if must_run {
-            self.spawn_task(run_rounds(self.clone(), segment, round.clone())).await;
+            self.spawn_task(run_rounds(self.clone(), segment, round.clone()))
+                .await;
         }
         Ok(round)
     }
@@ -66,7 +67,9 @@ impl Shared {
         match self.state.borrow().extents.is_sealed(segment) {
             true => {
                 crate::reach!("sealed-extents-refused");
-                Err(Error::Busy("an earlier sync of the extent's segment failed"))
+                Err(Error::Busy(
+                    "an earlier sync of the extent's segment failed",
+                ))
             }
             false => Ok(()),
         }
@@ -76,12 +79,18 @@ impl Shared {
         let sealed = self.check_sealed(segment);
         crate::reach!("extent-sync-refused-after-one-that-failed", sealed.is_err());
         sealed?;
-        let file = self.files.get(self.config.core, Class::Extent, segment).await?;
+        let file = self
+            .files
+            .get(self.config.core, Class::Extent, segment)
+            .await?;
         self.counters.borrow_mut().extent_syncs += 1;
         let synced = self.track(file.sync_data()).await;
         #[cfg(test)]
-        let synced =
-            if self.fail_extent_sync.take() { Err(std::io::Error::other("injected")) } else { synced };
+        let synced = if self.fail_extent_sync.take() {
+            Err(std::io::Error::other("injected"))
+        } else {
+            synced
+        };
         synced.map_err(|error| {
             tracing::error!(core = self.config.core, segment, %error, "cannot sync an extent segment");
             self.state.borrow_mut().extents.seal(segment);

@@ -47,15 +47,27 @@ fn id(n: u64) -> DataId {
 }
 
 fn blob(n: u64) -> BlobHeader {
-    BlobHeader { data_id: id(n), k: 1, last: true, blocks: 1, payload_bytes: n, ..BlobHeader::default() }
+    BlobHeader {
+        data_id: id(n),
+        k: 1,
+        last: true,
+        blocks: 1,
+        payload_bytes: n,
+        ..BlobHeader::default()
+    }
 }
 
 fn body(n: u64, length: usize) -> Vec<u8> {
-    (0..length).map(|at| (n as usize * 31 + at * 7) as u8).collect()
+    (0..length)
+        .map(|at| (n as usize * 31 + at * 7) as u8)
+        .collect()
 }
 
 async fn put(store: &Store, n: u64, length: usize) -> Location {
-    store.append_blob(blob(n), &[&body(n, length)]).await.expect("append")
+    store
+        .append_blob(blob(n), &[&body(n, length)])
+        .await
+        .expect("append")
 }
 
 async fn get(store: &Store, n: u64) -> Option<Vec<u8>> {
@@ -75,7 +87,11 @@ async fn get(store: &Store, n: u64) -> Option<Vec<u8>> {
 }
 
 async fn expect(store: &Store, n: u64, length: usize) {
-    assert_eq!(get(store, n).await.as_deref(), Some(&body(n, length)[..]), "blob {n}");
+    assert_eq!(
+        get(store, n).await.as_deref(),
+        Some(&body(n, length)[..]),
+        "blob {n}"
+    );
 }
 
 async fn put_large(store: &Store, n: u64, extents: usize, length: usize) {
@@ -83,14 +99,27 @@ async fn put_large(store: &Store, n: u64, extents: usize, length: usize) {
     for extent in 0..extents {
         let at = store.reserve(length as u64).await.expect("reserve");
         write_extent(store, at, &body(n, length)).await;
-        let blob = BlobHeader { extent: extent as u16, last: extent + 1 == extents, ..blob(n) };
-        items.push(PublishItem { blob, at, length: length as u32 });
+        let blob = BlobHeader {
+            extent: extent as u16,
+            last: extent + 1 == extents,
+            ..blob(n)
+        };
+        items.push(PublishItem {
+            blob,
+            at,
+            length: length as u32,
+        });
     }
     store.publish(&items).await.expect("publish");
 }
 
 async fn write_extent(store: &Store, at: Reservation, bytes: &[u8]) {
-    let file = store.shared().files.get(3, Class::Extent, at.segment).await.expect("extent file");
+    let file = store
+        .shared()
+        .files
+        .get(3, Class::Extent, at.segment)
+        .await
+        .expect("extent file");
     let mut buf = Buf::with_capacity(at.length as usize);
     buf.extend_from_slice(bytes);
     buf.pad_to(4096);
@@ -100,10 +129,15 @@ async fn write_extent(store: &Store, at: Reservation, bytes: &[u8]) {
 
 /// Overwrites bytes of a segment's file.
 async fn overwrite(data: &Path, class: Class, segment: u32, at: u64, bytes: &[u8]) {
-    let file = File::open(&segment_path(data, 3, class, segment)).await.expect("open");
+    let file = File::open(&segment_path(data, 3, class, segment))
+        .await
+        .expect("open");
     let page = io::align_down(at);
     let start = (at - page) as usize;
-    let old = file.read_at(page, io::align_up((start + bytes.len()) as u64) as usize).await.expect("read");
+    let old = file
+        .read_at(page, io::align_up((start + bytes.len()) as u64) as usize)
+        .await
+        .expect("read");
     let mut buf = Buf::with_capacity(old.len());
     buf.extend_from_slice(&old);
     buf[start..start + bytes.len()].copy_from_slice(bytes);
@@ -111,7 +145,13 @@ async fn overwrite(data: &Path, class: Class, segment: u32, at: u64, bytes: &[u8
 }
 
 fn stage(store: &Store, segment: u32) -> Option<Stage> {
-    store.shared().state.borrow().logs.get(segment).map(|segment| segment.stage)
+    store
+        .shared()
+        .state
+        .borrow()
+        .logs
+        .get(segment)
+        .map(|segment| segment.stage)
 }
 
 async fn until(condition: impl Fn() -> bool) {
@@ -122,7 +162,13 @@ async fn until(condition: impl Fn() -> bool) {
 
 async fn reclaim_all(store: &Store) {
     let sealing = |store: &Store| {
-        store.shared().state.borrow().logs.iter().any(|(_, segment)| segment.stage == Stage::Sealing)
+        store
+            .shared()
+            .state
+            .borrow()
+            .logs
+            .iter()
+            .any(|(_, segment)| segment.stage == Stage::Sealing)
     };
     until(|| !sealing(store)).await;
     while store.reclaim().await.expect("reclaim") {}
@@ -141,7 +187,11 @@ fn blobs_and_extents_read_back_at_once_and_after_a_restart() {
             for n in 0..20 {
                 expect(&store, n, 100 + 997 * n as usize).await;
             }
-            assert_eq!(get(&store, 50).await.expect("large").len(), 210_000, "round {round}");
+            assert_eq!(
+                get(&store, 50).await.expect("large").len(),
+                210_000,
+                "round {round}"
+            );
             assert_eq!(get(&store, 99).await, None);
             if round == 0 {
                 let again = reopen(store.clone(), data).await;
@@ -166,7 +216,10 @@ fn concurrent_writers_share_a_sync_and_parts_are_joined() {
                 let store = store.clone();
                 io::spawn(async move {
                     let whole = body(n, 1000);
-                    store.append_blob(blob(n), &[&whole[..10], &whole[10..]]).await.expect("append");
+                    store
+                        .append_blob(blob(n), &[&whole[..10], &whole[10..]])
+                        .await
+                        .expect("append");
                 })
             })
             .collect();
@@ -193,7 +246,10 @@ fn an_append_whose_caller_was_cancelled_still_completes() {
         until(|| store.locate(id(1), 0).is_ok()).await;
         expect(&store, 1, 500).await;
         store.shutdown().await;
-        assert!(matches!(store.append_blob(blob(2), &[&bytes]).await, Err(Error::Closed)));
+        assert!(matches!(
+            store.append_blob(blob(2), &[&bytes]).await,
+            Err(Error::Closed)
+        ));
     });
 }
 
@@ -205,7 +261,10 @@ fn deleted_blobs_stay_deleted_after_a_restart() {
             put(&store, n, 3000).await;
         }
         put_large(&store, 50, 2, 70_000).await;
-        store.delete(&[id(3), id(50), id(777)]).await.expect("delete");
+        store
+            .delete(&[id(3), id(50), id(777)])
+            .await
+            .expect("delete");
         assert_eq!((get(&store, 3).await, get(&store, 50).await), (None, None));
         let store = reopen(store, data).await;
         assert_eq!((get(&store, 3).await, get(&store, 50).await), (None, None));
@@ -228,7 +287,10 @@ fn full_segments_are_sealed_compacted_when_mostly_dead_and_reused() {
         store.delete(&dead).await.expect("delete");
         reclaim_all(&store).await;
         let stats = store.stats();
-        assert!(stats.compactions >= 3 && stats.log_segments <= 3, "{stats:?}");
+        assert!(
+            stats.compactions >= 3 && stats.log_segments <= 3,
+            "{stats:?}"
+        );
         assert_eq!(stats.free_log_segments, 2);
         for n in 1000..1100 {
             put(&store, n, 5000).await;
@@ -264,15 +326,25 @@ fn compaction_keeps_tombstones_until_the_older_segments_of_their_blobs_are_remov
         for n in 41..50 {
             put(&store, n, 60_000).await;
         }
-        store.delete(&(40..50).map(id).collect::<Vec<_>>()).await.expect("delete");
+        store
+            .delete(&(40..50).map(id).collect::<Vec<_>>())
+            .await
+            .expect("delete");
         reclaim_all(&store).await;
         assert_eq!(stage(&store, second), None, "rewritten");
         assert_eq!(stage(&store, first), Some(Stage::Sealed));
         let store = reopen(store, data).await;
-        assert_eq!(get(&store, 0).await, None, "the delete outlived its segment");
+        assert_eq!(
+            get(&store, 0).await,
+            None,
+            "the delete outlived its segment"
+        );
         expect(&store, 1, 5000).await;
         // Once the first segment is gone, no tombstone is needed any more.
-        store.delete(&(1..40).map(id).collect::<Vec<_>>()).await.expect("delete");
+        store
+            .delete(&(1..40).map(id).collect::<Vec<_>>())
+            .await
+            .expect("delete");
         for n in 60..66 {
             put(&store, n, 60_000).await;
         }
@@ -299,21 +371,30 @@ fn a_pinned_segment_and_a_pinned_extent_are_not_reused_until_unpinned() {
         let small = store.locate(id(1), 0).expect("small");
         let large = store.locate(id(100), 0).expect("large");
         assert!(store.pin(&small) && store.pin(&large));
-        store.delete(&(0..50).chain([100]).map(id).collect::<Vec<_>>()).await.expect("delete");
+        store
+            .delete(&(0..50).chain([100]).map(id).collect::<Vec<_>>())
+            .await
+            .expect("delete");
         for n in 200..250 {
             put(&store, n, 5000).await;
         }
         reclaim_all(&store).await;
         assert_eq!(stage(&store, small[0].segment), Some(Stage::Dead));
         let files = &store.shared().files;
-        assert_eq!(&*files.read(3, &small[0]).await.expect("read"), &body(1, 5000)[..]);
+        assert_eq!(
+            &*files.read(3, &small[0]).await.expect("read"),
+            &body(1, 5000)[..]
+        );
         let other = store.reserve(70_000).await.expect("reserve");
         assert_ne!(other.offset, large[0].offset);
         store.unpin(&small);
         store.unpin(&large);
         reclaim_all(&store).await;
         assert_eq!(stage(&store, small[0].segment), None);
-        assert_eq!(store.reserve(70_000).await.expect("reserve").offset, large[0].offset);
+        assert_eq!(
+            store.reserve(70_000).await.expect("reserve").offset,
+            large[0].offset
+        );
         assert!(!store.pin(&small), "gone");
         store.shutdown().await;
     });
@@ -326,15 +407,28 @@ fn reservations_are_freed_by_a_release_and_by_a_restart_and_a_short_extent_frees
         let store = open(data).await;
         let first = store.reserve(500_000).await.expect("reserve");
         assert!(store.release(first) && !store.release(first));
-        assert_eq!(store.reserve(500_000).await.expect("reserve").offset, first.offset);
+        assert_eq!(
+            store.reserve(500_000).await.expect("reserve").offset,
+            first.offset
+        );
         let store = reopen(store, data).await;
         let again = store.reserve(500_000).await.expect("reserve");
         assert_eq!(again.offset, first.offset);
         write_extent(&store, again, &body(5, 5000)).await;
-        let item = PublishItem { blob: blob(5), at: again, length: 5000 };
+        let item = PublishItem {
+            blob: blob(5),
+            at: again,
+            length: 5000,
+        };
         store.publish(&[item]).await.expect("publish");
-        assert!(matches!(store.publish(&[item]).await, Err(Error::Invalid(_))), "no longer reserved");
-        assert_eq!(store.reserve(4096).await.expect("reserve").offset, again.offset + 8192);
+        assert!(
+            matches!(store.publish(&[item]).await, Err(Error::Invalid(_))),
+            "no longer reserved"
+        );
+        assert_eq!(
+            store.reserve(4096).await.expect("reserve").offset,
+            again.offset + 8192
+        );
         expect(&store, 5, 5000).await;
         let store = reopen(store, data).await;
         expect(&store, 5, 5000).await;
@@ -350,9 +444,15 @@ fn free_extents_beyond_the_kept_limit_are_punched_out_and_reused() {
         for n in 0..4 {
             put_large(&store, n, 1, 1 << 20).await;
         }
-        store.delete(&(0..4).map(id).collect::<Vec<_>>()).await.expect("delete");
+        store
+            .delete(&(0..4).map(id).collect::<Vec<_>>())
+            .await
+            .expect("delete");
         assert!(store.reclaim().await.expect("reclaim"));
-        assert_eq!(store.shared().state.borrow().extents.backed_bytes(), 1 << 20);
+        assert_eq!(
+            store.shared().state.borrow().extents.backed_bytes(),
+            1 << 20
+        );
         assert_eq!(store.stats().extent_free_bytes, 4 << 20);
         for n in 10..14 {
             put_large(&store, n, 1, 1 << 20).await;
@@ -400,7 +500,10 @@ fn a_failed_batch_records_that_the_store_may_hold_orphans() {
         put(&store, 1, 1000).await;
         assert_eq!(store.disk().orphan_events(), 0);
         store.shared().fail.set(Some(Fail::Sync));
-        store.append_blob(blob(2), &[&body(2, 1000)]).await.expect_err("injected");
+        store
+            .append_blob(blob(2), &[&body(2, 1000)])
+            .await
+            .expect_err("injected");
         assert!(store.disk().orphan_events() > 0);
         let store = reopen(store, data).await;
         expect(&store, 2, 1000).await;
@@ -415,9 +518,18 @@ fn a_failed_publish_keeps_its_reservation_taken_since_its_record_may_come_back()
         let store = open(data).await;
         let at = store.reserve(8192).await.expect("reserve");
         store.shared().fail.set(Some(Fail::Sync));
-        let failed = store.publish(&[PublishItem { blob: blob(1), at, length: 8000 }]).await;
+        let failed = store
+            .publish(&[PublishItem {
+                blob: blob(1),
+                at,
+                length: 8000,
+            }])
+            .await;
         assert!(matches!(failed, Err(Error::Io { .. })), "{failed:?}");
-        assert_ne!(store.reserve(8192).await.expect("reserve").offset, at.offset);
+        assert_ne!(
+            store.reserve(8192).await.expect("reserve").offset,
+            at.offset
+        );
         store.shutdown().await;
     });
 }
@@ -438,7 +550,10 @@ fn a_failed_delete_is_completed_by_a_retry() {
             assert_eq!((get(&store, 1).await, get(&store, 2).await), (None, None));
         }
         let between = store.reserve(70_000).await.expect("reserve");
-        assert_ne!(between.offset, place.offset, "taken while the blob may come back");
+        assert_ne!(
+            between.offset, place.offset,
+            "taken while the blob may come back"
+        );
         assert!(store.release(between));
         store.delete(&[id(1), id(2)]).await.expect("delete");
         let freed = store.reserve(70_000).await.expect("reserve");
@@ -462,12 +577,18 @@ fn a_segment_whose_retirement_failed_is_retired_later_and_holds_up_no_other() {
         for n in 0..200 {
             put(&store, n, 5000).await;
         }
-        store.delete(&(0..200).map(id).collect::<Vec<_>>()).await.expect("delete");
+        store
+            .delete(&(0..200).map(id).collect::<Vec<_>>())
+            .await
+            .expect("delete");
         let before = store.stats().log_segments;
         store.shared().fail_dir_sync.set(true);
         let sealing = || {
             let state = store.shared().state.borrow();
-            state.logs.iter().any(|(_, segment)| segment.stage == Stage::Sealing)
+            state
+                .logs
+                .iter()
+                .any(|(_, segment)| segment.stage == Stage::Sealing)
         };
         until(|| !sealing()).await;
         let failed = store.reclaim().await;
@@ -475,10 +596,17 @@ fn a_segment_whose_retirement_failed_is_retired_later_and_holds_up_no_other() {
         assert_eq!(store.stats().log_segments, before);
         reclaim_all(&store).await;
         let stats = store.stats();
-        assert_eq!((stats.log_segments, stats.free_log_segments), (1, 2), "{stats:?}");
+        assert_eq!(
+            (stats.log_segments, stats.free_log_segments),
+            (1, 2),
+            "{stats:?}"
+        );
         put(&store, 300, 5000).await;
         let store = reopen(store, data).await;
-        assert_eq!((store.report().damaged, store.stats().index_entries), (0, 1));
+        assert_eq!(
+            (store.report().damaged, store.stats().index_entries),
+            (0, 1)
+        );
         store.shutdown().await;
     });
 }
@@ -491,7 +619,10 @@ fn the_pool_is_not_starved_once_a_segment_was_available() {
         let store = open(data).await;
         put(&store, 1, 5000).await;
         store.shutdown().await;
-        let full = Config { reserve_bytes: u64::MAX / 2, ..config(data) };
+        let full = Config {
+            reserve_bytes: u64::MAX / 2,
+            ..config(data)
+        };
         let store = Store::open(full).await.expect("open");
         let shared = store.shared();
         let taken = shared.take_prepared().await.expect("one is prepared");
@@ -521,7 +652,11 @@ fn background_tasks_never_run_in_their_caller_and_shutdown_waits_for_all() {
             assert!(started.is_some(), "task {n} runs in its caller");
         }
         let mut shutdown = std::pin::pin!(store.shutdown());
-        assert!(futures_lite::future::poll_once(shutdown.as_mut()).await.is_none());
+        assert!(
+            futures_lite::future::poll_once(shutdown.as_mut())
+                .await
+                .is_none()
+        );
         drop(shut);
         shutdown.await;
         assert_eq!(done.get(), 100);
@@ -537,13 +672,23 @@ fn without_space_new_data_is_refused_and_deletes_free_space() {
         }
         put_large(&store, 500, 1, 900_000).await;
         store.shutdown().await;
-        let full = Config { reserve_bytes: u64::MAX / 2, free_log_segments: 4, ..config(data) };
+        let full = Config {
+            reserve_bytes: u64::MAX / 2,
+            free_log_segments: 4,
+            ..config(data)
+        };
         let store = Store::open(full).await.expect("open");
         let bytes = body(1, 10);
-        assert_eq!(store.append_blob(blob(1000), &[&bytes]).await, Err(Error::Full));
+        assert_eq!(
+            store.append_blob(blob(1000), &[&bytes]).await,
+            Err(Error::Full)
+        );
         assert_eq!(store.reserve(4096).await, Err(Error::Full));
         expect(&store, 5, 5000).await;
-        store.delete(&(0..100).chain([500]).map(id).collect::<Vec<_>>()).await.expect("delete");
+        store
+            .delete(&(0..100).chain([500]).map(id).collect::<Vec<_>>())
+            .await
+            .expect("delete");
         assert_eq!(get(&store, 5).await, None);
         store.reserve(900_000).await.expect("freed by the delete");
         reclaim_all(&store).await;
@@ -561,13 +706,26 @@ fn damage_found_by_compaction_is_reported_and_the_segment_is_left_alone() {
             put(&store, n, 5000).await;
         }
         let corrupt = store.locate(id(3), 0).expect("placed")[0];
-        store.delete(&(4..45).map(id).collect::<Vec<_>>()).await.expect("delete");
-        overwrite(data, Class::Log, corrupt.segment, corrupt.offset + 100, b"rot").await;
+        store
+            .delete(&(4..45).map(id).collect::<Vec<_>>())
+            .await
+            .expect("delete");
+        overwrite(
+            data,
+            Class::Log,
+            corrupt.segment,
+            corrupt.offset + 100,
+            b"rot",
+        )
+        .await;
         reclaim_all(&store).await;
         let report = store.report();
         assert_eq!((report.damaged, report.damage[0].data_id), (1, Some(id(3))));
         assert_eq!(report.damage[0].cause, Corrupt::Body);
-        assert_eq!(report.damage[0].offset, corrupt.offset - HEADER_BYTES as u64);
+        assert_eq!(
+            report.damage[0].offset,
+            corrupt.offset - HEADER_BYTES as u64
+        );
         assert_eq!(stage(&store, corrupt.segment), Some(Stage::Damaged));
         expect(&store, 2, 5000).await;
         store.shutdown().await;

@@ -19,15 +19,24 @@ impl Store {
 
     async fn write_and_compare(&self, at: Reservation) -> Result<()> {
         let shared = self.shared();
-        let file = shared.files.get(shared.config.core, Class::Extent, at.segment).await?;
+        let file = shared
+            .files
+            .get(shared.config.core, Class::Extent, at.segment)
+            .await?;
         let mut page = Buf::with_capacity(ALIGNMENT);
         page.set_len(ALIGNMENT);
         io::fill_random(&mut page);
         let written = shared.track(file.write_at(page, at.offset)).await;
         let page = written.map_err(|error| Error::io("write an extent", &error))?;
         shared.start_sync(at.segment).await?.get().await?;
-        let read =
-            file.read_at(at.offset, ALIGNMENT).await.map_err(|error| Error::io("read an extent", &error))?;
-        if read[..] == page[..] { Ok(()) } else { Err(Corrupt::Body.into()) }
+        let read = file
+            .read_at(at.offset, ALIGNMENT)
+            .await
+            .map_err(|error| Error::io("read an extent", &error))?;
+        if read[..] == page[..] {
+            Ok(())
+        } else {
+            Err(Corrupt::Body.into())
+        }
     }
 }

@@ -48,7 +48,9 @@ impl HotBlobs {
         let place = &mut read[hash as usize % CACHE_FILTER_SLOTS];
         let mark = (hash >> 32) as u32;
         if replace(place, mark) == mark {
-            self.blobs.borrow_mut().insert(key(&blob), payload.into(), payload.len(), |_| false);
+            self.blobs
+                .borrow_mut()
+                .insert(key(&blob), payload.into(), payload.len(), |_| false);
         }
     }
 

@@ -42,7 +42,11 @@ pub struct RemoteDrive {
 const NO_CHANNEL: Error = Error::Busy("all channels to another node are in use");
 
 fn link_error(end: End) -> Error {
-    if end == End::Busy { NO_CHANNEL } else { Error::Unreachable }
+    if end == End::Busy {
+        NO_CHANNEL
+    } else {
+        Error::Unreachable
+    }
 }
 
 /// Waits for a step that does not write to the peer's disk.
@@ -64,7 +68,9 @@ fn expect(response: Message, kind: ShardOp) -> Result<Message> {
 
 /// Sends a message. If the peer has stopped receiving, returns the error from its response, if any.
 async fn send(channel: &mut Channel, message: Message) -> Result<()> {
-    let Err(end) = channel.send(message).await else { return Ok(()) };
+    let Err(end) = channel.send(message).await else {
+        return Ok(());
+    };
     let response = channel.receive().await.map_err(link_error)?;
     expect(response, ShardOp::Done).and(Err(link_error(end)))
 }
@@ -80,7 +86,11 @@ pub(super) fn probe_request(bytes: usize) -> Message {
 impl RemoteDrive {
     /// Creates a client for a drive.
     pub fn new(id: DriveId, links: Links) -> RemoteDrive {
-        RemoteDrive { id, is_last_resort: links.is_skipped(id.node()), links }
+        RemoteDrive {
+            id,
+            is_last_resort: links.is_skipped(id.node()),
+            links,
+        }
     }
 
     fn link(&self) -> Result<Link> {
@@ -103,24 +113,45 @@ impl RemoteDrive {
     }
 
     fn is_down_or_faulty(&self) -> bool {
-        self.links.link(self.id.node()).is_none_or(|link| link.drive_status(self.id.number()).is_avoided())
+        self.links
+            .link(self.id.node())
+            .is_none_or(|link| link.drive_status(self.id.number()).is_avoided())
     }
 
     /// Waits for a step that writes to the peer's disk.
-    async fn wait_for_write<T>(&self, step: Pin<&mut impl Future<Output = Result<T>>>) -> Result<T> {
-        let should_abort = || if self.is_last_resort { self.is_down_or_faulty() } else { self.is_avoided() };
+    async fn wait_for_write<T>(
+        &self,
+        step: Pin<&mut impl Future<Output = Result<T>>>,
+    ) -> Result<T> {
+        let should_abort = || {
+            if self.is_last_resort {
+                self.is_down_or_faulty()
+            } else {
+                self.is_avoided()
+            }
+        };
         let result = deadline::wait(step, PEER_TIMEOUT, should_abort).await;
-        result.unwrap_or(Err(Error::Busy("another node's disk or network is too slow")))
+        result.unwrap_or(Err(Error::Busy(
+            "another node's disk or network is too slow",
+        )))
     }
 
     async fn call(&self, request: Message, expected: ShardOp) -> Result<Message> {
-        expect(self.link()?.call(request).await.map_err(link_error)?, expected)
+        expect(
+            self.link()?.call(request).await.map_err(link_error)?,
+            expected,
+        )
     }
 
     /// Stores a small blob. It is durable on return.
     pub(super) async fn store(&self, blob: SmallBlob) -> Result<()> {
-        let store = message(ShardOp::Store, &blob_message(self.id, &blob.header), blob.framed);
-        self.wait_for_write(pin!(self.call(store, ShardOp::Done))).await?;
+        let store = message(
+            ShardOp::Store,
+            &blob_message(self.id, &blob.header),
+            blob.framed,
+        );
+        self.wait_for_write(pin!(self.call(store, ShardOp::Done)))
+            .await?;
         self.links.record_success(self.id.node());
         Ok(())
     }
@@ -131,7 +162,8 @@ impl RemoteDrive {
         for some in blobs.chunks(IDS_PER_REQUEST) {
             let request = message(ShardOp::InFlight, &BlobIds::all(some), Buf::empty());
             let response = wait_for_read(pin!(self.call(request, ShardOp::InFlight))).await?;
-            let BlobIds { ids, .. } = BlobIds::decode(&response.body[..]).map_err(|_| Corrupt::Body)?;
+            let BlobIds { ids, .. } =
+                BlobIds::decode(&response.body[..]).map_err(|_| Corrupt::Body)?;
             held.extend(data_ids_of(&ids)?);
         }
         Ok(held)
@@ -142,10 +174,15 @@ impl RemoteDrive {
     /// # Errors
     /// [`Error::NotFound`] if it has none; [`Error::Busy`] if no stream is free; [`Error::Unreachable`].
     pub(super) async fn pin(&self, names: &[ShardName]) -> Result<Channel> {
-        let shards = Shards { shards: names.iter().copied().map(BlobIds::one).collect() };
+        let shards = Shards {
+            shards: names.iter().copied().map(BlobIds::one).collect(),
+        };
         let open = pin!(async {
-            let mut channel =
-                self.link()?.open(message(ShardOp::Pin, &shards, Buf::empty())).await.map_err(link_error)?;
+            let mut channel = self
+                .link()?
+                .open(message(ShardOp::Pin, &shards, Buf::empty()))
+                .await
+                .map_err(link_error)?;
             expect(channel.receive().await.map_err(link_error)?, ShardOp::Done)?;
             Ok(channel)
         });
@@ -154,18 +191,30 @@ impl RemoteDrive {
 
     /// Asks the node to verify a shard that could not be read.
     pub(super) async fn report_suspect(&self, shard: UnconfirmedShard) -> Result<()> {
-        let shard =
-            BlobIds { drive: self.id.0, partition: shard.partition.into(), ..BlobIds::all(&[shard.data_id]) };
-        wait_for_read(pin!(self.call(message(ShardOp::Verify, &shard, Buf::empty()), ShardOp::Done)))
-            .await
-            .map(drop)
+        let shard = BlobIds {
+            drive: self.id.0,
+            partition: shard.partition.into(),
+            ..BlobIds::all(&[shard.data_id])
+        };
+        wait_for_read(pin!(self.call(
+            message(ShardOp::Verify, &shard, Buf::empty()),
+            ShardOp::Done
+        )))
+        .await
+        .map(drop)
     }
 
     /// Deletes blobs of one partition. The delete is durable on return.
     pub(super) async fn delete(&self, partition: Partition, data_ids: &[DataId]) -> Result<()> {
-        let delete = BlobIds { drive: self.id.0, partition: partition.into(), ..BlobIds::all(data_ids) };
+        let delete = BlobIds {
+            drive: self.id.0,
+            partition: partition.into(),
+            ..BlobIds::all(data_ids)
+        };
         let delete = message(ShardOp::Delete, &delete, Buf::empty());
-        self.wait_for_write(pin!(self.call(delete, ShardOp::Done))).await.map(drop)
+        self.wait_for_write(pin!(self.call(delete, ShardOp::Done)))
+            .await
+            .map(drop)
     }
 }
 
@@ -185,8 +234,18 @@ impl RemoteWriter {
         shard: u8,
         total: Option<u64>,
     ) -> RemoteWriter {
-        let write = Write { drive: drive.id.0, partition: partition.into(), shard: shard.into(), total };
-        RemoteWriter { drive: drive.clone(), write, channel: None, sending: None }
+        let write = Write {
+            drive: drive.id.0,
+            partition: partition.into(),
+            shard: shard.into(),
+            total,
+        };
+        RemoteWriter {
+            drive: drive.clone(),
+            write,
+            channel: None,
+            sending: None,
+        }
     }
 
     /// Sends `len` bytes of blocks. Waits while the channel's flow-control window is full.
@@ -203,22 +262,37 @@ impl RemoteWriter {
             Some(channel) => channel,
             None => self.drive.wait_for_write(pin!(self.open())).await?,
         };
-        self.drive.wait_for_write(pin!(send(&mut channel, blocks))).await?;
+        self.drive
+            .wait_for_write(pin!(send(&mut channel, blocks)))
+            .await?;
         (self.channel, self.sending) = (Some(channel), held);
         Ok(())
     }
 
     async fn open(&self) -> Result<Channel> {
-        self.drive.link()?.open(message(ShardOp::Write, &self.write, Buf::empty())).await.map_err(link_error)
+        self.drive
+            .link()?
+            .open(message(ShardOp::Write, &self.write, Buf::empty()))
+            .await
+            .map_err(link_error)
     }
 
     /// Makes the shard durable and publishes it. Must not be called after a failed append.
     pub(super) async fn finish(self, blob: BlobHeader) -> Result<()> {
         // A blob of a few blocks leaves some shards empty.
-        let Some(mut channel) = self.channel else { return self.drive.link().map(drop) };
+        let Some(mut channel) = self.channel else {
+            return self.drive.link().map(drop);
+        };
         let finish = pin!(async {
-            send(&mut channel, message(ShardOp::Finish, &blob_message(self.drive.id, &blob), Buf::empty()))
-                .await?;
+            send(
+                &mut channel,
+                message(
+                    ShardOp::Finish,
+                    &blob_message(self.drive.id, &blob),
+                    Buf::empty(),
+                ),
+            )
+            .await?;
             expect(channel.receive().await.map_err(link_error)?, ShardOp::Done).map(drop)
         });
         self.drive.wait_for_write(finish).await?;
@@ -244,7 +318,13 @@ pub(crate) struct RemoteReader {
 impl RemoteReader {
     pub(super) fn new(drive: &RemoteDrive, shard: StoredShard) -> RemoteReader {
         let pins = Cell::new(shard.blob.size > SMALL_BLOB_BYTES as u64);
-        RemoteReader { drive: drive.clone(), shard, pins, hold: RefCell::default(), retries: Cell::default() }
+        RemoteReader {
+            drive: drive.clone(),
+            shard,
+            pins,
+            hold: RefCell::default(),
+            retries: Cell::default(),
+        }
     }
 
     /// Pins the shard until this reader is dropped.
@@ -252,7 +332,9 @@ impl RemoteReader {
     /// # Errors
     /// [`Error::NotFound`] if the shard is already deleted; [`Error::Unreachable`].
     pub(super) async fn hold(&self) -> Result<()> {
-        self.hold.borrow_mut().take_if(|channel| channel.link().is_broken());
+        self.hold
+            .borrow_mut()
+            .take_if(|channel| channel.link().is_broken());
         if self.hold.borrow().is_some() {
             return Ok(());
         }
@@ -269,7 +351,13 @@ impl RemoteReader {
         }
         // Without a free stream the shard is read unpinned, which fails only if it is deleted meanwhile.
         let pinned = async {
-            self.hold().await.or_else(|error| if error == NO_CHANNEL { Ok(()) } else { Err(error) })
+            self.hold().await.or_else(|error| {
+                if error == NO_CHANNEL {
+                    Ok(())
+                } else {
+                    Err(error)
+                }
+            })
         };
         Ok(try_zip(pinned, self.read_unpinned(stripes)).await?.1)
     }
@@ -284,13 +372,19 @@ impl RemoteReader {
         let _timed = self.drive.links.time_read(self.drive.id.node());
         let read = message(ShardOp::Read, &read, Buf::empty());
         let blocks = wait_for_read(pin!(self.drive.call(read, ShardOp::Blocks))).await?;
-        if blocks.bulk.len() == len { Ok(blocks.bulk) } else { Err(Corrupt::Short.into()) }
+        if blocks.bulk.len() == len {
+            Ok(blocks.bulk)
+        } else {
+            Err(Corrupt::Short.into())
+        }
     }
 
     /// Whether to retry a read that failed with `error`: the record of a small blob may have moved during the read.
     pub(super) fn should_retry(&self, error: &Error) -> bool {
         let moved = matches!(error, Error::Corrupt(_) | Error::NotFound);
         self.retries.set(self.retries.get().saturating_add(1));
-        moved && self.shard.blob.size <= SMALL_BLOB_BYTES as u64 && self.retries.get() <= MAX_RETRIES
+        moved
+            && self.shard.blob.size <= SMALL_BLOB_BYTES as u64
+            && self.retries.get() <= MAX_RETRIES
     }
 }

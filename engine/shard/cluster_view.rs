@@ -47,12 +47,19 @@ impl ClusterView {
     pub fn new(local: ByteStore, links: Links) -> ClusterView {
         links.report_drives(local.node_drives());
         links.probe_with(super::client::probe_request);
-        ClusterView(Rc::new(Inner { local, links, layout: RefCell::default() }))
+        ClusterView(Rc::new(Inner {
+            local,
+            links,
+            layout: RefCell::default(),
+        }))
     }
 
     /// Changes where new shards go.
     pub fn set_layout(&self, layout: Layout) {
-        self.0.local.node_drives().set_keeps_headroom(layout.drives().len() > 1);
+        self.0
+            .local
+            .node_drives()
+            .set_keeps_headroom(layout.drives().len() > 1);
         let mut current = self.0.layout.borrow_mut();
         // An equal layout would only lose what was computed for the current one.
         if current.drives() != layout.drives() || current.policy() != layout.policy() {
@@ -91,10 +98,19 @@ impl ClusterView {
     /// What a drive's node last reported of it; `None` if the node is down.
     pub fn drive_status(&self, drive: DriveId) -> Option<DriveStatus> {
         if drive.node() != self.number() {
-            return Some(self.0.links.link(drive.node())?.drive_status(drive.number()));
+            return Some(
+                self.0
+                    .links
+                    .link(drive.node())?
+                    .drive_status(drive.number()),
+            );
         }
         let drives = self.0.local.node_drives();
-        Some(drives.get(drive).map_or(DriveStatus::missing(), |drive| drives.status(drive)))
+        Some(
+            drives
+                .get(drive)
+                .map_or(DriveStatus::missing(), |drive| drives.status(drive)),
+        )
     }
 
     /// Returns how the links to a node keep failing, if they do.
@@ -117,10 +133,21 @@ impl ClusterView {
     /// Returns a drive's condition by the report of its node, however bad the links to that node are.
     fn reported_condition(&self, drive: DriveId) -> Condition {
         match self.drive_status(drive) {
-            None | Some(DriveStatus { fault: Some(DiskFault::Missing), .. }) => Condition::Down,
+            None
+            | Some(DriveStatus {
+                fault: Some(DiskFault::Missing),
+                ..
+            }) => Condition::Down,
             Some(DriveStatus { fault: Some(_), .. }) => Condition::Faulty,
-            Some(DriveStatus { is_corrupting: true, .. }) => Condition::Corrupting,
-            Some(DriveStatus { is_full: true, has_repair_room: true, .. }) => Condition::AlmostFull,
+            Some(DriveStatus {
+                is_corrupting: true,
+                ..
+            }) => Condition::Corrupting,
+            Some(DriveStatus {
+                is_full: true,
+                has_repair_room: true,
+                ..
+            }) => Condition::AlmostFull,
             Some(DriveStatus { is_full: true, .. }) => Condition::Full,
             Some(_) => Condition::Up,
         }
@@ -131,20 +158,33 @@ impl ClusterView {
         let layout = self.layout();
         let drives = || layout.drives().iter().map(|drive| drive.id);
         let is_unverified = |drive: &DriveId| {
-            self.drive_status(*drive)
-                .is_some_and(|status| status.fault.is_none() && (!status.is_verified || status.is_corrupting))
+            self.drive_status(*drive).is_some_and(|status| {
+                status.fault.is_none() && (!status.is_verified || status.is_corrupting)
+            })
         };
         let condition = |drive| match self.condition(drive) {
             // All nodes must plan alike, and earlier versions know only whether a drive that works is full.
-            Condition::Full | Condition::AlmostFull | Condition::Corrupting if layout.policy().is_legacy => {
-                let is_full = self.drive_status(drive).is_some_and(|status| status.is_full);
-                if is_full { Condition::Full } else { Condition::Up }
+            Condition::Full | Condition::AlmostFull | Condition::Corrupting
+                if layout.policy().is_legacy =>
+            {
+                let is_full = self
+                    .drive_status(drive)
+                    .is_some_and(|status| status.is_full);
+                if is_full {
+                    Condition::Full
+                } else {
+                    Condition::Up
+                }
             }
             condition => condition,
         };
         let conditions = drives().map(condition).collect();
         let unverified = drives().filter(is_unverified).collect();
-        Topology { layout, conditions, unverified }
+        Topology {
+            layout,
+            conditions,
+            unverified,
+        }
     }
 
     /// Returns a handle to a drive. One that does not exist is always unreachable.
@@ -176,11 +216,19 @@ impl ClusterView {
             return only.check_disk().map(|()| Placement::local(&only));
         }
         let wanted = layout.profile().for_size(size.unwrap_or(u64::MAX));
-        let write = Write { cluster: self, layout: &layout, partition, wanted, size };
+        let write = Write {
+            cluster: self,
+            layout: &layout,
+            partition,
+            wanted,
+            size,
+        };
         let placed = write.on_sound_drives().or_else(|| write.as_last_resort());
         let Some((profile, drives)) = placed else {
             let are_full = layout
-                .place(partition, wanted, |drive| self.reported_condition(drive).is_available())
+                .place(partition, wanted, |drive| {
+                    self.reported_condition(drive).is_available()
+                })
                 .is_some();
             return Err(if are_full {
                 Error::Full
@@ -190,10 +238,10 @@ impl ClusterView {
         };
         crate::reach!(
             "written-round-a-full-node",
-            layout
-                .drives()
-                .iter()
-                .any(|drive| matches!(self.condition(drive.id), Condition::Full | Condition::AlmostFull))
+            layout.drives().iter().any(|drive| matches!(
+                self.condition(drive.id),
+                Condition::Full | Condition::AlmostFull
+            ))
         );
         crate::reach!("written-narrower", profile != wanted);
         Ok(self.place_on(profile, &drives)?.within(self))
@@ -208,10 +256,15 @@ impl ClusterView {
         tried: &[DriveId],
     ) -> Option<Drive> {
         let writable = |drive| !tried.contains(&drive) && self.condition(drive) == Condition::Up;
-        let is_sound = |drive| self.drive_status(drive).is_some_and(|status| !status.is_limping());
+        let is_sound = |drive| {
+            self.drive_status(drive)
+                .is_some_and(|status| !status.is_limping())
+        };
         let layout = self.layout();
         let id = layout
-            .place_beside(partition, profile, others, |drive| writable(drive) && is_sound(drive))
+            .place_beside(partition, profile, others, |drive| {
+                writable(drive) && is_sound(drive)
+            })
             .or_else(|| layout.place_beside(partition, profile, others, writable))?;
         Some(self.drive(id))
     }
@@ -221,7 +274,11 @@ impl ClusterView {
     /// # Errors
     /// Those of [`Placement::over`].
     pub fn place_on(&self, profile: Profile, drives: &[DriveId]) -> Result<Placement> {
-        Placement::over(&self.0.local, profile, drives.iter().map(|drive| self.drive(*drive)))
+        Placement::over(
+            &self.0.local,
+            profile,
+            drives.iter().map(|drive| self.drive(*drive)),
+        )
     }
 
     /// Returns the subset of `blobs`, all created by node `number`, that a command of that node may still commit.
@@ -232,12 +289,18 @@ impl ClusterView {
         if number == self.number() {
             return self.0.local.filter_in_flight(blobs.to_vec()).await;
         }
-        RemoteDrive::new(DriveId::new(number, 0), self.0.links.clone()).filter_in_flight(blobs).await
+        RemoteDrive::new(DriveId::new(number, 0), self.0.links.clone())
+            .filter_in_flight(blobs)
+            .await
     }
 
     /// Returns handles to a blob's shards, in order.
     pub fn holders(&self, shards: impl Iterator<Item = ShardAddress>) -> SmallVec<[Holder; 1]> {
-        let holder = |ShardAddress { drive, stored_as, is_damaged }| Holder {
+        let holder = |ShardAddress {
+                          drive,
+                          stored_as,
+                          is_damaged,
+                      }| Holder {
             drive: self.drive(drive),
             stored_as: Some(stored_as),
             is_damaged,
@@ -266,9 +329,13 @@ impl Write<'_> {
             let shard_bytes = framed_len(self.size.unwrap_or(0).div_ceil(k.into()));
             let is_writable = |drive| {
                 let status = self.cluster.drive_status(drive);
-                status.is_some_and(|it| it.fault.is_none() && it.fits(shard_bytes) && allowed(drive, it))
+                status.is_some_and(|it| {
+                    it.fault.is_none() && it.fits(shard_bytes) && allowed(drive, it)
+                })
             };
-            let (profile, drives) = self.layout.place(self.partition, self.wanted, is_writable)?;
+            let (profile, drives) = self
+                .layout
+                .place(self.partition, self.wanted, is_writable)?;
             if profile.k >= k {
                 return Some((profile, drives));
             }
@@ -280,22 +347,29 @@ impl Write<'_> {
     /// Places the blob without skipped nodes and corrupting drives, and if possible without what is on probation or slow.
     fn on_sound_drives(&self) -> Placed {
         let links = &self.cluster.0.links;
-        let is_up =
-            |drive: DriveId, status: DriveStatus| !status.is_corrupting && !links.is_skipped(drive.node());
+        let is_up = |drive: DriveId, status: DriveStatus| {
+            !status.is_corrupting && !links.is_skipped(drive.node())
+        };
         // A small blob is written in one message, so a link that flaps hardly ever breaks under it.
         let is_streamed = self.size.is_none_or(|size| size > SMALL_BLOB_BYTES as u64);
         let failed = self.cluster.0.local.node_drives().recent_errors.drives();
-        let is_doubtful = |drive, status: DriveStatus| status.is_limping() || failed.contains(&drive);
+        let is_doubtful =
+            |drive, status: DriveStatus| status.is_limping() || failed.contains(&drive);
         let saw_limping = Cell::new(false);
         let is_preferred = |drive: DriveId, status: DriveStatus| {
             saw_limping.set(saw_limping.get() || is_doubtful(drive, status));
             is_up(drive, status) && !(is_streamed && links.is_on_probation(drive.node()))
         };
-        let Some(placed) = self.place(is_preferred) else { return self.place(is_up) };
+        let Some(placed) = self.place(is_preferred) else {
+            return self.place(is_up);
+        };
         if saw_limping.get() && self.few_drives_limp() {
-            let without =
-                self.place(|drive, status| is_preferred(drive, status) && !is_doubtful(drive, status));
-            if without.as_ref().is_some_and(|without| self.is_as_safe(without, &placed)) {
+            let without = self
+                .place(|drive, status| is_preferred(drive, status) && !is_doubtful(drive, status));
+            if without
+                .as_ref()
+                .is_some_and(|without| self.is_as_safe(without, &placed))
+            {
                 crate::reach!("written-round-a-slow-drive");
                 return without;
             }
@@ -304,14 +378,27 @@ impl Write<'_> {
     }
 
     /// Whether a placement uses only active drives, and tolerates all failures that another one does.
-    fn is_as_safe(&self, (profile, drives): &(Profile, DriveIds), other: &(Profile, DriveIds)) -> bool {
-        let is_active = |id: &DriveId| self.layout.drive(*id).is_some_and(|drive| drive.role == Role::Active);
-        drives.iter().all(is_active) && self.layout.is_as_safe((*profile, drives), (other.0, &other.1))
+    fn is_as_safe(
+        &self,
+        (profile, drives): &(Profile, DriveIds),
+        other: &(Profile, DriveIds),
+    ) -> bool {
+        let is_active = |id: &DriveId| {
+            self.layout
+                .drive(*id)
+                .is_some_and(|drive| drive.role == Role::Active)
+        };
+        drives.iter().all(is_active)
+            && self
+                .layout
+                .is_as_safe((*profile, drives), (other.0, &other.1))
     }
 
     fn few_drives_limp(&self) -> bool {
         let drives = self.layout.drives();
-        let statuses = drives.iter().filter_map(|drive| self.cluster.drive_status(drive.id));
+        let statuses = drives
+            .iter()
+            .filter_map(|drive| self.cluster.drive_status(drive.id));
         statuses.filter(|status| status.is_limping()).count() * LIMPING_SHARE <= drives.len()
     }
 

@@ -24,7 +24,10 @@ pub(super) struct Reported {
 impl Reported {
     fn admit(&mut self, shard: UnconfirmedShard) -> bool {
         if self.since.elapsed() > REPORT_INTERVAL {
-            *self = Reported { shards: BTreeSet::new(), since: now() };
+            *self = Reported {
+                shards: BTreeSet::new(),
+                since: now(),
+            };
         }
         self.shards.len() < MAX_REPORTS && self.shards.insert(shard)
     }
@@ -47,13 +50,18 @@ impl ByteStore {
             }
             // The shard may just have been deleted or moved.
             Error::NotFound => {}
-            Error::Io { .. } => tracing::warn!(%blob, drive = %drive.id(), %error, "cannot read a shard"),
+            Error::Io { .. } => {
+                tracing::warn!(%blob, drive = %drive.id(), %error, "cannot read a shard")
+            }
             // A peer that goes down is logged once.
             Error::Unreachable | Error::Closed => return,
             _ => return tracing::warn!(%blob, drive = %drive.id(), %error, "cannot read a shard"),
         }
-        let suspect =
-            UnconfirmedShard { drive: drive.id(), partition: shard.blob().partition, data_id: blob };
+        let suspect = UnconfirmedShard {
+            drive: drive.id(),
+            partition: shard.blob().partition,
+            data_id: blob,
+        };
         if shard.is_known_damaged() || !self.0.reported.borrow_mut().admit(suspect) {
             return;
         }

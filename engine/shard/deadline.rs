@@ -44,14 +44,23 @@ pub(super) async fn wait<F: Future>(
 }
 
 /// Waits for an operation that writes to a disk.
-pub(super) async fn wait_for_write<F: Future>(disk: &DiskSpace, write: Pin<&mut F>) -> Result<F::Output> {
-    wait(write, DISK_TIMEOUT, || disk.is_hung()).await.ok_or(DISK_STALLED)
+pub(super) async fn wait_for_write<F: Future>(
+    disk: &DiskSpace,
+    write: Pin<&mut F>,
+) -> Result<F::Output> {
+    wait(write, DISK_TIMEOUT, || disk.is_hung())
+        .await
+        .ok_or(DISK_STALLED)
 }
 
 impl LocalDrive {
     /// Refuses work for a missing drive, or work that would only queue up behind a hung drive.
     pub(super) fn check_disk(&self) -> Result<()> {
-        if self.disk().is_hung() { Err(DISK_STALLED) } else { self.check_present() }
+        if self.disk().is_hung() {
+            Err(DISK_STALLED)
+        } else {
+            self.check_present()
+        }
     }
 
     /// Waits for an operation that writes to this drive.
@@ -63,7 +72,10 @@ impl LocalDrive {
     }
 
     /// Waits for a task that writes to this drive.
-    pub(crate) async fn wait_for_task<T>(&self, task: impl Future<Output = Option<T>>) -> Result<T> {
+    pub(crate) async fn wait_for_task<T>(
+        &self,
+        task: impl Future<Output = Option<T>>,
+    ) -> Result<T> {
         self.wait_for_write(pin!(task)).await?.ok_or(Error::Closed)
     }
 

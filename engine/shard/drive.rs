@@ -40,7 +40,11 @@ pub struct Holder {
 
 impl From<Drive> for Holder {
     fn from(drive: Drive) -> Holder {
-        Holder { drive, stored_as: None, is_damaged: false }
+        Holder {
+            drive,
+            stored_as: None,
+            is_damaged: false,
+        }
     }
 }
 
@@ -98,7 +102,12 @@ pub(crate) enum ShardWriter {
 
 impl ShardWriter {
     /// Creates a writer for shard `shard` on a drive. `total` is the framed length of the shard, if known in advance.
-    pub(crate) fn new(drive: &Drive, partition: Partition, shard: u8, total: Option<u64>) -> ShardWriter {
+    pub(crate) fn new(
+        drive: &Drive,
+        partition: Partition,
+        shard: u8,
+        total: Option<u64>,
+    ) -> ShardWriter {
         match drive {
             Drive::Local(drive) => {
                 ShardWriter::Local(Box::new(LocalWriter::new(drive, partition, shard, total)))
@@ -197,9 +206,15 @@ impl ShardReader {
         located: Option<LocatedShard>,
     ) -> ShardReader {
         let name = ShardName::of(&blob, holder, index);
-        let shard = StoredShard { blob, name, is_damaged: holder.is_damaged };
+        let shard = StoredShard {
+            blob,
+            name,
+            is_damaged: holder.is_damaged,
+        };
         match &holder.drive {
-            Drive::Local(drive) => ShardReader::Local(LocalReader::new(drive, shard, hold, located)),
+            Drive::Local(drive) => {
+                ShardReader::Local(LocalReader::new(drive, shard, hold, located))
+            }
             Drive::Remote(drive) => ShardReader::Remote(Rc::new(RemoteReader::new(drive, shard))),
         }
     }

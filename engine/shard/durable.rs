@@ -36,7 +36,11 @@ pub struct Claim {
 impl Claim {
     /// Claims a blob that is stored on these drives, or is about to be.
     pub(crate) fn new(placement: &Placement, blob: BlobRef) -> Claim {
-        Claim { placement: placement.clone(), blob, in_flight: placement.track_in_flight(blob.data_id) }
+        Claim {
+            placement: placement.clone(),
+            blob,
+            in_flight: placement.track_in_flight(blob.data_id),
+        }
     }
 
     /// Takes back a stored blob that no command has referenced or released. Only that command knows which shards are missing.
@@ -47,8 +51,18 @@ impl Claim {
 
 impl Durable {
     /// Creates the guard for a blob whose shards are stored or about to be.
-    pub(crate) fn new(placement: Placement, blob: BlobRef, in_flight: Option<InFlightGuard>) -> Durable {
-        Durable { drives: placement.drive_ids(blob.profile), placement, blob, kept: false, in_flight }
+    pub(crate) fn new(
+        placement: Placement,
+        blob: BlobRef,
+        in_flight: Option<InFlightGuard>,
+    ) -> Durable {
+        Durable {
+            drives: placement.drive_ids(blob.profile),
+            placement,
+            blob,
+            kept: false,
+            in_flight,
+        }
     }
 
     /// The blob's id and layout.
@@ -114,7 +128,8 @@ impl Drop for Durable {
     fn drop(&mut self) {
         if !self.kept {
             crate::reach!("stored-blob-dropped");
-            let (placement, blob, guard) = (self.placement.clone(), self.blob, self.in_flight.take());
+            let (placement, blob, guard) =
+                (self.placement.clone(), self.blob, self.in_flight.take());
             io::spawn(async move {
                 delete(&placement, blob).await;
                 drop(guard);
@@ -126,7 +141,9 @@ impl Drop for Durable {
 /// Deletes an unreferenced blob from all of its drives. If that fails, orphan garbage collection deletes it.
 async fn delete(placement: &Placement, blob: BlobRef) {
     for drive in placement.used_drives(blob.profile) {
-        let Err(error) = drive.delete(blob.partition, vec![blob.data_id]).await else { continue };
+        let Err(error) = drive.delete(blob.partition, vec![blob.data_id]).await else {
+            continue;
+        };
         if error != Error::Unreachable {
             tracing::warn!(blob = %blob.data_id, drive = %drive.id(), %error, "cannot delete a shard of an abandoned write");
         }
@@ -179,12 +196,21 @@ impl Durable {
             if results[copy].is_ok() {
                 continue;
             }
-            let stored = self.drives.iter().zip(&*results).filter(|(_, result)| result.is_ok());
+            let stored = self
+                .drives
+                .iter()
+                .zip(&*results)
+                .filter(|(_, result)| result.is_ok());
             let others: DriveIds = stored.map(|(drive, _)| *drive).collect();
-            let Some(drive) = self.placement.substitute(self.blob.partition, &others) else { return };
+            let Some(drive) = self.placement.substitute(self.blob.partition, &others) else {
+                return;
+            };
             crate::reach!("copy-written-to-another-drive");
             self.drives[copy] = drive.id();
-            results[copy] = drive.store(blob.clone()).await.inspect_err(log_failed_shard);
+            results[copy] = drive
+                .store(blob.clone())
+                .await
+                .inspect_err(log_failed_shard);
         }
     }
 }
@@ -235,7 +261,12 @@ type ShardResults = SmallVec<[Result<()>; 4]>;
 async fn join_shards(shards: SmallVec<[JoinHandle<Result<()>>; 1]>) -> ShardResults {
     let mut results = ShardResults::new();
     for shard in shards {
-        results.push(shard.await.unwrap_or(Err(Error::Closed)).inspect_err(log_failed_shard));
+        results.push(
+            shard
+                .await
+                .unwrap_or(Err(Error::Closed))
+                .inspect_err(log_failed_shard),
+        );
     }
     results
 }
@@ -245,15 +276,23 @@ fn acknowledge(profile: Profile, drives: &[DriveId], results: ShardResults) -> R
     let mut failed = None;
     for error in results.into_iter().map(Result::err) {
         let durable = error.is_none();
-        states.push(if durable { ShardState::Durable } else { ShardState::Failed });
+        states.push(if durable {
+            ShardState::Durable
+        } else {
+            ShardState::Failed
+        });
         failed = failed.or(error);
     }
     match decide(profile, &states) {
-        Decision::Acknowledge { missing } if missing == 0 || survives_node_loss(profile, drives, missing) => {
+        Decision::Acknowledge { missing }
+            if missing == 0 || survives_node_loss(profile, drives, missing) =>
+        {
             Ok(missing)
         }
-        _ => Err(failed.map_or(Error::Busy("too few shards are durable"), |error| {
-            failure_of_shard(error, states.len())
-        })),
+        _ => Err(
+            failed.map_or(Error::Busy("too few shards are durable"), |error| {
+                failure_of_shard(error, states.len())
+            }),
+        ),
     }
 }

@@ -5,7 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::{
-    BlobRef, ByteStore, ByteStoreInit, Drive, Holder, Home, LocalDrive, Placement, Result, mesh_inits,
+    BlobRef, ByteStore, ByteStoreInit, Drive, Holder, Home, LocalDrive, Placement, Result,
+    mesh_inits,
 };
 use crate::blob::read::BlobReader;
 use crate::blob::write::{BlobWriter, Finished};
@@ -23,14 +24,26 @@ pub(crate) fn directory() -> tempfile::TempDir {
 
 /// Bytes that differ from block to block.
 pub(crate) fn pattern(len: usize) -> Vec<u8> {
-    (0..len).map(|at| (at as u32).wrapping_mul(0x9e37_79b1).to_be_bytes()[1]).collect()
+    (0..len)
+        .map(|at| (at as u32).wrapping_mul(0x9e37_79b1).to_be_bytes()[1])
+        .collect()
 }
 
 /// Opens one core's stores, with small segments and no background work.
 pub(crate) async fn open(init: ByteStoreInit, drives: Arc<NodeDrives>) -> ByteStore {
-    let sizes = Sizes { log_segment_bytes: 4 << 20, ..Sizes::default() };
-    let configure = |config| Config { sizes, reserve_bytes: 1 << 20, background: false, ..config };
-    ByteStore::open(init, drives, configure).await.expect("opened")
+    let sizes = Sizes {
+        log_segment_bytes: 4 << 20,
+        ..Sizes::default()
+    };
+    let configure = |config| Config {
+        sizes,
+        reserve_bytes: 1 << 20,
+        background: false,
+        ..config
+    };
+    ByteStore::open(init, drives, configure)
+        .await
+        .expect("opened")
 }
 
 /// Starts a node with one core and one drive.
@@ -40,13 +53,27 @@ pub(crate) async fn start(node: u16, directory: &Path) -> ByteStore {
 }
 
 /// Describes node 1 with drives 1 to `count` in subdirectories, each with this many stores.
-pub(crate) fn drives_in(directory: &Path, count: u16, stores: u16, cores: usize) -> Arc<NodeDrives> {
+pub(crate) fn drives_in(
+    directory: &Path,
+    count: u16,
+    stores: u16,
+    cores: usize,
+) -> Arc<NodeDrives> {
     let drive = |number: u16| {
         let path = directory.join(number.to_string());
         std::fs::create_dir_all(&path).expect("created");
-        DriveConfig { number, disk: io::DiskSpace::new(path), stores }
+        DriveConfig {
+            number,
+            disk: io::DiskSpace::new(path),
+            stores,
+        }
     };
-    NodeDrives::new(1, cores, io::DiskSpace::new(directory), (1..=count).map(drive).collect())
+    NodeDrives::new(
+        1,
+        cores,
+        io::DiskSpace::new(directory),
+        (1..=count).map(drive).collect(),
+    )
 }
 
 impl ByteStore {
@@ -116,7 +143,14 @@ pub(crate) async fn fill(writer: &mut BlobWriter, payload: &[u8], step: usize) -
 
 /// Creates a reader for a range of a blob whose only shard is on this node.
 pub(crate) fn reader(bytes: &ByteStore, blob: BlobRef, range: Range<u64>) -> BlobReader {
-    BlobReader::new(bytes, &[bytes.clone().into()], &bytes.budget().holder(), blob, None, range)
+    BlobReader::new(
+        bytes,
+        &[bytes.clone().into()],
+        &bytes.budget().holder(),
+        blob,
+        None,
+        range,
+    )
 }
 
 pub(crate) async fn write(
@@ -127,7 +161,10 @@ pub(crate) async fn write(
     known: bool,
 ) -> (Finished, Digests) {
     let size = known.then_some(payload.len() as u64);
-    let plan = Plan { md5: true, ..Plan::default() };
+    let plan = Plan {
+        md5: true,
+        ..Plan::default()
+    };
     let mut writer = BlobWriter::new(
         bytes,
         Placement::local(&bytes.first_drive()),
@@ -151,11 +188,20 @@ pub(crate) async fn keep(finished: Finished) -> BlobRef {
 
 /// Changes one byte of a file at an offset.
 pub(crate) async fn flip(drive: &LocalDrive, store: usize, at: &Location, offset: u64) {
-    let file = drive.files().get(store, at.class, at.segment).await.expect("open");
+    let file = drive
+        .files()
+        .get(store, at.class, at.segment)
+        .await
+        .expect("open");
     let position = at.offset + offset;
-    let page = file.read_at(io::align_down(position), io::ALIGNMENT).await.expect("read");
+    let page = file
+        .read_at(io::align_down(position), io::ALIGNMENT)
+        .await
+        .expect("read");
     let mut changed = Buf::with_capacity(io::ALIGNMENT);
     changed.extend_from_slice(&page);
     changed[(position - io::align_down(position)) as usize] ^= 1;
-    file.write_at(changed, io::align_down(position)).await.expect("write");
+    file.write_at(changed, io::align_down(position))
+        .await
+        .expect("write");
 }

@@ -9,7 +9,8 @@ use crossbeam::queue::SegQueue;
 
 use super::lease::{Returned, Returns};
 use super::{
-    Hold, LocatedShard, MeshResponse, Reply, Request, ReservedSpace, SmallBlob, WrittenExtent, deadline,
+    Hold, LocatedShard, MeshResponse, Reply, Request, ReservedSpace, SmallBlob, WrittenExtent,
+    deadline,
 };
 use crate::error::{Error, Result};
 use crate::ids::DataId;
@@ -21,7 +22,8 @@ use crate::transport::mesh::Replier;
 const RELEASE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A peer may not overwrite a shard.
-pub(super) const ALREADY_STORED: Error = Error::Invalid("a shard with this data id is stored already");
+pub(super) const ALREADY_STORED: Error =
+    Error::Invalid("a shard with this data id is stored already");
 
 /// A store of one drive, on the core that owns it (its home core). Cheap to clone.
 #[derive(Clone)]
@@ -117,8 +119,15 @@ impl Home {
             return replier.send(MeshResponse::Bytes(Err(super::local::DRIVE_MISSING)));
         }
         self.release_leases();
-        if let Request::Locate { data_id, shard, hold } = request {
-            return replier.send(MeshResponse::Bytes(self.locate(data_id, shard, hold).map(Reply::Located)));
+        if let Request::Locate {
+            data_id,
+            shard,
+            hold,
+        } = request
+        {
+            return replier.send(MeshResponse::Bytes(
+                self.locate(data_id, shard, hold).map(Reply::Located),
+            ));
         }
         let (home, disk) = (self.clone(), self.0.store.disk().clone());
         if disk.is_hung() {
@@ -145,7 +154,9 @@ impl Home {
     async fn execute(&self, request: Request) -> Result<Reply> {
         let store = &self.0.store;
         match request {
-            Request::StoreNew(blob) if store.locate(blob.header.data_id, 0).is_ok() => Err(ALREADY_STORED),
+            Request::StoreNew(blob) if store.locate(blob.header.data_id, 0).is_ok() => {
+                Err(ALREADY_STORED)
+            }
             Request::Store(blob) | Request::StoreNew(blob) => {
                 let _writer = self.writer();
                 self.store(&blob).await.map(Reply::Stored)
@@ -153,8 +164,14 @@ impl Home {
             Request::Reserve { bytes } => self.reserve(bytes).await.map(Reply::Reserved),
             Request::Publish(extents) => self.publish(extents).await.map(|()| Reply::Done),
             Request::Delete(data_ids) => self.delete(&data_ids).await.map(|()| Reply::Done),
-            Request::Locate { data_id, shard, hold } => self.locate(data_id, shard, hold).map(Reply::Located),
-            Request::DeleteOrphans(data_ids) => store.delete_orphans(&data_ids).await.map(|()| Reply::Done),
+            Request::Locate {
+                data_id,
+                shard,
+                hold,
+            } => self.locate(data_id, shard, hold).map(Reply::Located),
+            Request::DeleteOrphans(data_ids) => {
+                store.delete_orphans(&data_ids).await.map(|()| Reply::Done)
+            }
             Request::Unmark => {
                 store.unmark().await;
                 Ok(Reply::Done)
@@ -193,13 +210,20 @@ impl Home {
 
     /// Publishes the extents of one shard. They are durable on return.
     pub async fn publish(&self, extents: Vec<WrittenExtent>) -> Result<()> {
-        if extents.iter().any(|extent| extent.space.store != self.0.number) {
+        if extents
+            .iter()
+            .any(|extent| extent.space.store != self.0.number)
+        {
             return Err(Error::Invalid("cannot publish an extent of another store"));
         }
         let _writer = self.writer();
         let items: Vec<PublishItem> = extents
             .iter()
-            .map(|extent| PublishItem { blob: extent.header, at: extent.space.at, length: extent.length })
+            .map(|extent| PublishItem {
+                blob: extent.header,
+                at: extent.space.at,
+                length: extent.length,
+            })
             .collect();
         let published = self.0.store.publish(&items).await;
         if published.is_ok() {
@@ -214,11 +238,18 @@ impl Home {
     /// [`Error::NotFound`] if none of it is stored.
     pub fn locate(&self, data_id: DataId, shard: u8, hold: Hold) -> Result<LocatedShard> {
         let locations = self.0.store.locate(data_id, shard)?;
-        let held = hold == Hold::All || locations.iter().any(|location| location.class == Class::Extent);
+        let held = hold == Hold::All
+            || locations
+                .iter()
+                .any(|location| location.class == Class::Extent);
         if held && !self.0.store.pin(&locations) {
             return Err(Error::NotFound);
         }
-        Ok(LocatedShard::new(self.0.number, locations, held.then_some(&self.0.returns)))
+        Ok(LocatedShard::new(
+            self.0.number,
+            locations,
+            held.then_some(&self.0.returns),
+        ))
     }
 
     /// Deletes blobs. The delete is durable on return.

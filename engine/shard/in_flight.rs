@@ -26,13 +26,18 @@ impl InFlightWrites {
     /// Marks a blob as in flight until this guard and any others are dropped.
     pub(crate) fn track(&self, blob: DataId) -> InFlightGuard {
         *self.0.held.borrow_mut().entry(blob).or_default() += 1;
-        InFlightGuard { writes: Some(self.clone()), blob }
+        InFlightGuard {
+            writes: Some(self.clone()),
+            blob,
+        }
     }
 
     /// Marks a blob, and all that this core created before it, as permanently in flight. Cheaper than tracking each.
     pub(crate) fn raise_watermark(&self, blob: DataId) {
         // Blobs may be stored in a different order than they were created.
-        self.0.watermark.set(self.0.watermark.get().max(number(&blob) + 1));
+        self.0
+            .watermark
+            .set(self.0.watermark.get().max(number(&blob) + 1));
     }
 
     /// Returns the subset of `blobs` that is in flight. This core must have created them.
@@ -79,7 +84,10 @@ mod tests {
 
     #[test]
     fn a_blob_is_in_flight_until_released_and_permanently_if_kept() {
-        let (writes, [one, two]) = (InFlightWrites::default(), [1, 2].map(|first| DataId([first; 16])));
+        let (writes, [one, two]) = (
+            InFlightWrites::default(),
+            [1, 2].map(|first| DataId([first; 16])),
+        );
         let held = writes.track(one);
         drop(writes.track(one));
         writes.track(two).keep();
@@ -90,8 +98,10 @@ mod tests {
 
     #[test]
     fn blobs_below_the_watermark_stay_in_flight() {
-        let (writes, made) =
-            (InFlightWrites::default(), [0, 1, 2].map(|count| DataId(Origin::default().id(count))));
+        let (writes, made) = (
+            InFlightWrites::default(),
+            [0, 1, 2].map(|count| DataId(Origin::default().id(count))),
+        );
         writes.raise_watermark(made[1]);
         writes.raise_watermark(made[0]);
         assert_eq!(writes.filter(made.to_vec()), made[..2]);

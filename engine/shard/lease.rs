@@ -36,7 +36,11 @@ pub struct ReservedSpace {
 
 impl ReservedSpace {
     pub(super) fn new(store: usize, at: Reservation, returns: &Returns) -> ReservedSpace {
-        ReservedSpace { store, at, returns: Some(returns.clone()) }
+        ReservedSpace {
+            store,
+            at,
+            returns: Some(returns.clone()),
+        }
     }
 
     /// Consumes the lease without releasing the space, which now holds a published extent.
@@ -80,7 +84,12 @@ impl LocatedShard {
         locations: SmallVec<[Location; 1]>,
         returns: Option<&Returns>,
     ) -> LocatedShard {
-        LocatedShard { store, locations, slot: None, returns: returns.cloned() }
+        LocatedShard {
+            store,
+            locations,
+            slot: None,
+            returns: returns.cloned(),
+        }
     }
 
     /// Maps an offset in the shard's framed bytes to a location and an offset within that location.

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use super::deadline;
 use super::slots::DriveState;
 use super::{
-    ByteStore, Hold, Home, Lane, LocatedShard, MeshRequest, MeshResponse, Reply, Request, ReservedSpace,
-    SmallBlob, StoreId, WrittenExtent,
+    ByteStore, Hold, Home, Lane, LocatedShard, MeshRequest, MeshResponse, Reply, Request,
+    ReservedSpace, SmallBlob, StoreId, WrittenExtent,
 };
 use crate::drives::{NodeDrive, NodeDrives};
 use crate::error::{Error, Result};
@@ -38,17 +38,26 @@ impl ByteStore {
 
     /// Returns a drive of this node.
     pub fn drive(&self, id: DriveId) -> Option<LocalDrive> {
-        self.0.drives.slot_of(id).map(|slot| LocalDrive { bytes: self.clone(), slot })
+        self.0.drives.slot_of(id).map(|slot| LocalDrive {
+            bytes: self.clone(),
+            slot,
+        })
     }
 
     /// Returns all drives of this node.
     pub fn drives(&self) -> impl Iterator<Item = LocalDrive> {
-        self.0.drives.current_slots().map(|slot| LocalDrive { bytes: self.clone(), slot })
+        self.0.drives.current_slots().map(|slot| LocalDrive {
+            bytes: self.clone(),
+            slot,
+        })
     }
 
     /// The stores that this core owns.
     pub fn homes(&self) -> impl Iterator<Item = &Home> {
-        self.0.drives.current_slots().flat_map(|slot| self.0.slots.state(slot).homes.iter().flatten())
+        self.0
+            .drives
+            .current_slots()
+            .flat_map(|slot| self.0.slots.state(slot).homes.iter().flatten())
     }
 
     /// Closes this core's stores. Durable data is kept, and further operations are refused. It does not wait for a hung
@@ -57,7 +66,9 @@ impl ByteStore {
         let mut all = true;
         for home in self.homes() {
             let is_hung = || home.segments().disk().is_hung();
-            all &= deadline::wait(pin!(home.close()), std::time::Duration::MAX, is_hung).await.is_some();
+            all &= deadline::wait(pin!(home.close()), std::time::Duration::MAX, is_hung)
+                .await
+                .is_some();
         }
         all
     }
@@ -99,7 +110,10 @@ impl LocalDrive {
 
     /// The core that owns a partition's store.
     pub fn core_of(&self, partition: Partition) -> usize {
-        self.bytes.0.drives.core_of(self.shared(), self.shared().store_of(partition))
+        self.bytes
+            .0
+            .drives
+            .core_of(self.shared(), self.shared().store_of(partition))
     }
 
     /// A partition's store, if this core owns it.
@@ -115,7 +129,10 @@ impl LocalDrive {
 
     /// Stores a small blob. It is durable on return.
     pub async fn store(&self, blob: SmallBlob) -> Result<Location> {
-        match self.call(blob.header.partition, Request::Store(blob)).await? {
+        match self
+            .call(blob.header.partition, Request::Store(blob))
+            .await?
+        {
             Reply::Stored(location) => Ok(location),
             other => unexpected(&other),
         }
@@ -131,7 +148,9 @@ impl LocalDrive {
 
     /// Syncs and publishes the extents of one shard. They are durable on return.
     pub async fn publish(&self, partition: Partition, extents: Vec<WrittenExtent>) -> Result<()> {
-        self.call(partition, Request::Publish(extents)).await.map(drop)
+        self.call(partition, Request::Publish(extents))
+            .await
+            .map(drop)
     }
 
     /// Locates a shard.
@@ -146,8 +165,20 @@ impl LocalDrive {
         hold: Hold,
     ) -> Result<LocatedShard> {
         let mut located = match self.home(partition) {
-            Some(home) => self.check_present().and_then(|()| home.locate(data_id, shard, hold))?,
-            None => match self.call(partition, Request::Locate { data_id, shard, hold }).await? {
+            Some(home) => self
+                .check_present()
+                .and_then(|()| home.locate(data_id, shard, hold))?,
+            None => match self
+                .call(
+                    partition,
+                    Request::Locate {
+                        data_id,
+                        shard,
+                        hold,
+                    },
+                )
+                .await?
+            {
                 Reply::Located(located) => located,
                 other => return unexpected(&other),
             },
@@ -158,11 +189,16 @@ impl LocalDrive {
 
     /// Deletes blobs of one partition. The delete is durable on return.
     pub async fn delete(&self, partition: Partition, data_ids: Vec<DataId>) -> Result<()> {
-        self.call(partition, Request::Delete(data_ids)).await.map(drop)
+        self.call(partition, Request::Delete(data_ids))
+            .await
+            .map(drop)
     }
 
     /// Deletes blobs of any partitions. The delete is durable on return.
-    pub async fn delete_all(&self, blobs: impl IntoIterator<Item = (Partition, DataId)>) -> Result<()> {
+    pub async fn delete_all(
+        &self,
+        blobs: impl IntoIterator<Item = (Partition, DataId)>,
+    ) -> Result<()> {
         for (store, data_ids) in self.by_store(blobs) {
             self.delete(store, data_ids).await?;
         }
@@ -176,7 +212,10 @@ impl LocalDrive {
     ) -> BTreeMap<Partition, Vec<DataId>> {
         let mut by_store: BTreeMap<Partition, Vec<DataId>> = BTreeMap::new();
         for (partition, data_id) in blobs {
-            by_store.entry(self.shared().store_of(partition) as Partition).or_default().push(data_id);
+            by_store
+                .entry(self.shared().store_of(partition) as Partition)
+                .or_default()
+                .push(data_id);
         }
         by_store
     }
@@ -194,7 +233,10 @@ impl LocalDrive {
     }
 
     /// Marks shards as referenced. Returns those that the drive lacks, wholly or in part.
-    pub async fn mark(&self, shards: impl IntoIterator<Item = (Partition, DataId)>) -> Result<Vec<DataId>> {
+    pub async fn mark(
+        &self,
+        shards: impl IntoIterator<Item = (Partition, DataId)>,
+    ) -> Result<Vec<DataId>> {
         let mut missing = Vec::new();
         for (store, data_ids) in self.by_store(shards) {
             missing.extend(self.call_for_ids(store, Request::Mark(data_ids)).await?);
@@ -206,17 +248,25 @@ impl LocalDrive {
     pub async fn unmarked(&self) -> Result<Vec<(Partition, DataId)>> {
         let mut found = Vec::new();
         for store in self.stores() {
-            found
-                .extend(self.call_for_ids(store, Request::Unmarked).await?.into_iter().map(|id| (store, id)));
+            found.extend(
+                self.call_for_ids(store, Request::Unmarked)
+                    .await?
+                    .into_iter()
+                    .map(|id| (store, id)),
+            );
         }
         Ok(found)
     }
 
     /// Deletes shards that no record references or ever will, and counts them.
-    pub async fn delete_orphans(&self, shards: impl IntoIterator<Item = (Partition, DataId)>) -> Result<()> {
+    pub async fn delete_orphans(
+        &self,
+        shards: impl IntoIterator<Item = (Partition, DataId)>,
+    ) -> Result<()> {
         for (store, data_ids) in self.by_store(shards) {
             for some in data_ids.chunks(crate::limits::ORPHANS_PER_BATCH) {
-                self.call(store, Request::DeleteOrphans(some.to_vec())).await?;
+                self.call(store, Request::DeleteOrphans(some.to_vec()))
+                    .await?;
             }
         }
         Ok(())
@@ -224,13 +274,19 @@ impl LocalDrive {
 
     /// Lets the stores reuse the space that recovery withheld, except the stores of the `hidden` partitions, where damage
     /// may hide the location of a large shard. Returns whether any space is still withheld.
-    pub async fn end_withholding(&self, hidden: impl Iterator<Item = Partition> + Clone) -> Result<bool> {
+    pub async fn end_withholding(
+        &self,
+        hidden: impl Iterator<Item = Partition> + Clone,
+    ) -> Result<bool> {
         let mut withholds = false;
         for store in self.stores() {
-            let is_needed =
-                hidden.clone().any(|partition| self.shared().store_of(partition) == usize::from(store));
-            withholds |=
-                matches!(self.call(store, Request::Withhold(is_needed)).await?, Reply::Withholds(true));
+            let is_needed = hidden
+                .clone()
+                .any(|partition| self.shared().store_of(partition) == usize::from(store));
+            withholds |= matches!(
+                self.call(store, Request::Withhold(is_needed)).await?,
+                Reply::Withholds(true)
+            );
         }
         Ok(withholds)
     }
@@ -270,18 +326,33 @@ impl LocalDrive {
     }
 
     pub(super) fn check_present(&self) -> Result<()> {
-        if self.shared().is_gone() { Err(DRIVE_MISSING) } else { Ok(()) }
+        if self.shared().is_gone() {
+            Err(DRIVE_MISSING)
+        } else {
+            Ok(())
+        }
     }
 
     pub(super) async fn call(&self, partition: Partition, request: Request) -> Result<Reply> {
         self.check_present()?;
-        let store = StoreId { slot: self.slot, store: self.shared().store_of(partition) };
-        let lane = if matches!(request, Request::Locate { .. }) { Lane::Read } else { Lane::Write };
+        let store = StoreId {
+            slot: self.slot,
+            store: self.shared().store_of(partition),
+        };
+        let lane = if matches!(request, Request::Locate { .. }) {
+            Lane::Read
+        } else {
+            Lane::Write
+        };
         match self
             .bytes
             .0
             .mesh
-            .call(self.core_of(partition), lane, MeshRequest::Bytes(store, request))
+            .call(
+                self.core_of(partition),
+                lane,
+                MeshRequest::Bytes(store, request),
+            )
             .await?
         {
             MeshResponse::Bytes(reply) => reply,
@@ -293,7 +364,9 @@ impl LocalDrive {
 /// A reply of a different kind than the request.
 fn unexpected<T>(reply: &Reply) -> Result<T> {
     debug_assert!(false, "unexpected {reply:?}");
-    Err(Error::Invalid("another core sent an unexpected kind of response"))
+    Err(Error::Invalid(
+        "another core sent an unexpected kind of response",
+    ))
 }
 
 #[cfg(test)]

@@ -94,26 +94,46 @@ pub struct BlobRef {
 impl BlobRef {
     /// Describes a blob with the codec that its profile implies.
     pub fn new(data_id: DataId, partition: Partition, profile: Profile, size: u64) -> BlobRef {
-        BlobRef { data_id, partition, profile, codec: if profile.k > 1 { REED_SOLOMON } else { 0 }, size }
+        BlobRef {
+            data_id,
+            partition,
+            profile,
+            codec: if profile.k > 1 { REED_SOLOMON } else { 0 },
+            size,
+        }
     }
 
     /// Returns the shard stored by the drive at `index` in the blob's drive list: always 0 for the copies of a small
     /// blob.
     pub fn shard_at(&self, index: u8) -> u8 {
-        if self.size <= SMALL_BLOB_BYTES as u64 { 0 } else { index }
+        if self.size <= SMALL_BLOB_BYTES as u64 {
+            0
+        } else {
+            index
+        }
     }
 
     /// Returns the framed length of a shard's blocks in these stripes, in bytes.
     pub(crate) fn framed(&self, shard: u8, stripes: &Range<u64>) -> usize {
-        let layout = Layout { profile: self.profile, size: self.size };
-        let last = layout.payload(Position { shard, stripe: stripes.end - 1 });
+        let layout = Layout {
+            profile: self.profile,
+            size: self.size,
+        };
+        let last = layout.payload(Position {
+            shard,
+            stripe: stripes.end - 1,
+        });
         (stripes.end - stripes.start - 1) as usize * BLOCK_BYTES + block_len(last)
     }
 
     /// Returns the position of payload block `block`, as covered by its checksum.
     pub(crate) fn place(&self, block: u64) -> BlockId {
         let Position { shard, stripe: row } = Position::of_block(self.profile, block);
-        BlockId { data_id: self.data_id, shard, block: row as u32 }
+        BlockId {
+            data_id: self.data_id,
+            shard,
+            block: row as u32,
+        }
     }
 }
 
@@ -145,7 +165,10 @@ impl SmallBlob {
         BlobRef {
             data_id: header.data_id,
             partition: header.partition,
-            profile: Profile { k: header.k, m: header.m },
+            profile: Profile {
+                k: header.k,
+                m: header.m,
+            },
             codec: header.codec,
             size: header.payload_bytes,
         }
@@ -272,7 +295,13 @@ pub struct ByteStoreInit {
 pub fn mesh_inits(cores: usize) -> Vec<ByteStoreInit> {
     let (least, most) = PEER_OPERATIONS_PER_PAIR;
     let meshes = mesh::mesh(cores, (PEER_OPERATIONS / cores.max(1)).clamp(least, most));
-    meshes.into_iter().map(|mesh| ByteStoreInit { mesh, memory: CoreMemory::default() }).collect()
+    meshes
+        .into_iter()
+        .map(|mesh| ByteStoreInit {
+            mesh,
+            memory: CoreMemory::default(),
+        })
+        .collect()
 }
 
 type RequestHandler = Box<dyn Fn(Box<dyn Any + Send>, Responder)>;
@@ -319,12 +348,16 @@ impl ByteStore {
         let (shared_handler, in_flight) = (handler.clone(), InFlightWrites::default());
         let held = in_flight.clone();
         let mesh = init.start(move |request, replier| match request {
-            MeshRequest::Bytes(StoreId { slot, store }, request) => match &server.state(slot).homes[store] {
-                Some(home) => home.serve(request, replier),
-                None => replier.send(MeshResponse::Bytes(Err(local::DRIVE_MISSING))),
-            },
+            MeshRequest::Bytes(StoreId { slot, store }, request) => {
+                match &server.state(slot).homes[store] {
+                    Some(home) => home.serve(request, replier),
+                    None => replier.send(MeshResponse::Bytes(Err(local::DRIVE_MISSING))),
+                }
+            }
             MeshRequest::Slot(slot, request) => server.serve(slot, request, replier),
-            MeshRequest::InFlight(blobs) => replier.send(MeshResponse::InFlight(held.filter(blobs))),
+            MeshRequest::InFlight(blobs) => {
+                replier.send(MeshResponse::InFlight(held.filter(blobs)))
+            }
             MeshRequest::Other(request) => {
                 if let Some(handle) = shared_handler.get() {
                     handle(request, Responder(replier));
@@ -376,11 +409,22 @@ impl ByteStore {
     /// # Errors
     /// [`Error::Busy`] if the request was not sent; [`Error::Closed`] if that core has stopped or not started, or its
     /// response is not an `A`.
-    pub async fn request<A: Any>(&self, core: usize, lane: Lane, request: impl Any + Send) -> Result<A> {
-        match self.0.mesh.call(core, lane, MeshRequest::Other(Box::new(request))).await? {
-            MeshResponse::Other(response) => {
-                response.downcast().map(|response| *response).map_err(|_| Error::Closed)
-            }
+    pub async fn request<A: Any>(
+        &self,
+        core: usize,
+        lane: Lane,
+        request: impl Any + Send,
+    ) -> Result<A> {
+        match self
+            .0
+            .mesh
+            .call(core, lane, MeshRequest::Other(Box::new(request)))
+            .await?
+        {
+            MeshResponse::Other(response) => response
+                .downcast()
+                .map(|response| *response)
+                .map_err(|_| Error::Closed),
             _ => Err(Error::Closed),
         }
     }
@@ -407,7 +451,11 @@ impl ByteStore {
     /// Waits for a permit to copy `bytes` bytes. Hold it while writing one blob from the contents of another.
     pub async fn copy_permit(&self, bytes: u64) -> Permit {
         let small = bytes <= SMALL_BLOB_BYTES as u64;
-        let permits = if small { &self.0.small_copies } else { &self.0.copies };
+        let permits = if small {
+            &self.0.small_copies
+        } else {
+            &self.0.copies
+        };
         crate::reach!("copy-waits-for-its-turn", permits.available() == 0);
         permits.acquire(1).await
     }
@@ -440,13 +488,28 @@ impl ByteStore {
     pub(crate) async fn filter_in_flight(&self, blobs: Vec<DataId>) -> Result<Vec<DataId>> {
         let (mut held, mut by_core) = (Vec::new(), vec![Vec::new(); self.cores()]);
         for blob in blobs {
-            let origin = Origin::of(blob.0).map(|(origin, _)| origin).unwrap_or_default();
+            let origin = Origin::of(blob.0)
+                .map(|(origin, _)| origin)
+                .unwrap_or_default();
             let is_mine = self.0.incarnation.get() == Some(origin.incarnation);
-            let of_core = by_core.get_mut(usize::from(origin.core)).filter(|_| is_mine);
-            of_core.ok_or(Error::Busy("another incarnation created the blob"))?.push(blob);
+            let of_core = by_core
+                .get_mut(usize::from(origin.core))
+                .filter(|_| is_mine);
+            of_core
+                .ok_or(Error::Busy("another incarnation created the blob"))?
+                .push(blob);
         }
-        for (core, blobs) in by_core.into_iter().enumerate().filter(|(_, blobs)| !blobs.is_empty()) {
-            match self.0.mesh.call(core, Lane::Read, MeshRequest::InFlight(blobs)).await {
+        for (core, blobs) in by_core
+            .into_iter()
+            .enumerate()
+            .filter(|(_, blobs)| !blobs.is_empty())
+        {
+            match self
+                .0
+                .mesh
+                .call(core, Lane::Read, MeshRequest::InFlight(blobs))
+                .await
+            {
                 Ok(MeshResponse::InFlight(found)) => held.extend(found),
                 _ => return Err(Error::Closed),
             }

@@ -58,7 +58,9 @@ impl Drop for LocalPins {
     fn drop(&mut self) {
         let mut table = self.bytes.0.pins.0.borrow_mut();
         for name in &self.names {
-            let Some((_, count)) = table.get_mut(name) else { continue };
+            let Some((_, count)) = table.get_mut(name) else {
+                continue;
+            };
             *count -= 1;
             if *count == 0 {
                 table.remove(name);
@@ -72,12 +74,25 @@ impl ByteStore {
     ///
     /// # Errors
     /// Those of [`super::LocalDrive::locate`].
-    pub(super) async fn locate_pinned(&self, name: ShardName, hold: Hold) -> Result<Rc<LocatedShard>> {
+    pub(super) async fn locate_pinned(
+        &self,
+        name: ShardName,
+        hold: Hold,
+    ) -> Result<Rc<LocatedShard>> {
         let drive = self.drive(name.drive).ok_or(DRIVE_MISSING)?;
-        let pinned = self.0.pins.0.borrow().get(&name).map(|(located, _)| located.clone());
+        let pinned = self
+            .0
+            .pins
+            .0
+            .borrow()
+            .get(&name)
+            .map(|(located, _)| located.clone());
         match pinned.filter(|located| located.slot == Some(drive.slot)) {
             Some(located) => Ok(located),
-            None => drive.locate(name.partition, name.data_id, name.shard, hold).await.map(Rc::new),
+            None => drive
+                .locate(name.partition, name.data_id, name.shard, hold)
+                .await
+                .map(Rc::new),
         }
     }
 
@@ -86,7 +101,10 @@ impl ByteStore {
     /// # Errors
     /// [`Error::NotFound`] if it has none of them; those of [`super::LocalDrive::locate`].
     pub(super) async fn pin(&self, names: Vec<ShardName>) -> Result<LocalPins> {
-        let mut pins = LocalPins { bytes: self.clone(), names: Vec::with_capacity(names.len()) };
+        let mut pins = LocalPins {
+            bytes: self.clone(),
+            names: Vec::with_capacity(names.len()),
+        };
         for name in names {
             let located = match self.locate_pinned(name, Hold::All).await {
                 Err(Error::NotFound) => continue,
@@ -98,7 +116,11 @@ impl ByteStore {
             all.insert(name, (located, count + 1));
             pins.names.push(name);
         }
-        if pins.names.is_empty() { Err(Error::NotFound) } else { Ok(pins) }
+        if pins.names.is_empty() {
+            Err(Error::NotFound)
+        } else {
+            Ok(pins)
+        }
     }
 }
 
@@ -115,8 +137,9 @@ impl Pins {
         let mut by_drive: BTreeMap<DriveId, (Drive, Vec<ShardName>)> = BTreeMap::new();
         for (blob, holders) in blobs {
             for (index, holder) in (0..=u8::MAX).zip(holders) {
-                let (_, names) =
-                    by_drive.entry(holder.drive.id()).or_insert_with(|| (holder.drive.clone(), Vec::new()));
+                let (_, names) = by_drive
+                    .entry(holder.drive.id())
+                    .or_insert_with(|| (holder.drive.clone(), Vec::new()));
                 names.push(ShardName::of(blob, holder, index));
             }
         }
@@ -125,8 +148,12 @@ impl Pins {
             let pins = Rc::downgrade(&pins.0);
             spawn(async move {
                 let pinned = match drive {
-                    Drive::Local(drive) => drive.bytes.pin(names).await.map(|pins| (Some(pins), None)),
-                    Drive::Remote(drive) => drive.pin(&names).await.map(|channel| (None, Some(channel))),
+                    Drive::Local(drive) => {
+                        drive.bytes.pin(names).await.map(|pins| (Some(pins), None))
+                    }
+                    Drive::Remote(drive) => {
+                        drive.pin(&names).await.map(|channel| (None, Some(channel)))
+                    }
                 };
                 match (pinned, pins.upgrade()) {
                     (Ok(pinned), Some(pins)) => pins.borrow_mut().push(pinned),
@@ -137,7 +164,10 @@ impl Pins {
                 }
             })
         };
-        let (tasks, deadline) = (by_drive.into_iter().map(start).collect::<Vec<_>>(), now() + PIN_TIMEOUT);
+        let (tasks, deadline) = (
+            by_drive.into_iter().map(start).collect::<Vec<_>>(),
+            now() + PIN_TIMEOUT,
+        );
         for task in tasks {
             if timeout(deadline - now(), task).await.is_err() {
                 break;

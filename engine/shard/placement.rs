@@ -54,7 +54,9 @@ impl Placement {
     ) -> Result<Placement> {
         let drives: SmallVec<_> = drives.into_iter().collect();
         if !profile.is_valid() || profile.shards() != drives.len() {
-            return Err(Error::Invalid("the profile does not match the number of drives"));
+            return Err(Error::Invalid(
+                "the profile does not match the number of drives",
+            ));
         }
         Ok(Placement {
             profile,
@@ -67,8 +69,14 @@ impl Placement {
 
     /// Lets a small blob go to other drives of this cluster if necessary.
     pub(super) fn within(self, cluster: &ClusterView) -> Placement {
-        let alternatives = Alternatives { cluster: cluster.clone(), substitutes: RefCell::default() };
-        Placement { alternatives: Some(Rc::new(alternatives)), ..self }
+        let alternatives = Alternatives {
+            cluster: cluster.clone(),
+            substitutes: RefCell::default(),
+        };
+        Placement {
+            alternatives: Some(Rc::new(alternatives)),
+            ..self
+        }
     }
 
     /// Returns the placement of a blob that has turned out to be small. The first drives of a wider placement may be spread badly.
@@ -77,7 +85,9 @@ impl Placement {
     /// Those of [`ClusterView::place`].
     pub(crate) fn for_small(self, partition: Partition, size: u64) -> Result<Placement> {
         match &self.alternatives {
-            Some(alternatives) if self.profile.k > 1 => alternatives.cluster.place(partition, Some(size)),
+            Some(alternatives) if self.profile.k > 1 => {
+                alternatives.cluster.place(partition, Some(size))
+            }
             _ => Ok(self),
         }
     }
@@ -85,7 +95,12 @@ impl Placement {
     /// Makes the next writes avoid a drive if its shard has failed with an error of the disk.
     pub(crate) fn note_failure(&self, drive: DriveId, error: &Error) {
         if let (Some(alternatives), Error::Io { .. }) = (&self.alternatives, error) {
-            alternatives.cluster.local().node_drives().recent_errors.add(drive);
+            alternatives
+                .cluster
+                .local()
+                .node_drives()
+                .recent_errors
+                .add(drive);
         }
     }
 
@@ -97,8 +112,15 @@ impl Placement {
     /// Chooses a drive that was not tried yet, for a copy beside those on the drives `others`.
     pub(super) fn substitute(&self, partition: Partition, others: &[DriveId]) -> Option<Drive> {
         let alternatives = self.alternatives.as_ref()?;
-        let tried: DriveIds = self.used_drives(self.profile).iter().map(Drive::id).collect();
-        let drive = alternatives.cluster.place_copy(partition, self.profile.for_small(), others, &tried)?;
+        let tried: DriveIds = self
+            .used_drives(self.profile)
+            .iter()
+            .map(Drive::id)
+            .collect();
+        let drive =
+            alternatives
+                .cluster
+                .place_copy(partition, self.profile.for_small(), others, &tried)?;
         alternatives.substitutes.borrow_mut().push(drive.clone());
         Some(drive)
     }
@@ -124,7 +146,11 @@ impl Placement {
 
     /// The drives of the shards of a blob with this profile, in order. A small blob uses only the first few.
     pub fn drive_ids(&self, profile: Profile) -> DriveIds {
-        self.drives.iter().take(profile.shards()).map(Drive::id).collect()
+        self.drives
+            .iter()
+            .take(profile.shards())
+            .map(Drive::id)
+            .collect()
     }
 
     /// The blob's numbers of data and parity shards.

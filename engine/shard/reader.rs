@@ -36,7 +36,10 @@ pub(super) async fn read_located(
     let start = location.offset + offset;
     let from = align_down(start);
     let read = pin!(async {
-        let file = drive.files().get(located.store, location.class, location.segment).await?;
+        let file = drive
+            .files()
+            .get(located.store, location.class, location.segment)
+            .await?;
         let read = file.read_at(from, (align_up(start + len) - from) as usize);
         let read = drive.disk().track(IoSource::Reads, read).await;
         read.map_err(|error| Error::io("read a blob", &error))
@@ -68,7 +71,13 @@ impl LocalReader {
         located: Option<LocatedShard>,
     ) -> LocalReader {
         let located = RefCell::new(located.map(Rc::new));
-        LocalReader { drive: drive.clone(), shard, hold, located, not_found_at: Cell::default() }
+        LocalReader {
+            drive: drive.clone(),
+            shard,
+            hold,
+            located,
+            not_found_at: Cell::default(),
+        }
     }
 
     /// Locates the shard, and pins its extents until this reader is dropped.
@@ -84,7 +93,11 @@ impl LocalReader {
     }
 
     async fn locate_again(&self, hold: Hold) -> Result<Rc<LocatedShard>> {
-        let located = self.drive.bytes.locate_pinned(self.shard.name, hold).await?;
+        let located = self
+            .drive
+            .bytes
+            .locate_pinned(self.shard.name, hold)
+            .await?;
         self.located.replace(Some(located.clone()));
         Ok(located)
     }
@@ -100,7 +113,11 @@ impl LocalReader {
     /// # Errors
     /// [`Error::NotFound`] if the shard is already deleted.
     pub(crate) async fn hold(&self) -> Result<()> {
-        let may_move = self.located.borrow().as_ref().is_none_or(|located| !located.is_pinned());
+        let may_move = self
+            .located
+            .borrow()
+            .as_ref()
+            .is_none_or(|located| !located.is_pinned());
         if may_move {
             self.locate_again(Hold::All).await?;
         }
@@ -133,7 +150,9 @@ impl LocalReader {
         if !gone || self.shard.blob.size > SMALL_BLOB_BYTES as u64 {
             return false;
         }
-        let Some(stale) = self.located.take() else { return false };
+        let Some(stale) = self.located.take() else {
+            return false;
+        };
         let location = stale.locations.first().copied();
         if location.is_none() || location == self.not_found_at.get() {
             self.located.replace(Some(stale));
@@ -142,7 +161,10 @@ impl LocalReader {
         crate::reach!("record-located-again");
         // The file may be a different one by now, or removed and kept alive by the handle.
         let files = self.drive.files();
-        stale.locations.iter().for_each(|at| files.forget(stale.store, at.class, at.segment));
+        stale
+            .locations
+            .iter()
+            .for_each(|at| files.forget(stale.store, at.class, at.segment));
         self.not_found_at.set(location);
         true
     }

@@ -30,7 +30,8 @@ use crate::frame::{block_count, framed_len};
 use crate::hash::Ranges;
 use crate::ids::DataId;
 use crate::limits::{
-    BLOCK_BYTES, EXTENT_BYTES, LINK_BULK_BYTES, LOCATED_PARTS, MAX_EXTENTS, PIECE_BLOCKS, SMALL_BLOB_BYTES,
+    BLOCK_BYTES, EXTENT_BYTES, LINK_BULK_BYTES, LOCATED_PARTS, MAX_EXTENTS, PIECE_BLOCKS,
+    SMALL_BLOB_BYTES,
 };
 use crate::placement::{DriveId, PARTITIONS, Partition, Profile};
 use crate::transport::link::{Channel, Message};
@@ -120,11 +121,21 @@ pub(super) struct BlobIds {
 impl BlobIds {
     /// Identifies blobs in any partition.
     pub(super) fn all(blobs: &[DataId]) -> BlobIds {
-        BlobIds { ids: blobs.iter().map(|id| id.0.to_vec()).collect(), ..BlobIds::default() }
+        BlobIds {
+            ids: blobs.iter().map(|id| id.0.to_vec()).collect(),
+            ..BlobIds::default()
+        }
     }
 
     /// Identifies one shard.
-    pub(super) fn one(ShardName { drive, partition, data_id, shard }: ShardName) -> BlobIds {
+    pub(super) fn one(
+        ShardName {
+            drive,
+            partition,
+            data_id,
+            shard,
+        }: ShardName,
+    ) -> BlobIds {
         BlobIds {
             drive: drive.0,
             partition: partition.into(),
@@ -134,7 +145,9 @@ impl BlobIds {
     }
 
     fn shard_name(&self) -> Result<ShardName> {
-        let [id] = &self.ids[..] else { return Err(MALFORMED) };
+        let [id] = &self.ids[..] else {
+            return Err(MALFORMED);
+        };
         Ok(ShardName {
             drive: DriveId(self.drive),
             partition: partition_of(self.partition)?,
@@ -194,11 +207,15 @@ impl From<Error> for Failed {
             Error::Busy(_) => Reason::Busy,
             Error::Corrupt(_) => Reason::Corrupt,
             Error::Closed | Error::Unreachable => Reason::Closed,
-            Error::Invalid(_) | Error::TooLarge { .. } | Error::Unsupported(_) | Error::Io { .. } => {
-                Reason::Other
-            }
+            Error::Invalid(_)
+            | Error::TooLarge { .. }
+            | Error::Unsupported(_)
+            | Error::Io { .. } => Reason::Other,
         };
-        Failed { reason: reason.into(), message: error.to_string() }
+        Failed {
+            reason: reason.into(),
+            message: error.to_string(),
+        }
     }
 }
 
@@ -214,7 +231,11 @@ impl From<Failed> for Error {
                 let kind = std::io::ErrorKind::Other;
                 let printable = failed.message.chars().filter(|letter| !letter.is_control());
                 let message = printable.take(MESSAGE_CHARS).collect::<String>().into();
-                Error::Io { during: "at another node", kind, message }
+                Error::Io {
+                    during: "at another node",
+                    kind,
+                    message,
+                }
             }
         }
     }
@@ -237,13 +258,20 @@ pub(super) fn blob_message(drive: DriveId, header: &BlobHeader) -> Blob {
 
 /// Encodes a message of this kind.
 pub(super) fn message(kind: ShardOp, body: &impl prost::Message, bulk: Buf) -> Message {
-    Message { kind: kind as u16, body: body.encode_to_vec(), bulk }
+    Message {
+        kind: kind as u16,
+        body: body.encode_to_vec(),
+        bulk,
+    }
 }
 
 const MALFORMED: Error = Error::Invalid("malformed shard protocol message");
 
 fn partition_of(number: u32) -> Result<Partition> {
-    Partition::try_from(number).ok().filter(|partition| *partition < PARTITIONS).ok_or(MALFORMED)
+    Partition::try_from(number)
+        .ok()
+        .filter(|partition| *partition < PARTITIONS)
+        .ok_or(MALFORMED)
 }
 
 fn data_id_of(id: &[u8]) -> Result<DataId> {
@@ -260,13 +288,20 @@ fn shard_of(number: u32) -> Result<u8> {
 
 impl Blob {
     fn header(self) -> Result<BlobHeader> {
-        let profile = Profile { k: shard_of(self.k)?, m: shard_of(self.m)? };
+        let profile = Profile {
+            k: shard_of(self.k)?,
+            m: shard_of(self.m)?,
+        };
         let codec = if profile.k > 1 { REED_SOLOMON } else { 0 };
         if !profile.is_valid() || self.codec != u32::from(codec) {
-            return Err(Error::Invalid("the shard header has an impossible profile or codec"));
+            return Err(Error::Invalid(
+                "the shard header has an impossible profile or codec",
+            ));
         }
         if self.payload_bytes > MAX_EXTENTS as u64 * EXTENT_BYTES {
-            return Err(Error::Invalid("the shard header has a size above the limit"));
+            return Err(Error::Invalid(
+                "the shard header has a size above the limit",
+            ));
         }
         Ok(BlobHeader {
             data_id: data_id_of(&self.data_id)?,
@@ -289,7 +324,9 @@ fn decode<M: prost::Message + Default>(body: &[u8]) -> Result<M> {
 
 /// Handles the request that another node sends on a channel.
 pub async fn serve(bytes: ByteStore, mut channel: Channel) {
-    let Ok(request) = channel.receive().await else { return };
+    let Ok(request) = channel.receive().await else {
+        return;
+    };
     let kind = request.kind;
     let result = handle(&bytes, &mut channel, request).await;
     if let Err(error @ (Error::Invalid(_) | Error::Unsupported(_) | Error::Io { .. })) = &result {
@@ -312,7 +349,11 @@ async fn arrive(
     store: impl Future<Output = Result<()>>,
 ) -> Result<()> {
     let arrivals = &drive.bytes.node_drives().arrivals;
-    let shard = UnconfirmedShard { drive: drive.id(), partition: header.partition, data_id: header.data_id };
+    let shard = UnconfirmedShard {
+        drive: drive.id(),
+        partition: header.partition,
+        data_id: header.data_id,
+    };
     let is_tracked = arrivals.begin(shard);
     let stored = store.await;
     arrivals.end(shard);
@@ -332,16 +373,32 @@ async fn handle(bytes: &ByteStore, channel: &mut Channel, request: Message) -> R
     match ShardOp::try_from(i32::from(kind)) {
         Ok(ShardOp::Store) => {
             let blob = decode::<Blob>(&body)?;
-            store(&drive_of(bytes, blob.drive)?, blob.header()?, bulk).await.map(|()| done())
+            store(&drive_of(bytes, blob.drive)?, blob.header()?, bulk)
+                .await
+                .map(|()| done())
         }
         Ok(ShardOp::Verify) => {
-            let ShardName { drive, partition, data_id, .. } = decode::<BlobIds>(&body)?.shard_name()?;
-            bytes.add_suspect(UnconfirmedShard { drive: drive_of(bytes, drive.0)?.id(), partition, data_id });
+            let ShardName {
+                drive,
+                partition,
+                data_id,
+                ..
+            } = decode::<BlobIds>(&body)?.shard_name()?;
+            bytes.add_suspect(UnconfirmedShard {
+                drive: drive_of(bytes, drive.0)?.id(),
+                partition,
+                data_id,
+            });
             Ok(done())
         }
         Ok(ShardOp::Write) => write(bytes, channel, decode(&body)?).await.map(|()| done()),
         Ok(ShardOp::Delete) => {
-            let BlobIds { drive, partition, ids, .. } = decode(&body)?;
+            let BlobIds {
+                drive,
+                partition,
+                ids,
+                ..
+            } = decode(&body)?;
             // The shards stay among the arrivals: one of them may be stored only after this delete.
             drive_of(bytes, drive)?
                 .delete(partition_of(partition)?, data_ids_of(&ids)?)
@@ -351,14 +408,25 @@ async fn handle(bytes: &ByteStore, channel: &mut Channel, request: Message) -> R
         Ok(ShardOp::InFlight) => {
             let BlobIds { ids, .. } = decode(&body)?;
             let held = bytes.filter_in_flight(data_ids_of(&ids)?).await?;
-            Ok(message(ShardOp::InFlight, &BlobIds::all(&held), Buf::empty()))
+            Ok(message(
+                ShardOp::InFlight,
+                &BlobIds::all(&held),
+                Buf::empty(),
+            ))
         }
         Ok(ShardOp::Pin) => {
             let Shards { shards } = decode(&body)?;
             if shards.len() > LOCATED_PARTS {
                 return Err(MALFORMED);
             }
-            let _pins = bytes.pin(shards.iter().map(BlobIds::shard_name).collect::<Result<_>>()?).await?;
+            let _pins = bytes
+                .pin(
+                    shards
+                        .iter()
+                        .map(BlobIds::shard_name)
+                        .collect::<Result<_>>()?,
+                )
+                .await?;
             drop((shards, body));
             if channel.send(done()).await.is_ok() {
                 // Until the other node drops the channel.
@@ -367,7 +435,11 @@ async fn handle(bytes: &ByteStore, channel: &mut Channel, request: Message) -> R
             Ok(done())
         }
         Ok(ShardOp::Read) => {
-            let ReadBlocks { shard, start, bytes: len } = decode(&body)?;
+            let ReadBlocks {
+                shard,
+                start,
+                bytes: len,
+            } = decode(&body)?;
             let len = usize::try_from(len)
                 .ok()
                 .filter(|len| (1..=LINK_BULK_BYTES).contains(len))
@@ -398,7 +470,13 @@ async fn store(drive: &LocalDrive, header: BlobHeader, framed: Buf) -> Result<()
     }
     drive.check_disk()?;
     let store = async {
-        drive.call(header.partition, Request::StoreNew(SmallBlob { header, framed })).await.map(drop)
+        drive
+            .call(
+                header.partition,
+                Request::StoreNew(SmallBlob { header, framed }),
+            )
+            .await
+            .map(drop)
     };
     arrive(drive, header, store).await
 }
@@ -412,18 +490,25 @@ async fn write(bytes: &ByteStore, channel: &mut Channel, write: Write) -> Result
     let holder = bytes.budget().holder();
     let mut received: u64 = 0;
     loop {
-        let Message { kind, body, bulk } = channel.receive().await.map_err(|_| Error::Unreachable)?;
+        let Message { kind, body, bulk } =
+            channel.receive().await.map_err(|_| Error::Unreachable)?;
         if kind == ShardOp::Blocks as u16 {
             let len = bulk.len();
             if !(1..=PIECE_BLOCKS * BLOCK_BYTES).contains(&len)
                 || !received.is_multiple_of(BLOCK_BYTES as u64)
             {
-                return Err(Error::Invalid("a run of blocks is empty, too long, or follows a short block"));
+                return Err(Error::Invalid(
+                    "a run of blocks is empty, too long, or follows a short block",
+                ));
             }
             let held = holder.try_acquire(Class::Large, len);
             let is_budgeted = held.is_some();
             let extent_bytes = holder.extent_bytes(received);
-            let blocks = Blocks { buf: bulk, held, unhashed: Ranges::new() };
+            let blocks = Blocks {
+                buf: bulk,
+                held,
+                unhashed: Ranges::new(),
+            };
             writer.append(&holder, extent_bytes, blocks, len).await?;
             if !is_budgeted {
                 // Waiting for memory could deadlock with the peer. The link's window covers the blocks until the next receive.
@@ -438,7 +523,11 @@ async fn write(bytes: &ByteStore, channel: &mut Channel, write: Write) -> Result
             {
                 return Err(Error::Invalid("the shard does not match its header"));
             }
-            if drive.locate(partition, header.data_id, shard, Hold::Extents).await.is_ok() {
+            if drive
+                .locate(partition, header.data_id, shard, Hold::Extents)
+                .await
+                .is_ok()
+            {
                 return Err(ALREADY_STORED);
             }
             writer.flush().await?;

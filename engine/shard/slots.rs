@@ -71,8 +71,14 @@ impl Slots {
         configure: impl Fn(Config) -> Config,
     ) -> Result<Slots> {
         let (count, initial) = drives.slot_counts();
-        let slots = Slots { drives, core, states: (0..count).map(|_| OnceCell::new()).collect() };
-        let all: Vec<Opening> = (0..initial).map(|slot| slots.begin_opening(slot, &configure)).collect();
+        let slots = Slots {
+            drives,
+            core,
+            states: (0..count).map(|_| OnceCell::new()).collect(),
+        };
+        let all: Vec<Opening> = (0..initial)
+            .map(|slot| slots.begin_opening(slot, &configure))
+            .collect();
         for (slot, opening) in all.into_iter().enumerate() {
             slots.finish_opening(slot, opening).await?;
         }
@@ -81,7 +87,9 @@ impl Slots {
 
     /// Returns the state of a drive that all cores have opened.
     pub(super) fn state(&self, slot: usize) -> &DriveState {
-        self.states[slot].get().unwrap_or_else(|| unreachable!("the drive in slot {slot} is not open"))
+        self.states[slot]
+            .get()
+            .unwrap_or_else(|| unreachable!("the drive in slot {slot} is not open"))
     }
 
     fn begin_opening(&self, slot: usize, configure: impl Fn(Config) -> Config) -> Opening {
@@ -134,13 +142,20 @@ impl Slots {
     }
 
     /// Executes a request of any core.
-    pub(super) fn serve(self: &Rc<Self>, slot: usize, request: SlotRequest, replier: Replier<MeshResponse>) {
+    pub(super) fn serve(
+        self: &Rc<Self>,
+        slot: usize,
+        request: SlotRequest,
+        replier: Replier<MeshResponse>,
+    ) {
         match request {
             SlotRequest::Open(sizes) => {
                 let slots = self.clone();
                 spawn(async move {
                     let opening = slots.begin_opening(slot, |config| Config { sizes, ..config });
-                    replier.send(MeshResponse::Slot(slots.finish_opening(slot, opening).await.is_ok()));
+                    replier.send(MeshResponse::Slot(
+                        slots.finish_opening(slot, opening).await.is_ok(),
+                    ));
                 });
             }
             SlotRequest::IsUnpinned => {
@@ -184,7 +199,10 @@ impl ByteStore {
     pub async fn open_drive(&self, config: DriveConfig, sizes: Sizes) -> Result<LocalDrive> {
         let drives = &self.0.drives;
         let slot = drives.fill_slot(config).ok_or(NO_FREE_SLOT)?;
-        let drive = LocalDrive { bytes: self.clone(), slot };
+        let drive = LocalDrive {
+            bytes: self.clone(),
+            slot,
+        };
         drive.disk().start_monitor(&drives.system);
         // The slot must be open on all cores before anything else is asked of it, so an overloaded core is asked again.
         let ask = |drive: LocalDrive, core: usize| async move {
@@ -195,7 +213,9 @@ impl ByteStore {
                 }
             }
         };
-        let tasks: Vec<_> = (0..self.cores()).map(|core| spawn(ask(drive.clone(), core))).collect();
+        let tasks: Vec<_> = (0..self.cores())
+            .map(|core| spawn(ask(drive.clone(), core)))
+            .collect();
         for task in tasks {
             task.await.ok_or(Error::Closed)??;
         }
@@ -207,7 +227,13 @@ impl ByteStore {
 
 impl LocalDrive {
     async fn ask(&self, core: usize, request: SlotRequest) -> Result<bool> {
-        match self.bytes.0.mesh.call(core, Lane::Write, MeshRequest::Slot(self.slot, request)).await? {
+        match self
+            .bytes
+            .0
+            .mesh
+            .call(core, Lane::Write, MeshRequest::Slot(self.slot, request))
+            .await?
+        {
             MeshResponse::Slot(answer) => Ok(answer),
             _ => Err(Error::Closed),
         }

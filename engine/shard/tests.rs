@@ -16,7 +16,11 @@ fn a_cancelled_reservation_is_released() {
             let _ = crate::io::timeout(wait, reserve).await;
         }
         // Operations are executed in order of arrival, so the last one has seen all before it.
-        let place = bytes.first_drive().reserve(5, 4096).await.expect("reserved");
+        let place = bytes
+            .first_drive()
+            .reserve(5, 4096)
+            .await
+            .expect("reserved");
         drop(place);
         crate::io::sleep(std::time::Duration::from_millis(50)).await;
         bytes.home().release_leases();
@@ -35,7 +39,16 @@ fn a_piece_may_cross_the_end_of_an_extent() {
         for (block, payload) in payload.chunks(BLOCK_PAYLOAD_BYTES).enumerate() {
             let area = &mut framed[block * BLOCK_BYTES..];
             area[..payload.len()].copy_from_slice(payload);
-            close_block(area, payload.len(), None, BlockId { data_id, shard: 0, block: block as u32 });
+            close_block(
+                area,
+                payload.len(),
+                None,
+                BlockId {
+                    data_id,
+                    shard: 0,
+                    block: block as u32,
+                },
+            );
         }
         let mut writer = LocalWriter::new(&bytes.first_drive(), 5, 0, None);
         let (holder, piece) = (bytes.budget().holder(), PIECE_BLOCKS * BLOCK_BYTES);
@@ -43,29 +56,66 @@ fn a_piece_may_cross_the_end_of_an_extent() {
         for part in std::iter::once(first).chain(rest.chunks(piece)) {
             let mut buf = Buf::with_capacity(part.len());
             buf.extend_from_slice(part);
-            let blocks = Blocks { buf, held: None, unhashed: Ranges::new() };
-            writer.append(&holder, 2 * piece as u64, blocks, part.len()).await.expect("appended");
+            let blocks = Blocks {
+                buf,
+                held: None,
+                unhashed: Ranges::new(),
+            };
+            writer
+                .append(&holder, 2 * piece as u64, blocks, part.len())
+                .await
+                .expect("appended");
         }
         writer.flush().await.expect("written");
         let one_block = || {
             let mut buf = Buf::with_capacity(BLOCK_BYTES);
             buf.set_len(BLOCK_BYTES);
-            Blocks { buf, held: None, unhashed: Ranges::new() }
+            Blocks {
+                buf,
+                held: None,
+                unhashed: Ranges::new(),
+            }
         };
         let mut short = LocalWriter::new(&bytes.first_drive(), 5, 1, Some(BLOCK_BYTES as u64));
-        short.append(&holder, piece as u64, one_block(), BLOCK_BYTES).await.expect("announced");
+        short
+            .append(&holder, piece as u64, one_block(), BLOCK_BYTES)
+            .await
+            .expect("announced");
         assert!(
-            short.append(&holder, piece as u64, one_block(), BLOCK_BYTES).await.is_err(),
+            short
+                .append(&holder, piece as u64, one_block(), BLOCK_BYTES)
+                .await
+                .is_err(),
             "not announced"
         );
         let profile = Profile { k: 1, m: 0 };
         let size = payload.len() as u64;
         writer
-            .finish(BlobHeader { data_id, partition: 5, k: 1, payload_bytes: size, ..BlobHeader::default() })
+            .finish(BlobHeader {
+                data_id,
+                partition: 5,
+                k: 1,
+                payload_bytes: size,
+                ..BlobHeader::default()
+            })
             .await
             .expect("stored");
-        let blob = BlobRef { data_id, partition: 5, profile, codec: 0, size };
-        let found = read_to_vec(&bytes, &[bytes.clone().into()], blob, None, 0..size, usize::MAX).await;
+        let blob = BlobRef {
+            data_id,
+            partition: 5,
+            profile,
+            codec: 0,
+            size,
+        };
+        let found = read_to_vec(
+            &bytes,
+            &[bytes.clone().into()],
+            blob,
+            None,
+            0..size,
+            usize::MAX,
+        )
+        .await;
         assert!(found.expect("read") == payload);
     });
 }
@@ -73,13 +123,35 @@ fn a_piece_may_cross_the_end_of_an_extent() {
 #[test]
 fn foreign_and_overfilled_reservations_are_not_published() {
     on_one_core(|bytes| async move {
-        let mut place = bytes.first_drive().reserve(5, 4096).await.expect("reserved");
+        let mut place = bytes
+            .first_drive()
+            .reserve(5, 4096)
+            .await
+            .expect("reserved");
         place.store = 3;
-        let extent = WrittenExtent { space: place, header: BlobHeader::default(), length: 40 };
-        assert!(matches!(bytes.first_drive().publish(5, vec![extent]).await, Err(Error::Invalid(_))));
-        let place = bytes.first_drive().reserve(5, 4096).await.expect("reserved");
-        let extent = WrittenExtent { space: place, header: BlobHeader::default(), length: 5000 };
-        assert!(matches!(bytes.first_drive().publish(5, vec![extent]).await, Err(Error::Invalid(_))));
+        let extent = WrittenExtent {
+            space: place,
+            header: BlobHeader::default(),
+            length: 40,
+        };
+        assert!(matches!(
+            bytes.first_drive().publish(5, vec![extent]).await,
+            Err(Error::Invalid(_))
+        ));
+        let place = bytes
+            .first_drive()
+            .reserve(5, 4096)
+            .await
+            .expect("reserved");
+        let extent = WrittenExtent {
+            space: place,
+            header: BlobHeader::default(),
+            length: 5000,
+        };
+        assert!(matches!(
+            bytes.first_drive().publish(5, vec![extent]).await,
+            Err(Error::Invalid(_))
+        ));
         bytes.home().release_leases();
         assert_eq!(bytes.home().segments().stats().extent_live_bytes, 0);
     });
@@ -88,9 +160,17 @@ fn foreign_and_overfilled_reservations_are_not_published() {
 #[test]
 fn deleting_a_blob_that_is_not_stored_is_not_an_error() {
     on_one_core(|bytes| async move {
-        bytes.first_drive().delete(5, vec![DataId([1; 16])]).await.expect("nothing to do");
+        bytes
+            .first_drive()
+            .delete(5, vec![DataId([1; 16])])
+            .await
+            .expect("nothing to do");
         assert_eq!(
-            bytes.first_drive().locate(5, DataId([1; 16]), 0, Hold::Extents).await.unwrap_err(),
+            bytes
+                .first_drive()
+                .locate(5, DataId([1; 16]), 0, Hold::Extents)
+                .await
+                .unwrap_err(),
             Error::NotFound
         );
     });
@@ -101,12 +181,27 @@ fn deleting_a_blob_that_is_not_stored_is_not_an_error() {
 fn an_incarnation_refuses_in_flight_queries_about_another() {
     on_one_core(|bytes| async move {
         bytes.set_incarnation(2);
-        let id = |incarnation, count| DataId(Origin { node: 1, incarnation, core: 0 }.id(count));
+        let id = |incarnation, count| {
+            DataId(
+                Origin {
+                    node: 1,
+                    incarnation,
+                    core: 0,
+                }
+                .id(count),
+            )
+        };
         let (held, released) = (id(2, 0), id(2, 1));
         let _guard = bytes.0.in_flight.track(held);
-        assert_eq!(bytes.filter_in_flight(vec![held, released]).await, Ok(vec![held]));
+        assert_eq!(
+            bytes.filter_in_flight(vec![held, released]).await,
+            Ok(vec![held])
+        );
         for other in [1, 3] {
-            assert!(matches!(bytes.filter_in_flight(vec![held, id(other, 0)]).await, Err(Error::Busy(_))));
+            assert!(matches!(
+                bytes.filter_in_flight(vec![held, id(other, 0)]).await,
+                Err(Error::Busy(_))
+            ));
         }
     });
 }

@@ -22,7 +22,9 @@ use crate::format::BlobHeader;
 use crate::frame::framed_len;
 use crate::hash::Ranges;
 use crate::io::{self, ALIGNMENT, File, IoSource, JoinHandle, Permit};
-use crate::limits::{BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, MAX_EXTENTS, PIECE_BLOCKS, WRITES_IN_FLIGHT};
+use crate::limits::{
+    BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, MAX_EXTENTS, PIECE_BLOCKS, WRITES_IN_FLIGHT,
+};
 use crate::placement::{Partition, Profile};
 use crate::segment::Class;
 
@@ -69,7 +71,15 @@ impl LocalWriter {
         total: Option<u64>,
     ) -> LocalWriter {
         let (extents, writes) = (Vec::new(), VecDeque::new());
-        LocalWriter { drive: drive.clone(), partition, shard, total, extents, framed: 0, writes }
+        LocalWriter {
+            drive: drive.clone(),
+            partition,
+            shard,
+            total,
+            extents,
+            framed: 0,
+            writes,
+        }
     }
 
     /// Waits until another write may be started.
@@ -82,7 +92,9 @@ impl LocalWriter {
 
     /// Waits for the oldest write in flight. Returns its blocks if they are still to be hashed.
     async fn wait_for_one(&mut self) -> Result<Option<Blocks>> {
-        let Some(write) = self.writes.pop_front() else { return Ok(None) };
+        let Some(write) = self.writes.pop_front() else {
+            return Ok(None);
+        };
         let result = self.drive.wait_for_task(write).await?;
         result.map_err(|error| Error::io("write an extent", &error))
     }
@@ -98,13 +110,20 @@ impl LocalWriter {
 
     /// Returns the maximum number of blocks in the next write.
     pub(crate) fn room(&self) -> usize {
-        let left = self.extents.last().map_or(0, |extent| extent.space.bytes().div_ceil(BLOCK_BYTES));
+        let left = self
+            .extents
+            .last()
+            .map_or(0, |extent| extent.space.bytes().div_ceil(BLOCK_BYTES));
         if left == 0 { PIECE_BLOCKS } else { left }
     }
 
     /// Opens an extent unless the last one has room.
     async fn open_extent(&mut self, holder: &Rc<BudgetHolder>, extent_bytes: u64) -> Result<()> {
-        if self.extents.last().is_some_and(|extent| extent.space.bytes() > 0) {
+        if self
+            .extents
+            .last()
+            .is_some_and(|extent| extent.space.bytes() > 0)
+        {
             return Ok(());
         }
         if self.extents.len() == MAX_EXTENTS {
@@ -119,18 +138,30 @@ impl LocalWriter {
         let space = holder.reserve_space(length as usize, self.drive.disk_share())?;
         let open = async {
             let place = self.drive.reserve(self.partition, length).await?;
-            let file = self.drive.files().get(place.store, Class::Extent, place.at.segment).await?;
+            let file = self
+                .drive
+                .files()
+                .get(place.store, Class::Extent, place.at.segment)
+                .await?;
             Ok::<_, Error>((place, file))
         };
         let (place, file) = self.drive.wait_for_write(pin!(open)).await??;
-        self.extents.push(Extent { space, lease: Rc::new(place), file, framed: 0 });
+        self.extents.push(Extent {
+            space,
+            lease: Rc::new(place),
+            file,
+            framed: 0,
+        });
         Ok(())
     }
 
     /// Waits until the drive may take another write of this core.
     async fn write_slot(&self) -> Result<Permit> {
         self.drive.check_disk()?;
-        let slot = self.drive.wait_for_write(pin!(self.drive.state().write_slots.acquire(1))).await?;
+        let slot = self
+            .drive
+            .wait_for_write(pin!(self.drive.state().write_slots.acquire(1)))
+            .await?;
         // The drive may have been closed meanwhile.
         self.drive.check_present().map(|()| slot)
     }
@@ -145,22 +176,38 @@ impl LocalWriter {
     ) -> Result<()> {
         self.open_extent(holder, extent_bytes).await?;
         let slot = self.write_slot().await?;
-        let extent = self.extents.last().unwrap_or_else(|| unreachable!("opened above"));
+        let extent = self
+            .extents
+            .last()
+            .unwrap_or_else(|| unreachable!("opened above"));
         let (file, place) = (extent.file.clone(), extent.lease.clone());
         let position = place.at.offset + extent.framed + from as u64;
         let disk = self.drive.disk().clone();
         let write = io::spawn(async move {
-            let result = disk.track(IoSource::Segments, file.write_at(pages, position)).await;
+            let result = disk
+                .track(IoSource::Segments, file.write_at(pages, position))
+                .await;
             drop((place, slot));
             result
         });
-        self.drive.wait_for_task(write).await?.map(drop).map_err(|error| Error::io("write an extent", &error))
+        self.drive
+            .wait_for_task(write)
+            .await?
+            .map(drop)
+            .map_err(|error| Error::io("write an extent", &error))
     }
 
     /// Reads the first `len` bytes of the next block, which were spilled.
     pub(crate) async fn read_spilled(&self, len: usize) -> Result<Buf> {
-        let extent = self.extents.last().ok_or(Error::Invalid("nothing was spilled"))?;
-        let read = pin!(extent.file.read_at(extent.lease.at.offset + extent.framed, len));
+        let extent = self
+            .extents
+            .last()
+            .ok_or(Error::Invalid("nothing was spilled"))?;
+        let read = pin!(
+            extent
+                .file
+                .read_at(extent.lease.at.offset + extent.framed, len)
+        );
         let read = self.drive.wait_for_read(read).await?;
         read.map_err(|error| Error::io("read an extent", &error))
     }
@@ -180,21 +227,36 @@ impl LocalWriter {
             // A remote sender does not know this node's extent boundaries.
             crate::reach!("piece-crosses-extents");
             let rest = blocks.buf.split_off(room);
-            let first =
-                Blocks { buf: std::mem::replace(&mut blocks.buf, rest), held: None, unhashed: Ranges::new() };
+            let first = Blocks {
+                buf: std::mem::replace(&mut blocks.buf, rest),
+                held: None,
+                unhashed: Ranges::new(),
+            };
             self.write(holder, extent_bytes, first).await?;
         }
         self.write(holder, extent_bytes, blocks).await
     }
 
     /// Starts writing blocks that fit the extent.
-    async fn write(&mut self, holder: &Rc<BudgetHolder>, extent_bytes: u64, blocks: Blocks) -> Result<()> {
-        let Blocks { mut buf, mut held, unhashed } = blocks;
+    async fn write(
+        &mut self,
+        holder: &Rc<BudgetHolder>,
+        extent_bytes: u64,
+        blocks: Blocks,
+    ) -> Result<()> {
+        let Blocks {
+            mut buf,
+            mut held,
+            unhashed,
+        } = blocks;
         let len = buf.len();
         self.make_room().await?;
         self.open_extent(holder, extent_bytes).await?;
         let slot = self.write_slot().await?;
-        let extent = self.extents.last_mut().unwrap_or_else(|| unreachable!("opened above"));
+        let extent = self
+            .extents
+            .last_mut()
+            .unwrap_or_else(|| unreachable!("opened above"));
         buf.pad_to(ALIGNMENT);
         if extent.framed + buf.len() as u64 > extent.lease.at.length {
             return Err(EXCEEDS_DECLARED);
@@ -202,23 +264,30 @@ impl LocalWriter {
         let (file, place) = (extent.file.clone(), extent.lease.clone());
         let position = place.at.offset + extent.framed;
         extent.framed += len as u64;
-        extent.space.shrink(extent.space.bytes().saturating_sub(len));
+        extent
+            .space
+            .shrink(extent.space.bytes().saturating_sub(len));
         self.framed += len as u64;
         let disk = self.drive.disk().clone();
         self.writes.push_back(io::spawn(async move {
             let mut write = pin!(disk.track(IoSource::Segments, file.write_at(buf, position)));
-            let result = match deadline::wait(write.as_mut(), Duration::MAX, || disk.is_hung()).await {
-                Some(result) => result,
-                None => {
-                    // The slots bound this memory from now on. Several hung drives would otherwise use up the budget.
-                    held = None;
-                    write.await
-                }
-            };
+            let result =
+                match deadline::wait(write.as_mut(), Duration::MAX, || disk.is_hung()).await {
+                    Some(result) => result,
+                    None => {
+                        // The slots bound this memory from now on. Several hung drives would otherwise use up the budget.
+                        held = None;
+                        write.await
+                    }
+                };
             crate::reach!("abandoned-extent-written", Rc::strong_count(&place) == 1);
             drop((place, slot));
             let buf = result?;
-            Ok((!unhashed.is_empty()).then_some(Blocks { buf, held, unhashed }))
+            Ok((!unhashed.is_empty()).then_some(Blocks {
+                buf,
+                held,
+                unhashed,
+            }))
         }));
         Ok(())
     }
@@ -226,10 +295,19 @@ impl LocalWriter {
     /// Makes the shard durable and publishes it. All of its blocks must have been written.
     pub(crate) async fn finish(self, blob: BlobHeader) -> Result<()> {
         let count = self.extents.len();
-        let profile = Profile { k: blob.k, m: blob.m };
-        let mut payload_left = Layout { profile, size: blob.payload_bytes }.shard_payload(self.shard);
+        let profile = Profile {
+            k: blob.k,
+            m: blob.m,
+        };
+        let mut payload_left = Layout {
+            profile,
+            size: blob.payload_bytes,
+        }
+        .shard_payload(self.shard);
         if framed_len(payload_left) != self.framed {
-            return Err(Error::Invalid("the length of the shard does not match its header"));
+            return Err(Error::Invalid(
+                "the length of the shard does not match its header",
+            ));
         }
         let mut written = Vec::with_capacity(count);
         for (index, extent) in self.extents.into_iter().enumerate() {
@@ -245,10 +323,19 @@ impl LocalWriter {
                 payload_bytes: payload,
                 ..blob
             };
-            let place = Rc::try_unwrap(extent.lease).map_err(|_| Error::Busy("a write is in flight"))?;
-            written.push(WrittenExtent { space: place, header, length: extent.framed as u32 });
+            let place =
+                Rc::try_unwrap(extent.lease).map_err(|_| Error::Busy("a write is in flight"))?;
+            written.push(WrittenExtent {
+                space: place,
+                header,
+                length: extent.framed as u32,
+            });
         }
         // A blob of a few blocks leaves some shards empty.
-        if written.is_empty() { Ok(()) } else { self.drive.publish(self.partition, written).await }
+        if written.is_empty() {
+            Ok(())
+        } else {
+            self.drive.publish(self.partition, written).await
+        }
     }
 }

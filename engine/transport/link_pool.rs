@@ -70,7 +70,8 @@ pub struct TimedRead {
 impl Drop for TimedRead {
     fn drop(&mut self) {
         if let Some(peer) = &self.peer {
-            peer.hedge_delay.set(update_p95(peer.hedge_delay.get(), self.began.elapsed()));
+            peer.hedge_delay
+                .set(update_p95(peer.hedge_delay.get(), self.began.elapsed()));
         }
     }
 }
@@ -78,7 +79,11 @@ impl Drop for TimedRead {
 /// Updates an estimate of the 95th percentile of read latency with one sample. The estimate rises by 19% (0.95 / 5) or
 /// falls by 1% (0.05 / 5), so it converges where one read in twenty takes longer.
 fn update_p95(estimate: Duration, took: Duration) -> Duration {
-    let changed = if took > estimate { estimate.mul_f64(1.19) } else { estimate.mul_f64(0.99) };
+    let changed = if took > estimate {
+        estimate.mul_f64(1.19)
+    } else {
+        estimate.mul_f64(0.99)
+    };
     changed.clamp(HEDGE_DELAY_MIN, HEDGE_DELAY_MAX)
 }
 
@@ -127,10 +132,19 @@ impl PeerLinks {
     fn describe(&self, node: u16) -> Peer {
         let link = self.link();
         let mut traffic = self.earlier.get();
-        self.links.borrow().iter().for_each(|link| traffic += link.traffic());
+        self.links
+            .borrow()
+            .iter()
+            .for_each(|link| traffic += link.traffic());
         let round_trip = link.as_ref().and_then(Link::round_trip);
         let disk_fault = link.as_ref().and_then(Link::disk_fault);
-        Peer { node, is_reachable: link.is_some(), disk_fault, round_trip, traffic }
+        Peer {
+            node,
+            is_reachable: link.is_some(),
+            disk_fault,
+            round_trip,
+            traffic,
+        }
     }
 }
 
@@ -154,14 +168,25 @@ impl Links {
     /// Creates a set of links that cannot connect, for a single node.
     pub fn none() -> Links {
         let refused = || Box::pin(async { Err(io::ErrorKind::NotConnected.into()) });
-        Links::new(Box::new(move |_, _| refused()), Box::new(|_, _| ()), PeerHealthTable::default())
+        Links::new(
+            Box::new(move |_, _| refused()),
+            Box::new(|_, _| ()),
+            PeerHealthTable::default(),
+        )
     }
 
     fn peer_entry(&self, node: u16) -> Rc<PeerLinks> {
         let mut nodes = self.0.nodes.borrow_mut();
         let known = nodes.entry(node).or_insert_with(|| {
-            let peer = Rc::new(PeerLinks { health: self.0.health.of(node), ..PeerLinks::default() });
-            spawn_urgent(keep_linked(Rc::downgrade(&self.0), node, Rc::downgrade(&peer)));
+            let peer = Rc::new(PeerLinks {
+                health: self.0.health.of(node),
+                ..PeerLinks::default()
+            });
+            spawn_urgent(keep_linked(
+                Rc::downgrade(&self.0),
+                node,
+                Rc::downgrade(&peer),
+            ));
             peer
         });
         known.clone()
@@ -212,12 +237,17 @@ impl Links {
     pub fn hedge_delay(&self, node: u16) -> Duration {
         let nodes = self.0.nodes.borrow();
         let linked = nodes.get(&node).filter(|peer| peer.link().is_some());
-        linked.map_or(Duration::MAX, |peer| peer.hedge_delay.get().max(HEDGE_DELAY_MIN))
+        linked.map_or(Duration::MAX, |peer| {
+            peer.hedge_delay.get().max(HEDGE_DELAY_MIN)
+        })
     }
 
     /// Measures a read from a node for as long as the result lives.
     pub fn time_read(&self, node: u16) -> TimedRead {
-        TimedRead { peer: self.0.nodes.borrow().get(&node).cloned(), began: now() }
+        TimedRead {
+            peer: self.0.nodes.borrow().get(&node).cloned(),
+            began: now(),
+        }
     }
 
     /// Reports the status of these drives on all future links.
@@ -232,24 +262,40 @@ impl Links {
 
     /// Whether a node is skipped while other nodes can do its work, because its links have failed.
     pub fn is_skipped(&self, node: u16) -> bool {
-        self.0.nodes.borrow().get(&node).is_some_and(|peer| peer.health.is_skipped())
+        self.0
+            .nodes
+            .borrow()
+            .get(&node)
+            .is_some_and(|peer| peer.health.is_skipped())
     }
 
     /// Returns all nodes that are skipped.
     pub fn skipped(&self) -> Vec<SkippedPeer> {
         let peers = self.0.nodes.borrow();
         let skipped = peers.iter().filter(|(_, peer)| peer.health.is_skipped());
-        skipped.map(|(node, peer)| SkippedPeer { node: *node, failed_at: peer.health.failed_at() }).collect()
+        skipped
+            .map(|(node, peer)| SkippedPeer {
+                node: *node,
+                failed_at: peer.health.failed_at(),
+            })
+            .collect()
     }
 
     /// Whether large uploads avoid a node while other nodes can take them, because its links have failed repeatedly of late.
     /// If those to most peers have, the cause is at this node, and avoiding them would only cost redundancy.
     pub fn is_on_probation(&self, node: u16) -> bool {
         let peers = self.0.nodes.borrow();
-        if !peers.get(&node).is_some_and(|peer| peer.health.is_on_probation()) {
+        if !peers
+            .get(&node)
+            .is_some_and(|peer| peer.health.is_on_probation())
+        {
             return false;
         }
-        2 * peers.values().filter(|peer| peer.health.is_on_probation()).count() <= peers.len()
+        2 * peers
+            .values()
+            .filter(|peer| peer.health.is_on_probation())
+            .count()
+            <= peers.len()
     }
 
     /// Returns how the links to a node keep failing, if they do.
@@ -276,25 +322,44 @@ impl Links {
             crate::reach!("link-slow");
             health.record_failure(LinkFault::Slow);
         }
-        let Some(request) = self.0.probe.get() else { return };
+        let Some(request) = self.0.probe.get() else {
+            return;
+        };
         if health.begin_probe() {
-            spawn_urgent(probe(link.clone(), request(LINK_PROBE_BYTES), health.clone()));
+            spawn_urgent(probe(
+                link.clone(),
+                request(LINK_PROBE_BYTES),
+                health.clone(),
+            ));
         } else if health.begin_exercise() {
             let link = link.clone();
             let request = request(LINK_EXERCISE_BYTES);
             // The result does not matter. If large packets are lost, this request holds up the pings and the link times out,
             // so the fault is known before a client's upload meets it.
-            spawn_urgent(async move { timeout(LINK_EXERCISE_INTERVAL, link.call(request)).await.is_ok() });
+            spawn_urgent(async move {
+                timeout(LINK_EXERCISE_INTERVAL, link.call(request))
+                    .await
+                    .is_ok()
+            });
         }
     }
 
     fn has_prompt_link(&self) -> bool {
-        self.0.nodes.borrow().values().any(|peer| peer.link().is_some_and(|link| link.is_prompt()))
+        self.0
+            .nodes
+            .borrow()
+            .values()
+            .any(|peer| peer.link().is_some_and(|link| link.is_prompt()))
     }
 
     /// The nodes that this core knows.
     pub fn peers(&self) -> Vec<Peer> {
-        self.0.nodes.borrow().iter().map(|(node, peer)| peer.describe(*node)).collect()
+        self.0
+            .nodes
+            .borrow()
+            .iter()
+            .map(|(node, peer)| peer.describe(*node))
+            .collect()
     }
 
     /// Sends a request to a node and returns its response.
@@ -363,7 +428,9 @@ async fn keep_linked(links: Weak<Inner>, node: u16, peer: Weak<PeerLinks>) {
             continue;
         }
         dialled = Some(now());
-        let Some(dialling) = links.upgrade().map(|links| (links.dial)(node, address)) else { return };
+        let Some(dialling) = links.upgrade().map(|links| (links.dial)(node, address)) else {
+            return;
+        };
         drop(known);
         if let (Ok(connection), Some(links)) = (dialling.await, links.upgrade())
             && peer.strong_count() > 0

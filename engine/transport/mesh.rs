@@ -52,7 +52,10 @@ pub struct MeshInit<Q, R> {
 ///
 /// # Panics
 /// If either is 0.
-pub fn mesh<Q: Send + 'static, R: Send + 'static>(cores: usize, capacity: usize) -> Vec<MeshInit<Q, R>> {
+pub fn mesh<Q: Send + 'static, R: Send + 'static>(
+    cores: usize,
+    capacity: usize,
+) -> Vec<MeshInit<Q, R>> {
     assert!(cores > 0 && capacity > 0);
     let room = LANES * capacity * cores.saturating_sub(1).max(1);
     let (to_cores, calls) = mailboxes(cores, room);
@@ -96,7 +99,9 @@ impl<R> OpenTable<R> {
 
     fn remove(&mut self, slot: u32) -> Open<R> {
         self.free.push(slot);
-        self.slots[slot as usize].take().unwrap_or_else(|| unreachable!("one reply for each request"))
+        self.slots[slot as usize]
+            .take()
+            .unwrap_or_else(|| unreachable!("one reply for each request"))
     }
 }
 
@@ -141,10 +146,18 @@ impl<Q: Send + 'static, R: Send + 'static> MeshInit<Q, R> {
     /// not block.
     pub fn start(self, handler: impl Fn(Q, Replier<R>) + 'static) -> Mesh<Q, R> {
         let handler: Handler<Q, R> = Rc::new(handler);
-        let open = Rc::new(RefCell::new(OpenTable { slots: Vec::new(), free: Vec::new() }));
+        let open = Rc::new(RefCell::new(OpenTable {
+            slots: Vec::new(),
+            free: Vec::new(),
+        }));
         let calls_waiting = Rc::new(Cell::new(0));
         let waiting = calls_waiting.clone();
-        io::spawn(serve_calls(self.calls, self.replies_to, handler.clone(), waiting));
+        io::spawn(serve_calls(
+            self.calls,
+            self.replies_to,
+            handler.clone(),
+            waiting,
+        ));
         io::spawn(take_replies(self.replies, open.clone()));
         Mesh(Rc::new(Shared {
             core: self.core,
@@ -168,9 +181,17 @@ async fn serve_calls<Q: Send, R: Send>(
     handler: Handler<Q, R>,
     waiting: Rc<Cell<usize>>,
 ) {
-    while let Some(Call { from, slot, request }) = calls.recv().await {
+    while let Some(Call {
+        from,
+        slot,
+        request,
+    }) = calls.recv().await
+    {
         waiting.set(calls.depth());
-        let to = To::Core { replies: replies_to[from].clone(), slot };
+        let to = To::Core {
+            replies: replies_to[from].clone(),
+            slot,
+        };
         handler(request, Replier(Some(to)));
         io::yield_if_needed().await;
     }
@@ -186,7 +207,10 @@ async fn take_replies<R: Send>(mut replies: Receiver<Reply<R>>, open: Rc<RefCell
 
 enum To<R> {
     Caller(OneshotSender<Option<R>>),
-    Core { replies: Sender<Reply<R>>, slot: u32 },
+    Core {
+        replies: Sender<Reply<R>>,
+        slot: u32,
+    },
 }
 
 /// Sends the reply to one request. If it is dropped without replying, the caller gets [`Error::Closed`].
@@ -252,10 +276,19 @@ impl<Q: Send + 'static, R: Send + 'static> Mesh<Q, R> {
             (shared.handler)(request, Replier(Some(To::Caller(caller))));
             return Ok(());
         }
-        let permit = shared.permits[core][lane as usize].acquire_within(1, QUEUE_TIMEOUT).await;
+        let permit = shared.permits[core][lane as usize]
+            .acquire_within(1, QUEUE_TIMEOUT)
+            .await;
         let permit = permit.ok_or(Error::Busy("another core has too many requests"))?;
-        let slot = shared.open.borrow_mut().insert(Open { caller, _permit: permit });
-        let call = Call { from: shared.core, slot, request };
+        let slot = shared.open.borrow_mut().insert(Open {
+            caller,
+            _permit: permit,
+        });
+        let call = Call {
+            from: shared.core,
+            slot,
+            request,
+        };
         if shared.to_cores[core].try_send(call).is_err() {
             // There is certainly room, so the receiver has stopped.
             shared.open.borrow_mut().remove(slot);
@@ -267,9 +300,15 @@ impl<Q: Send + 'static, R: Send + 'static> Mesh<Q, R> {
     /// Returns the current queue depths.
     pub fn depths(&self) -> Depths {
         let open = |lanes: &[Semaphore; LANES]| {
-            lanes.iter().map(|permits| self.0.capacity - permits.available()).sum()
+            lanes
+                .iter()
+                .map(|permits| self.0.capacity - permits.available())
+                .sum()
         };
-        Depths { requests: self.0.calls_waiting.get(), open: self.0.permits.iter().map(open).collect() }
+        Depths {
+            requests: self.0.calls_waiting.get(),
+            open: self.0.permits.iter().map(open).collect(),
+        }
     }
 }
 

@@ -28,7 +28,12 @@ pub struct PeerHealthTable(Arc<Mutex<BTreeMap<u16, Arc<PeerHealth>>>>);
 impl PeerHealthTable {
     /// Returns the health of the links to a node.
     pub fn of(&self, node: u16) -> Arc<PeerHealth> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(node).or_default().clone()
+        self.0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .entry(node)
+            .or_default()
+            .clone()
     }
 }
 
@@ -56,10 +61,18 @@ impl PeerHealth {
     fn update<T>(&self, change: impl FnOnce(&mut Record) -> T) -> T {
         let mut record = self.record.lock().unwrap_or_else(PoisonError::into_inner);
         let result = change(&mut record);
-        self.is_open.store(record.breaker.state() == BreakerState::Open, Ordering::Relaxed);
-        self.is_half_open.store(record.breaker.state() == BreakerState::HalfOpen, Ordering::Relaxed);
-        self.probation_end
-            .store(record.breaker.probation_end().map_or(0, Instant::as_nanos), Ordering::Relaxed);
+        self.is_open.store(
+            record.breaker.state() == BreakerState::Open,
+            Ordering::Relaxed,
+        );
+        self.is_half_open.store(
+            record.breaker.state() == BreakerState::HalfOpen,
+            Ordering::Relaxed,
+        );
+        self.probation_end.store(
+            record.breaker.probation_end().map_or(0, Instant::as_nanos),
+            Ordering::Relaxed,
+        );
         result
     }
 
@@ -82,8 +95,8 @@ impl PeerHealth {
     /// Returns the fault that an operator should know of. A single broken connection is none: the peer may have stopped.
     pub fn fault(&self) -> Option<LinkFault> {
         self.update(|record| {
-            let is_slow =
-                record.last_fault == LinkFault::Slow && record.breaker.state() == BreakerState::Open;
+            let is_slow = record.last_fault == LinkFault::Slow
+                && record.breaker.state() == BreakerState::Open;
             (is_slow || record.breaker.keeps_failing(now())).then_some(record.last_fault)
         })
     }

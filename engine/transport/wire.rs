@@ -44,10 +44,16 @@ impl fmt::Display for Fault {
         match self {
             Self::Magic => out.write_str("the peer does not speak Hamster's cluster protocol"),
             Self::Version(version) => {
-                write!(out, "the peer speaks protocol version {version}, not {VERSION}")
+                write!(
+                    out,
+                    "the peer speaks protocol version {version}, not {VERSION}"
+                )
             }
             Self::Kind(kind) => write!(out, "the peer sent a message of unknown kind {kind}"),
-            Self::TooLong(length) => write!(out, "the peer's {length}-byte message exceeds the size limit"),
+            Self::TooLong(length) => write!(
+                out,
+                "the peer's {length}-byte message exceeds the size limit"
+            ),
             Self::Checksum => out.write_str("checksum mismatch in a received message"),
             Self::Body => out.write_str("cannot decode the body of a received message"),
         }
@@ -90,7 +96,11 @@ impl Head {
         if length as usize > limit {
             return Err(Fault::TooLong(length));
         }
-        Ok(Head { kind, length: length as usize, bytes })
+        Ok(Head {
+            kind,
+            length: length as usize,
+            bytes,
+        })
     }
 
     /// Checks the checksum of header and body.
@@ -98,8 +108,17 @@ impl Head {
     /// # Errors
     /// [`Fault::Checksum`].
     pub fn check(&self, body: &[u8]) -> Result<(), Fault> {
-        let sum = u32::from_le_bytes([self.bytes[12], self.bytes[13], self.bytes[14], self.bytes[15]]);
-        if sum == checksum(&self.bytes[..12], body) { Ok(()) } else { Err(Fault::Checksum) }
+        let sum = u32::from_le_bytes([
+            self.bytes[12],
+            self.bytes[13],
+            self.bytes[14],
+            self.bytes[15],
+        ]);
+        if sum == checksum(&self.bytes[..12], body) {
+            Ok(())
+        } else {
+            Err(Fault::Checksum)
+        }
     }
 }
 
@@ -122,7 +141,8 @@ pub fn kind<K: TryFrom<i32>>(number: u16) -> Result<K, Fault> {
 pub fn encode(kind: u16, body: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut message = vec![0; HEAD_BYTES];
     body(&mut message);
-    let length = u32::try_from(message.len() - HEAD_BYTES).expect("a message body is shorter than 4 GiB");
+    let length =
+        u32::try_from(message.len() - HEAD_BYTES).expect("a message body is shorter than 4 GiB");
     message[..4].copy_from_slice(&MAGIC);
     message[4..6].copy_from_slice(&VERSION.to_le_bytes());
     message[6..8].copy_from_slice(&kind.to_le_bytes());
@@ -167,9 +187,14 @@ mod tests {
     #[test]
     fn a_head_is_refused_before_memory_is_taken() {
         let mut message: [u8; HEAD_BYTES] = encode(3, |_| ())[..].try_into().expect("a head");
-        assert!(Head::decode(message, 0).is_ok_and(|head| head.kind == 3 && head.check(&[]).is_ok()));
+        assert!(
+            Head::decode(message, 0).is_ok_and(|head| head.kind == 3 && head.check(&[]).is_ok())
+        );
         message[8..12].copy_from_slice(&u32::MAX.to_le_bytes());
-        assert_eq!(Head::decode(message, 1 << 20), Err(Fault::TooLong(u32::MAX)));
+        assert_eq!(
+            Head::decode(message, 1 << 20),
+            Err(Fault::TooLong(u32::MAX))
+        );
         message[4] = 1;
         assert_eq!(Head::decode(message, 1 << 20), Err(Fault::Version(1)));
         message[0] = 0;

@@ -52,10 +52,14 @@ impl Client {
                 self.stream.write_all(&self.out).await?;
                 self.out.clear();
             }
-            let line = (body.signing == Signing::Chunks).then(|| signer.chunk_line(body, chunk.len()));
-            let (before, after) =
-                line.as_ref().map_or((&b""[..], &b""[..]), |line| (line.as_bytes(), b"\r\n"));
-            [before, chunk, after].into_iter().for_each(|bytes| self.out.extend_from_slice(bytes));
+            let line =
+                (body.signing == Signing::Chunks).then(|| signer.chunk_line(body, chunk.len()));
+            let (before, after) = line
+                .as_ref()
+                .map_or((&b""[..], &b""[..]), |line| (line.as_bytes(), b"\r\n"));
+            [before, chunk, after]
+                .into_iter()
+                .for_each(|bytes| self.out.extend_from_slice(bytes));
         }
         self.stream.write_all(&self.out).await
     }
@@ -96,7 +100,9 @@ impl Client {
         self.skip(response.body_bytes).await?;
         let mut has_more = is_chunked;
         while has_more {
-            let size = self.parse(|bytes| httparse::parse_chunk_size(bytes).map_err(malformed)).await?;
+            let size = self
+                .parse(|bytes| httparse::parse_chunk_size(bytes).map_err(malformed))
+                .await?;
             self.skip(size.saturating_add(2)).await?;
             (response.body_bytes, has_more) = (response.body_bytes + size, size > 0);
         }
@@ -108,14 +114,25 @@ impl Client {
 fn parse_head(bytes: &[u8]) -> Result<Status<(usize, (Response, bool))>> {
     let mut headers = [httparse::EMPTY_HEADER; 64];
     let mut head = httparse::Response::new(&mut headers);
-    let Status::Complete(used) = head.parse(bytes).map_err(malformed)? else { return Ok(Status::Partial) };
-    let header =
-        |name: &str| head.headers.iter().find(|it| it.name.eq_ignore_ascii_case(name)).map(|it| it.value);
-    let length = header("content-length").map(|text| String::from_utf8_lossy(text).parse()).transpose();
+    let Status::Complete(used) = head.parse(bytes).map_err(malformed)? else {
+        return Ok(Status::Partial);
+    };
+    let header = |name: &str| {
+        head.headers
+            .iter()
+            .find(|it| it.name.eq_ignore_ascii_case(name))
+            .map(|it| it.value)
+    };
+    let length = header("content-length")
+        .map(|text| String::from_utf8_lossy(text).parse())
+        .transpose();
     let response = Response {
         status: head.code.unwrap_or_default(),
         body_bytes: length.map_err(malformed)?.unwrap_or(0),
         closes: header("connection").is_some_and(|value| value.eq_ignore_ascii_case(b"close")),
     };
-    Ok(Status::Complete((used, (response, header("transfer-encoding").is_some()))))
+    Ok(Status::Complete((
+        used,
+        (response, header("transfer-encoding").is_some()),
+    )))
 }

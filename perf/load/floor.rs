@@ -75,14 +75,22 @@ fn per_byte(bytes: usize, mut step: impl FnMut()) -> Result<f64> {
 fn hash(piece: &[u8], streams: usize) -> Result<f64> {
     let (mut md5s, mut sha256s) = (vec![Md5::new(); streams], vec![Sha256::new(); streams]);
     let in_lanes = per_byte(streams * piece.len(), || {
-        update_many(&mut md5s.iter_mut().collect::<Vec<_>>(), &vec![piece; streams]);
-        update_many(&mut sha256s.iter_mut().collect::<Vec<_>>(), &vec![piece; streams]);
+        update_many(
+            &mut md5s.iter_mut().collect::<Vec<_>>(),
+            &vec![piece; streams],
+        );
+        update_many(
+            &mut sha256s.iter_mut().collect::<Vec<_>>(),
+            &vec![piece; streams],
+        );
     })?;
     let stitched = match (&mut md5s[..], &mut sha256s[..]) {
-        ([a, b, ..], [c, d, ..]) => {
-            per_byte(2 * piece.len(), || update_stitched([(a, c, piece), (b, d, piece)]))?
-        }
-        (md5, sha256) => per_byte(piece.len(), || update_stitched([(&mut md5[0], &mut sha256[0], piece)]))?,
+        ([a, b, ..], [c, d, ..]) => per_byte(2 * piece.len(), || {
+            update_stitched([(a, c, piece), (b, d, piece)])
+        })?,
+        (md5, sha256) => per_byte(piece.len(), || {
+            update_stitched([(&mut md5[0], &mut sha256[0], piece)])
+        })?,
     };
     Ok(in_lanes.min(stitched))
 }
@@ -90,13 +98,18 @@ fn hash(piece: &[u8], streams: usize) -> Result<f64> {
 /// Returns the CPU seconds per byte of encrypting TLS records. Decrypting costs the same.
 fn encrypt() -> Result<f64> {
     use ring::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
-    let key =
-        LessSafeKey::new(UnboundKey::new(&AES_128_GCM, &[1; 16]).map_err(|_| Error::other("no AES key"))?);
+    let key = LessSafeKey::new(
+        UnboundKey::new(&AES_128_GCM, &[1; 16]).map_err(|_| Error::other("no AES key"))?,
+    );
     let mut record = vec![0; 16 << 10];
     per_byte(record.len(), || {
         black_box(
-            key.seal_in_place_separate_tag(Nonce::assume_unique_for_key([0; 12]), Aad::empty(), &mut record)
-                .is_ok(),
+            key.seal_in_place_separate_tag(
+                Nonce::assume_unique_for_key([0; 12]),
+                Aad::empty(),
+                &mut record,
+            )
+            .is_ok(),
         );
     })
 }
@@ -104,13 +117,26 @@ fn encrypt() -> Result<f64> {
 /// Returns the CPU seconds of the sender and of the receiver for messages of `size` bytes that are each answered. Up to `batch`
 /// connections are served in turn, as on a busy server that does not sleep between requests.
 fn transfer(size: usize, batch: usize) -> Result<(f64, f64)> {
-    let (listener, count) = (TcpListener::bind("127.0.0.1:0")?, ((512 << 20) / size).min(20_000) / batch + 1);
+    let (listener, count) = (
+        TcpListener::bind("127.0.0.1:0")?,
+        ((512 << 20) / size).min(20_000) / batch + 1,
+    );
     let connect = |_| {
-        let pair = (TcpStream::connect(listener.local_addr()?)?, listener.accept()?.0);
-        pair.0.set_nodelay(true).and(pair.1.set_nodelay(true)).map(|()| pair)
+        let pair = (
+            TcpStream::connect(listener.local_addr()?)?,
+            listener.accept()?.0,
+        );
+        pair.0
+            .set_nodelay(true)
+            .and(pair.1.set_nodelay(true))
+            .map(|()| pair)
     };
     let (near, far): (Vec<_>, Vec<_>) = (0..batch).map(connect).collect::<Result<_>>()?;
-    let pieces = move || (0..size).step_by(PIECE_BYTES).map(move |at| PIECE_BYTES.min(size - at));
+    let pieces = move || {
+        (0..size)
+            .step_by(PIECE_BYTES)
+            .map(move |at| PIECE_BYTES.min(size - at))
+    };
     let receiver = std::thread::spawn(move || {
         let mut buffer = vec![0; PIECE_BYTES];
         cost(count * batch, |turn| {
@@ -127,7 +153,12 @@ fn transfer(size: usize, batch: usize) -> Result<(f64, f64)> {
         }
         pieces().try_for_each(|length| socket.write_all(&buffer[..length]))
     })?;
-    Ok((sent, receiver.join().map_err(|_| Error::other("the receiver panicked"))??))
+    Ok((
+        sent,
+        receiver
+            .join()
+            .map_err(|_| Error::other("the receiver panicked"))??,
+    ))
 }
 
 /// Returns the CPU seconds per byte of direct writes, and of direct reads of `length` bytes. Reads are submitted `batch` at a time.
@@ -140,18 +171,29 @@ async fn disk(directory: PathBuf, length: usize, batch: usize) -> Result<(f64, f
         .open(&path)?;
     let reader = engine::io::File::open(&path).await;
     std::fs::remove_file(&path)?;
-    rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, FILE_BYTES as u64)?;
+    rustix::fs::fallocate(
+        &file,
+        rustix::fs::FallocateFlags::empty(),
+        0,
+        FILE_BYTES as u64,
+    )?;
     let mut buf = Buf::with_capacity(PIECE_BYTES);
     buf.extend_from_slice(&vec![1; PIECE_BYTES]);
-    let write =
-        cost(FILE_BYTES / PIECE_BYTES, |piece| file.write_all_at(&buf, (piece * PIECE_BYTES) as u64))?;
-    let (reader, count, before) =
-        (std::rc::Rc::new(reader?), (FILE_BYTES / length).min(8192) / batch, thread_seconds());
+    let write = cost(FILE_BYTES / PIECE_BYTES, |piece| {
+        file.write_all_at(&buf, (piece * PIECE_BYTES) as u64)
+    })?;
+    let (reader, count, before) = (
+        std::rc::Rc::new(reader?),
+        (FILE_BYTES / length).min(8192) / batch,
+        thread_seconds(),
+    );
     let read = |task: usize| {
         let reader = reader.clone();
         engine::io::spawn(async move {
             for turn in 0..count {
-                reader.read_at(((task * count + turn) * length) as u64, length).await?;
+                reader
+                    .read_at(((task * count + turn) * length) as u64, length)
+                    .await?;
             }
             Result::Ok(())
         })
@@ -159,15 +201,30 @@ async fn disk(directory: PathBuf, length: usize, batch: usize) -> Result<(f64, f
     for task in (0..batch).map(read).collect::<Vec<_>>() {
         task.await.transpose()?;
     }
-    Ok((write / PIECE_BYTES as f64, (thread_seconds() - before) / (count * batch * length) as f64))
+    Ok((
+        write / PIECE_BYTES as f64,
+        (thread_seconds() - before) / (count * batch * length) as f64,
+    ))
 }
 
 /// Measures all steps.
-pub async fn run(Flags { directory, size, streams }: Flags) -> Result<Report> {
+pub async fn run(
+    Flags {
+        directory,
+        size,
+        streams,
+    }: Flags,
+) -> Result<Report> {
     let (size, streams) = (size as usize, usize::from(streams));
     let (piece, bytes) = (vec![1; size.min(64 << 10)], size as f64);
-    let ((send, receive), (bulk_send, bulk_receive)) = (transfer(size, streams)?, transfer(PIECE_BYTES, 2)?);
-    let (write, read) = disk(directory, size.min(PIECE_BYTES).next_multiple_of(4096), streams).await?;
+    let ((send, receive), (bulk_send, bulk_receive)) =
+        (transfer(size, streams)?, transfer(PIECE_BYTES, 2)?);
+    let (write, read) = disk(
+        directory,
+        size.min(PIECE_BYTES).next_multiple_of(4096),
+        streams,
+    )
+    .await?;
     Ok(Report {
         hash: bytes * hash(&piece, streams)?,
         checksum: bytes * per_byte(piece.len(), || _ = black_box(crc32c(black_box(&piece))))?,

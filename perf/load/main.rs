@@ -38,8 +38,12 @@ async fn run(command: Command) -> std::io::Result<bool> {
         Command::List(flags) => workload::run(Operation::List, flags).await?,
         Command::Relay(flags) => return relay::run(flags).await.map(|()| true),
         Command::Floor(flags) => {
-            return writeln!(std::io::stdout(), "{}", serde_json::to_string(&floor::run(flags).await?)?)
-                .map(|()| true);
+            return writeln!(
+                std::io::stdout(),
+                "{}",
+                serde_json::to_string(&floor::run(flags).await?)?
+            )
+            .map(|()| true);
         }
     };
     writeln!(std::io::stdout(), "{}", serde_json::to_string(&report)?)?;

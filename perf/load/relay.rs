@@ -34,7 +34,12 @@ async fn forward(from: &RefCell<Stream>, to: &RefCell<Stream>, delay: Duration) 
         let mut buffer = vec![0; PIECE_BYTES];
         loop {
             let count = poll_fn(|cx| from.borrow_mut().poll_read(cx, &mut buffer)).await?;
-            if sender.send_async((now() + delay, buffer[..count].to_vec())).await.is_err() || count == 0 {
+            if sender
+                .send_async((now() + delay, buffer[..count].to_vec()))
+                .await
+                .is_err()
+                || count == 0
+            {
                 return Result::Ok(());
             }
         }
@@ -45,8 +50,9 @@ async fn forward(from: &RefCell<Stream>, to: &RefCell<Stream>, delay: Duration) 
                 io::sleep(due - now()).await;
             }
             // The end of either direction ends the connection.
-            let mut rest =
-                Some(&piece[..]).filter(|rest| !rest.is_empty()).ok_or(ErrorKind::UnexpectedEof)?;
+            let mut rest = Some(&piece[..])
+                .filter(|rest| !rest.is_empty())
+                .ok_or(ErrorKind::UnexpectedEof)?;
             while !rest.is_empty() {
                 rest = &rest[poll_fn(|cx| to.borrow_mut().poll_write(cx, rest)).await?..];
             }
@@ -57,7 +63,13 @@ async fn forward(from: &RefCell<Stream>, to: &RefCell<Stream>, delay: Duration) 
 }
 
 /// Prints a line once it listens, and then runs until it is killed.
-pub async fn run(Flags { listen, target, delay_us }: Flags) -> Result<()> {
+pub async fn run(
+    Flags {
+        listen,
+        target,
+        delay_us,
+    }: Flags,
+) -> Result<()> {
     let (listener, delay) = (Listener::bind(listen)?, Duration::from_micros(delay_us));
     writeln!(std::io::stdout(), "listening on {}", listener.local_addr()?)?;
     loop {

@@ -36,11 +36,24 @@ impl Body {
         let mut chunk = vec![0; CHUNK_BYTES];
         engine::io::fill_random(&mut chunk);
         let hash = |length: usize| hex::encode(Sha256::digest(&chunk[..length]));
-        let chunk_hashes = [hash(CHUNK_BYTES), hash((size % CHUNK_BYTES as u64) as usize)];
-        let mut body = Body { size, signing, chunk, payload: String::new(), chunk_hashes };
+        let chunk_hashes = [
+            hash(CHUNK_BYTES),
+            hash((size % CHUNK_BYTES as u64) as usize),
+        ];
+        let mut body = Body {
+            size,
+            signing,
+            chunk,
+            payload: String::new(),
+            chunk_hashes,
+        };
         body.payload = match signing {
             Signing::Chunks => "STREAMING-AWS4-HMAC-SHA256-PAYLOAD".to_owned(),
-            Signing::Whole => hex::encode(body.chunks().fold(Sha256::new(), Digest::chain_update).finalize()),
+            Signing::Whole => hex::encode(
+                body.chunks()
+                    .fold(Sha256::new(), Digest::chain_update)
+                    .finalize(),
+            ),
             Signing::Unsigned => "UNSIGNED-PAYLOAD".to_owned(),
         };
         body
@@ -48,15 +61,19 @@ impl Body {
 
     /// The content, in chunks. Signed chunks end with an empty one.
     pub fn chunks(&self) -> impl Iterator<Item = &[u8]> {
-        let lengths =
-            (0..self.size).step_by(CHUNK_BYTES).map(|at| (self.size - at).min(CHUNK_BYTES as u64) as usize);
-        lengths.chain((self.signing == Signing::Chunks).then_some(0)).map(|length| &self.chunk[..length])
+        let lengths = (0..self.size)
+            .step_by(CHUNK_BYTES)
+            .map(|at| (self.size - at).min(CHUNK_BYTES as u64) as usize);
+        lengths
+            .chain((self.signing == Signing::Chunks).then_some(0))
+            .map(|length| &self.chunk[..length])
     }
 
     /// The size with the framing of its chunks, bytes.
     fn encoded_size(&self) -> u64 {
-        let framing =
-            |chunk: &[u8]| chunk.len().max(1).ilog(16) as usize + 1 + ";chunk-signature=\r\n\r\n".len() + 64;
+        let framing = |chunk: &[u8]| {
+            chunk.len().max(1).ilog(16) as usize + 1 + ";chunk-signature=\r\n\r\n".len() + 64
+        };
         self.size
             + if self.signing == Signing::Chunks {
                 self.chunks().map(framing).sum::<usize>() as u64
@@ -89,7 +106,17 @@ fn keyed(key: &[u8]) -> Hmac<Sha256> {
 impl Signer {
     pub fn new(host: String, region: String, access_key: String, secret: String) -> Signer {
         let (time, scope, previous) = Default::default();
-        Signer { host, region, access_key, secret, second: 0, time, scope, key: keyed(b""), previous }
+        Signer {
+            host,
+            region,
+            access_key,
+            secret,
+            second: 0,
+            time,
+            scope,
+            key: keyed(b""),
+            previous,
+        }
     }
 
     fn set_time(&mut self, second: u64) {
@@ -97,9 +124,13 @@ impl Signer {
             let time = jiff::Timestamp::from_second(second.cast_signed()).unwrap_or_default();
             self.time = time.strftime("%Y%m%dT%H%M%SZ").to_string();
             self.scope = format!("{}/{}/s3/aws4_request", &self.time[..8], self.region);
-            let derive =
-                |key: Hmac<Sha256>, part: &str| keyed(&key.chain_update(part).finalize().into_bytes());
-            self.key = self.scope.split('/').fold(keyed(format!("AWS4{}", self.secret).as_bytes()), derive);
+            let derive = |key: Hmac<Sha256>, part: &str| {
+                keyed(&key.chain_update(part).finalize().into_bytes())
+            };
+            self.key = self
+                .scope
+                .split('/')
+                .fold(keyed(format!("AWS4{}", self.secret).as_bytes()), derive);
         }
     }
 
@@ -112,8 +143,10 @@ impl Signer {
     pub fn head(&mut self, method: &str, path: &str, query: &str, body: &Body) -> String {
         self.set_time(engine::io::unix_ms() / 1000);
         let Body { payload, size, .. } = body;
-        let mut lines =
-            format!("host:{}\nx-amz-content-sha256:{payload}\nx-amz-date:{}\n", self.host, self.time);
+        let mut lines = format!(
+            "host:{}\nx-amz-content-sha256:{payload}\nx-amz-date:{}\n",
+            self.host, self.time
+        );
         let mut names = "host;x-amz-content-sha256;x-amz-date".to_owned();
         if body.signing == Signing::Chunks {
             let _ = writeln!(lines, "x-amz-decoded-content-length:{size}");
@@ -121,7 +154,12 @@ impl Signer {
         }
         let canonical = format!("{method}\n{path}\n{query}\n{lines}\n{names}\n{payload}");
         self.sign("AWS4-HMAC-SHA256", &hex::encode(Sha256::digest(canonical)));
-        let Signer { access_key, scope, previous, .. } = self;
+        let Signer {
+            access_key,
+            scope,
+            previous,
+            ..
+        } = self;
         format!(
             "{method} {path}{}{query} HTTP/1.1\r\n{}content-length:{}\r\nauthorization:AWS4-HMAC-SHA256 \
              Credential={access_key}/{scope}, SignedHeaders={names}, Signature={previous}\r\n\r\n",
@@ -133,9 +171,15 @@ impl Signer {
 
     /// Returns the line before the next signed chunk of `body`, which has `length` bytes.
     pub fn chunk_line(&mut self, body: &Body, length: usize) -> String {
-        let hash =
-            if length == 0 { EMPTY_HASH } else { &body.chunk_hashes[usize::from(length < CHUNK_BYTES)] };
-        self.sign("AWS4-HMAC-SHA256-PAYLOAD", &format!("{}\n{EMPTY_HASH}\n{hash}", self.previous));
+        let hash = if length == 0 {
+            EMPTY_HASH
+        } else {
+            &body.chunk_hashes[usize::from(length < CHUNK_BYTES)]
+        };
+        self.sign(
+            "AWS4-HMAC-SHA256-PAYLOAD",
+            &format!("{}\n{EMPTY_HASH}\n{hash}", self.previous),
+        );
         format!("{length:x};chunk-signature={}\r\n", self.previous)
     }
 }

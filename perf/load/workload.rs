@@ -107,11 +107,22 @@ fn cpu_seconds() -> f64 {
 impl Run {
     /// Waits for the next request's turn. Returns its number and the time from which its latency counts; `None` at the end.
     async fn next(&self) -> Option<(u64, Instant)> {
-        let (number, Flags { seconds, requests, rate, .. }) =
-            (self.count.replace(self.count.get() + 1), &self.flags);
-        let due =
-            rate.map_or_else(now, |rate| self.began + Duration::from_secs_f64(number as f64 / rate as f64));
-        if requests.map_or((due.max(now()) - self.began).as_secs_f64() >= *seconds, |limit| number >= limit) {
+        let (
+            number,
+            Flags {
+                seconds,
+                requests,
+                rate,
+                ..
+            },
+        ) = (self.count.replace(self.count.get() + 1), &self.flags);
+        let due = rate.map_or_else(now, |rate| {
+            self.began + Duration::from_secs_f64(number as f64 / rate as f64)
+        });
+        if requests.map_or(
+            (due.max(now()) - self.began).as_secs_f64() >= *seconds,
+            |limit| number >= limit,
+        ) {
             return None;
         }
         if due > now() {
@@ -126,7 +137,13 @@ impl Run {
         signer: &mut Signer,
         number: u64,
     ) -> Result<Response> {
-        let Flags { endpoint, bucket, keys, connections, .. } = &self.flags;
+        let Flags {
+            endpoint,
+            bucket,
+            keys,
+            connections,
+            ..
+        } = &self.flags;
         let client = match client {
             Some(client) => client,
             none => none.insert(Client::connect(*endpoint).await?),
@@ -140,9 +157,19 @@ impl Run {
         let (method, path, query) = match self.operation {
             Operation::Put => ("PUT", format!("/{bucket}/{key:016x}"), String::new()),
             Operation::Get => ("GET", format!("/{bucket}/{key:016x}"), String::new()),
-            Operation::List => ("GET", format!("/{bucket}"), format!("list-type=2&start-after={key:016x}")),
+            Operation::List => (
+                "GET",
+                format!("/{bucket}"),
+                format!("list-type=2&start-after={key:016x}"),
+            ),
         };
-        client.send(&signer.head(method, &path, &query, &self.body), signer, &self.body).await?;
+        client
+            .send(
+                &signer.head(method, &path, &query, &self.body),
+                signer,
+                &self.body,
+            )
+            .await?;
         client.receive().await
     }
 
@@ -150,18 +177,31 @@ impl Run {
     async fn work(self: Rc<Self>, mut signer: Signer) {
         let mut client = None;
         while let Some((number, due)) = self.next().await {
-            let result = io::timeout(REQUEST_TIMEOUT, self.request(&mut client, &mut signer, number)).await;
+            let result = io::timeout(
+                REQUEST_TIMEOUT,
+                self.request(&mut client, &mut signer, number),
+            )
+            .await;
             let result = result.unwrap_or_else(|_| Err(Error::other("timed out")));
             client = client.filter(|_| result.as_ref().is_ok_and(|response| !response.closes));
             let cause = match result {
-                Ok(Response { status: 200, body_bytes, .. })
-                    if self.operation == Operation::Get && body_bytes != self.flags.size =>
-                {
+                Ok(Response {
+                    status: 200,
+                    body_bytes,
+                    ..
+                }) if self.operation == Operation::Get && body_bytes != self.flags.size => {
                     "wrong size".to_owned()
                 }
-                Ok(Response { status: 200, body_bytes, .. }) => {
-                    self.bytes.update(|bytes| bytes + body_bytes + self.body.size);
-                    self.latencies_us.borrow_mut().saturating_record(due.elapsed().as_micros() as u64);
+                Ok(Response {
+                    status: 200,
+                    body_bytes,
+                    ..
+                }) => {
+                    self.bytes
+                        .update(|bytes| bytes + body_bytes + self.body.size);
+                    self.latencies_us
+                        .borrow_mut()
+                        .saturating_record(due.elapsed().as_micros() as u64);
                     continue;
                 }
                 Ok(Response { status, .. }) => format!("status {status}"),
@@ -177,8 +217,17 @@ impl Run {
 
 /// Creates the bucket. A refusal is ignored: the bucket may exist, and otherwise every write will fail.
 async fn create_bucket(flags: &Flags, signer: &mut Signer) -> Result<()> {
-    let (mut client, empty) = (Client::connect(flags.endpoint).await?, Body::new(0, Signing::Whole));
-    client.send(&signer.head("PUT", &format!("/{}", flags.bucket), "", &empty), signer, &empty).await?;
+    let (mut client, empty) = (
+        Client::connect(flags.endpoint).await?,
+        Body::new(0, Signing::Whole),
+    );
+    client
+        .send(
+            &signer.head("PUT", &format!("/{}", flags.bucket), "", &empty),
+            signer,
+            &empty,
+        )
+        .await?;
     client.receive().await.map(drop)
 }
 
@@ -193,16 +242,32 @@ pub async fn run(operation: Operation, flags: Flags) -> Result<Report> {
     let mut body = Body::new(0, Signing::Whole);
     if operation == Operation::Put {
         let created = io::timeout(REQUEST_TIMEOUT, create_bucket(&flags, &mut signer)).await;
-        created.unwrap_or_else(|_| Err(Error::other("timed out"))).map_err(|error| {
-            Error::other(format!("cannot create the bucket {} at {}: {error}", flags.bucket, flags.endpoint))
-        })?;
+        created
+            .unwrap_or_else(|_| Err(Error::other("timed out")))
+            .map_err(|error| {
+                Error::other(format!(
+                    "cannot create the bucket {} at {}: {error}",
+                    flags.bucket, flags.endpoint
+                ))
+            })?;
         body = Body::new(flags.size, flags.signing);
     }
-    let latencies_us = RefCell::new(Histogram::new_with_max(3_600_000_000, 3).map_err(Error::other)?);
+    let latencies_us =
+        RefCell::new(Histogram::new_with_max(3_600_000_000, 3).map_err(Error::other)?);
     let (cpu_before, (count, bytes, errors)) = (cpu_seconds(), Default::default());
-    let run = Rc::new(Run { operation, flags, body, began: now(), count, bytes, latencies_us, errors });
-    for task in
-        (0..run.flags.connections).map(|_| io::spawn(run.clone().work(signer.clone()))).collect::<Vec<_>>()
+    let run = Rc::new(Run {
+        operation,
+        flags,
+        body,
+        began: now(),
+        count,
+        bytes,
+        latencies_us,
+        errors,
+    });
+    for task in (0..run.flags.connections)
+        .map(|_| io::spawn(run.clone().work(signer.clone())))
+        .collect::<Vec<_>>()
     {
         task.await;
     }

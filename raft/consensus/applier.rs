@@ -9,8 +9,6 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::state::census::Census;
-use crate::state::record::BlobRecord;
 use engine::drives::NodeDrives;
 use engine::ids::Origin;
 use engine::io::{IoSource, Receiver, Sender, mailbox, now, preemption_point, spawn_worker};
@@ -25,9 +23,11 @@ use super::wal::record::{Cursor, log_id_bytes, put_membership, take_membership};
 use crate::limits::APPLY_QUEUE;
 use crate::metadata::feed::{Applied, Feed, Progress, distribute, partition_of};
 use crate::state::apply::{self, Change};
+use crate::state::census::Census;
 use crate::state::command::{CommandKind, Outcome};
 use crate::state::key::{APPLIED, DIGEST};
 use crate::state::kv::{Batch, Kv, Reader};
+use crate::state::record::BlobRecord;
 use crate::state::record::{BackupRecord, Record, SettingsRecord};
 use crate::state::{generation, read, snapshot};
 
@@ -53,7 +53,10 @@ pub struct GenerationGuard {
 
 impl Default for GenerationGuard {
     fn default() -> Self {
-        GenerationGuard { supported: generation::GENERATION, record: Arc::new(|_| Ok(())) }
+        GenerationGuard {
+            supported: generation::GENERATION,
+            record: Arc::new(|_| Ok(())),
+        }
     }
 }
 
@@ -103,15 +106,18 @@ impl AppliedState {
             }
             let membership = take_membership(&mut cursor)?;
             let [last, set_by] = ids;
-            cursor
-                .0
-                .is_empty()
-                .then(|| AppliedState { last, membership: StoredMembership::new(set_by, membership) })
+            cursor.0.is_empty().then(|| AppliedState {
+                last,
+                membership: StoredMembership::new(set_by, membership),
+            })
         };
         if matches!(row.first(), Some(1 | 2)) {
             return Err(crate::Error::Refused(OLD_LAYOUT.to_owned()));
         }
-        parse().ok_or(crate::Error::Corrupt { what: "applied state", why: "it does not parse" })
+        parse().ok_or(crate::Error::Corrupt {
+            what: "applied state",
+            why: "it does not parse",
+        })
     }
 
     /// Reads the applied state from a store; returns the default if there is none.
@@ -119,7 +125,11 @@ impl AppliedState {
     /// # Errors
     /// The store fails, or the row is corrupt.
     pub fn read(reader: &(impl Reader + ?Sized)) -> crate::Result<AppliedState> {
-        reader.get(APPLIED)?.map_or(Ok(AppliedState::default()), |row| AppliedState::from_row(&row))
+        reader
+            .get(APPLIED)?
+            .map_or(Ok(AppliedState::default()), |row| {
+                AppliedState::from_row(&row)
+            })
     }
 }
 
@@ -162,7 +172,10 @@ impl ApplierHandle {
         let (reply, response) = oneshot::channel();
         let ended = || io::Error::other("the apply thread has ended");
         self.jobs.send(job(reply)).await.map_err(|_| ended())?;
-        response.await.map_err(|_| ended())?.map_err(io::Error::other)
+        response
+            .await
+            .map_err(|_| ended())?
+            .map_err(io::Error::other)
     }
 
     /// Applies entries; returns once they are in the store and in the cores' change feeds.
@@ -185,7 +198,11 @@ impl ApplierHandle {
     }
 
     /// Replaces all rows with those of a snapshot that was taken at `state`.
-    pub async fn install(&self, source: snapshot::Source, state: AppliedState) -> io::Result<AppliedState> {
+    pub async fn install(
+        &self,
+        source: snapshot::Source,
+        state: AppliedState,
+    ) -> io::Result<AppliedState> {
         self.call(|reply| Job::Install(source, state, reply)).await
     }
 
@@ -245,8 +262,13 @@ struct ApplyThread<K> {
 
 impl<K: Kv> ApplyThread<K> {
     async fn run(mut self, mut queue: Receiver<Job>, on_fatal: OnFatal) {
-        self.progress.set_applied(self.applied.last.map_or(0, |last| last.index));
-        if let Err(error) = self.publish_keys().await.and(self.publish_cluster_state().await) {
+        self.progress
+            .set_applied(self.applied.last.map_or(0, |last| last.index));
+        if let Err(error) = self
+            .publish_keys()
+            .await
+            .and(self.publish_cluster_state().await)
+        {
             return on_fatal(&error.to_string());
         }
         while let Some(job) = queue.recv().await {
@@ -257,7 +279,9 @@ impl<K: Kv> ApplyThread<K> {
                     self.export(target, backup, reply);
                     None
                 }
-                Job::Install(source, state, reply) => respond(self.install(source, &state).await, reply),
+                Job::Install(source, state, reply) => {
+                    respond(self.install(source, &state).await, reply)
+                }
                 Job::Clear(reply) => respond(self.clear(), reply),
             };
             if let Some(error) = failed {
@@ -268,7 +292,10 @@ impl<K: Kv> ApplyThread<K> {
     }
 
     async fn publish_keys(&mut self) -> crate::Result<()> {
-        let keys: Arc<[_]> = read::keys(&self.kv.snapshot())?.into_iter().map(Arc::new).collect();
+        let keys: Arc<[_]> = read::keys(&self.kv.snapshot())?
+            .into_iter()
+            .map(Arc::new)
+            .collect();
         for feed in &self.feeds {
             // A send fails only if the core has ended, and then it serves no request.
             let _ = feed.send(Feed::Keys(keys.clone())).await;
@@ -307,11 +334,18 @@ impl<K: Kv> ApplyThread<K> {
             }
         };
         let started = spawn_worker("persist", persist);
-        started.err().map(|error| crate::Error::Store(format!("can't start the persist thread: {error}")))
+        started
+            .err()
+            .map(|error| crate::Error::Store(format!("can't start the persist thread: {error}")))
     }
 
     /// Exports all rows on a separate thread. A failure is not fatal, since it does not affect the store.
-    fn export(&self, target: snapshot::Target, backup: Option<BackupRecord>, reply: Reply<AppliedState>) {
+    fn export(
+        &self,
+        target: snapshot::Target,
+        backup: Option<BackupRecord>,
+        reply: Reply<AppliedState>,
+    ) {
         let rows = self.kv.snapshot();
         let export = async move || {
             drop(reply.send(match &backup {
@@ -325,7 +359,9 @@ impl<K: Kv> ApplyThread<K> {
     }
 
     async fn apply(&mut self, entries: &[Entry]) -> crate::Result<()> {
-        let Some(last) = entries.last() else { return Ok(()) };
+        let Some(last) = entries.last() else {
+            return Ok(());
+        };
         let (started, disk) = (now(), self.drives.system.clone());
         let uses_disk = disk.watch(IoSource::Metadata);
         let cores = self.feeds.len();
@@ -346,7 +382,11 @@ impl<K: Kv> ApplyThread<K> {
         }
         self.progress.census.count_moves(self.applier.take_moves());
         preemption_point().await;
-        self.record_stats(entries.len(), writing.elapsed().as_micros(), started.elapsed().as_micros());
+        self.record_stats(
+            entries.len(),
+            writing.elapsed().as_micros(),
+            started.elapsed().as_micros(),
+        );
         // Core 0 comes last: it also waits for the reply to this batch, and so is woken once for both.
         for (mut update, feed) in updates.into_iter().zip(&self.feeds).rev() {
             if update.is_empty() {
@@ -369,20 +409,32 @@ impl<K: Kv> ApplyThread<K> {
             let proposal = match &entry.payload {
                 Payload::Blank => continue,
                 Payload::Membership(membership) => {
-                    self.applied.membership = StoredMembership::new(Some(entry.log_id), membership.clone());
+                    self.applied.membership =
+                        StoredMembership::new(Some(entry.log_id), membership.clone());
                     continue;
                 }
                 Payload::Normal(proposal) => proposal,
             };
-            let Commands { at_ms, commands, stamp, generation } = proposal.take_commands()?;
+            let Commands {
+                at_ms,
+                commands,
+                stamp,
+                generation,
+            } = proposal.take_commands()?;
             generation::require(generation, self.generation.supported)?;
             if let Some(stamp) = stamp {
-                self.progress.digests.add(entry.log_id.index, proposal.bytes(), stamp.digest)?;
+                self.progress
+                    .digests
+                    .add(entry.log_id.index, proposal.bytes(), stamp.digest)?;
             }
             session.begin_entry(stamp.unwrap_or(Stamp::at(at_ms)))?;
             for command in commands {
                 let id = command.command_id;
-                let partition = command.kind.as_ref().and_then(partition_of).unwrap_or_default();
+                let partition = command
+                    .kind
+                    .as_ref()
+                    .and_then(partition_of)
+                    .unwrap_or_default();
                 let shards = command
                     .kind
                     .as_ref()
@@ -390,11 +442,14 @@ impl<K: Kv> ApplyThread<K> {
                     .into_iter()
                     .flat_map(BlobRecord::shards);
                 // Only the shards of other nodes' blobs are among the arrivals.
-                let is_foreign =
-                    Origin::of(id.to_bytes()).is_some_and(|(origin, _)| origin.node != self.drives.node);
-                let arrived: SmallVec<[_; 2]> =
-                    shards.filter(|shard| is_foreign && shard.drive.node() == self.drives.node).collect();
-                let Some(outcome) = session.apply(command, &mut changes)? else { continue };
+                let is_foreign = Origin::of(id.to_bytes())
+                    .is_some_and(|(origin, _)| origin.node != self.drives.node);
+                let arrived: SmallVec<[_; 2]> = shards
+                    .filter(|shard| is_foreign && shard.drive.node() == self.drives.node)
+                    .collect();
+                let Some(outcome) = session.apply(command, &mut changes)? else {
+                    continue;
+                };
                 for change in &changes {
                     if let Change::Settings(settings) = change {
                         self.generation.enter(settings)?;
@@ -402,9 +457,9 @@ impl<K: Kv> ApplyThread<K> {
                 }
                 // The shards of a stale command are neither referenced nor released, so they may still become orphans.
                 if !matches!(outcome, Outcome::Stale(_)) {
-                    arrived
-                        .iter()
-                        .for_each(|shard| self.drives.arrivals.remove(shard.drive, shard.stored_as));
+                    arrived.iter().for_each(|shard| {
+                        self.drives.arrivals.remove(shard.drive, shard.stored_as)
+                    });
                 }
                 changes.retain(|change| !matches!(change, Change::Reclaim(released) if !released.blob.is_held_by(self.drives.node)));
                 distribute(updates, home_core(partition, updates.len()), &mut changes);
@@ -425,8 +480,12 @@ impl<K: Kv> ApplyThread<K> {
         stats.batches.fetch_add(1, Ordering::Relaxed);
         stats.entries.fetch_add(entries, Ordering::Relaxed);
         stats.largest_batch.fetch_max(entries, Ordering::Relaxed);
-        stats.busy_us.fetch_add(u64::try_from(all_us).unwrap_or(u64::MAX), Ordering::Relaxed);
-        stats.longest_write_us.fetch_max(write_us, Ordering::Relaxed);
+        stats
+            .busy_us
+            .fetch_add(u64::try_from(all_us).unwrap_or(u64::MAX), Ordering::Relaxed);
+        stats
+            .longest_write_us
+            .fetch_max(write_us, Ordering::Relaxed);
         if write_us > STALL_US {
             stats.stalls.fetch_add(1, Ordering::Relaxed);
         }

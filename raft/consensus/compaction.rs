@@ -32,12 +32,32 @@ pub async fn compact_log(raft: RaftHandle, wal: Wal, outbox: Outbox, kept_entrie
                 tracing::warn!("cannot take a snapshot of the metadata: {error}");
             }
         }
-        let snapshot = group.metrics().borrow_watched().snapshot.map_or(0, |last| last.index);
-        let upto = if is_long { snapshot } else { snapshot.saturating_sub(kept_entries) };
-        let matched =
-            |member| group.metrics().borrow_watched().replication.as_ref()?.get(&member).copied()?;
-        let needed = outbox.needed_after(snapshot, matched).filter(|_| !log.disk_full);
-        engine::reach!("purge-waits-for-a-transfer", needed.is_some_and(|needed| needed < upto));
+        let snapshot = group
+            .metrics()
+            .borrow_watched()
+            .snapshot
+            .map_or(0, |last| last.index);
+        let upto = if is_long {
+            snapshot
+        } else {
+            snapshot.saturating_sub(kept_entries)
+        };
+        let matched = |member| {
+            group
+                .metrics()
+                .borrow_watched()
+                .replication
+                .as_ref()?
+                .get(&member)
+                .copied()?
+        };
+        let needed = outbox
+            .needed_after(snapshot, matched)
+            .filter(|_| !log.disk_full);
+        engine::reach!(
+            "purge-waits-for-a-transfer",
+            needed.is_some_and(|needed| needed < upto)
+        );
         let upto = upto.min(needed.unwrap_or(upto));
         if upto > purged {
             purged = upto;

@@ -47,7 +47,10 @@ impl Digests {
         let checksum = u64::from(crc32c(entry));
         let mut digests = self.lock();
         if let Some(leader) = leader
-            && digests.iter().rfind(|own| own.index <= leader.index).is_some_and(|own| *own != leader)
+            && digests
+                .iter()
+                .rfind(|own| own.index <= leader.index)
+                .is_some_and(|own| *own != leader)
         {
             return Err(Error::stale(&diverged(leader.index)));
         }
@@ -55,7 +58,10 @@ impl Digests {
         if digests.len() == MAX_DIGESTS {
             digests.pop_front();
         }
-        digests.push_back(DigestRecord { index, hash: mix64(mix64(before ^ index) ^ checksum) });
+        digests.push_back(DigestRecord {
+            index,
+            hash: mix64(mix64(before ^ index) ^ checksum),
+        });
         Ok(())
     }
 }

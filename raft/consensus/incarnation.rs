@@ -78,7 +78,10 @@ impl History {
     /// # Errors
     /// An I/O error.
     pub async fn write(mut self, dir: &Path) -> io::Result<()> {
-        let (temp, path) = (dir.join(FILE_NAME).with_extension("tmp"), dir.join(FILE_NAME));
+        let (temp, path) = (
+            dir.join(FILE_NAME).with_extension("tmp"),
+            dir.join(FILE_NAME),
+        );
         let file = File::create(&temp).await?;
         self.file = Some(file_identity(&temp)?.to_be_bytes().into());
         let message = self.encode_to_vec();
@@ -114,7 +117,11 @@ impl History {
 
     /// Returns whether this committed start ran on another directory. False for a start older than all recorded starts.
     pub fn lacks(&self, nonce: u64, incarnation: u32) -> bool {
-        let committed = self.starts.iter().map(|start| start.incarnation).filter(|number| *number > 0);
+        let committed = self
+            .starts
+            .iter()
+            .map(|start| start.incarnation)
+            .filter(|number| *number > 0);
         let oldest = match committed.min() {
             Some(oldest) => oldest,
             None if self.starts.is_empty() => 1,
@@ -127,28 +134,43 @@ impl History {
 
 /// Describes a start that the history lacks.
 pub fn ran_elsewhere(incarnation: u32) -> String {
-    format!("incarnation {incarnation} of this node did not run on it, so it was emptied or is an older copy")
+    format!(
+        "incarnation {incarnation} of this node did not run on it, so it was emptied or is an older copy"
+    )
 }
 
 fn encode_page(magic: &[u8; 8], length: usize, body: &[u8]) -> Vec<u8> {
     let mut rest = [&(length as u32).to_le_bytes(), body].concat();
-    assert!(rest.len() <= ALIGNMENT - 12, "the incarnation history must fit in one page");
+    assert!(
+        rest.len() <= ALIGNMENT - 12,
+        "the incarnation history must fit in one page"
+    );
     rest.resize(ALIGNMENT - 12, 0);
     [&magic[..], &crc32c(&rest).to_le_bytes(), &rest].concat()
 }
 
 fn parse(page: &[u8]) -> Option<History> {
     let (magic, rest) = page.split_first_chunk()?;
-    let (_, rest) =
-        rest.split_first_chunk().filter(|(crc, rest)| u32::from_le_bytes(**crc) == crc32c(rest))?;
+    let (_, rest) = rest
+        .split_first_chunk()
+        .filter(|(crc, rest)| u32::from_le_bytes(**crc) == crc32c(rest))?;
     let (length, body) = rest.split_first_chunk()?;
     let length = u32::from_le_bytes(*length) as usize;
     match magic {
         MAGIC => History::decode(body.get(..length)?).ok(),
         MAGIC_1 => {
-            let start = |nonce: &[u8; 8]| Start { nonce: u64::from_le_bytes(*nonce), incarnation: 0 };
+            let start = |nonce: &[u8; 8]| Start {
+                nonce: u64::from_le_bytes(*nonce),
+                incarnation: 0,
+            };
             Some(History {
-                starts: body.as_chunks().0.get(..length)?.iter().map(start).collect(),
+                starts: body
+                    .as_chunks()
+                    .0
+                    .get(..length)?
+                    .iter()
+                    .map(start)
+                    .collect(),
                 ..History::default()
             })
         }
@@ -171,20 +193,37 @@ mod tests {
         for count in [0, 1, 500] {
             let message = history(count).encode_to_vec();
             let mut page = encode_page(MAGIC, message.len(), &message);
-            assert_eq!((page.len(), parse(&page)), (ALIGNMENT, Some(history(count))));
+            assert_eq!(
+                (page.len(), parse(&page)),
+                (ALIGNMENT, Some(history(count)))
+            );
             page[20] ^= 1;
             assert_eq!(parse(&page), None);
         }
-        assert_eq!(hex::encode(history(1).encode_to_vec()), "0a0b09e9030000000000001001");
-        assert_eq!(parse(&encode_page(MAGIC_1, 1, &7u64.to_le_bytes())).unwrap().nonces(), [7]);
+        assert_eq!(
+            hex::encode(history(1).encode_to_vec()),
+            "0a0b09e9030000000000001001"
+        );
+        assert_eq!(
+            parse(&encode_page(MAGIC_1, 1, &7u64.to_le_bytes()))
+                .unwrap()
+                .nonces(),
+            [7]
+        );
     }
 
     #[test]
     fn a_start_on_another_directory_is_detected() {
         assert!(history(0).lacks(1001, 1), "emptied");
         assert!(history(2).lacks(1003, 3), "an older copy");
-        assert!(history(5).lacks(7, 3), "an older copy that was restarted alone");
-        assert!(!history(5).lacks(1003, 3) && !history(500).lacks(1003, 3), "the peer lags");
+        assert!(
+            history(5).lacks(7, 3),
+            "an older copy that was restarted alone"
+        );
+        assert!(
+            !history(5).lacks(1003, 3) && !history(500).lacks(1003, 3),
+            "the peer lags"
+        );
         assert!(!history(0).lacks(0, 0), "the first start");
         let mut failing = history(3);
         (0..500).for_each(|nonce| failing.record(nonce, 0));

@@ -53,7 +53,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = LogStore;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
-        Ok(LogState { last_purged_log_id: self.0.purged(), last_log_id: self.0.last() })
+        Ok(LogState {
+            last_purged_log_id: self.0.purged(),
+            last_log_id: self.0.last(),
+        })
     }
 
     async fn get_log_reader(&mut self) -> LogStore {

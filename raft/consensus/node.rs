@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use engine::drives::NodeDrives;
 use engine::io::{
-    DiskSpace, Pacer, Receiver, Sender, Writers, mailbox, mailboxes, random_u64, sleep, spawn, timeout,
-    unix_ms,
+    DiskSpace, Pacer, Receiver, Sender, Writers, mailbox, mailboxes, random_u64, sleep, spawn,
+    timeout, unix_ms,
 };
 use engine::transport::link::Message;
 use futures_lite::future::BoxedLocal;
@@ -26,8 +26,8 @@ use openraft::{BasicNode, Config, Raft, ServerState, SnapshotPolicy};
 use super::applier::{self, ApplierHandle, GenerationGuard, OnFatal};
 use super::compaction::compact_log;
 use super::group::{
-    Fence, LEADER_RETRY_PAUSE, Monitor, Network, Outbox, Peers, ProposalResult, RaftHandle, RpcHandler,
-    Shared, Unavailable, maintain_membership,
+    Fence, LEADER_RETRY_PAUSE, Monitor, Network, Outbox, Peers, ProposalResult, RaftHandle,
+    RpcHandler, Shared, Unavailable, maintain_membership,
 };
 use super::log::LogStore;
 use super::proposal::Proposal;
@@ -141,9 +141,13 @@ pub fn assemble<K: Kv>(config: GroupConfig, kv: Arc<K>) -> Result<(NodeInit, Vec
     let (feeds, receivers) = mailboxes(config.cores, FEED_MAILBOX);
     let progress = Arc::new(Progress::new(config.cores));
     let (submit, submissions) = mailbox(SUBMIT_MAILBOX);
-    let node =
-        u16::try_from(config.node_id).map_err(|_| Error::Refused("the node id exceeds 65535".to_owned()))?;
-    let process = Arc::new(LocalIncarnation { node, nonce: random_u64().max(1), number: OnceLock::new() });
+    let node = u16::try_from(config.node_id)
+        .map_err(|_| Error::Refused("the node id exceeds 65535".to_owned()))?;
+    let process = Arc::new(LocalIncarnation {
+        node,
+        nonce: random_u64().max(1),
+        number: OnceLock::new(),
+    });
     let (drives, on_fatal) = (config.drives.clone(), config.on_fatal.clone());
     let (applier, store) = applier::start(
         drives,
@@ -169,8 +173,18 @@ pub fn assemble<K: Kv>(config: GroupConfig, kv: Arc<K>) -> Result<(NodeInit, Vec
             cache_bytes: config.row_cache_bytes / config.cores,
         })
         .collect();
-    let init =
-        NodeInit { config, applier, store, submissions, feeds, progress, process, writers, readers, alone };
+    let init = NodeInit {
+        config,
+        applier,
+        store,
+        submissions,
+        feeds,
+        progress,
+        process,
+        writers,
+        readers,
+        alone,
+    };
     Ok((init, cores))
 }
 
@@ -266,7 +280,10 @@ fn raft_config(config: &GroupConfig) -> Result<Arc<Config>> {
         max_in_snapshot_log_to_keep: u64::MAX,
         ..Config::default()
     };
-    settings.validate().map(Arc::new).map_err(|error| Error::Store(error.to_string()))
+    settings
+        .validate()
+        .map(Arc::new)
+        .map_err(|error| Error::Store(error.to_string()))
 }
 
 /// The id of the node that founds the group.
@@ -287,7 +304,9 @@ impl NodeInit {
             _ => Error::Store(error.to_string()),
         };
         let on_fatal = self.config.on_fatal.clone();
-        let wal = Wal::open(self.config.wal.clone(), move |why| on_fatal(why)).await.map_err(fatal)?;
+        let wal = Wal::open(self.config.wal.clone(), move |why| on_fatal(why))
+            .await
+            .map_err(fatal)?;
         let contents = log_contents(&wal, &self.store);
         let start = reconcile::decide(&contents, &self.store, self.config.node_id)?;
         match start {
@@ -309,29 +328,74 @@ impl NodeInit {
         let machine = StateMachine::new(self.applier.clone(), self.store.applied.clone());
         let (id, dir) = (self.config.node_id, self.config.wal.directory.clone());
         let outbox = Outbox::new(self.applier.clone(), dir.clone());
-        let fence = Fence::open(dir.clone(), self.config.resyncs, self.config.on_fatal.clone())?;
-        let shared =
-            Rc::new(Shared::new(peers, self.alone.clone(), self.progress.clone(), fence, self.process.nonce));
-        let network = Network { shared: shared.clone(), outbox: outbox.clone() };
-        let group = Raft::new(id, raft_config(&self.config)?, network, LogStore::new(wal.clone()), machine)
+        let fence = Fence::open(
+            dir.clone(),
+            self.config.resyncs,
+            self.config.on_fatal.clone(),
+        )?;
+        let shared = Rc::new(Shared::new(
+            peers,
+            self.alone.clone(),
+            self.progress.clone(),
+            fence,
+            self.process.nonce,
+        ));
+        let network = Network {
+            shared: shared.clone(),
+            outbox: outbox.clone(),
+        };
+        let group = Raft::new(
+            id,
+            raft_config(&self.config)?,
+            network,
+            LogStore::new(wal.clone()),
+            machine,
+        )
+        .await
+        .map_err(|error| Error::Store(format!("raft: {error}")))?;
+        let raft = RaftHandle {
+            id,
+            group,
+            wal: wal.clone(),
+            shared,
+        };
+        spawn(exit_on_raft_failure(
+            raft.clone(),
+            self.config.on_fatal.clone(),
+        ));
+        let is_initialized = raft
+            .group
+            .is_initialized()
             .await
-            .map_err(|error| Error::Store(format!("raft: {error}")))?;
-        let raft = RaftHandle { id, group, wal: wal.clone(), shared };
-        spawn(exit_on_raft_failure(raft.clone(), self.config.on_fatal.clone()));
-        let is_initialized = raft.group.is_initialized().await.map_err(|error| raft_error(&error))?;
+            .map_err(|error| raft_error(&error))?;
         if self.config.founds && !is_initialized {
             found_group(&raft, &self.config.member.address).await?;
         }
         // The only voter need not wait for an election timeout.
         if is_initialized && raft.is_only_voter() {
-            raft.group.trigger().elect(false).await.map_err(|error| raft_error(&error))?;
+            raft.group
+                .trigger()
+                .elect(false)
+                .await
+                .map_err(|error| raft_error(&error))?;
         }
         let monitor = Monitor::start(raft.clone(), self.config.wal.disk.clone());
         let (applier, readers) = (self.applier.clone(), self.readers.clone());
         let handler = RpcHandler::new(raft.clone(), monitor.clone(), readers.clone(), dir);
-        let node =
-            Node(Rc::new(Inner { raft, monitor, readers, wal, applier, outbox, proposals: Rc::default() }));
-        Ok(Starting { init: self, node, handler })
+        let node = Node(Rc::new(Inner {
+            raft,
+            monitor,
+            readers,
+            wal,
+            applier,
+            outbox,
+            proposals: Rc::default(),
+        }));
+        Ok(Starting {
+            init: self,
+            node,
+            handler,
+        })
     }
 
     /// Founds or opens a group of one member, and starts it.
@@ -350,8 +414,16 @@ fn raft_error(error: &dyn std::fmt::Display) -> Error {
 
 /// Founds a group whose only voter is this node.
 async fn found_group(RaftHandle { id, group, .. }: &RaftHandle, address: &str) -> Result<()> {
-    let members = BTreeMap::from([(*id, BasicNode { addr: address.to_owned() })]);
-    group.initialize(members).await.map_err(|error| raft_error(&error))
+    let members = BTreeMap::from([(
+        *id,
+        BasicNode {
+            addr: address.to_owned(),
+        },
+    )]);
+    group
+        .initialize(members)
+        .await
+        .map_err(|error| raft_error(&error))
 }
 
 /// Ends the process if openraft fails.
@@ -420,7 +492,13 @@ impl Starting {
         init.progress.wait().await;
         let pacer = Pacer::new(init.writers, init.config.cores);
         let counts = node.0.proposals.clone();
-        spawn(proposer::run(raft.clone(), init.submissions, pacer, init.feeds, counts));
+        spawn(proposer::run(
+            raft.clone(),
+            init.submissions,
+            pacer,
+            init.feeds,
+            counts,
+        ));
         spawn(maintain_membership(raft.clone(), init.readers));
         spawn(compact_log(
             raft.clone(),
@@ -437,7 +515,10 @@ pub(super) fn log_contents(wal: &Wal, store: &StoreContents) -> LogContents {
         voted: wal.vote().is_some(),
         purged: wal.purged(),
         last: wal.last(),
-        at_applied: store.applied.last.and_then(|applied| wal.id_at(applied.index)),
+        at_applied: store
+            .applied
+            .last
+            .and_then(|applied| wal.id_at(applied.index)),
     }
 }
 
@@ -458,11 +539,15 @@ impl Node {
                 .running_state
                 .clone()
                 .map_err(|error| raft_error(&error))?;
-            let may_read = raft.leader().is_some() && (raft.shared.fence.is_open() || raft.is_only_voter());
+            let may_read =
+                raft.leader().is_some() && (raft.shared.fence.is_open() || raft.is_only_voter());
             if may_read && let Some(index) = monitor.test_quorum().await {
                 // The leader may be replaced by one whose log never reaches its index. Any index from this call will do.
                 lowest = lowest.min(index);
-                if timeout(READ_INDEX_RENEWAL, raft.shared.progress.wait_for(lowest)).await.is_ok() {
+                if timeout(READ_INDEX_RENEWAL, raft.shared.progress.wait_for(lowest))
+                    .await
+                    .is_ok()
+                {
                     return Ok(());
                 }
             }
@@ -471,26 +556,56 @@ impl Node {
     }
 
     /// Commits a new incarnation of this node. From then on, apply ignores proposals of its earlier incarnations.
-    async fn commit_incarnation(&self, NodeInit { process, readers, config, .. }: &NodeInit) -> Result<()> {
+    async fn commit_incarnation(
+        &self,
+        NodeInit {
+            process,
+            readers,
+            config,
+            ..
+        }: &NodeInit,
+    ) -> Result<()> {
         let (raft, node, nonce) = (&self.0.raft, process.node, process.nonce);
         let fence = &raft.shared.fence;
         self.read_barrier().await?;
         let (known_nonces, check_known) = (fence.record_start(nonce).await?, fence.knows_starts());
-        let member = Some(MemberRecord { generation: config.generation.supported, ..config.member.clone() });
-        let start = StartIncarnation { node: node.into(), nonce, member, known_nonces, check_known };
-        let proposal =
-            Proposal::of(unix_ms(), vec![Command::new([0; 16], CommandKind::StartIncarnation(start))]);
-        while raft.propose(proposal.clone()).await != ProposalResult::Committed && raft.is_running() {
+        let member = Some(MemberRecord {
+            generation: config.generation.supported,
+            ..config.member.clone()
+        });
+        let start = StartIncarnation {
+            node: node.into(),
+            nonce,
+            member,
+            known_nonces,
+            check_known,
+        };
+        let proposal = Proposal::of(
+            unix_ms(),
+            vec![Command::new([0; 16], CommandKind::StartIncarnation(start))],
+        );
+        while raft.propose(proposal.clone()).await != ProposalResult::Committed && raft.is_running()
+        {
             sleep(LEADER_RETRY_PAUSE).await;
         }
         self.read_barrier().await?;
-        let latest = readers.read(move |view| read::incarnation(view, node)).await?.1.unwrap_or_default();
+        let latest = readers
+            .read(move |view| read::incarnation(view, node))
+            .await?
+            .1
+            .unwrap_or_default();
         if latest.nonce != nonce {
-            return Err(fence.mark_stale(&super::incarnation::ran_elsewhere(latest.incarnation)).await);
+            return Err(fence
+                .mark_stale(&super::incarnation::ran_elsewhere(latest.incarnation))
+                .await);
         }
         process.number.get_or_init(|| latest.incarnation);
         // A follower applies entries before they are durable in its own log.
-        self.0.wal.flush().await.map_err(|error| raft_error(&error))?;
+        self.0
+            .wal
+            .flush()
+            .await
+            .map_err(|error| raft_error(&error))?;
         fence.confirm(nonce, latest.incarnation).await
     }
 
@@ -499,7 +614,12 @@ impl Node {
     /// # Errors
     /// The store can't be read.
     pub async fn signing(&self) -> Result<Option<SigningRecord>> {
-        Ok(self.0.readers.read(|view| read::record(view, key::SIGNING)).await?.1)
+        Ok(self
+            .0
+            .readers
+            .read(|view| read::record(view, key::SIGNING))
+            .await?
+            .1)
     }
 
     /// Lets reads on all cores obtain a read index from the leader. `metadata` must be that of the Raft core.
@@ -562,7 +682,13 @@ impl Node {
     /// # Errors
     /// Raft has stopped.
     pub async fn snapshot(&self) -> Result<()> {
-        self.0.raft.group.trigger().snapshot().await.map_err(|error| Error::Store(error.to_string()))
+        self.0
+            .raft
+            .group
+            .trigger()
+            .snapshot()
+            .await
+            .map_err(|error| Error::Store(error.to_string()))
     }
 
     /// Writes a backup: a point-in-time copy of all metadata rows as one checksummed stream. Returns the index of its last
@@ -571,7 +697,13 @@ impl Node {
     /// # Errors
     /// The store can't be read, or the target can't be written.
     pub async fn export(&self, backup: BackupRecord, target: Target) -> std::io::Result<u64> {
-        Ok(self.0.applier.export(target, Some(backup)).await?.last.map_or(0, |last| last.index))
+        Ok(self
+            .0
+            .applier
+            .export(target, Some(backup))
+            .await?
+            .last
+            .map_or(0, |last| last.index))
     }
 
     /// Declines leadership from now on, and hands it over if this node leads. Call it when the node begins to stop. It takes
@@ -586,7 +718,17 @@ impl Node {
     /// The log fails to close.
     pub async fn stop(&self) -> Result<()> {
         let failed = |error: &dyn std::fmt::Display| Error::Store(error.to_string());
-        self.0.raft.group.shutdown().await.map_err(|error| failed(&error))?;
-        self.0.wal.clone().close().await.map_err(|error| failed(&error))
+        self.0
+            .raft
+            .group
+            .shutdown()
+            .await
+            .map_err(|error| failed(&error))?;
+        self.0
+            .wal
+            .clone()
+            .close()
+            .await
+            .map_err(|error| failed(&error))
     }
 }

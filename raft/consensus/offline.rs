@@ -23,7 +23,8 @@ use crate::{Error, RESTORE_ADVICE, Result};
 
 /// Whether `path` is an intact [`HISTORY_FILE`].
 pub fn is_history(path: &std::path::Path) -> bool {
-    path.parent().is_some_and(|directory| matches!(History::read(directory), Ok(Some(_))))
+    path.parent()
+        .is_some_and(|directory| matches!(History::read(directory), Ok(Some(_))))
 }
 
 /// The part of a node's log that its store lacks.
@@ -37,7 +38,9 @@ pub struct Tail {
 impl Tail {
     /// The term and the index of the last entry; `None` if the store lacks nothing.
     pub fn end(&self) -> Option<(u64, u64)> {
-        self.entries.last().map(|entry| (entry.log_id.leader_id.term, entry.log_id.index))
+        self.entries
+            .last()
+            .map(|entry| (entry.log_id.leader_id.term, entry.log_id.index))
     }
 
     /// The commands that the node did not know to be committed. Their clients may have received an error.
@@ -46,10 +49,18 @@ impl Tail {
     /// An entry is corrupt, or of a later generation.
     pub fn uncommitted(&self) -> Result<Vec<CommandKind>> {
         let mut kinds = Vec::new();
-        for entry in self.entries.iter().filter(|entry| entry.log_id.index > self.committed) {
+        for entry in self
+            .entries
+            .iter()
+            .filter(|entry| entry.log_id.index > self.committed)
+        {
             if let Payload::Normal(proposal) = &entry.payload {
                 kinds.extend(
-                    proposal.take_commands()?.commands.into_iter().filter_map(|command| command.kind),
+                    proposal
+                        .take_commands()?
+                        .commands
+                        .into_iter()
+                        .filter_map(|command| command.kind),
                 );
             }
         }
@@ -72,7 +83,11 @@ impl Tail {
 pub type Damage = String;
 
 fn damage_of(error: &dyn std::fmt::Display) -> Damage {
-    error.to_string().trim_end_matches(RESTORE_ADVICE).trim_end_matches(": ").to_owned()
+    error
+        .to_string()
+        .trim_end_matches(RESTORE_ADVICE)
+        .trim_end_matches(": ")
+        .to_owned()
 }
 
 fn log_failed(error: io::Error) -> Error {
@@ -90,17 +105,26 @@ pub async fn read_tail<K: Kv>(config: &WalConfig, kv: &K, id: u64) -> Result<Res
         Err(error) => Err(error),
     };
     let wal = match opened {
-        Err(error) if error.kind() == io::ErrorKind::InvalidData => return Ok(Err(damage_of(&error))),
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+            return Ok(Err(damage_of(&error)));
+        }
         opened => opened.map_err(log_failed)?,
     };
     let decide = |store: StoreContents| {
         let action = reconcile::decide(&log_contents(&wal, &store), &store, id)?;
-        Ok(store.applied.last.filter(|_| action == StartAction::Apply).map_or(0, |last| last.index + 1))
+        Ok(store
+            .applied
+            .last
+            .filter(|_| action == StartAction::Apply)
+            .map_or(0, |last| last.index + 1))
     };
     let tail = match StoreContents::of(&kv.snapshot()).and_then(decide) {
         Ok(next) => {
             let entries = wal.read(next, u64::MAX).await.map_err(log_failed)?;
-            Ok(Tail { entries, committed: wal.committed().map_or(0, |id| id.index) })
+            Ok(Tail {
+                entries,
+                committed: wal.committed().map_or(0, |id| id.index),
+            })
         }
         Err(error @ (Error::Refused(_) | Error::StoreDamaged(_))) => Err(damage_of(&error)),
         Err(error) => return Err(error),
@@ -116,15 +140,24 @@ pub async fn read_tail<K: Kv>(config: &WalConfig, kv: &K, id: u64) -> Result<Res
 /// The store or the log fails.
 pub async fn refound<K: Kv>(config: &WalConfig, kv: &K, survivor: &Member) -> Result<()> {
     let (rows, id) = (kv.snapshot(), u64::from(survivor.number));
-    let (term, index) =
-        AppliedState::read(&rows)?.last.map_or((0, 0), |last| (last.leader_id.term, last.index));
-    let (mut batch, incarnation) = recovery::refound(&rows, survivor, random_u64().max(1), (term, index))?;
+    let (term, index) = AppliedState::read(&rows)?
+        .last
+        .map_or((0, 0), |last| (last.leader_id.term, last.index));
+    let (mut batch, incarnation) =
+        recovery::refound(&rows, survivor, random_u64().max(1), (term, index))?;
     let (vote, last) = (Vote::new(term + 1, id), log_id(term + 1, id, index + 1));
-    let nodes = BTreeMap::from([(id, BasicNode { addr: survivor.record.address.clone() })]);
+    let nodes = BTreeMap::from([(
+        id,
+        BasicNode {
+            addr: survivor.record.address.clone(),
+        },
+    )]);
     let membership = Membership::new(vec![BTreeSet::from([id])], nodes)
         .map_err(|error| Error::Store(error.to_string()))?;
-    let applied =
-        AppliedState { last: Some(last), membership: StoredMembership::new(Some(last), membership) };
+    let applied = AppliedState {
+        last: Some(last),
+        membership: StoredMembership::new(Some(last), membership),
+    };
     batch.put(key::APPLIED, applied.to_row());
     kv.write(batch)?;
     kv.persist()?;

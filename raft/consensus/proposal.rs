@@ -73,7 +73,11 @@ pub struct Stamp {
 impl Stamp {
     /// Creates a stamp from a single clock reading.
     pub fn at(unix_ms: u64) -> Stamp {
-        Stamp { at_ms: unix_ms, passed_ms: unix_ms, ..Stamp::default() }
+        Stamp {
+            at_ms: unix_ms,
+            passed_ms: unix_ms,
+            ..Stamp::default()
+        }
     }
 }
 
@@ -85,7 +89,10 @@ impl Proposal {
     pub fn bytes_of(command: &Command) -> Result<usize> {
         let bytes = command.encoded_len();
         if bytes > MAX_COMMAND_BYTES {
-            return Err(Error::TooLarge { bytes, limit: MAX_COMMAND_BYTES });
+            return Err(Error::TooLarge {
+                bytes,
+                limit: MAX_COMMAND_BYTES,
+            });
         }
         Ok(1 + prost::length_delimiter_len(bytes) + bytes)
     }
@@ -94,25 +101,49 @@ impl Proposal {
     /// total at most [`MAX_ENTRY_BYTES`] minus [`FRAME_BYTES`].
     pub fn of(at_ms: u64, commands: Vec<Command>) -> Proposal {
         let kinds = commands.iter().filter_map(|command| command.kind.as_ref());
-        let generation = kinds.map(CommandKind::generation).max().unwrap_or(FIRST_GENERATION);
-        let message = Commands { at_ms, generation, commands, stamp: None };
+        let generation = kinds
+            .map(CommandKind::generation)
+            .max()
+            .unwrap_or(FIRST_GENERATION);
+        let message = Commands {
+            at_ms,
+            generation,
+            commands,
+            stamp: None,
+        };
         let mut bytes = Vec::with_capacity(1 + message.encoded_len());
         bytes.push(VERSION);
         message.encode_raw(&mut bytes);
-        debug_assert!(bytes.len() <= MAX_ENTRY_BYTES, "entry size {} exceeds the limit", bytes.len());
-        Proposal(Arc::new(Inner { bytes, decoded: Mutex::new(Some(message)) }))
+        debug_assert!(
+            bytes.len() <= MAX_ENTRY_BYTES,
+            "entry size {} exceeds the limit",
+            bytes.len()
+        );
+        Proposal(Arc::new(Inner {
+            bytes,
+            decoded: Mutex::new(Some(message)),
+        }))
     }
 
     /// Returns a copy with the leader's stamp added. `self` must come from [`Proposal::of`].
     pub(crate) fn stamped(&self, stamp: Stamp) -> Proposal {
         let stamp = Some(stamp);
         // Concatenated protobuf messages decode as one.
-        let suffix = Commands { stamp, ..Commands::default() };
+        let suffix = Commands {
+            stamp,
+            ..Commands::default()
+        };
         let mut bytes = Vec::with_capacity(self.0.bytes.len() + suffix.encoded_len());
         bytes.extend_from_slice(&self.0.bytes);
         suffix.encode_raw(&mut bytes);
-        let decoded = self.decoded().take().map(|commands| Commands { stamp, ..commands });
-        Proposal(Arc::new(Inner { bytes, decoded: Mutex::new(decoded) }))
+        let decoded = self
+            .decoded()
+            .take()
+            .map(|commands| Commands { stamp, ..commands });
+        Proposal(Arc::new(Inner {
+            bytes,
+            decoded: Mutex::new(decoded),
+        }))
     }
 
     /// Checks that apply can execute an entry from a peer, and keeps the decoded commands for apply.
@@ -129,12 +160,18 @@ impl Proposal {
     }
 
     fn decoded(&self) -> MutexGuard<'_, Option<Commands>> {
-        self.0.decoded.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0
+            .decoded
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Wraps an encoded entry from the log or from a peer.
     pub fn from_bytes(bytes: Vec<u8>) -> Proposal {
-        Proposal(Arc::new(Inner { bytes, decoded: Mutex::new(None) }))
+        Proposal(Arc::new(Inner {
+            bytes,
+            decoded: Mutex::new(None),
+        }))
     }
 
     /// The encoded commands.
@@ -159,12 +196,14 @@ fn decode(entry: &[u8]) -> Result<Commands> {
     }
     let commands = match entry.split_first() {
         Some((&VERSION, message)) => Commands::decode(message),
-        Some((&VERSION_SINGLE_COMMAND, message)) => Command::decode(message).map(|command| Commands {
-            at_ms: command.at_ms,
-            generation: FIRST_GENERATION,
-            commands: vec![command],
-            stamp: None,
-        }),
+        Some((&VERSION_SINGLE_COMMAND, message)) => {
+            Command::decode(message).map(|command| Commands {
+                at_ms: command.at_ms,
+                generation: FIRST_GENERATION,
+                commands: vec![command],
+                stamp: None,
+            })
+        }
         Some(_) => return Err(Error::later_version()),
         None => return Err(corrupt(WHAT, "empty")),
     };

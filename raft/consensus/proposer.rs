@@ -9,8 +9,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine::io::{
-    Instant, Pacer, Permit, Receiver, Semaphore, Sender, now, random_u64, sleep, spawn, timeout, unix_ms,
-    yield_if_needed,
+    Instant, Pacer, Permit, Receiver, Semaphore, Sender, now, random_u64, sleep, spawn, timeout,
+    unix_ms, yield_if_needed,
 };
 use futures_lite::future::BoxedLocal;
 
@@ -69,7 +69,10 @@ pub async fn run(
                 ..counts
             });
             // On the leader this preserves submission order: the entry is in openraft's queue on return.
-            let result = proposer.raft.begin_proposal(entry.proposal.clone(), entry.deadline()).await;
+            let result = proposer
+                .raft
+                .begin_proposal(entry.proposal.clone(), entry.deadline())
+                .await;
             let proposer = proposer.clone();
             spawn(async move {
                 proposer.propose_until_resolved(entry, result).await;
@@ -113,20 +116,31 @@ impl Waiter {
     }
 
     fn has_ended(&self, now: Instant) -> bool {
-        self.lifetime.as_ref().is_some_and(|lifetime| lifetime.has_ended(now))
+        self.lifetime
+            .as_ref()
+            .is_some_and(|lifetime| lifetime.has_ended(now))
     }
 }
 
 impl Entry {
     fn of(batch: Vec<Submission>) -> Entry {
         let waiters = batch.iter().map(Waiter::of).collect();
-        let commands = batch.into_iter().map(|submission| *submission.command).collect();
-        Entry { proposal: Proposal::of(unix_ms(), commands), waiters }
+        let commands = batch
+            .into_iter()
+            .map(|submission| *submission.command)
+            .collect();
+        Entry {
+            proposal: Proposal::of(unix_ms(), commands),
+            waiters,
+        }
     }
 
     /// Returns the earliest deadline of its commands; `None` if all were replaced.
     fn deadline(&self) -> Option<Instant> {
-        self.waiters.iter().filter_map(|waiter| Some(waiter.lifetime.as_ref()?.deadline)).min()
+        self.waiters
+            .iter()
+            .filter_map(|waiter| Some(waiter.lifetime.as_ref()?.deadline))
+            .min()
     }
 
     /// Takes out the commands whose lifetime has ended. If a leader may have accepted the entry, they are replaced; otherwise
@@ -136,7 +150,11 @@ impl Entry {
         if !self.waiters.iter().any(|waiter| waiter.has_ended(now)) {
             return Vec::new();
         }
-        let before = self.proposal.take_commands().expect("this node has encoded the entry").commands;
+        let before = self
+            .proposal
+            .take_commands()
+            .expect("this node has encoded the entry")
+            .commands;
         let mut commands = Vec::new();
         let mut removed = Vec::new();
         for (command, mut waiter) in before.into_iter().zip(std::mem::take(&mut self.waiters)) {
@@ -145,7 +163,10 @@ impl Entry {
                 self.waiters.push(waiter);
             } else if maybe_accepted {
                 engine::reach!("command-cancelled");
-                commands.push(Command { kind: Some(CommandKind::Noop(Noop {})), ..command });
+                commands.push(Command {
+                    kind: Some(CommandKind::Noop(Noop {})),
+                    ..command
+                });
                 waiter.lifetime = None;
                 self.waiters.push(waiter);
             } else {
@@ -163,8 +184,15 @@ impl Proposer {
     async fn acquire_permits(&self, batch: &mut Vec<Submission>) -> Option<[Permit; 2]> {
         loop {
             self.refuse_ended(batch).await;
-            let time_left = batch.iter().map(|submission| submission.lifetime.deadline).min()? - now();
-            if let Some(commands) = self.commands_in_flight.acquire_within(batch.len(), time_left).await
+            let time_left = batch
+                .iter()
+                .map(|submission| submission.lifetime.deadline)
+                .min()?
+                - now();
+            if let Some(commands) = self
+                .commands_in_flight
+                .acquire_within(batch.len(), time_left)
+                .await
                 && let Some(entry) = self.entries_in_flight.acquire_within(1, time_left).await
             {
                 // A caller may have cancelled during the wait.
@@ -182,7 +210,11 @@ impl Proposer {
     }
 
     /// Proposes an entry until it is committed, or all its commands are refused. Apply reports the outcomes.
-    async fn propose_until_resolved(&self, mut entry: Entry, mut result: BoxedLocal<ProposalResult>) {
+    async fn propose_until_resolved(
+        &self,
+        mut entry: Entry,
+        mut result: BoxedLocal<ProposalResult>,
+    ) {
         let raft = &self.raft;
         let mut maybe_accepted = false;
         loop {
@@ -205,7 +237,9 @@ impl Proposer {
             if entry.waiters.is_empty() {
                 return;
             }
-            result = raft.begin_proposal(entry.proposal.clone(), entry.deadline()).await;
+            result = raft
+                .begin_proposal(entry.proposal.clone(), entry.deadline())
+                .await;
         }
     }
 
@@ -214,8 +248,10 @@ impl Proposer {
         if waiters.is_empty() {
             return;
         }
-        self.counts
-            .update(|counts| ProposalCounts { refused: counts.refused + waiters.len() as u64, ..counts });
+        self.counts.update(|counts| ProposalCounts {
+            refused: counts.refused + waiters.len() as u64,
+            ..counts
+        });
         let mut by_core: Vec<Vec<Bytes16>> = vec![Vec::new(); self.feeds.len()];
         for waiter in waiters {
             by_core[waiter.core].push(waiter.command_id);
@@ -230,7 +266,11 @@ impl Proposer {
 }
 
 /// Waits for a command, then briefly for a full batch. Leaves `gathered` empty if the node is stopping.
-async fn gather(gathered: &mut Vec<Submission>, submissions: &mut Receiver<Submission>, pacer: &Pacer) {
+async fn gather(
+    gathered: &mut Vec<Submission>,
+    submissions: &mut Receiver<Submission>,
+    pacer: &Pacer,
+) {
     if gathered.is_empty() {
         gathered.extend(submissions.recv().await);
     }

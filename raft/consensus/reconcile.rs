@@ -66,9 +66,9 @@ impl StoreContents {
     /// The store fails, or its applied state does not parse.
     pub fn of(reader: &impl Reader) -> Result<StoreContents> {
         let applied = AppliedState::read(reader).map_err(|error| match error {
-            Error::Corrupt { what, why } => {
-                refused(format!("the {what} of the metadata store is damaged ({why})"))
-            }
+            Error::Corrupt { what, why } => refused(format!(
+                "the {what} of the metadata store is damaged ({why})"
+            )),
             other => other,
         })?;
         let mut stray_rows = false;
@@ -78,7 +78,10 @@ impl StoreContents {
                 Ok(ControlFlow::Break(()))
             })?;
         }
-        Ok(StoreContents { applied, stray_rows })
+        Ok(StoreContents {
+            applied,
+            stray_rows,
+        })
     }
 }
 
@@ -109,9 +112,9 @@ pub fn decide(log: &LogContents, store: &StoreContents, id: u64) -> Result<Start
                 "the metadata store is empty or half replaced, but the log begins after entry {}",
                 purged.index
             ))),
-            None if log_is_missing && store.stray_rows => {
-                Err(refused("the metadata store has rows, but the log is missing".to_owned()))
-            }
+            None if log_is_missing && store.stray_rows => Err(refused(
+                "the metadata store has rows, but the log is missing".to_owned(),
+            )),
             None if log_is_missing => {
                 engine::reach!("start-founds-the-group");
                 Ok(StartAction::New)
@@ -125,7 +128,9 @@ pub fn decide(log: &LogContents, store: &StoreContents, id: u64) -> Result<Start
     };
     let at = applied.index;
     if log_is_missing {
-        return Err(refused(format!("the metadata store ends at entry {at}, but the log is missing")));
+        return Err(refused(format!(
+            "the metadata store ends at entry {at}, but the log is missing"
+        )));
     }
     if let Some(purged) = log.purged.filter(|purged| purged.index > at) {
         return Err(refused(format!(
@@ -138,16 +143,25 @@ pub fn decide(log: &LogContents, store: &StoreContents, id: u64) -> Result<Start
         let alone = store.applied.membership.membership().voter_ids().eq([id]);
         return if alone {
             engine::reach!("log-ends-before-the-store");
-            let end = end.map_or("before its first entry".to_owned(), |end| format!("at entry {end}"));
-            Err(refused(format!("the metadata store ends at entry {at}, but the log ends {end}")))
+            let end = end.map_or("before its first entry".to_owned(), |end| {
+                format!("at entry {end}")
+            });
+            Err(refused(format!(
+                "the metadata store ends at entry {at}, but the log ends {end}"
+            )))
         } else {
             Ok(StartAction::Apply)
         };
     }
     if log.at_applied != Some(applied) {
-        return Err(refused(format!("the metadata store and the log differ at entry {at}")));
+        return Err(refused(format!(
+            "the metadata store and the log differ at entry {at}"
+        )));
     }
-    engine::reach!("start-with-the-log-purged-to-the-mark", log.purged == Some(applied));
+    engine::reach!(
+        "start-with-the-log-purged-to-the-mark",
+        log.purged == Some(applied)
+    );
     engine::reach!("start-with-all-of-the-log-applied", end == Some(at));
     engine::reach!("start-applies-the-rest-of-the-log", end > Some(at));
     Ok(StartAction::Apply)

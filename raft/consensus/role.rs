@@ -1,7 +1,9 @@
 //! A node's role in the Raft group, as `status` and the metrics report it.
 
 /// A node's current role. Numbers are frozen.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, serde::Serialize, schemars::JsonSchema)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, serde::Serialize, schemars::JsonSchema,
+)]
 #[serde(rename_all = "lowercase")]
 #[repr(i32)]
 pub enum Role {

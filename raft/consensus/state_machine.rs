@@ -42,7 +42,11 @@ impl StateMachine {
     /// Creates the state machine for a store in which `state` is durable.
     pub fn new(applier: ApplierHandle, state: AppliedState) -> StateMachine {
         let persisted = Rc::new(RefCell::new(state.clone()));
-        StateMachine { applier, applied: Rc::new(RefCell::new(state)), persisted }
+        StateMachine {
+            applier,
+            applied: Rc::new(RefCell::new(state)),
+            persisted,
+        }
     }
 
     async fn persist(&self) -> io::Result<AppliedState> {
@@ -53,8 +57,14 @@ impl StateMachine {
 }
 
 fn local_snapshot(state: AppliedState) -> SnapshotOf<TypeConfig, SnapshotData> {
-    let meta = SnapshotMetaOf::<TypeConfig> { last_log_id: state.last, last_membership: state.membership };
-    SnapshotOf::<TypeConfig, SnapshotData> { meta, snapshot: SnapshotData { rows: None } }
+    let meta = SnapshotMetaOf::<TypeConfig> {
+        last_log_id: state.last,
+        last_membership: state.membership,
+    };
+    SnapshotOf::<TypeConfig, SnapshotData> {
+        meta,
+        snapshot: SnapshotData { rows: None },
+    }
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
@@ -86,7 +96,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             batch.push(entry);
             responders.extend(responder);
         }
-        let Some(last) = batch.last().map(|entry| entry.log_id) else { return Ok(()) };
+        let Some(last) = batch.last().map(|entry| entry.log_id) else {
+            return Ok(());
+        };
         let membership = batch.iter().rev().find_map(|entry| match &entry.payload {
             super::types::Payload::Membership(new) => {
                 Some(StoredMembership::new(Some(entry.log_id), new.clone()))
@@ -116,15 +128,22 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         meta: &SnapshotMetaOf<TypeConfig>,
         snapshot: SnapshotData,
     ) -> io::Result<()> {
-        let Some(source) = snapshot.rows else { return Ok(()) };
-        let state = AppliedState { last: meta.last_log_id, membership: meta.last_membership.clone() };
+        let Some(source) = snapshot.rows else {
+            return Ok(());
+        };
+        let state = AppliedState {
+            last: meta.last_log_id,
+            membership: meta.last_membership.clone(),
+        };
         let state = self.applier.install(source, state).await?;
         self.applied.replace(state.clone());
         self.persisted.replace(state);
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf<TypeConfig, SnapshotData>>> {
+    async fn get_current_snapshot(
+        &mut self,
+    ) -> io::Result<Option<SnapshotOf<TypeConfig, SnapshotData>>> {
         let state = self.persisted.borrow().clone();
         Ok(state.last.is_some().then(|| local_snapshot(state)))
     }

@@ -36,5 +36,11 @@ pub type StoredMembership = openraft::type_config::alias::StoredMembershipOf<Typ
 
 /// Returns the id of the entry at `index`, written by leader `node` in `term`.
 pub fn log_id(term: u64, node: u64, index: u64) -> LogId {
-    LogId::new(LeaderId { term, node_id: node }, index)
+    LogId::new(
+        LeaderId {
+            term,
+            node_id: node,
+        },
+        index,
+    )
 }

@@ -72,16 +72,25 @@ impl Metadata {
         cancellation: CancellationToken,
     ) -> Result<Outcome> {
         let home = self.home_of_command(&kind);
-        let Some(drive) = placement.only_drive().filter(|drive| drive.core_of(blob.header.partition) == home)
+        let Some(drive) = placement
+            .only_drive()
+            .filter(|drive| drive.core_of(blob.header.partition) == home)
         else {
             let durable = placement.store(blob).await.map_err(Error::Bytes)?;
             kind.set_drives(durable.drives());
             return self.commit_durable(durable, kind, cancellation).await;
         };
         if home == self.0.core {
-            return self.store_and_commit_here(drive.id(), blob, kind, cancellation).await;
+            return self
+                .store_and_commit_here(drive.id(), blob, kind, cancellation)
+                .await;
         }
-        match self.call(home, Request::StoreAndCommit(Box::new((drive.id(), blob, kind, cancellation)))).await
+        match self
+            .call(
+                home,
+                Request::StoreAndCommit(Box::new((drive.id(), blob, kind, cancellation))),
+            )
+            .await
         {
             Some(Reply::Outcome(outcome)) => outcome,
             _ => Err(Error::OutcomeUnknown),
@@ -96,11 +105,16 @@ impl Metadata {
         cancellation: CancellationToken,
     ) -> Result<Outcome> {
         let (data_id, drive) = (blob.header.data_id, self.0.bytes.drive(drive));
-        let found = drive.as_ref().and_then(|drive| Some((drive, drive.home(blob.header.partition)?)));
+        let found = drive
+            .as_ref()
+            .and_then(|drive| Some((drive, drive.home(blob.header.partition)?)));
         let (drive, home) = found.ok_or(Error::Unavailable("the drive is missing"))?;
         let _writers = (home.writer(), self.0.writers.enter());
         let stored = drive.wait_for_write(pin!(home.store(&blob))).await;
-        stored.inspect_err(|_| drive.disk().note_orphans()).flatten().map_err(Error::Bytes)?;
+        stored
+            .inspect_err(|_| drive.disk().note_orphans())
+            .flatten()
+            .map_err(Error::Bytes)?;
         let outcome = self.propose(kind, Lifetime::begin(cancellation)).await;
         if is_not_proposed(&outcome) {
             let deleted = drive.wait_for_write(pin!(home.delete(&[data_id]))).await;
@@ -117,13 +131,22 @@ impl Metadata {
     ///
     /// # Errors
     /// As for [`Metadata::resolve`].
-    pub async fn resolve_located(&self, bucket: &str, key: &str, selector: Selector) -> Result<Resolved> {
+    pub async fn resolve_located(
+        &self,
+        bucket: &str,
+        key: &str,
+        selector: Selector,
+    ) -> Result<Resolved> {
         let home = self.home_of(bucket, key);
         if home == self.0.core {
             let version = self.resolve_here(bucket, key, &selector).await?;
             return Ok(self.with_location(version));
         }
-        let request = Request::ResolveLocated { bucket: bucket.to_owned(), key: key.to_owned(), selector };
+        let request = Request::ResolveLocated {
+            bucket: bucket.to_owned(),
+            key: key.to_owned(),
+            selector,
+        };
         match self.call(home, request).await {
             Some(Reply::Resolved(resolved)) => resolved,
             _ => Err(Error::Unavailable("the key's core has ended")),
@@ -132,25 +155,41 @@ impl Metadata {
 
     /// Adds the location of a version's only blob, if the blob is stored on this core.
     pub(super) fn with_location(&self, version: Option<Arc<VersionRecord>>) -> Resolved {
-        let located = version.as_deref().and_then(|version| match version.blobs.as_slice() {
-            [blob] => self.locate_here(blob),
-            _ => None,
-        });
+        let located = version
+            .as_deref()
+            .and_then(|version| match version.blobs.as_slice() {
+                [blob] => self.locate_here(blob),
+                _ => None,
+            });
         Resolved { version, located }
     }
 
     /// Locates this node's only shard of a blob, if that shard is the whole blob and this core owns its store.
     fn locate_here(&self, blob: &BlobRecord) -> Option<LocatedShard> {
-        let mut local = blob.shards().filter(|shard| shard.drive.node() == self.0.incarnation.node);
+        let mut local = blob
+            .shards()
+            .filter(|shard| shard.drive.node() == self.0.incarnation.node);
         let is_whole = blob.size <= SMALL_BLOB_BYTES as u64 || blob.drives.len() <= 1;
-        let shard = local.next().filter(|_| is_whole && local.next().is_none())?;
-        let drive = self.0.bytes.drive(shard.drive).filter(|drive| drive.disk().fault().is_none())?;
-        drive.home(blob.partition as u16)?.locate(shard.stored_as, 0, Hold::Extents).ok()
+        let shard = local
+            .next()
+            .filter(|_| is_whole && local.next().is_none())?;
+        let drive = self
+            .0
+            .bytes
+            .drive(shard.drive)
+            .filter(|drive| drive.disk().fault().is_none())?;
+        drive
+            .home(blob.partition as u16)?
+            .locate(shard.stored_as, 0, Hold::Extents)
+            .ok()
     }
 }
 
 /// Awaits the outcome of the command that references a blob. Discards the blob if the command was not proposed.
-async fn await_commit(mut blob: Durable, outcome: impl Future<Output = Result<Outcome>>) -> Result<Outcome> {
+async fn await_commit(
+    mut blob: Durable,
+    outcome: impl Future<Output = Result<Outcome>>,
+) -> Result<Outcome> {
     // From here on a record may reference the blob, even if the caller stops waiting.
     blob.keep();
     let outcome = outcome.await;

@@ -13,8 +13,8 @@ use crate::state::kv::ScanBudget;
 use crate::state::list::{self, Cursor, UploadsPage, VersionMarker, VersionsPage};
 use crate::state::read;
 use crate::state::record::{
-    BucketRecord, Bytes16, ClockRecord, LifecycleProgress, PartRecord, Quota, Record, Usage, UsageRecord,
-    VersionRecord,
+    BucketRecord, Bytes16, ClockRecord, LifecycleProgress, PartRecord, Quota, Record, Usage,
+    UsageRecord, VersionRecord,
 };
 
 /// A bucket with the rows that jobs keep for it.
@@ -68,10 +68,14 @@ impl Metadata {
         }
         self.0.buckets.borrow_mut().begin_read(name.as_bytes());
         let owned = name.to_owned();
-        let found = self.read_local(move |view| read::bucket(view, &owned)).await;
+        let found = self
+            .read_local(move |view| read::bucket(view, &owned))
+            .await;
         let mut buckets = self.0.buckets.borrow_mut();
         match found {
-            Ok((index, record)) => Ok(buckets.end_read(name.as_bytes(), Some((index, record.map(Arc::new))))),
+            Ok((index, record)) => {
+                Ok(buckets.end_read(name.as_bytes(), Some((index, record.map(Arc::new)))))
+            }
             Err(error) => {
                 buckets.end_read(name.as_bytes(), None);
                 Err(error)
@@ -85,7 +89,11 @@ impl Metadata {
     /// No leader responds, or the store can't be read.
     pub async fn usage(&self, bucket: &str) -> Result<UsageRecord> {
         let row = key::usage(bucket);
-        Ok(self.read_store(move |view| read::record(view, &row)).await?.1.unwrap_or_default())
+        Ok(self
+            .read_store(move |view| read::record(view, &row))
+            .await?
+            .1
+            .unwrap_or_default())
     }
 
     /// Returns the names after `after`, up to and including `last`, that have a quota but no counted usage, as those without a
@@ -105,8 +113,10 @@ impl Metadata {
         let mut found = Vec::new();
         while let Some(start) = next {
             let end = end.clone();
-            let (rows, resume) =
-                self.read_local(move |view| scan_uncounted_quotas(view, &start, &end)).await?.1;
+            let (rows, resume) = self
+                .read_local(move |view| scan_uncounted_quotas(view, &start, &end))
+                .await?
+                .1;
             found.extend(rows);
             next = if found.len() < max { resume } else { None };
         }
@@ -119,7 +129,11 @@ impl Metadata {
     /// # Errors
     /// The store can't be read.
     pub async fn saved_clock(&self) -> Result<ClockRecord> {
-        Ok(self.read_local(|view| read::record(view, key::CLOCK)).await?.1.unwrap_or_default())
+        Ok(self
+            .read_local(|view| read::record(view, key::CLOCK))
+            .await?
+            .1
+            .unwrap_or_default())
     }
 
     /// A number that increases whenever a bucket is created, changed or deleted.
@@ -194,7 +208,11 @@ impl Metadata {
     ///
     /// # Errors
     /// The store can't be read.
-    pub async fn scan_uploads(&self, query: ListQuery, after: Option<Bytes16>) -> Result<UploadsPage> {
+    pub async fn scan_uploads(
+        &self,
+        query: ListQuery,
+        after: Option<Bytes16>,
+    ) -> Result<UploadsPage> {
         let mut cursor = Cursor::default();
         self.scan_for_job(move |view| {
             list::uploads(view, &query.bucket, query.borrowed(), after, &mut cursor)
@@ -245,7 +263,10 @@ fn scan_uncounted_quotas(view: &View<'_>, start: &[u8], end: &[u8]) -> Result<Qu
     let resume = ScanBudget::default().scan(view, start, end, &mut |row, value| {
         let record = UsageRecord::from_row(value)?;
         if !record.is_counted && record.quota != Quota::default() {
-            found.push((String::from_utf8_lossy(&row[key::USAGES.len()..]).into_owned(), record));
+            found.push((
+                String::from_utf8_lossy(&row[key::USAGES.len()..]).into_owned(),
+                record,
+            ));
         }
         Ok(ControlFlow::Continue(()))
     })?;

@@ -71,11 +71,12 @@ impl<V> Cache<V> {
             return;
         }
         let bytes = value.as_ref().map_or(0, |value| (self.weigh)(value));
-        self.entries.insert(key, (value, index), bytes, |(_, present)| {
-            let newer = *present < index || overwrite && *present == index;
-            engine::reach!("stale-row-not-cached", !newer);
-            newer
-        });
+        self.entries
+            .insert(key, (value, index), bytes, |(_, present)| {
+                let newer = *present < index || overwrite && *present == index;
+                engine::reach!("stale-row-not-cached", !newer);
+                newer
+            });
     }
 
     /// Clears the cache after a snapshot up to log index `index` was installed, because a snapshot produces no updates.
@@ -101,30 +102,41 @@ impl<V> Cache<V> {
             reading.invalid_before = index;
         }
         // A later value includes the change, and must stay to keep out the updates in between.
-        self.entries.remove_if(key, |(_, present)| *present <= index);
+        self.entries
+            .remove_if(key, |(_, present)| *present <= index);
     }
 
     /// Registers a store read of a key. Call it before the read is sent.
     pub fn begin_read(&mut self, key: &[u8]) {
         match self.in_flight.get_mut(key) {
             Some(reading) => reading.readers += 1,
-            None => drop(
-                self.in_flight
-                    .insert(key.into(), InFlightRead { readers: 1, update: None, invalid_before: 0 }),
-            ),
+            None => drop(self.in_flight.insert(
+                key.into(),
+                InFlightRead {
+                    readers: 1,
+                    update: None,
+                    invalid_before: 0,
+                },
+            )),
         }
     }
 
     /// Ends a read and returns the key's current value. `found` is the log index of the state that was read and the
     /// value in it, or `None` if the read failed.
     pub fn end_read(&mut self, key: &[u8], found: Option<(u64, Option<Arc<V>>)>) -> Option<Arc<V>> {
-        let invalid_before = self.in_flight.get(key).map_or(0, |reading| reading.invalid_before);
+        let invalid_before = self
+            .in_flight
+            .get(key)
+            .map_or(0, |reading| reading.invalid_before);
         let update = match self.in_flight.get_mut(key) {
             Some(reading) if reading.readers > 1 => {
                 reading.readers -= 1;
                 reading.update.clone()
             }
-            _ => self.in_flight.remove(key).and_then(|reading| reading.update),
+            _ => self
+                .in_flight
+                .remove(key)
+                .and_then(|reading| reading.update),
         };
         let (index, value) = found?;
         if let Some((updated, value)) = update
@@ -143,7 +155,10 @@ impl<V> Cache<V> {
 
     /// Returns the counters.
     pub fn stats(&self) -> CacheStats {
-        CacheStats { entries: self.entries.len(), ..self.stats }
+        CacheStats {
+            entries: self.entries.len(),
+            ..self.stats
+        }
     }
 }
 
@@ -171,7 +186,10 @@ mod tests {
     fn a_read_of_a_newer_state_wins_over_a_late_update() {
         let mut cache = cache();
         cache.begin_read(b"a");
-        assert_eq!(cache.end_read(b"a", Some((7, Some(Arc::new(2))))), Some(Arc::new(2)));
+        assert_eq!(
+            cache.end_read(b"a", Some((7, Some(Arc::new(2))))),
+            Some(Arc::new(2))
+        );
         cache.update(b"a", Some(Arc::new(1)), 6);
         assert_eq!(cache.get(b"a"), Some(Some(Arc::new(2))));
     }
@@ -183,10 +201,16 @@ mod tests {
         cache.begin_read(b"b");
         cache.begin_epoch(9);
         assert_eq!(cache.get(b"a"), None);
-        assert_eq!(cache.end_read(b"b", Some((5, Some(Arc::new(2))))), Some(Arc::new(2)));
+        assert_eq!(
+            cache.end_read(b"b", Some((5, Some(Arc::new(2))))),
+            Some(Arc::new(2))
+        );
         assert_eq!(cache.get(b"b"), None);
         cache.begin_read(b"b");
-        assert_eq!(cache.end_read(b"b", Some((9, Some(Arc::new(3))))), Some(Arc::new(3)));
+        assert_eq!(
+            cache.end_read(b"b", Some((9, Some(Arc::new(3))))),
+            Some(Arc::new(3))
+        );
         assert_eq!(cache.get(b"b"), Some(Some(Arc::new(3))));
     }
 
@@ -198,7 +222,10 @@ mod tests {
         cache.update(b"a", Some(Arc::new(1)), 7);
         cache.update(b"a", None, 8);
         assert_eq!(cache.end_read(b"a", Some((7, Some(Arc::new(2))))), None);
-        assert_eq!(cache.end_read(b"a", Some((9, Some(Arc::new(3))))), Some(Arc::new(3)));
+        assert_eq!(
+            cache.end_read(b"a", Some((9, Some(Arc::new(3))))),
+            Some(Arc::new(3))
+        );
         assert_eq!(cache.get(b"a"), Some(Some(Arc::new(3))));
         assert!(cache.in_flight.is_empty());
     }
@@ -221,7 +248,10 @@ mod tests {
         let mut cache = cache();
         (0..3).for_each(|_| cache.begin_read(b"a"));
         cache.invalidate(b"a", 7);
-        assert_eq!(cache.end_read(b"a", Some((6, Some(Arc::new(1))))), Some(Arc::new(1)));
+        assert_eq!(
+            cache.end_read(b"a", Some((6, Some(Arc::new(1))))),
+            Some(Arc::new(1))
+        );
         assert_eq!(cache.get(b"a"), None);
         cache.end_read(b"a", Some((7, Some(Arc::new(2)))));
         cache.end_read(b"a", Some((6, Some(Arc::new(1)))));
@@ -235,7 +265,10 @@ mod tests {
         (0..2).for_each(|_| cache.begin_read(b"a"));
         cache.update(b"a", Some(Arc::new(1)), 7);
         cache.invalidate(b"a", 7);
-        assert_eq!(cache.end_read(b"a", Some((7, Some(Arc::new(2))))), Some(Arc::new(2)));
+        assert_eq!(
+            cache.end_read(b"a", Some((7, Some(Arc::new(2))))),
+            Some(Arc::new(2))
+        );
         assert_eq!(cache.end_read(b"a", Some((6, None))), Some(Arc::new(1)));
         assert_eq!(cache.get(b"a"), Some(Some(Arc::new(2))));
     }

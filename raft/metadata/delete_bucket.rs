@@ -22,7 +22,11 @@ impl Metadata {
     ///
     /// # Errors
     /// As for [`Metadata::commit`], or the store can't be read.
-    pub async fn delete_bucket(&self, name: &str, authority: Option<&Authority>) -> Result<Outcome> {
+    pub async fn delete_bucket(
+        &self,
+        name: &str,
+        authority: Option<&Authority>,
+    ) -> Result<Outcome> {
         for _ in 0..ATTEMPTS {
             match self.try_delete_bucket(name, authority).await? {
                 Outcome::Superseded => {}
@@ -32,33 +36,65 @@ impl Metadata {
         Ok(Outcome::Superseded)
     }
 
-    async fn try_delete_bucket(&self, name: &str, authority: Option<&Authority>) -> Result<Outcome> {
+    async fn try_delete_bucket(
+        &self,
+        name: &str,
+        authority: Option<&Authority>,
+    ) -> Result<Outcome> {
         let setting = Some(Setting::DeleteFence(self.new_data_id().0.into()));
-        let set_fence = CommandKind::ChangeBucket(ChangeBucket { name: name.to_owned(), setting });
+        let set_fence = CommandKind::ChangeBucket(ChangeBucket {
+            name: name.to_owned(),
+            setting,
+        });
         match self.commit(set_fence.under(authority.cloned())).await? {
             Outcome::Done => {}
             refused => return Ok(refused),
         }
         // Concurrent deletes share the first one's fence.
-        let Some(bucket) = self.bucket(name).await? else { return Ok(Outcome::NoSuchBucket) };
-        let query = |max| ListQuery { bucket: name.to_owned(), max, ..ListQuery::default() };
+        let Some(bucket) = self.bucket(name).await? else {
+            return Ok(Outcome::NoSuchBucket);
+        };
+        let query = |max| ListQuery {
+            bucket: name.to_owned(),
+            max,
+            ..ListQuery::default()
+        };
         if !self.list_versions(query(1), None).await?.entries.is_empty() {
             return Ok(Outcome::BucketNotEmpty);
         }
-        let fence @ Some(_) = bucket.delete_fence else { return Ok(Outcome::Superseded) };
+        let fence @ Some(_) = bucket.delete_fence else {
+            return Ok(Outcome::Superseded);
+        };
         let (mut marker, mut after) = (String::new(), None);
         loop {
-            let page = self.list_uploads(ListQuery { marker, ..query(MAX_UPLOADS) }, after).await?;
+            let page = self
+                .list_uploads(
+                    ListQuery {
+                        marker,
+                        ..query(MAX_UPLOADS)
+                    },
+                    after,
+                )
+                .await?;
             let uploads = page.entries.into_iter().filter_map(|entry| match entry {
-                Listed::Row(row) => {
-                    Some(AbortUpload { bucket: row.bucket, key: row.key, upload_id: row.upload_id })
-                }
+                Listed::Row(row) => Some(AbortUpload {
+                    bucket: row.bucket,
+                    key: row.key,
+                    upload_id: row.upload_id,
+                }),
                 Listed::CommonPrefix(_) => None,
             });
             let uploads: Vec<AbortUpload> = uploads.collect();
             if page.next.is_none() {
-                let delete = DeleteBucket { name: name.to_owned(), fence, uploads: uploads.clone() };
-                match self.commit(CommandKind::DeleteBucket(delete).under(authority.cloned())).await? {
+                let delete = DeleteBucket {
+                    name: name.to_owned(),
+                    fence,
+                    uploads: uploads.clone(),
+                };
+                match self
+                    .commit(CommandKind::DeleteBucket(delete).under(authority.cloned()))
+                    .await?
+                {
                     // The uploads have more parts than one command deletes. Apply has read 20,000 rows to find that out, so
                     // the refusal must not be repeatable: abort them one by one, and try again.
                     Outcome::BucketNotEmpty => {}
@@ -66,10 +102,16 @@ impl Metadata {
                 }
             }
             for upload in uploads {
-                if self.known_bucket(name).await?.is_none_or(|bucket| bucket.delete_fence != fence) {
+                if self
+                    .known_bucket(name)
+                    .await?
+                    .is_none_or(|bucket| bucket.delete_fence != fence)
+                {
                     return Ok(Outcome::Superseded);
                 }
-                let aborted = self.commit(CommandKind::AbortUpload(upload).under(authority.cloned())).await?;
+                let aborted = self
+                    .commit(CommandKind::AbortUpload(upload).under(authority.cloned()))
+                    .await?;
                 if matches!(aborted, Outcome::Stale(_) | Outcome::CredentialsExpired) {
                     return Ok(aborted);
                 }

@@ -152,7 +152,11 @@ impl Progress {
                 self.announce(core, index);
             }
         }
-        if updates[0].changes.iter().any(|change| audience(change) == Audience::AllCores) {
+        if updates[0]
+            .changes
+            .iter()
+            .any(|change| audience(change) == Audience::AllCores)
+        {
             self.broadcast.store(index, Ordering::Release);
         }
     }
@@ -180,12 +184,18 @@ impl Progress {
 
     /// Returns the index that each core must reach before the result of a completed store read may be used.
     pub fn announced(&self) -> smallvec::SmallVec<[u64; 16]> {
-        self.cores.iter().map(|core| core.announced.load(Ordering::Acquire)).collect()
+        self.cores
+            .iter()
+            .map(|core| core.announced.load(Ordering::Acquire))
+            .collect()
     }
 
     /// Whether every core has reached these indexes.
     pub fn reached(&self, announced: &[u64]) -> bool {
-        self.cores.iter().zip(announced).all(|(core, index)| core.seen.load(Ordering::Acquire) >= *index)
+        self.cores
+            .iter()
+            .zip(announced)
+            .all(|(core, index)| core.seen.load(Ordering::Acquire) >= *index)
     }
 }
 
@@ -208,11 +218,19 @@ pub fn partition_of(kind: &CommandKind) -> Option<Partition> {
         CommandKind::ChangeBlob(command) => of(&command.bucket, &command.key),
         CommandKind::RewrapKeys(command) => of(&command.bucket, &command.key),
         CommandKind::Expire(command) => of(&command.bucket, &command.key),
-        CommandKind::ChangeKey(_) | CommandKind::ChangeUsage(_) | CommandKind::SaveLifecycle(_) => None,
+        CommandKind::ChangeKey(_) | CommandKind::ChangeUsage(_) | CommandKind::SaveLifecycle(_) => {
+            None
+        }
         CommandKind::Reclaimed(_) | CommandKind::StartIncarnation(_) | CommandKind::Noop(_) => None,
-        CommandKind::Join(_) | CommandKind::ChangeMember(_) | CommandKind::ChangeEncryption(_) => None,
-        CommandKind::ChangeTopology(_) | CommandKind::ChangeLabels(_) | CommandKind::ReportDrives(_) => None,
-        CommandKind::ChangeSettings(_) | CommandKind::SaveScrub(_) | CommandKind::ChangeCa(_) => None,
+        CommandKind::Join(_) | CommandKind::ChangeMember(_) | CommandKind::ChangeEncryption(_) => {
+            None
+        }
+        CommandKind::ChangeTopology(_)
+        | CommandKind::ChangeLabels(_)
+        | CommandKind::ReportDrives(_) => None,
+        CommandKind::ChangeSettings(_) | CommandKind::SaveScrub(_) | CommandKind::ChangeCa(_) => {
+            None
+        }
     }
 }
 
@@ -255,7 +273,9 @@ pub fn distribute(updates: &mut [Applied], home: usize, changes: &mut Vec<Change
                 }
             }
             Audience::Home => updates[home].changes.push(change),
-            Audience::HomeOf(partition) => updates[home_core(partition, cores)].changes.push(change),
+            Audience::HomeOf(partition) => {
+                updates[home_core(partition, cores)].changes.push(change)
+            }
             Audience::Nobody => {}
         }
     }

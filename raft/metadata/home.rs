@@ -19,7 +19,8 @@ use crate::state::record::{Bytes16, VersionRecord, Versioning};
 use crate::{Error, Result};
 
 const QUEUE_FULL: Error = Error::Unavailable("too many commands are pending");
-const NOT_COMMITTED: Error = Error::Unavailable("no leader with a quorum accepted the write in time");
+const NOT_COMMITTED: Error =
+    Error::Unavailable("no leader with a quorum accepted the write in time");
 
 thread_local! {
     /// Cache keys are built here, so that a lookup allocates nothing.
@@ -47,10 +48,15 @@ impl Metadata {
     /// # Panics
     /// In debug builds, if this core is not the command's home: the outcome would go to another core.
     pub async fn commit_here(&self, kind: CommandKind) -> Result<Outcome> {
-        self.commit_here_within(kind, Lifetime::begin(CancellationToken::NEVER)).await
+        self.commit_here_within(kind, Lifetime::begin(CancellationToken::NEVER))
+            .await
     }
 
-    pub(super) async fn commit_here_within(&self, kind: CommandKind, lifetime: Lifetime) -> Result<Outcome> {
+    pub(super) async fn commit_here_within(
+        &self,
+        kind: CommandKind,
+        lifetime: Lifetime,
+    ) -> Result<Outcome> {
         let _writer = self.0.writers.enter();
         self.propose(kind, lifetime).await
     }
@@ -97,16 +103,29 @@ impl Metadata {
                 | CommandKind::ChangeKey(_)
         );
         let deadline = lifetime.deadline;
-        let _permit = self.0.pending_permits.acquire_within(1, deadline - now()).await.ok_or(QUEUE_FULL)?;
+        let _permit = self
+            .0
+            .pending_permits
+            .acquire_within(1, deadline - now())
+            .await
+            .ok_or(QUEUE_FULL)?;
         let number = self.0.next_command.get();
         let command = Command::new(self.origin().id(number), kind);
         let command_id = command.command_id;
         let bytes = Proposal::bytes_of(&command)?;
         self.0.next_command.set(number + 1);
         let (sender, outcome) = oneshot();
-        let pending = PendingCommand { outcome: sender, give_up_at };
+        let pending = PendingCommand {
+            outcome: sender,
+            give_up_at,
+        };
         self.0.pending.borrow_mut().insert(command_id, pending);
-        let submission = Submission { command: Box::new(command), bytes, core: self.0.core, lifetime };
+        let submission = Submission {
+            command: Box::new(command),
+            bytes,
+            core: self.0.core,
+            lifetime,
+        };
         if let Err(submission) = self.0.submit.try_send(submission) {
             let sent = Box::pin(timeout(deadline - now(), self.0.submit.send(submission))).await;
             if !matches!(sent, Ok(Ok(()))) {
@@ -121,14 +140,18 @@ impl Metadata {
         if affects_all_cores {
             // Each core serves buckets, keys and encryption settings from its own cache, so wait for all cores. Wait after a
             // refusal too: a bucket that already exists may have been created a moment ago.
-            Box::pin(self.wait_for_cores()).await.map_err(|_| self.give_up())?;
+            Box::pin(self.wait_for_cores())
+                .await
+                .map_err(|_| self.give_up())?;
         }
         Ok(outcome)
     }
 
     /// Returns the selected version if it is cached.
     pub(super) fn cached(&self, name: Name<'_>, selector: &Selector) -> Option<Arc<VersionRecord>> {
-        let known = with_cache_key(name.bucket(), name.key(), |key| self.0.rows.borrow_mut().get(key))??;
+        let known = with_cache_key(name.bucket(), name.key(), |key| {
+            self.0.rows.borrow_mut().get(key)
+        })??;
         let named = match selector {
             Selector::Current(_) => true,
             Selector::Null(_) => known.null_version,
@@ -185,7 +208,9 @@ impl Metadata {
         with_cache_key(bucket, key, |key| {
             let mut rows = self.0.rows.borrow_mut();
             match found {
-                Ok((index, version)) => Ok(rows.end_read(key, Some((index, version.map(Arc::new))))),
+                Ok((index, version)) => {
+                    Ok(rows.end_read(key, Some((index, version.map(Arc::new)))))
+                }
                 Err(error) => {
                     rows.end_read(key, None);
                     Err(error)
@@ -222,17 +247,26 @@ impl Metadata {
         for change in applied.changes {
             match change {
                 Change::Bucket { name, record } => {
-                    self.0.buckets.borrow_mut().update(name.as_bytes(), record, index);
+                    self.0
+                        .buckets
+                        .borrow_mut()
+                        .update(name.as_bytes(), record, index);
                     self.0.buckets_version.update(|version| version + 1);
                 }
                 Change::AccessKey { name, record } => self.0.keys.set(&name, record),
-                Change::Key { bucket, key, current } => {
-                    with_cache_key(&bucket, &key, |key| self.0.rows.borrow_mut().update(key, current, index));
+                Change::Key {
+                    bucket,
+                    key,
+                    current,
+                } => {
+                    with_cache_key(&bucket, &key, |key| {
+                        self.0.rows.borrow_mut().update(key, current, index)
+                    });
                 }
                 Change::Reclaim(record) => self.0.reclaim.push(record),
-                Change::Blobs { bucket, key } => {
-                    with_cache_key(&bucket, &key, |key| self.0.rows.borrow_mut().invalidate(key, index))
-                }
+                Change::Blobs { bucket, key } => with_cache_key(&bucket, &key, |key| {
+                    self.0.rows.borrow_mut().invalidate(key, index)
+                }),
                 Change::Members(members) => self.set_members(members),
                 Change::Settings(settings) => self.set_settings(settings),
                 Change::Encryption(encryption) => self.0.encryption.set(Some(encryption)),
@@ -269,7 +303,10 @@ impl Metadata {
         let node = self.0.incarnation.node;
         let incarnation = loop {
             // Once this returns, the outcomes of all commands executed on this node have been delivered.
-            match self.read_store(move |view| read::incarnation(view, node)).await {
+            match self
+                .read_store(move |view| read::incarnation(view, node))
+                .await
+            {
                 Ok((_, process)) => break process.unwrap_or_default(),
                 Err(error) => {
                     tracing::warn!(%error, "cannot resolve pending commands after a snapshot; retrying");
@@ -278,10 +315,16 @@ impl Metadata {
             }
         };
         let is_lost = |id: &Bytes16, _: &mut PendingCommand| {
-            Origin::of(id.to_bytes()).is_some_and(|(origin, number)| incarnation.has_executed(origin, number))
+            Origin::of(id.to_bytes())
+                .is_some_and(|(origin, number)| incarnation.has_executed(origin, number))
         };
-        let lost: Vec<PendingCommand> =
-            self.0.pending.borrow_mut().extract_if(is_lost).map(|(_, pending)| pending).collect();
+        let lost: Vec<PendingCommand> = self
+            .0
+            .pending
+            .borrow_mut()
+            .extract_if(is_lost)
+            .map(|(_, pending)| pending)
+            .collect();
         for pending in lost {
             engine::reach!("outcome-lost");
             pending.outcome.send(Err(Error::OutcomeLost));
@@ -295,7 +338,8 @@ impl Metadata {
             let now = now();
             let expired: Vec<PendingCommand> = {
                 let mut pending = self.0.pending.borrow_mut();
-                let expired = pending.extract_if(|_, pending| pending.give_up_at.is_some_and(|at| at < now));
+                let expired =
+                    pending.extract_if(|_, pending| pending.give_up_at.is_some_and(|at| at < now));
                 expired.map(|(_, pending)| pending).collect()
             };
             for pending in expired {

@@ -31,7 +31,11 @@ pub struct IndexCursor {
 impl IndexCursor {
     /// Starts a scan of the blobs that have a shard on this node.
     pub fn new(node: u16) -> IndexCursor {
-        IndexCursor { node, next: Some(key::index_of_partition(0)), view: None }
+        IndexCursor {
+            node,
+            next: Some(key::index_of_partition(0)),
+            view: None,
+        }
     }
 }
 
@@ -51,7 +55,8 @@ impl Metadata {
     /// # Errors
     /// The store can't be read. The scan cannot be continued then.
     pub async fn next_entries(&self, cursor: &mut IndexCursor) -> Result<Option<Vec<IndexEntry>>> {
-        let (Some(start), node, held) = (cursor.next.clone(), cursor.node, cursor.view.take()) else {
+        let (Some(start), node, held) = (cursor.next.clone(), cursor.node, cursor.view.take())
+        else {
             return Ok(None);
         };
         let last = key::index_of_partition(PARTITIONS);
@@ -63,7 +68,9 @@ impl Metadata {
         };
         let after = (end != last).then(|| end.clone());
         let chunk = move |view: &View<'_>| {
-            index::entries(view, (&start, &end), ScanBudget::default(), |group| has_shard_on(group, node))
+            index::entries(view, (&start, &end), ScanBudget::default(), |group| {
+                has_shard_on(group, node)
+            })
         };
         let (view, (entries, next)) = self.0.readers.background_in(held, chunk).await?;
         (cursor.view, cursor.next) = (next.is_some().then_some(view), next.or(after));
@@ -82,8 +89,15 @@ impl Metadata {
         end: Partition,
     ) -> Result<(Vec<IndexEntry>, Option<Vec<u8>>)> {
         let chunk = move |view: &View<'_>| {
-            let (end, budget) = (key::index_of_partition(end), ScanBudget { rows_left: JOB_BATCH });
-            index::entries(view, (&start, &end), budget, |group| group.drives.contains(&drive))
+            let (end, budget) = (
+                key::index_of_partition(end),
+                ScanBudget {
+                    rows_left: JOB_BATCH,
+                },
+            );
+            index::entries(view, (&start, &end), budget, |group| {
+                group.drives.contains(&drive)
+            })
         };
         self.0.readers.background(chunk).await
     }
@@ -100,10 +114,19 @@ impl Metadata {
     ) -> Result<(Vec<(IndexEntry, ReferencedBlob)>, Option<Vec<u8>>)> {
         let prefix = key::index_of_group(group);
         let chunk = move |view: &View<'_>| {
-            let (end, budget) = (key::prefix_end(&prefix), ScanBudget { rows_left: JOB_BATCH });
-            let (entries, next) = index::entries(view, (&start.unwrap_or(prefix), &end), budget, |_| true)?;
+            let (end, budget) = (
+                key::prefix_end(&prefix),
+                ScanBudget {
+                    rows_left: JOB_BATCH,
+                },
+            );
+            let (entries, next) =
+                index::entries(view, (&start.unwrap_or(prefix), &end), budget, |_| true)?;
             let resolve = |entry: IndexEntry| entry.resolve(view).map(|blob| (entry, blob));
-            Ok((entries.into_iter().map(resolve).collect::<Result<_>>()?, next))
+            Ok((
+                entries.into_iter().map(resolve).collect::<Result<_>>()?,
+                next,
+            ))
         };
         self.0.readers.background(chunk).await
     }
@@ -112,9 +135,15 @@ impl Metadata {
     ///
     /// # Errors
     /// The store can't be read.
-    pub async fn find_blob(&self, partition: Partition, data_id: DataId) -> Result<Option<ReferencedBlob>> {
+    pub async fn find_blob(
+        &self,
+        partition: Partition,
+        data_id: DataId,
+    ) -> Result<Option<ReferencedBlob>> {
         let find = move |view: &View<'_>| {
-            index::find(view, partition, data_id.0.into())?.map(|entry| entry.resolve(view)).transpose()
+            index::find(view, partition, data_id.0.into())?
+                .map(|entry| entry.resolve(view))
+                .transpose()
         };
         self.0.readers.background(find).await
     }
@@ -135,7 +164,10 @@ impl Metadata {
     ///
     /// # Errors
     /// The store can't be read.
-    pub async fn all_blobs(&self, start: Option<Vec<u8>>) -> Result<(Vec<ReferencedBlob>, Option<Vec<u8>>)> {
+    pub async fn all_blobs(
+        &self,
+        start: Option<Vec<u8>>,
+    ) -> Result<(Vec<ReferencedBlob>, Option<Vec<u8>>)> {
         const _: () = assert!(TAG_UPLOAD < TAG_VERSION && TAG_VERSION < TAG_VERSION_PART);
         self.0
             .readers
@@ -145,14 +177,24 @@ impl Metadata {
 }
 
 /// Returns the blobs in one batch of rows from `start` on, and the key at which to continue. No row has more than one blob.
-fn referenced_blobs(reader: &impl Reader, start: &[u8]) -> Result<(Vec<ReferencedBlob>, Option<Vec<u8>>)> {
+fn referenced_blobs(
+    reader: &impl Reader,
+    start: &[u8],
+) -> Result<(Vec<ReferencedBlob>, Option<Vec<u8>>)> {
     let mut blobs = Vec::new();
-    let mut add =
-        |row: &[u8], found: Option<BlobRecord>| blobs.extend(found.map(|blob| (row.to_vec(), blob)));
+    let mut add = |row: &[u8], found: Option<BlobRecord>| {
+        blobs.extend(found.map(|blob| (row.to_vec(), blob)))
+    };
     let seen_last = start.split_last().map(|(_, last)| key::decode(last));
     if let Some(Ok(RowKey::Newest(name) | RowKey::Version(name, _))) = seen_last {
         // Since the previous batch, an older version in a row not yet scanned may have become this key's newest.
-        add(&name.newest(), read::newest_row(reader, name)?.unwrap_or_default().blobs.pop());
+        add(
+            &name.newest(),
+            read::newest_row(reader, name)?
+                .unwrap_or_default()
+                .blobs
+                .pop(),
+        );
     }
     let (mut rows, mut next) = (0, None);
     reader.scan_with_tombstones(start, &[TAG_VERSION_PART + 1], &mut |row, value| {

@@ -46,14 +46,24 @@ impl KeyTable {
             table.by_id.remove(&pair.access_key_id);
         }
         if let Some(record) = record {
-            table.by_id.extend(record.pairs.iter().map(|pair| (pair.access_key_id.clone(), record.clone())));
+            table.by_id.extend(
+                record
+                    .pairs
+                    .iter()
+                    .map(|pair| (pair.access_key_id.clone(), record.clone())),
+            );
             table.by_name.insert(name.to_owned(), record);
         }
         table.version += 1;
     }
 
     pub(super) fn replace(&self, records: &[Arc<KeyRecord>]) {
-        self.0.replace(Table { version: self.version() + 1, ..Table::default() });
-        records.iter().for_each(|record| self.set(&record.name, Some(record.clone())));
+        self.0.replace(Table {
+            version: self.version() + 1,
+            ..Table::default()
+        });
+        records
+            .iter()
+            .for_each(|record| self.set(&record.name, Some(record.clone())));
     }
 }

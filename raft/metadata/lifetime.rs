@@ -29,7 +29,9 @@ impl CancellationToken {
 
     /// Whether [`CancellationToken::cancel`] was called.
     pub fn is_cancelled(&self) -> bool {
-        self.0.as_ref().is_some_and(|is_cancelled| is_cancelled.load(Ordering::Relaxed))
+        self.0
+            .as_ref()
+            .is_some_and(|is_cancelled| is_cancelled.load(Ordering::Relaxed))
     }
 }
 
@@ -44,7 +46,10 @@ pub struct Lifetime {
 impl Lifetime {
     /// Begins a lifetime now.
     pub(crate) fn begin(cancellation: CancellationToken) -> Lifetime {
-        Lifetime { deadline: now() + COMMAND_TIMEOUT, cancellation }
+        Lifetime {
+            deadline: now() + COMMAND_TIMEOUT,
+            cancellation,
+        }
     }
 
     /// Whether the command must no longer be proposed.

@@ -4,7 +4,9 @@
 use super::Metadata;
 use crate::Result;
 use crate::state::key::Name;
-use crate::state::list::{self, Cursor, ListedObject, ListedVersion, Page, PartsPage, Query, VersionMarker};
+use crate::state::list::{
+    self, Cursor, ListedObject, ListedVersion, Page, PartsPage, Query, VersionMarker,
+};
 use crate::state::record::{BucketRecord, Bytes16, UploadRecord};
 
 /// The parameters of a listing of a bucket's keys; an owned [`Query`].
@@ -25,7 +27,12 @@ pub struct ListQuery {
 impl ListQuery {
     pub(super) fn borrowed(&self) -> Query<'_> {
         let delimiter = self.delimiter.as_deref();
-        Query { prefix: &self.prefix, delimiter, marker: &self.marker, max: self.max }
+        Query {
+            prefix: &self.prefix,
+            delimiter,
+            marker: &self.marker,
+            max: self.max,
+        }
     }
 }
 
@@ -36,7 +43,10 @@ impl Metadata {
     /// The store can't be read.
     pub async fn list_objects(&self, query: ListQuery) -> Result<Page<ListedObject, String>> {
         let mut cursor = Cursor::default();
-        self.scan_store(move |view| list::objects(view, &query.bucket, query.borrowed(), &mut cursor)).await
+        self.scan_store(move |view| {
+            list::objects(view, &query.bucket, query.borrowed(), &mut cursor)
+        })
+        .await
     }
 
     /// Lists versions; see [`list::versions`].
@@ -65,8 +75,10 @@ impl Metadata {
         upload: Option<Bytes16>,
     ) -> Result<Page<UploadRecord, (String, Option<Bytes16>)>> {
         let mut cursor = Cursor::default();
-        self.scan_store(move |view| list::uploads(view, &query.bucket, query.borrowed(), upload, &mut cursor))
-            .await
+        self.scan_store(move |view| {
+            list::uploads(view, &query.bucket, query.borrowed(), upload, &mut cursor)
+        })
+        .await
     }
 
     /// Lists an upload's parts after number `after`; `None` if there is no such upload. See [`list::parts`].
@@ -101,6 +113,7 @@ impl Metadata {
     ) -> Result<(Vec<BucketRecord>, bool)> {
         let (prefix, marker) = (prefix.to_owned(), marker.to_owned());
         let mut cursor = Cursor::default();
-        self.scan_store(move |view| list::buckets(view, &prefix, &marker, max, &mut cursor)).await
+        self.scan_store(move |view| list::buckets(view, &prefix, &marker, max, &mut cursor))
+            .await
     }
 }

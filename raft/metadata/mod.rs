@@ -41,6 +41,7 @@ use engine::ids::{DataId, Origin};
 use engine::io::{
     Instant, OneshotSender, Receiver, Semaphore, Sender, Writers, spawn, spawn_urgent, timeout,
 };
+use engine::placement::DriveId;
 use engine::placement::{home_core, partition_of_key};
 use engine::shard::{ByteStore, Lane, Responder, SmallBlob};
 use feed::{Feed, Progress, partition_of};
@@ -58,11 +59,10 @@ use crate::state::key::Name;
 use crate::state::read;
 use crate::state::read::UploadState;
 use crate::state::record::{
-    BucketRecord, Bytes16, CaRecord, EncryptionRecord, Member, MemberState, SettingsRecord, UploadRecord,
-    VersionRecord,
+    BucketRecord, Bytes16, CaRecord, EncryptionRecord, Member, MemberState, SettingsRecord,
+    UploadRecord, VersionRecord,
 };
 use crate::{Error, Result};
-use engine::placement::DriveId;
 
 /// Maximum number of pending commands per core.
 const MAX_PENDING: usize = 8192;
@@ -88,9 +88,17 @@ pub struct Submission {
 pub(crate) enum Request {
     Commit(Box<(CommandKind, Lifetime)>),
     ProposeUntilResolved(Box<(CommandKind, Lifetime)>),
-    Resolve { bucket: String, key: String, selector: Selector },
+    Resolve {
+        bucket: String,
+        key: String,
+        selector: Selector,
+    },
     StoreAndCommit(Box<(DriveId, SmallBlob, CommandKind, CancellationToken)>),
-    ResolveLocated { bucket: String, key: String, selector: Selector },
+    ResolveLocated {
+        bucket: String,
+        key: String,
+        selector: Selector,
+    },
     ReadIndex,
 }
 
@@ -245,8 +253,12 @@ impl Metadata {
     /// Sends a request to another core. Returns `None` if that core has stopped, or is too busy to accept a read.
     async fn call(&self, core: usize, request: Request) -> Option<Reply> {
         let lane = match request {
-            Request::Resolve { .. } | Request::ResolveLocated { .. } | Request::ReadIndex => Lane::Read,
-            Request::Commit(_) | Request::ProposeUntilResolved(_) | Request::StoreAndCommit(_) => Lane::Write,
+            Request::Resolve { .. } | Request::ResolveLocated { .. } | Request::ReadIndex => {
+                Lane::Read
+            }
+            Request::Commit(_) | Request::ProposeUntilResolved(_) | Request::StoreAndCommit(_) => {
+                Lane::Write
+            }
         };
         match self.0.bytes.request(core, lane, request).await {
             Err(engine::Error::Busy(why)) if lane == Lane::Write => {
@@ -262,39 +274,59 @@ impl Metadata {
         match request {
             Request::Commit(both) => drop(spawn(async move {
                 let (kind, lifetime) = *both;
-                responder.send(Reply::Outcome(metadata.commit_here_within(kind, lifetime).await));
+                responder.send(Reply::Outcome(
+                    metadata.commit_here_within(kind, lifetime).await,
+                ));
             })),
             Request::ProposeUntilResolved(both) => drop(spawn(async move {
                 let (kind, lifetime) = *both;
-                responder.send(Reply::Outcome(metadata.propose_until_resolved_here(kind, lifetime).await));
+                responder.send(Reply::Outcome(
+                    metadata.propose_until_resolved_here(kind, lifetime).await,
+                ));
             })),
             Request::StoreAndCommit(write) => drop(spawn(async move {
                 let (drive, blob, kind, cancellation) = *write;
-                let outcome = metadata.store_and_commit_here(drive, blob, kind, cancellation).await;
+                let outcome = metadata
+                    .store_and_commit_here(drive, blob, kind, cancellation)
+                    .await;
                 responder.send(Reply::Outcome(outcome));
             })),
             Request::ReadIndex => drop(spawn(async move {
                 responder.send(Reply::Index(metadata.read_index().await));
             })),
-            Request::ResolveLocated { bucket, key, selector } => {
-                if let Some(hit) =
-                    Name::new(&bucket, &key).ok().and_then(|name| metadata.cached(name, &selector))
+            Request::ResolveLocated {
+                bucket,
+                key,
+                selector,
+            } => {
+                if let Some(hit) = Name::new(&bucket, &key)
+                    .ok()
+                    .and_then(|name| metadata.cached(name, &selector))
                 {
                     return responder.send(Reply::Resolved(Ok(metadata.with_location(Some(hit)))));
                 }
                 spawn(async move {
                     let version = metadata.resolve_here(&bucket, &key, &selector).await;
-                    responder.send(Reply::Resolved(version.map(|version| metadata.with_location(version))));
+                    responder.send(Reply::Resolved(
+                        version.map(|version| metadata.with_location(version)),
+                    ));
                 });
             }
-            Request::Resolve { bucket, key, selector } => {
-                if let Some(hit) =
-                    Name::new(&bucket, &key).ok().and_then(|name| metadata.cached(name, &selector))
+            Request::Resolve {
+                bucket,
+                key,
+                selector,
+            } => {
+                if let Some(hit) = Name::new(&bucket, &key)
+                    .ok()
+                    .and_then(|name| metadata.cached(name, &selector))
                 {
                     return responder.send(Reply::Version(Ok(Some(hit))));
                 }
                 spawn(async move {
-                    responder.send(Reply::Version(metadata.resolve_here(&bucket, &key, &selector).await));
+                    responder.send(Reply::Version(
+                        metadata.resolve_here(&bucket, &key, &selector).await,
+                    ));
                 });
             }
         }
@@ -305,9 +337,19 @@ impl Metadata {
     /// # Panics
     /// If the node has not started: without an incarnation number, the next incarnation could reuse an id.
     fn origin(&self) -> Origin {
-        let LocalIncarnation { node, number: incarnation, .. } = &*self.0.incarnation;
-        let incarnation = *incarnation.get().expect("ids are generated only after the node has started");
-        Origin { node: *node, incarnation, core: u16::try_from(self.0.core).unwrap_or_default() }
+        let LocalIncarnation {
+            node,
+            number: incarnation,
+            ..
+        } = &*self.0.incarnation;
+        let incarnation = *incarnation
+            .get()
+            .expect("ids are generated only after the node has started");
+        Origin {
+            node: *node,
+            incarnation,
+            core: u16::try_from(self.0.core).unwrap_or_default(),
+        }
     }
 
     /// Returns the number of this incarnation of the node.
@@ -339,7 +381,8 @@ impl Metadata {
     /// [`Error::Unavailable`]: the command will never be executed. [`Error::OutcomeUnknown`]: it takes effect before every
     /// later command and read, or never.
     pub async fn commit(&self, kind: CommandKind) -> Result<Outcome> {
-        self.commit_cancellable(kind, CancellationToken::NEVER).await
+        self.commit_cancellable(kind, CancellationToken::NEVER)
+            .await
     }
 
     /// Like [`Metadata::commit`], but the command is no longer proposed once its token is cancelled.
@@ -356,7 +399,10 @@ impl Metadata {
         if home == self.0.core {
             return self.commit_here_within(kind, lifetime).await;
         }
-        match self.call(home, Request::Commit(Box::new((kind, lifetime)))).await {
+        match self
+            .call(home, Request::Commit(Box::new((kind, lifetime))))
+            .await
+        {
             Some(Reply::Outcome(outcome)) => outcome,
             _ => Err(Error::OutcomeUnknown),
         }
@@ -367,12 +413,22 @@ impl Metadata {
     /// # Errors
     /// [`Error::Unavailable`]: the command will never be executed. [`Error::OutcomeLost`]: the command was executed
     /// or cancelled. [`Error::OutcomeUnknown`]: the node is stopping.
-    async fn propose_until_resolved(&self, kind: CommandKind, lifetime: Lifetime) -> Result<Outcome> {
+    async fn propose_until_resolved(
+        &self,
+        kind: CommandKind,
+        lifetime: Lifetime,
+    ) -> Result<Outcome> {
         let home = self.home_of_command(&kind);
         if home == self.0.core {
             return self.propose_until_resolved_here(kind, lifetime).await;
         }
-        match self.call(home, Request::ProposeUntilResolved(Box::new((kind, lifetime)))).await {
+        match self
+            .call(
+                home,
+                Request::ProposeUntilResolved(Box::new((kind, lifetime))),
+            )
+            .await
+        {
             Some(Reply::Outcome(outcome)) => outcome,
             _ => Err(Error::OutcomeUnknown),
         }
@@ -410,9 +466,13 @@ impl Metadata {
     /// # Errors
     /// The read barrier fails, or the store can't be read.
     pub async fn incarnations(&self) -> Result<BTreeMap<u16, u32>> {
-        let read = |view: &reader_pool::View<'_>| Ok(Some((read::incarnations(view)?, read::members(view)?)));
+        let read = |view: &reader_pool::View<'_>| {
+            Ok(Some((read::incarnations(view)?, read::members(view)?)))
+        };
         let (mut processes, members) = self.scan_store(read).await?;
-        let removed = members.iter().filter(|member| member.record.state() == MemberState::Removed);
+        let removed = members
+            .iter()
+            .filter(|member| member.record.state() == MemberState::Removed);
         removed.for_each(|member| {
             processes.remove(&member.number);
         });
@@ -425,8 +485,9 @@ impl Metadata {
     /// No leader responds, or the store can't be read.
     pub async fn preview_join(&self, join: Join) -> Result<Option<Outcome>> {
         let command = Command::new([0; 16], CommandKind::Join(join));
-        let preview =
-            move |view: &reader_pool::View<'_>| Applier::new().begin(view).apply(command, &mut Vec::new());
+        let preview = move |view: &reader_pool::View<'_>| {
+            Applier::new().begin(view).apply(command, &mut Vec::new())
+        };
         Ok(self.read_store(preview).await?.1)
     }
 
@@ -500,7 +561,11 @@ impl Metadata {
         if home == self.0.core {
             return self.resolve_here(bucket, key, &selector).await;
         }
-        let request = Request::Resolve { bucket: bucket.to_owned(), key: key.to_owned(), selector };
+        let request = Request::Resolve {
+            bucket: bucket.to_owned(),
+            key: key.to_owned(),
+            selector,
+        };
         match self.call(home, request).await {
             Some(Reply::Version(version)) => version,
             _ => Err(Error::Unavailable("the key's core has ended")),
@@ -549,7 +614,10 @@ impl Metadata {
     /// [`Error::Unavailable`] if a core lags.
     pub async fn wait_for_cores(&self) -> Result<()> {
         let progress = &self.0.progress;
-        engine::reach!("read-waits-for-a-late-core", !progress.reached(&progress.announced()));
+        engine::reach!(
+            "read-waits-for-a-late-core",
+            !progress.reached(&progress.announced())
+        );
         timeout(FEED_TIMEOUT, progress.wait()).await.map_err(|_| {
             engine::reach!("a-core-is-behind");
             Error::Unavailable("a core lags behind the change feed")
@@ -560,9 +628,16 @@ impl Metadata {
     ///
     /// # Errors
     /// The bucket name or key is invalid, or the store can't be read.
-    pub async fn upload(&self, bucket: &str, key: &str, id: Bytes16) -> Result<Option<Arc<UploadRecord>>> {
+    pub async fn upload(
+        &self,
+        bucket: &str,
+        key: &str,
+        id: Bytes16,
+    ) -> Result<Option<Arc<UploadRecord>>> {
         let (bucket, key) = (bucket.to_owned(), key.to_owned());
-        let found = self.read_store(move |view| read::upload(view, Name::new(&bucket, &key)?, id)).await?;
+        let found = self
+            .read_store(move |view| read::upload(view, Name::new(&bucket, &key)?, id))
+            .await?;
         Ok(found.1.map(Arc::new))
     }
 
@@ -570,12 +645,20 @@ impl Metadata {
     ///
     /// # Errors
     /// The bucket name or key is invalid, or the store can't be read.
-    pub async fn upload_state(&self, bucket: &str, key: &str, id: Bytes16) -> Result<Option<UploadState>> {
+    pub async fn upload_state(
+        &self,
+        bucket: &str,
+        key: &str,
+        id: Bytes16,
+    ) -> Result<Option<UploadState>> {
         if let Some(upload) = self.upload(bucket, key, id).await? {
             return Ok(Some(UploadState::Open(Arc::unwrap_or_clone(upload))));
         }
         let (bucket, key) = (bucket.to_owned(), key.to_owned());
-        self.scan_store(move |view| read::upload_state(view, Name::new(&bucket, &key)?, id).map(Some)).await
+        self.scan_store(move |view| {
+            read::upload_state(view, Name::new(&bucket, &key)?, id).map(Some)
+        })
+        .await
     }
 
     /// Returns this core's statistics.

@@ -40,7 +40,9 @@ impl Metadata {
     /// [`Error::Unavailable`] if no leader responds in time, or this node is far behind.
     pub async fn read_barrier(&self) -> Result<()> {
         let unknown_outcomes = self.0.progress.unknown_outcomes();
-        if self.0.alone.load(Ordering::Acquire) && unknown_outcomes == self.0.read_index_queue.settled.get() {
+        if self.0.alone.load(Ordering::Acquire)
+            && unknown_outcomes == self.0.read_index_queue.settled.get()
+        {
             // Another core may already have answered from a changed bucket that this core has yet to learn of.
             if self.0.seen_index.get() < self.0.progress.broadcast() {
                 engine::reach!("read-waits-for-a-changed-bucket");
@@ -58,7 +60,10 @@ impl Metadata {
             engine::reach!("read-gives-up-on-the-log");
             Error::Unavailable("this node lags behind the Raft log")
         })?;
-        self.0.read_index_queue.settled.update(|settled| settled.max(unknown_outcomes));
+        self.0
+            .read_index_queue
+            .settled
+            .update(|settled| settled.max(unknown_outcomes));
         Ok(())
     }
 
@@ -83,7 +88,9 @@ impl Metadata {
         if !self.0.read_index_queue.in_flight.replace(true) {
             spawn(self.clone().fetch_read_indexes());
         }
-        index.await.unwrap_or(Err(Error::Unavailable("the node is stopping")))
+        index
+            .await
+            .unwrap_or(Err(Error::Unavailable("the node is stopping")))
     }
 
     /// Requests read indexes until no reads are waiting. Reads that arrive while a request is in flight must wait for

@@ -66,7 +66,10 @@ impl Readers {
     ) -> Result<(u64, T)> {
         let indexed = move |snapshot: Snapshot| {
             let view = View(&*snapshot);
-            Ok((AppliedState::read(&view)?.last.map_or(0, |id| id.index), read(&view)?))
+            Ok((
+                AppliedState::read(&view)?.last.map_or(0, |id| id.index),
+                read(&view)?,
+            ))
         };
         self.point.run(indexed).await
     }
@@ -104,7 +107,9 @@ impl Readers {
         &self,
         chunk: impl FnOnce(&View<'_>) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        self.background.run(move |snapshot| chunk(&View(&*snapshot))).await
+        self.background
+            .run(move |snapshot| chunk(&View(&*snapshot)))
+            .await
     }
 
     /// Like [`Readers::background`], but on the view `held` if there is one. Also returns the view.
@@ -145,7 +150,9 @@ impl Pool {
                 }
             };
             spawn_worker(&format!("{name}-{number}"), run).map_err(|error| {
-                Error::Store(format!("cannot start reader thread {name}-{number}: {error}"))
+                Error::Store(format!(
+                    "cannot start reader thread {name}-{number}: {error}"
+                ))
             })?;
         }
         Ok(Pool(jobs))
@@ -167,7 +174,9 @@ impl Pool {
             response.await.map_err(|_| stopping)?
         };
         timeout(DISK_TIMEOUT, completed).await.unwrap_or_else(|_| {
-            tracing::error!("a read of the metadata store took over {DISK_TIMEOUT:?}: check the disk");
+            tracing::error!(
+                "a read of the metadata store took over {DISK_TIMEOUT:?}: check the disk"
+            );
             Err(Error::Unavailable("the metadata store does not respond"))
         })
     }
@@ -187,11 +196,14 @@ mod tests {
         let kv = Arc::new(MemoryKv::new());
         let readers = start(kv.clone(), 1).unwrap();
         let test = async {
-            let ((began, running), (release, blocked)) = (flume::unbounded(), flume::unbounded::<()>());
+            let ((began, running), (release, blocked)) =
+                (flume::unbounded(), flume::unbounded::<()>());
             let scans = [(); 2].map(|()| {
                 let (readers, mut gate) = (readers.clone(), Some((began.clone(), blocked.clone())));
                 let turn = move |view: &View<'_>| {
-                    let Some((began, blocked)) = gate.take() else { return view.get(b"k").map(Some) };
+                    let Some((began, blocked)) = gate.take() else {
+                        return view.get(b"k").map(Some);
+                    };
                     began.send(()).unwrap();
                     blocked.recv().unwrap_err();
                     Ok(None)
@@ -204,13 +216,28 @@ mod tests {
             let mut batch = Batch::default();
             batch.put(*b"k", *b"1");
             kv.write(batch).unwrap();
-            assert!(readers.read(|view| view.get(b"k")).await.unwrap().1.is_some());
-            assert!(readers.background(|view| view.get(b"k")).await.unwrap().is_some());
+            assert!(
+                readers
+                    .read(|view| view.get(b"k"))
+                    .await
+                    .unwrap()
+                    .1
+                    .is_some()
+            );
+            assert!(
+                readers
+                    .background(|view| view.get(b"k"))
+                    .await
+                    .unwrap()
+                    .is_some()
+            );
             drop(release);
             for scan in scans {
                 assert_eq!(scan.await, Some(Ok(None)));
             }
         };
-        block_on(timeout(Duration::from_secs(60), test)).unwrap().unwrap();
+        block_on(timeout(Duration::from_secs(60), test))
+            .unwrap()
+            .unwrap();
     }
 }

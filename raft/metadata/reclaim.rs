@@ -111,8 +111,14 @@ impl Metadata {
     }
 
     /// Reads the next batch from the store's queue, starting after the row `after`.
-    async fn queued_in_store(&self, after: Option<Bytes16>) -> Result<(Vec<ReclaimEntry>, Option<Bytes16>)> {
-        self.0.readers.background(move |view| read::reclaim_queue(view, after, RECLAIM_BATCH)).await
+    async fn queued_in_store(
+        &self,
+        after: Option<Bytes16>,
+    ) -> Result<(Vec<ReclaimEntry>, Option<Bytes16>)> {
+        self.0
+            .readers
+            .background(move |view| read::reclaim_queue(view, after, RECLAIM_BATCH))
+            .await
     }
 
     /// Reclaims all of this core's blobs in the store's queue.
@@ -120,7 +126,10 @@ impl Metadata {
         let mut after = None;
         loop {
             let (found, next) = self.queued_in_store(after).await?;
-            let mine: Vec<_> = found.into_iter().filter(|released| self.is_mine(&released.blob)).collect();
+            let mine: Vec<_> = found
+                .into_iter()
+                .filter(|released| self.is_mine(&released.blob))
+                .collect();
             if !mine.is_empty() {
                 engine::reach!("reclaim-queue-refilled-from-the-store");
                 self.reclaim(mine, reclaimer).await?;
@@ -146,11 +155,20 @@ impl Metadata {
         let all_gone = data_ids.len() == requested;
         if !data_ids.is_empty() {
             let node = self.0.incarnation.node.into();
-            self.commit_here(CommandKind::Reclaimed(Reclaimed { data_ids, rows, node })).await?;
+            self.commit_here(CommandKind::Reclaimed(Reclaimed {
+                data_ids,
+                rows,
+                node,
+            }))
+            .await?;
         }
         engine::reach!("blobs-not-reclaimed", !all_gone);
         // Blobs that were not deleted stay in the store's queue and are retried later.
-        if all_gone { Ok(()) } else { Err(crate::Error::Unavailable("blobs could not be deleted")) }
+        if all_gone {
+            Ok(())
+        } else {
+            Err(crate::Error::Unavailable("blobs could not be deleted"))
+        }
     }
 
     /// Whether this core may hold shards of a released blob.
@@ -173,8 +191,12 @@ impl Metadata {
             rows.dedup();
             if !rows.is_empty() {
                 engine::reach!("reclaimed-for-a-removed-node");
-                self.commit_here(CommandKind::Reclaimed(Reclaimed { data_ids, rows, node: node.into() }))
-                    .await?;
+                self.commit_here(CommandKind::Reclaimed(Reclaimed {
+                    data_ids,
+                    rows,
+                    node: node.into(),
+                }))
+                .await?;
             }
             let Some(row) = next else { return Ok(()) };
             after = Some(row);

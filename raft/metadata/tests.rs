@@ -37,7 +37,13 @@ fn id(number: u64) -> Bytes16 {
 }
 
 fn put(key: &str, number: u64) -> CommandKind {
-    let blob = BlobRecord { data_id: id(number), size: 5, partition: 7, k: 1, ..BlobRecord::default() };
+    let blob = BlobRecord {
+        data_id: id(number),
+        size: 5,
+        partition: 7,
+        k: 1,
+        ..BlobRecord::default()
+    };
     let version = VersionRecord {
         version_id: id(number),
         kind: VersionKind::Object.into(),
@@ -65,7 +71,10 @@ fn create_bucket() -> CommandKind {
 /// Returns a key whose home is `core`.
 fn key_of(core: usize) -> String {
     let home = |key: &String| home_core(partition_of_key("b", key.as_bytes()), CORES);
-    (0..).map(|n| format!("k{n}")).find(|key| home(key) == core).expect("a key")
+    (0..)
+        .map(|n| format!("k{n}"))
+        .find(|key| home(key) == core)
+        .expect("a key")
 }
 
 fn current() -> Selector {
@@ -95,17 +104,33 @@ fn on_a_node_with_late_cores<F>(
     let config = config(directory);
     let drives = config.drives.clone();
     let (node, cores) = assemble(config, kv).expect("assembles");
-    let seeds = cores.into_iter().zip(engine::shard::mesh_inits(CORES)).map(Some).collect();
-    type Seeds = (Option<NodeInit>, Vec<Option<(MetadataInit, engine::shard::ByteStoreInit)>>);
+    let seeds = cores
+        .into_iter()
+        .zip(engine::shard::mesh_inits(CORES))
+        .map(Some)
+        .collect();
+    type Seeds = (
+        Option<NodeInit>,
+        Vec<Option<(MetadataInit, engine::shard::ByteStoreInit)>>,
+    );
     let shared: Arc<Mutex<Seeds>> = Arc::new(Mutex::new((Some(node), seeds)));
     run_executors(CORES, move |core| {
-        let (shared, test, drives, late) = (shared.clone(), test.clone(), drives.clone(), late.clone());
+        let (shared, test, drives, late) =
+            (shared.clone(), test.clone(), drives.clone(), late.clone());
         async move {
-            let (mut seed, mesh) = shared.lock().expect("lock").1[core].take().expect("one seed a core");
+            let (mut seed, mesh) = shared.lock().expect("lock").1[core]
+                .take()
+                .expect("one seed a core");
             seed.feed = delayed(seed.feed, late(core));
-            let bytes = ByteStore::open(mesh, drives, |config| config).await.expect("store");
+            let bytes = ByteStore::open(mesh, drives, |config| config)
+                .await
+                .expect("store");
             let metadata = seed.start(&bytes);
-            let node = if core == 0 { shared.lock().expect("lock").0.take() } else { None };
+            let node = if core == 0 {
+                shared.lock().expect("lock").0.take()
+            } else {
+                None
+            };
             let node = match node {
                 Some(seed) => Some(seed.start(async { Ok(()) }).await.expect("starts")),
                 None => None,
@@ -154,17 +179,24 @@ async fn barrier(count: &std::sync::atomic::AtomicUsize, target: usize) {
 fn the_last_of_several_writes_applied_together_is_read() {
     let directory = temporary();
     let done = Arc::new(std::sync::atomic::AtomicUsize::new(0));
-    on_a_node(directory.path(), Arc::new(MemoryKv::new()), move |core, node, metadata| {
-        let done = done.clone();
-        async move {
-            if let Some(node) = node {
-                overwrite_concurrently(core, &metadata).await;
-                let stats = node.stats();
-                assert!(stats.commands > stats.proposals, "writes were applied together: {stats:?}");
+    on_a_node(
+        directory.path(),
+        Arc::new(MemoryKv::new()),
+        move |core, node, metadata| {
+            let done = done.clone();
+            async move {
+                if let Some(node) = node {
+                    overwrite_concurrently(core, &metadata).await;
+                    let stats = node.stats();
+                    assert!(
+                        stats.commands > stats.proposals,
+                        "writes were applied together: {stats:?}"
+                    );
+                }
+                barrier(&done, 2).await;
             }
-            barrier(&done, 2).await;
-        }
-    });
+        },
+    );
 }
 
 /// Repeatedly overwrites one of this core's keys from concurrent writers, and checks after each round that a read
@@ -182,9 +214,14 @@ async fn overwrite_concurrently(core: usize, metadata: &Metadata) {
         for writer in writers {
             writer.await.expect("runs");
         }
-        let known = metadata.resolve("b", &key, current()).await.expect("reads").expect("is there");
+        let known = metadata
+            .resolve("b", &key, current())
+            .await
+            .expect("reads")
+            .expect("is there");
         let name = key.clone();
-        let stored = move |view: &reader_pool::View<'_>| read::current(view, Name::new("b", &name)?);
+        let stored =
+            move |view: &reader_pool::View<'_>| read::current(view, Name::new("b", &name)?);
         let (_, stored) = metadata.read_store(stored).await.expect("reads");
         assert_eq!(Some(&*known), stored.as_ref());
     }
@@ -194,51 +231,89 @@ async fn overwrite_concurrently(core: usize, metadata: &Metadata) {
 fn a_write_is_immediately_visible_on_all_cores() {
     let directory = temporary();
     let at = Arc::new(std::sync::atomic::AtomicUsize::new(0));
-    on_a_node(directory.path(), Arc::new(MemoryKv::new()), move |core, node, metadata| {
-        let at = at.clone();
-        async move {
-            if core == 0 {
-                assert_eq!(metadata.bucket("b").await.expect("reads"), None);
-                barrier(&at, 2).await;
-                assert_eq!(metadata.commit(create_bucket()).await.expect("commits"), Outcome::Done);
-                barrier(&at, 4).await;
-                for number in 10..110 {
-                    let key = format!("k{}", number % 20);
-                    let outcome = metadata.commit(put(&key, number)).await.expect("commits");
-                    assert!(matches!(outcome, Outcome::Written { .. }), "{outcome:?}");
-                    let found =
-                        metadata.resolve("b", &key, current()).await.expect("reads").expect("is there");
-                    assert_eq!(found.version_id, id(number));
+    on_a_node(
+        directory.path(),
+        Arc::new(MemoryKv::new()),
+        move |core, node, metadata| {
+            let at = at.clone();
+            async move {
+                if core == 0 {
+                    assert_eq!(metadata.bucket("b").await.expect("reads"), None);
+                    barrier(&at, 2).await;
+                    assert_eq!(
+                        metadata.commit(create_bucket()).await.expect("commits"),
+                        Outcome::Done
+                    );
+                    barrier(&at, 4).await;
+                    for number in 10..110 {
+                        let key = format!("k{}", number % 20);
+                        let outcome = metadata.commit(put(&key, number)).await.expect("commits");
+                        assert!(matches!(outcome, Outcome::Written { .. }), "{outcome:?}");
+                        let found = metadata
+                            .resolve("b", &key, current())
+                            .await
+                            .expect("reads")
+                            .expect("is there");
+                        assert_eq!(found.version_id, id(number));
+                    }
+                    barrier(&at, 6).await;
+                } else {
+                    // The bucket's absence is cached, and must not outlast the command.
+                    assert_eq!(metadata.bucket("b").await.expect("reads"), None);
+                    barrier(&at, 2).await;
+                    barrier(&at, 4).await;
+                    assert!(metadata.bucket("b").await.expect("reads").is_some());
+                    barrier(&at, 6).await;
+                    let query = ListQuery {
+                        bucket: "b".to_owned(),
+                        max: 1000,
+                        ..ListQuery::default()
+                    };
+                    assert_eq!(
+                        metadata
+                            .list_objects(query)
+                            .await
+                            .expect("lists")
+                            .entries
+                            .len(),
+                        20
+                    );
+                    for number in 0..20 {
+                        let key = format!("k{number}");
+                        let found = metadata.resolve("b", &key, current()).await.expect("reads");
+                        let latest = if number < 10 {
+                            100 + number
+                        } else {
+                            80 + number
+                        };
+                        assert_eq!(found.map(|found| found.version_id), Some(id(latest)));
+                        let by_id = metadata
+                            .resolve("b", &key, Selector::Id(id(latest)))
+                            .await
+                            .expect("reads");
+                        assert_eq!(by_id, None, "a null version has no id for clients");
+                    }
+                    assert_eq!(
+                        metadata
+                            .resolve("b", "absent", current())
+                            .await
+                            .expect("reads"),
+                        None
+                    );
                 }
-                barrier(&at, 6).await;
-            } else {
-                // The bucket's absence is cached, and must not outlast the command.
-                assert_eq!(metadata.bucket("b").await.expect("reads"), None);
-                barrier(&at, 2).await;
-                barrier(&at, 4).await;
-                assert!(metadata.bucket("b").await.expect("reads").is_some());
-                barrier(&at, 6).await;
-                let query = ListQuery { bucket: "b".to_owned(), max: 1000, ..ListQuery::default() };
-                assert_eq!(metadata.list_objects(query).await.expect("lists").entries.len(), 20);
-                for number in 0..20 {
-                    let key = format!("k{number}");
-                    let found = metadata.resolve("b", &key, current()).await.expect("reads");
-                    let latest = if number < 10 { 100 + number } else { 80 + number };
-                    assert_eq!(found.map(|found| found.version_id), Some(id(latest)));
-                    let by_id = metadata.resolve("b", &key, Selector::Id(id(latest))).await.expect("reads");
-                    assert_eq!(by_id, None, "a null version has no id for clients");
+                barrier(&at, 8).await;
+                if let Some(node) = node {
+                    let stats = node.stats();
+                    assert_eq!((stats.state, stats.leader), (crate::Role::Leader, Some(1)));
+                    assert!(
+                        stats.applied >= 101 && stats.wal.syncs > 0 && stats.leader.is_some(),
+                        "{stats:?}"
+                    );
+                    node.stop().await.expect("stops");
                 }
-                assert_eq!(metadata.resolve("b", "absent", current()).await.expect("reads"), None);
             }
-            barrier(&at, 8).await;
-            if let Some(node) = node {
-                let stats = node.stats();
-                assert_eq!((stats.state, stats.leader), (crate::Role::Leader, Some(1)));
-                assert!(stats.applied >= 101 && stats.wal.syncs > 0 && stats.leader.is_some(), "{stats:?}");
-                node.stop().await.expect("stops");
-            }
-        }
-    });
+        },
+    );
 }
 
 #[test]
@@ -255,7 +330,10 @@ fn a_restart_finds_everything_acknowledged_even_if_the_store_lost_what_was_not_p
                 engine::io::spawn(async move {
                     for round in 0..25 {
                         let number = 100 + writer * 25 + round;
-                        metadata.commit(put(&format!("k{number}"), number)).await.expect("commits");
+                        metadata
+                            .commit(put(&format!("k{number}"), number))
+                            .await
+                            .expect("commits");
                     }
                 })
             })
@@ -266,7 +344,10 @@ fn a_restart_finds_everything_acknowledged_even_if_the_store_lost_what_was_not_p
         node.stop().await.expect("stops");
         let stats = node.stats();
         assert!(stats.snapshot >= 20, "{stats:?}");
-        assert!(stats.apply_batches < 501 && stats.proposals < 501, "{stats:?}");
+        assert!(
+            stats.apply_batches < 501 && stats.proposals < 501,
+            "{stats:?}"
+        );
     };
     // Core 1 must live for as long as core 0 sends it requests.
     let done = Arc::new(std::sync::atomic::AtomicUsize::new(0));
@@ -288,7 +369,11 @@ fn a_restart_finds_everything_acknowledged_even_if_the_store_lost_what_was_not_p
                     for number in 100..600 {
                         let key = format!("k{number}");
                         let found = metadata.resolve("b", &key, current()).await.expect("reads");
-                        assert_eq!(found.map(|found| found.version_id), Some(id(number)), "{key}");
+                        assert_eq!(
+                            found.map(|found| found.version_id),
+                            Some(id(number)),
+                            "{key}"
+                        );
                     }
                 }
                 barrier(&done, 2).await;
@@ -305,45 +390,58 @@ fn a_restart_finds_everything_acknowledged_even_if_the_store_lost_what_was_not_p
 fn released_blobs_are_reclaimed_and_dequeued() {
     let directory = temporary();
     let at = Arc::new(std::sync::atomic::AtomicUsize::new(0));
-    on_a_node(directory.path(), Arc::new(MemoryKv::new()), move |core, node, metadata| {
-        let at = at.clone();
-        async move {
-            let deleted = Rc::new(RefCell::new(Vec::new()));
-            let seen = deleted.clone();
-            metadata.start_reclaim(Box::new(move |records| {
-                let ids: Vec<Bytes16> = records.iter().map(|record| record.data_id).collect();
-                seen.borrow_mut().extend(ids.clone());
-                Box::pin(async move { ids })
-            }));
-            if core == 0 {
-                metadata.commit(create_bucket()).await.expect("commits");
-                metadata.commit(put("k", 10)).await.expect("commits");
-                metadata.commit(put("k", 11)).await.expect("commits");
-                let entries =
-                    metadata.next_entries(&mut IndexCursor::new(1)).await.expect("reads").expect("some");
-                assert_eq!(entries.iter().map(|entry| entry.data_id).collect::<Vec<_>>(), [id(11)]);
-            } else {
-                // Partition 7 belongs to core 1.
-                while deleted.borrow().is_empty() {
-                    engine::io::sleep(Duration::from_millis(1)).await;
-                }
-                assert_eq!(*deleted.borrow(), [id(10)]);
-                loop {
-                    let left = metadata
-                        .0
-                        .readers
-                        .read(|view| Ok(read::reclaim_queue(view, None, usize::MAX)?.0))
-                        .await;
-                    if left.expect("reads").1.is_empty() {
-                        break;
+    on_a_node(
+        directory.path(),
+        Arc::new(MemoryKv::new()),
+        move |core, node, metadata| {
+            let at = at.clone();
+            async move {
+                let deleted = Rc::new(RefCell::new(Vec::new()));
+                let seen = deleted.clone();
+                metadata.start_reclaim(Box::new(move |records| {
+                    let ids: Vec<Bytes16> = records.iter().map(|record| record.data_id).collect();
+                    seen.borrow_mut().extend(ids.clone());
+                    Box::pin(async move { ids })
+                }));
+                if core == 0 {
+                    metadata.commit(create_bucket()).await.expect("commits");
+                    metadata.commit(put("k", 10)).await.expect("commits");
+                    metadata.commit(put("k", 11)).await.expect("commits");
+                    let entries = metadata
+                        .next_entries(&mut IndexCursor::new(1))
+                        .await
+                        .expect("reads")
+                        .expect("some");
+                    assert_eq!(
+                        entries
+                            .iter()
+                            .map(|entry| entry.data_id)
+                            .collect::<Vec<_>>(),
+                        [id(11)]
+                    );
+                } else {
+                    // Partition 7 belongs to core 1.
+                    while deleted.borrow().is_empty() {
+                        engine::io::sleep(Duration::from_millis(1)).await;
                     }
-                    engine::io::sleep(Duration::from_millis(1)).await;
+                    assert_eq!(*deleted.borrow(), [id(10)]);
+                    loop {
+                        let left = metadata
+                            .0
+                            .readers
+                            .read(|view| Ok(read::reclaim_queue(view, None, usize::MAX)?.0))
+                            .await;
+                        if left.expect("reads").1.is_empty() {
+                            break;
+                        }
+                        engine::io::sleep(Duration::from_millis(1)).await;
+                    }
                 }
+                barrier(&at, 2).await;
+                drop(node);
             }
-            barrier(&at, 2).await;
-            drop(node);
-        }
-    });
+        },
+    );
 }
 
 /// The blobs overflow the in-memory queue, and the scan of the store's queue has already passed their rows.
@@ -352,49 +450,59 @@ fn blobs_released_during_a_backlog_scan_are_reclaimed_too() {
     const MORE: u64 = 30;
     let directory = temporary();
     let at = Arc::new(std::sync::atomic::AtomicUsize::new(0));
-    on_a_node(directory.path(), Arc::new(MemoryKv::new()), move |core, node, metadata| {
-        let at = at.clone();
-        async move {
-            if core == 0 {
-                metadata.commit(create_bucket()).await.expect("commits");
-                metadata.commit(put("k", 100)).await.expect("commits");
-                metadata.commit(put("k", 101)).await.expect("commits");
-            }
-            barrier(&at, 2).await;
-            // Partition 7 belongs to core 1.
-            if core == 1 {
-                let (calls, writer) = (Cell::new(0), metadata.clone());
-                metadata.start_reclaim(Box::new(move |records| {
-                    let first = calls.replace(calls.get() + 1) == 0;
-                    let writer = writer.clone();
-                    Box::pin(async move {
-                        for number in (0..=MORE).filter(|_| first) {
-                            writer.commit(put("l", 10 + number)).await.expect("commits");
+    on_a_node(
+        directory.path(),
+        Arc::new(MemoryKv::new()),
+        move |core, node, metadata| {
+            let at = at.clone();
+            async move {
+                if core == 0 {
+                    metadata.commit(create_bucket()).await.expect("commits");
+                    metadata.commit(put("k", 100)).await.expect("commits");
+                    metadata.commit(put("k", 101)).await.expect("commits");
+                }
+                barrier(&at, 2).await;
+                // Partition 7 belongs to core 1.
+                if core == 1 {
+                    let (calls, writer) = (Cell::new(0), metadata.clone());
+                    metadata.start_reclaim(Box::new(move |records| {
+                        let first = calls.replace(calls.get() + 1) == 0;
+                        let writer = writer.clone();
+                        Box::pin(async move {
+                            for number in (0..=MORE).filter(|_| first) {
+                                writer.commit(put("l", 10 + number)).await.expect("commits");
+                            }
+                            records.iter().map(|record| record.data_id).collect()
+                        })
+                    }));
+                    let left = async || {
+                        let queue = metadata
+                            .0
+                            .readers
+                            .read(|view| Ok(read::reclaim_queue(view, None, usize::MAX)?.0))
+                            .await;
+                        queue.expect("reads").1.len()
+                    };
+                    let all = async {
+                        while metadata
+                            .resolve("b", "l", current())
+                            .await
+                            .expect("reads")
+                            .is_none()
+                            || left().await > 0
+                        {
+                            engine::io::sleep(Duration::from_millis(1)).await;
                         }
-                        records.iter().map(|record| record.data_id).collect()
-                    })
-                }));
-                let left = async || {
-                    let queue = metadata
-                        .0
-                        .readers
-                        .read(|view| Ok(read::reclaim_queue(view, None, usize::MAX)?.0))
-                        .await;
-                    queue.expect("reads").1.len()
-                };
-                let all = async {
-                    while metadata.resolve("b", "l", current()).await.expect("reads").is_none()
-                        || left().await > 0
-                    {
-                        engine::io::sleep(Duration::from_millis(1)).await;
-                    }
-                };
-                engine::io::timeout(Duration::from_secs(20), all).await.expect("all are reclaimed");
+                    };
+                    engine::io::timeout(Duration::from_secs(20), all)
+                        .await
+                        .expect("all are reclaimed");
+                }
+                barrier(&at, 4).await;
+                drop(node);
             }
-            barrier(&at, 4).await;
-            drop(node);
-        }
-    });
+        },
+    );
 }
 
 /// Regression: the blob's home core deleted a released blob while the key's home core, which lagged behind the change
@@ -417,8 +525,12 @@ fn a_blob_is_reclaimed_once_every_core_knows() {
                 metadata.start_reclaim(Box::new(move |records| {
                     let (count, metadata) = (count.clone(), responder.clone());
                     Box::pin(async move {
-                        let ids: Vec<Bytes16> = records.iter().map(|record| record.data_id).collect();
-                        let shown = metadata.resolve("b", &key_of(0), current()).await.expect("reads");
+                        let ids: Vec<Bytes16> =
+                            records.iter().map(|record| record.data_id).collect();
+                        let shown = metadata
+                            .resolve("b", &key_of(0), current())
+                            .await
+                            .expect("reads");
                         let shown = shown.map(|version| version.version_id);
                         assert!(
                             shown.is_none_or(|id| !ids.contains(&id)),
@@ -431,7 +543,10 @@ fn a_blob_is_reclaimed_once_every_core_knows() {
                 if core == 0 {
                     metadata.commit(create_bucket()).await.expect("commits");
                     for number in 10..13 {
-                        metadata.commit(put(&key_of(0), number)).await.expect("commits");
+                        metadata
+                            .commit(put(&key_of(0), number))
+                            .await
+                            .expect("commits");
                     }
                 } else {
                     // Partition 7 belongs to core 1.
@@ -463,7 +578,9 @@ fn a_bucket_that_one_core_shows_exists_on_all() {
                 barrier(&at, 2).await;
                 if core == 0 {
                     let (metadata, command) = (metadata.clone(), create_bucket());
-                    drop(spawn(async move { metadata.commit(command).await.expect("commits") }));
+                    drop(spawn(async move {
+                        metadata.commit(command).await.expect("commits")
+                    }));
                 }
                 while core == 0 && metadata.bucket("b").await.expect("reads").is_none() {
                     engine::io::sleep(Duration::from_millis(1)).await;
@@ -491,7 +608,10 @@ fn a_restarted_node_serves_once_every_core_has_seen_the_log() {
             if let Some(node) = node {
                 metadata.commit(create_bucket()).await.expect("commits");
                 for number in 10..10 + WRITES {
-                    metadata.commit(put(&key_of(1), number)).await.expect("commits");
+                    metadata
+                        .commit(put(&key_of(1), number))
+                        .await
+                        .expect("commits");
                 }
                 node.stop().await.expect("stops");
             }
@@ -500,64 +620,108 @@ fn a_restarted_node_serves_once_every_core_has_seen_the_log() {
     });
     let late = |core| Duration::from_millis(if core == 1 { 100 } else { 0 });
     let done = Arc::new(std::sync::atomic::AtomicUsize::new(0));
-    on_a_node_with_late_cores(directory.path(), Arc::new(kv.crash(0)), late, move |_, node, metadata| {
-        let done = done.clone();
-        async move {
-            if node.is_some() {
-                // By now the first message of several has arrived.
-                engine::io::sleep(Duration::from_millis(150)).await;
-                let shown =
-                    metadata.resolve("b", &key_of(1), current()).await.expect("reads").expect("is there");
-                assert_eq!(shown.version_id, id(9 + WRITES));
+    on_a_node_with_late_cores(
+        directory.path(),
+        Arc::new(kv.crash(0)),
+        late,
+        move |_, node, metadata| {
+            let done = done.clone();
+            async move {
+                if node.is_some() {
+                    // By now the first message of several has arrived.
+                    engine::io::sleep(Duration::from_millis(150)).await;
+                    let shown = metadata
+                        .resolve("b", &key_of(1), current())
+                        .await
+                        .expect("reads")
+                        .expect("is there");
+                    assert_eq!(shown.version_id, id(9 + WRITES));
+                }
+                barrier(&done, 2).await;
             }
-            barrier(&done, 2).await;
-        }
-    });
+        },
+    );
 }
 
 #[test]
 fn refusals_of_a_command_are_outcomes_and_a_bad_name_is_an_error() {
     let directory = temporary();
     let at = Arc::new(std::sync::atomic::AtomicUsize::new(0));
-    on_a_node(directory.path(), Arc::new(MemoryKv::new()), move |core, node, metadata| {
-        let at = at.clone();
-        async move {
-            if core == 0 {
-                assert_eq!(metadata.commit(put("k", 5)).await.expect("commits"), Outcome::NoSuchBucket);
-                metadata.commit(create_bucket()).await.expect("commits");
-                let again = metadata.commit(create_bucket()).await.expect("commits");
-                assert_eq!(again, Outcome::BucketAlreadyExists { same_owner: true });
-                metadata.commit(put("k", 10)).await.expect("commits");
-                let delete = DeleteBucket { name: "b".to_owned(), ..Default::default() };
-                let delete = || CommandKind::DeleteBucket(delete.clone());
-                assert_eq!(metadata.commit(delete()).await.expect("commits"), Outcome::BucketNotEmpty);
-                let delete_object = DeleteVersion {
-                    bucket: "b".to_owned(),
-                    key: "k".to_owned(),
-                    selector: Some(Selector::Current(true)),
-                    marker_version_id: id(20),
-                    ..DeleteVersion::default()
-                };
-                metadata.commit(CommandKind::DeleteVersion(delete_object)).await.expect("commits");
-                assert_eq!(metadata.resolve("b", "k", current()).await.expect("reads"), None);
-                assert_eq!(metadata.commit(delete()).await.expect("commits"), Outcome::Done);
-                assert!(matches!(metadata.resolve("b", "", current()).await, Err(Error::InvalidName(_))));
+    on_a_node(
+        directory.path(),
+        Arc::new(MemoryKv::new()),
+        move |core, node, metadata| {
+            let at = at.clone();
+            async move {
+                if core == 0 {
+                    assert_eq!(
+                        metadata.commit(put("k", 5)).await.expect("commits"),
+                        Outcome::NoSuchBucket
+                    );
+                    metadata.commit(create_bucket()).await.expect("commits");
+                    let again = metadata.commit(create_bucket()).await.expect("commits");
+                    assert_eq!(again, Outcome::BucketAlreadyExists { same_owner: true });
+                    metadata.commit(put("k", 10)).await.expect("commits");
+                    let delete = DeleteBucket {
+                        name: "b".to_owned(),
+                        ..Default::default()
+                    };
+                    let delete = || CommandKind::DeleteBucket(delete.clone());
+                    assert_eq!(
+                        metadata.commit(delete()).await.expect("commits"),
+                        Outcome::BucketNotEmpty
+                    );
+                    let delete_object = DeleteVersion {
+                        bucket: "b".to_owned(),
+                        key: "k".to_owned(),
+                        selector: Some(Selector::Current(true)),
+                        marker_version_id: id(20),
+                        ..DeleteVersion::default()
+                    };
+                    metadata
+                        .commit(CommandKind::DeleteVersion(delete_object))
+                        .await
+                        .expect("commits");
+                    assert_eq!(
+                        metadata.resolve("b", "k", current()).await.expect("reads"),
+                        None
+                    );
+                    assert_eq!(
+                        metadata.commit(delete()).await.expect("commits"),
+                        Outcome::Done
+                    );
+                    assert!(matches!(
+                        metadata.resolve("b", "", current()).await,
+                        Err(Error::InvalidName(_))
+                    ));
+                }
+                barrier(&at, 2).await;
+                drop(node);
             }
-            barrier(&at, 2).await;
-            drop(node);
-        }
-    });
+        },
+    );
 }
 
 #[test]
 fn updates_go_to_the_home_core_and_buckets_to_all() {
     let mut updates: Vec<super::feed::Applied> = (0..4).map(|_| Default::default()).collect();
     let mut changes = vec![
-        Change::Bucket { name: "b".to_owned(), record: None },
-        Change::Key { bucket: "b".to_owned(), key: "k".to_owned(), current: None },
+        Change::Bucket {
+            name: "b".to_owned(),
+            record: None,
+        },
+        Change::Key {
+            bucket: "b".to_owned(),
+            key: "k".to_owned(),
+            current: None,
+        },
     ];
     let home = home_core(partition_of(&put("k", 1)).expect("has a key"), 4);
-    assert_eq!(home, home_core(partition_of_key("b", b"k"), 4), "a command's home is its key's");
+    assert_eq!(
+        home,
+        home_core(partition_of_key("b", b"k"), 4),
+        "a command's home is its key's"
+    );
     super::feed::distribute(&mut updates, home, &mut changes);
     for (core, updates) in updates.iter().enumerate() {
         assert_eq!(updates.changes.len(), if core == home { 2 } else { 1 });
@@ -571,15 +735,34 @@ fn a_bucket_is_deleted_although_its_uploads_have_more_parts_than_one_command_del
     use crate::state::record::{PartRecord, UploadRecord};
 
     async fn fill_upload(metadata: &Metadata, upload_id: Bytes16) {
-        let upload = UploadRecord { upload_id, bucket: "b".into(), key: "k".into(), ..Default::default() };
-        metadata.commit(CommandKind::CreateUpload(Box::new(CreateUpload { upload }))).await.expect("commits");
+        let upload = UploadRecord {
+            upload_id,
+            bucket: "b".into(),
+            key: "k".into(),
+            ..Default::default()
+        };
+        metadata
+            .commit(CommandKind::CreateUpload(Box::new(CreateUpload { upload })))
+            .await
+            .expect("commits");
         let mut commits = Vec::new();
         for number in 1..=10_000 {
             let blob = crate::state::record::tests::blob(0, 0);
-            let part = PartRecord { number, blob, ..Default::default() };
-            let put = PutPart { bucket: "b".into(), key: "k".into(), upload_id, part };
+            let part = PartRecord {
+                number,
+                blob,
+                ..Default::default()
+            };
+            let put = PutPart {
+                bucket: "b".into(),
+                key: "k".into(),
+                upload_id,
+                part,
+            };
             let metadata = metadata.clone();
-            commits.push(spawn(async move { metadata.commit(CommandKind::PutPart(Box::new(put))).await }));
+            commits.push(spawn(async move {
+                metadata.commit(CommandKind::PutPart(Box::new(put))).await
+            }));
             if commits.len() == 500 {
                 for commit in commits.drain(..) {
                     assert_eq!(commit.await, Some(Ok(Outcome::Done)));
@@ -590,17 +773,21 @@ fn a_bucket_is_deleted_although_its_uploads_have_more_parts_than_one_command_del
 
     let directory = temporary();
     let finished = Arc::new(std::sync::atomic::AtomicUsize::new(0));
-    on_a_node(directory.path(), Arc::new(MemoryKv::new()), move |core, node, metadata| {
-        let finished = finished.clone();
-        async move {
-            if core == 0 {
-                metadata.commit(create_bucket()).await.expect("commits");
-                fill_upload(&metadata, id(1)).await;
-                fill_upload(&metadata, id(2)).await;
-                assert_eq!(metadata.delete_bucket("b", None).await, Ok(Outcome::Done));
+    on_a_node(
+        directory.path(),
+        Arc::new(MemoryKv::new()),
+        move |core, node, metadata| {
+            let finished = finished.clone();
+            async move {
+                if core == 0 {
+                    metadata.commit(create_bucket()).await.expect("commits");
+                    fill_upload(&metadata, id(1)).await;
+                    fill_upload(&metadata, id(2)).await;
+                    assert_eq!(metadata.delete_bucket("b", None).await, Ok(Outcome::Done));
+                }
+                barrier(&finished, 2).await;
+                drop(node);
             }
-            barrier(&finished, 2).await;
-            drop(node);
-        }
-    });
+        },
+    );
 }

@@ -51,8 +51,8 @@ impl Census {
                 (record.checkpoint, record.totals, census.rows + 1);
             let mut rest = &record.counts[..];
             while !rest.is_empty() {
-                let (group, count, after) =
-                    decode_count(rest).ok_or(corrupt(CensusRecord::NAME, "a count is malformed"))?;
+                let (group, count, after) = decode_count(rest)
+                    .ok_or(corrupt(CensusRecord::NAME, "a count is malformed"))?;
                 set(&mut census.groups, group, count);
                 (rest, census.counts) = (after, census.counts + 1);
             }
@@ -62,7 +62,11 @@ impl Census {
     }
 
     /// Changes a group's count, and returns the new count.
-    pub(super) fn change(&mut self, group: &Group, change: impl FnOnce(&mut BlobCount)) -> BlobCount {
+    pub(super) fn change(
+        &mut self,
+        group: &Group,
+        change: impl FnOnce(&mut BlobCount),
+    ) -> BlobCount {
         let mut count = BlobCount::default();
         match self.groups.get_mut(group) {
             Some(known) => {
@@ -90,12 +94,21 @@ impl Census {
                 (self.checkpoint, self.rows, self.counts) = (self.checkpoint + 1, 0, 0);
                 self.groups.iter().collect()
             } else {
-                changed.iter().map(|(group, count)| (group, count)).collect()
+                changed
+                    .iter()
+                    .map(|(group, count)| (group, count))
+                    .collect()
             };
         let mut rows = Vec::new();
-        for some in counts.chunks(CENSUS_ROW_COUNTS).chain(counts.is_empty().then_some(&[][..])) {
-            let mut record =
-                CensusRecord { checkpoint: self.checkpoint, totals: self.totals, counts: Vec::new() };
+        for some in counts
+            .chunks(CENSUS_ROW_COUNTS)
+            .chain(counts.is_empty().then_some(&[][..]))
+        {
+            let mut record = CensusRecord {
+                checkpoint: self.checkpoint,
+                totals: self.totals,
+                counts: Vec::new(),
+            };
             for (group, count) in some {
                 group.encode(&mut record.counts);
                 record.counts.extend_from_slice(&count.blobs.to_be_bytes());
@@ -110,7 +123,10 @@ impl Census {
     /// Counts the blobs of the groups that match.
     pub fn count(&self, matches: impl Fn(&Group) -> bool) -> BlobCount {
         let mut sum = BlobCount::default();
-        self.groups.iter().filter(|(group, _)| matches(group)).for_each(|(_, count)| sum += *count);
+        self.groups
+            .iter()
+            .filter(|(group, _)| matches(group))
+            .for_each(|(_, count)| sum += *count);
         sum
     }
 }
@@ -153,12 +169,23 @@ fn decode_count(bytes: &[u8]) -> Option<(Group, BlobCount, &[u8])> {
     let (group, rest) = Group::decode(bytes)?;
     let (blobs, rest) = rest.split_first_chunk()?;
     let (size, rest) = rest.split_first_chunk()?;
-    Some((group, BlobCount { blobs: u64::from_be_bytes(*blobs), bytes: u64::from_be_bytes(*size) }, rest))
+    Some((
+        group,
+        BlobCount {
+            blobs: u64::from_be_bytes(*blobs),
+            bytes: u64::from_be_bytes(*size),
+        },
+        rest,
+    ))
 }
 
 /// Sets a group's count. Returns whether that adds or removes the group.
 fn set(groups: &mut BTreeMap<Group, BlobCount>, group: Group, count: BlobCount) -> bool {
-    if count.blobs == 0 { groups.remove(&group).is_some() } else { groups.insert(group, count).is_none() }
+    if count.blobs == 0 {
+        groups.remove(&group).is_some()
+    } else {
+        groups.insert(group, count).is_none()
+    }
 }
 
 /// The census as of the last applied entry, for all cores. Only the apply thread writes it.
@@ -191,8 +218,16 @@ impl SharedCensus {
     pub(crate) fn replace(&self, census: Census) {
         let mut published = self.0.write().unwrap_or_else(PoisonError::into_inner);
         let old = published.versions;
-        let versions = CensusVersions { groups: old.groups + 1, counts: old.counts + 1, ..old };
-        *published = Published { groups: census.groups, totals: census.totals, versions };
+        let versions = CensusVersions {
+            groups: old.groups + 1,
+            counts: old.counts + 1,
+            ..old
+        };
+        *published = Published {
+            groups: census.groups,
+            totals: census.totals,
+            versions,
+        };
     }
 
     pub(crate) fn update(&self, totals: Totals, changed: impl Iterator<Item = (Group, BlobCount)>) {
@@ -206,7 +241,11 @@ impl SharedCensus {
 
     pub(crate) fn count_moves(&self, moves: u64) {
         if moves > 0 {
-            self.0.write().unwrap_or_else(PoisonError::into_inner).versions.moves += moves;
+            self.0
+                .write()
+                .unwrap_or_else(PoisonError::into_inner)
+                .versions
+                .moves += moves;
         }
     }
 
@@ -231,8 +270,14 @@ impl SharedCensus {
         while let Some(partition) = next.take() {
             let mut groups: Vec<(Group, BlobCount)> = Vec::new();
             let mut last = partition;
-            for (seen, (group, count)) in self.read().groups.range(Group::first_of(partition)..).enumerate() {
-                if std::mem::replace(&mut last, group.partition) != group.partition && seen >= GROUPS_PER_TURN
+            for (seen, (group, count)) in self
+                .read()
+                .groups
+                .range(Group::first_of(partition)..)
+                .enumerate()
+            {
+                if std::mem::replace(&mut last, group.partition) != group.partition
+                    && seen >= GROUPS_PER_TURN
                 {
                     next = Some(group.partition);
                     break;

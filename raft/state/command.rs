@@ -21,12 +21,14 @@ pub use self::import::Import;
 pub use self::member::{CaStep, ChangeCa, Join, StartIncarnation};
 pub use self::tenancy::{ChangeKey, ChangeUsage, Expire, SaveLifecycle};
 pub use self::topology::{
-    ChangeLabels, ChangeSettings, ChangeTopology, ReportDrives, SaveScrub, StatedProfile, TopologyChange,
+    ChangeLabels, ChangeSettings, ChangeTopology, ReportDrives, SaveScrub, StatedProfile,
+    TopologyChange,
 };
 pub use super::outcome::{JoinRefusal, KeyRefusal, Outcome, TopologyRefusal};
 use super::record::{
-    BlobRecord, BucketLock, Bytes16, Checksum, Cors, EncryptionRecord, Lifecycle, MemberState, Ownership,
-    PartRecord, PublicAccessBlock, Retention, Tags, UploadRecord, VersionRecord, Versioning, WrappedKey,
+    BlobRecord, BucketLock, Bytes16, Checksum, Cors, EncryptionRecord, Lifecycle, MemberState,
+    Ownership, PartRecord, PublicAccessBlock, Retention, Tags, UploadRecord, VersionRecord,
+    Versioning, WrappedKey,
 };
 
 /// The maximum length of an encoded command: a Complete of 10,000 parts with SHA-512 checksums takes 890 KiB.
@@ -558,7 +560,10 @@ impl CommandKind {
             CommandKind::PutVersion(put) => put.version.blobs.first_mut(),
             CommandKind::PutPart(put) => Some(&mut put.part.blob),
             CommandKind::Authorised(authorised) => {
-                authorised.kind.iter_mut().for_each(|kind| kind.set_drives(drives));
+                authorised
+                    .kind
+                    .iter_mut()
+                    .for_each(|kind| kind.set_drives(drives));
                 None
             }
             _ => None,
@@ -572,7 +577,9 @@ impl CommandKind {
         match self.operation() {
             CommandKind::PutVersion(put) => put.version.blobs.first(),
             CommandKind::PutPart(put) => Some(&put.part.blob),
-            CommandKind::ChangeBlob(change) if change.old.data_id != change.new.data_id => Some(&change.new),
+            CommandKind::ChangeBlob(change) if change.old.data_id != change.new.data_id => {
+                Some(&change.new)
+            }
             _ => None,
         }
     }
@@ -586,8 +593,12 @@ impl Command {
             Some(CommandKind::Authorised(_)) => false,
             Some(CommandKind::DeleteVersion(delete)) => delete.selector.is_some(),
             Some(CommandKind::ChangeBucket(change)) => change.setting.is_some(),
-            Some(CommandKind::ChangeVersion(change)) => change.selector.is_some() && change.change.is_some(),
-            Some(CommandKind::ChangeTopology(change)) => TopologyChange::try_from(change.change).is_ok(),
+            Some(CommandKind::ChangeVersion(change)) => {
+                change.selector.is_some() && change.change.is_some()
+            }
+            Some(CommandKind::ChangeTopology(change)) => {
+                TopologyChange::try_from(change.change).is_ok()
+            }
             Some(CommandKind::ChangeCa(change)) => change.step.is_some(),
             kind => kind.is_some(),
         }
@@ -595,7 +606,11 @@ impl Command {
 
     /// Creates a command that takes its time from its log entry.
     pub fn new(command_id: impl Into<Bytes16>, kind: CommandKind) -> Self {
-        Self { command_id: command_id.into(), at_ms: 0, kind: Some(kind) }
+        Self {
+            command_id: command_id.into(),
+            at_ms: 0,
+            kind: Some(kind),
+        }
     }
 }
 

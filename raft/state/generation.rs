@@ -9,7 +9,9 @@
 //!    until the upgrade is complete.
 //! 3. Make any other use depend on `Metadata::generation`, or in apply on [`SettingsRecord::generation`].
 
-use super::command::{ChangeBucket, CommandKind, Precondition, Setting, TopologyChange, VersionChange};
+use super::command::{
+    ChangeBucket, CommandKind, Precondition, Setting, TopologyChange, VersionChange,
+};
 use super::record::SettingsRecord;
 pub use crate::limits::GENERATION;
 use crate::{Error, Result};
@@ -26,25 +28,36 @@ pub const SAFEGUARD_GENERATION: u32 = 8;
 impl CommandKind {
     /// The generation that a member must support to execute this command.
     pub fn generation(&self) -> u32 {
-        let needs_tenancy = |needs: bool| if needs { TENANCY_GENERATION } else { FIRST_GENERATION };
-        let imports =
-            |precondition: &Option<Precondition>| Precondition::import_of(precondition.as_ref()).is_some();
+        let needs_tenancy = |needs: bool| {
+            if needs {
+                TENANCY_GENERATION
+            } else {
+                FIRST_GENERATION
+            }
+        };
+        let imports = |precondition: &Option<Precondition>| {
+            Precondition::import_of(precondition.as_ref()).is_some()
+        };
         match self {
-            Self::Authorised(authorised) => {
-                authorised.kind.iter().map(Self::generation).fold(SAFEGUARD_GENERATION, u32::max)
-            }
-            Self::ChangeBucket(ChangeBucket { setting: Some(Setting::Lifecycle(lifecycle)), .. })
-                if lifecycle.minimum_size_varies =>
-            {
-                SAFEGUARD_GENERATION
-            }
+            Self::Authorised(authorised) => authorised
+                .kind
+                .iter()
+                .map(Self::generation)
+                .fold(SAFEGUARD_GENERATION, u32::max),
+            Self::ChangeBucket(ChangeBucket {
+                setting: Some(Setting::Lifecycle(lifecycle)),
+                ..
+            }) if lifecycle.minimum_size_varies => SAFEGUARD_GENERATION,
             Self::ChangeTopology(change)
-                if !change.expected_drives.is_empty() || change.change() == TopologyChange::SaveOutage =>
+                if !change.expected_drives.is_empty()
+                    || change.change() == TopologyChange::SaveOutage =>
             {
                 SAFEGUARD_GENERATION
             }
             Self::ReportDrives(_) => SAFEGUARD_GENERATION,
-            Self::SaveScrub(save) if !save.progress.drive_cursors.is_empty() => SAFEGUARD_GENERATION,
+            Self::SaveScrub(save) if !save.progress.drive_cursors.is_empty() => {
+                SAFEGUARD_GENERATION
+            }
             Self::CreateUpload(create)
                 if create.upload.is_conditional || create.upload.policy_headers.is_some() =>
             {
@@ -53,18 +66,27 @@ impl CommandKind {
             Self::PutVersion(put) if imports(&put.precondition) => IMPORT_GENERATION,
             Self::DeleteVersion(delete) if imports(&delete.precondition) => IMPORT_GENERATION,
             Self::CompleteUpload(complete) if imports(&complete.precondition) => IMPORT_GENERATION,
-            Self::ChangeKey(change) if change.new.as_ref().is_some_and(|key| key.is_read_only_admin) => {
+            Self::ChangeKey(change)
+                if change
+                    .new
+                    .as_ref()
+                    .is_some_and(|key| key.is_read_only_admin) =>
+            {
                 SAFEGUARD_GENERATION
             }
-            Self::ChangeKey(_) | Self::ChangeUsage(_) | Self::Expire(_) | Self::SaveLifecycle(_) => {
-                TENANCY_GENERATION
+            Self::ChangeKey(_)
+            | Self::ChangeUsage(_)
+            | Self::Expire(_)
+            | Self::SaveLifecycle(_) => TENANCY_GENERATION,
+            Self::CreateBucket(create) => {
+                needs_tenancy(create.ownership.is_some() || create.grants != 0)
             }
-            Self::CreateBucket(create) => needs_tenancy(create.ownership.is_some() || create.grants != 0),
             Self::PutVersion(put) => needs_tenancy(put.version.grants != 0),
             Self::CreateUpload(create) => needs_tenancy(create.upload.grants != 0),
             Self::ChangeSettings(change) => needs_tenancy(change.acls_by_default.is_some()),
             Self::ChangeVersion(change) => needs_tenancy(
-                change.expected.is_some() || matches!(change.change, Some(VersionChange::Grants(_))),
+                change.expected.is_some()
+                    || matches!(change.change, Some(VersionChange::Grants(_))),
             ),
             Self::ChangeBucket(change) => needs_tenancy(!matches!(
                 change.setting,
@@ -109,5 +131,9 @@ impl SettingsRecord {
 /// # Errors
 /// [`Error::TooOld`].
 pub fn require(needed: u32, supported: u32) -> Result<()> {
-    if needed <= supported { Ok(()) } else { Err(Error::TooOld { needed, supported }) }
+    if needed <= supported {
+        Ok(())
+    } else {
+        Err(Error::TooOld { needed, supported })
+    }
 }

@@ -34,8 +34,15 @@ pub struct IndexEntry {
 impl IndexEntry {
     /// The blob's id and layout.
     pub fn blob(&self) -> BlobRef {
-        let Group { partition, profile, .. } = self.group;
-        BlobRef::new(DataId(self.data_id.to_bytes()), partition, profile, self.record.size)
+        let Group {
+            partition, profile, ..
+        } = self.group;
+        BlobRef::new(
+            DataId(self.data_id.to_bytes()),
+            partition,
+            profile,
+            self.record.size,
+        )
     }
 
     /// Where the shard with this index is stored.
@@ -43,8 +50,18 @@ impl IndexEntry {
     /// # Panics
     /// If the profile has no such shard.
     pub fn shard(&self, index: usize) -> ShardAddress {
-        let stored_as = DataId(self.record.stored_as.get(index).unwrap_or(&self.data_id).to_bytes());
-        ShardAddress { drive: self.group.drives[index], stored_as, is_damaged: self.group.is_damaged(index) }
+        let stored_as = DataId(
+            self.record
+                .stored_as
+                .get(index)
+                .unwrap_or(&self.data_id)
+                .to_bytes(),
+        );
+        ShardAddress {
+            drive: self.group.drives[index],
+            stored_as,
+            is_damaged: self.group.is_damaged(index),
+        }
     }
 
     /// Reads the blob's record, from the same view as this entry.
@@ -56,7 +73,12 @@ impl IndexEntry {
         let of_version = |row: Vec<u8>| -> Result<_> {
             let version: Option<VersionRecord> = read::record(reader, &row)?;
             Ok(version
-                .and_then(|version| version.blobs.into_iter().find(|blob| blob.data_id == self.data_id))
+                .and_then(|version| {
+                    version
+                        .blobs
+                        .into_iter()
+                        .find(|blob| blob.data_id == self.data_id)
+                })
                 .map(|blob| (row, blob)))
         };
         let found = match key::decode(owner)? {
@@ -64,7 +86,9 @@ impl IndexEntry {
                 None => of_version(owner.clone())?,
                 found => found,
             },
-            RowKey::VersionPart(..) => read::record(reader, owner)?.map(|blob| (owner.clone(), blob)),
+            RowKey::VersionPart(..) => {
+                read::record(reader, owner)?.map(|blob| (owner.clone(), blob))
+            }
             RowKey::Part(..) => {
                 read::record::<PartRecord>(reader, owner)?.map(|part| (owner.clone(), part.blob))
             }
@@ -97,7 +121,11 @@ pub fn entries(
         let next = budget.scan(reader, &start, end, &mut |row, value| {
             let (group, data_id) = key::decode_index(row)?;
             if wanted(&group) {
-                found.push(IndexEntry { group, data_id, record: IndexRecord::from_row(value)? });
+                found.push(IndexEntry {
+                    group,
+                    data_id,
+                    record: IndexRecord::from_row(value)?,
+                });
                 unwanted = 0;
             } else if unwanted == ROWS_PER_SEEK {
                 seek = Some(key::prefix_end(&key::index_of_group(&group)));
@@ -118,8 +146,15 @@ pub fn entries(
 ///
 /// # Errors
 /// The store fails, or a row is corrupt.
-pub fn find(reader: &impl Reader, partition: Partition, data_id: Bytes16) -> Result<Option<IndexEntry>> {
-    let (mut start, end) = (key::index_of_partition(partition), key::index_of_partition(partition + 1));
+pub fn find(
+    reader: &impl Reader,
+    partition: Partition,
+    data_id: Bytes16,
+) -> Result<Option<IndexEntry>> {
+    let (mut start, end) = (
+        key::index_of_partition(partition),
+        key::index_of_partition(partition + 1),
+    );
     loop {
         let mut next = None;
         reader.scan_with_tombstones(&start, &end, &mut |row, _| {
@@ -128,7 +163,11 @@ pub fn find(reader: &impl Reader, partition: Partition, data_id: Bytes16) -> Res
         })?;
         let Some(group) = next else { return Ok(None) };
         if let Some(record) = read::record(reader, &key::index(&group, data_id))? {
-            return Ok(Some(IndexEntry { group, data_id, record }));
+            return Ok(Some(IndexEntry {
+                group,
+                data_id,
+                record,
+            }));
         }
         start = key::prefix_end(&key::index_of_group(&group));
     }

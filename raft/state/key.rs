@@ -73,7 +73,9 @@ pub fn check_bucket(bucket: &str) -> Result<()> {
         0 => Err(Error::InvalidName("the bucket name is empty")),
         1..=MAX_BUCKET_BYTES if !bucket.as_bytes().contains(&0) => Ok(()),
         1..=MAX_BUCKET_BYTES => Err(Error::InvalidName("the bucket name contains a NUL")),
-        _ => Err(Error::InvalidName("the bucket name is longer than 255 bytes")),
+        _ => Err(Error::InvalidName(
+            "the bucket name is longer than 255 bytes",
+        )),
     }
 }
 
@@ -279,7 +281,10 @@ pub fn decode_index(row: &[u8]) -> Result<(Group, Bytes16)> {
         let (group, rest) = Group::decode(row.strip_prefix(&[TAG_INDEX])?)?;
         Some((group, Bytes16::from_slice(rest)?))
     };
-    parse().ok_or(Error::Corrupt { what: "row key", why: "malformed placement group or data id" })
+    parse().ok_or(Error::Corrupt {
+        what: "row key",
+        why: "malformed placement group or data id",
+    })
 }
 
 /// The `k/` row.
@@ -296,7 +301,10 @@ pub fn credential(name: &str) -> Vec<u8> {
 ///
 /// If `prefix` is empty or all 0xff. No row's prefix is: each starts with a tag.
 pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
-    let keep = prefix.iter().rposition(|&byte| byte != 0xff).expect("a row starts with a tag below 0xff");
+    let keep = prefix
+        .iter()
+        .rposition(|&byte| byte != 0xff)
+        .expect("a row starts with a tag below 0xff");
     let mut end = prefix[..=keep].to_vec();
     end[keep] += 1;
     end
@@ -344,7 +352,10 @@ pub fn object_name(row: &[u8]) -> Option<Name<'_>> {
 
 /// Decodes a row key.
 pub fn decode(row: &[u8]) -> Result<RowKey<'_>> {
-    parse(row).ok_or(Error::Corrupt { what: "row key", why: "unknown tag or malformed components" })
+    parse(row).ok_or(Error::Corrupt {
+        what: "row key",
+        why: "unknown tag or malformed components",
+    })
 }
 
 fn parse(row: &[u8]) -> Option<RowKey<'_>> {
@@ -368,13 +379,24 @@ fn parse(row: &[u8]) -> Option<RowKey<'_>> {
                 (TAG_VERSION, 0) => Some(RowKey::Newest(name)),
                 (TAG_VERSION_PART, 18) => {
                     let position = u16::from_be_bytes([tail[16], tail[17]]);
-                    Some(RowKey::VersionPart(name, Bytes16::from_slice(&tail[..16])?, position))
+                    Some(RowKey::VersionPart(
+                        name,
+                        Bytes16::from_slice(&tail[..16])?,
+                        position,
+                    ))
                 }
-                (TAG_VERSION, 16) => Some(RowKey::Version(name, Bytes16::from_slice(tail)?.complement())),
+                (TAG_VERSION, 16) => Some(RowKey::Version(
+                    name,
+                    Bytes16::from_slice(tail)?.complement(),
+                )),
                 (TAG_UPLOAD, 16) => Some(RowKey::Upload(name, Bytes16::from_slice(tail)?)),
                 (TAG_UPLOAD, 18) => {
                     let number = u16::from_be_bytes([tail[16], tail[17]]);
-                    Some(RowKey::Part(name, Bytes16::from_slice(&tail[..16])?, number))
+                    Some(RowKey::Part(
+                        name,
+                        Bytes16::from_slice(&tail[..16])?,
+                        number,
+                    ))
                 }
                 _ => None,
             }

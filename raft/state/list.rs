@@ -98,7 +98,11 @@ pub struct Cursor<T> {
 
 impl<T> Default for Cursor<T> {
     fn default() -> Self {
-        Self { entries: Vec::new(), resume: None, budget: ScanBudget::default() }
+        Self {
+            entries: Vec::new(),
+            resume: None,
+            budget: ScanBudget::default(),
+        }
     }
 }
 
@@ -135,7 +139,11 @@ pub fn objects(
     query: Query<'_>,
     cursor: &mut Cursor<Listed<ListedObject>>,
 ) -> Result<Option<Page<ListedObject, String>>> {
-    let scan = BucketScan { tag: key::TAG_VERSION, bucket, query };
+    let scan = BucketScan {
+        tag: key::TAG_VERSION,
+        bucket,
+        query,
+    };
     let page = scan.run(reader, cursor, scan.after_marker(), |key, older, value| {
         if !older.is_empty() {
             return Ok(RowAction::Skip { same_tail: 0 });
@@ -144,9 +152,14 @@ pub fn objects(
         if version.is_delete_marker() {
             return Ok(RowAction::Skip { same_tail: 0 });
         }
-        Ok(RowAction::Take(ListedObject { key: key.to_owned(), version }))
+        Ok(RowAction::Take(ListedObject {
+            key: key.to_owned(),
+            version,
+        }))
     })?;
-    let Some((entries, truncated)) = page else { return Ok(None) };
+    let Some((entries, truncated)) = page else {
+        return Ok(None);
+    };
     let next = entries.last().filter(|_| truncated).map(|last| match last {
         Listed::Row(object) => object.key.clone(),
         Listed::CommonPrefix(common) => common.clone(),
@@ -163,7 +176,11 @@ pub fn versions(
     version: Option<VersionMarker>,
     cursor: &mut Cursor<Listed<ListedVersion>>,
 ) -> Result<Option<VersionsPage>> {
-    let scan = BucketScan { tag: key::TAG_VERSION, bucket, query };
+    let scan = BucketScan {
+        tag: key::TAG_VERSION,
+        bucket,
+        query,
+    };
     let start = match (version, Name::new(bucket, query.marker)) {
         (Some(marker), Ok(name)) => after_version(reader, name, marker)?,
         _ => scan.after_marker(),
@@ -172,17 +189,31 @@ pub fn versions(
     let page = scan.run(reader, cursor, start, |key, older, value| {
         ends_inside_key = !older.is_empty();
         let version = VersionRecord::from_row(value)?;
-        Ok(RowAction::Take(ListedVersion { key: key.to_owned(), version, is_latest: older.is_empty() }))
+        Ok(RowAction::Take(ListedVersion {
+            key: key.to_owned(),
+            version,
+            is_latest: older.is_empty(),
+        }))
     })?;
-    let Some((entries, truncated)) = page else { return Ok(None) };
+    let Some((entries, truncated)) = page else {
+        return Ok(None);
+    };
     let next = entries.last().filter(|_| truncated).map(|last| match last {
-        Listed::Row(ListedVersion { key, version, is_latest }) => {
+        Listed::Row(ListedVersion {
+            key,
+            version,
+            is_latest,
+        }) => {
             // If the key has other versions, a `null` marker loses its position when that version is deleted or
             // replaced. An id does not.
             let is_lone_null = version.null_version && *is_latest && !ends_inside_key;
             (
                 key.clone(),
-                Some(if is_lone_null { VersionMarker::Null } else { VersionMarker::Id(version.version_id) }),
+                Some(if is_lone_null {
+                    VersionMarker::Null
+                } else {
+                    VersionMarker::Id(version.version_id)
+                }),
             )
         }
         Listed::CommonPrefix(common) => (common.clone(), None),
@@ -218,7 +249,11 @@ pub fn uploads(
     upload: Option<Bytes16>,
     cursor: &mut Cursor<Listed<UploadRecord>>,
 ) -> Result<Option<UploadsPage>> {
-    let scan = BucketScan { tag: key::TAG_UPLOAD, bucket, query };
+    let scan = BucketScan {
+        tag: key::TAG_UPLOAD,
+        bucket,
+        query,
+    };
     let start = match (upload, Name::new(bucket, query.marker)) {
         (Some(id), Ok(name)) => key::prefix_end(&name.upload(id)),
         _ => scan.after_marker(),
@@ -229,7 +264,9 @@ pub fn uploads(
         18 => Ok(RowAction::Skip { same_tail: 16 }),
         _ => Err(corrupt("row key", "not the key of an upload or a part")),
     })?;
-    let Some((entries, truncated)) = page else { return Ok(None) };
+    let Some((entries, truncated)) = page else {
+        return Ok(None);
+    };
     let next = entries.last().filter(|_| truncated).map(|last| match last {
         Listed::Row(upload) => (upload.key.clone(), Some(upload.upload_id)),
         Listed::CommonPrefix(common) => (common.clone(), None),
@@ -245,9 +282,18 @@ pub fn parts(
     after: u32,
     max: usize,
 ) -> Result<Option<PartsPage>> {
-    let Some(upload) = read::upload(reader, name, upload_id)? else { return Ok(None) };
-    let mut page = PartsPage { upload, parts: Vec::new(), next: None };
-    let Some(first) = u16::try_from(after).ok().and_then(|after| after.checked_add(1)) else {
+    let Some(upload) = read::upload(reader, name, upload_id)? else {
+        return Ok(None);
+    };
+    let mut page = PartsPage {
+        upload,
+        parts: Vec::new(),
+        next: None,
+    };
+    let Some(first) = u16::try_from(after)
+        .ok()
+        .and_then(|after| after.checked_add(1))
+    else {
         return Ok(Some(page));
     };
     if max == 0 {
@@ -283,17 +329,24 @@ pub fn buckets(
         key::prefix_end(&key::in_bucket(key::TAG_BUCKET, marker))
     };
     if max > 0 && !prefix.contains('\0') {
-        let start = cursor.resume.take().unwrap_or_else(|| start.max(first.clone()));
-        cursor.resume = budget.scan(reader, &start, &key::prefix_end(&first), &mut |_, value| {
-            if found.len() == max {
-                truncated = true;
-                return Ok(ControlFlow::Break(()));
-            }
-            found.push(BucketRecord::from_row(value)?);
-            Ok(ControlFlow::Continue(()))
-        })?;
+        let start = cursor
+            .resume
+            .take()
+            .unwrap_or_else(|| start.max(first.clone()));
+        cursor.resume =
+            budget.scan(reader, &start, &key::prefix_end(&first), &mut |_, value| {
+                if found.len() == max {
+                    truncated = true;
+                    return Ok(ControlFlow::Break(()));
+                }
+                found.push(BucketRecord::from_row(value)?);
+                Ok(ControlFlow::Continue(()))
+            })?;
     }
-    Ok(cursor.resume.is_none().then(|| (std::mem::take(found), truncated)))
+    Ok(cursor
+        .resume
+        .is_none()
+        .then(|| (std::mem::take(found), truncated)))
 }
 
 /// What to do with a row.
@@ -333,7 +386,12 @@ impl BucketScan<'_> {
         start: Vec<u8>,
         mut on_row: impl FnMut(&str, &[u8], &[u8]) -> Result<RowAction<T>>,
     ) -> Result<Option<(Vec<Listed<T>>, bool)>> {
-        let Query { prefix, delimiter, marker, max } = self.query;
+        let Query {
+            prefix,
+            delimiter,
+            marker,
+            max,
+        } = self.query;
         let (entries, mut budget) = (&mut cursor.entries, cursor.budget);
         if max == 0 || prefix.contains('\0') || key::check_bucket(self.bucket).is_err() {
             return Ok(Some((Vec::new(), false)));
@@ -366,8 +424,10 @@ impl BucketScan<'_> {
                 ControlFlow::Break(())
             };
             cursor.resume = budget.scan(reader, &start, &end, &mut |row, value| {
-                let (key, tail) = key::component(&row[head..])
-                    .ok_or(corrupt("row key", "the object key is not NUL-terminated UTF-8"))?;
+                let (key, tail) = key::component(&row[head..]).ok_or(corrupt(
+                    "row key",
+                    "the object key is not NUL-terminated UTF-8",
+                ))?;
                 let group = group_of(key);
                 if let Some(len) = group.filter(|len| common == key[..*len]) {
                     return Ok(skip(&row[..head + len]));
@@ -391,7 +451,10 @@ impl BucketScan<'_> {
                 Ok(ControlFlow::Continue(()))
             })?;
         }
-        Ok(cursor.resume.is_none().then(|| (std::mem::take(entries), truncated)))
+        Ok(cursor
+            .resume
+            .is_none()
+            .then(|| (std::mem::take(entries), truncated)))
     }
 }
 

@@ -41,14 +41,22 @@ pub struct OutageClock {
 impl OutageClock {
     /// Goes on from a saved total.
     pub fn resume(saved_ms: u64, now: Instant) -> OutageClock {
-        OutageClock { total: Duration::from_millis(saved_ms), current: Duration::ZERO, observed_at: now }
+        OutageClock {
+            total: Duration::from_millis(saved_ms),
+            current: Duration::ZERO,
+            observed_at: now,
+        }
     }
 
     /// Accounts for the time since the last observation. `delay` is the out delay.
     pub fn observe(&mut self, observation: Observation, now: Instant, delay: Duration) {
         let step = (now - self.observed_at).min(LONGEST_STEP);
         self.observed_at = now;
-        self.current = if observation == Observation::Down { self.current + step } else { Duration::ZERO };
+        self.current = if observation == Observation::Down {
+            self.current + step
+        } else {
+            Duration::ZERO
+        };
         self.total = match observation {
             Observation::Up => self.total.saturating_sub(step / RECOVERY_FACTOR),
             Observation::Down => self.total + step,
@@ -88,7 +96,15 @@ mod tests {
                 clock = OutageClock::resume(saved_ms, now);
             }
             now += Duration::from_secs(1);
-            clock.observe(if is_down(*second) { Observation::Down } else { Observation::Up }, now, DELAY);
+            clock.observe(
+                if is_down(*second) {
+                    Observation::Down
+                } else {
+                    Observation::Up
+                },
+                now,
+                DELAY,
+            );
             saved_ms = clock.to_save(saved_ms, DELAY).unwrap_or(saved_ms);
             clock.is_overdue(DELAY)
         })
@@ -109,7 +125,11 @@ mod tests {
     #[test]
     fn a_new_leader_does_not_mark_out_a_part_that_it_has_yet_to_hear_from() {
         let mut clock = OutageClock::resume(600_000, Instant::default());
-        clock.observe(Observation::Down, Instant::default() + Duration::from_secs(1), DELAY);
+        clock.observe(
+            Observation::Down,
+            Instant::default() + Duration::from_secs(1),
+            DELAY,
+        );
         assert!(!clock.is_overdue(DELAY));
     }
 }

@@ -7,9 +7,9 @@ use super::command::Selector;
 use super::key::{self, Name, RowKey};
 use super::kv::Reader;
 use super::record::{
-    BlobRecord, BucketRecord, Bytes16, EncryptionRecord, IncarnationRecord, KeyRecord, Member, MemberRecord,
-    NullRecord, ReclaimEntry, ReclaimRecord, Record, ScrubRecord, SettingsRecord, UploadRecord,
-    VersionRecord,
+    BlobRecord, BucketRecord, Bytes16, EncryptionRecord, IncarnationRecord, KeyRecord, Member,
+    MemberRecord, NullRecord, ReclaimEntry, ReclaimRecord, Record, ScrubRecord, SettingsRecord,
+    UploadRecord, VersionRecord,
 };
 use crate::Result;
 use crate::error::corrupt;
@@ -20,23 +20,35 @@ const MAX_VERSIONS_SEARCHED: usize = 1000;
 
 /// Reads and decodes one row.
 pub(crate) fn record<T: Record>(reader: &impl Reader, row: &[u8]) -> Result<Option<T>> {
-    reader.get(row)?.map(|value| T::from_row(&value)).transpose()
+    reader
+        .get(row)?
+        .map(|value| T::from_row(&value))
+        .transpose()
 }
 
 /// Reads a bucket; `None` if it does not exist or the name is invalid.
 pub fn bucket(reader: &impl Reader, name: &str) -> Result<Option<BucketRecord>> {
-    let Ok(row) = key::bucket(name) else { return Ok(None) };
+    let Ok(row) = key::bucket(name) else {
+        return Ok(None);
+    };
     record(reader, &row)
 }
 
 /// A key's current object; `None` if its newest version is a delete marker.
 pub fn current(reader: &impl Reader, name: Name<'_>) -> Result<Option<VersionRecord>> {
-    Ok(version(reader, name, &Selector::Current(true))?.filter(|version| !version.is_delete_marker()))
+    Ok(version(reader, name, &Selector::Current(true))?
+        .filter(|version| !version.is_delete_marker()))
 }
 
 /// Reads the selected version, which may be a delete marker. [`Selector::Current`] selects the newest.
-pub fn version(reader: &impl Reader, name: Name<'_>, selector: &Selector) -> Result<Option<VersionRecord>> {
-    version_row(reader, name, selector)?.map(|version| with_blobs(reader, name, version)).transpose()
+pub fn version(
+    reader: &impl Reader,
+    name: Name<'_>,
+    selector: &Selector,
+) -> Result<Option<VersionRecord>> {
+    version_row(reader, name, selector)?
+        .map(|version| with_blobs(reader, name, version))
+        .transpose()
 }
 
 /// Like [`version`], but does not load a separate blob list.
@@ -90,10 +102,17 @@ pub(crate) fn next_older_row(
 }
 
 /// Reads the null version of a key that also has newer versions. It was written while versioning was not enabled.
-pub(crate) fn older_null_row(reader: &impl Reader, name: Name<'_>) -> Result<Option<VersionRecord>> {
-    let Some(NullRecord { version_id }) = record(reader, &name.null())? else { return Ok(None) };
+pub(crate) fn older_null_row(
+    reader: &impl Reader,
+    name: Name<'_>,
+) -> Result<Option<VersionRecord>> {
+    let Some(NullRecord { version_id }) = record(reader, &name.null())? else {
+        return Ok(None);
+    };
     let version = record(reader, &name.version(version_id))?;
-    version.ok_or(corrupt("null-version record", "its version is missing")).map(Some)
+    version
+        .ok_or(corrupt("null-version record", "its version is missing"))
+        .map(Some)
 }
 
 /// Loads a version's separate blob list, if it has one.
@@ -109,13 +128,19 @@ pub(crate) fn with_blobs(
             Ok(ControlFlow::Continue(()))
         })?;
         version.has_blob_list = false;
-        version.check().map_err(|why| corrupt("version record", why))?;
+        version
+            .check()
+            .map_err(|why| corrupt("version record", why))?;
     }
     Ok(version)
 }
 
 /// An upload in progress.
-pub fn upload(reader: &impl Reader, name: Name<'_>, upload_id: Bytes16) -> Result<Option<UploadRecord>> {
+pub fn upload(
+    reader: &impl Reader,
+    name: Name<'_>,
+    upload_id: Bytes16,
+) -> Result<Option<UploadRecord>> {
     record(reader, &name.upload(upload_id))
 }
 
@@ -129,7 +154,11 @@ pub enum UploadState {
 }
 
 /// Returns the state of an upload; `None` if neither the upload nor its resulting version is found.
-pub fn upload_state(reader: &impl Reader, name: Name<'_>, upload_id: Bytes16) -> Result<Option<UploadState>> {
+pub fn upload_state(
+    reader: &impl Reader,
+    name: Name<'_>,
+    upload_id: Bytes16,
+) -> Result<Option<UploadState>> {
     Ok(match upload(reader, name, upload_id)? {
         Some(upload) => Some(UploadState::Open(upload)),
         None => completed_version(reader, name, upload_id)?.map(UploadState::Completed),
@@ -142,7 +171,9 @@ pub fn completed_version(
     name: Name<'_>,
     upload_id: Bytes16,
 ) -> Result<Option<VersionRecord>> {
-    completed_row(reader, name, upload_id)?.map(|version| with_blobs(reader, name, version)).transpose()
+    completed_row(reader, name, upload_id)?
+        .map(|version| with_blobs(reader, name, version))
+        .transpose()
 }
 
 /// Like [`completed_version`], but does not load a separate blob list.
@@ -155,7 +186,10 @@ pub(crate) fn completed_row(
     for _ in 0..MAX_VERSIONS_SEARCHED {
         let Some(version) = next else { break };
         if version.upload_id == Some(upload_id) {
-            return Ok(Some(VersionRecord { newer: None, ..version }));
+            return Ok(Some(VersionRecord {
+                newer: None,
+                ..version
+            }));
         }
         next = next_older_row(reader, name, &version)?;
     }
@@ -170,10 +204,17 @@ pub fn incarnation(reader: &impl Reader, node: u16) -> Result<Option<Incarnation
 /// Returns each node's latest incarnation number, by node number.
 pub fn incarnations(reader: &impl Reader) -> Result<BTreeMap<u16, u32>> {
     let mut out = BTreeMap::new();
-    reader.scan(key::INCARNATIONS, &key::prefix_end(key::INCARNATIONS), &mut |row, value| {
-        out.insert(node_number(row, key::INCARNATIONS)?, IncarnationRecord::from_row(value)?.incarnation);
-        Ok(ControlFlow::Continue(()))
-    })?;
+    reader.scan(
+        key::INCARNATIONS,
+        &key::prefix_end(key::INCARNATIONS),
+        &mut |row, value| {
+            out.insert(
+                node_number(row, key::INCARNATIONS)?,
+                IncarnationRecord::from_row(value)?.incarnation,
+            );
+            Ok(ControlFlow::Continue(()))
+        },
+    )?;
     Ok(out)
 }
 
@@ -186,21 +227,32 @@ fn node_number(row: &[u8], prefix: &[u8]) -> Result<u16> {
 /// The cluster's members by number, including those that were removed.
 pub fn members(reader: &impl Reader) -> Result<Vec<Member>> {
     let mut out = Vec::new();
-    reader.scan(key::MEMBERS, &key::prefix_end(key::MEMBERS), &mut |row, value| {
-        let number = node_number(row, key::MEMBERS)?;
-        out.push(Member { number, record: MemberRecord::from_row(value)? });
-        Ok(ControlFlow::Continue(()))
-    })?;
+    reader.scan(
+        key::MEMBERS,
+        &key::prefix_end(key::MEMBERS),
+        &mut |row, value| {
+            let number = node_number(row, key::MEMBERS)?;
+            out.push(Member {
+                number,
+                record: MemberRecord::from_row(value)?,
+            });
+            Ok(ControlFlow::Continue(()))
+        },
+    )?;
     Ok(out)
 }
 
 /// Reads all access keys and roles, by name.
 pub fn keys(reader: &impl Reader) -> Result<Vec<KeyRecord>> {
     let mut out = Vec::new();
-    reader.scan(&[key::TAG_CREDENTIAL], &[key::TAG_CREDENTIAL + 1], &mut |_, value| {
-        out.push(KeyRecord::from_row(value)?);
-        Ok(ControlFlow::Continue(()))
-    })?;
+    reader.scan(
+        &[key::TAG_CREDENTIAL],
+        &[key::TAG_CREDENTIAL + 1],
+        &mut |_, value| {
+            out.push(KeyRecord::from_row(value)?);
+            Ok(ControlFlow::Continue(()))
+        },
+    )?;
     Ok(out)
 }
 
@@ -228,10 +280,17 @@ pub fn ca(reader: &impl Reader) -> Result<super::record::CaRecord> {
 /// Reads the saved progress of each node's scrub, by node number.
 pub fn scrubs(reader: &impl Reader) -> Result<BTreeMap<u16, ScrubRecord>> {
     let mut out = BTreeMap::new();
-    reader.scan(key::SCRUBS, &key::prefix_end(key::SCRUBS), &mut |row, value| {
-        out.insert(node_number(row, key::SCRUBS)?, ScrubRecord::from_row(value)?);
-        Ok(ControlFlow::Continue(()))
-    })?;
+    reader.scan(
+        key::SCRUBS,
+        &key::prefix_end(key::SCRUBS),
+        &mut |row, value| {
+            out.insert(
+                node_number(row, key::SCRUBS)?,
+                ScrubRecord::from_row(value)?,
+            );
+            Ok(ControlFlow::Continue(()))
+        },
+    )?;
     Ok(out)
 }
 
@@ -248,18 +307,29 @@ pub fn reclaim_queue(
     max: usize,
 ) -> Result<(Vec<ReclaimEntry>, Option<Bytes16>)> {
     let (mut out, mut tombstones, mut next) = (Vec::new(), 0, None);
-    let start = after.map_or(vec![key::TAG_RECLAIM], |id| key::prefix_end(&key::reclaim(id)));
+    let start = after.map_or(vec![key::TAG_RECLAIM], |id| {
+        key::prefix_end(&key::reclaim(id))
+    });
     reader.scan_with_tombstones(&start, &[key::TAG_RECLAIM + 1], &mut |row, value| {
-        let RowKey::Reclaim(row) = key::decode(row)? else { return Ok(ControlFlow::Continue(())) };
+        let RowKey::Reclaim(row) = key::decode(row)? else {
+            return Ok(ControlFlow::Continue(()));
+        };
         if value.is_empty() {
             tombstones += 1;
         } else {
             out.extend(
-                ReclaimRecord::from_row(value)?.blobs.into_iter().map(|blob| ReclaimEntry { row, blob }),
+                ReclaimRecord::from_row(value)?
+                    .blobs
+                    .into_iter()
+                    .map(|blob| ReclaimEntry { row, blob }),
             );
         }
         next = (out.len() + tombstones >= max).then_some(row);
-        Ok(if next.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+        Ok(if next.is_some() {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        })
     })?;
     Ok((out, next))
 }

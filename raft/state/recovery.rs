@@ -5,8 +5,8 @@ use super::key;
 use super::kv::{Batch, Reader};
 use super::read;
 use super::record::{
-    CaPhase, IncarnationRecord, Member, MemberRecord, MemberState, Record, RecoveriesRecord, RecoveryRecord,
-    SettingsRecord,
+    CaPhase, IncarnationRecord, Member, MemberRecord, MemberState, Record, RecoveriesRecord,
+    RecoveryRecord, SettingsRecord,
 };
 use crate::Result;
 
@@ -26,8 +26,14 @@ pub fn refound(
 ) -> Result<(Batch, IncarnationRecord)> {
     let mut batch = Batch::default();
     let skipped = |node| -> Result<IncarnationRecord> {
-        let last = read::incarnation(rows, node)?.unwrap_or_default().incarnation;
-        Ok(IncarnationRecord { incarnation: last.saturating_add(INCARNATION_GAP), nonce, cores: Vec::new() })
+        let last = read::incarnation(rows, node)?
+            .unwrap_or_default()
+            .incarnation;
+        Ok(IncarnationRecord {
+            incarnation: last.saturating_add(INCARNATION_GAP),
+            nonce,
+            cores: Vec::new(),
+        })
     };
     let mut ca = read::ca(rows)?;
     for Member { number, record } in read::members(rows)? {
@@ -55,17 +61,34 @@ pub fn refound(
     batch.put(key::CA, ca.to_row());
     let old = read::settings(rows)?;
     // A repeated recovery has none of the former members' later entries either.
-    let (recovered_term, recovered_index) =
-        if old.is_recovering { (old.recovered_term, old.recovered_index) } else { end };
+    let (recovered_term, recovered_index) = if old.is_recovering {
+        (old.recovered_term, old.recovered_index)
+    } else {
+        end
+    };
     batch.put(
         key::SETTINGS,
-        SettingsRecord { is_recovering: true, recovered_term, recovered_index, ..old }.to_row(),
+        SettingsRecord {
+            is_recovering: true,
+            recovered_term,
+            recovered_index,
+            ..old
+        }
+        .to_row(),
     );
     // An older binary would recover without adding to the list, which would then mislead.
     if old.generation() >= SAFEGUARD_GENERATION {
         let mut recoveries = read::recoveries(rows)?;
-        recoveries.push(RecoveryRecord { term: end.0, index: end.1, nonce });
-        recoveries.drain(..recoveries.len().saturating_sub(RecoveriesRecord::LENGTH_MAX));
+        recoveries.push(RecoveryRecord {
+            term: end.0,
+            index: end.1,
+            nonce,
+        });
+        recoveries.drain(
+            ..recoveries
+                .len()
+                .saturating_sub(RecoveriesRecord::LENGTH_MAX),
+        );
         batch.put(key::RECOVERIES, RecoveriesRecord { recoveries }.to_row());
     }
     batch.delete(key::DIGEST);

@@ -62,12 +62,17 @@ struct Writer {
 impl Writer {
     fn put(&mut self, bytes: &[u8]) -> Result<()> {
         self.crc.update(bytes);
-        self.target.write_all(bytes).map_err(|error| io_error(&error))
+        self.target
+            .write_all(bytes)
+            .map_err(|error| io_error(&error))
     }
 
     fn put_len(&mut self, len: usize) -> Result<()> {
         let len = u32::try_from(len).ok().filter(|_| len <= MAX_FIELD_BYTES);
-        self.put(&len.ok_or_else(|| corrupt("a row is too long"))?.to_le_bytes())
+        self.put(
+            &len.ok_or_else(|| corrupt("a row is too long"))?
+                .to_le_bytes(),
+        )
     }
 }
 
@@ -76,7 +81,10 @@ impl Writer {
 /// # Errors
 /// The store can't be read, or the target can't be written.
 pub fn export(reader: &impl Reader, target: Target) -> Result<AppliedState> {
-    let mut writer = Writer { target: std::io::BufWriter::new(target), crc: Crc32c::new() };
+    let mut writer = Writer {
+        target: std::io::BufWriter::new(target),
+        crc: Crc32c::new(),
+    };
     writer.put(MAGIC)?;
     let mut rows = 0_u64;
     reader.scan(FIRST_KEY, END_OF_KEYS, &mut |key, value| {
@@ -143,7 +151,10 @@ pub fn summary(source: &mut Source) -> Result<MemoryKv> {
         }
     }
     kv.write(batch)?;
-    generation::require(super::read::settings(&kv.snapshot())?.generation(), GENERATION)?;
+    generation::require(
+        super::read::settings(&kv.snapshot())?.generation(),
+        GENERATION,
+    )?;
     Ok(kv)
 }
 
@@ -158,7 +169,9 @@ struct Rows<'a> {
 
 impl<'a> Rows<'a> {
     fn start(source: &'a mut Source) -> Result<Rows<'a>> {
-        source.seek(SeekFrom::Start(0)).map_err(|error| io_error(&error))?;
+        source
+            .seek(SeekFrom::Start(0))
+            .map_err(|error| io_error(&error))?;
         let mut rows = Rows {
             source: std::io::BufReader::new(source),
             crc: Crc32c::new(),
@@ -173,10 +186,12 @@ impl<'a> Rows<'a> {
     }
 
     fn fill(&mut self, bytes: &mut [u8]) -> Result<()> {
-        self.source.read_exact(bytes).map_err(|error| match error.kind() {
-            std::io::ErrorKind::UnexpectedEof => corrupt("the stream is truncated"),
-            _ => io_error(&error),
-        })?;
+        self.source
+            .read_exact(bytes)
+            .map_err(|error| match error.kind() {
+                std::io::ErrorKind::UnexpectedEof => corrupt("the stream is truncated"),
+                _ => io_error(&error),
+            })?;
         self.crc.update(bytes);
         Ok(())
     }
@@ -188,14 +203,19 @@ impl<'a> Rows<'a> {
     }
 
     fn field(&mut self, len: u32) -> Result<Vec<u8>> {
-        let len = usize::try_from(len).ok().filter(|len| *len <= MAX_FIELD_BYTES);
+        let len = usize::try_from(len)
+            .ok()
+            .filter(|len| *len <= MAX_FIELD_BYTES);
         let mut bytes = vec![0; len.ok_or_else(|| corrupt("a row is too long"))?];
         self.fill(&mut bytes)?;
         Ok(bytes)
     }
 
     fn row(&mut self) -> Result<Option<(Vec<u8>, Vec<u8>)>> {
-        let (key, value) = (u32::from_le_bytes(self.bytes()?), u32::from_le_bytes(self.bytes()?));
+        let (key, value) = (
+            u32::from_le_bytes(self.bytes()?),
+            u32::from_le_bytes(self.bytes()?),
+        );
         if key == u32::MAX && value == u32::MAX {
             let count = u64::from_le_bytes(self.bytes()?);
             let crc = self.crc.finish();
@@ -272,7 +292,9 @@ mod tests {
             all.push((key.to_vec(), value.to_vec()));
             Ok(ControlFlow::Continue(()))
         };
-        kv.snapshot().scan(&[0], &[0xff], &mut visit).expect("scans");
+        kv.snapshot()
+            .scan(&[0], &[0xff], &mut visit)
+            .expect("scans");
         all
     }
 
@@ -282,8 +304,11 @@ mod tests {
             last: Some(crate::consensus::types::log_id(1, 1, 9)),
             membership: Default::default(),
         };
-        let from =
-            store(&[(b"cb\0k\0", b"1"), (b"vb\0k\0", b"2"), (crate::state::key::APPLIED, &mark.to_row())]);
+        let from = store(&[
+            (b"cb\0k\0", b"1"),
+            (b"vb\0k\0", b"2"),
+            (crate::state::key::APPLIED, &mark.to_row()),
+        ]);
         let to = store(&[(b"bold\0", b"x"), (b"cb\0k\0", b"old")]);
         let bytes = exported(&from);
         let accept = |found: &AppliedState| {
@@ -291,7 +316,8 @@ mod tests {
             assert_eq!(rows(&to).len(), 2, "nothing has changed yet");
             Ok(())
         };
-        let installed = install(&to, Box::new(std::io::Cursor::new(bytes)), accept).expect("installs");
+        let installed =
+            install(&to, Box::new(std::io::Cursor::new(bytes)), accept).expect("installs");
         assert_eq!(installed, mark);
         assert_eq!(rows(&to), rows(&from));
         assert_eq!(AppliedState::read(&to.snapshot()).expect("reads"), mark);
@@ -305,9 +331,17 @@ mod tests {
         for at in 0..bytes.len() {
             let mut changed = bytes.clone();
             changed[at] ^= 1;
-            assert!(install(&to, Box::new(std::io::Cursor::new(changed)), |_| Ok(())).is_err(), "byte {at}");
             assert!(
-                install(&to, Box::new(std::io::Cursor::new(bytes[..at].to_vec())), |_| Ok(())).is_err(),
+                install(&to, Box::new(std::io::Cursor::new(changed)), |_| Ok(())).is_err(),
+                "byte {at}"
+            );
+            assert!(
+                install(
+                    &to,
+                    Box::new(std::io::Cursor::new(bytes[..at].to_vec())),
+                    |_| Ok(())
+                )
+                .is_err(),
                 "cut at {at}"
             );
         }
@@ -335,12 +369,25 @@ mod tests {
         };
         let to = store(&[(b"bold\0", b"x")]);
         let before = rows(&to);
-        let install = |keys: &[&[u8]]| install(&to, Box::new(std::io::Cursor::new(stream(keys))), |_| Ok(()));
+        let install = |keys: &[&[u8]]| {
+            install(
+                &to,
+                Box::new(std::io::Cursor::new(stream(keys))),
+                |_| Ok(()),
+            )
+        };
         for keys in [&[&b"b"[..], b"a"][..], &[b"a", b"a"], &[b""], &[b"\xff"]] {
-            assert_eq!(install(keys), Err(corrupt("keys are out of order or range")), "{keys:?}");
+            assert_eq!(
+                install(keys),
+                Err(corrupt("keys are out of order or range")),
+                "{keys:?}"
+            );
             assert_eq!(rows(&to), before);
         }
-        assert!(install(&[APPLIED]).is_err(), "its applied state does not parse");
+        assert!(
+            install(&[APPLIED]).is_err(),
+            "its applied state does not parse"
+        );
         assert_eq!(rows(&to), before);
         assert_eq!(install(&[b"a", b"ab", b"b"]), Ok(AppliedState::default()));
     }

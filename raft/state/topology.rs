@@ -38,23 +38,44 @@ pub fn settings_after(
     settings: SettingsRecord,
     consent: Consent,
 ) -> SettingsRecord {
-    let without_kept = SettingsRecord { kept_profile: None, ..settings };
+    let without_kept = SettingsRecord {
+        kept_profile: None,
+        ..settings
+    };
     if before.policy().is_legacy || settings.profile.is_some() {
         return without_kept;
     }
     let default = layout(members, &without_kept);
     if consent == Consent::Asked {
         // A change that leaves the default as it is gives no reason to adopt it.
-        let default_before = Layout::new(before.drives().to_vec(), Policy { kept: None, ..before.policy() });
-        return if default.profile() == default_before.profile() { settings } else { without_kept };
+        let default_before = Layout::new(
+            before.drives().to_vec(),
+            Policy {
+                kept: None,
+                ..before.policy()
+            },
+        );
+        return if default.profile() == default_before.profile() {
+            settings
+        } else {
+            without_kept
+        };
     }
     let earlier = before.policy().kept.unwrap_or(before.profile());
-    SettingsRecord { kept_profile: default.must_keep(earlier, before).then_some(earlier.into()), ..settings }
+    SettingsRecord {
+        kept_profile: default.must_keep(earlier, before).then_some(earlier.into()),
+        ..settings
+    }
 }
 
 /// Returns the ids of the drives that are not draining, in ascending order.
 pub fn staying_drives(layout: &Layout) -> Vec<u32> {
-    layout.drives().iter().filter(|drive| drive.role != Role::Draining).map(|drive| drive.id.0).collect()
+    layout
+        .drives()
+        .iter()
+        .filter(|drive| drive.role != Role::Draining)
+        .map(|drive| drive.id.0)
+        .collect()
 }
 
 fn drives_of(Member { number, record }: &Member) -> Vec<LayoutDrive> {
@@ -67,11 +88,20 @@ fn drives_of(Member { number, record }: &Member) -> Vec<LayoutDrive> {
     };
     // A member that has not reported its drives has only its data directory, or as many as the member that it replaces.
     let unreported: Vec<DriveRecord> = (0..record.expected_drives.max(1))
-        .map(|number| DriveRecord { number, ..DriveRecord::default() })
+        .map(|number| DriveRecord {
+            number,
+            ..DriveRecord::default()
+        })
         .collect();
-    let all = if record.drives.is_empty() { &unreported } else { &record.drives };
+    let all = if record.drives.is_empty() {
+        &unreported
+    } else {
+        &record.drives
+    };
     let size = |drive: &DriveRecord| u128::from(record.share_of(drive).max(1));
-    let staying = all.iter().filter(|drive| matches!(drive.state(), DriveState::Active | DriveState::Out));
+    let staying = all
+        .iter()
+        .filter(|drive| matches!(drive.state(), DriveState::Active | DriveState::Out));
     let total = staying.map(size).sum::<u128>().max(1);
     let to_layout = |drive: &DriveRecord| {
         let role = match (drive.state(), node_role) {

@@ -111,7 +111,9 @@ impl Identities {
     /// Forgets the identities that may have changed. Returns the root credentials if they have.
     pub(super) fn refresh(&mut self) -> Option<&CredentialTable> {
         let has_new_roots = self.roots.refresh(&mut self.snapshot);
-        if std::mem::replace(&mut self.cached_at, self.keys.version()) != self.cached_at || has_new_roots {
+        if std::mem::replace(&mut self.cached_at, self.keys.version()) != self.cached_at
+            || has_new_roots
+        {
             self.cache.clear();
         }
         has_new_roots.then_some(&self.snapshot.table)
@@ -125,18 +127,35 @@ impl Identities {
         self.refresh();
         self.guessable.set(None);
         let token = token.filter(|token| !token.is_empty());
-        if let Some((access_key, secret)) = self.snapshot.table.get(access_key).filter(|_| token.is_none()) {
+        if let Some((access_key, secret)) = self
+            .snapshot
+            .table
+            .get(access_key)
+            .filter(|_| token.is_none())
+        {
             self.note_use(&access_key, secret);
-            return Ok(Signer { secret: secret.clone(), principal: Principal::Root(access_key) });
+            return Ok(Signer {
+                secret: secret.clone(),
+                principal: Principal::Root(access_key),
+            });
         }
         let name = token.unwrap_or(access_key.as_bytes());
-        let Cached { secret, identity, guessable } = match self.cache.get(name) {
+        let Cached {
+            secret,
+            identity,
+            guessable,
+        } = match self.cache.get(name) {
             Some(known) => known,
             None => {
                 let (secret, identity, bytes) =
                     token.map_or_else(|| self.key(access_key), |token| self.session(token))?;
-                let found = Cached { secret, identity: Rc::new(identity), guessable: self.guessable.get() };
-                self.cache.insert(name, found.clone(), 1024 + 16 * bytes, |_| true);
+                let found = Cached {
+                    secret,
+                    identity: Rc::new(identity),
+                    guessable: self.guessable.get(),
+                };
+                self.cache
+                    .insert(name, found.clone(), 1024 + 16 * bytes, |_| true);
                 found
             }
         };
@@ -151,7 +170,10 @@ impl Identities {
             None if is_expired => Err(Code::InvalidAccessKeyId
                 .with("The access key has expired.")
                 .field("AWSAccessKeyId", access_key)),
-            _ => Ok(Signer { secret, principal: Principal::Key(identity) }),
+            _ => Ok(Signer {
+                secret,
+                principal: Principal::Key(identity),
+            }),
         }
     }
 
@@ -183,7 +205,10 @@ impl Identities {
             self.note_use(access_key, secret);
             return Ok((secret.clone(), Vec::new()));
         }
-        let key = self.keys.with_id(access_key).ok_or_else(|| unknown(access_key))?;
+        let key = self
+            .keys
+            .with_id(access_key)
+            .ok_or_else(|| unknown(access_key))?;
         let pair = key
             .pairs
             .iter()
@@ -206,7 +231,10 @@ impl Identities {
         if let Some((access_key, _)) = self.snapshot.table.get(access_key) {
             return Ok((Identity::of_root(access_key), 0));
         }
-        let key = self.keys.with_id(access_key).ok_or_else(|| unknown(access_key))?;
+        let key = self
+            .keys
+            .with_id(access_key)
+            .ok_or_else(|| unknown(access_key))?;
         Ok((
             Identity::of_key(&key, access_key.into()),
             key.policy.len() + 64 * (key.read.len() + key.write.len()),
@@ -214,7 +242,8 @@ impl Identities {
     }
 
     fn key(&self, access_key: &str) -> S3Result<(Secret, Identity, usize)> {
-        let ((secret, _), (identity, bytes)) = (self.secret(access_key)?, self.identity(access_key)?);
+        let ((secret, _), (identity, bytes)) =
+            (self.secret(access_key)?, self.identity(access_key)?);
         Ok((secret, identity, bytes))
     }
 
@@ -233,8 +262,12 @@ impl Identities {
             .then(|| URL_SAFE_NO_PAD.decode(text).ok())
             .flatten()
             .unwrap_or_default();
-        let (encoded, mac) = decoded.split_last_chunk::<MAC_BYTES>().ok_or(Code::InvalidToken)?;
-        let token = encoded.strip_prefix(&[TOKEN_VERSION]).and_then(|bytes| SessionToken::decode(bytes).ok());
+        let (encoded, mac) = decoded
+            .split_last_chunk::<MAC_BYTES>()
+            .ok_or(Code::InvalidToken)?;
+        let token = encoded
+            .strip_prefix(&[TOKEN_VERSION])
+            .and_then(|bytes| SessionToken::decode(bytes).ok());
         let token = token.ok_or(Code::InvalidToken)?;
         // A stranger's token must not make the server parse policies.
         let key = self.session_key(&token, encoded)?;
@@ -242,11 +275,24 @@ impl Identities {
             return Err(Code::InvalidToken.into());
         }
         let (mut identity, bytes) = self.identity(&token.key_id)?;
-        let other = token.caller_id.map(|id| self.identity(&id)).transpose()?.map(|(other, _)| other);
+        let other = token
+            .caller_id
+            .map(|id| self.identity(&id))
+            .transpose()?
+            .map(|(other, _)| other);
         let caller = other.as_ref().unwrap_or(&identity);
-        let expires_ms =
-            [identity.expires_ms, caller.expires_ms, Some(token.expires_ms)].into_iter().flatten().min();
-        let trust = self.keys.with_id(&token.key_id).and_then(|key| key.web_identity.clone());
+        let expires_ms = [
+            identity.expires_ms,
+            caller.expires_ms,
+            Some(token.expires_ms),
+        ]
+        .into_iter()
+        .flatten()
+        .min();
+        let trust = self
+            .keys
+            .with_id(&token.key_id)
+            .and_then(|key| key.web_identity.clone());
         let (trust, subject) = trust.zip(token.subject).unzip();
         identity.session = Some(Session {
             name: token.name,
@@ -256,7 +302,9 @@ impl Identities {
             policy: token.policy.map(|text| Policy::stored(&text, Holder::Key)),
             web_identity: trust.map(|trust| (trust.issuer, trust.audience)),
         });
-        identity.records.extend(other.into_iter().flat_map(|caller| caller.records));
+        identity
+            .records
+            .extend(other.into_iter().flat_map(|caller| caller.records));
         (identity.access_key, identity.expires_ms) = (token.access_key_id.into(), expires_ms);
         let secret = Zeroizing::new(hex::encode(&sign(&key[..], b"secret")[..20]));
         Ok((Secret::new(secret.as_str()), identity, bytes + text.len()))

@@ -9,7 +9,13 @@ use crate::iam::json::Json;
 use crate::request::checksum::base64_decode;
 
 /// The fields that need no condition.
-const EXEMPT: [&str; 5] = ["awsaccesskeyid", "file", "policy", "signature", "x-amz-signature"];
+const EXEMPT: [&str; 5] = [
+    "awsaccesskeyid",
+    "file",
+    "policy",
+    "signature",
+    "x-amz-signature",
+];
 
 /// A parsed policy.
 #[derive(Debug, PartialEq, Eq)]
@@ -47,25 +53,41 @@ impl PostPolicy {
     /// Parses the `policy` field, which is base64.
     pub fn parse(field: &str) -> S3Result<PostPolicy> {
         let parse = || {
-            let encoded: Vec<u8> = field.bytes().filter(|byte| !byte.is_ascii_whitespace()).collect();
+            let encoded: Vec<u8> = field
+                .bytes()
+                .filter(|byte| !byte.is_ascii_whitespace())
+                .collect();
             let text = base64_decode(&encoded)
                 .and_then(|bytes| String::from_utf8(bytes).ok())
                 .ok_or("it is not base64")?;
             // AWS adds the escape `\$` to JSON.
-            let text =
-                text.split("\\\\").map(|piece| piece.replace("\\$", "$")).collect::<Vec<_>>().join("\\\\");
+            let text = text
+                .split("\\\\")
+                .map(|piece| piece.replace("\\$", "$"))
+                .collect::<Vec<_>>()
+                .join("\\\\");
             let json = Json::parse(text.as_bytes())?;
             let mut members = json.object("the policy")?;
-            let expiration =
-                members.remove("expiration").ok_or("it has no expiration")?.text("expiration")?;
+            let expiration = members
+                .remove("expiration")
+                .ok_or("it has no expiration")?
+                .text("expiration")?;
             let expires_ms =
                 parse_iso8601_ms(expiration.as_bytes()).ok_or("its expiration is not ISO 8601")?;
             let Some(Json::List(conditions)) = members.remove("conditions") else {
                 return Err("it has no list of conditions".to_owned());
             };
-            let mut policy = PostPolicy { expires_ms, conditions: Vec::new(), sizes: 0..=u64::MAX };
-            conditions.iter().try_for_each(|condition| policy.add(condition))?;
-            members.keys().next().map_or(Ok(policy), |name| Err(format!("the element {name:?} is unknown")))
+            let mut policy = PostPolicy {
+                expires_ms,
+                conditions: Vec::new(),
+                sizes: 0..=u64::MAX,
+            };
+            conditions
+                .iter()
+                .try_for_each(|condition| policy.add(condition))?;
+            members.keys().next().map_or(Ok(policy), |name| {
+                Err(format!("the element {name:?} is unknown"))
+            })
         };
         parse().map_err(|why| Code::InvalidPolicyDocument.with(format!("Invalid Policy: {why}")))
     }
@@ -80,18 +102,25 @@ impl PostPolicy {
             }
             list => {
                 let parts = <[&str; 3]>::try_from(list.texts("a condition")?);
-                let [operator, first, second] = parts.map_err(|_| "a condition must have three parts")?;
+                let [operator, first, second] =
+                    parts.map_err(|_| "a condition must have three parts")?;
                 match (&operator.to_ascii_lowercase()[..], first.strip_prefix('$')) {
                     ("eq", Some(field)) => (field, second, false),
                     ("starts-with", Some(field)) => (field, second, true),
                     ("content-length-range", _) => {
-                        let size =
-                            |text: &str| text.parse::<u64>().map_err(|_| format!("{text:?} is not a size"));
-                        self.sizes =
-                            size(first)?.max(*self.sizes.start())..=size(second)?.min(*self.sizes.end());
+                        let size = |text: &str| {
+                            text.parse::<u64>()
+                                .map_err(|_| format!("{text:?} is not a size"))
+                        };
+                        self.sizes = size(first)?.max(*self.sizes.start())
+                            ..=size(second)?.min(*self.sizes.end());
                         return Ok(());
                     }
-                    _ => return Err(format!("the condition [{operator:?}, {first:?}] is not supported")),
+                    _ => {
+                        return Err(format!(
+                            "the condition [{operator:?}, {first:?}] is not supported"
+                        ));
+                    }
                 }
             }
         };
@@ -111,7 +140,12 @@ impl PostPolicy {
         }
         // A browser uses the last type of a list, so a prefix must fit them all.
         let type_prefix = common_prefix(fields.get("content-type").map_or("", String::as_str));
-        for Condition { field, value, is_prefix } in &self.conditions {
+        for Condition {
+            field,
+            value,
+            is_prefix,
+        } in &self.conditions
+        {
             let sent = fields.get(field).map_or("", String::as_str);
             let holds = match (is_prefix, &field[..]) {
                 (false, _) => sent == value,
@@ -133,7 +167,9 @@ impl PostPolicy {
         fields
             .keys()
             .find(|name| !is_covered(name))
-            .map_or(Ok(()), |name| Err(denied(format!("Extra input fields: {name}"))))
+            .map_or(Ok(()), |name| {
+                Err(denied(format!("Extra input fields: {name}")))
+            })
     }
 }
 
@@ -143,7 +179,8 @@ mod tests {
     use crate::request::checksum::base64_encode;
 
     fn policy(conditions: &str) -> S3Result<PostPolicy> {
-        let text = format!(r#"{{"expiration": "1970-01-01T00:00:10Z", "conditions": [{conditions}]}}"#);
+        let text =
+            format!(r#"{{"expiration": "1970-01-01T00:00:10Z", "conditions": [{conditions}]}}"#);
         PostPolicy::parse(&base64_encode(text.as_bytes()))
     }
 
@@ -154,15 +191,28 @@ mod tests {
         )
         .unwrap();
         let allows = |name: &str, value: &str, now_ms| {
-            let fields = [("bucket", "b"), ("key", "$a/1"), ("content-type", "image/png"), (name, value)];
+            let fields = [
+                ("bucket", "b"),
+                ("key", "$a/1"),
+                ("content-type", "image/png"),
+                (name, value),
+            ];
             policy
-                .check(&fields.map(|(name, value)| (name.to_owned(), value.to_owned())).into(), now_ms)
+                .check(
+                    &fields
+                        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                        .into(),
+                    now_ms,
+                )
                 .is_ok()
         };
         assert!(allows("x-ignore-me", "", 10_000) && !allows("x-ignore-me", "", 10_001));
-        for (name, value) in
-            [("bucket", "b2"), ("key", "$a"), ("content-type", "image/png, text/html"), ("acl", "private")]
-        {
+        for (name, value) in [
+            ("bucket", "b2"),
+            ("key", "$a"),
+            ("content-type", "image/png, text/html"),
+            ("acl", "private"),
+        ] {
             assert!(!allows(name, value, 0), "{name}");
         }
     }
@@ -170,7 +220,9 @@ mod tests {
     #[test]
     fn size_ranges_intersect_and_unknown_conditions_are_refused() {
         assert_eq!(
-            policy(r#"["content-length-range", 1, 9], ["content-length-range", "0", 5]"#).unwrap().sizes,
+            policy(r#"["content-length-range", 1, 9], ["content-length-range", "0", 5]"#)
+                .unwrap()
+                .sizes,
             1..=5
         );
         for condition in [
@@ -180,7 +232,11 @@ mod tests {
             r#"["in", "$key", "a"]"#,
             "[]",
         ] {
-            assert_eq!(policy(condition).unwrap_err().code(), Code::InvalidPolicyDocument, "{condition}");
+            assert_eq!(
+                policy(condition).unwrap_err().code(),
+                Code::InvalidPolicyDocument,
+                "{condition}"
+            );
         }
     }
 }

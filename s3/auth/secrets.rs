@@ -18,10 +18,17 @@ fn cipher(root: &Secret) -> Aes256Gcm {
 pub fn encrypt(root: &Secret, access_key_id: &str, secret: &Secret) -> Vec<u8> {
     let (mut nonce, mut bytes) = ([0; NONCE_BYTES], secret.expose().to_vec());
     engine::io::fill_random(&mut nonce);
-    let tag =
-        cipher(root).encrypt_inout_detached(&nonce.into(), access_key_id.as_bytes(), (&mut bytes[..]).into());
-    [&nonce[..], &bytes, &tag.unwrap_or_else(|_| unreachable!("a secret is shorter than GCM's limit"))]
-        .concat()
+    let tag = cipher(root).encrypt_inout_detached(
+        &nonce.into(),
+        access_key_id.as_bytes(),
+        (&mut bytes[..]).into(),
+    );
+    [
+        &nonce[..],
+        &bytes,
+        &tag.unwrap_or_else(|_| unreachable!("a secret is shorter than GCM's limit")),
+    ]
+    .concat()
 }
 
 /// Returns the secret of a pair; `None` if another root credential has encrypted it.
@@ -55,7 +62,25 @@ mod tests {
         assert!(memchr::memmem::find(&pair.encrypted_secret, b"secret").is_none());
         assert_eq!(decrypt(&root, &pair).unwrap().expose(), secret.expose());
         assert!(decrypt(&Secret::new("another"), &pair).is_none());
-        assert!(decrypt(&root, &KeyPair { access_key_id: "OTHER".into(), ..pair.clone() }).is_none());
-        assert!(decrypt(&root, &KeyPair { encrypted_secret: vec![0; 20], ..pair }).is_none());
+        assert!(
+            decrypt(
+                &root,
+                &KeyPair {
+                    access_key_id: "OTHER".into(),
+                    ..pair.clone()
+                }
+            )
+            .is_none()
+        );
+        assert!(
+            decrypt(
+                &root,
+                &KeyPair {
+                    encrypted_secret: vec![0; 20],
+                    ..pair
+                }
+            )
+            .is_none()
+        );
     }
 }

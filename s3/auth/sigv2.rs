@@ -76,25 +76,35 @@ pub fn verify(
     let id = query.get("AWSAccessKeyId")?.ok_or_else(missing)?;
     let expires_text = query.get("Expires")?.ok_or_else(missing)?;
     let signature = query.get("Signature")?.ok_or_else(missing)?;
-    let expires: u64 = expires_text
-        .parse()
-        .map_err(|_| Code::AccessDenied.with("Invalid date (should be seconds since epoch): Expires"))?;
+    let expires: u64 = expires_text.parse().map_err(|_| {
+        Code::AccessDenied.with("Invalid date (should be seconds since epoch): Expires")
+    })?;
     if now_s > expires {
         return Err(Code::AccessDenied
             .with("Request has expired")
             .field(
                 "Expires",
-                crate::http::time::iso8601_string(expires.min(crate::http::time::LAST_SECOND) * 1000),
+                crate::http::time::iso8601_string(
+                    expires.min(crate::http::time::LAST_SECOND) * 1000,
+                ),
             )
-            .field("ServerTime", crate::http::time::iso8601_string(now_s * 1000)));
+            .field(
+                "ServerTime",
+                crate::http::time::iso8601_string(now_s * 1000),
+            ));
     }
     let unsigned = |name: &&str| !SIGNED_PARAMETERS.contains(name) && query.has(name);
     if let Some(name) = route::selecting_parameters().find(unsigned) {
-        return Err(Code::AccessDenied
-            .with(format!("Version 2 does not sign the parameter {name}: use a version 4 URL.")));
+        return Err(Code::AccessDenied.with(format!(
+            "Version 2 does not sign the parameter {name}: use a version 4 URL."
+        )));
     }
     let signer = identities.find(&id, head.header("x-amz-security-token"), now_s)?;
-    if matches(&signer.secret, &string_to_sign(head, host_bucket, expires_text.as_bytes())?, &signature) {
+    if matches(
+        &signer.secret,
+        &string_to_sign(head, host_bucket, expires_text.as_bytes())?,
+        &signature,
+    ) {
         Ok(signer.principal)
     } else {
         Err(Code::SignatureDoesNotMatch.field("AWSAccessKeyId", id.as_ref()))
@@ -112,10 +122,19 @@ pub(super) fn matches(secret: &Secret, text: &[u8], signature: &str) -> bool {
 }
 
 /// Builds the string to sign: method, Content-MD5, Content-Type, Expires, `x-amz-*` headers, resource.
-fn string_to_sign(head: &RequestHead, host_bucket: Option<&str>, expires: &[u8]) -> Result<Vec<u8>, S3Error> {
+fn string_to_sign(
+    head: &RequestHead,
+    host_bucket: Option<&str>,
+    expires: &[u8],
+) -> Result<Vec<u8>, S3Error> {
     let mut out = Vec::with_capacity(256);
     let header = |name| head.header(name).unwrap_or_default();
-    for part in [head.method_text(), header("content-md5"), header("content-type"), expires] {
+    for part in [
+        head.method_text(),
+        header("content-md5"),
+        header("content-type"),
+        expires,
+    ] {
         out.extend_from_slice(part);
         out.push(b'\n');
     }
@@ -170,7 +189,9 @@ fn string_to_sign(head: &RequestHead, host_bucket: Option<&str>, expires: &[u8])
 fn contains_signed_parameter(value: &[u8]) -> bool {
     value.split(|byte| *byte == b'&').skip(1).any(|pair| {
         let name = pair.split(|byte| *byte == b'=').next().unwrap_or_default();
-        SIGNED_PARAMETERS.binary_search_by(|signed| signed.as_bytes().cmp(name)).is_ok()
+        SIGNED_PARAMETERS
+            .binary_search_by(|signed| signed.as_bytes().cmp(name))
+            .is_ok()
     })
 }
 
@@ -180,7 +201,9 @@ mod tests {
 
     fn head(request: &str) -> RequestHead {
         let mut head = RequestHead::new();
-        head.parse(format!("{request}\r\n\r\n").as_bytes()).unwrap().unwrap();
+        head.parse(format!("{request}\r\n\r\n").as_bytes())
+            .unwrap()
+            .unwrap();
         head
     }
 
@@ -201,19 +224,28 @@ mod tests {
         let ours = string_to_sign(&upload, Some("static.example.com"), b"1175024202").unwrap();
         assert_eq!(String::from_utf8(ours).unwrap(), signed);
 
-        let list = head("GET /bucket?prefix=photos&max-keys=50&versions&uploadId=a%2Bb HTTP/1.1\r\nHost: s3");
+        let list = head(
+            "GET /bucket?prefix=photos&max-keys=50&versions&uploadId=a%2Bb HTTP/1.1\r\nHost: s3",
+        );
         let ours = string_to_sign(&list, None, b"7").unwrap();
-        assert_eq!(String::from_utf8(ours).unwrap(), "GET\n\n\n7\n/bucket?uploadId=a+b&versions");
+        assert_eq!(
+            String::from_utf8(ours).unwrap(),
+            "GET\n\n\n7\n/bucket?uploadId=a+b&versions"
+        );
     }
 
     #[test]
     fn a_url_without_one_of_its_three_parameters_is_refused() {
         use crate::auth::sigv4::keys::Credentials;
-        let mut known =
-            Identities::new(Credentials::single("AKEY", Secret::new("secret")), Default::default());
-        for query in
-            ["AWSAccessKeyId=AKEY&Expires=9", "AWSAccessKeyId=AKEY&Signature=x", "Expires=9&Signature=x"]
-        {
+        let mut known = Identities::new(
+            Credentials::single("AKEY", Secret::new("secret")),
+            Default::default(),
+        );
+        for query in [
+            "AWSAccessKeyId=AKEY&Expires=9",
+            "AWSAccessKeyId=AKEY&Signature=x",
+            "Expires=9&Signature=x",
+        ] {
             let request = head(&format!("GET /bucket/key?{query} HTTP/1.1\r\nHost: s3"));
             let refused = verify(&request, None, &mut known, 7).unwrap_err();
             assert_eq!(refused.code(), Code::AccessDenied, "{query}");

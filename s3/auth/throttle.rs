@@ -25,7 +25,10 @@ impl Source {
             IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
             address => address,
         };
-        Source { network, credential: None }
+        Source {
+            network,
+            credential: None,
+        }
     }
 
     /// Counts the attempts on the credential with this hash apart from the address's other attempts.
@@ -45,12 +48,19 @@ pub struct Throttle {
 impl Throttle {
     /// Allows each source `burst` failures at once, and then one in each `interval`.
     pub fn new(burst: u32, interval: Duration) -> Throttle {
-        Throttle { burst, interval, sources: BTreeMap::new() }
+        Throttle {
+            burst,
+            interval,
+            sources: BTreeMap::new(),
+        }
     }
 
     /// Returns how long a source must wait before its next attempt.
     pub fn delay(&self, source: Source, now: Instant) -> Duration {
-        let debt = self.sources.get(&source).map_or(Duration::ZERO, |until| *until - now);
+        let debt = self
+            .sources
+            .get(&source)
+            .map_or(Duration::ZERO, |until| *until - now);
         debt.saturating_sub(self.interval * (self.burst - 1))
     }
 
@@ -81,7 +91,10 @@ mod tests {
         let mut throttle = Throttle::new(10, INTERVAL);
         let now = engine::io::now();
         for host in 0..10 {
-            assert_eq!(throttle.delay(source("2001:db8::ffff"), now), Duration::ZERO);
+            assert_eq!(
+                throttle.delay(source("2001:db8::ffff"), now),
+                Duration::ZERO
+            );
             throttle.fail(source(&format!("2001:db8::{host}")), now);
         }
         for other in 0..3 * SOURCES_MAX as u32 {
@@ -89,8 +102,17 @@ mod tests {
         }
         assert!(throttle.sources.len() <= SOURCES_MAX);
         assert_eq!(throttle.delay(source("2001:db8::ffff"), now), INTERVAL);
-        assert_eq!(throttle.delay(source("2001:db8::ffff").on(Some(1)), now), Duration::ZERO);
-        assert_eq!(throttle.delay(source("2001:db8:0:1::1"), now), Duration::ZERO);
-        assert_eq!(throttle.delay(source("2001:db8::ffff"), now + INTERVAL), Duration::ZERO);
+        assert_eq!(
+            throttle.delay(source("2001:db8::ffff").on(Some(1)), now),
+            Duration::ZERO
+        );
+        assert_eq!(
+            throttle.delay(source("2001:db8:0:1::1"), now),
+            Duration::ZERO
+        );
+        assert_eq!(
+            throttle.delay(source("2001:db8::ffff"), now + INTERVAL),
+            Duration::ZERO
+        );
     }
 }

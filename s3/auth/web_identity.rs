@@ -5,7 +5,9 @@
 use jsonwebtoken::crypto::{CryptoProvider, JwtVerifier, KeyUtils};
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::jwk::{Jwk, PublicKeyUse};
-use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, DecodingKeyKind, Validation, signature};
+use jsonwebtoken::{
+    Algorithm, AlgorithmFamily, DecodingKey, DecodingKeyKind, Validation, signature,
+};
 use raft::state::record::WebIdentity;
 use ring::signature::{self as algorithms, RsaPublicKeyComponents, UnparsedPublicKey};
 use serde::Deserialize;
@@ -40,14 +42,18 @@ impl signature::Verifier<Vec<u8>> for Verifier {
             DecodingKeyKind::RsaModulusExponent { n, e } => {
                 // Some issuers write a leading zero, which ring refuses.
                 let n = n.strip_prefix(&[0]).unwrap_or(n);
-                RsaPublicKeyComponents { n, e: &e[..] }.verify(parameters, message, signature).is_ok()
+                RsaPublicKeyComponents { n, e: &e[..] }
+                    .verify(parameters, message, signature)
+                    .is_ok()
             }
             DecodingKeyKind::SecretOrDer(_) => false,
         };
         let curve = |algorithm| {
-            self.1
-                .try_get_as_bytes()
-                .is_ok_and(|key| UnparsedPublicKey::new(algorithm, key).verify(message, signature).is_ok())
+            self.1.try_get_as_bytes().is_ok_and(|key| {
+                UnparsedPublicKey::new(algorithm, key)
+                    .verify(message, signature)
+                    .is_ok()
+            })
         };
         let is_valid = match self.0 {
             Algorithm::RS256 => rsa(&algorithms::RSA_PKCS1_2048_8192_SHA256),
@@ -59,7 +65,11 @@ impl signature::Verifier<Vec<u8>> for Verifier {
             Algorithm::EdDSA => curve(&algorithms::ED25519),
             _ => false,
         };
-        if is_valid { Ok(()) } else { Err(signature::Error::new()) }
+        if is_valid {
+            Ok(())
+        } else {
+            Err(signature::Error::new())
+        }
     }
 }
 
@@ -79,12 +89,18 @@ fn public_keys(jwks: &str) -> Result<Vec<(Jwk, DecodingKey)>, String> {
     struct Set {
         keys: Vec<serde_json::Value>,
     }
-    let set: Set =
-        serde_json::from_str(jwks).map_err(|error| format!("it is not a JSON Web Key Set: {error}"))?;
+    let set: Set = serde_json::from_str(jwks)
+        .map_err(|error| format!("it is not a JSON Web Key Set: {error}"))?;
     let usable = |json| {
         let jwk: Jwk = serde_json::from_value(json).ok()?;
-        let key = DecodingKey::from_jwk(&jwk).ok().filter(|key| key.family() != AlgorithmFamily::Hmac)?;
-        matches!(jwk.common.public_key_use, None | Some(PublicKeyUse::Signature)).then_some((jwk, key))
+        let key = DecodingKey::from_jwk(&jwk)
+            .ok()
+            .filter(|key| key.family() != AlgorithmFamily::Hmac)?;
+        matches!(
+            jwk.common.public_key_use,
+            None | Some(PublicKeyUse::Signature)
+        )
+        .then_some((jwk, key))
     };
     Ok(set.keys.into_iter().filter_map(usable).collect())
 }
@@ -96,7 +112,10 @@ fn public_keys(jwks: &str) -> Result<Vec<(Jwk, DecodingKey)>, String> {
 pub fn normalise_keys(jwks: &str) -> Result<String, String> {
     let mut keys: Vec<Jwk> = public_keys(jwks)?.into_iter().map(|(jwk, _)| jwk).collect();
     if !(1..=KEYS_MAX).contains(&keys.len()) {
-        return Err(format!("it has {} public signature keys, and must have 1 to {KEYS_MAX}", keys.len()));
+        return Err(format!(
+            "it has {} public signature keys, and must have 1 to {KEYS_MAX}",
+            keys.len()
+        ));
     }
     keys.iter_mut().for_each(|key| key.common.x509_chain = None);
     keys.sort_by(|a, b| a.common.key_id.cmp(&b.common.key_id));
@@ -123,8 +142,8 @@ pub fn verify(trust: &WebIdentity, token: &str, now_ms: u64) -> S3Result<String>
     let mut claims = Err(invalid(&"the issuer has published no key with its id"));
     for (jwk, key) in public_keys(&trust.jwks).map_err(|why| invalid(&why))? {
         if claims.is_err() && (header.kid.is_none() || header.kid == jwk.common.key_id) {
-            claims =
-                jsonwebtoken::decode::<Claims>(token, &key, &validation).map_err(|error| invalid(&error));
+            claims = jsonwebtoken::decode::<Claims>(token, &key, &validation)
+                .map_err(|error| invalid(&error));
         }
     }
     let (Claims { sub, exp, nbf, .. }, now_s) = (claims?.claims, now_ms as f64 / 1000.0);
@@ -135,9 +154,14 @@ pub fn verify(trust: &WebIdentity, token: &str, now_ms: u64) -> S3Result<String>
         return Err(invalid(&"its nbf is in the future"));
     }
     if !(1..=SUBJECT_BYTES_MAX).contains(&sub.len())
-        || !trust.subjects.iter().any(|pattern| matches_wildcard(pattern, &sub))
+        || !trust
+            .subjects
+            .iter()
+            .any(|pattern| matches_wildcard(pattern, &sub))
     {
-        return Err(Code::AccessDenied.with(format!("The role does not accept the subject {sub:?}.")));
+        return Err(
+            Code::AccessDenied.with(format!("The role does not accept the subject {sub:?}."))
+        );
     }
     Ok(sub)
 }

@@ -99,7 +99,11 @@ impl<'a> Body<'a> {
         } else {
             Framing::Length(head.content_length().unwrap_or(0))
         };
-        let length = if head.is_chunked() { None } else { Some(head.content_length().unwrap_or(0)) };
+        let length = if head.is_chunked() {
+            None
+        } else {
+            Some(head.content_length().unwrap_or(0))
+        };
         let (aws, declared_length, mode) = match Coding::of(mode, head)? {
             Coding::AwsChunked(decoder) => {
                 let length = decoder.decoded_length();
@@ -139,7 +143,9 @@ impl<'a> Body<'a> {
             _ if self.failed => UnreadBody::Unknown,
             _ if self.expects_continue => UnreadBody::AwaitingContinue,
             Framing::Length(left) => UnreadBody::Bytes(*left + self.front as u64),
-            Framing::Chunked(decoder) if self.front == 0 && decoder.is_done() => UnreadBody::Bytes(0),
+            Framing::Chunked(decoder) if self.front == 0 && decoder.is_done() => {
+                UnreadBody::Bytes(0)
+            }
             Framing::Chunked(_) => UnreadBody::Unknown,
         }
     }
@@ -196,11 +202,15 @@ impl<'a> Body<'a> {
     /// Reads at most `max` bytes from the socket straight into `dst`. Returns `None` unless the body has a
     /// Content-Length, bytes remain and the input buffer is empty.
     async fn read_direct(&mut self, dst: &mut [u8], max: u64) -> S3Result<Option<BodyEvent>> {
-        let Framing::Length(left @ 1..) = &mut self.framing else { return Ok(None) };
+        let Framing::Length(left @ 1..) = &mut self.framing else {
+            return Ok(None);
+        };
         if self.front > 0 || !self.wire.buffered().is_empty() {
             return Ok(None);
         }
-        let room = usize::try_from(max.min(*left)).unwrap_or(usize::MAX).min(dst.len());
+        let room = usize::try_from(max.min(*left))
+            .unwrap_or(usize::MAX)
+            .min(dst.len());
         match self.wire.read(&mut dst[..room], room as u64 == max).await {
             Ok(Transfer::Shrink) => Ok(Some(BodyEvent::Shrink)),
             Ok(Transfer::Bytes(0)) => Err(self.fail(&std::io::ErrorKind::UnexpectedEof.into())),
@@ -227,7 +237,9 @@ impl<'a> Body<'a> {
                 Front::Content => true,
                 Front::End => false,
             };
-            let Some(decoder) = self.aws.as_mut() else { return Ok(BodyEvent::End) };
+            let Some(decoder) = self.aws.as_mut() else {
+                return Ok(BodyEvent::End);
+            };
             let input = &self.wire.buffered()[..self.front];
             let step = decoder.feed(input, dst.len())?;
             let used = step.consumed(self.front);
@@ -249,9 +261,8 @@ impl<'a> Body<'a> {
                             Front::Shrink => {}
                             Front::End => break self.end_aws(),
                             Front::Content => {
-                                break Err(
-                                    Code::InvalidRequest.with("The body continues after its last chunk.")
-                                );
+                                break Err(Code::InvalidRequest
+                                    .with("The body continues after its last chunk."));
                             }
                         }
                     };
@@ -278,13 +289,17 @@ impl<'a> Body<'a> {
 
     /// Verifies the signature of the oldest chunk that has ended and is not yet verified.
     pub(crate) fn verify_chunk(&mut self, sha256: &[u8; 32]) -> S3Result<()> {
-        self.aws.as_mut().map_or(Ok(()), |decoder| decoder.verify_chunk(sha256))
+        self.aws
+            .as_mut()
+            .map_or(Ok(()), |decoder| decoder.verify_chunk(sha256))
     }
 
     /// Completes the aws-chunked verification at the end of the body. The content must not be used before this
     /// succeeds.
     pub(crate) fn verify_end(&mut self) -> S3Result<()> {
-        self.aws.as_mut().map_or(Ok(()), |decoder| decoder.verify_end())
+        self.aws
+            .as_mut()
+            .map_or(Ok(()), |decoder| decoder.verify_end())
     }
 
     /// The trailers, once they are verified.
@@ -327,7 +342,9 @@ impl<'a> Body<'a> {
             }
             match self.wire.fill_body(only_header).await {
                 Ok(Transfer::Shrink) => return Ok(Front::Shrink),
-                Ok(Transfer::Bytes(0)) => return Err(self.fail(&std::io::ErrorKind::UnexpectedEof.into())),
+                Ok(Transfer::Bytes(0)) => {
+                    return Err(self.fail(&std::io::ErrorKind::UnexpectedEof.into()));
+                }
                 Ok(Transfer::Bytes(_)) => {}
                 Err(error) => return Err(self.fail(&error)),
             }
@@ -350,8 +367,14 @@ impl<'a> Body<'a> {
 /// Returns the error code if the server aborted the I/O (timeout or memory pressure); `None` if the client
 /// disconnected.
 pub(crate) fn abort_code(error: &std::io::Error) -> Option<Code> {
-    engine::reach!("client-too-slow", error.kind() == std::io::ErrorKind::TimedOut);
-    engine::reach!("client-ended-for-memory", error.kind() == std::io::ErrorKind::ResourceBusy);
+    engine::reach!(
+        "client-too-slow",
+        error.kind() == std::io::ErrorKind::TimedOut
+    );
+    engine::reach!(
+        "client-ended-for-memory",
+        error.kind() == std::io::ErrorKind::ResourceBusy
+    );
     match error.kind() {
         std::io::ErrorKind::TimedOut => Some(Code::RequestTimeout),
         std::io::ErrorKind::ResourceBusy => Some(Code::SlowDown),

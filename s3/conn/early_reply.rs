@@ -49,7 +49,11 @@ pub(crate) struct EarlyReply {
 }
 
 impl EarlyReply {
-    pub(crate) fn new(service: &Rc<Service>, head: &RequestHead, request_id: &RequestId) -> EarlyReply {
+    pub(crate) fn new(
+        service: &Rc<Service>,
+        head: &RequestHead,
+        request_id: &RequestId,
+    ) -> EarlyReply {
         EarlyReply {
             service: service.clone(),
             request_id: *request_id,
@@ -118,7 +122,9 @@ impl EarlyReply {
 
     fn write_head(&self, date: &[u8; 29], out: &mut Vec<u8>) {
         let mut head = ResponseHead::start(out, 200, date, self.request_id.as_str());
-        head.header("Content-Type", "application/xml").raw(&self.headers).raw(&self.cors);
+        head.header("Content-Type", "application/xml")
+            .raw(&self.headers)
+            .raw(&self.cors);
         if self.chunked {
             head.header("Transfer-Encoding", "chunked");
         }
@@ -155,7 +161,11 @@ impl EarlyReply {
             State::Never | State::Waiting => return Completion::NotBegun(result),
             State::Lost(sent) => {
                 engine::reach!("client-of-a-deferred-reply-left");
-                return Completion::Ended { sent, error, close: true };
+                return Completion::Ended {
+                    sent,
+                    error,
+                    close: true,
+                };
             }
             State::Begun => {}
         }
@@ -167,13 +177,20 @@ impl EarlyReply {
             out.extend_from_slice(b"0\r\n\r\n");
         }
         let sent = Sent::of(wire.write_all(&out).await);
-        Completion::Ended { sent, error, close: self.close }
+        Completion::Ended {
+            sent,
+            error,
+            close: self.close,
+        }
     }
 
     /// The document without its declaration.
     fn document(&self, result: S3Result<Reply>, resource: &[u8]) -> Vec<u8> {
         let mut document = match result {
-            Ok(Reply { body: ReplyBody::Bytes(document), .. }) => document,
+            Ok(Reply {
+                body: ReplyBody::Bytes(document),
+                ..
+            }) => document,
             other => {
                 let error = other.err().unwrap_or_else(|| Code::InternalError.into());
                 let mut document = Vec::new();
@@ -194,7 +211,11 @@ pub(crate) enum Completion {
     NotBegun(S3Result<Reply>),
     /// The reply began early and has ended. `error` is the error in its document; `close` means that the connection
     /// must be closed.
-    Ended { sent: Sent, error: Option<Code>, close: bool },
+    Ended {
+        sent: Sent,
+        error: Option<Code>,
+        close: bool,
+    },
 }
 
 #[cfg(test)]

@@ -85,7 +85,11 @@ impl ObjectStream {
     ) -> S3Result<Option<ObjectStream>> {
         let mut offset = range.start;
         let mut next_blob = 0;
-        while let Some(blob) = version.blobs.get(next_blob).filter(|blob| blob.size <= offset) {
+        while let Some(blob) = version
+            .blobs
+            .get(next_blob)
+            .filter(|blob| blob.size <= offset)
+        {
             offset -= blob.size;
             next_blob += 1;
         }
@@ -112,7 +116,10 @@ impl ObjectStream {
         match stream.begin().await {
             Ok(()) => Ok(Some(stream)),
             Err(Unreadable::NotStored)
-                if reclaimed.0.replace(stream.version.clone()).is_none_or(|last| last != stream.version) =>
+                if reclaimed
+                    .0
+                    .replace(stream.version.clone())
+                    .is_none_or(|last| last != stream.version) =>
             {
                 engine::reach!("reclaimed-version-resolved-again");
                 Ok(None)
@@ -125,18 +132,29 @@ impl ObjectStream {
     pub(crate) fn follow_moves(&mut self, metadata: &Metadata, bucket: &str, key: &str) {
         // A small object is read at once, and stays pinned if its buffer is released.
         if self.version.size > SMALL_BLOB_BYTES as u64 || self.version.blobs.len() > 1 {
-            self.source = Some(Box::new((metadata.clone(), bucket.to_owned(), key.to_owned())));
+            self.source = Some(Box::new((
+                metadata.clone(),
+                bucket.to_owned(),
+                key.to_owned(),
+            )));
         }
     }
 
     /// Resolves the version again after a failed read, and rewinds to the first byte that was not consumed. Returns false if the
     /// version is gone or its record is unchanged.
     async fn resolve_again(&mut self) -> S3Result<bool> {
-        let Some((metadata, bucket, key)) = self.source.as_deref() else { return Ok(false) };
+        let Some((metadata, bucket, key)) = self.source.as_deref() else {
+            return Ok(false);
+        };
         let id = self.version.version_id;
-        let selector = if self.version.null_version { Selector::Null(true) } else { Selector::Id(id) };
+        let selector = if self.version.null_version {
+            Selector::Null(true)
+        } else {
+            Selector::Id(id)
+        };
         let found = metadata.resolve(bucket, key, selector).await?;
-        let Some(version) = found.filter(|found| found.version_id == id && found.blobs != self.version.blobs)
+        let Some(version) =
+            found.filter(|found| found.version_id == id && found.blobs != self.version.blobs)
         else {
             return Ok(false);
         };
@@ -164,17 +182,22 @@ impl ObjectStream {
     async fn prepare_window(&mut self) -> S3Result<()> {
         let mut covered = 0;
         let end = self.offset + self.left;
-        let in_range = self.version.blobs.iter().skip(self.next_blob).take_while(|blob| {
-            let begins = covered;
-            covered += blob.size;
-            begins < end
-        });
+        let in_range = self
+            .version
+            .blobs
+            .iter()
+            .skip(self.next_blob)
+            .take_while(|blob| {
+                let begins = covered;
+                covered += blob.size;
+                begins < end
+            });
         let count = in_range.count();
         self.unlocated = self.next_blob..self.next_blob + count;
         let window = count.min(WINDOW);
         if count > LOCATE_CONCURRENCY {
-            let bytes =
-                self.version.blobs.len() * size_of::<BlobRecord>() + window * size_of::<LocatedShard>();
+            let bytes = self.version.blobs.len() * size_of::<BlobRecord>()
+                + window * size_of::<LocatedShard>();
             self.held = Some(self.holder.acquire(Class::Large, bytes).await?);
         }
         self.located.reserve_exact(window);
@@ -183,17 +206,22 @@ impl ObjectStream {
 
     /// Locates and pins the next blobs, a few at a time, until the window is full.
     async fn fill_window(&mut self) -> Result<(), Unreadable> {
-        let added =
-            self.unlocated.start..self.unlocated.end.min(self.unlocated.start + WINDOW - self.located.len());
+        let added = self.unlocated.start
+            ..self
+                .unlocated
+                .end
+                .min(self.unlocated.start + WINDOW - self.located.len());
         // If the range has a single blob, its reader pins it.
         if self.unlocated.len() + self.located.len() > 1 {
-            let remote =
-                self.version.blobs[added.clone()].iter().filter(|blob| self.whole_here(blob).is_none());
+            let remote = self.version.blobs[added.clone()]
+                .iter()
+                .filter(|blob| self.whole_here(blob).is_none());
             let remote = remote
                 .map(|blob| Ok((blob_ref(blob)?, self.cluster.holders(blob.shards()))))
                 .collect::<S3Result<Vec<_>>>()?;
             if !remote.is_empty() {
-                self.pins.push_back((added.end, Box::pin(Pins::new(&remote)).await));
+                self.pins
+                    .push_back((added.end, Box::pin(Pins::new(&remote)).await));
             }
         }
         while self.located.len() < WINDOW && !self.unlocated.is_empty() {
@@ -203,7 +231,9 @@ impl ObjectStream {
                 let record: &BlobRecord = &self.version.blobs[index];
                 let (here, blob) = (self.whole_here(record), blob_ref(record)?);
                 Ok(spawn(async move {
-                    let Some((drive, stored_as)) = here else { return Ok(None) };
+                    let Some((drive, stored_as)) = here else {
+                        return Ok(None);
+                    };
                     locate(&drive, &blob, stored_as, Hold::All).await.map(Some)
                 }))
             };
@@ -238,9 +268,15 @@ impl ObjectStream {
         if self.left() == 0 {
             return Ok(&[]);
         }
-        let Some((reader, _)) = &mut self.reader else { return Ok(&[]) };
+        let Some((reader, _)) = &mut self.reader else {
+            return Ok(&[]);
+        };
         let slice = reader.fill().await?;
-        if slice.is_empty() { Err(record_mismatch()) } else { Ok(slice) }
+        if slice.is_empty() {
+            Err(record_mismatch())
+        } else {
+            Ok(slice)
+        }
     }
 
     /// The slice that [`ObjectStream::fill`] returned, and the verified slices after it.
@@ -250,7 +286,8 @@ impl ObjectStream {
 
     /// Loads the next slice, if there is one.
     async fn load(&mut self) -> Result<(), Unreadable> {
-        let is_open = self.reader.as_ref().is_some_and(|(_, left)| *left > 0) || self.open_next().await?;
+        let is_open =
+            self.reader.as_ref().is_some_and(|(_, left)| *left > 0) || self.open_next().await?;
         if is_open && let Some((reader, _)) = &mut self.reader {
             reader.fill().await?;
         }
@@ -259,7 +296,9 @@ impl ObjectStream {
 
     /// Whether memory is held for the next slice.
     pub(crate) fn holds_next(&self) -> bool {
-        self.reader.as_ref().is_some_and(|(reader, _)| reader.holds_next())
+        self.reader
+            .as_ref()
+            .is_some_and(|(reader, _)| reader.holds_next())
     }
 
     /// Marks the first `count` bytes of the slices as consumed.
@@ -293,7 +332,11 @@ impl ObjectStream {
         if self.located.len() <= WINDOW / 2 {
             self.fill_window().await?;
         }
-        let blob = self.version.blobs.get(self.next_blob).ok_or_else(record_mismatch)?;
+        let blob = self
+            .version
+            .blobs
+            .get(self.next_blob)
+            .ok_or_else(record_mismatch)?;
         let length = (blob.size - self.offset).min(self.left);
         let range = self.offset..self.offset + length;
         let mut reader = BlobReader::new(

@@ -76,7 +76,10 @@ impl Reply {
     pub(crate) fn xml(write: impl FnOnce(&mut Vec<u8>)) -> Reply {
         let mut body = Vec::new();
         write(&mut body);
-        let mut reply = Reply { body: ReplyBody::Bytes(body), ..Reply::empty(200) };
+        let mut reply = Reply {
+            body: ReplyBody::Bytes(body),
+            ..Reply::empty(200)
+        };
         reply.lines().header("Content-Type", "application/xml");
         reply
     }
@@ -86,7 +89,10 @@ impl Reply {
     ///
     /// # Errors
     /// `SlowDown` if the memory does not become free in time.
-    pub(crate) async fn reserve(holder: &Rc<BudgetHolder>, bytes: usize) -> Result<BudgetPermit, S3Error> {
+    pub(crate) async fn reserve(
+        holder: &Rc<BudgetHolder>,
+        bytes: usize,
+    ) -> Result<BudgetPermit, S3Error> {
         Ok(holder.acquire(class_of(bytes), bytes).await?)
     }
 
@@ -190,7 +196,10 @@ impl Reply {
 
 impl Sent {
     pub(crate) fn of(written: std::io::Result<()>) -> Sent {
-        written.map_or_else(|error| abort_code(&error).map_or(Sent::Lost, Sent::Aborted), |()| Sent::Complete)
+        written.map_or_else(
+            |error| abort_code(&error).map_or(Sent::Lost, Sent::Aborted),
+            |()| Sent::Complete,
+        )
     }
 }
 
@@ -200,11 +209,18 @@ fn charge_memory(holder: &Rc<BudgetHolder>, bytes: usize) -> Result<Option<Budge
         return Ok(None);
     }
     let busy = || Code::SlowDown.with("The memory for responses is in use.");
-    holder.try_acquire(class_of(bytes), bytes).map(Some).ok_or_else(busy)
+    holder
+        .try_acquire(class_of(bytes), bytes)
+        .map(Some)
+        .ok_or_else(busy)
 }
 
 fn class_of(bytes: usize) -> Class {
-    if bytes <= SMALL_BLOB_BYTES { Class::Small } else { Class::Large }
+    if bytes <= SMALL_BLOB_BYTES {
+        Class::Small
+    } else {
+        Class::Large
+    }
 }
 
 /// Streams an object to the client. If memory is low and the client is stalled, releases the buffers and reads their
@@ -229,7 +245,11 @@ async fn send_object(
     let mut head = &out[..];
     while stream.left() > 0 {
         // Acquire memory for the next slice only once the socket is writable.
-        let room = if stream.holds_next() { Ok(Transfer::Bytes(0)) } else { wire.writable().await };
+        let room = if stream.holds_next() {
+            Ok(Transfer::Bytes(0))
+        } else {
+            wire.writable().await
+        };
         let moved = match room {
             Ok(Transfer::Bytes(_)) => match stream.fill().await {
                 Ok(_) => wire.write(&slices_of(head, &stream)).await,
@@ -257,8 +277,16 @@ async fn send_object(
 }
 
 /// Returns the unsent part of the head, and the verified bytes of the object.
-fn slices_of<'a>(head: &'a [u8], stream: &'a ObjectStream) -> SmallVec<[IoSlice<'a>; SEND_BLOCKS + 1]> {
-    [head].into_iter().filter(|head| !head.is_empty()).chain(stream.slices()).map(IoSlice::new).collect()
+fn slices_of<'a>(
+    head: &'a [u8],
+    stream: &'a ObjectStream,
+) -> SmallVec<[IoSlice<'a>; SEND_BLOCKS + 1]> {
+    [head]
+        .into_iter()
+        .filter(|head| !head.is_empty())
+        .chain(stream.slices())
+        .map(IoSlice::new)
+        .collect()
 }
 
 fn has_length(headers: &[u8]) -> bool {

@@ -58,7 +58,9 @@ impl RateMeter {
     /// byte, so a client cannot extend its deadline by trickling bytes.
     fn timeout(&self, stall: Duration, waiting: Duration) -> Duration {
         let earned = Duration::from_millis(self.bytes.saturating_mul(1000) / BODY_BYTES_PER_SECOND);
-        (stall + earned).saturating_sub(self.waited + waiting).min(stall)
+        (stall + earned)
+            .saturating_sub(self.waited + waiting)
+            .min(stall)
     }
 
     fn record(&mut self, waited: Duration, count: usize) {
@@ -153,7 +155,9 @@ impl Wire {
 
     /// Returns the token that [`Wire::cancel_if_disconnected`] cancels.
     pub(crate) fn cancellation(&mut self) -> CancellationToken {
-        self.cancellation.get_or_insert_with(CancellationToken::cancellable).clone()
+        self.cancellation
+            .get_or_insert_with(CancellationToken::cancellable)
+            .clone()
     }
 
     /// Cancels the current request's commands if the client has closed the connection, or its sending half: TCP does not tell
@@ -199,9 +203,14 @@ impl Wire {
         engine::reach!("head-skipped");
         let mut skipped = 0;
         while skipped < HEAD_BYTES_MAX {
-            let end = self.buffered().windows(END.len()).position(|bytes| bytes == END);
+            let end = self
+                .buffered()
+                .windows(END.len())
+                .position(|bytes| bytes == END);
             // Keep the last bytes: they may be the start of the blank line.
-            let count = end.map_or(self.buffered().len().saturating_sub(END.len() - 1), |at| at + END.len());
+            let count = end.map_or(self.buffered().len().saturating_sub(END.len() - 1), |at| {
+                at + END.len()
+            });
             self.consume(count);
             if end.is_some() {
                 break;
@@ -225,7 +234,11 @@ impl Wire {
                 self.input.shrink_to_fit();
             }
         }
-        let room = if self.holder.input_is_low() { room.min(FREE_INPUT_BYTES / 2) } else { room };
+        let room = if self.holder.input_is_low() {
+            room.min(FREE_INPUT_BYTES / 2)
+        } else {
+            room
+        };
         let (stream, input, holder) = (&mut self.stream, &mut self.input, &self.holder);
         let moved = self
             .deadline
@@ -251,12 +264,21 @@ impl Wire {
         // Tiny chunks cost far more than their bytes, so counting bytes does not yield soon enough.
         yield_if_needed().await;
         self.set_body_deadline(&self.rate_in);
-        self.fill_once(if only_header { CHUNK_HEADER_BYTES } else { SCRATCH_BYTES }, true).await
+        self.fill_once(
+            if only_header {
+                CHUNK_HEADER_BYTES
+            } else {
+                SCRATCH_BYTES
+            },
+            true,
+        )
+        .await
     }
 
     /// Sets the deadline of the next read or write of a body.
     fn set_body_deadline(&self, rate: &RateMeter) {
-        self.deadline.extend(rate.timeout(self.stall, self.holder.waiting()));
+        self.deadline
+            .extend(rate.timeout(self.stall, self.holder.waiting()));
     }
 
     /// Begins a request with a head of `head_bytes`, and resets the rate meters.
@@ -272,7 +294,12 @@ impl Wire {
     fn charge_input(&mut self) -> io::Result<()> {
         let bytes = self.input.len() + self.head_bytes;
         self.release_input(bytes);
-        if bytes > FREE_INPUT_BYTES && self.input_held.as_ref().is_none_or(|held| held.bytes() < bytes) {
+        if bytes > FREE_INPUT_BYTES
+            && self
+                .input_held
+                .as_ref()
+                .is_none_or(|held| held.bytes() < bytes)
+        {
             self.input_held = None;
             self.input_held = self.holder.try_acquire(Class::Input, bytes);
             if self.input_held.is_none() {
@@ -333,7 +360,10 @@ impl Wire {
             if self.buffered().is_empty() && self.fill_body(false).await? == Transfer::Bytes(0) {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            let used = self.buffered().len().min(usize::try_from(count).unwrap_or(usize::MAX));
+            let used = self
+                .buffered()
+                .len()
+                .min(usize::try_from(count).unwrap_or(usize::MAX));
             self.consume(used);
             count -= used as u64;
         }
@@ -386,18 +416,31 @@ impl Wire {
         self.write_some(bytes, true).await
     }
 
-    async fn write_some(&mut self, bytes: &[IoSlice<'_>], can_shrink: bool) -> io::Result<Transfer> {
+    async fn write_some(
+        &mut self,
+        bytes: &[IoSlice<'_>],
+        can_shrink: bool,
+    ) -> io::Result<Transfer> {
         self.maybe_yield().await;
         self.set_body_deadline(&self.rate_out);
         let (stream, holder) = (&mut self.stream, &self.holder);
-        let written = self
-            .deadline
-            .guard(|cx| or_shrink(stream.poll_write_vectored(cx, bytes), holder, can_shrink, cx));
+        let written = self.deadline.guard(|cx| {
+            or_shrink(
+                stream.poll_write_vectored(cx, bytes),
+                holder,
+                can_shrink,
+                cx,
+            )
+        });
         let moved = written.await;
         let (moved, waited) = self.end_wait(moved)?;
         self.rate_out.record(waited, moved.bytes());
         self.bytes_out += moved.bytes() as u64;
-        if moved == Transfer::Bytes(0) { Err(io::ErrorKind::WriteZero.into()) } else { Ok(moved) }
+        if moved == Transfer::Bytes(0) {
+            Err(io::ErrorKind::WriteZero.into())
+        } else {
+            Ok(moved)
+        }
     }
 
     /// Writes all of `bytes`.
@@ -497,7 +540,9 @@ fn or_shrink(
     loop {
         match holder.poll_demand(cx) {
             Poll::Pending => return Poll::Pending,
-            Poll::Ready(Demand::Evict) => return Poll::Ready(Err(io::ErrorKind::ResourceBusy.into())),
+            Poll::Ready(Demand::Evict) => {
+                return Poll::Ready(Err(io::ErrorKind::ResourceBusy.into()));
+            }
             Poll::Ready(Demand::Shrink) if can_shrink => return Poll::Ready(Ok(Transfer::Shrink)),
             Poll::Ready(Demand::Shrink) => {}
         }

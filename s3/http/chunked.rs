@@ -32,7 +32,9 @@ enum State {
 }
 
 fn malformed(what: &str) -> S3Error {
-    Code::BadRequest.with(format!("The chunked transfer encoding is malformed: {what}."))
+    Code::BadRequest.with(format!(
+        "The chunked transfer encoding is malformed: {what}."
+    ))
 }
 
 impl ChunkedDecoder {
@@ -56,11 +58,19 @@ impl ChunkedDecoder {
                 _ if rest.is_empty() => return Ok(Step::NeedMore),
                 State::Data(left) => {
                     let len = left.min(rest.len() as u64);
-                    self.state = if left == len { State::DataEnd } else { State::Data(left - len) };
+                    self.state = if left == len {
+                        State::DataEnd
+                    } else {
+                        State::Data(left - len)
+                    };
                     return Ok(Step::Data(at..at + len as usize));
                 }
                 State::Size | State::DataEnd | State::Trailers => {
-                    let max = if self.state == State::Trailers { EXTRA_BYTES_MAX } else { LINE_BYTES_MAX };
+                    let max = if self.state == State::Trailers {
+                        EXTRA_BYTES_MAX
+                    } else {
+                        LINE_BYTES_MAX
+                    };
                     let bad_line = || malformed("a line is too long or has no CR LF");
                     let line = match self.line.take(rest, max).map_err(|_| bad_line())? {
                         None => return Ok(Step::NeedMore),
@@ -106,7 +116,9 @@ pub(crate) fn hex_size(digits: &[u8]) -> Option<u64> {
     if digits.is_empty() || digits.len() > 15 {
         return None;
     }
-    digits.iter().try_fold(0u64, |n, b| Some(n << 4 | u64::from((*b as char).to_digit(16)?)))
+    digits.iter().try_fold(0u64, |n, b| {
+        Some(n << 4 | u64::from((*b as char).to_digit(16)?))
+    })
 }
 
 #[cfg(test)]
@@ -191,7 +203,10 @@ mod tests {
     fn extensions_that_outweigh_the_content_are_refused() {
         let chunk = [b"1;", [b'x'; 1000].as_slice(), b"\r\nX\r\n"].concat();
         assert_eq!(decode(&[&chunk.repeat(16)]).unwrap().0, [b'X'; 16]);
-        assert_eq!(decode(&[&chunk.repeat(17)]).unwrap_err().code(), Code::BadRequest);
+        assert_eq!(
+            decode(&[&chunk.repeat(17)]).unwrap_err().code(),
+            Code::BadRequest
+        );
     }
 
     proptest! {

@@ -44,7 +44,10 @@ fn parameter<'a>(header: &'a str, wanted: &str) -> Option<&'a str> {
             Some(quoted) => quoted.split_once('"')?,
             None => value.split_once(';').unwrap_or((value, "")),
         };
-        if name.trim_matches([' ', '\t', ';']).eq_ignore_ascii_case(wanted) {
+        if name
+            .trim_matches([' ', '\t', ';'])
+            .eq_ignore_ascii_case(wanted)
+        {
             return Some(value);
         }
         rest = after;
@@ -68,17 +71,26 @@ enum State {
 /// Returns the name of a part in lower case, and its Content-Disposition.
 fn parse_part_head(head: &[u8]) -> S3Result<(String, &str)> {
     let head = std::str::from_utf8(head).map_err(|_| malformed())?;
-    let mut lines =
-        head.strip_prefix("\r\n").ok_or_else(malformed)?.lines().filter_map(|line| line.split_once(':'));
-    let (_, disposition) =
-        lines.find(|(name, _)| name.eq_ignore_ascii_case("content-disposition")).ok_or_else(malformed)?;
+    let mut lines = head
+        .strip_prefix("\r\n")
+        .ok_or_else(malformed)?
+        .lines()
+        .filter_map(|line| line.split_once(':'));
+    let (_, disposition) = lines
+        .find(|(name, _)| name.eq_ignore_ascii_case("content-disposition"))
+        .ok_or_else(malformed)?;
     let name = parameter(disposition, "name").ok_or_else(malformed)?;
     Ok((name.to_ascii_lowercase(), disposition))
 }
 
 /// Finds `needle` in `body` from `start` on, and returns its offset. Skips the first `searched` bytes of the body, in which an
 /// earlier call has not found it, and updates that count.
-fn find_from(needle: &Finder<'_>, body: &[u8], start: usize, searched: &mut usize) -> Option<usize> {
+fn find_from(
+    needle: &Finder<'_>,
+    body: &[u8],
+    start: usize,
+    searched: &mut usize,
+) -> Option<usize> {
     let from = start.max(searched.saturating_sub(needle.needle().len() - 1));
     let found = needle.find(&body[from..]);
     *searched = if found.is_some() { 0 } else { body.len() };
@@ -109,12 +121,15 @@ impl Form {
             .next()
             .is_some_and(|kind| kind.trim().eq_ignore_ascii_case("multipart/form-data"))
         {
-            return Err(Code::PreconditionFailed
-                .field("Condition", "Bucket POST must be of the enclosure-type multipart/form-data"));
+            return Err(Code::PreconditionFailed.field(
+                "Condition",
+                "Bucket POST must be of the enclosure-type multipart/form-data",
+            ));
         }
-        let boundary =
-            parameter(content_type, "boundary").filter(|it| (1..=BOUNDARY_BYTES_MAX).contains(&it.len()));
-        let delimiter = Finder::new(&format!("\r\n--{}", boundary.ok_or_else(malformed)?)).into_owned();
+        let boundary = parameter(content_type, "boundary")
+            .filter(|it| (1..=BOUNDARY_BYTES_MAX).contains(&it.len()));
+        let delimiter =
+            Finder::new(&format!("\r\n--{}", boundary.ok_or_else(malformed)?)).into_owned();
         Ok(Form {
             delimiter,
             head_end: Finder::new(HEAD_END),
@@ -134,13 +149,17 @@ impl Form {
                 // The first delimiter needs no line break before it.
                 State::FirstDelimiter if body.starts_with(&needle[2..]) => {
                     self.searched = 0;
-                    State::Head { start: needle.len() - 2 }
+                    State::Head {
+                        start: needle.len() - 2,
+                    }
                 }
                 State::FirstDelimiter => {
                     let Some(at) = find_from(&self.delimiter, body, 0, &mut self.searched) else {
                         return Ok(None);
                     };
-                    State::Head { start: at + needle.len() }
+                    State::Head {
+                        start: at + needle.len(),
+                    }
                 }
                 State::Head { start } if body[*start..].starts_with(b"--") => {
                     return Err(Code::InvalidArgument
@@ -148,20 +167,26 @@ impl Form {
                         .field("ArgumentName", "file"));
                 }
                 State::Head { start } => {
-                    let Some(end) = find_from(&self.head_end, body, *start, &mut self.searched) else {
+                    let Some(end) = find_from(&self.head_end, body, *start, &mut self.searched)
+                    else {
                         return Ok(None);
                     };
                     let (name, disposition) = parse_part_head(&body[*start..end])?;
                     let start = end + HEAD_END.len();
                     if name == "file" {
                         let path = parameter(disposition, "filename").unwrap_or_default();
-                        self.filename = path.rsplit(['/', '\\']).next().unwrap_or_default().to_owned();
+                        self.filename = path
+                            .rsplit(['/', '\\'])
+                            .next()
+                            .unwrap_or_default()
+                            .to_owned();
                         return Ok(Some(start));
                     }
                     State::Value { name, start }
                 }
                 State::Value { name, start } => {
-                    let Some(end) = find_from(&self.delimiter, body, *start, &mut self.searched) else {
+                    let Some(end) = find_from(&self.delimiter, body, *start, &mut self.searched)
+                    else {
                         return Ok(None);
                     };
                     let value = std::str::from_utf8(&body[*start..end]).map_err(|_| malformed())?;
@@ -169,11 +194,12 @@ impl Form {
                         return Err(Code::MaxPostPreDataLengthExceededError.into());
                     }
                     if self.fields.insert(name.clone(), value.to_owned()).is_some() {
-                        return Err(
-                            Code::InvalidArgument.with(format!("The form has the field {name:?} twice."))
-                        );
+                        return Err(Code::InvalidArgument
+                            .with(format!("The form has the field {name:?} twice.")));
                     }
-                    State::Head { start: end + needle.len() }
+                    State::Head {
+                        start: end + needle.len(),
+                    }
                 }
             };
         }
@@ -203,7 +229,10 @@ impl Form {
     pub fn file_content(&self, rest: &[u8]) -> (usize, bool) {
         match self.delimiter.find(rest) {
             Some(length) => (length, true),
-            None => (rest.len().saturating_sub(self.delimiter.needle().len() - 1), false),
+            None => (
+                rest.len().saturating_sub(self.delimiter.needle().len() - 1),
+                false,
+            ),
         }
     }
 
@@ -215,7 +244,11 @@ impl Form {
             .find_iter(rest)
             .map(after)
             .take_while(|it| it.starts_with(b"--") || it.starts_with(b"\r\n"));
-        if ends.any(|after| after.starts_with(b"--")) { Ok(()) } else { Err(malformed()) }
+        if ends.any(|after| after.starts_with(b"--")) {
+            Ok(())
+        } else {
+            Err(malformed())
+        }
     }
 }
 
@@ -234,9 +267,15 @@ mod tests {
     #[test]
     fn a_form_is_parsed_however_its_bytes_arrive() {
         let mut form = form();
-        let start = (0..BODY.len()).find_map(|end| form.parse_fields(&BODY[..end]).unwrap()).unwrap();
+        let start = (0..BODY.len())
+            .find_map(|end| form.parse_fields(&BODY[..end]).unwrap())
+            .unwrap();
         assert_eq!(
-            (&form.fields["key"][..], form.fields.len(), &form.filename[..]),
+            (
+                &form.fields["key"][..],
+                form.fields.len(),
+                &form.filename[..]
+            ),
             ("a\r\n-b", 1, "x; name=y")
         );
         assert!((start..BODY.len()).all(|end| form.file_content(&BODY[start..end]).0 <= 8));
@@ -252,15 +291,22 @@ mod tests {
     fn the_name_of_the_file_cannot_blow_up_the_fields() {
         let mut form = form();
         form.filename = "a".repeat(10_000);
-        form.fields.insert("key".to_owned(), "${filename}".repeat(1000));
-        assert_eq!(form.expand_filename().unwrap_err().code(), Code::MaxPostPreDataLengthExceededError);
+        form.fields
+            .insert("key".to_owned(), "${filename}".repeat(1000));
+        assert_eq!(
+            form.expand_filename().unwrap_err().code(),
+            Code::MaxPostPreDataLengthExceededError
+        );
     }
 
     #[test]
     fn a_repeated_field_and_a_form_without_a_file_are_refused() {
         let field = "--B\r\nContent-Disposition: form-data; name=key\r\n\r\na\r\n";
         for body in [field.repeat(3), format!("{field}--B--")] {
-            assert_eq!(form().parse_fields(body.as_bytes()).unwrap_err().code(), Code::InvalidArgument);
+            assert_eq!(
+                form().parse_fields(body.as_bytes()).unwrap_err().code(),
+                Code::InvalidArgument
+            );
         }
     }
 }

@@ -25,7 +25,12 @@ const KEEP_BYTES: usize = 8 * 1024;
 /// The maximum number of headers.
 pub const HEADERS_MAX: usize = 100;
 /// The headers that make a request conditional (RFC 9110, 13.1).
-pub const CONDITIONS: [&str; 4] = ["if-match", "if-none-match", "if-modified-since", "if-unmodified-since"];
+pub const CONDITIONS: [&str; 4] = [
+    "if-match",
+    "if-none-match",
+    "if-modified-since",
+    "if-unmodified-since",
+];
 
 /// The request's method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -67,7 +72,10 @@ impl Span {
     fn of(whole: &[u8], part: &[u8]) -> Span {
         // Both point into one slice, so the distance of their starts is the offset.
         let start = part.as_ptr() as usize - whole.as_ptr() as usize;
-        Span { start: start as u32, end: (start + part.len()) as u32 }
+        Span {
+            start: start as u32,
+            end: (start + part.len()) as u32,
+        }
     }
 
     fn range(self) -> Range<usize> {
@@ -138,7 +146,11 @@ impl RequestHead {
     /// (bytes already searched are not searched again). After an error the connection must be closed.
     pub fn parse(&mut self, input: &[u8]) -> Result<Option<usize>, S3Error> {
         // Up to four empty lines before the request line are ignored (RFC 9112, 2.2).
-        let lead = 2 * input.chunks_exact(2).take(4).take_while(|pair| *pair == b"\r\n").count();
+        let lead = 2 * input
+            .chunks_exact(2)
+            .take(4)
+            .take_while(|pair| *pair == b"\r\n")
+            .count();
         let begun = &input[lead..];
         // A lone CR may be the first half of another empty line.
         if begun != b"\r" && begun.first().is_some_and(|b| !b.is_ascii_uppercase()) {
@@ -154,7 +166,8 @@ impl RequestHead {
             Ok(None) if input.len() - lead < HEAD_BYTES_MAX => Ok(None),
             Ok(None) => {
                 self.scanned = 0;
-                Err(Code::RequestHeaderSectionTooLarge.field("MaxSizeAllowed", HEAD_BYTES_MAX.to_string()))
+                Err(Code::RequestHeaderSectionTooLarge
+                    .field("MaxSizeAllowed", HEAD_BYTES_MAX.to_string()))
             }
             Err(error) => {
                 self.scanned = 0;
@@ -193,9 +206,8 @@ impl RequestHead {
             Ok(httparse::Status::Complete(_)) => {}
             Ok(httparse::Status::Partial) => return Err(bad("The request head is incomplete.")),
             Err(httparse::Error::TooManyHeaders) => {
-                return Err(
-                    Code::RequestHeaderSectionTooLarge.field("MaxHeadersAllowed", HEADERS_MAX.to_string())
-                );
+                return Err(Code::RequestHeaderSectionTooLarge
+                    .field("MaxHeadersAllowed", HEADERS_MAX.to_string()));
             }
             Err(httparse::Error::Version) => return Err(Code::HttpVersionNotSupported.into()),
             Err(error) => return Err(bad(&format!("The request head is malformed: {error}."))),
@@ -208,8 +220,15 @@ impl RequestHead {
         for header in request.headers.iter() {
             // httparse refuses a CR in a value; surrounding white space is not part of it.
             let value = header.value.trim_ascii();
-            let value = if value.is_empty() { &header.value[..0] } else { value };
-            self.headers.push((Span::of(whole, header.name.as_bytes()), Span::of(whole, value)));
+            let value = if value.is_empty() {
+                &header.value[..0]
+            } else {
+                value
+            };
+            self.headers.push((
+                Span::of(whole, header.name.as_bytes()),
+                Span::of(whole, value),
+            ));
         }
         let (authority, path, query) = split_target(target)?;
         self.authority = authority.map(|authority| Span::of(whole, authority));
@@ -225,7 +244,9 @@ impl RequestHead {
     /// since the user of the URL cannot omit them (AWS, "Authenticating Requests: Using Query Parameters"; "Query
     /// string request authentication alternative" for version 2).
     fn add_query_headers(&mut self) -> Result<(), S3Error> {
-        let Some(scheme) = Presigned::of(self.query()) else { return Ok(()) };
+        let Some(scheme) = Presigned::of(self.query()) else {
+            return Ok(());
+        };
         let mut adopted: SmallVec<[(Vec<u8>, Vec<u8>); 4]> = SmallVec::new();
         for (name, value) in self.query().pairs() {
             let name = uri::decode(name, true)?.to_ascii_lowercase();
@@ -234,19 +255,31 @@ impl RequestHead {
             }
         }
         for (name, value) in adopted {
-            if !name.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(byte)) {
-                return Err(Code::InvalidArgument.with("A header in the query has an invalid name."));
+            if !name
+                .iter()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(byte))
+            {
+                return Err(
+                    Code::InvalidArgument.with("A header in the query has an invalid name.")
+                );
             }
             let text = String::from_utf8_lossy(&name);
             // Version 2 signs headers as lines, so a value with a line feed could swallow the headers after it.
-            if value.iter().any(|byte| byte.is_ascii_control() && *byte != b'\t') {
+            if value
+                .iter()
+                .any(|byte| byte.is_ascii_control() && *byte != b'\t')
+            {
                 return Err(Code::InvalidArgument
                     .with("A header in the query has a control character, such as a line feed, in its value.")
                     .field("ArgumentName", text));
             }
             // The lines of a header are joined, so even an equal second line would change the value that was signed.
             let is_repeated = self.header_all(&text).nth(1).is_some();
-            if is_repeated || self.header(&text).is_some_and(|sent| sent != value.trim_ascii()) {
+            if is_repeated
+                || self
+                    .header(&text)
+                    .is_some_and(|sent| sent != value.trim_ascii())
+            {
                 return Err(scheme
                     .conflict()
                     .with("A header has different values in the query and in the request headers.")
@@ -256,9 +289,8 @@ impl RequestHead {
                 continue;
             }
             if self.headers.len() == HEADERS_MAX {
-                return Err(
-                    Code::RequestHeaderSectionTooLarge.field("MaxHeadersAllowed", HEADERS_MAX.to_string())
-                );
+                return Err(Code::RequestHeaderSectionTooLarge
+                    .field("MaxHeadersAllowed", HEADERS_MAX.to_string()));
             }
             self.name_filter |= name_bit(&name);
             let (name, value) = (self.append(&name), self.append(value.trim_ascii()));
@@ -270,7 +302,10 @@ impl RequestHead {
     fn append(&mut self, bytes: &[u8]) -> Span {
         let start = self.bytes.len();
         self.bytes.extend_from_slice(bytes);
-        Span { start: start as u32, end: self.bytes.len() as u32 }
+        Span {
+            start: start as u32,
+            end: self.bytes.len() as u32,
+        }
     }
 
     /// Interprets the headers that determine where the message ends and whether the connection stays open.
@@ -313,7 +348,9 @@ impl RequestHead {
             }
         }
         if self.chunked && self.content_length.is_some() {
-            return Err(bad("Content-Length and Transfer-Encoding are mutually exclusive."));
+            return Err(bad(
+                "Content-Length and Transfer-Encoding are mutually exclusive.",
+            ));
         }
         if self.host.is_none() && !self.http_1_0 {
             return Err(bad("HTTP/1.1 requires a Host header."));
@@ -321,7 +358,9 @@ impl RequestHead {
         if let (Some(authority), Some(host)) = (self.authority, self.host)
             && !self.bytes[authority.range()].eq_ignore_ascii_case(&self.bytes[host.range()])
         {
-            return Err(bad("The Host header does not match the host of the request target."));
+            return Err(bad(
+                "The Host header does not match the host of the request target.",
+            ));
         }
         Ok(())
     }
@@ -349,7 +388,9 @@ impl RequestHead {
     /// The request's host and port, from the Host header (which must match an absolute target) or, for an HTTP/1.0
     /// request without that header, from the target.
     pub fn host(&self) -> &[u8] {
-        self.host.or(self.authority).map_or(&[][..], |span| &self.bytes[span.range()])
+        self.host
+            .or(self.authority)
+            .map_or(&[][..], |span| &self.bytes[span.range()])
     }
 
     /// The first value of a header, trimmed. The case of `name` does not matter.
@@ -359,7 +400,8 @@ impl RequestHead {
 
     /// The first value of a header, if it is text (UTF-8).
     pub fn header_str(&self, name: &str) -> Option<&str> {
-        self.header(name).and_then(|value| std::str::from_utf8(value).ok())
+        self.header(name)
+            .and_then(|value| std::str::from_utf8(value).ok())
     }
 
     /// All values of a header, in order.
@@ -382,15 +424,27 @@ impl RequestHead {
         self.values(name.as_bytes(), &self.headers[..self.sent])
     }
 
-    fn values<'a>(&'a self, name: &[u8], among: &'a [(Span, Span)]) -> impl Iterator<Item = &'a [u8]> {
-        let some = if self.name_filter & name_bit(name) == 0 { &[] } else { among };
+    fn values<'a>(
+        &'a self,
+        name: &[u8],
+        among: &'a [(Span, Span)],
+    ) -> impl Iterator<Item = &'a [u8]> {
+        let some = if self.name_filter & name_bit(name) == 0 {
+            &[]
+        } else {
+            among
+        };
         let equal = move |n: &[u8]| n.eq_ignore_ascii_case(name);
-        some.iter().filter(move |(n, _)| equal(&self.bytes[n.range()])).map(|(_, v)| &self.bytes[v.range()])
+        some.iter()
+            .filter(move |(n, _)| equal(&self.bytes[n.range()]))
+            .map(|(_, v)| &self.bytes[v.range()])
     }
 
     /// All headers in order, those from a presigned query last: names as sent, values trimmed.
     pub fn headers(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
-        self.headers.iter().map(|(name, value)| (&self.bytes[name.range()], &self.bytes[value.range()]))
+        self.headers
+            .iter()
+            .map(|(name, value)| (&self.bytes[name.range()], &self.bytes[value.range()]))
     }
 
     /// All headers, excluding those from a presigned query.
@@ -450,7 +504,11 @@ impl Presigned {
             b"x-amz-signature",
             b"x-amz-signedheaders",
         ];
-        if name == b"content-md5" || CONDITIONS.iter().any(|condition| condition.as_bytes() == name) {
+        if name == b"content-md5"
+            || CONDITIONS
+                .iter()
+                .any(|condition| condition.as_bytes() == name)
+        {
             return true;
         }
         match self {
@@ -481,10 +539,19 @@ fn split_target(target: &[u8]) -> Result<Target<'_>, S3Error> {
     let (authority, rest) = match target {
         [b'/', ..] | b"*" => (None, target),
         _ => {
-            let scheme = target.get(..8).filter(|s| s.eq_ignore_ascii_case(b"https://")).map(|_| 8);
-            let scheme = scheme.or(target.get(..7).filter(|s| s.eq_ignore_ascii_case(b"http://")).map(|_| 7));
+            let scheme = target
+                .get(..8)
+                .filter(|s| s.eq_ignore_ascii_case(b"https://"))
+                .map(|_| 8);
+            let scheme = scheme.or(target
+                .get(..7)
+                .filter(|s| s.eq_ignore_ascii_case(b"http://"))
+                .map(|_| 7));
             let after = &target[scheme.ok_or_else(refuse)?..];
-            let end = after.iter().position(|b| matches!(b, b'/' | b'?')).unwrap_or(after.len());
+            let end = after
+                .iter()
+                .position(|b| matches!(b, b'/' | b'?'))
+                .unwrap_or(after.len());
             if end == 0 {
                 return Err(refuse());
             }
@@ -492,7 +559,11 @@ fn split_target(target: &[u8]) -> Result<Target<'_>, S3Error> {
         }
     };
     let at = split(rest);
-    Ok((authority, &rest[..at], rest.get(at + 1..).unwrap_or(&rest[rest.len()..])))
+    Ok((
+        authority,
+        &rest[..at],
+        rest.get(at + 1..).unwrap_or(&rest[rest.len()..]),
+    ))
 }
 
 /// Parses 1 to 18 decimal digits, which cannot overflow.
@@ -500,7 +571,9 @@ fn decimal(text: &[u8]) -> Option<u64> {
     if text.is_empty() || text.len() > 18 {
         return None;
     }
-    text.iter().try_fold(0u64, |n, b| b.is_ascii_digit().then(|| n * 10 + u64::from(b - b'0')))
+    text.iter().try_fold(0u64, |n, b| {
+        b.is_ascii_digit().then(|| n * 10 + u64::from(b - b'0'))
+    })
 }
 
 #[cfg(test)]

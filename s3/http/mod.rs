@@ -47,7 +47,11 @@ pub(crate) struct LineBuffer {
 impl LineBuffer {
     /// Takes bytes up to and including the next LF; `None` if all of `input` was taken without finding one. A line
     /// longer than `max` bytes, or with a CR in it, is an error.
-    pub(crate) fn take<'a>(&'a mut self, input: &'a [u8], max: usize) -> Result<Option<Line<'a>>, LineError> {
+    pub(crate) fn take<'a>(
+        &'a mut self,
+        input: &'a [u8],
+        max: usize,
+    ) -> Result<Option<Line<'a>>, LineError> {
         let Some(at) = memchr::memchr(b'\n', &input[..input.len().min(max + 1)]) else {
             if self.partial.len() + input.len() > max {
                 return Err(LineError);
@@ -67,7 +71,11 @@ impl LineBuffer {
         let text = line.strip_suffix(b"\r").unwrap_or(line);
         match memchr::memchr(b'\r', text) {
             Some(_) => Err(LineError),
-            None => Ok(Some(Line { text, bare_lf: text.len() == line.len(), used: at + 1 })),
+            None => Ok(Some(Line {
+                text,
+                bare_lf: text.len() == line.len(),
+                used: at + 1,
+            })),
         }
     }
 

@@ -29,11 +29,20 @@ impl Cidr {
 
     /// Parses a network of a policy, which may have host bits or the prefix length 0.
     pub(crate) fn parse_any(text: &str) -> Option<Cidr> {
-        let (address, bits) =
-            text.split_once('/').map_or((text, None), |(address, bits)| (address, Some(bits)));
-        let address = address.parse::<IpAddr>().ok().filter(|address| *address == address.to_canonical())?;
-        let prefix = bits.map_or(Some(if address.is_ipv4() { 32 } else { 128 }), |bits| bits.parse().ok())?;
-        Some(Cidr { network: masked(address, prefix)?, prefix })
+        let (address, bits) = text
+            .split_once('/')
+            .map_or((text, None), |(address, bits)| (address, Some(bits)));
+        let address = address
+            .parse::<IpAddr>()
+            .ok()
+            .filter(|address| *address == address.to_canonical())?;
+        let prefix = bits.map_or(Some(if address.is_ipv4() { 32 } else { 128 }), |bits| {
+            bits.parse().ok()
+        })?;
+        Some(Cidr {
+            network: masked(address, prefix)?,
+            prefix,
+        })
     }
 
     /// Whether AWS would regard a policy for this network as not public.
@@ -46,10 +55,12 @@ impl Cidr {
 fn masked(address: IpAddr, prefix: u8) -> Option<IpAddr> {
     let zeros = |bits: u32| bits.checked_sub(u32::from(prefix));
     Some(match address {
-        IpAddr::V4(ip) => IpAddr::V4((ip.to_bits() & u32::MAX.checked_shl(zeros(32)?).unwrap_or(0)).into()),
-        IpAddr::V6(ip) => {
-            IpAddr::V6(Ipv6Addr::from(ip.to_bits() & u128::MAX.checked_shl(zeros(128)?).unwrap_or(0)))
+        IpAddr::V4(ip) => {
+            IpAddr::V4((ip.to_bits() & u32::MAX.checked_shl(zeros(32)?).unwrap_or(0)).into())
         }
+        IpAddr::V6(ip) => IpAddr::V6(Ipv6Addr::from(
+            ip.to_bits() & u128::MAX.checked_shl(zeros(128)?).unwrap_or(0),
+        )),
     })
 }
 
@@ -58,12 +69,14 @@ impl FromStr for Cidr {
 
     fn from_str(text: &str) -> Result<Cidr, String> {
         let form = "expected a network in CIDR notation, such as 10.0.0.0/8 or 2001:db8::/32";
-        let (address, bits) =
-            text.split_once('/').map_or((text, None), |(address, bits)| (address, Some(bits)));
+        let (address, bits) = text
+            .split_once('/')
+            .map_or((text, None), |(address, bits)| (address, Some(bits)));
         let address: IpAddr = address.parse().map_err(|_| form.to_owned())?;
         let all = if address.is_ipv4() { 32 } else { 128 };
         let digits = |bits: &str| {
-            bits.bytes().all(|byte| byte.is_ascii_digit()) && !(bits.len() > 1 && bits.starts_with('0'))
+            bits.bytes().all(|byte| byte.is_ascii_digit())
+                && !(bits.len() > 1 && bits.starts_with('0'))
         };
         let prefix: u8 = match bits {
             None => all,
@@ -78,11 +91,14 @@ impl FromStr for Cidr {
         };
         if prefix == 0 {
             return Err(
-                "/0 would let every client spoof its address: give the network of the proxies".to_owned()
+                "/0 would let every client spoof its address: give the network of the proxies"
+                    .to_owned(),
             );
         }
         if network != address {
-            return Err(format!("{address} has host bits set for /{prefix}: use {network}/{prefix}"));
+            return Err(format!(
+                "{address} has host bits set for /{prefix}: use {network}/{prefix}"
+            ));
         }
         Ok(Cidr { network, prefix })
     }
@@ -111,19 +127,28 @@ impl TrustedProxies {
 
     /// Returns the client behind `peer`, given the request's `X-Forwarded-For` values in order. The port is 0 if the
     /// header gives none.
-    pub fn client<'a>(&self, peer: SocketAddr, forwarded: impl Iterator<Item = &'a [u8]>) -> SocketAddr {
+    pub fn client<'a>(
+        &self,
+        peer: SocketAddr,
+        forwarded: impl Iterator<Item = &'a [u8]>,
+    ) -> SocketAddr {
         let mut client = peer;
         if !self.is_trusted(peer.ip()) {
             return client;
         }
         let values: SmallVec<[&[u8]; 4]> = forwarded.collect();
-        let entries = values.iter().rev().flat_map(|value| value.rsplit(|byte| *byte == b','));
+        let entries = values
+            .iter()
+            .rev()
+            .flat_map(|value| value.rsplit(|byte| *byte == b','));
         for entry in entries.take(PROXY_HOPS_MAX) {
             if !self.is_trusted(client.ip()) {
                 break;
             }
             // An entry that is not an address (such as `unknown`) leaves the proxy that wrote it as the client.
-            let Some(address) = forwarded_address(entry) else { break };
+            let Some(address) = forwarded_address(entry) else {
+                break;
+            };
             client = address;
         }
         client
@@ -137,7 +162,10 @@ fn forwarded_address(entry: &[u8]) -> Option<SocketAddr> {
         // A zone names an interface of the machine that wrote it and means nothing here (RFC 4007, 11).
         return None;
     }
-    let bare = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
+    let bare = text
+        .strip_prefix('[')
+        .and_then(|text| text.strip_suffix(']'))
+        .unwrap_or(text);
     let without_port = || bare.parse().ok().map(|address| SocketAddr::new(address, 0));
     text.parse().ok().or_else(without_port)
 }
@@ -149,12 +177,19 @@ mod tests {
     use super::*;
 
     fn proxies(networks: &[&str]) -> TrustedProxies {
-        TrustedProxies::new(networks.iter().map(|network| network.parse().unwrap()).collect())
+        TrustedProxies::new(
+            networks
+                .iter()
+                .map(|network| network.parse().unwrap())
+                .collect(),
+        )
     }
 
     fn client(proxies: &TrustedProxies, peer: &str, forwarded: &[&str]) -> String {
         let peer = SocketAddr::new(peer.parse().unwrap(), 4000);
-        proxies.client(peer, forwarded.iter().map(|value| value.as_bytes())).to_string()
+        proxies
+            .client(peer, forwarded.iter().map(|value| value.as_bytes()))
+            .to_string()
     }
 
     #[test]
@@ -189,7 +224,12 @@ mod tests {
         ]) {
             assert!(text.parse::<Cidr>().is_err(), "{text}");
         }
-        assert!("10.1.2.3/8".parse::<Cidr>().unwrap_err().contains("10.0.0.0/8"));
+        assert!(
+            "10.1.2.3/8"
+                .parse::<Cidr>()
+                .unwrap_err()
+                .contains("10.0.0.0/8")
+        );
     }
 
     #[test]
@@ -211,8 +251,16 @@ mod tests {
             ("10.0.0.1", &["2001:db8::1"], "[2001:db8::1]:0"),
             ("10.0.0.1", &["[2001:db8::1]:5"], "[2001:db8::1]:5"),
             // Each proxy appends its own peer; an untrusted client may have forged any entry before its own address.
-            ("10.0.0.1", &["198.51.100.1, 203.0.113.9, 10.0.0.2"], "203.0.113.9:0"),
-            ("10.0.0.1", &["198.51.100.1", "203.0.113.9", "fd00::1"], "203.0.113.9:0"),
+            (
+                "10.0.0.1",
+                &["198.51.100.1, 203.0.113.9, 10.0.0.2"],
+                "203.0.113.9:0",
+            ),
+            (
+                "10.0.0.1",
+                &["198.51.100.1", "203.0.113.9", "fd00::1"],
+                "203.0.113.9:0",
+            ),
             ("10.0.0.1", &["10.0.0.3,10.0.0.2"], "10.0.0.3:0"),
             ("10.0.0.1", &[], "10.0.0.1:4000"),
             ("10.0.0.1", &["203.0.113.9, unknown"], "10.0.0.1:4000"),
@@ -220,14 +268,21 @@ mod tests {
             ("10.0.0.1", &["unknown, 10.0.0.2"], "10.0.0.2:0"),
             ("10.0.0.1", &["", "203.0.113.9,"], "10.0.0.1:4000"),
         ] {
-            assert_eq!(client(&trusted, peer, forwarded), expected, "{peer} {forwarded:?}");
+            assert_eq!(
+                client(&trusted, peer, forwarded),
+                expected,
+                "{peer} {forwarded:?}"
+            );
         }
     }
 
     #[test]
     fn the_number_of_hops_is_bounded() {
         let chain = format!("203.0.113.9{}", ", 10.0.0.2".repeat(100_000));
-        assert_eq!(client(&proxies(&["10.0.0.0/8"]), "10.0.0.1", &[&chain]), "10.0.0.2:0");
+        assert_eq!(
+            client(&proxies(&["10.0.0.0/8"]), "10.0.0.1", &[&chain]),
+            "10.0.0.2:0"
+        );
     }
 
     proptest! {

@@ -56,9 +56,15 @@ pub fn parse(bytes: &[u8]) -> Result<ProxyHeader, Malformed> {
 /// Parses a version 1 header, such as `PROXY TCP4 192.0.2.1 192.0.2.2 50000 443\r\n`.
 fn parse_line(bytes: &[u8]) -> Result<ProxyHeader, Malformed> {
     let Some(end) = memchr::memchr(b'\n', &bytes[..bytes.len().min(LINE_BYTES_MAX)]) else {
-        return if bytes.len() < LINE_BYTES_MAX { Ok(ProxyHeader::Partial) } else { Err(Malformed) };
+        return if bytes.len() < LINE_BYTES_MAX {
+            Ok(ProxyHeader::Partial)
+        } else {
+            Err(Malformed)
+        };
     };
-    let line = bytes[SIGNATURE_1.len()..end].strip_suffix(b"\r").ok_or(Malformed)?;
+    let line = bytes[SIGNATURE_1.len()..end]
+        .strip_suffix(b"\r")
+        .ok_or(Malformed)?;
     let line = std::str::from_utf8(line).map_err(|_| Malformed)?;
     if line.contains('\r') {
         return Err(Malformed);
@@ -67,12 +73,14 @@ fn parse_line(bytes: &[u8]) -> Result<ProxyHeader, Malformed> {
     let client = match words[..] {
         // The rest must be ignored.
         ["UNKNOWN", ..] => None,
-        ["TCP4", from, to, from_port, to_port] => {
-            Some(parse_endpoints::<Ipv4Addr>([from, to], [from_port, to_port])?)
-        }
-        ["TCP6", from, to, from_port, to_port] => {
-            Some(parse_endpoints::<Ipv6Addr>([from, to], [from_port, to_port])?)
-        }
+        ["TCP4", from, to, from_port, to_port] => Some(parse_endpoints::<Ipv4Addr>(
+            [from, to],
+            [from_port, to_port],
+        )?),
+        ["TCP6", from, to, from_port, to_port] => Some(parse_endpoints::<Ipv6Addr>(
+            [from, to],
+            [from_port, to_port],
+        )?),
         _ => return Err(Malformed),
     };
     Ok(ProxyHeader::Complete(end + 1, client))
@@ -112,7 +120,9 @@ fn parse_binary(bytes: &[u8]) -> Result<ProxyHeader, Malformed> {
         // A datagram carries no request.
         _ => return Err(Malformed),
     };
-    let Some(rest) = rest.get(..length) else { return Ok(ProxyHeader::Partial) };
+    let Some(rest) = rest.get(..length) else {
+        return Ok(ProxyHeader::Partial);
+    };
     let header = &bytes[..FIXED_BYTES + length];
     if command == 0x20 {
         return Ok(ProxyHeader::Complete(header.len(), None));
@@ -121,8 +131,12 @@ fn parse_binary(bytes: &[u8]) -> Result<ProxyHeader, Malformed> {
     check_extensions(header, extensions)?;
     let port = |at: usize| u16::from_be_bytes([addresses[at], addresses[at + 1]]);
     let client = match family {
-        0x11 => addresses.first_chunk().map(|ip: &[u8; 4]| SocketAddr::from((*ip, port(8)))),
-        0x21 => addresses.first_chunk().map(|ip: &[u8; 16]| SocketAddr::from((*ip, port(32)))),
+        0x11 => addresses
+            .first_chunk()
+            .map(|ip: &[u8; 4]| SocketAddr::from((*ip, port(8)))),
+        0x21 => addresses
+            .first_chunk()
+            .map(|ip: &[u8; 16]| SocketAddr::from((*ip, port(32)))),
         _ => None,
     };
     Ok(ProxyHeader::Complete(header.len(), client))
@@ -144,7 +158,11 @@ fn check_extensions(header: &[u8], mut extensions: &[u8]) -> Result<(), Malforme
         }
         extensions = next;
     }
-    if extensions.is_empty() { Ok(()) } else { Err(Malformed) }
+    if extensions.is_empty() {
+        Ok(())
+    } else {
+        Err(Malformed)
+    }
 }
 
 #[cfg(test)]

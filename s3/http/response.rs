@@ -11,7 +11,10 @@ pub struct DateCache {
 
 impl Default for DateCache {
     fn default() -> DateCache {
-        DateCache { unix_s: 0, text: super::time::http_date(0) }
+        DateCache {
+            unix_s: 0,
+            text: super::time::http_date(0),
+        }
     }
 }
 
@@ -19,7 +22,10 @@ impl DateCache {
     /// The text for this second.
     pub fn at(&mut self, unix_s: u64) -> &[u8; 29] {
         if self.unix_s != unix_s {
-            *self = DateCache { unix_s, text: super::time::http_date(unix_s) };
+            *self = DateCache {
+                unix_s,
+                text: super::time::http_date(unix_s),
+            };
         }
         &self.text
     }
@@ -37,7 +43,12 @@ pub struct ResponseHead<'a> {
 
 impl<'a> ResponseHead<'a> {
     /// Writes the status line and the headers that every response has.
-    pub fn start(out: &'a mut Vec<u8>, status: u16, date: &[u8; 29], request_id: &str) -> ResponseHead<'a> {
+    pub fn start(
+        out: &'a mut Vec<u8>,
+        status: u16,
+        date: &[u8; 29],
+        request_id: &str,
+    ) -> ResponseHead<'a> {
         out.extend_from_slice(b"HTTP/1.1 ");
         push_u64(u64::from(status), out);
         out.push(b' ');
@@ -68,7 +79,10 @@ impl<'a> ResponseHead<'a> {
 
     /// Writes a header whose value is a concatenation.
     pub fn pieces(&mut self, name: &str, pieces: &[&[u8]]) -> &mut Self {
-        debug_assert!(name.bytes().all(|b| b.is_ascii_graphic() && b != b':'), "{name}");
+        debug_assert!(
+            name.bytes().all(|b| b.is_ascii_graphic() && b != b':'),
+            "{name}"
+        );
         self.out.extend_from_slice(name.as_bytes());
         self.out.extend_from_slice(b": ");
         for piece in pieces {
@@ -155,8 +169,11 @@ mod tests {
         let mut out = Vec::new();
         let mut dates = DateCache::default();
         let mut head = ResponseHead::start(&mut out, 206, dates.at(784_111_777), "42");
-        head.number("Content-Length", 5).etag("ab").client_header("x-amz-meta-", "a b", b"x");
-        head.client_header("x-amz-meta-", "k", b"v").last_modified(0);
+        head.number("Content-Length", 5)
+            .etag("ab")
+            .client_header("x-amz-meta-", "a b", b"x");
+        head.client_header("x-amz-meta-", "k", b"v")
+            .last_modified(0);
         head.finish();
         let want = "HTTP/1.1 206 Partial Content\r\nServer: Hamster\r\nDate: Sun, 06 Nov 1994 08:49:37 GMT\r\n\
             x-amz-request-id: 42\r\nContent-Length: 5\r\nETag: \"ab\"\r\nx-amz-meta-k: v\r\n\
@@ -168,11 +185,17 @@ mod tests {
     fn a_value_cannot_start_another_header() {
         let mut out = Vec::new();
         let mut head = ResponseHead::start(&mut out, 200, DateCache::default().at(0), "1");
-        head.header("A", "b\r\nSet-Cookie: c\0\x0b\x1b\x7f\t").pieces("B", &[b"\r", b"\n"]).etag("\n");
-        head.client_header("x-amz-meta-", "a\r\nb", b"c").client_header("x-amz-meta-", "a:b", b"c");
+        head.header("A", "b\r\nSet-Cookie: c\0\x0b\x1b\x7f\t")
+            .pieces("B", &[b"\r", b"\n"])
+            .etag("\n");
+        head.client_header("x-amz-meta-", "a\r\nb", b"c")
+            .client_header("x-amz-meta-", "a:b", b"c");
         head.finish();
         let text = String::from_utf8(out).unwrap();
-        assert!(text.ends_with("\r\nA: b  Set-Cookie: c    \t\r\nB:   \r\nETag: \" \"\r\n\r\n"), "{text:?}");
+        assert!(
+            text.ends_with("\r\nA: b  Set-Cookie: c    \t\r\nB:   \r\nETag: \" \"\r\n\r\n"),
+            "{text:?}"
+        );
     }
 
     #[test]

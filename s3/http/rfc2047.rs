@@ -84,13 +84,14 @@ fn split_word(text: &str) -> Option<(String, usize)> {
     };
     // A charset may be followed by '*' and a language (RFC 2231).
     let charset = charset.split('*').next().unwrap_or_default();
-    let decoded = if charset.eq_ignore_ascii_case("utf-8") || charset.eq_ignore_ascii_case("us-ascii") {
-        String::from_utf8(bytes).ok()?
-    } else if charset.eq_ignore_ascii_case("iso-8859-1") {
-        bytes.into_iter().map(|b| b as char).collect()
-    } else {
-        return None;
-    };
+    let decoded =
+        if charset.eq_ignore_ascii_case("utf-8") || charset.eq_ignore_ascii_case("us-ascii") {
+            String::from_utf8(bytes).ok()?
+        } else if charset.eq_ignore_ascii_case("iso-8859-1") {
+            bytes.into_iter().map(|b| b as char).collect()
+        } else {
+            return None;
+        };
     Some((decoded, text.len() - rest.len() + end + 2))
 }
 
@@ -143,10 +144,17 @@ mod tests {
         assert_eq!(encode("a b~"), "a b~");
         assert_eq!(encode("ü"), "=?UTF-8?B?w7w=?=");
         // Text that looks like an encoded word is itself encoded, so that it is read back literally.
-        assert_eq!(encode("=?UTF-8?B?w7w=?="), "=?UTF-8?B?PT9VVEYtOD9CP3c3dz0/PQ==?=");
+        assert_eq!(
+            encode("=?UTF-8?B?w7w=?="),
+            "=?UTF-8?B?PT9VVEYtOD9CP3c3dz0/PQ==?="
+        );
         assert_eq!(encode("=?x"), "=?x");
         assert_eq!(encode("a\r\nb"), "=?UTF-8?B?YQ0KYg==?=");
-        assert!(encode(&"ü🐹".repeat(100)).split(' ').all(|word| word.len() <= 75));
+        assert!(
+            encode(&"ü🐹".repeat(100))
+                .split(' ')
+                .all(|word| word.len() <= 75)
+        );
     }
 
     proptest! {

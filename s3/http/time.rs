@@ -3,8 +3,9 @@
 //! speed, since a list page prints 1,000 dates.
 
 const DAYS: [&[u8; 3]; 7] = [b"Thu", b"Fri", b"Sat", b"Sun", b"Mon", b"Tue", b"Wed"];
-const MONTHS: [&[u8; 3]; 12] =
-    [b"Jan", b"Feb", b"Mar", b"Apr", b"May", b"Jun", b"Jul", b"Aug", b"Sep", b"Oct", b"Nov", b"Dec"];
+const MONTHS: [&[u8; 3]; 12] = [
+    b"Jan", b"Feb", b"Mar", b"Apr", b"May", b"Jun", b"Jul", b"Aug", b"Sep", b"Oct", b"Nov", b"Dec",
+];
 
 /// The latest second that can be printed: the end of the year 9999. Later times print as this one.
 pub const LAST_SECOND: u64 = 253_402_300_799;
@@ -27,10 +28,15 @@ fn civil(unix_s: u64) -> Civil {
     // There are 719,468 days between 0000-03-01 and 1970-01-01; an era is 400 years.
     let shifted = days + 719_468;
     let (era, day_of_era) = (shifted / 146_097, shifted % 146_097);
-    let year_of_era = (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
+    let year_of_era =
+        (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
     let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
     let shifted_month = (5 * day_of_year + 2) / 153;
-    let month = if shifted_month < 10 { shifted_month + 3 } else { shifted_month - 9 };
+    let month = if shifted_month < 10 {
+        shifted_month + 3
+    } else {
+        shifted_month - 9
+    };
     Civil {
         year: era * 400 + year_of_era + u32::from(month <= 2),
         month,
@@ -52,13 +58,21 @@ fn unix(year: u32, month: u32, day: u32, (hour, minute, second): (u32, u32, u32)
         _ => return None,
     };
     // A leap second counts as the second before it.
-    if !(1970..=9999).contains(&year) || day == 0 || day > last || hour > 23 || minute > 59 || second > 60 {
+    if !(1970..=9999).contains(&year)
+        || day == 0
+        || day > last
+        || hour > 23
+        || minute > 59
+        || second > 60
+    {
         return None;
     }
     let shifted_year = if month <= 2 { year - 1 } else { year };
     let shifted_month = (month + 9) % 12;
     let day_of_year = (153 * shifted_month + 2) / 5 + day - 1;
-    let days = shifted_year * 365 + shifted_year / 4 - shifted_year / 100 + shifted_year / 400 + day_of_year
+    let days = shifted_year * 365 + shifted_year / 4 - shifted_year / 100
+        + shifted_year / 400
+        + day_of_year
         - 719_468;
     Some(u64::from(days) * 86_400 + u64::from(hour * 3_600 + minute * 60 + second.min(59)))
 }
@@ -80,7 +94,18 @@ fn fill(template: &mut [u8], year_at: usize, year: u32, twos: [(usize, u32); 5])
 pub fn http_date(unix_s: u64) -> [u8; 29] {
     let c = civil(unix_s);
     let mut out = *b"Thu, 01 Jan 1970 00:00:00 GMT";
-    fill(&mut out, 12, c.year, [(5, c.day), (17, c.hour), (20, c.minute), (23, c.second), (23, c.second)]);
+    fill(
+        &mut out,
+        12,
+        c.year,
+        [
+            (5, c.day),
+            (17, c.hour),
+            (20, c.minute),
+            (23, c.second),
+            (23, c.second),
+        ],
+    );
     out[..3].copy_from_slice(DAYS[c.weekday]);
     out[8..11].copy_from_slice(MONTHS[c.month as usize - 1]);
     out
@@ -95,7 +120,18 @@ pub fn http_date_string(unix_s: u64) -> String {
 pub fn iso8601_ms(unix_ms: u64) -> [u8; 24] {
     let c = civil(unix_ms / 1000);
     let mut out = *b"1970-01-01T00:00:00.000Z";
-    fill(&mut out, 0, c.year, [(5, c.month), (8, c.day), (11, c.hour), (14, c.minute), (17, c.second)]);
+    fill(
+        &mut out,
+        0,
+        c.year,
+        [
+            (5, c.month),
+            (8, c.day),
+            (11, c.hour),
+            (14, c.minute),
+            (17, c.second),
+        ],
+    );
     let ms = (unix_ms % 1000) as u32;
     out[20] = b'0' + (ms / 100) as u8;
     out[21..23].copy_from_slice(&two_digits(ms % 100));
@@ -106,7 +142,18 @@ pub fn iso8601_ms(unix_ms: u64) -> [u8; 24] {
 pub fn amz_date(unix_s: u64) -> [u8; 16] {
     let c = civil(unix_s);
     let mut out = *b"19700101T000000Z";
-    fill(&mut out, 0, c.year, [(4, c.month), (6, c.day), (9, c.hour), (11, c.minute), (13, c.second)]);
+    fill(
+        &mut out,
+        0,
+        c.year,
+        [
+            (4, c.month),
+            (6, c.day),
+            (9, c.hour),
+            (11, c.minute),
+            (13, c.second),
+        ],
+    );
     out
 }
 
@@ -119,18 +166,25 @@ fn number(text: &[u8]) -> Option<u32> {
     if text.is_empty() || text.len() > 4 {
         return None;
     }
-    text.iter().try_fold(0u32, |n, b| b.is_ascii_digit().then(|| n * 10 + u32::from(b - b'0')))
+    text.iter().try_fold(0u32, |n, b| {
+        b.is_ascii_digit().then(|| n * 10 + u32::from(b - b'0'))
+    })
 }
 
 fn parse_time_of_day(text: &[u8]) -> Option<(u32, u32, u32)> {
     match text {
-        [a, b, b':', c, d, b':', e, f] => Some((number(&[*a, *b])?, number(&[*c, *d])?, number(&[*e, *f])?)),
+        [a, b, b':', c, d, b':', e, f] => {
+            Some((number(&[*a, *b])?, number(&[*c, *d])?, number(&[*e, *f])?))
+        }
         _ => None,
     }
 }
 
 fn month(text: &[u8]) -> Option<u32> {
-    MONTHS.iter().position(|m| m.eq_ignore_ascii_case(text)).map(|at| at as u32 + 1)
+    MONTHS
+        .iter()
+        .position(|m| m.eq_ignore_ascii_case(text))
+        .map(|at| at as u32 + 1)
 }
 
 /// Parses `x-amz-date`; `None` unless it is exactly `YYYYMMDDTHHMMSSZ`.
@@ -138,8 +192,17 @@ pub fn parse_amz_date(text: &[u8]) -> Option<u64> {
     if text.len() != 16 || text[8] != b'T' || text[15] != b'Z' {
         return None;
     }
-    let time = (number(&text[9..11])?, number(&text[11..13])?, number(&text[13..15])?);
-    unix(number(&text[..4])?, number(&text[4..6])?, number(&text[6..8])?, time)
+    let time = (
+        number(&text[9..11])?,
+        number(&text[11..13])?,
+        number(&text[13..15])?,
+    );
+    unix(
+        number(&text[..4])?,
+        number(&text[4..6])?,
+        number(&text[6..8])?,
+        time,
+    )
 }
 
 /// Parses an HTTP date in any of the three formats of RFC 9110, 5.6.7. The zone may also be `UTC`, `Z`, `+0000`, or
@@ -172,7 +235,9 @@ pub fn parse_http_date(text: &[u8]) -> Option<u64> {
             unix(year, month(m)?, number(d)?, parse_time_of_day(t)?)
         }
         // asctime: Sun Nov  6 08:49:37 1994
-        [_, m, d, t, y] if y.len() == 4 => unix(number(y)?, month(m)?, number(d)?, parse_time_of_day(t)?),
+        [_, m, d, t, y] if y.len() == 4 => {
+            unix(number(y)?, month(m)?, number(d)?, parse_time_of_day(t)?)
+        }
         _ => None,
     }
 }
@@ -188,14 +253,19 @@ pub fn parse_iso8601_ms(text: &[u8]) -> Option<u64> {
         number(&text[8..10])?,
         parse_time_of_day(&text[11..19])?,
     )?;
-    let (fraction, zone) = text[19..].split_at(text[19..].iter().position(|byte| b"Z+-".contains(byte))?);
-    let unix_s = unix_s.checked_add_signed(-zone_offset_s(zone)?).filter(|unix_s| *unix_s <= LAST_SECOND)?;
+    let (fraction, zone) =
+        text[19..].split_at(text[19..].iter().position(|byte| b"Z+-".contains(byte))?);
+    let unix_s = unix_s
+        .checked_add_signed(-zone_offset_s(zone)?)
+        .filter(|unix_s| *unix_s <= LAST_SECOND)?;
     let ms = match fraction {
         [] => 0,
         [b'.', digits @ ..]
             if !digits.is_empty() && digits.len() <= 9 && digits.iter().all(u8::is_ascii_digit) =>
         {
-            (0..3).fold(0, |n, at| n * 10 + u64::from(digits.get(at).map_or(0, |d| d - b'0')))
+            (0..3).fold(0, |n, at| {
+                n * 10 + u64::from(digits.get(at).map_or(0, |d| d - b'0'))
+            })
         }
         _ => return None,
     };
@@ -228,9 +298,11 @@ mod tests {
     fn known_dates_print_and_parse() {
         let unix_s = 784_111_777;
         assert_eq!(&http_date(unix_s), b"Sun, 06 Nov 1994 08:49:37 GMT");
-        for form in
-            ["Sun, 06 Nov 1994 08:49:37 GMT", "Sunday, 06-Nov-94 08:49:37 GMT", "Sun Nov  6 08:49:37 1994"]
-        {
+        for form in [
+            "Sun, 06 Nov 1994 08:49:37 GMT",
+            "Sunday, 06-Nov-94 08:49:37 GMT",
+            "Sun Nov  6 08:49:37 1994",
+        ] {
             assert_eq!(parse_http_date(form.as_bytes()), Some(unix_s), "{form}");
         }
         for zone in ["UTC", "Z", "+0000", "-0000"] {
@@ -245,17 +317,33 @@ mod tests {
 
     #[test]
     fn invalid_dates_are_refused() {
-        for text in ["", "x", "20130524T000000", "20130532T000000Z", "2013052xT000000Z", "20130230T000000Z"] {
+        for text in [
+            "",
+            "x",
+            "20130524T000000",
+            "20130532T000000Z",
+            "2013052xT000000Z",
+            "20130230T000000Z",
+        ] {
             assert_eq!(parse_amz_date(text.as_bytes()), None, "{text}");
         }
-        for text in
-            ["Sun, 06 Nov 1994 08:49:37 PST", "1994", "Sun, 06 Nov 1994 25:49:37 GMT", "a b c d e f g h i"]
-        {
+        for text in [
+            "Sun, 06 Nov 1994 08:49:37 PST",
+            "1994",
+            "Sun, 06 Nov 1994 25:49:37 GMT",
+            "a b c d e f g h i",
+        ] {
             assert_eq!(parse_http_date(text.as_bytes()), None, "{text}");
         }
         assert_eq!(parse_iso8601_ms(b"2015-10-21T07:28:00.Z"), None);
-        for zone in ["", ".5", "+", "+1", "+24:00", "+01:60", "+01:00Z", "Z+01:00"] {
-            assert_eq!(parse_iso8601_ms(format!("2015-10-21T07:28:00{zone}").as_bytes()), None, "{zone}");
+        for zone in [
+            "", ".5", "+", "+1", "+24:00", "+01:60", "+01:00Z", "Z+01:00",
+        ] {
+            assert_eq!(
+                parse_iso8601_ms(format!("2015-10-21T07:28:00{zone}").as_bytes()),
+                None,
+                "{zone}"
+            );
         }
         assert_eq!(parse_iso8601_ms(b"1970-01-01T00:00:00+01:00"), None);
         assert_eq!(parse_iso8601_ms(b"9999-12-31T23:59:59-01:00"), None);
@@ -268,8 +356,15 @@ mod tests {
             for years in [1, 4, 7, 100] {
                 let on = |month, day| unix(start.year + years, month, day, (0, 0, 0));
                 let end_s = on(start.month, start.day).or(on(3, 1)).unwrap();
-                let retention = raft::state::record::DefaultRetention { years, ..Default::default() };
-                assert_eq!(retention.until_ms(day * 86_400_000 + 5), end_s * 1000 + 5, "day {day}");
+                let retention = raft::state::record::DefaultRetention {
+                    years,
+                    ..Default::default()
+                };
+                assert_eq!(
+                    retention.until_ms(day * 86_400_000 + 5),
+                    end_s * 1000 + 5,
+                    "day {day}"
+                );
             }
         }
     }

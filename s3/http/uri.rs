@@ -28,7 +28,8 @@ impl EncodeSet {
             let mut at = 0;
             while at < 256 {
                 let byte = at as u8;
-                table[at] = byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'~');
+                table[at] =
+                    byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'~');
                 at += 1;
             }
             let mut at = 0;
@@ -60,7 +61,11 @@ fn push(byte: u8, table: &[bool; 256], out: &mut Vec<u8>) {
     if table[usize::from(byte)] {
         out.push(byte);
     } else {
-        out.extend_from_slice(&[b'%', HEX[usize::from(byte >> 4)], HEX[usize::from(byte & 15)]]);
+        out.extend_from_slice(&[
+            b'%',
+            HEX[usize::from(byte >> 4)],
+            HEX[usize::from(byte & 15)],
+        ]);
     }
 }
 
@@ -80,7 +85,10 @@ pub fn recode_into(raw: &[u8], set: EncodeSet, plus_is_space: bool, out: &mut Ve
     loop {
         // Most bytes are unchanged.
         let rest = &raw[at..];
-        let unchanged = rest.iter().position(|byte| !table[usize::from(*byte)]).unwrap_or(rest.len());
+        let unchanged = rest
+            .iter()
+            .position(|byte| !table[usize::from(*byte)])
+            .unwrap_or(rest.len());
         out.extend_from_slice(&rest[..unchanged]);
         at += unchanged;
         if at == raw.len() {
@@ -123,7 +131,11 @@ pub fn decode(raw: &[u8], plus_is_space: bool) -> Result<Cow<'_, [u8]>, S3Error>
                 at += 3;
             }
             byte => {
-                out.push(if byte == b'+' && plus_is_space { b' ' } else { byte });
+                out.push(if byte == b'+' && plus_is_space {
+                    b' '
+                } else {
+                    byte
+                });
                 at += 1;
             }
         }
@@ -135,8 +147,12 @@ pub fn decode(raw: &[u8], plus_is_space: bool) -> Result<Cow<'_, [u8]>, S3Error>
 pub fn decode_str(raw: &[u8], plus_is_space: bool) -> Result<Cow<'_, str>, S3Error> {
     let not_utf8 = || Code::InvalidURI.with("The URI is not UTF-8 after decoding.");
     match decode(raw, plus_is_space)? {
-        Cow::Borrowed(bytes) => std::str::from_utf8(bytes).map(Cow::Borrowed).map_err(|_| not_utf8()),
-        Cow::Owned(bytes) => String::from_utf8(bytes).map(Cow::Owned).map_err(|_| not_utf8()),
+        Cow::Borrowed(bytes) => std::str::from_utf8(bytes)
+            .map(Cow::Borrowed)
+            .map_err(|_| not_utf8()),
+        Cow::Owned(bytes) => String::from_utf8(bytes)
+            .map(Cow::Owned)
+            .map_err(|_| not_utf8()),
     }
 }
 
@@ -176,12 +192,14 @@ impl QueryIndex {
         parameters.clear();
         for (count, (name, value)) in Query::new(raw).pairs().enumerate() {
             if count == PARAMETERS_MAX {
-                return Err(
-                    Code::InvalidURI.with(format!("The query has more than {PARAMETERS_MAX} parameters."))
-                );
+                return Err(Code::InvalidURI.with(format!(
+                    "The query has more than {PARAMETERS_MAX} parameters."
+                )));
             }
             // A name with a broken escape matches nothing.
-            let Ok(name) = decode(name, true) else { continue };
+            let Ok(name) = decode(name, true) else {
+                continue;
+            };
             let name_start = names.len();
             names.extend_from_slice(&name);
             // The value is a part of `raw`, so the distance of their starts is its offset.
@@ -192,13 +210,18 @@ impl QueryIndex {
             });
         }
         // Of equal names, the first in the query stays first.
-        parameters.sort_unstable_by_key(|parameter| (&names[parameter.name.clone()], parameter.value.start));
+        parameters.sort_unstable_by_key(|parameter| {
+            (&names[parameter.name.clone()], parameter.value.start)
+        });
         Ok(())
     }
 
     /// Returns the query of `raw`, which must be the bytes that were last parsed.
     pub fn query<'a>(&'a self, raw: &'a [u8]) -> Query<'a> {
-        Query { raw, index: Some(self) }
+        Query {
+            raw,
+            index: Some(self),
+        }
     }
 
     /// The memory that the current query takes here, bytes.
@@ -207,8 +230,12 @@ impl QueryIndex {
     }
 
     fn find(&self, name: &[u8]) -> Option<&Parameter> {
-        let at = self.parameters.partition_point(|parameter| self.names[parameter.name.clone()] < *name);
-        self.parameters.get(at).filter(|parameter| self.names[parameter.name.clone()] == *name)
+        let at = self
+            .parameters
+            .partition_point(|parameter| self.names[parameter.name.clone()] < *name);
+        self.parameters
+            .get(at)
+            .filter(|parameter| self.names[parameter.name.clone()] == *name)
     }
 }
 
@@ -225,25 +252,33 @@ impl<'a> Query<'a> {
 
     /// The raw names and values; a parameter without `=` has an empty value.
     pub fn pairs(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> + use<'a> {
-        self.raw.split(|b| *b == b'&').filter(|pair| !pair.is_empty()).map(|pair| {
-            match memchr::memchr(b'=', pair) {
+        self.raw
+            .split(|b| *b == b'&')
+            .filter(|pair| !pair.is_empty())
+            .map(|pair| match memchr::memchr(b'=', pair) {
                 Some(at) => (&pair[..at], &pair[at + 1..]),
                 None => (pair, &pair[pair.len()..]),
-            }
-        })
+            })
     }
 
     /// The raw value of a parameter.
     pub fn get_raw(&self, name: &str) -> Option<&'a [u8]> {
         match self.index {
-            Some(index) => index.find(name.as_bytes()).map(|parameter| &self.raw[parameter.value.clone()]),
-            None => self.pairs().find(|(n, _)| name_is(n, name)).map(|(_, value)| value),
+            Some(index) => index
+                .find(name.as_bytes())
+                .map(|parameter| &self.raw[parameter.value.clone()]),
+            None => self
+                .pairs()
+                .find(|(n, _)| name_is(n, name))
+                .map(|(_, value)| value),
         }
     }
 
     /// The decoded value of a parameter.
     pub fn get(&self, name: &str) -> Result<Option<Cow<'a, str>>, S3Error> {
-        self.get_raw(name).map(|value| decode_str(value, true)).transpose()
+        self.get_raw(name)
+            .map(|value| decode_str(value, true))
+            .transpose()
     }
 
     /// Whether the query has a parameter of this name, with or without a value.
@@ -281,7 +316,10 @@ mod tests {
 
     #[test]
     fn a_path_is_encoded_once_no_matter_how_it_was_sent() {
-        assert_eq!(recoded("/a%2fb/(x)+%7e%20y", EncodeSet::Path, false), "/a/b/%28x%29%2B~%20y");
+        assert_eq!(
+            recoded("/a%2fb/(x)+%7e%20y", EncodeSet::Path, false),
+            "/a/b/%28x%29%2B~%20y"
+        );
         assert_eq!(recoded("100%", EncodeSet::Path, false), "100%25");
         assert_eq!(recoded("a+b/c", EncodeSet::Unreserved, true), "a%20b%2Fc");
     }
@@ -293,7 +331,10 @@ mod tests {
         for broken in [&b"%"[..], b"%4", b"%zz", b"%+1"] {
             assert_eq!(decode(broken, false).unwrap_err().code(), Code::InvalidURI);
         }
-        assert_eq!(decode_str(b"%ff", false).unwrap_err().code(), Code::InvalidURI);
+        assert_eq!(
+            decode_str(b"%ff", false).unwrap_err().code(),
+            Code::InvalidURI
+        );
     }
 
     #[test]
@@ -324,7 +365,10 @@ mod tests {
         let mut index = QueryIndex::default();
         assert!(index.parse("%&".repeat(PARAMETERS_MAX).as_bytes()).is_ok());
         assert_eq!(
-            index.parse("%&".repeat(PARAMETERS_MAX + 1).as_bytes()).unwrap_err().code(),
+            index
+                .parse("%&".repeat(PARAMETERS_MAX + 1).as_bytes())
+                .unwrap_err()
+                .code(),
             Code::InvalidURI
         );
     }

@@ -90,7 +90,9 @@ impl fmt::Display for Reason {
             Reason::Acl(of) => write!(f, "the ACL of the {of}"),
             Reason::NoAllow => f.write_str("no statement allows it"),
             Reason::NoSessionAllow => f.write_str("no statement of the session's policy allows it"),
-            Reason::Restricted => f.write_str("the bucket's public access block restricts its policy"),
+            Reason::Restricted => {
+                f.write_str("the bucket's public access block restricts its policy")
+            }
             Reason::NeedsSignature => f.write_str("anonymous callers cannot manage policies"),
         }
     }
@@ -98,7 +100,13 @@ impl fmt::Display for Reason {
 
 /// Returns the ARN of a bucket or an object. The service itself has an empty bucket name.
 pub fn arn(bucket: &str, key: Option<&str>) -> String {
-    [S3_ARN, bucket, key.map_or("", |_| "/"), key.unwrap_or_default()].concat()
+    [
+        S3_ARN,
+        bucket,
+        key.map_or("", |_| "/"),
+        key.unwrap_or_default(),
+    ]
+    .concat()
 }
 
 /// Adds the keys of the caller and of the object to a request's context.
@@ -124,9 +132,14 @@ impl Context for FullContext<'_> {
             Key::Account => Some(ACCOUNT_ID).into(),
             Key::ExistingTag(_) if !self.request.action.sees_object_tags() => Value::Absent,
             Key::ExistingTag(name) => {
-                let mut tags =
-                    self.object().into_iter().flat_map(|version| &version.tags).flat_map(|tags| &tags.all);
-                tags.find(|tag| tag.key == *name).map(|tag| &tag.value).into()
+                let mut tags = self
+                    .object()
+                    .into_iter()
+                    .flat_map(|version| &version.tags)
+                    .flat_map(|tags| &tags.all);
+                tags.find(|tag| tag.key == *name)
+                    .map(|tag| &tag.value)
+                    .into()
             }
             _ => self.request.context.get(key),
         }
@@ -140,20 +153,37 @@ impl Context for FullContext<'_> {
 impl Bucket<'_> {
     /// Whether the ACLs of the bucket and of its objects grant anything.
     pub fn honours_acls(self) -> bool {
-        self.record.has_acls() && self.record.public_access_block.is_none_or(|block| !block.ignore_acls)
+        self.record.has_acls()
+            && self
+                .record
+                .public_access_block
+                .is_none_or(|block| !block.ignore_acls)
     }
 }
 
 impl Request<'_> {
     /// Decides the request.
     pub fn decide(&self) -> Decision {
-        let context = FullContext { request: self, depends_on_object: Cell::new(false) };
+        let context = FullContext {
+            request: self,
+            depends_on_object: Cell::new(false),
+        };
         let (is_allowed, reason) = self.weigh(&context);
-        Decision { is_allowed, reason, depends_on_object: context.depends_on_object.get() }
+        Decision {
+            is_allowed,
+            reason,
+            depends_on_object: context.depends_on_object.get(),
+        }
     }
 
     fn weigh(&self, context: &FullContext<'_>) -> (bool, Reason) {
-        let Request { principal, action, resource, bucket, .. } = *self;
+        let Request {
+            principal,
+            action,
+            resource,
+            bucket,
+            ..
+        } = *self;
         if matches!(
             action,
             Action::GET_BUCKET_POLICY | Action::PUT_BUCKET_POLICY | Action::DELETE_BUCKET_POLICY
@@ -165,11 +195,17 @@ impl Request<'_> {
                 Principal::Key(_) => {}
             }
         }
-        let own = principal.identity().into_iter().flat_map(|identity| &identity.policies);
-        let of_bucket = bucket.and_then(|bucket| bucket.policy).filter(|_| action != Action::CREATE_BUCKET);
+        let own = principal
+            .identity()
+            .into_iter()
+            .flat_map(|identity| &identity.policies);
+        let of_bucket = bucket
+            .and_then(|bucket| bucket.policy)
+            .filter(|_| action != Action::CREATE_BUCKET);
         let mut allowing = None;
-        for (name, policy) in
-            own.map(|(name, policy)| (*name, policy)).chain(of_bucket.map(|it| ("the bucket's policy", it)))
+        for (name, policy) in own
+            .map(|(name, policy)| (*name, policy))
+            .chain(of_bucket.map(|it| ("the bucket's policy", it)))
         {
             match policy.evaluate(principal, action, resource, context) {
                 Some(statement) if !statement.allows => {
@@ -179,18 +215,25 @@ impl Request<'_> {
                 None => {}
             }
         }
-        if let Some(policy) = principal.session().and_then(|session| session.policy.as_ref()) {
+        if let Some(policy) = principal
+            .session()
+            .and_then(|session| session.policy.as_ref())
+        {
             match policy.evaluate(principal, action, resource, context) {
                 Some(statement) if statement.allows => {}
                 Some(statement) => {
-                    return (false, Reason::Statement(statement.label.clone(), "the session's policy"));
+                    return (
+                        false,
+                        Reason::Statement(statement.label.clone(), "the session's policy"),
+                    );
                 }
                 None => return (false, Reason::NoSessionAllow),
             }
         }
         let is_signed = principal.name().is_some();
-        let restricts =
-            bucket.and_then(|it| it.record.public_access_block).is_some_and(|block| block.restrict_policy);
+        let restricts = bucket
+            .and_then(|it| it.record.public_access_block)
+            .is_some_and(|block| block.restrict_policy);
         let is_restricted = restricts && !is_signed && of_bucket.is_some_and(Policy::is_public);
         if let Some((statement, name)) = allowing.filter(|_| !is_restricted) {
             return (true, Reason::Statement(statement.label.clone(), name));
@@ -204,12 +247,21 @@ impl Request<'_> {
             }
             let permission = acl::on_object(action);
             if permission != 0
-                && context.object().is_some_and(|object| acl::has(object.grants, is_signed, permission))
+                && context
+                    .object()
+                    .is_some_and(|object| acl::has(object.grants, is_signed, permission))
             {
                 return (true, Reason::Acl("object"));
             }
         }
-        (false, if allowing.is_some() { Reason::Restricted } else { Reason::NoAllow })
+        (
+            false,
+            if allowing.is_some() {
+                Reason::Restricted
+            } else {
+                Reason::NoAllow
+            },
+        )
     }
 
     fn is_admin(&self) -> bool {
@@ -220,12 +272,18 @@ impl Request<'_> {
 
     /// Whether the action could be allowed on some object of the bucket. False is certain, and true is not.
     pub fn may_allow(&self) -> bool {
-        let own = self.principal.identity().into_iter().flat_map(|identity| &identity.policies);
-        let mut policies = own.map(|(_, policy)| policy).chain(self.bucket.and_then(|bucket| bucket.policy));
+        let own = self
+            .principal
+            .identity()
+            .into_iter()
+            .flat_map(|identity| &identity.policies);
+        let mut policies = own
+            .map(|(_, policy)| policy)
+            .chain(self.bucket.and_then(|bucket| bucket.policy));
         self.is_admin()
             || policies.any(|policy| policy.may_allow(self.principal, self.action))
-            || self
-                .bucket
-                .is_some_and(|bucket| acl::has(bucket.record.grants, true, acl::on_bucket(self.action)))
+            || self.bucket.is_some_and(|bucket| {
+                acl::has(bucket.record.grants, true, acl::on_bucket(self.action))
+            })
     }
 }

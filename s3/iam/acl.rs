@@ -27,7 +27,10 @@ pub const PERMISSIONS: [(&str, &str, u32); 5] = [
 /// The groups: their URIs, and the positions of their bits.
 pub const GROUPS: [(&str, u32); 2] = [
     ("http://acs.amazonaws.com/groups/global/AllUsers", 0),
-    ("http://acs.amazonaws.com/groups/global/AuthenticatedUsers", 4),
+    (
+        "http://acs.amazonaws.com/groups/global/AuthenticatedUsers",
+        4,
+    ),
 ];
 
 /// The ACL that a request asks for.
@@ -48,7 +51,10 @@ impl Acl {
     /// Adds a grant to a canonical user id or to a group's URI.
     pub fn grant(&mut self, grantee: &str, permission: u32) -> S3Result<()> {
         if grantee != OWNER_ID {
-            let (_, shift) = GROUPS.into_iter().find(|(uri, _)| *uri == grantee).ok_or_else(other_account)?;
+            let (_, shift) = GROUPS
+                .into_iter()
+                .find(|(uri, _)| *uri == grantee)
+                .ok_or_else(other_account)?;
             self.grants |= permission << shift;
         }
         self.needs_acls |= grantee != OWNER_ID || permission != FULL_CONTROL;
@@ -59,21 +65,28 @@ impl Acl {
     pub fn from_head(head: &RequestHead) -> S3Result<Option<Acl>> {
         let mut granted = None;
         for (_, header, permission) in PERMISSIONS {
-            for grantee in head.header_all(header).flat_map(|line| line.split(|byte| *byte == b',')) {
+            for grantee in head
+                .header_all(header)
+                .flat_map(|line| line.split(|byte| *byte == b','))
+            {
                 let grantee = std::str::from_utf8(grantee).unwrap_or_default().trim();
-                let grantee =
-                    grantee.strip_prefix("id=").or(grantee.strip_prefix("uri=")).ok_or_else(other_account)?;
+                let grantee = grantee
+                    .strip_prefix("id=")
+                    .or(grantee.strip_prefix("uri="))
+                    .ok_or_else(other_account)?;
                 granted
-                    .get_or_insert(Acl { grants: 0, needs_acls: true })
+                    .get_or_insert(Acl {
+                        grants: 0,
+                        needs_acls: true,
+                    })
                     .grant(grantee.trim_matches('"'), permission)?;
             }
         }
         let grants = match head.header("x-amz-acl") {
             None => return Ok(granted),
             Some(_) if granted.is_some() => {
-                return Err(
-                    Code::InvalidRequest.with("Specifying both Canned ACLs and Header Grants is not allowed")
-                );
+                return Err(Code::InvalidRequest
+                    .with("Specifying both Canned ACLs and Header Grants is not allowed"));
             }
             Some(b"private" | b"bucket-owner-full-control") => return Ok(Some(Acl::default())),
             Some(b"bucket-owner-read") => 0,
@@ -83,7 +96,10 @@ impl Acl {
             Some(b"aws-exec-read" | b"log-delivery-write") => return Err(other_account()),
             Some(_) => return Err(Code::InvalidArgument.field("ArgumentName", "x-amz-acl")),
         };
-        Ok(Some(Acl { grants, needs_acls: true }))
+        Ok(Some(Acl {
+            grants,
+            needs_acls: true,
+        }))
     }
 }
 
@@ -95,7 +111,9 @@ pub(super) fn has(grants: u32, is_signed: bool, permission: u32) -> bool {
 /// The permission of a bucket's ACL that allows an action; 0 if there is none.
 pub(super) fn on_bucket(action: Action) -> u32 {
     match action {
-        Action::LIST_BUCKET | Action::LIST_BUCKET_VERSIONS | Action::LIST_BUCKET_MULTIPART_UPLOADS => READ,
+        Action::LIST_BUCKET
+        | Action::LIST_BUCKET_VERSIONS
+        | Action::LIST_BUCKET_MULTIPART_UPLOADS => READ,
         Action::PUT_OBJECT
         | Action::DELETE_OBJECT
         | Action::ABORT_MULTIPART_UPLOAD

@@ -125,7 +125,10 @@ struct Spelling {
 }
 
 static SPELLING: LazyLock<Spelling> = LazyLock::new(|| {
-    let mut spelling = Spelling { with_letter: vec![[0; POSITIONS]; 128], with_length: [0; POSITIONS] };
+    let mut spelling = Spelling {
+        with_letter: vec![[0; POSITIONS]; 128],
+        with_length: [0; POSITIONS],
+    };
     for (number, name) in NAMES.iter().enumerate() {
         spelling.with_length[name.len()] |= 1 << number;
         for (position, letter) in name.bytes().enumerate() {
@@ -203,16 +206,31 @@ impl Action {
     /// The action that takes its place in a request with a version id.
     pub fn of_version(self) -> Action {
         const PAIRS: [(Action, Action); 8] = [
-            (Action::GET_OBJECT_ATTRIBUTES, Action::of("s3:GetObjectVersionAttributes")),
+            (
+                Action::GET_OBJECT_ATTRIBUTES,
+                Action::of("s3:GetObjectVersionAttributes"),
+            ),
             (Action::GET_OBJECT, Action::GET_OBJECT_VERSION),
             (Action::DELETE_OBJECT, Action::DELETE_OBJECT_VERSION),
             (Action::GET_OBJECT_ACL, Action::GET_OBJECT_VERSION_ACL),
             (Action::PUT_OBJECT_ACL, Action::PUT_OBJECT_VERSION_ACL),
-            (Action::GET_OBJECT_TAGGING, Action::of("s3:GetObjectVersionTagging")),
-            (Action::PUT_OBJECT_TAGGING, Action::of("s3:PutObjectVersionTagging")),
-            (Action::of("s3:DeleteObjectTagging"), Action::of("s3:DeleteObjectVersionTagging")),
+            (
+                Action::GET_OBJECT_TAGGING,
+                Action::of("s3:GetObjectVersionTagging"),
+            ),
+            (
+                Action::PUT_OBJECT_TAGGING,
+                Action::of("s3:PutObjectVersionTagging"),
+            ),
+            (
+                Action::of("s3:DeleteObjectTagging"),
+                Action::of("s3:DeleteObjectVersionTagging"),
+            ),
         ];
-        PAIRS.iter().find(|(plain, _)| *plain == self).map_or(self, |(_, of_version)| *of_version)
+        PAIRS
+            .iter()
+            .find(|(plain, _)| *plain == self)
+            .map_or(self, |(_, of_version)| *of_version)
     }
 
     /// Whether conditions on the tags of the existing object apply to it. As at AWS, writes and deletes have none.
@@ -255,7 +273,9 @@ impl ActionSet {
                 continue;
             }
             if letter != b'?' {
-                let Some(with_letter) = SPELLING.with_letter.get(usize::from(letter.to_ascii_lowercase()))
+                let Some(with_letter) = SPELLING
+                    .with_letter
+                    .get(usize::from(letter.to_ascii_lowercase()))
                 else {
                     return ActionSet(0);
                 };
@@ -276,7 +296,9 @@ impl ActionSet {
 
     /// The actions that match any of the patterns.
     pub(super) fn matching_any(patterns: &[&str]) -> ActionSet {
-        patterns.iter().fold(ActionSet::default(), |all, pattern| all | ActionSet::matching(pattern))
+        patterns.iter().fold(ActionSet::default(), |all, pattern| {
+            all | ActionSet::matching(pattern)
+        })
     }
 
     pub(super) fn such_that(is_member: impl Fn(Action) -> bool) -> ActionSet {
@@ -297,7 +319,9 @@ impl ActionSet {
     }
 
     pub(super) fn iter(self) -> impl Iterator<Item = Action> {
-        (0..NAMES.len() as u8).map(Action).filter(move |action| self.contains(*action))
+        (0..NAMES.len() as u8)
+            .map(Action)
+            .filter(move |action| self.contains(*action))
     }
 }
 

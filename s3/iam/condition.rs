@@ -80,7 +80,8 @@ fn date(text: &str) -> Option<f64> {
     } else {
         parse_iso8601_ms(text.as_bytes())
     };
-    ms.map(|ms| ms as f64).or_else(|| Some(number(text)? * 1000.0))
+    ms.map(|ms| ms as f64)
+        .or_else(|| Some(number(text)? * 1000.0))
 }
 
 fn orders(comparison: &str) -> Option<&'static [Ordering]> {
@@ -94,8 +95,14 @@ fn orders(comparison: &str) -> Option<&'static [Ordering]> {
     })
 }
 
-fn parse_all<T>(values: &[&str], kind: &str, parse: impl Fn(&str) -> Option<T>) -> Result<Vec<T>, String> {
-    parse_each(values, |value| parse(value).ok_or_else(|| format!("{value:?} is not {kind}")))
+fn parse_all<T>(
+    values: &[&str],
+    kind: &str,
+    parse: impl Fn(&str) -> Option<T>,
+) -> Result<Vec<T>, String> {
+    parse_each(values, |value| {
+        parse(value).ok_or_else(|| format!("{value:?} is not {kind}"))
+    })
 }
 
 /// Parses values into a list of exactly their number. Collecting results would let the list double as it grows.
@@ -111,7 +118,12 @@ pub(super) fn parse_each<T>(
 }
 
 impl Condition {
-    fn parse(operator: &str, key: Key, values: &[&str], has_variables: bool) -> Result<Condition, String> {
+    fn parse(
+        operator: &str,
+        key: Key,
+        values: &[&str],
+        has_variables: bool,
+    ) -> Result<Condition, String> {
         let unknown = || format!("the condition operator {operator:?} is not supported");
         let (quantifier, name) = match operator.split_once(':') {
             None => (None, operator),
@@ -119,7 +131,9 @@ impl Condition {
             Some(("ForAnyValue", name)) => (Some(Quantifier::Any), name),
             Some(_) => return Err(unknown()),
         };
-        let (name, if_exists) = name.strip_suffix("IfExists").map_or((name, false), |name| (name, true));
+        let (name, if_exists) = name
+            .strip_suffix("IfExists")
+            .map_or((name, false), |name| (name, true));
         let (name, is_negated) = match name.split_once("Not") {
             Some((
                 kind @ ("String" | "Arn" | "Numeric" | "Date"),
@@ -128,10 +142,16 @@ impl Condition {
             | Some((kind @ "", test @ "IpAddress")) => (format!("{kind}{test}"), true),
             _ => (name.to_owned(), false),
         };
-        let patterns =
-            |has_wildcards| parse_each(values, |value| Pattern::parse(value, has_wildcards, has_variables));
-        let booleans =
-            || parse_all(values, "true or false", |value| value.to_ascii_lowercase().parse::<bool>().ok());
+        let patterns = |has_wildcards| {
+            parse_each(values, |value| {
+                Pattern::parse(value, has_wildcards, has_variables)
+            })
+        };
+        let booleans = || {
+            parse_all(values, "true or false", |value| {
+                value.to_ascii_lowercase().parse::<bool>().ok()
+            })
+        };
         let compared = |kind: &str| name.strip_prefix(kind).and_then(orders);
         let test = match (&name[..], compared("Numeric"), compared("Date")) {
             ("StringEquals", ..) => Test::Like(patterns(false)?),
@@ -143,17 +163,30 @@ impl Condition {
             }
             ("Bool", ..) => {
                 let literal = |value: bool| Pattern::parse(&value.to_string(), false, false);
-                Test::Like(booleans()?.into_iter().map(literal).collect::<Result<_, _>>()?)
+                Test::Like(
+                    booleans()?
+                        .into_iter()
+                        .map(literal)
+                        .collect::<Result<_, _>>()?,
+                )
             }
             ("Null", ..) if !if_exists && quantifier.is_none() => Test::Null(booleans()?),
-            ("IpAddress", ..) => {
-                Test::Address(parse_all(values, "an IP address or network", Cidr::parse_any)?)
-            }
+            ("IpAddress", ..) => Test::Address(parse_all(
+                values,
+                "an IP address or network",
+                Cidr::parse_any,
+            )?),
             (_, Some(orders), _) => Test::Number(orders, parse_all(values, "a number", number)?),
             (_, _, Some(orders)) => Test::Date(orders, parse_all(values, "a date", date)?),
             _ => return Err(unknown()),
         };
-        Ok(Condition { key, test, is_negated, if_exists, quantifier })
+        Ok(Condition {
+            key,
+            test,
+            is_negated,
+            if_exists,
+            quantifier,
+        })
     }
 
     /// Whether the condition holds in a statement that allows, or that denies.
@@ -161,7 +194,11 @@ impl Condition {
         match context.cache() {
             Some(cache) if self.key.is_fixed_in_request() => {
                 let address = std::ptr::from_ref(self).addr();
-                *cache.0.borrow_mut().entry(address).or_insert_with(|| self.evaluate(context, allows))
+                *cache
+                    .0
+                    .borrow_mut()
+                    .entry(address)
+                    .or_insert_with(|| self.evaluate(context, allows))
             }
             _ => self.evaluate(context, allows),
         }
@@ -181,7 +218,9 @@ impl Condition {
         if values.iter().any(|value| value.len() > VALUE_BYTES_MAX) {
             return !allows;
         }
-        let mut results = values.iter().map(|value| self.test.passes(value, context) != self.is_negated);
+        let mut results = values
+            .iter()
+            .map(|value| self.test.passes(value, context) != self.is_negated);
         match (self.quantifier, self.is_negated) {
             _ if values.is_empty() && self.if_exists => true,
             (Some(Quantifier::All), _) | (None, true) => results.all(|passes| passes),
@@ -191,20 +230,25 @@ impl Condition {
 
     /// See [`Pattern::cost`].
     pub(super) fn cost(&self) -> usize {
-        if let Test::Like(patterns) = &self.test { patterns.iter().map(Pattern::cost).sum() } else { 0 }
+        if let Test::Like(patterns) = &self.test {
+            patterns.iter().map(Pattern::cost).sum()
+        } else {
+            0
+        }
     }
 
     /// Whether it limits a statement to fixed callers or networks, so that it is not public (AWS, "The meaning of public").
     pub(super) fn limits_callers(&self) -> bool {
         use CallerKey::{Account, Arn, Id, Name};
-        let is_required = !self.is_negated && !self.if_exists && self.quantifier != Some(Quantifier::All);
+        let is_required =
+            !self.is_negated && !self.if_exists && self.quantifier != Some(Quantifier::All);
         let anonymous = |pattern: &Pattern| pattern.matches("anonymous", &Vec::new());
         is_required
             && match (&self.key, &self.test) {
                 (Key::SourceIp, Test::Address(networks)) => networks.iter().all(Cidr::is_narrow),
-                (Key::Caller(Account | Arn | Id | Name), Test::Like(patterns)) => {
-                    patterns.iter().all(|pattern| pattern.is_fixed() && !anonymous(pattern))
-                }
+                (Key::Caller(Account | Arn | Id | Name), Test::Like(patterns)) => patterns
+                    .iter()
+                    .all(|pattern| pattern.is_fixed() && !anonymous(pattern)),
                 _ => false,
             }
     }
@@ -213,13 +257,20 @@ impl Condition {
 impl Test {
     fn passes(&self, value: &str, context: &dyn Context) -> bool {
         let compare = |value: Option<f64>, orders: &[Ordering], bounds: &[f64]| {
-            bounds.iter().filter_map(|bound| value?.partial_cmp(bound)).any(|order| orders.contains(&order))
+            bounds
+                .iter()
+                .filter_map(|bound| value?.partial_cmp(bound))
+                .any(|order| orders.contains(&order))
         };
         match self {
-            Test::Like(patterns) => patterns.iter().any(|pattern| pattern.matches(value, context)),
+            Test::Like(patterns) => patterns
+                .iter()
+                .any(|pattern| pattern.matches(value, context)),
             Test::EqualsIgnoringCase(patterns) => {
                 let value = Caseless::new(value);
-                patterns.iter().any(|pattern| pattern.equals_ignoring_case(&value, context))
+                patterns
+                    .iter()
+                    .any(|pattern| pattern.equals_ignoring_case(&value, context))
             }
             Test::Number(orders, bounds) => compare(number(value), orders, bounds),
             Test::Date(orders, bounds) => compare(date(value), orders, bounds),

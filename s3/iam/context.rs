@@ -95,10 +95,16 @@ const KEYS: &[(&str, Key)] = &[
     ("s3:signatureAge", Key::SignatureAge),
     ("s3:signatureversion", Key::SignatureVersion),
     ("s3:VersionId", Key::VersionId),
-    ("s3:x-amz-content-sha256", Key::Header("x-amz-content-sha256")),
+    (
+        "s3:x-amz-content-sha256",
+        Key::Header("x-amz-content-sha256"),
+    ),
     ("s3:x-amz-copy-source", Key::CopySource),
     ("s3:x-amz-metadata-directive", Key::MetadataDirective),
-    ("s3:x-amz-object-ownership", Key::Header("x-amz-object-ownership")),
+    (
+        "s3:x-amz-object-ownership",
+        Key::Header("x-amz-object-ownership"),
+    ),
 ];
 
 /// The headers that are condition keys with the prefix `s3:`.
@@ -146,7 +152,12 @@ static KEY_ACTIONS: LazyLock<KeyActions> = LazyLock::new(|| {
     let delimiter = max_keys | any(&["s3:ListBucketMultipartUploads"]);
     KeyActions {
         new_object,
-        acl: new_object | any(&["s3:PutObjectVersionAcl", "s3:PutBucketAcl", "s3:CreateBucket"]),
+        acl: new_object
+            | any(&[
+                "s3:PutObjectVersionAcl",
+                "s3:PutBucketAcl",
+                "s3:CreateBucket",
+            ]),
         ownership: any(&["s3:CreateBucket"]),
         request_tags: new_object | any(&["s3:PutObjectVersionTagging"]),
         existing_tags: ActionSet::such_that(Action::sees_object_tags),
@@ -154,7 +165,12 @@ static KEY_ACTIONS: LazyLock<KeyActions> = LazyLock::new(|| {
         // The reading of a copy's source has them too.
         copy: new_object | any(&["s3:GetObject", "s3:GetObjectVersion"]),
         if_match: new_object | bypass | any(&["s3:DeleteObject"]),
-        version: bypass | any(&["s3:*ObjectVersion*", "s3:*ObjectRetention", "s3:*ObjectLegalHold"]),
+        version: bypass
+            | any(&[
+                "s3:*ObjectVersion*",
+                "s3:*ObjectRetention",
+                "s3:*ObjectLegalHold",
+            ]),
         prefix: delimiter | any(&["s3:ListAllMyBuckets"]),
         delimiter,
         max_keys,
@@ -166,7 +182,9 @@ impl Key {
     pub(super) fn actions(&self) -> ActionSet {
         let table = &*KEY_ACTIONS;
         match self {
-            Key::ObjectHeader(name) if *name == "x-amz-acl" || name.starts_with("x-amz-grant-") => table.acl,
+            Key::ObjectHeader(name) if *name == "x-amz-acl" || name.starts_with("x-amz-grant-") => {
+                table.acl
+            }
             Key::ObjectHeader(_) | Key::LegalHold | Key::IfNoneMatch => table.new_object,
             Key::Header("x-amz-object-ownership") => table.ownership,
             Key::RequestTag(_) | Key::RequestTagKeys => table.request_tags,
@@ -198,7 +216,9 @@ impl Key {
                 .into_iter()
                 .find(|header| after("s3:").is_some_and(|rest| rest.eq_ignore_ascii_case(header)))
         };
-        let listed = KEYS.iter().find(|(known, _)| known.eq_ignore_ascii_case(name));
+        let listed = KEYS
+            .iter()
+            .find(|(known, _)| known.eq_ignore_ascii_case(name));
         listed
             .map(|(_, key)| key.clone())
             .or_else(|| header().map(Key::ObjectHeader))
@@ -260,8 +280,15 @@ pub trait Context {
 /// A context of listed values. A key that is listed several times has several values.
 impl Context for Vec<(Key, String)> {
     fn get(&self, key: &Key) -> Value<'_> {
-        let mut values: Vec<_> =
-            self.iter().filter(|(listed, _)| listed == key).map(|(_, value)| value.into()).collect();
-        if values.len() > 1 { Value::Many(values) } else { values.pop().into() }
+        let mut values: Vec<_> = self
+            .iter()
+            .filter(|(listed, _)| listed == key)
+            .map(|(_, value)| value.into())
+            .collect();
+        if values.len() > 1 {
+            Value::Many(values)
+        } else {
+            values.pop().into()
+        }
     }
 }

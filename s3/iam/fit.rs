@@ -39,12 +39,17 @@ pub(super) enum ResourceKind {
 }
 
 impl ResourceKind {
-    const ALL: [ResourceKind; 4] =
-        [ResourceKind::Service, ResourceKind::Bucket, ResourceKind::Object, ResourceKind::Role];
+    const ALL: [ResourceKind; 4] = [
+        ResourceKind::Service,
+        ResourceKind::Bucket,
+        ResourceKind::Object,
+        ResourceKind::Role,
+    ];
 
     fn actions(self) -> ActionSet {
         static SETS: LazyLock<[ActionSet; 4]> = LazyLock::new(|| {
-            ResourceKind::ALL.map(|kind| ActionSet::such_that(|action| ResourceKind::of(action) == kind))
+            ResourceKind::ALL
+                .map(|kind| ActionSet::such_that(|action| ResourceKind::of(action) == kind))
         });
         SETS[self as usize]
     }
@@ -60,7 +65,9 @@ impl ResourceKind {
             | "s3:ListMultipartUploadParts"
             | "s3:ReplicateDelete"
             | "s3:ReplicateTags" => ResourceKind::Object,
-            name if name.contains("Object") && !name.contains("BucketObjectLock") => ResourceKind::Object,
+            name if name.contains("Object") && !name.contains("BucketObjectLock") => {
+                ResourceKind::Object
+            }
             _ => ResourceKind::Bucket,
         }
     }
@@ -99,7 +106,10 @@ impl ResourceKind {
 /// A sentence that names the statement, and the action or the condition key that does not fit.
 pub(super) fn check(json: &Json, parsed: &[Statement], holder: Holder<'_>) -> Result<(), String> {
     let mut members = json.object("the policy")?;
-    let statements = members.remove("Statement").ok_or("the policy has no Statement")?.items("Statement")?;
+    let statements = members
+        .remove("Statement")
+        .ok_or("the policy has no Statement")?
+        .items("Statement")?;
     for (number, (statement, parsed)) in (1..).zip(statements.iter().zip(parsed)) {
         check_statement(statement.object("a statement")?, parsed, holder)
             .map_err(|why| format!("statement {number}: {why}"))?;
@@ -114,21 +124,37 @@ struct ActionPattern<'a> {
     actions: ActionSet,
 }
 
-fn check_statement(mut members: Members<'_>, parsed: &Statement, holder: Holder<'_>) -> Result<(), String> {
+fn check_statement(
+    mut members: Members<'_>,
+    parsed: &Statement,
+    holder: Holder<'_>,
+) -> Result<(), String> {
     if parsed.allows && holder == Holder::Key {
         return Ok(());
     }
-    let resources = members.remove("Resource").map(|resources| resources.texts("Resource")).transpose()?;
-    if let Some(resource) = resources.iter().flatten().find(|resource| names_an_impossible_bucket(resource)) {
+    let resources = members
+        .remove("Resource")
+        .map(|resources| resources.texts("Resource"))
+        .transpose()?;
+    if let Some(resource) = resources
+        .iter()
+        .flatten()
+        .find(|resource| names_an_impossible_bucket(resource))
+    {
         return Err(format!(
             "the resource {resource:?} can match no bucket: a bucket's name has only lower-case letters, digits, dots and hyphens"
         ));
     }
     // NotAction and NotResource cover everything that they do not name, so a slip in them widens the statement.
-    let Some(texts) = members.remove("Action") else { return Ok(()) };
+    let Some(texts) = members.remove("Action") else {
+        return Ok(());
+    };
     let mut on_resources = ActionSet::default();
     for kind in ResourceKind::ALL {
-        if resources.as_ref().is_none_or(|all| all.iter().any(|resource| kind.may_match(resource, holder))) {
+        if resources
+            .as_ref()
+            .is_none_or(|all| all.iter().any(|resource| kind.may_match(resource, holder)))
+        {
             on_resources = on_resources | kind.actions();
         }
     }
@@ -158,7 +184,9 @@ fn check_statement(mut members: Members<'_>, parsed: &Statement, holder: Holder<
 
 /// Whether a resource begins with a character that no bucket's name has. What follows a wildcard or a variable may match a key.
 fn names_an_impossible_bucket(resource: &str) -> bool {
-    let Some(path) = resource.strip_prefix(S3_ARN) else { return false };
+    let Some(path) = resource.strip_prefix(S3_ARN) else {
+        return false;
+    };
     let mut name = path.bytes().take_while(|byte| !b"/*?$".contains(byte));
     !name.all(BucketName::may_contain)
 }
@@ -167,21 +195,33 @@ fn names_an_impossible_bucket(resource: &str) -> bool {
 fn key_names(block: &Json) -> Result<Vec<&str>, String> {
     let mut names = Vec::new();
     for (operator, keys) in block.entries("Condition")? {
-        names.extend(keys.entries(operator)?.iter().map(|(name, _)| name.as_str()));
+        names.extend(
+            keys.entries(operator)?
+                .iter()
+                .map(|(name, _)| name.as_str()),
+        );
     }
     Ok(names)
 }
 
-fn check_conditions(names: &[&str], deny: &Statement, patterns: &[ActionPattern<'_>]) -> Result<(), String> {
+fn check_conditions(
+    names: &[&str],
+    deny: &Statement,
+    patterns: &[ActionPattern<'_>],
+) -> Result<(), String> {
     // The actions for which all conditions so far can hold.
-    let mut deniable = patterns.iter().fold(ActionSet::default(), |all, pattern| all | pattern.actions);
+    let mut deniable = patterns
+        .iter()
+        .fold(ActionSet::default(), |all, pattern| all | pattern.actions);
     deniable = deniable & !*NEVER_PERFORMED;
     // The same, by only the conditions that select data.
     let mut selectable = deniable;
     for (name, condition) in names.iter().zip(&deny.conditions) {
         let with_key = condition.key.actions();
         if (deny.actions & with_key).is_empty() {
-            return Err(format!("the condition key {name:?} does not apply to any action in the statement"));
+            return Err(format!(
+                "the condition key {name:?} does not apply to any action in the statement"
+            ));
         }
         if holds_without_key(condition) {
             continue;
@@ -195,7 +235,10 @@ fn check_conditions(names: &[&str], deny: &Statement, patterns: &[ActionPattern<
         // The set shrinks only a few times, so the patterns are not searched for each condition.
         if selects_data(&condition.key) && selectable & with_key != selectable {
             selectable = selectable & with_key;
-            if let Some(idle) = patterns.iter().find(|pattern| (pattern.actions & selectable).is_empty()) {
+            if let Some(idle) = patterns
+                .iter()
+                .find(|pattern| (pattern.actions & selectable).is_empty())
+            {
                 return Err(format!(
                     "the condition key {name:?} does not apply to the action {:?}, which would never be denied: \
                      remove that action, or deny it in a statement of its own",

@@ -26,7 +26,11 @@ impl Json {
 
     /// Returns the members of an object. `what` names the value in the error.
     pub(crate) fn object(&self, what: &str) -> Result<Members<'_>, String> {
-        Ok(self.entries(what)?.iter().map(|(name, value)| (name.as_str(), value)).collect())
+        Ok(self
+            .entries(what)?
+            .iter()
+            .map(|(name, value)| (name.as_str(), value))
+            .collect())
     }
 
     /// Returns the members of an object in the order of their names.
@@ -47,7 +51,9 @@ impl Json {
     /// Returns the items of a list, or any other value as the only item.
     pub(crate) fn items(&self, what: &str) -> Result<&[Json], String> {
         match self {
-            Json::List(items) if items.is_empty() => Err(format!("{what} must not be an empty list")),
+            Json::List(items) if items.is_empty() => {
+                Err(format!("{what} must not be an empty list"))
+            }
             Json::List(items) => Ok(items),
             single => Ok(std::slice::from_ref(single)),
         }
@@ -65,7 +71,9 @@ impl Json {
 
 /// Collects a sequence. The first allocation has room for only one item, because deeply nested values have no more.
 fn collect<T, E>(mut next: impl FnMut() -> Result<Option<T>, E>) -> Result<Vec<T>, E> {
-    let Some(first) = next()? else { return Ok(Vec::new()) };
+    let Some(first) = next()? else {
+        return Ok(Vec::new());
+    };
     let mut items = vec![first];
     while let Some(item) = next()? {
         items.push(item);

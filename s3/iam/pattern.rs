@@ -41,7 +41,10 @@ pub(super) struct Caseless<'a> {
 
 impl<'a> Caseless<'a> {
     pub(super) fn new(text: &'a str) -> Caseless<'a> {
-        Caseless { text, lower_case: OnceCell::new() }
+        Caseless {
+            text,
+            lower_case: OnceCell::new(),
+        }
     }
 
     fn equals(&self, lower_case: &str) -> bool {
@@ -61,13 +64,18 @@ pub fn matches_wildcard(pattern: &str, text: &str) -> bool {
 }
 
 impl Pattern {
-    pub(super) fn parse(mut text: &str, has_wildcards: bool, has_variables: bool) -> Result<Pattern, String> {
+    pub(super) fn parse(
+        mut text: &str,
+        has_wildcards: bool,
+        has_variables: bool,
+    ) -> Result<Pattern, String> {
         // Most patterns have one token, and a policy can have thousands.
         let mut pattern = Pattern(Vec::with_capacity(1));
         while let Some(first) = text.chars().next() {
             if let Some(rest) = text.strip_prefix("${").filter(|_| has_variables) {
-                let (name, rest) =
-                    rest.split_once('}').ok_or_else(|| format!("the variable in {text:?} has no end"))?;
+                let (name, rest) = rest
+                    .split_once('}')
+                    .ok_or_else(|| format!("the variable in {text:?} has no end"))?;
                 match name {
                     "*" | "?" | "$" => pattern.push_text(name),
                     _ => pattern.0.push(variable(name)?),
@@ -100,8 +108,17 @@ impl Pattern {
 
     /// The number of steps that a match can take for each character of the text, beyond a single comparison.
     pub(super) fn cost(&self) -> usize {
-        let first_wildcard = self.0.iter().position(|token| matches!(token, Token::Any | Token::One));
-        let weight = |token: &Token| if matches!(token, Token::Variable(..)) { 8 } else { 1 };
+        let first_wildcard = self
+            .0
+            .iter()
+            .position(|token| matches!(token, Token::Any | Token::One));
+        let weight = |token: &Token| {
+            if matches!(token, Token::Variable(..)) {
+                8
+            } else {
+                1
+            }
+        };
         first_wildcard.map_or(0, |at| self.0[at + 1..].iter().map(weight).sum())
     }
 
@@ -125,7 +142,9 @@ impl Pattern {
                 Some(Token::Variable(variable)) => {
                     let index = values.partition_point(|(position, _)| *position < at);
                     if index == values.len() {
-                        let Some(value) = variable.value(context) else { return false };
+                        let Some(value) = variable.value(context) else {
+                            return false;
+                        };
                         values.push((at, value));
                     }
                     rest.strip_prefix(&*values[index].1)
@@ -134,8 +153,11 @@ impl Pattern {
             (at, rest) = match after {
                 Some(after) => (at + 1, after),
                 None => {
-                    last_star = last_star.and_then(|(star, from)| Some((star, without_first(from)?)));
-                    let Some((star, from)) = last_star else { return false };
+                    last_star =
+                        last_star.and_then(|(star, from)| Some((star, without_first(from)?)));
+                    let Some((star, from)) = last_star else {
+                        return false;
+                    };
                     (star + 1, from)
                 }
             };
@@ -145,7 +167,9 @@ impl Pattern {
     /// Converts a pattern of plain text to lower case, once instead of at each comparison.
     pub(super) fn prepare_ignoring_case(&mut self) {
         if let [Token::Text(text)] = &mut self.0[..]
-            && text.chars().any(|letter| !letter.to_lowercase().eq([letter]))
+            && text
+                .chars()
+                .any(|letter| !letter.to_lowercase().eq([letter]))
         {
             *text = text.to_lowercase();
         }
@@ -178,17 +202,23 @@ fn without_first(text: &str) -> Option<&str> {
 
 /// Parses `key` or `key, 'default'`.
 fn variable(text: &str) -> Result<Token, String> {
-    let (name, default) =
-        text.split_once(',').map_or((text, None), |(name, default)| (name, Some(default.trim())));
+    let (name, default) = text
+        .split_once(',')
+        .map_or((text, None), |(name, default)| (name, Some(default.trim())));
     let unquoted = |default: &str| {
-        let inner = default.strip_prefix('\'').and_then(|rest| rest.strip_suffix('\''));
+        let inner = default
+            .strip_prefix('\'')
+            .and_then(|rest| rest.strip_suffix('\''));
         inner
             .map(str::to_owned)
             .ok_or_else(|| format!("the default of the variable {name:?} must be in single quotes"))
     };
     match Key::parse(name.trim())? {
         key @ (Key::Caller(_) | Key::SourceIp | Key::Region | Key::Account) => {
-            Ok(Token::Variable(Box::new(Variable { key, default: default.map(unquoted).transpose()? })))
+            Ok(Token::Variable(Box::new(Variable {
+                key,
+                default: default.map(unquoted).transpose()?,
+            })))
         }
         _ => Err(format!(
             "{name:?} cannot be a variable: use a key that describes the caller, such as aws:username"

@@ -82,7 +82,11 @@ impl Policy {
     /// Reads the policy `text` from its `json`, and accepts statements without effect, which earlier versions have stored.
     fn read(text: &str, json: &Json, holder: Holder<'_>) -> Result<Policy, String> {
         let mut members = json.object("the policy")?;
-        let has_variables = match members.remove("Version").map(|it| it.text("Version")).transpose()? {
+        let has_variables = match members
+            .remove("Version")
+            .map(|it| it.text("Version"))
+            .transpose()?
+        {
             Some("2012-10-17") => true,
             None | Some("2008-10-17") if !text.contains("${") => false,
             None | Some("2008-10-17") => {
@@ -91,8 +95,10 @@ impl Policy {
             Some(other) => return Err(format!("the Version {other:?} is unknown: use 2012-10-17")),
         };
         members.remove("Id").map(|id| id.text("Id")).transpose()?;
-        let statements =
-            members.remove("Statement").ok_or("the policy has no Statement")?.items("Statement")?;
+        let statements = members
+            .remove("Statement")
+            .ok_or("the policy has no Statement")?
+            .items("Statement")?;
         refuse_rest(&members)?;
         let parse = |(number, json)| {
             Statement::parse(number, json, holder, has_variables)
@@ -101,7 +107,9 @@ impl Policy {
         let statements: Vec<_> = (1..).zip(statements).map(parse).collect::<Result<_, _>>()?;
         let cost = |statement: &Statement| {
             let resources = statement.resources.items.iter().map(Pattern::cost);
-            resources.chain(statement.conditions.iter().map(Condition::cost)).sum::<usize>()
+            resources
+                .chain(statement.conditions.iter().map(Condition::cost))
+                .sum::<usize>()
         };
         if statements.iter().map(cost).sum::<usize>() > COST_MAX {
             return Err(format!(
@@ -141,8 +149,13 @@ impl Policy {
         for statement in &self.0 {
             if (allowing.is_none() || !statement.allows)
                 && statement.concerns(principal, action)
-                && statement.resources.matches(|pattern| pattern.matches(resource, context))
-                && statement.conditions.iter().all(|condition| condition.holds(context, statement.allows))
+                && statement
+                    .resources
+                    .matches(|pattern| pattern.matches(resource, context))
+                && statement
+                    .conditions
+                    .iter()
+                    .all(|condition| condition.holds(context, statement.allows))
             {
                 if !statement.allows {
                     return Some(statement);
@@ -155,43 +168,58 @@ impl Policy {
 
     /// Whether a statement allows the action on some resource, under some condition.
     pub fn may_allow(&self, principal: &Principal, action: Action) -> bool {
-        self.0.iter().any(|statement| statement.allows && statement.concerns(principal, action))
+        self.0
+            .iter()
+            .any(|statement| statement.allows && statement.concerns(principal, action))
     }
 
     /// Whether it grants anything to everyone, as AWS's public access block defines that.
     pub fn is_public(&self) -> bool {
         self.0.iter().any(|statement| {
             statement.allows
-                && statement.principals.as_ref().is_some_and(|it| it.items.contains(&Grantee::Everyone))
+                && statement
+                    .principals
+                    .as_ref()
+                    .is_some_and(|it| it.items.contains(&Grantee::Everyone))
                 && !statement.conditions.iter().any(Condition::limits_callers)
         })
     }
 
     /// The names of the keys that its statements have as principals.
     pub fn key_names(&self) -> impl Iterator<Item = &str> {
-        self.0.iter().flat_map(|statement| &statement.principals).flat_map(|it| &it.items).filter_map(
-            |grantee| match grantee {
+        self.0
+            .iter()
+            .flat_map(|statement| &statement.principals)
+            .flat_map(|it| &it.items)
+            .filter_map(|grantee| match grantee {
                 Grantee::Key(name) => Some(name.as_str()),
                 Grantee::Everyone | Grantee::Account => None,
-            },
-        )
+            })
     }
 }
 
 fn parse_json(text: &str) -> Result<Json, String> {
     if text.len() > POLICY_BYTES_MAX {
-        return Err(format!("the policy has {} bytes, and the limit is {POLICY_BYTES_MAX}", text.len()));
+        return Err(format!(
+            "the policy has {} bytes, and the limit is {POLICY_BYTES_MAX}",
+            text.len()
+        ));
     }
     Json::parse(text.as_bytes())
 }
 
 fn refuse_rest(members: &Members<'_>) -> Result<(), String> {
-    members.keys().next().map_or(Ok(()), |name| Err(format!("the element {name:?} is not allowed here")))
+    members.keys().next().map_or(Ok(()), |name| {
+        Err(format!("the element {name:?} is not allowed here"))
+    })
 }
 
 /// Removes the element `name` or its `Not` form. Returns its value, and whether it is negated.
 fn take<'a>(members: &mut Members<'a>, name: &str) -> Result<(&'a Json, bool), String> {
-    match (members.remove(name), members.remove(format!("Not{name}").as_str())) {
+    match (
+        members.remove(name),
+        members.remove(format!("Not{name}").as_str()),
+    ) {
         (Some(value), None) => Ok((value, false)),
         (None, Some(value)) => Ok((value, true)),
         _ => Err(format!("it needs either {name} or Not{name}")),
@@ -199,13 +227,26 @@ fn take<'a>(members: &mut Members<'a>, name: &str) -> Result<(&'a Json, bool), S
 }
 
 impl Statement {
-    fn parse(number: u32, json: &Json, holder: Holder<'_>, has_variables: bool) -> Result<Statement, String> {
+    fn parse(
+        number: u32,
+        json: &Json,
+        holder: Holder<'_>,
+        has_variables: bool,
+    ) -> Result<Statement, String> {
         let mut members = json.object("a statement")?;
-        let label = match members.remove("Sid").map(|sid| sid.text("Sid")).transpose()? {
+        let label = match members
+            .remove("Sid")
+            .map(|sid| sid.text("Sid"))
+            .transpose()?
+        {
             Some(sid) if !sid.is_empty() => format!("{number} ({sid})"),
             _ => number.to_string(),
         };
-        let allows = match members.remove("Effect").ok_or("it has no Effect")?.text("Effect")? {
+        let allows = match members
+            .remove("Effect")
+            .ok_or("it has no Effect")?
+            .text("Effect")?
+        {
             "Allow" => true,
             "Deny" => false,
             other => return Err(format!("the Effect {other:?} is neither Allow nor Deny")),
@@ -222,9 +263,12 @@ impl Statement {
             check_resource(text, holder).and_then(|()| Pattern::parse(text, true, has_variables))
         };
         let items = condition::parse_each(&resources.texts("Resource")?, resource)?;
-        let conditions =
-            members.remove("Condition").map_or(Ok(Vec::new()), |it| condition::parse(it, has_variables))?;
-        if conditions.iter().any(|it| matches!(it.key, Key::ExistingTag(_)))
+        let conditions = members
+            .remove("Condition")
+            .map_or(Ok(Vec::new()), |it| condition::parse(it, has_variables))?;
+        if conditions
+            .iter()
+            .any(|it| matches!(it.key, Key::ExistingTag(_)))
             && !actions.iter().any(Action::sees_object_tags)
         {
             return Err(
@@ -249,7 +293,9 @@ impl Statement {
                 (Grantee::Everyone, _) => true,
                 (_, None) => false,
                 // As at AWS, an Allow for the account leaves the decision to each key's own policy.
-                (Grantee::Account, Some(name)) => name == ROOT_NAME || !self.allows && !listed.is_negated,
+                (Grantee::Account, Some(name)) => {
+                    name == ROOT_NAME || !self.allows && !listed.is_negated
+                }
                 (Grantee::Key(key), Some(name)) => key == name,
             })
         };
@@ -268,19 +314,27 @@ fn parse_actions((json, is_negated): (&Json, bool), allows: bool) -> Result<Acti
         names_sts |= !is_negated && pattern.to_ascii_lowercase().starts_with("sts:");
     }
     let actions = ActionSet(if is_negated { !all } else { all });
-    Ok(if allows && !names_sts { actions.without(Action::ASSUME_ROLE) } else { actions })
+    Ok(if allows && !names_sts {
+        actions.without(Action::ASSUME_ROLE)
+    } else {
+        actions
+    })
 }
 
 fn check_resource(text: &str, holder: Holder<'_>) -> Result<(), String> {
-    let bucket = text.strip_prefix(S3_ARN).and_then(|path| path.split('/').next());
+    let bucket = text
+        .strip_prefix(S3_ARN)
+        .and_then(|path| path.split('/').next());
     match (holder, bucket) {
         _ if text == "*" => Ok(()),
-        (Holder::Bucket(own), Some(bucket)) if bucket.contains("${") || matches_wildcard(bucket, own) => {
+        (Holder::Bucket(own), Some(bucket))
+            if bucket.contains("${") || matches_wildcard(bucket, own) =>
+        {
             Ok(())
         }
-        (Holder::Bucket(own), _) => {
-            Err(format!("the resource {text:?} is not in this bucket, {S3_ARN}{own}"))
-        }
+        (Holder::Bucket(own), _) => Err(format!(
+            "the resource {text:?} is not in this bucket, {S3_ARN}{own}"
+        )),
         (Holder::Key, Some(bucket)) if !bucket.is_empty() => Ok(()),
         (Holder::Key, _) if text.starts_with(&format!("arn:aws:iam::{ACCOUNT_ID}:role/")) => Ok(()),
         (Holder::Key, _) => Err(format!(
@@ -292,13 +346,21 @@ fn check_resource(text: &str, holder: Holder<'_>) -> Result<(), String> {
 /// Returns the name in the ARN of a key of this account, or [`ROOT_NAME`]. The account may be omitted.
 pub fn key_of_arn(arn: &str) -> Option<&str> {
     let rest = arn.strip_prefix("arn:aws:iam::")?;
-    let rest = rest.strip_prefix(ACCOUNT_ID).unwrap_or(rest).strip_prefix(':')?;
-    rest.strip_prefix("user/").or(rest.strip_prefix("role/")).or((rest == ROOT_NAME).then_some(rest))
+    let rest = rest
+        .strip_prefix(ACCOUNT_ID)
+        .unwrap_or(rest)
+        .strip_prefix(':')?;
+    rest.strip_prefix("user/")
+        .or(rest.strip_prefix("role/"))
+        .or((rest == ROOT_NAME).then_some(rest))
 }
 
 fn parse_principals((json, is_negated): (&Json, bool)) -> Result<Listed<Grantee>, String> {
     if matches!(json, Json::Text(text) if &**text == "*") {
-        return Ok(Listed { items: vec![Grantee::Everyone], is_negated });
+        return Ok(Listed {
+            items: vec![Grantee::Everyone],
+            is_negated,
+        });
     }
     let mut items = Vec::new();
     for (kind, values) in json.entries("a Principal other than \"*\"")? {
@@ -315,5 +377,9 @@ fn parse_principals((json, is_negated): (&Json, bool)) -> Result<Listed<Grantee>
             });
         }
     }
-    if items.is_empty() { Err("its Principal is empty".to_owned()) } else { Ok(Listed { items, is_negated }) }
+    if items.is_empty() {
+        Err("its Principal is empty".to_owned())
+    } else {
+        Ok(Listed { items, is_negated })
+    }
 }

@@ -102,15 +102,17 @@ pub struct Session {
 
 /// Returns the policy that a key's `--read` and `--write` stand for; `None` if it has neither.
 pub fn shorthand_policy(key: &KeyRecord) -> Option<String> {
-    let covers =
-        |list: &[String], bucket: &String| list.iter().any(|listed| listed == bucket || listed == "*");
+    let covers = |list: &[String], bucket: &String| {
+        list.iter().any(|listed| listed == bucket || listed == "*")
+    };
     let mut both: Vec<String> = key.read.iter().chain(&key.write).cloned().collect();
     both.retain(|bucket| covers(&key.read, bucket) && covers(&key.write, bucket));
     both.sort();
     both.dedup();
     let statement = |(sid, actions, buckets): (&str, &[&str], &[String])| {
-        let arns =
-            buckets.iter().flat_map(|bucket| [format!("{S3_ARN}{bucket}"), format!("{S3_ARN}{bucket}/*")]);
+        let arns = buckets
+            .iter()
+            .flat_map(|bucket| [format!("{S3_ARN}{bucket}"), format!("{S3_ARN}{bucket}/*")]);
         let arns: Vec<String> = arns.collect();
         (!arns.is_empty())
             .then(|| json!({"Sid": sid, "Effect": "Allow", "Action": actions, "Resource": arns}))
@@ -121,7 +123,8 @@ pub fn shorthand_policy(key: &KeyRecord) -> Option<String> {
         ("Acl", &ACL_ACTIONS, &both),
     ];
     let statements: Vec<_> = parts.into_iter().filter_map(statement).collect();
-    (!statements.is_empty()).then(|| json!({"Version": "2012-10-17", "Statement": statements}).to_string())
+    (!statements.is_empty())
+        .then(|| json!({"Version": "2012-10-17", "Statement": statements}).to_string())
 }
 
 /// Returns the ARN of a key as a user or as a role, or of the root credential.
@@ -138,10 +141,17 @@ impl Identity {
     /// Returns the identity of a key's pair with this access key id.
     pub fn of_key(key: &KeyRecord, access_key: Arc<str>) -> Identity {
         let own = Some(key.policy.clone()).filter(|policy| !policy.is_empty());
-        let policies = [(OWN_POLICY, own), ("the key's --read and --write", shorthand_policy(key))];
-        let parse = |(name, text): (_, Option<String>)| Some((name, Policy::stored(&text?, Holder::Key)));
-        let grace_ms =
-            key.pairs.iter().find(|pair| *pair.access_key_id == *access_key).and_then(|pair| pair.until_ms);
+        let policies = [
+            (OWN_POLICY, own),
+            ("the key's --read and --write", shorthand_policy(key)),
+        ];
+        let parse =
+            |(name, text): (_, Option<String>)| Some((name, Policy::stored(&text?, Holder::Key)));
+        let grace_ms = key
+            .pairs
+            .iter()
+            .find(|pair| *pair.access_key_id == *access_key)
+            .and_then(|pair| pair.until_ms);
         Identity {
             name: key.name.as_str().into(),
             is_role: key.web_identity.is_some(),
@@ -150,7 +160,10 @@ impl Identity {
             policies: policies.into_iter().filter_map(parse).collect(),
             expires_ms: key.expires_ms.into_iter().chain(grace_ms).min(),
             created_ms: key.created_ms,
-            records: vec![AccessVersion { name: key.name.clone(), version: key.access_version }],
+            records: vec![AccessVersion {
+                name: key.name.clone(),
+                version: key.access_version,
+            }],
             session: None,
             access_key,
         }
@@ -158,8 +171,15 @@ impl Identity {
 
     /// Returns the identity of a root credential, as the base of a session.
     pub fn of_root(access_key: Arc<str>) -> Identity {
-        let key = KeyRecord { name: ROOT_NAME.to_owned(), is_admin: true, ..KeyRecord::default() };
-        Identity { records: Vec::new(), ..Identity::of_key(&key, access_key) }
+        let key = KeyRecord {
+            name: ROOT_NAME.to_owned(),
+            is_admin: true,
+            ..KeyRecord::default()
+        };
+        Identity {
+            records: Vec::new(),
+            ..Identity::of_key(&key, access_key)
+        }
     }
 }
 
@@ -173,14 +193,17 @@ impl Principal {
     /// policy of its own, may not: it could create a key without its restrictions.
     pub fn is_administrator(&self) -> bool {
         let is_unrestricted = |key: &Identity| {
-            key.is_admin && key.session.is_none() && key.policies.iter().all(|(name, _)| *name != OWN_POLICY)
+            key.is_admin
+                && key.session.is_none()
+                && key.policies.iter().all(|(name, _)| *name != OWN_POLICY)
         };
         self.is_root() || self.identity().is_some_and(is_unrestricted)
     }
 
     /// Whether the caller is a read-only administrator. A session of such a key is not, because its policy could not restrict that.
     pub fn is_read_only_administrator(&self) -> bool {
-        self.identity().is_some_and(|key| key.is_read_only_admin && key.session.is_none())
+        self.identity()
+            .is_some_and(|key| key.is_read_only_admin && key.session.is_none())
     }
 
     /// The access key id of a signed request.
@@ -216,7 +239,10 @@ impl Principal {
 
     /// The ARN of the key.
     pub fn arn(&self) -> Option<String> {
-        Some(key_arn(self.name()?, self.identity().is_some_and(|identity| identity.is_role)))
+        Some(key_arn(
+            self.name()?,
+            self.identity().is_some_and(|identity| identity.is_role),
+        ))
     }
 
     /// Returns the value of a condition key that describes the caller.
@@ -226,23 +252,30 @@ impl Principal {
         match key {
             CallerKey::Name => name.into(),
             // A session must not escape a Deny that names its key.
-            CallerKey::Id => {
-                Some(name.map_or("anonymous", |name| if name == ROOT_NAME { ACCOUNT_ID } else { name }))
-                    .into()
-            }
+            CallerKey::Id => Some(name.map_or("anonymous", |name| {
+                if name == ROOT_NAME { ACCOUNT_ID } else { name }
+            }))
+            .into(),
             CallerKey::Arn => self.arn().into(),
             CallerKey::Kind => Some(match (name, session) {
                 (None, _) => "Anonymous",
-                (Some(name), Some(session)) if session.caller != name || web.is_some() => "AssumedRole",
+                (Some(name), Some(session)) if session.caller != name || web.is_some() => {
+                    "AssumedRole"
+                }
                 (Some(ROOT_NAME), _) => "Account",
                 (Some(_), _) => "User",
             })
             .into(),
             CallerKey::Account => Some(name.map_or("anonymous", |_| ACCOUNT_ID)).into(),
-            CallerKey::TokenIssueTime => session.map(|session| iso8601_string(session.issued_ms)).into(),
+            CallerKey::TokenIssueTime => session
+                .map(|session| iso8601_string(session.issued_ms))
+                .into(),
             CallerKey::Issuer => web.map(|(issuer, _)| issuer).into(),
             CallerKey::Audience => web.map(|(_, audience)| audience).into(),
-            CallerKey::Subject => session.filter(|_| web.is_some()).map(|session| &session.caller).into(),
+            CallerKey::Subject => session
+                .filter(|_| web.is_some())
+                .map(|session| &session.caller)
+                .into(),
         }
     }
 }

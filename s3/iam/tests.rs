@@ -19,15 +19,26 @@ fn document(statements: &Json) -> String {
 /// A statement that allows everything, with some elements replaced. A null removes an element.
 fn statement(changes: Json) -> Json {
     let mut all = json!({"Effect": "Allow", "Action": "s3:*", "Resource": "*"});
-    let (Json::Object(members), Json::Object(changes)) = (&mut all, changes) else { unreachable!() };
+    let (Json::Object(members), Json::Object(changes)) = (&mut all, changes) else {
+        unreachable!()
+    };
     members.extend(changes);
     members.retain(|_, value| !value.is_null());
     all
 }
 
 fn identity(name: &str, statements: Option<Json>) -> Identity {
-    let policy = statements.map(|statements| document(&statements)).unwrap_or_default();
-    Identity::of_key(&KeyRecord { name: name.into(), policy, ..KeyRecord::default() }, "id".into())
+    let policy = statements
+        .map(|statements| document(&statements))
+        .unwrap_or_default();
+    Identity::of_key(
+        &KeyRecord {
+            name: name.into(),
+            policy,
+            ..KeyRecord::default()
+        },
+        "id".into(),
+    )
 }
 
 fn key(name: &str, statements: Option<Json>) -> Principal {
@@ -40,11 +51,20 @@ fn decide(
     (action, path): (&str, &str),
     context: &[(&str, &str)],
 ) -> (bool, Reason) {
-    let context: Vec<_> =
-        context.iter().map(|(key, value)| (Key::parse(key).unwrap(), value.to_string())).collect();
+    let context: Vec<_> = context
+        .iter()
+        .map(|(key, value)| (Key::parse(key).unwrap(), value.to_string()))
+        .collect();
     let (action, resource) = (Action::named(action).unwrap(), &format!("{S3_ARN}{path}"));
-    let decision =
-        Request { principal, action, resource, bucket, object: Object::Missing, context: &context }.decide();
+    let decision = Request {
+        principal,
+        action,
+        resource,
+        bucket,
+        object: Object::Missing,
+        context: &context,
+    }
+    .decide();
     (decision.is_allowed, decision.reason)
 }
 
@@ -60,25 +80,55 @@ fn an_element_that_is_not_understood_is_refused() {
         (json!({"NotAction": "s3:GetObject"}), "NotAction"),
         (json!({"Resource": null}), "Resource"),
         (json!({"Resource": "bucket/*"}), "bucket/*"),
-        (json!({"Resource": "arn:aws:s3:::b/${aws:nobody}"}), "aws:nobody"),
-        (json!({"Resource": "arn:aws:s3:::b/${aws:username"}), "no end"),
-        (json!({"Resource": "arn:aws:s3:::b/${aws:Referer}"}), "cannot be a variable"),
+        (
+            json!({"Resource": "arn:aws:s3:::b/${aws:nobody}"}),
+            "aws:nobody",
+        ),
+        (
+            json!({"Resource": "arn:aws:s3:::b/${aws:username"}),
+            "no end",
+        ),
+        (
+            json!({"Resource": "arn:aws:s3:::b/${aws:Referer}"}),
+            "cannot be a variable",
+        ),
         (json!({"Principal": "*"}), "Principal"),
         (json!({"Conditions": {}}), "Conditions"),
-        (json!({"Condition": {"StringEqual": {"s3:prefix": "a"}}}), "StringEqual"),
-        (json!({"Condition": {"NotStringEquals": {"s3:prefix": "a"}}}), "NotStringEquals"),
-        (json!({"Condition": {"StringEquals": {"aws:SourceVpc": "a"}}}), "aws:SourceVpc"),
+        (
+            json!({"Condition": {"StringEqual": {"s3:prefix": "a"}}}),
+            "StringEqual",
+        ),
+        (
+            json!({"Condition": {"NotStringEquals": {"s3:prefix": "a"}}}),
+            "NotStringEquals",
+        ),
+        (
+            json!({"Condition": {"StringEquals": {"aws:SourceVpc": "a"}}}),
+            "aws:SourceVpc",
+        ),
         (json!({"Condition": {"StringEquals": {}}}), "no key"),
-        (json!({"Condition": {"IpAddress": {"aws:SourceIp": "10.0.0.0/33"}}}), "/33"),
-        (json!({"Condition": {"NumericLessThan": {"s3:max-keys": "NaN"}}}), "NaN"),
-        (json!({"Condition": {"Bool": {"aws:SecureTransport": "no"}}}), "no"),
+        (
+            json!({"Condition": {"IpAddress": {"aws:SourceIp": "10.0.0.0/33"}}}),
+            "/33",
+        ),
+        (
+            json!({"Condition": {"NumericLessThan": {"s3:max-keys": "NaN"}}}),
+            "NaN",
+        ),
+        (
+            json!({"Condition": {"Bool": {"aws:SecureTransport": "no"}}}),
+            "no",
+        ),
         (
             json!({"Action": "s3:DeleteObject", "Condition": {"Null": {"s3:ExistingObjectTag/a": true}}}),
             "Existing",
         ),
     ] {
         let refusal = Policy::parse(&document(&statement(changes)), Holder::Key).unwrap_err();
-        assert!(refusal.starts_with("statement 1") && refusal.contains(named), "{named}: {refusal}");
+        assert!(
+            refusal.starts_with("statement 1") && refusal.contains(named),
+            "{named}: {refusal}"
+        );
     }
     for changes in [
         json!({}),
@@ -91,7 +141,9 @@ fn an_element_that_is_not_understood_is_refused() {
     }
     let twice = r#"{"Statement": {"Effect": "Deny", "Effect": "Allow", "Action": "s3:*", "Resource": "*"}}"#;
     let long = document(&statement(json!({"Sid": "s".repeat(POLICY_BYTES_MAX)})));
-    let slow = document(&statement(json!({"Resource": format!("{S3_ARN}*{}", "?".repeat(300))})));
+    let slow = document(&statement(
+        json!({"Resource": format!("{S3_ARN}*{}", "?".repeat(300))}),
+    ));
     for text in [twice, &long, &slow, &"[".repeat(10_000), "", "{}"] {
         assert!(Policy::parse(text, Holder::Key).is_err());
     }
@@ -105,72 +157,221 @@ fn conditions_follow_the_rules_for_absent_and_repeated_keys() {
         ("StringEquals", "s3:prefix", json!("a"), &[], false),
         ("StringEqualsIfExists", "s3:prefix", json!("a"), &[], true),
         ("StringNotEquals", "s3:prefix", json!("a"), &[], true),
-        ("StringNotEquals", "s3:prefix", json!(["a", "b"]), &["b"], false),
-        ("StringEqualsIgnoreCase", "S3:Prefix", json!("É"), &["é"], true),
-        ("StringLike", "s3:prefix", json!("home/${aws:username}/*"), &["home/ann/x"], true),
+        (
+            "StringNotEquals",
+            "s3:prefix",
+            json!(["a", "b"]),
+            &["b"],
+            false,
+        ),
+        (
+            "StringEqualsIgnoreCase",
+            "S3:Prefix",
+            json!("É"),
+            &["é"],
+            true,
+        ),
+        (
+            "StringLike",
+            "s3:prefix",
+            json!("home/${aws:username}/*"),
+            &["home/ann/x"],
+            true,
+        ),
         ("StringLike", "s3:prefix", json!("${*}"), &["a"], false),
-        ("StringEquals", "s3:prefix", json!("${jwt:sub}"), &[""], false),
-        ("StringEquals", "s3:prefix", json!("${jwt:sub, 'none'}"), &["none"], true),
-        ("ForAllValues:StringEquals", TAGS, json!(["a", "b"]), &[], true),
-        ("ForAllValues:StringEquals", TAGS, json!(["a", "b"]), &["a", "c"], false),
+        (
+            "StringEquals",
+            "s3:prefix",
+            json!("${jwt:sub}"),
+            &[""],
+            false,
+        ),
+        (
+            "StringEquals",
+            "s3:prefix",
+            json!("${jwt:sub, 'none'}"),
+            &["none"],
+            true,
+        ),
+        (
+            "ForAllValues:StringEquals",
+            TAGS,
+            json!(["a", "b"]),
+            &[],
+            true,
+        ),
+        (
+            "ForAllValues:StringEquals",
+            TAGS,
+            json!(["a", "b"]),
+            &["a", "c"],
+            false,
+        ),
         ("ForAnyValue:StringEquals", TAGS, json!("a"), &[], false),
-        ("ForAnyValue:StringNotEquals", TAGS, json!("a"), &["a", "c"], true),
+        (
+            "ForAnyValue:StringNotEquals",
+            TAGS,
+            json!("a"),
+            &["a", "c"],
+            true,
+        ),
         ("Null", "s3:prefix", json!(true), &[], true),
         ("Null", "s3:prefix", json!("true"), &[""], false),
-        ("Bool", "aws:SecureTransport", json!("False"), &["false"], true),
-        ("NumericLessThanEquals", "s3:max-keys", json!(10), &["9"], true),
+        (
+            "Bool",
+            "aws:SecureTransport",
+            json!("False"),
+            &["false"],
+            true,
+        ),
+        (
+            "NumericLessThanEquals",
+            "s3:max-keys",
+            json!(10),
+            &["9"],
+            true,
+        ),
         ("NumericLessThan", "s3:max-keys", json!(10), &["x"], false),
-        ("DateLessThan", "aws:CurrentTime", json!("2030-01-01"), &["2029-12-31T23:59:59Z"], true),
-        ("IpAddress", "aws:SourceIp", json!("10.0.0.0/8"), &["::ffff:10.1.2.3"], true),
-        ("NotIpAddress", "aws:SourceIp", json!(["10.0.0.0/8", "::1"]), &["11.0.0.1"], true),
+        (
+            "DateLessThan",
+            "aws:CurrentTime",
+            json!("2030-01-01"),
+            &["2029-12-31T23:59:59Z"],
+            true,
+        ),
+        (
+            "IpAddress",
+            "aws:SourceIp",
+            json!("10.0.0.0/8"),
+            &["::ffff:10.1.2.3"],
+            true,
+        ),
+        (
+            "NotIpAddress",
+            "aws:SourceIp",
+            json!(["10.0.0.0/8", "::1"]),
+            &["11.0.0.1"],
+            true,
+        ),
     ] {
-        let caller = key("ann", Some(statement(json!({"Condition": {operator: {name: wanted}}}))));
+        let caller = key(
+            "ann",
+            Some(statement(json!({"Condition": {operator: {name: wanted}}}))),
+        );
         let context: Vec<_> = values.iter().map(|value| (name, *value)).collect();
-        assert_eq!(decide(&caller, None, GET, &context).0, holds, "{operator} {wanted} {values:?}");
+        assert_eq!(
+            decide(&caller, None, GET, &context).0,
+            holds,
+            "{operator} {wanted} {values:?}"
+        );
     }
 }
 
 #[test]
 fn a_value_that_is_too_long_to_compare_escapes_no_deny() {
-    let deny = statement(json!({"Effect": "Deny", "Condition": {"StringLike": {"aws:Referer": "*evil*"}}}));
+    let deny = statement(
+        json!({"Effect": "Deny", "Condition": {"StringLike": {"aws:Referer": "*evil*"}}}),
+    );
     let caller = key("ann", Some(json!([statement(json!({})), deny])));
     assert!(decide(&caller, None, GET, &[("aws:Referer", "good")]).0);
-    assert!(!decide(&caller, None, GET, &[("aws:Referer", &format!("{}evil", "a".repeat(5000)))]).0);
+    assert!(
+        !decide(
+            &caller,
+            None,
+            GET,
+            &[("aws:Referer", &format!("{}evil", "a".repeat(5000)))]
+        )
+        .0
+    );
 }
 
 #[test]
 fn a_wildcard_in_the_value_of_a_variable_grants_nothing() {
-    let caller = key("*", Some(statement(json!({"Resource": "arn:aws:s3:::b/${aws:username}"}))));
-    assert!(decide(&caller, None, ("s3:GetObject", "b/*"), &[]).0 && !decide(&caller, None, GET, &[]).0);
-    assert!(!matches_wildcard(&format!("{}b", "*a".repeat(500)), &"a".repeat(1000)), "in polynomial time");
+    let caller = key(
+        "*",
+        Some(statement(
+            json!({"Resource": "arn:aws:s3:::b/${aws:username}"}),
+        )),
+    );
+    assert!(
+        decide(&caller, None, ("s3:GetObject", "b/*"), &[]).0 && !decide(&caller, None, GET, &[]).0
+    );
+    assert!(
+        !matches_wildcard(&format!("{}b", "*a".repeat(500)), &"a".repeat(1000)),
+        "in polynomial time"
+    );
 }
 
 #[test]
 fn a_bucket_policy_decides_together_with_the_policies_of_the_caller() {
-    let (root, nobody, ann) = (Principal::Root("id".into()), Principal::Anonymous, key("ann", None));
+    let (root, nobody, ann) = (
+        Principal::Root("id".into()),
+        Principal::Anonymous,
+        key("ann", None),
+    );
     let bob = key("bob", Some(statement(json!({}))));
-    let user = |name: &str| json!({"AWS": format!("arn:aws:iam::{}:user/{name}", crate::ACCOUNT_ID)});
+    let user =
+        |name: &str| json!({"AWS": format!("arn:aws:iam::{}:user/{name}", crate::ACCOUNT_ID)});
     let allowed = |changes: Json, restrict_policy: bool, request| {
         let policy = Policy::parse(&document(&statement(changes)), Holder::Bucket("b")).unwrap();
-        let public_access_block = Some(PublicAccessBlock { restrict_policy, ..PublicAccessBlock::default() });
-        let record = &BucketRecord { public_access_block, ..BucketRecord::default() };
-        let bucket = Some(Bucket { record, policy: Some(&policy) });
+        let public_access_block = Some(PublicAccessBlock {
+            restrict_policy,
+            ..PublicAccessBlock::default()
+        });
+        let record = &BucketRecord {
+            public_access_block,
+            ..BucketRecord::default()
+        };
+        let bucket = Some(Bucket {
+            record,
+            policy: Some(&policy),
+        });
         [&root, &nobody, &ann, &bob].map(|caller| u8::from(decide(caller, bucket, request, &[]).0))
     };
     assert_eq!(allowed(json!({"Principal": "*"}), false, GET), [1, 1, 1, 1]);
     assert_eq!(allowed(json!({"Principal": "*"}), true, GET), [1, 0, 1, 1]);
-    assert_eq!(allowed(json!({"Principal": user("ann")}), true, GET), [1, 0, 1, 1]);
-    assert_eq!(allowed(json!({"Principal": {"AWS": crate::ACCOUNT_ID}}), false, GET), [1, 0, 0, 1]);
-    assert_eq!(allowed(json!({"Effect": "Deny", "Principal": "*"}), false, GET), [0, 0, 0, 0]);
-    assert_eq!(allowed(json!({"Effect": "Deny", "NotPrincipal": user("bob")}), false, GET), [0, 0, 0, 1]);
+    assert_eq!(
+        allowed(json!({"Principal": user("ann")}), true, GET),
+        [1, 0, 1, 1]
+    );
+    assert_eq!(
+        allowed(json!({"Principal": {"AWS": crate::ACCOUNT_ID}}), false, GET),
+        [1, 0, 0, 1]
+    );
+    assert_eq!(
+        allowed(json!({"Effect": "Deny", "Principal": "*"}), false, GET),
+        [0, 0, 0, 0]
+    );
+    assert_eq!(
+        allowed(
+            json!({"Effect": "Deny", "NotPrincipal": user("bob")}),
+            false,
+            GET
+        ),
+        [0, 0, 0, 1]
+    );
     let put_policy = ("s3:PutBucketPolicy", "b");
-    assert_eq!(allowed(json!({"Effect": "Deny", "Principal": "*"}), false, put_policy), [1, 0, 0, 0]);
-    assert_eq!(allowed(json!({"Principal": "*"}), false, put_policy), [1, 0, 1, 1]);
+    assert_eq!(
+        allowed(
+            json!({"Effect": "Deny", "Principal": "*"}),
+            false,
+            put_policy
+        ),
+        [1, 0, 0, 0]
+    );
+    assert_eq!(
+        allowed(json!({"Principal": "*"}), false, put_policy),
+        [1, 0, 1, 1]
+    );
 }
 
 #[test]
 fn a_session_has_what_both_its_key_and_its_policy_allow() {
-    let policy = Policy::parse(&document(&statement(json!({"Action": "s3:GetObject"}))), Holder::Key).ok();
+    let policy = Policy::parse(
+        &document(&statement(json!({"Action": "s3:GetObject"}))),
+        Holder::Key,
+    )
+    .ok();
     let session = Some(Session {
         name: "s".into(),
         token: Vec::new(),
@@ -179,39 +380,95 @@ fn a_session_has_what_both_its_key_and_its_policy_allow() {
         policy,
         web_identity: None,
     });
-    let own = identity("ann", Some(statement(json!({"Resource": "arn:aws:s3:::b/*"}))));
+    let own = identity(
+        "ann",
+        Some(statement(json!({"Resource": "arn:aws:s3:::b/*"}))),
+    );
     for (base, reads_all) in [(own, false), (Identity::of_root("id".into()), true)] {
-        let caller = Principal::Key(Identity { session: session.clone(), ..base }.into());
+        let caller = Principal::Key(
+            Identity {
+                session: session.clone(),
+                ..base
+            }
+            .into(),
+        );
         assert!(decide(&caller, None, GET, &[]).0);
-        assert_eq!(decide(&caller, None, ("s3:GetObject", "other/k"), &[]).0, reads_all);
-        assert_eq!(decide(&caller, None, ("s3:PutBucketPolicy", "b"), &[]), (false, Reason::NoSessionAllow));
+        assert_eq!(
+            decide(&caller, None, ("s3:GetObject", "other/k"), &[]).0,
+            reads_all
+        );
+        assert_eq!(
+            decide(&caller, None, ("s3:PutBucketPolicy", "b"), &[]),
+            (false, Reason::NoSessionAllow)
+        );
     }
 }
 
 #[test]
 fn a_policy_is_public_unless_a_condition_names_its_callers() {
     for (condition, is_public) in [
-        (json!({"StringLike": {"aws:Referer": "https://a.example/*"}}), true),
-        (json!({"IpAddress": {"aws:SourceIp": "192.0.2.0/24"}}), false),
+        (
+            json!({"StringLike": {"aws:Referer": "https://a.example/*"}}),
+            true,
+        ),
+        (
+            json!({"IpAddress": {"aws:SourceIp": "192.0.2.0/24"}}),
+            false,
+        ),
         (json!({"IpAddress": {"aws:SourceIp": "0.0.0.0/1"}}), true),
-        (json!({"NotIpAddress": {"aws:SourceIp": "192.0.2.0/24"}}), true),
+        (
+            json!({"NotIpAddress": {"aws:SourceIp": "192.0.2.0/24"}}),
+            true,
+        ),
         (json!({"StringEquals": {"aws:username": "ann"}}), false),
-        (json!({"StringEqualsIfExists": {"aws:username": "ann"}}), true),
+        (
+            json!({"StringEqualsIfExists": {"aws:username": "ann"}}),
+            true,
+        ),
         (json!({"StringEquals": {"aws:userid": "anonymous"}}), true),
     ] {
-        let text = document(&statement(json!({"Principal": "*", "Condition": condition})));
-        assert_eq!(Policy::parse(&text, Holder::Bucket("b")).unwrap().is_public(), is_public, "{condition}");
+        let text = document(&statement(
+            json!({"Principal": "*", "Condition": condition}),
+        ));
+        assert_eq!(
+            Policy::parse(&text, Holder::Bucket("b"))
+                .unwrap()
+                .is_public(),
+            is_public,
+            "{condition}"
+        );
     }
 }
 
 #[test]
 fn a_stored_policy_that_cannot_be_parsed_denies_everything() {
-    let record = KeyRecord { is_admin: true, policy: "{\"Later\": 1}".into(), ..KeyRecord::default() };
-    assert!(!decide(&Principal::Key(Identity::of_key(&record, "id".into()).into()), None, GET, &[]).0);
+    let record = KeyRecord {
+        is_admin: true,
+        policy: "{\"Later\": 1}".into(),
+        ..KeyRecord::default()
+    };
+    assert!(
+        !decide(
+            &Principal::Key(Identity::of_key(&record, "id".into()).into()),
+            None,
+            GET,
+            &[]
+        )
+        .0
+    );
 }
 
 fn any_statement() -> impl Strategy<Value = Json> {
-    let actions = subsequence(vec!["s3:*", "s3:GetObject", "s3:Get*", "s3:PutObject", "s3:Delete*"], 1..3);
+    let actions = subsequence(
+        vec![
+            "s3:*",
+            "s3:GetObject",
+            "s3:Get*",
+            "s3:PutObject",
+            "s3:Delete*",
+        ],
+        1..3,
+    );
     let paths = ["b/*", "b/k", "b/d/*", "b/?", "b/*.txt", "other/*"];
     let resources = subsequence(paths.map(|path| format!("{S3_ARN}{path}")).to_vec(), 1..3);
     let conditions = [
@@ -231,15 +488,19 @@ fn any_statement() -> impl Strategy<Value = Json> {
         select(&["Action", "NotAction"][..]),
         select(&["Resource", "NotResource"][..]),
     );
-    (names, actions, resources, subsequence(conditions.to_vec(), 0..3)).prop_map(
-        |(names, actions, resources, conditions)| {
+    (
+        names,
+        actions,
+        resources,
+        subsequence(conditions.to_vec(), 0..3),
+    )
+        .prop_map(|(names, actions, resources, conditions)| {
             let mut statement = json!({"Effect": names.0, names.1: actions, names.2: resources});
             for (operator, key, values) in conditions {
                 statement["Condition"][operator][key] = values;
             }
             statement
-        },
-    )
+        })
 }
 
 proptest! {
@@ -315,12 +576,21 @@ fn a_statement_that_can_never_take_effect_is_refused_but_still_loads() {
                 "{one}"
             );
             one["Principal"] = json!("*");
-            assert_eq!(Policy::parse(&document(&one), Holder::Bucket("b")).is_ok(), fits, "{one}");
+            assert_eq!(
+                Policy::parse(&document(&one), Holder::Bucket("b")).is_ok(),
+                fits,
+                "{one}"
+            );
         }
     }
     let condition = json!({"StringLike": {"s3:prefix": "secret/*"}});
-    let idle = statement(json!({"Effect": "Deny", "Action": "s3:GetObject", "Condition": condition}));
-    assert!(Policy::parse(&document(&idle), Holder::Key).unwrap_err().contains("s3:prefix"));
+    let idle =
+        statement(json!({"Effect": "Deny", "Action": "s3:GetObject", "Condition": condition}));
+    assert!(
+        Policy::parse(&document(&idle), Holder::Key)
+            .unwrap_err()
+            .contains("s3:prefix")
+    );
     let stored = key("old", Some(json!([idle, statement(json!({}))])));
     assert!(decide(&stored, None, GET, &[]).0);
 }
@@ -330,26 +600,79 @@ fn a_statement_that_can_never_take_effect_is_refused_but_still_loads() {
 fn a_deny_is_refused_if_an_action_escapes_its_condition() {
     for (actions, operator, keys, fits) in [
         ("GetObject ListBucket", "StringLike", "prefix", false),
-        ("DeleteObject PutObjectTagging", "StringEquals", "ExistingObjectTag/keep", false),
-        ("PutObjectRetention PutBucketObjectLockConfiguration", "StringEquals", "object-lock-mode", false),
-        ("DeleteObject DeleteObjectVersion", "StringEquals", "VersionId", false),
-        ("PutBucketTagging", "StringEquals", "RequestObjectTag/a", false),
+        (
+            "DeleteObject PutObjectTagging",
+            "StringEquals",
+            "ExistingObjectTag/keep",
+            false,
+        ),
+        (
+            "PutObjectRetention PutBucketObjectLockConfiguration",
+            "StringEquals",
+            "object-lock-mode",
+            false,
+        ),
+        (
+            "DeleteObject DeleteObjectVersion",
+            "StringEquals",
+            "VersionId",
+            false,
+        ),
+        (
+            "PutBucketTagging",
+            "StringEquals",
+            "RequestObjectTag/a",
+            false,
+        ),
         ("DeleteObject", "StringEquals", "if-none-match", false),
         ("PutBucketPolicy", "StringEquals", "x-amz-acl", false),
         ("ListMultipartUploadParts", "StringLike", "prefix", false),
         ("*", "StringLike", "prefix x-amz-acl", false),
-        ("ListBucket ListBucketVersions ListBucketMultipartUploads", "StringLike", "prefix", true),
+        (
+            "ListBucket ListBucketVersions ListBucketMultipartUploads",
+            "StringLike",
+            "prefix",
+            true,
+        ),
         ("*", "StringLike", "prefix", true),
         // These deny every read.
         ("GetObject ListBucket", "StringNotLike", "prefix", true),
-        ("GetObject PutObject", "StringEqualsIfExists", "RequestObjectTag/a", true),
+        (
+            "GetObject PutObject",
+            "StringEqualsIfExists",
+            "RequestObjectTag/a",
+            true,
+        ),
         // These shapes are widely published.
-        ("GetBucketAcl GetObjectAcl PutBucketAcl PutObjectAcl", "StringEquals", "x-amz-acl", true),
-        ("GetObject PutObjectTagging", "StringEquals", "ExistingObjectTag/av-status", true),
-        ("PutObject ReplicateObject", "StringEquals", "object-lock-mode", true),
-        ("CreateBucket", "StringNotEquals", "x-amz-object-ownership", true),
+        (
+            "GetBucketAcl GetObjectAcl PutBucketAcl PutObjectAcl",
+            "StringEquals",
+            "x-amz-acl",
+            true,
+        ),
+        (
+            "GetObject PutObjectTagging",
+            "StringEquals",
+            "ExistingObjectTag/av-status",
+            true,
+        ),
+        (
+            "PutObject ReplicateObject",
+            "StringEquals",
+            "object-lock-mode",
+            true,
+        ),
+        (
+            "CreateBucket",
+            "StringNotEquals",
+            "x-amz-object-ownership",
+            true,
+        ),
     ] {
-        let actions: Vec<_> = actions.split(' ').map(|name| format!("s3:{name}")).collect();
+        let actions: Vec<_> = actions
+            .split(' ')
+            .map(|name| format!("s3:{name}"))
+            .collect();
         let mut deny = statement(json!({"Effect": "Deny", "Action": actions}));
         for key in keys.split(' ') {
             deny["Condition"][operator][format!("s3:{key}")] = json!("a");
@@ -357,11 +680,15 @@ fn a_deny_is_refused_if_an_action_escapes_its_condition() {
         let parsed = Policy::parse(&document(&deny), Holder::Key);
         assert_eq!(parsed.is_ok(), fits, "{deny}: {parsed:?}");
         let stored = key("old", Some(json!([deny, statement(json!({}))])));
-        assert!(decide(&stored, None, ("s3:GetBucketLocation", "b"), &[]).0, "{deny}");
+        assert!(
+            decide(&stored, None, ("s3:GetBucketLocation", "b"), &[]).0,
+            "{deny}"
+        );
     }
     // Only a listing has a prefix, and it needs the bucket as its resource.
     let condition = json!({"StringLike": {"s3:prefix": "secret/*"}});
-    let on_objects =
-        statement(json!({"Effect": "Deny", "Resource": "arn:aws:s3:::b/*", "Condition": condition}));
+    let on_objects = statement(
+        json!({"Effect": "Deny", "Resource": "arn:aws:s3:::b/*", "Condition": condition}),
+    );
     assert!(Policy::parse(&document(&on_objects), Holder::Key).is_err());
 }

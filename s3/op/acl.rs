@@ -13,10 +13,18 @@ use crate::xml::acl as xml;
 /// Handles GetBucketAcl and GetObjectAcl. It shows the grants that are in effect.
 pub(super) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let bucket = ex.bucket_record().await?;
-    let grants =
-        if ex.route.key.is_some() { existing_object(ex).await?.version.grants } else { bucket.grants };
-    let is_ignored = !bucket.has_acls() || bucket.public_access_block.is_some_and(|block| block.ignore_acls);
-    Ok(Reply::xml(|out| xml::write(OWNER, if is_ignored { 0 } else { grants }, out)))
+    let grants = if ex.route.key.is_some() {
+        existing_object(ex).await?.version.grants
+    } else {
+        bucket.grants
+    };
+    let is_ignored = !bucket.has_acls()
+        || bucket
+            .public_access_block
+            .is_some_and(|block| block.ignore_acls);
+    Ok(Reply::xml(|out| {
+        xml::write(OWNER, if is_ignored { 0 } else { grants }, out)
+    }))
 }
 
 /// Handles PutBucketAcl and PutObjectAcl.
@@ -55,7 +63,9 @@ async fn unchanged(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 /// Handles GetBucketOwnershipControls.
 pub(super) async fn get_ownership(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     match ex.bucket_record().await?.ownership() {
-        Ownership::Deleted => Err(Code::OwnershipControlsNotFoundError.field("BucketName", ex.bucket()?)),
+        Ownership::Deleted => {
+            Err(Code::OwnershipControlsNotFoundError.field("BucketName", ex.bucket()?))
+        }
         ownership => Ok(Reply::xml(|out| xml::write_ownership(ownership, out))),
     }
 }
@@ -66,13 +76,16 @@ pub(super) async fn put_ownership(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> 
     if ownership == ex.bucket_record().await?.ownership() {
         return unchanged(ex).await;
     }
-    ex.change_bucket(Setting::Ownership(ownership.into()), 200).await.map_err(|error| match error.code() {
-        Code::AccessControlListNotSupported => Code::InvalidBucketAclWithObjectOwnership.into(),
-        _ => error,
-    })
+    ex.change_bucket(Setting::Ownership(ownership.into()), 200)
+        .await
+        .map_err(|error| match error.code() {
+            Code::AccessControlListNotSupported => Code::InvalidBucketAclWithObjectOwnership.into(),
+            _ => error,
+        })
 }
 
 /// Handles DeleteBucketOwnershipControls, which enables ACLs.
 pub(super) async fn delete_ownership(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    ex.change_bucket(Setting::Ownership(Ownership::Deleted.into()), 204).await
+    ex.change_bucket(Setting::Ownership(Ownership::Deleted.into()), 204)
+        .await
 }

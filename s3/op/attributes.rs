@@ -16,11 +16,17 @@ use crate::xml::object::{Attributes, attributes};
 pub(super) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let wanted = Attributes {
         marker: number(ex.head, "x-amz-part-number-marker")?.unwrap_or(0),
-        max_parts: number(ex.head, "x-amz-max-parts")?.unwrap_or(LIST_KEYS_MAX).min(LIST_KEYS_MAX),
+        max_parts: number(ex.head, "x-amz-max-parts")?
+            .unwrap_or(LIST_KEYS_MAX)
+            .min(LIST_KEYS_MAX),
         ..parse_names(ex.head)?
     };
     let customer_key = ex.customer_key(&encryption::OBJECT_KEY_HEADERS)?;
-    let FoundObject { version, version_id, .. } = existing_object(ex).await?;
+    let FoundObject {
+        version,
+        version_id,
+        ..
+    } = existing_object(ex).await?;
     ex.require_not_denied(Action::GET_OBJECT_ATTRIBUTES, &version)?;
     encryption::check_customer_key(&version, customer_key.as_ref())?;
     Conditions::from_head(ex.head)
@@ -29,7 +35,9 @@ pub(super) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let mut checksum = headers::checksum_of(&version);
     if let Some(checksum) = &mut checksum {
         // Only here, AWS shows a composite checksum without its number of parts.
-        checksum.text.truncate(split_composite(&checksum.text).0.len());
+        checksum
+            .text
+            .truncate(split_composite(&checksum.text).0.len());
     }
     let mut reply = Reply::xml(|out| attributes(&version, checksum.as_ref(), &wanted, out));
     let mut lines = reply.lines();
@@ -45,7 +53,10 @@ fn parse_names(head: &RequestHead) -> S3Result<Attributes> {
     const HEADER: &str = "x-amz-object-attributes";
     let mut wanted = Attributes::default();
     let mut is_empty = true;
-    for name in head.header_all(HEADER).flat_map(|line| line.split(|byte| *byte == b',')) {
+    for name in head
+        .header_all(HEADER)
+        .flat_map(|line| line.split(|byte| *byte == b','))
+    {
         match name.trim_ascii() {
             b"" => continue,
             b"ETag" => wanted.etag = true,
@@ -67,11 +78,19 @@ fn parse_names(head: &RequestHead) -> S3Result<Attributes> {
 
 /// Parses a header that contains a number of parts or a part number.
 fn number(head: &RequestHead, name: &'static str) -> S3Result<Option<u32>> {
-    let Some(text) = head.header(name) else { return Ok(None) };
-    let number = std::str::from_utf8(text).ok().and_then(|text| text.parse::<i32>().ok());
+    let Some(text) = head.header(name) else {
+        return Ok(None);
+    };
+    let number = std::str::from_utf8(text)
+        .ok()
+        .and_then(|text| text.parse::<i32>().ok());
     match number.and_then(|number| u32::try_from(number).ok()) {
         Some(number) => Ok(Some(number)),
-        None => Err(invalid("The value must be an integer between 0 and 2147483647", name, text)),
+        None => Err(invalid(
+            "The value must be an integer between 0 and 2147483647",
+            name,
+            text,
+        )),
     }
 }
 

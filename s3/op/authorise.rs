@@ -104,7 +104,10 @@ impl Check<'_> {
         Check {
             action: Action::LIST_BUCKET,
             key: None,
-            details: Details { prefix: self.key, ..Details::default() },
+            details: Details {
+                prefix: self.key,
+                ..Details::default()
+            },
             ..*self
         }
     }
@@ -123,16 +126,48 @@ impl Exchange<'_, '_> {
         }
     }
 
-    fn with_request<T>(&self, check: &Check<'_>, resource: &str, then: impl FnOnce(&Request<'_>) -> T) -> T {
-        let (Check { action, object, details, .. }, principal) = (*check, &self.access.principal);
-        let (bucket, context) =
-            (check.bucket.map(LoadedBucket::borrowed), &RequestContext { ex: self, action, details });
-        then(&Request { principal, action, resource, bucket, object, context })
+    fn with_request<T>(
+        &self,
+        check: &Check<'_>,
+        resource: &str,
+        then: impl FnOnce(&Request<'_>) -> T,
+    ) -> T {
+        let (
+            Check {
+                action,
+                object,
+                details,
+                ..
+            },
+            principal,
+        ) = (*check, &self.access.principal);
+        let (bucket, context) = (
+            check.bucket.map(LoadedBucket::borrowed),
+            &RequestContext {
+                ex: self,
+                action,
+                details,
+            },
+        );
+        then(&Request {
+            principal,
+            action,
+            resource,
+            bucket,
+            object,
+            context,
+        })
     }
 
     pub(super) fn decide(&self, check: &Check<'_>) -> Decision {
-        if self.access.principal.is_root() && check.bucket.is_none_or(|it| it.record.policy.is_none()) {
-            return Decision { is_allowed: true, reason: Reason::Admin, depends_on_object: false };
+        if self.access.principal.is_root()
+            && check.bucket.is_none_or(|it| it.record.policy.is_none())
+        {
+            return Decision {
+                is_allowed: true,
+                reason: Reason::Admin,
+                depends_on_object: false,
+            };
         }
         self.decide_on(check, &access::arn(check.bucket_name, check.key))
     }
@@ -144,7 +179,10 @@ impl Exchange<'_, '_> {
 
     /// Records a denial for the access log, and returns its error. Only the log names the statement.
     pub(super) fn deny(&self, action: Action, resource: &str, reason: &Reason) -> S3Error {
-        self.access.denial.borrow_mut().get_or_insert_with(|| format!("{action} on {resource}: {reason}"));
+        self.access
+            .denial
+            .borrow_mut()
+            .get_or_insert_with(|| format!("{action} on {resource}: {reason}"));
         let how = if matches!(reason, Reason::Statement(..)) {
             "a policy denies it"
         } else {
@@ -159,13 +197,21 @@ impl Exchange<'_, '_> {
     }
 
     fn refusal(&self, check: &Check<'_>, reason: &Reason) -> S3Error {
-        self.deny(check.action, &access::arn(check.bucket_name, check.key), reason)
+        self.deny(
+            check.action,
+            &access::arn(check.bucket_name, check.key),
+            reason,
+        )
     }
 
     /// Fails unless the check is allowed.
     pub(super) fn require(&self, check: &Check<'_>) -> S3Result<()> {
         let decision = self.decide(check);
-        if decision.is_allowed { Ok(()) } else { Err(self.refusal(check, &decision.reason)) }
+        if decision.is_allowed {
+            Ok(())
+        } else {
+            Err(self.refusal(check, &decision.reason))
+        }
     }
 
     /// Fails unless the caller may learn that the object of a check does not exist. The error is that for an object which exists.
@@ -176,12 +222,28 @@ impl Exchange<'_, '_> {
         }
         self.refusal(&check.listing(), &decision.reason);
         let own = self.decide(check);
-        Err(self.refusal(check, if own.is_allowed { &Reason::NoAllow } else { &own.reason }))
+        Err(self.refusal(
+            check,
+            if own.is_allowed {
+                &Reason::NoAllow
+            } else {
+                &own.reason
+            },
+        ))
     }
 
     /// Calls `then` with the check of the request's operation.
-    pub(super) fn with_own_check<T>(&self, object: Object<'_>, then: impl FnOnce(Check<'_>) -> T) -> T {
-        let action = self.route.operation.row().action.unwrap_or(Action::PUT_OBJECT);
+    pub(super) fn with_own_check<T>(
+        &self,
+        object: Object<'_>,
+        then: impl FnOnce(Check<'_>) -> T,
+    ) -> T {
+        let action = self
+            .route
+            .operation
+            .row()
+            .action
+            .unwrap_or(Action::PUT_OBJECT);
         let version_id = self
             .head
             .query()
@@ -189,10 +251,17 @@ impl Exchange<'_, '_> {
             .ok()
             .flatten()
             .filter(|_| self.route.operation.takes_version());
-        let action = if version_id.is_some() { action.of_version() } else { action };
+        let action = if version_id.is_some() {
+            action.of_version()
+        } else {
+            action
+        };
         then(Check {
             object,
-            details: Details { version_id: version_id.as_deref(), ..Details::default() },
+            details: Details {
+                version_id: version_id.as_deref(),
+                ..Details::default()
+            },
             ..self.check(action)
         })
     }
@@ -200,7 +269,8 @@ impl Exchange<'_, '_> {
     /// Authorises the request's operation. The root credential has passed no read barrier, so it is denied only after one.
     pub(crate) async fn authorise(&mut self) -> S3Result<()> {
         self.access.authorised_at = Some(io::now());
-        self.access.is_checked_in_apply = self.service.metadata.generation() >= SAFEGUARD_GENERATION;
+        self.access.is_checked_in_apply =
+            self.service.metadata.generation() >= SAFEGUARD_GENERATION;
         loop {
             if let Some(name) = &self.route.bucket {
                 self.access.bucket = self.service.load_bucket(name.as_str()).await?;
@@ -233,18 +303,30 @@ impl Exchange<'_, '_> {
         if operation == Operation::DeleteObjects
             && [Action::DELETE_OBJECT, Action::DELETE_OBJECT_VERSION]
                 .into_iter()
-                .any(|action| self.with_request(&self.check(action), "", |request| request.may_allow()))
+                .any(|action| {
+                    self.with_request(&self.check(action), "", |request| request.may_allow())
+                })
         {
             return Ok(());
         }
         let may_list = matches!(operation, Operation::GetObject | Operation::HeadObject)
             && decision.reason == Reason::NoAllow
-            && self.decide(&self.check(Action::GET_OBJECT).listing()).is_allowed;
+            && self
+                .decide(&self.check(Action::GET_OBJECT).listing())
+                .is_allowed;
         if decision.depends_on_object || may_list {
             let selector = version_selector(self.head.query())?;
-            let missing = if selector.is_some() { Code::NoSuchVersion } else { Code::NoSuchKey };
+            let missing = if selector.is_some() {
+                Code::NoSuchVersion
+            } else {
+                Code::NoSuchKey
+            };
             let selector = selector.unwrap_or(Selector::Current(true));
-            let found = self.service.metadata.resolve_local(self.bucket()?, self.key()?, selector).await?;
+            let found = self
+                .service
+                .metadata
+                .resolve_local(self.bucket()?, self.key()?, selector)
+                .await?;
             let object = found
                 .as_deref()
                 .filter(|version| !version.is_delete_marker())
@@ -257,7 +339,9 @@ impl Exchange<'_, '_> {
         if decision.is_allowed {
             Ok(())
         } else {
-            Err(self.with_own_check(Object::Missing, |check| self.refusal(&check, &decision.reason)))
+            Err(self.with_own_check(Object::Missing, |check| {
+                self.refusal(&check, &decision.reason)
+            }))
         }
     }
 
@@ -265,7 +349,9 @@ impl Exchange<'_, '_> {
     pub(super) fn authorise_found(&self, version: Option<&VersionRecord>) -> S3Result<()> {
         match version.filter(|version| !version.is_delete_marker()) {
             Some(_) if !self.access.depends_on_object => Ok(()),
-            Some(version) => self.with_own_check(Object::Found(version), |check| self.require(&check)),
+            Some(version) => {
+                self.with_own_check(Object::Found(version), |check| self.require(&check))
+            }
             None => self.with_own_check(Object::Missing, |check| self.require_listing(&check)),
         }
     }
@@ -273,20 +359,34 @@ impl Exchange<'_, '_> {
     /// Whether the caller may perform a further action on the version that it reads.
     pub(super) fn may_also(&self, action: Action, version: &VersionRecord) -> bool {
         self.with_own_check(Object::Found(version), |check| {
-            let action = if check.details.version_id.is_some() { action.of_version() } else { action };
+            let action = if check.details.version_id.is_some() {
+                action.of_version()
+            } else {
+                action
+            };
             self.decide(&Check { action, ..check }).is_allowed
         })
     }
 
     /// Fails if a policy denies a further action on the version that the caller reads. That action needs no Allow.
-    pub(super) fn require_not_denied(&self, action: Action, version: &VersionRecord) -> S3Result<()> {
+    pub(super) fn require_not_denied(
+        &self,
+        action: Action,
+        version: &VersionRecord,
+    ) -> S3Result<()> {
         self.with_own_check(Object::Found(version), |own| {
-            let action = if own.details.version_id.is_some() { action.of_version() } else { action };
+            let action = if own.details.version_id.is_some() {
+                action.of_version()
+            } else {
+                action
+            };
             let check = Check { action, ..own };
             match self.decide(&check) {
-                Decision { is_allowed: false, reason: reason @ Reason::Statement(..), .. } => {
-                    Err(self.refusal(&check, &reason))
-                }
+                Decision {
+                    is_allowed: false,
+                    reason: reason @ Reason::Statement(..),
+                    ..
+                } => Err(self.refusal(&check, &reason)),
                 _ => Ok(()),
             }
         })
@@ -299,9 +399,14 @@ impl Exchange<'_, '_> {
             if !bucket.has_acls() {
                 return Err(Code::AccessControlListNotSupported.into());
             }
-            if acl.grants != 0 && bucket.public_access_block.is_some_and(|block| block.block_acls) {
-                return Err(Code::AccessDenied
-                    .with("The bucket's public access block refuses public ACLs (BlockPublicAcls)."));
+            if acl.grants != 0
+                && bucket
+                    .public_access_block
+                    .is_some_and(|block| block.block_acls)
+            {
+                return Err(Code::AccessDenied.with(
+                    "The bucket's public access block refuses public ACLs (BlockPublicAcls).",
+                ));
             }
         }
         Ok(acl.grants)
@@ -313,7 +418,9 @@ impl Exchange<'_, '_> {
         tags: Option<&Tags>,
         lock: Option<ObjectLock>,
     ) -> S3Result<u32> {
-        let grants = self.accepted_grants(Acl::from_head(self.head)?.unwrap_or_default()).await?;
+        let grants = self
+            .accepted_grants(Acl::from_head(self.head)?.unwrap_or_default())
+            .await?;
         self.authorise_properties(tags, lock, grants)?;
         Ok(grants)
     }
@@ -333,13 +440,24 @@ impl Exchange<'_, '_> {
         lock: Option<ObjectLock>,
         grants: u32,
     ) -> S3Result<()> {
-        let ObjectLock { retention, legal_hold } = lock.unwrap_or_default();
+        let ObjectLock {
+            retention,
+            legal_hold,
+        } = lock.unwrap_or_default();
         let no_tags = Tags::default();
         // The first check of these operations could not know all properties.
-        let was_deferred =
-            matches!(self.route.operation, Operation::CopyObject | Operation::CompleteMultipartUpload);
-        let details = Details { tags: Some(tags.unwrap_or(&no_tags)), ..Details::default() };
-        let check = |action| Check { details, ..self.check(action) };
+        let was_deferred = matches!(
+            self.route.operation,
+            Operation::CopyObject | Operation::CompleteMultipartUpload
+        );
+        let details = Details {
+            tags: Some(tags.unwrap_or(&no_tags)),
+            ..Details::default()
+        };
+        let check = |action| Check {
+            details,
+            ..self.check(action)
+        };
         for (action, is_needed) in [
             (Action::PUT_OBJECT, was_deferred),
             (Action::PUT_OBJECT_RETENTION, retention.is_some()),
@@ -347,7 +465,9 @@ impl Exchange<'_, '_> {
             (Action::PUT_OBJECT_TAGGING, tags.is_some()),
             (Action::PUT_OBJECT_ACL, grants != 0),
         ] {
-            let Some(decision) = is_needed.then(|| self.decide(&check(action))).filter(|it| !it.is_allowed)
+            let Some(decision) = is_needed
+                .then(|| self.decide(&check(action)))
+                .filter(|it| !it.is_allowed)
             else {
                 continue;
             };

@@ -27,7 +27,9 @@ pub(super) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let prefix = query.get("prefix")?;
     let region = query.get("bucket-region")?;
     // AWS documents an empty token here, but not for objects.
-    let token = query.get("continuation-token")?.filter(|token| !token.is_empty());
+    let token = query
+        .get("continuation-token")?
+        .filter(|token| !token.is_empty());
     let marker = token.map(|token| read_token(&token)).transpose()?;
     let own_region = ex.service.region();
     let (buckets, more) = if region.as_deref().is_some_and(|region| region != own_region) {
@@ -35,11 +37,26 @@ pub(super) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     } else {
         let prefix = prefix.as_deref().unwrap_or_default();
         let marker = marker.as_deref().unwrap_or_default();
-        ex.scan(ex.service.metadata.list_buckets(prefix, marker, max as usize)).await?
+        ex.scan(
+            ex.service
+                .metadata
+                .list_buckets(prefix, marker, max as usize),
+        )
+        .await?
     };
-    let next = buckets.last().filter(|_| more).map(|bucket| write_token(&bucket.name));
+    let next = buckets
+        .last()
+        .filter(|_| more)
+        .map(|bucket| write_token(&bucket.name));
     Ok(Reply::xml(|out| {
-        xml::list::buckets(OWNER, prefix.as_deref(), &own_region, &buckets, next.as_deref(), out);
+        xml::list::buckets(
+            OWNER,
+            prefix.as_deref(),
+            &own_region,
+            &buckets,
+            next.as_deref(),
+            out,
+        );
     }))
 }
 
@@ -62,14 +79,27 @@ pub(super) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         .head
         .header_str("x-amz-object-ownership")
         .map(|name| xml::acl::ownership_named(name).ok_or_else(unknown));
-    let (ownership, Acl { grants, .. }) =
-        (ownership.transpose()?, Acl::from_head(ex.head)?.unwrap_or_default());
+    let (ownership, Acl { grants, .. }) = (
+        ownership.transpose()?,
+        Acl::from_head(ex.head)?.unwrap_or_default(),
+    );
     // A cluster that is being upgraded has no other ownership, and cannot store the choice.
     let is_implied = |it: &Ownership| {
-        *it == Ownership::BucketOwnerEnforced && ex.service.metadata.generation() < TENANCY_GENERATION
+        *it == Ownership::BucketOwnerEnforced
+            && ex.service.metadata.generation() < TENANCY_GENERATION
     };
-    let (owner, ownership) = (OWNER.id.to_owned(), ownership.filter(|it| !is_implied(it)).map(Into::into));
-    let create = CreateBucket { name, owner, object_lock, tags, ownership, grants };
+    let (owner, ownership) = (
+        OWNER.id.to_owned(),
+        ownership.filter(|it| !is_implied(it)).map(Into::into),
+    );
+    let create = CreateBucket {
+        name,
+        owner,
+        object_lock,
+        tags,
+        ownership,
+        grants,
+    };
     let has_settings = authorise_settings(ex, &create)?;
     match ex.commit(CommandKind::CreateBucket(create)).await {
         Err(error) if error.code() == Code::AccessControlListNotSupported => {
@@ -84,16 +114,24 @@ pub(super) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         created => drop(created?),
     }
     let mut reply = Reply::empty(200);
-    reply.lines().header("Location", location).header("x-amz-bucket-arn", arn(ex.bucket()?, None));
+    reply
+        .lines()
+        .header("Location", location)
+        .header("x-amz-bucket-arn", arn(ex.bucket()?, None));
     Ok(reply)
 }
 
 /// Authorises each setting of a new bucket that needs an action of its own. Returns whether there is one.
 pub(super) fn authorise_settings(ex: &Exchange<'_, '_>, create: &CreateBucket) -> S3Result<bool> {
-    let has_acls = create.ownership.is_some_and(|it| it != i32::from(Ownership::BucketOwnerEnforced));
+    let has_acls = create
+        .ownership
+        .is_some_and(|it| it != i32::from(Ownership::BucketOwnerEnforced));
     let mut has_settings = false;
     for (action, is_needed) in [
-        (Action::PUT_BUCKET_OBJECT_LOCK_CONFIGURATION, create.object_lock),
+        (
+            Action::PUT_BUCKET_OBJECT_LOCK_CONFIGURATION,
+            create.object_lock,
+        ),
         (Action::PUT_BUCKET_VERSIONING, create.object_lock),
         (Action::TAG_RESOURCE, create.tags.is_some()),
         (Action::PUT_BUCKET_OWNERSHIP_CONTROLS, has_acls),
@@ -125,12 +163,21 @@ pub(super) async fn head(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 /// Handles DeleteBucket (AWS, "DeleteBucket").
 pub(super) async fn delete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let name = ex.bucket()?.to_owned();
-    let _in_flight = ex.service.admission.admit_command_bytes(ex.share(), ex.bucket_bytes()).await?;
+    let _in_flight = ex
+        .service
+        .admission
+        .admit_command_bytes(ex.share(), ex.bucket_bytes())
+        .await?;
     if ex.is_authorisation_due() {
         ex.renew_authorisation().await?;
     }
     for _ in 0..ATTEMPTS_MAX {
-        match ex.service.metadata.delete_bucket(&name, ex.authority().as_ref()).await? {
+        match ex
+            .service
+            .metadata
+            .delete_bucket(&name, ex.authority().as_ref())
+            .await?
+        {
             Outcome::Stale(_) => ex.authorise_after_change().await?,
             Outcome::NoSuchBucket => return Err(no_such_bucket(&name)),
             other => return outcome::to_result(other).map(|_| Reply::empty(204)),

@@ -50,7 +50,9 @@ impl Exchange<'_, '_> {
             if let Outcome::Written { version } = &outcome {
                 self.access.audit.get_mut().version = audit::id_of(version);
             }
-            let Outcome::Stale(returned) = outcome else { return outcome::to_result(outcome) };
+            let Outcome::Stale(returned) = outcome else {
+                return outcome::to_result(outcome);
+            };
             blob = claim.map(|claim| Finished::Stored(claim.take_back()));
             if attempts == ATTEMPTS_MAX {
                 return Err(outcome::permissions_keep_changing());
@@ -73,11 +75,19 @@ impl Exchange<'_, '_> {
             let _in_flight = admission.admit_command_bytes(share, cost_bytes).await?;
             let outcome = match blob {
                 // An empty object has a record but no bytes.
-                Some(Finished::Small { blob, placement, held: _held }) if !blob.framed.is_empty() => {
-                    metadata.store_and_commit(placement, blob, command, cancellation).await
+                Some(Finished::Small {
+                    blob,
+                    placement,
+                    held: _held,
+                }) if !blob.framed.is_empty() => {
+                    metadata
+                        .store_and_commit(placement, blob, command, cancellation)
+                        .await
                 }
                 Some(Finished::Stored(durable)) => {
-                    metadata.commit_durable(durable, command, cancellation).await
+                    metadata
+                        .commit_durable(durable, command, cancellation)
+                        .await
                 }
                 Some(Finished::Small { .. }) | None => {
                     metadata.commit_cancellable(command, cancellation).await
@@ -90,10 +100,15 @@ impl Exchange<'_, '_> {
 
     /// Waits for work that commits this request's commands. Meanwhile it cancels them if the client disconnects, and sends the
     /// keepalives that are due.
-    pub(super) async fn wait_for_commit<T>(&mut self, mut work: Pin<&mut impl Future<Output = T>>) -> T {
+    pub(super) async fn wait_for_commit<T>(
+        &mut self,
+        mut work: Pin<&mut impl Future<Output = T>>,
+    ) -> T {
         let mut until_keepalive = self.early_reply.next_keepalive();
         loop {
-            let pause = until_keepalive.unwrap_or(Duration::MAX).min(DISCONNECT_CHECK_INTERVAL);
+            let pause = until_keepalive
+                .unwrap_or(Duration::MAX)
+                .min(DISCONNECT_CHECK_INTERVAL);
             if let Ok(done) = io::timeout(pause, work.as_mut()).await {
                 return done;
             }
@@ -117,16 +132,30 @@ impl Exchange<'_, '_> {
         }
         let identity = self.access.principal.identity();
         Some(Authority {
-            keys: identity.map(|identity| identity.records.clone()).unwrap_or_default(),
-            bucket: self.access.bucket.as_ref().and_then(|bucket| bucket.record.access_version),
-            source: self.access.source.as_ref().map(|source| source.access_version()),
+            keys: identity
+                .map(|identity| identity.records.clone())
+                .unwrap_or_default(),
+            bucket: self
+                .access
+                .bucket
+                .as_ref()
+                .and_then(|bucket| bucket.record.access_version),
+            source: self
+                .access
+                .source
+                .as_ref()
+                .map(|source| source.access_version()),
             expires_ms: identity.and_then(|identity| identity.expires_ms),
         })
     }
 
     /// Whether the request must be authorised again before its first commit.
     pub(super) fn is_authorisation_due(&self) -> bool {
-        self.needs_barrier() || self.access.authorised_at.is_some_and(|at| at.elapsed() > AUTHORISATION_TTL)
+        self.needs_barrier()
+            || self
+                .access
+                .authorised_at
+                .is_some_and(|at| at.elapsed() > AUTHORISATION_TTL)
     }
 
     /// Whether only a read barrier can reveal that the caller has lost its rights. The root credential never passes one.
@@ -163,10 +192,17 @@ impl Exchange<'_, '_> {
         self.access.reauthorised_ms = Some(now_ms);
         if let Some(old) = self.access.principal.identity() {
             let token = old.session.as_ref().map(|session| &session.token[..]);
-            let signer =
-                self.service.verifier.borrow_mut().identities.find(&old.access_key, token, now_ms / 1000)?;
+            let signer = self.service.verifier.borrow_mut().identities.find(
+                &old.access_key,
+                token,
+                now_ms / 1000,
+            )?;
             // The signature has proved nothing about a key that has taken over the id.
-            if signer.principal.identity().is_none_or(|new| new.created_ms != old.created_ms) {
+            if signer
+                .principal
+                .identity()
+                .is_none_or(|new| new.created_ms != old.created_ms)
+            {
                 return Err(Code::InvalidAccessKeyId.field("AWSAccessKeyId", &*old.access_key));
             }
             self.access.principal = signer.principal;
@@ -180,23 +216,29 @@ impl Exchange<'_, '_> {
         copy::authorise_source_again(self).await?;
         match write {
             CommandKind::PutVersion(put) => {
-                self.authorise_new_object(put.version.tags.as_ref(), put.version.lock).await?;
+                self.authorise_new_object(put.version.tags.as_ref(), put.version.lock)
+                    .await?;
                 self.authorise_condition(put.precondition.as_ref()).await
             }
             CommandKind::CreateUpload(create) => {
-                self.authorise_new_object(create.upload.tags.as_ref(), create.upload.lock).await?;
-                self.authorise_condition(headers::parse_precondition(self).as_ref()).await
+                self.authorise_new_object(create.upload.tags.as_ref(), create.upload.lock)
+                    .await?;
+                self.authorise_condition(headers::parse_precondition(self).as_ref())
+                    .await
             }
             CommandKind::CompleteUpload(complete) => {
                 self.authorise_upload().await?;
-                self.authorise_condition(complete.precondition.as_ref()).await
+                self.authorise_condition(complete.precondition.as_ref())
+                    .await
             }
             CommandKind::DeleteVersion(delete) => {
                 delete::authorise_bypass(self, delete.bypasses_governance)?;
                 self.authorise_condition(delete.precondition.as_ref()).await
             }
             CommandKind::ChangeVersion(change) => self.authorise_change(change).await,
-            CommandKind::CreateBucket(create) => buckets::authorise_settings(self, create).map(drop),
+            CommandKind::CreateBucket(create) => {
+                buckets::authorise_settings(self, create).map(drop)
+            }
             CommandKind::ChangeBucket(change) => match &change.setting {
                 Some(Setting::Policy(text)) if !text.is_empty() => policy::check(self, text).await,
                 Some(Setting::Grants(grants)) => self.authorise_grants(*grants).await,
@@ -209,7 +251,11 @@ impl Exchange<'_, '_> {
     async fn authorise_condition(&self, precondition: Option<&Precondition>) -> S3Result<()> {
         match precondition {
             Some(precondition) if headers::reveals_etag(precondition) => {
-                headers::authorise_precondition(self, precondition, self.current_object().await?.as_deref())
+                headers::authorise_precondition(
+                    self,
+                    precondition,
+                    self.current_object().await?.as_deref(),
+                )
             }
             _ => Ok(()),
         }
@@ -217,6 +263,11 @@ impl Exchange<'_, '_> {
 
     /// Fails unless the request's bucket accepts an ACL with these grants.
     pub(super) async fn authorise_grants(&self, grants: u32) -> S3Result<()> {
-        self.accepted_grants(Acl { grants, needs_acls: grants != 0 }).await.map(drop)
+        self.accepted_grants(Acl {
+            grants,
+            needs_acls: grants != 0,
+        })
+        .await
+        .map(drop)
     }
 }

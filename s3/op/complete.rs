@@ -34,7 +34,13 @@ pub(super) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     // The document's memory stays charged until the commit, and so covers the list that is parsed from it.
     let document = read_document(ex).await?;
     let parts = request::complete(&document).await?;
-    let state = ex.scan(ex.service.metadata.upload_state(ex.bucket()?, ex.key()?, upload_id)).await?;
+    let state = ex
+        .scan(
+            ex.service
+                .metadata
+                .upload_state(ex.bucket()?, ex.key()?, upload_id),
+        )
+        .await?;
     let spec = match &state {
         Some(UploadState::Open(upload)) => {
             ex.access.upload = Some(Box::new(upload.clone()));
@@ -81,10 +87,14 @@ pub(super) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         bucket: bucket.clone(),
         key: key.clone(),
         upload_id,
-        parts: parts.iter().map(|part| to_completed_part(part, spec)).collect::<S3Result<_>>()?,
+        parts: parts
+            .iter()
+            .map(|part| to_completed_part(part, spec))
+            .collect::<S3Result<_>>()?,
         version_id: ex.service.new_id(ex.now_ms).into(),
         precondition: import::add_to(ex, precondition)?,
-        expected_checksum: value.map(|(value, kind)| Checksum::new(&value, kind.unwrap_or(spec.kind()))),
+        expected_checksum: value
+            .map(|(value, kind)| Checksum::new(&value, kind.unwrap_or(spec.kind()))),
         expected_size,
     };
     let outcome = match state {
@@ -102,7 +112,14 @@ pub(super) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let may_read = encryption::check_customer_key(&version, customer_key.as_ref()).is_ok();
     let checksum = headers::checksum_of(&version).filter(|_| may_read);
     let mut reply = Reply::xml(|out| {
-        xml::multipart::completed(&location, &bucket, &key, &version.etag(), checksum.as_ref(), out);
+        xml::multipart::completed(
+            &location,
+            &bucket,
+            &key,
+            &version.etag(),
+            checksum.as_ref(),
+            out,
+        );
     });
     let mut lines = reply.lines();
     headers::write_version_id(&mut lines, &version);
@@ -113,13 +130,28 @@ pub(super) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 
 /// Reads the body. Its checksum headers describe the object; only Content-MD5 describes the body.
 async fn read_document(ex: &mut Exchange<'_, '_>) -> S3Result<Document> {
-    let content_md5 = ex.head.header("content-md5").map(checksum::parse_content_md5).transpose()?;
-    xml_body::read_with_digests(ex, &DeclaredDigests { content_md5, ..DeclaredDigests::default() }).await
+    let content_md5 = ex
+        .head
+        .header("content-md5")
+        .map(checksum::parse_content_md5)
+        .transpose()?;
+    xml_body::read_with_digests(
+        ex,
+        &DeclaredDigests {
+            content_md5,
+            ..DeclaredDigests::default()
+        },
+    )
+    .await
 }
 
 /// Checks the part list of an upload that was created with a checksum: its numbers have no gaps, and for a composite
 /// checksum each part states its own (AWS, "CompletedPart"; "Checking object integrity").
-fn check_parts(parts: &[CompletePart], algorithm: ChecksumAlgorithm, kind: ChecksumType) -> S3Result<()> {
+fn check_parts(
+    parts: &[CompletePart],
+    algorithm: ChecksumAlgorithm,
+    kind: ChecksumType,
+) -> S3Result<()> {
     for (part, number) in parts.iter().zip(1_u32..) {
         match part.checksum.map(|checksum| checksum.algorithm()) {
             Some(other) if other != algorithm => return Err(invalid_part(part)),
@@ -134,8 +166,9 @@ fn check_parts(parts: &[CompletePart], algorithm: ChecksumAlgorithm, kind: Check
             _ => {}
         }
         if u32::from(part.number) != number {
-            return Err(Code::InvalidPartOrder
-                .with("The part numbers of an upload with a checksum must start at 1 and have no gaps."));
+            return Err(Code::InvalidPartOrder.with(
+                "The part numbers of an upload with a checksum must start at 1 and have no gaps.",
+            ));
         }
     }
     Ok(())
@@ -144,11 +177,15 @@ fn check_parts(parts: &[CompletePart], algorithm: ChecksumAlgorithm, kind: Check
 /// Converts a listed part to the form that the state machine compares. Drops a checksum whose algorithm differs from
 /// the upload's, since no such value is stored.
 fn to_completed_part(part: &CompletePart, spec: ChecksumSpec) -> S3Result<CompletedPart> {
-    let checksum = part.checksum.filter(|checksum| Some(checksum.algorithm()) == spec.algorithm());
+    let checksum = part
+        .checksum
+        .filter(|checksum| Some(checksum.algorithm()) == spec.algorithm());
     Ok(CompletedPart {
         number: part.number.into(),
         md5: Bytes16::from_hex(&part.etag).ok_or_else(|| invalid_part(part))?,
-        checksum: checksum.map(|checksum| checksum.as_bytes().to_vec()).unwrap_or_default(),
+        checksum: checksum
+            .map(|checksum| checksum.as_bytes().to_vec())
+            .unwrap_or_default(),
     })
 }
 
@@ -158,7 +195,11 @@ fn invalid_part(part: &CompletePart) -> S3Error {
 
 /// Returns the object's URL in the request's addressing style (path or virtual host).
 pub(super) fn location(ex: &Exchange<'_, '_>, bucket: &str, key: &str) -> String {
-    let scheme = if ex.service.is_secure(ex.access.peer, ex.head) { "https" } else { "http" };
+    let scheme = if ex.service.is_secure(ex.access.peer, ex.head) {
+        "https"
+    } else {
+        "http"
+    };
     let mut url = format!("{scheme}://{}/", String::from_utf8_lossy(ex.head.host())).into_bytes();
     if !ex.route.virtual_host {
         url.extend_from_slice(bucket.as_bytes());
@@ -170,15 +211,23 @@ pub(super) fn location(ex: &Exchange<'_, '_>, bucket: &str, key: &str) -> String
 
 /// The size that the client expects the object to have, bytes.
 fn object_size(ex: &Exchange<'_, '_>) -> S3Result<Option<u64>> {
-    let size = ex.head.header_str("x-amz-mp-object-size").map(str::parse).transpose();
+    let size = ex
+        .head
+        .header_str("x-amz-mp-object-size")
+        .map(str::parse)
+        .transpose();
     size.map_err(|_| Code::InvalidArgument.with("x-amz-mp-object-size must be a number of bytes"))
 }
 
 /// The checksum that the client expects the object to have, from a header; a composite one may end in `-N`.
-fn object_checksum(ex: &Exchange<'_, '_>) -> S3Result<Option<(hash::Checksum, Option<ChecksumType>)>> {
+fn object_checksum(
+    ex: &Exchange<'_, '_>,
+) -> S3Result<Option<(hash::Checksum, Option<ChecksumType>)>> {
     let mut found = None;
     for algorithm in ChecksumAlgorithm::ALL {
-        let Some(text) = ex.head.header(checksum::header(algorithm)) else { continue };
+        let Some(text) = ex.head.header(checksum::header(algorithm)) else {
+            continue;
+        };
         let text = String::from_utf8_lossy(text);
         let (value, parts) = checksum::split_composite(&text);
         let value = checksum::parse(algorithm, value.as_bytes())?;

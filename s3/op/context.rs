@@ -48,7 +48,11 @@ impl HeadValues {
             slot = &other.next;
         }
         let entry = slot.get_or_init(|| {
-            Box::new(ParsedText { key: key.clone(), text: parse().map(T::into), next: OnceCell::new() })
+            Box::new(ParsedText {
+                key: key.clone(),
+                text: parse().map(T::into),
+                next: OnceCell::new(),
+            })
         });
         entry.text.as_deref().into()
     }
@@ -82,10 +86,21 @@ impl Context for RequestContext<'_, '_, '_> {
         use Operation::{
             CompleteMultipartUpload, CopyObject, CreateMultipartUpload, UploadPart, UploadPartCopy,
         };
-        let Exchange { head, access, now_ms, route, service, head_values, .. } = self.ex;
+        let Exchange {
+            head,
+            access,
+            now_ms,
+            route,
+            service,
+            head_values,
+            ..
+        } = self.ex;
         let (operation, signature) = (route.operation, access.signature);
         let header = |name| head.header(name).map(String::from_utf8_lossy);
-        let continues_upload = matches!(operation, UploadPart | UploadPartCopy | CompleteMultipartUpload);
+        let continues_upload = matches!(
+            operation,
+            UploadPart | UploadPartCopy | CompleteMultipartUpload
+        );
         let is_copy = matches!(operation, CopyObject | UploadPartCopy);
         let takes_conditions = matches!(
             operation,
@@ -95,29 +110,42 @@ impl Context for RequestContext<'_, '_, '_> {
         match key {
             Key::CurrentTime => Some(iso8601_string(current_ms)).into(),
             Key::EpochTime => Some((current_ms / 1000).to_string()).into(),
-            Key::SecureTransport => {
-                head_values.text(key, || Some(service.is_secure(access.peer, head).to_string()))
-            }
-            Key::SourceIp => access.client.map(|client| client.ip().to_canonical().to_string()).into(),
+            Key::SecureTransport => head_values.text(key, || {
+                Some(service.is_secure(access.peer, head).to_string())
+            }),
+            Key::SourceIp => access
+                .client
+                .map(|client| client.ip().to_canonical().to_string())
+                .into(),
             Key::Region => Some(service.region()).into(),
             Key::AuthType => signature.map(|it| it.place).into(),
-            Key::SignatureVersion => {
-                signature.map(|it| it.signed_s.map_or("AWS", |_| "AWS4-HMAC-SHA256")).into()
-            }
+            Key::SignatureVersion => signature
+                .map(|it| it.signed_s.map_or("AWS", |_| "AWS4-HMAC-SHA256"))
+                .into(),
             // Version 2 does not state its time, so it counts as made in 1970.
-            Key::SignatureAge => {
-                signature.map(|it| now_ms.saturating_sub(it.signed_s.unwrap_or(0) * 1000).to_string()).into()
-            }
+            Key::SignatureAge => signature
+                .map(|it| {
+                    now_ms
+                        .saturating_sub(it.signed_s.unwrap_or(0) * 1000)
+                        .to_string()
+                })
+                .into(),
             Key::Header(name) => head_values.text(key, || header(name)),
-            Key::ListParameter("prefix") if self.details.prefix.is_some() => self.details.prefix.into(),
-            Key::ListParameter(_) if operation.row().class != Class::List || !key.applies_to(self.action) => {
+            Key::ListParameter("prefix") if self.details.prefix.is_some() => {
+                self.details.prefix.into()
+            }
+            Key::ListParameter(_)
+                if operation.row().class != Class::List || !key.applies_to(self.action) =>
+            {
                 Value::Absent
             }
-            Key::ListParameter(name) => head_values.text(key, || head.query().get(name).ok().flatten()),
-            Key::CopySource if !is_copy => Value::Absent,
-            Key::CopySource => {
-                head_values.text(key, || CopySource::from_head(head).ok().map(|it| it.canonical()))
+            Key::ListParameter(name) => {
+                head_values.text(key, || head.query().get(name).ok().flatten())
             }
+            Key::CopySource if !is_copy => Value::Absent,
+            Key::CopySource => head_values.text(key, || {
+                CopySource::from_head(head).ok().map(|it| it.canonical())
+            }),
             Key::MetadataDirective if operation != CopyObject => Value::Absent,
             Key::MetadataDirective => head_values.text(key, || header("x-amz-metadata-directive")),
             Key::VersionId => self.details.version_id.map(canonical_version_id).into(),
@@ -126,12 +154,19 @@ impl Context for RequestContext<'_, '_, '_> {
             Key::IfMatch => head_values.text(key, || header("if-match")),
             // Any other value would let a write replace an object.
             Key::IfNoneMatch => head_values.text(key, || {
-                Conditions::from_head(head).forbidden_tags().filter(|tags| tags.is_empty()).map(|_| "*")
+                Conditions::from_head(head)
+                    .forbidden_tags()
+                    .filter(|tags| tags.is_empty())
+                    .map(|_| "*")
             }),
-            Key::ObjectCreationOperation => {
-                Some((!matches!(operation, CreateMultipartUpload | UploadPart | UploadPartCopy)).to_string())
-                    .into()
-            }
+            Key::ObjectCreationOperation => Some(
+                (!matches!(
+                    operation,
+                    CreateMultipartUpload | UploadPart | UploadPartCopy
+                ))
+                .to_string(),
+            )
+            .into(),
             Key::Account | Key::Caller(_) | Key::ExistingTag(_) => Value::Absent,
             // The remaining keys describe the target of a write, and not the source of a copy.
             _ if self.action.name().starts_with("s3:Get") || self.action == Action::LIST_BUCKET => {
@@ -152,7 +187,11 @@ impl Context for RequestContext<'_, '_, '_> {
 
 /// Returns the one spelling of a version id that policies see. Longer text names no version, and is not worth a copy.
 fn canonical_version_id(text: &str) -> Cow<'_, str> {
-    if text.len() > VERSION_ID_BYTES_MAX { text.into() } else { text.to_ascii_lowercase().into() }
+    if text.len() > VERSION_ID_BYTES_MAX {
+        text.into()
+    } else {
+        text.to_ascii_lowercase().into()
+    }
 }
 
 /// Returns the value that takes effect: every line of a grant, but only the first line of another header.
@@ -171,10 +210,14 @@ fn object_header<'h>(head: &'h RequestHead, name: &str) -> Option<Cow<'h, str>> 
 pub(super) fn policy_headers(head: &RequestHead) -> S3Result<PolicyHeaders> {
     let mut headers = PolicyHeaders::default();
     for name in OBJECT_HEADERS {
-        let Some(value) = object_header(head, name) else { continue };
+        let Some(value) = object_header(head, name) else {
+            continue;
+        };
         if value.len() > VALUE_BYTES_MAX {
             return Err(Code::InvalidArgument
-                .with(format!("The header {name} may have at most {VALUE_BYTES_MAX} bytes."))
+                .with(format!(
+                    "The header {name} may have at most {VALUE_BYTES_MAX} bytes."
+                ))
                 .field("ArgumentName", name));
         }
         headers.values.insert(name.to_owned(), value.into_owned());
@@ -196,28 +239,43 @@ impl RequestContext<'_, '_, '_> {
         }
         let is_grant = name.starts_with("x-amz-grant-");
         // Exactly the operations that create an object take tags in a header.
-        if !self.supports(if is_grant || name == "x-amz-acl" { Feature::Acl } else { Feature::Tags }) {
+        if !self.supports(if is_grant || name == "x-amz-acl" {
+            Feature::Acl
+        } else {
+            Feature::Tags
+        }) {
             return Value::Absent;
         }
-        self.ex.head_values.text(key, || object_header(self.ex.head, name))
+        self.ex
+            .head_values
+            .text(key, || object_header(self.ex.head, name))
     }
 
     fn tag(&self, key: &Key) -> Value<'_> {
         let tags = match (self.details.tags, self.ex.route.operation) {
             (Some(tags), _) => Some(tags),
-            (None, Operation::CompleteMultipartUpload) => {
-                self.ex.access.upload.as_ref().and_then(|upload| upload.tags.as_ref())
-            }
+            (None, Operation::CompleteMultipartUpload) => self
+                .ex
+                .access
+                .upload
+                .as_ref()
+                .and_then(|upload| upload.tags.as_ref()),
             // The handler checks again, with the tags of the body or of the source.
             (None, Operation::PutObjectTagging | Operation::CopyObject) => return Value::Deferred,
             (None, _) if !self.supports(Feature::Tags) => None,
-            (None, _) => {
-                self.ex.head_values.tags.get_or_init(|| tags::from_head(self.ex.head).ok().flatten()).as_ref()
-            }
+            (None, _) => self
+                .ex
+                .head_values
+                .tags
+                .get_or_init(|| tags::from_head(self.ex.head).ok().flatten())
+                .as_ref(),
         };
         let mut tags = tags.into_iter().flat_map(|tags| &tags.all);
         match key {
-            Key::RequestTag(name) => tags.find(|tag| tag.key == *name).map(|tag| &tag.value).into(),
+            Key::RequestTag(name) => tags
+                .find(|tag| tag.key == *name)
+                .map(|tag| &tag.value)
+                .into(),
             _ => Value::Many(tags.map(|tag| Cow::from(&tag.key)).collect()),
         }
     }
@@ -226,24 +284,37 @@ impl RequestContext<'_, '_, '_> {
         let upload = self.ex.access.upload.as_ref();
         // The days count from the start of a write, so that an unchanged policy allows a slow upload to end.
         let now_ms = upload.map_or(self.ex.now_ms, |upload| upload.created_ms);
-        let ObjectLock { retention, legal_hold } = match (self.details.lock, self.ex.route.operation) {
+        let ObjectLock {
+            retention,
+            legal_hold,
+        } = match (self.details.lock, self.ex.route.operation) {
             (Some(lock), _) => lock,
             (None, Operation::CompleteMultipartUpload) => {
                 upload.and_then(|upload| upload.lock).unwrap_or_default()
             }
             // The handler checks again, with the body.
-            (None, Operation::PutObjectRetention | Operation::PutObjectLegalHold) => return Value::Deferred,
+            (None, Operation::PutObjectRetention | Operation::PutObjectLegalHold) => {
+                return Value::Deferred;
+            }
             (None, _) if !self.supports(Feature::Tags) => ObjectLock::default(),
             (None, _) => *self.ex.head_values.lock.get_or_init(|| {
-                object_lock::from_head(self.ex.head, now_ms).ok().flatten().unwrap_or_default()
+                object_lock::from_head(self.ex.head, now_ms)
+                    .ok()
+                    .flatten()
+                    .unwrap_or_default()
             }),
         };
         match key {
             Key::LockMode => retention.map(|it| object_lock::mode_name(it.mode())).into(),
             Key::LockUntil => retention.map(|it| iso8601_string(it.until_ms)).into(),
-            Key::LockDays => {
-                retention.map(|it| it.until_ms.saturating_sub(now_ms).div_ceil(DAY_MS).to_string()).into()
-            }
+            Key::LockDays => retention
+                .map(|it| {
+                    it.until_ms
+                        .saturating_sub(now_ms)
+                        .div_ceil(DAY_MS)
+                        .to_string()
+                })
+                .into(),
             _ => legal_hold.map(object_lock::hold_name).into(),
         }
     }

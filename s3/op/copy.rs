@@ -43,15 +43,19 @@ const RESERVED_AHEAD_MS: u64 = 6 * 60 * 60 * 1000;
 pub(super) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let directive = object_headers::metadata_directive(ex.head)?;
     let storage_class = object_headers::storage_class(ex.head)?;
-    let requested =
-        ex.head.header_str("x-amz-checksum-algorithm").map(checksum::parse_algorithm).transpose()?;
+    let requested = ex
+        .head
+        .header_str("x-amz-checksum-algorithm")
+        .map(checksum::parse_algorithm)
+        .transpose()?;
     let new_tags = tags::for_copy(ex.head)?;
     let customer_key = ex.customer_key_for_write()?;
     let mut precondition = headers::write_precondition(ex).await?;
     let bucket = ex.bucket_record().await?;
     let lock = ex.new_object_lock().await?;
     let source_name = CopySource::from_head(ex.head)?;
-    let onto_itself = source_name.bucket.as_str() == ex.bucket()? && source_name.key.as_str() == ex.key()?;
+    let onto_itself =
+        source_name.bucket.as_str() == ex.bucket()? && source_name.key.as_str() == ex.key()?;
     let reencrypts = customer_key.is_some()
         || encryption::is_requested(ex.head)
         || bucket.encryption_configured
@@ -66,7 +70,11 @@ pub(super) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         ));
     }
     let is_versioned = bucket.versioning() == Versioning::Enabled;
-    let reserved = if is_versioned { Some(reserve_version_id(ex).await?) } else { None };
+    let reserved = if is_versioned {
+        Some(reserve_version_id(ex).await?)
+    } else {
+        None
+    };
     let early = early_headers(ex, reserved, customer_key.as_ref());
     let source = Source::open(ex, &source_name, &early, |version| {
         if version.size > limits::OBJECT_PUT_BYTES_MAX {
@@ -86,8 +94,12 @@ pub(super) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     // A copy keeps the algorithm of its source. The value is computed again, since a composite one does not apply to a
     // single blob.
     let stored = source.version.checksum.as_ref();
-    let algorithm = requested.or_else(|| stored?.spec().algorithm()).unwrap_or(checksum::DEFAULT);
-    let copied = source.copy(ex, ex.partition()?, algorithm, customer_key.as_ref()).await?;
+    let algorithm = requested
+        .or_else(|| stored?.spec().algorithm())
+        .unwrap_or(checksum::DEFAULT);
+    let copied = source
+        .copy(ex, ex.partition()?, algorithm, customer_key.as_ref())
+        .await?;
     let mut version_id = ex.service.new_id(ex.now_ms).into();
     match reserved {
         Some(reserved) if ex.early_reply.has_begun() => {
@@ -99,11 +111,23 @@ pub(super) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         None => {}
     }
     let version = copied
-        .put_version(ex, NewObject { version_id, headers, storage_class, lock, tags, grants, precondition })
+        .put_version(
+            ex,
+            NewObject {
+                version_id,
+                headers,
+                storage_class,
+                lock,
+                tags,
+                grants,
+                precondition,
+            },
+        )
         .await?;
     let checksum = headers::checksum_of(&version);
-    let mut reply =
-        Reply::xml(|out| xml::object::copied(&version.etag(), version.modified_ms, checksum.as_ref(), out));
+    let mut reply = Reply::xml(|out| {
+        xml::object::copied(&version.etag(), version.modified_ms, checksum.as_ref(), out)
+    });
     let mut lines = reply.lines();
     // Unlike PutObject, a copy reports the id `null` while versioning is suspended.
     if !version.null_version || bucket.versioning() != Versioning::Unversioned {
@@ -120,15 +144,28 @@ pub(super) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 async fn reserve_version_id(ex: &Exchange<'_, '_>) -> S3Result<Bytes16> {
     /// The bits of a UUIDv7 below its time in milliseconds.
     const RANDOM_BITS: u32 = 80;
-    let newest = ex.service.metadata.resolve(ex.bucket()?, ex.key()?, Selector::Current(true)).await?;
-    let newest = newest.map_or(0, |newest| u128::from_be_bytes(newest.version_id.to_bytes()));
+    let newest = ex
+        .service
+        .metadata
+        .resolve(ex.bucket()?, ex.key()?, Selector::Current(true))
+        .await?;
+    let newest = newest.map_or(0, |newest| {
+        u128::from_be_bytes(newest.version_id.to_bytes())
+    });
     let fresh = u128::from_be_bytes(ex.service.new_id(ex.now_ms));
     let behind_ms = (newest >> RANDOM_BITS).saturating_sub(fresh >> RANDOM_BITS);
-    Ok(fresh.saturating_add((behind_ms + u128::from(RESERVED_AHEAD_MS)) << RANDOM_BITS).to_be_bytes().into())
+    Ok(fresh
+        .saturating_add((behind_ms + u128::from(RESERVED_AHEAD_MS)) << RANDOM_BITS)
+        .to_be_bytes()
+        .into())
 }
 
 /// The header lines that describe the target, for a reply that begins before the copy ends.
-fn early_headers(ex: &Exchange<'_, '_>, version_id: Option<Bytes16>, key: Option<&CustomerKey>) -> Vec<u8> {
+fn early_headers(
+    ex: &Exchange<'_, '_>,
+    version_id: Option<Bytes16>,
+    key: Option<&CustomerKey>,
+) -> Vec<u8> {
     let mut out = Vec::new();
     let mut lines = ResponseHead::lines(&mut out);
     if let Some(id) = version_id {
@@ -149,7 +186,11 @@ pub(super) async fn part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let number = part_number(ex)?;
     let id = upload_id(ex).await?;
     let source_name = CopySource::from_head(ex.head)?;
-    let range = ex.head.header("x-amz-copy-source-range").map(ByteRange::parse_copy_source).transpose()?;
+    let range = ex
+        .head
+        .header("x-amz-copy-source-range")
+        .map(ByteRange::parse_copy_source)
+        .transpose()?;
     let customer_key = ex.customer_key(&encryption::OBJECT_KEY_HEADERS)?;
     let upload = upload(ex, id).await?;
     encryption::check_upload_key(upload.customer_key, customer_key.as_ref())?;
@@ -169,8 +210,18 @@ pub(super) async fn part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     });
     let source = source.await?;
     let source_id = source.id.clone();
-    let algorithm = upload.checksum.and_then(|spec| spec.algorithm()).unwrap_or(checksum::DEFAULT);
-    let copied = source.copy(ex, part_partition(ex, number)?, algorithm, customer_key.as_ref()).await?;
+    let algorithm = upload
+        .checksum
+        .and_then(|spec| spec.algorithm())
+        .unwrap_or(checksum::DEFAULT);
+    let copied = source
+        .copy(
+            ex,
+            part_partition(ex, number)?,
+            algorithm,
+            customer_key.as_ref(),
+        )
+        .await?;
     // As at AWS, the reply has a checksum only if the upload has asked for one.
     let checksum = upload.checksum.and(copied.checksum());
     let part = copied.put_part(ex, id, number).await?;
@@ -192,7 +243,10 @@ pub(super) struct AuthorisedSource {
 
 impl AuthorisedSource {
     pub(super) fn access_version(&self) -> AccessVersion {
-        AccessVersion { name: self.bucket.record.name.clone(), version: self.bucket.record.access_version }
+        AccessVersion {
+            name: self.bucket.record.name.clone(),
+            version: self.bucket.record.access_version,
+        }
     }
 }
 
@@ -203,38 +257,52 @@ fn authorise_source(
     bucket: &LoadedBucket,
     found: Option<&VersionRecord>,
 ) -> S3Result<()> {
-    let [read, read_tags] = [Action::GET_OBJECT, Action::GET_OBJECT_TAGGING]
-        .map(|action| if name.version_id.is_some() { action.of_version() } else { action });
+    let [read, read_tags] = [Action::GET_OBJECT, Action::GET_OBJECT_TAGGING].map(|action| {
+        if name.version_id.is_some() {
+            action.of_version()
+        } else {
+            action
+        }
+    });
     let check = Check {
         action: read,
         bucket_name: name.bucket.as_str(),
         bucket: Some(bucket),
         key: Some(name.key.as_str()),
         object: found.map_or(Object::Missing, Object::Found),
-        details: Details { version_id: name.version_id.as_deref(), ..Details::default() },
+        details: Details {
+            version_id: name.version_id.as_deref(),
+            ..Details::default()
+        },
     };
-    let Some(version) = found else { return ex.require_listing(&check) };
+    let Some(version) = found else {
+        return ex.require_listing(&check);
+    };
     ex.require(&check)?;
     if version.tags.is_some()
         && ex.route.operation == Operation::CopyObject
         && tags::for_copy(ex.head)?.is_none()
     {
-        ex.require(&Check { action: read_tags, ..check })?;
+        ex.require(&Check {
+            action: read_tags,
+            ..check
+        })?;
     }
     Ok(())
 }
 
 /// Authorises the request's source again, if it is a copy, with the current settings of the source's bucket.
 pub(super) async fn authorise_source_again(ex: &mut Exchange<'_, '_>) -> S3Result<()> {
-    let Some(source) = &mut ex.access.source else { return Ok(()) };
+    let Some(source) = &mut ex.access.source else {
+        return Ok(());
+    };
     // If the bucket was deleted after the read, its last settings decide.
     if let Some(bucket) = ex.service.load_bucket(source.name.bucket.as_str()).await? {
         source.bucket = bucket;
     }
-    ex.access
-        .source
-        .iter()
-        .try_for_each(|source| authorise_source(ex, &source.name, &source.bucket, Some(&source.version)))
+    ex.access.source.iter().try_for_each(|source| {
+        authorise_source(ex, &source.name, &source.bucket, Some(&source.version))
+    })
 }
 
 /// Resolves and authorises the source version, and checks its SSE-C key and the `x-amz-copy-source-if-*` conditions.
@@ -244,10 +312,24 @@ async fn find_source(
     customer_key: Option<&CustomerKey>,
 ) -> S3Result<Arc<VersionRecord>> {
     let (bucket, key) = (name.bucket.as_str(), name.key.as_str());
-    let selector = name.version_id.as_deref().map_or(Ok(Selector::Current(true)), parse_version_id)?;
+    let selector = name
+        .version_id
+        .as_deref()
+        .map_or(Ok(Selector::Current(true)), parse_version_id)?;
     let found = ex.service.metadata.resolve(bucket, key, selector).await?;
-    let loaded = ex.service.load_bucket(bucket).await?.ok_or_else(|| no_such_bucket(bucket))?;
-    authorise_source(ex, name, &loaded, found.as_deref().filter(|version| !version.is_delete_marker()))?;
+    let loaded = ex
+        .service
+        .load_bucket(bucket)
+        .await?
+        .ok_or_else(|| no_such_bucket(bucket))?;
+    authorise_source(
+        ex,
+        name,
+        &loaded,
+        found
+            .as_deref()
+            .filter(|version| !version.is_delete_marker()),
+    )?;
     let version = match found {
         Some(version) if !version.is_delete_marker() => version,
         Some(_) if name.version_id.is_some() => {
@@ -262,8 +344,11 @@ async fn find_source(
     let conditions = Conditions::from_copy_source(ex.head).without_future_date(ex.now_ms);
     conditions.check_copy_source(&version.etag(), version.modified_ms)?;
     ex.access.audit.get_mut().source_version = audit::id_of(&version);
-    ex.access.source =
-        Some(Box::new(AuthorisedSource { name: name.clone(), bucket: loaded, version: version.clone() }));
+    ex.access.source = Some(Box::new(AuthorisedSource {
+        name: name.clone(),
+        bucket: loaded,
+        version: version.clone(),
+    }));
     Ok(version)
 }
 
@@ -281,10 +366,16 @@ struct Source {
 /// Waits for a permit to copy `size` bytes. Keys take turns, so the long copies of one do not keep the others waiting.
 async fn copy_permit(service: &Service, share: Share, size: u64) -> S3Result<(FairPermit, Permit)> {
     let both = async {
-        let place = service.admission.admit_copy(share, size <= SMALL_BLOB_BYTES as u64).await?;
+        let place = service
+            .admission
+            .admit_copy(share, size <= SMALL_BLOB_BYTES as u64)
+            .await?;
         Some((place, service.bytes.copy_permit(size).await))
     };
-    let permits = engine::io::timeout(limits::COPY_QUEUE_TIMEOUT, both).await.ok().flatten();
+    let permits = engine::io::timeout(limits::COPY_QUEUE_TIMEOUT, both)
+        .await
+        .ok()
+        .flatten();
     permits.ok_or_else(|| Code::SlowDown.with("Too many copies are in progress."))
 }
 
@@ -312,11 +403,14 @@ impl Source {
             let mut lines = early.to_vec();
             write_source_id(&mut ResponseHead::lines(&mut lines), id.as_deref());
             if !ex.early_reply.allow(lines) {
-                return Err(Code::SlowDown.with("The source changed while the copy waited. Try again."));
+                return Err(
+                    Code::SlowDown.with("The source changed while the copy waited. Try again.")
+                );
             }
             let size = range.end - range.start;
             let small = size <= SMALL_BLOB_BYTES as u64;
-            let Some((_, permit)) = acquired.take().filter(|(for_small, _)| *for_small == small) else {
+            let Some((_, permit)) = acquired.take().filter(|(for_small, _)| *for_small == small)
+            else {
                 let permit = pin!(copy_permit(ex.service, ex.share(), size));
                 acquired = Some((small, ex.with_keepalive(permit).await?));
                 // An early reply has already sent the source's version id, so keep that version.
@@ -324,7 +418,11 @@ impl Source {
                 continue;
             };
             let opened = ObjectStream::open(
-                (bytes, &ex.service.cluster, KeyResolver::new(&ex.service.keys, key.as_ref())),
+                (
+                    bytes,
+                    &ex.service.cluster,
+                    KeyResolver::new(&ex.service.keys, key.as_ref()),
+                ),
                 ex.holder,
                 &mut reclaimed,
                 version.clone(),
@@ -332,8 +430,18 @@ impl Source {
                 range,
             );
             if let Some(mut stream) = opened.await? {
-                stream.follow_moves(&ex.service.metadata, name.bucket.as_str(), name.key.as_str());
-                return Ok(Source { version, id, stream, size, _permit: permit });
+                stream.follow_moves(
+                    &ex.service.metadata,
+                    name.bucket.as_str(),
+                    name.key.as_str(),
+                );
+                return Ok(Source {
+                    version,
+                    id,
+                    stream,
+                    size,
+                    _permit: permit,
+                });
             }
         }
     }
@@ -346,8 +454,13 @@ impl Source {
         checksum: ChecksumAlgorithm,
         customer_key: Option<&CustomerKey>,
     ) -> S3Result<Received> {
-        let plan = Plan { md5: true, checksum: Some(checksum), ..Plan::default() };
-        let (mut writer, key) = receive::new_writer(ex, partition, Some(self.size), plan, customer_key)?;
+        let plan = Plan {
+            md5: true,
+            checksum: Some(checksum),
+            ..Plan::default()
+        };
+        let (mut writer, key) =
+            receive::new_writer(ex, partition, Some(self.size), plan, customer_key)?;
         let copy = async move {
             while self.stream.left() > 0 {
                 let slice = self.stream.fill().await?;

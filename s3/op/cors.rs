@@ -38,7 +38,9 @@ pub(super) async fn delete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 pub(super) async fn preflight(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let head = ex.head;
     if head.header("origin").is_none() {
-        return Err(Code::BadRequest.with("Insufficient information. Origin request header needed."));
+        return Err(
+            Code::BadRequest.with("Insufficient information. Origin request header needed.")
+        );
     }
     let bucket = match &ex.route.bucket {
         Some(name) => ex.service.metadata.bucket(name.as_str()).await?,
@@ -47,7 +49,12 @@ pub(super) async fn preflight(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let cors = bucket.as_ref().and_then(|bucket| bucket.cors.as_ref());
     let method = head.header(REQUEST_METHOD).unwrap_or(head.method_text());
     let why = match cors.map(|cors| headers(cors, head)) {
-        Some(Some(headers)) => return Ok(Reply { headers, ..Reply::empty(200) }),
+        Some(Some(headers)) => {
+            return Ok(Reply {
+                headers,
+                ..Reply::empty(200)
+            });
+        }
         Some(None) => {
             "CORSResponse: This CORS request is not allowed. No rule has its origin, its method and its headers."
         }
@@ -56,36 +63,63 @@ pub(super) async fn preflight(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     Err(Code::AccessForbidden
         .with(why)
         .field("Method", String::from_utf8_lossy(method))
-        .field("ResourceType", if ex.route.key.is_some() { "OBJECT" } else { "BUCKET" }))
+        .field(
+            "ResourceType",
+            if ex.route.key.is_some() {
+                "OBJECT"
+            } else {
+                "BUCKET"
+            },
+        ))
 }
 
 /// Whether `text` matches a pattern with at most one `*`.
 fn matches(pattern: &str, text: &str) -> bool {
     match pattern.split_once('*') {
-        Some((start, end)) => text.strip_prefix(start).is_some_and(|rest| rest.ends_with(end)),
+        Some((start, end)) => text
+            .strip_prefix(start)
+            .is_some_and(|rest| rest.ends_with(end)),
         None => pattern == text,
     }
 }
 
 /// Returns the header lines for a request from another origin; `None` if no rule allows it.
 pub(crate) fn headers(cors: &Cors, head: &RequestHead) -> Option<Vec<u8>> {
-    let (origin, method) =
-        (head.header_str("origin")?, head.header(REQUEST_METHOD).unwrap_or(head.method_text()));
-    let announced =
-        head.header_all("access-control-request-headers").filter(|_| head.method() == Method::Options);
+    let (origin, method) = (
+        head.header_str("origin")?,
+        head.header(REQUEST_METHOD).unwrap_or(head.method_text()),
+    );
+    let announced = head
+        .header_all("access-control-request-headers")
+        .filter(|_| head.method() == Method::Options);
     let names = announced
         .flat_map(|line| line.split(|byte| *byte == b','))
         .map(<[u8]>::trim_ascii)
         .filter(|name| !name.is_empty());
-    let names: Vec<String> =
-        names.take(ANNOUNCED_MAX).map(|name| String::from_utf8_lossy(name).to_ascii_lowercase()).collect();
+    let names: Vec<String> = names
+        .take(ANNOUNCED_MAX)
+        .map(|name| String::from_utf8_lossy(name).to_ascii_lowercase())
+        .collect();
     let (rule, pattern) = cors.rules.iter().find_map(|rule| {
-        let pattern = rule.origins.iter().find(|pattern| matches(pattern, origin))?;
-        let allowed: Vec<String> =
-            rule.headers.iter().filter(|_| !names.is_empty()).map(|it| it.to_ascii_lowercase()).collect();
-        let has_headers = names.iter().all(|name| allowed.iter().any(|pattern| matches(pattern, name)));
-        (has_headers && rule.methods.iter().any(|allowed| allowed.as_bytes() == method))
-            .then_some((rule, pattern))
+        let pattern = rule
+            .origins
+            .iter()
+            .find(|pattern| matches(pattern, origin))?;
+        let allowed: Vec<String> = rule
+            .headers
+            .iter()
+            .filter(|_| !names.is_empty())
+            .map(|it| it.to_ascii_lowercase())
+            .collect();
+        let has_headers = names
+            .iter()
+            .all(|name| allowed.iter().any(|pattern| matches(pattern, name)));
+        (has_headers
+            && rule
+                .methods
+                .iter()
+                .any(|allowed| allowed.as_bytes() == method))
+        .then_some((rule, pattern))
     })?;
     let mut out = Vec::new();
     let mut lines = ResponseHead::lines(&mut out);
@@ -107,6 +141,9 @@ pub(crate) fn headers(cors: &Cors, head: &RequestHead) -> Option<Vec<u8>> {
     if let Some(seconds) = rule.max_age_s {
         lines.number("Access-Control-Max-Age", seconds.into());
     }
-    lines.header("Vary", "Origin, Access-Control-Request-Headers, Access-Control-Request-Method");
+    lines.header(
+        "Vary",
+        "Origin, Access-Control-Request-Headers, Access-Control-Request-Method",
+    );
     Some(out)
 }

@@ -45,7 +45,13 @@ pub(super) async fn one(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         bypasses_governance,
     });
     let mut reply = Reply::empty(204);
-    if let Outcome::Deleted { version_id, null_version, delete_marker, .. } = ex.commit(delete).await? {
+    if let Outcome::Deleted {
+        version_id,
+        null_version,
+        delete_marker,
+        ..
+    } = ex.commit(delete).await?
+    {
         if !null_version {
             ex.access.audit.get_mut().version = version_id;
         }
@@ -54,7 +60,9 @@ pub(super) async fn one(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         }
         // A plain delete in an unversioned bucket reports no version id.
         if let Some(id) = version_id.filter(|_| names_version || delete_marker) {
-            reply.lines().header("x-amz-version-id", public_id(id, null_version));
+            reply
+                .lines()
+                .header("x-amz-version-id", public_id(id, null_version));
         }
     }
     Ok(reply)
@@ -66,7 +74,10 @@ pub(super) fn authorise_bypass(ex: &Exchange<'_, '_>, bypasses_governance: bool)
         return Ok(());
     }
     ex.with_own_check(Object::Missing, |own| {
-        ex.require(&Check { action: Action::BYPASS_GOVERNANCE_RETENTION, ..own })
+        ex.require(&Check {
+            action: Action::BYPASS_GOVERNANCE_RETENTION,
+            ..own
+        })
     })
 }
 
@@ -83,7 +94,9 @@ async fn bypasses_governance(ex: &Exchange<'_, '_>) -> S3Result<bool> {
         return Ok(bypasses);
     }
     Err(Code::InvalidArgument
-        .with(format!("{BYPASS} is only applicable to Object Lock enabled buckets."))
+        .with(format!(
+            "{BYPASS} is only applicable to Object Lock enabled buckets."
+        ))
         .field("ArgumentName", BYPASS))
 }
 
@@ -96,7 +109,9 @@ pub(super) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let declared = DeclaredDigests::from_head(ex.head)?;
     if declared == DeclaredDigests::default() {
         // A body damaged in transit could delete objects other than the intended ones.
-        return Err(Code::InvalidRequest.with("Missing required header for this request: Content-MD5"));
+        return Err(
+            Code::InvalidRequest.with("Missing required header for this request: Content-MD5")
+        );
     }
     let document = xml_body::read_with_digests(ex, &declared).await?;
     let mut request = request::delete(&document).await?;
@@ -104,31 +119,49 @@ pub(super) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     drop_empty_version_ids(ex, &mut request.objects).await?;
     let reply_bytes = request.objects.iter().map(result_bytes).sum();
     if reply_bytes > XML_BODY_BYTES_MAX {
-        return Err(Code::MaxMessageLengthExceeded.with("The result would be too long: list fewer objects."));
+        return Err(Code::MaxMessageLengthExceeded
+            .with("The result would be too long: list fewer objects."));
     }
     // A short reply takes hardly any memory, so it need not queue behind long ones that nobody reads.
     let mut share = None;
     if reply_bytes > UNCHARGED_REPLY_BYTES {
-        share = Some(ex.service.admission.admit_reply(ex.share(), reply_bytes).await?);
+        share = Some(
+            ex.service
+                .admission
+                .admit_reply(ex.share(), reply_bytes)
+                .await?,
+        );
     }
     let reserved = Reply::reserve(ex.holder, reply_bytes).await?;
     let results = delete_all(ex, &request.objects, bypasses_governance).await?;
-    let entries = request.objects.iter().zip(&results).map(|(object, result)| match result {
-        Ok(marker) => Deleted::Done {
-            key: &object.key,
-            version_id: object.version_id.as_deref(),
-            delete_marker: marker.as_deref(),
-        },
-        Err(error) => Deleted::Failed { key: &object.key, version_id: object.version_id.as_deref(), error },
-    });
+    let entries = request
+        .objects
+        .iter()
+        .zip(&results)
+        .map(|(object, result)| match result {
+            Ok(marker) => Deleted::Done {
+                key: &object.key,
+                version_id: object.version_id.as_deref(),
+                delete_marker: marker.as_deref(),
+            },
+            Err(error) => Deleted::Failed {
+                key: &object.key,
+                version_id: object.version_id.as_deref(),
+                error,
+            },
+        });
     let mut reply = Reply::xml(|out| deleted(request.quiet, entries, out));
     reply.reserved = Some(reserved);
     reply.share = share;
-    let listed = request.objects.into_iter().zip(results).map(|(object, result)| ListedDelete {
-        key: object.key,
-        error: result.as_ref().err().map(S3Error::code),
-        version_id: object.version_id.or(result.unwrap_or_default()),
-    });
+    let listed = request
+        .objects
+        .into_iter()
+        .zip(results)
+        .map(|(object, result)| ListedDelete {
+            key: object.key,
+            error: result.as_ref().err().map(S3Error::code),
+            version_id: object.version_id.or(result.unwrap_or_default()),
+        });
     ex.access.audit.get_mut().listed = listed.collect();
     Ok(reply)
 }
@@ -139,14 +172,21 @@ fn result_bytes(object: &DeleteObject) -> usize {
     let version_id = object.version_id.as_deref().unwrap_or_default();
     // The longest entity, `&quot;`, has six bytes.
     let echoed = object.key.bytes().chain(version_id.bytes());
-    let escaped: usize = echoed.map(|byte| if b"&<>\"\r".contains(&byte) { 6 } else { 1 }).sum();
+    let escaped: usize = echoed
+        .map(|byte| if b"&<>\"\r".contains(&byte) { 6 } else { 1 })
+        .sum();
     MARKUP_BYTES + escaped
 }
 
 /// Treats an empty version id as none if the bucket was never versioned, where it can only mean the one version of its key.
 /// minio-js sends one for each object of a listing.
-async fn drop_empty_version_ids(ex: &Exchange<'_, '_>, objects: &mut [DeleteObject]) -> S3Result<()> {
-    let has_empty_id = objects.iter().any(|object| object.version_id.as_deref() == Some(""));
+async fn drop_empty_version_ids(
+    ex: &Exchange<'_, '_>,
+    objects: &mut [DeleteObject],
+) -> S3Result<()> {
+    let has_empty_id = objects
+        .iter()
+        .any(|object| object.version_id.as_deref() == Some(""));
     if has_empty_id && ex.bucket_record().await?.versioning() == Versioning::Unversioned {
         for object in objects {
             object.version_id.take_if(|id| id.is_empty());
@@ -179,7 +219,10 @@ async fn delete_all(
     if results.iter().all(Option::is_none) {
         return Err(failure);
     }
-    Ok(results.into_iter().map(|result| result.unwrap_or_else(|| Err(failure.clone()))).collect())
+    Ok(results
+        .into_iter()
+        .map(|result| result.unwrap_or_else(|| Err(failure.clone())))
+        .collect())
 }
 
 /// Makes one attempt at each object that has no result yet.
@@ -193,7 +236,11 @@ async fn delete_remaining(
     // The caller and the policies change only between two attempts.
     let cache = ConditionCache::default();
     let mut tasks = Vec::with_capacity(objects.len());
-    for (object, result) in objects.iter().zip(results).filter(|(_, result)| result.is_none()) {
+    for (object, result) in objects
+        .iter()
+        .zip(results)
+        .filter(|(_, result)| result.is_none())
+    {
         let permit = ex.wait_for_commit(pin!(permits.acquire(1))).await;
         match listed_command(ex, object, bypasses_governance, &cache) {
             Ok(command) => {
@@ -203,7 +250,11 @@ async fn delete_remaining(
                 let task = io::spawn(async move {
                     let _permit = permit;
                     let _in_flight = service.admission.admit_command(share, &command).await?;
-                    service.metadata.commit_cancellable(command, cancellation).await.map_err(S3Error::from)
+                    service
+                        .metadata
+                        .commit_cancellable(command, cancellation)
+                        .await
+                        .map_err(S3Error::from)
                 });
                 tasks.push((result, task));
             }
@@ -212,12 +263,19 @@ async fn delete_remaining(
         io::yield_if_needed().await;
     }
     for (result, task) in tasks {
-        *result = match ex.wait_for_commit(pin!(task)).await.ok_or(Code::InternalError)? {
+        *result = match ex
+            .wait_for_commit(pin!(task))
+            .await
+            .ok_or(Code::InternalError)?
+        {
             Ok(Outcome::Stale(_)) => None,
             Ok(Outcome::NoSuchBucket) => Some(Err(no_such_bucket(ex.bucket()?))),
-            Ok(Outcome::Deleted { version_id: Some(id), delete_marker: true, null_version, .. }) => {
-                Some(Ok(Some(public_id(id, null_version))))
-            }
+            Ok(Outcome::Deleted {
+                version_id: Some(id),
+                delete_marker: true,
+                null_version,
+                ..
+            }) => Some(Ok(Some(public_id(id, null_version)))),
             Ok(other) => Some(outcome::to_result(other).map(|_| None)),
             Err(error) => Some(Err(error)),
         };
@@ -243,12 +301,26 @@ fn authorise_listed(
         cache: Some(cache),
         ..Details::default()
     };
-    let require = |action| ex.require(&Check { key: Some(&object.key), details, ..ex.check(action) });
-    require(if object.version_id.is_some() { Action::DELETE_OBJECT_VERSION } else { Action::DELETE_OBJECT })?;
+    let require = |action| {
+        ex.require(&Check {
+            key: Some(&object.key),
+            details,
+            ..ex.check(action)
+        })
+    };
+    require(if object.version_id.is_some() {
+        Action::DELETE_OBJECT_VERSION
+    } else {
+        Action::DELETE_OBJECT
+    })?;
     if object.etag.is_some() {
         require(Action::GET_OBJECT)?;
     }
-    if bypasses_governance { require(Action::BYPASS_GOVERNANCE_RETENTION) } else { Ok(()) }
+    if bypasses_governance {
+        require(Action::BYPASS_GOVERNANCE_RETENTION)
+    } else {
+        Ok(())
+    }
 }
 
 /// Validates and authorises the delete of one object of a DeleteObjects request, and returns its command.
@@ -260,13 +332,20 @@ fn listed_command(
 ) -> S3Result<CommandKind> {
     // The time of an evaluation grows with the lengths of the key, the version id and the ETag, so these come first.
     let key = object.checked_key()?;
-    if [&object.version_id, &object.etag].into_iter().flatten().any(|text| text.len() > LISTED_ID_BYTES_MAX) {
-        return Err(Code::InvalidArgument
-            .with(format!("A VersionId or an ETag has at most {LISTED_ID_BYTES_MAX} bytes.")));
+    if [&object.version_id, &object.etag]
+        .into_iter()
+        .flatten()
+        .any(|text| text.len() > LISTED_ID_BYTES_MAX)
+    {
+        return Err(Code::InvalidArgument.with(format!(
+            "A VersionId or an ETag has at most {LISTED_ID_BYTES_MAX} bytes."
+        )));
     }
     authorise_listed(ex, object, bypasses_governance, cache)?;
     if object.size.is_some() || object.modified_s.is_some() {
-        return Err(Code::NotImplemented.with("Deletes conditional on size or time are not implemented."));
+        return Err(
+            Code::NotImplemented.with("Deletes conditional on size or time are not implemented.")
+        );
     }
     if object.version_id.is_some() && object.etag.is_some() {
         return Err(conditional_delete_of_version());
@@ -275,13 +354,20 @@ fn listed_command(
         None => Selector::Current(true),
         // The client may have meant an older version. The code is that of AWS.
         Some("") => {
-            return Err(Code::NoSuchVersion.with("The VersionId is empty: give an id, or omit the element."));
+            return Err(Code::NoSuchVersion
+                .with("The VersionId is empty: give an id, or omit the element."));
         }
         Some(text) => parse_version_id(text)?,
     };
     let precondition = object.etag.as_deref().map(|etag| match etag {
-        "*" => Precondition { if_match_any: true, ..Precondition::default() },
-        etag => Precondition { if_match: vec![etag.to_owned()], ..Precondition::default() },
+        "*" => Precondition {
+            if_match_any: true,
+            ..Precondition::default()
+        },
+        etag => Precondition {
+            if_match: vec![etag.to_owned()],
+            ..Precondition::default()
+        },
     });
     let delete = CommandKind::DeleteVersion(DeleteVersion {
         bucket: ex.bucket()?.to_owned(),
@@ -311,13 +397,19 @@ mod tests {
     #[test]
     fn overlong_entries_are_refused_before_they_cost_memory_or_time() {
         on_a_node(async |_, address| {
-            for (length, expected) in [(1_000_000, "MaxMessageLengthExceeded"), (65, "at most 64 bytes")] {
+            for (length, expected) in [
+                (1_000_000, "MaxMessageLengthExceeded"),
+                (65, "at most 64 bytes"),
+            ] {
                 let id = "\"".repeat(length);
-                let list =
-                    format!("<Delete><Object><Key>k</Key><VersionId>{id}</VersionId></Object></Delete>");
+                let list = format!(
+                    "<Delete><Object><Key>k</Key><VersionId>{id}</VersionId></Object></Delete>"
+                );
                 let md5 = base64_encode(&<md5::Md5 as md5::Digest>::digest(&list));
                 let mut client = Client::connect(address).await;
-                let (_, body) = client.request("POST /bucket?delete=", &[("content-md5", &md5)], &list).await;
+                let (_, body) = client
+                    .request("POST /bucket?delete=", &[("content-md5", &md5)], &list)
+                    .await;
                 assert!(body.contains(expected), "{body}");
             }
         });
@@ -328,8 +420,11 @@ mod tests {
     fn a_long_result_is_sent_although_the_memory_has_run_out_during_the_deletes() {
         on_a_node(async |service, address| {
             let root = Share::of(&Principal::Root("id".into()));
-            let commands =
-                service.admission.admit_command_bytes(root, COMMAND_BYTES_IN_FLIGHT).await.unwrap();
+            let commands = service
+                .admission
+                .admit_command_bytes(root, COMMAND_BYTES_IN_FLIGHT)
+                .await
+                .unwrap();
             // The reply is much longer than the document, whose memory is released before it.
             let object = format!("<Object><Key>{}</Key></Object>", "\"".repeat(1000));
             let list = format!("<Delete>{}</Delete>", object.repeat(10));
@@ -342,7 +437,10 @@ mod tests {
                 engine::io::yield_now().await;
             }
             let budget = service.bytes.budget();
-            let _all = budget.holder().try_acquire(Class::Small, budget.free()).unwrap();
+            let _all = budget
+                .holder()
+                .try_acquire(Class::Small, budget.free())
+                .unwrap();
             drop(commands);
             let (head, body) = reply.await;
             assert!(head.starts_with("HTTP/1.1 200 "), "{head}{body}");

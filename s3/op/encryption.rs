@@ -16,7 +16,9 @@ pub(super) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let bucket = ex.existing_bucket().await?;
     match ex.service.master_key() {
         Some(_) => Ok(Reply::xml(xml::write_default)),
-        None => Err(Code::ServerSideEncryptionConfigurationNotFoundError.field("BucketName", bucket)),
+        None => {
+            Err(Code::ServerSideEncryptionConfigurationNotFoundError.field("BucketName", bucket))
+        }
     }
 }
 
@@ -26,13 +28,18 @@ pub(super) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     xml::check_default(&document).await?;
     ex.existing_bucket().await?;
     match ex.service.master_key() {
-        Some(_) => ex.change_bucket(Setting::EncryptionConfigured(true), 200).await,
-        None => Err(Code::NotImplemented
-            .with("Encryption is not enabled on this cluster. An operator can run `hamster encrypt`.")),
+        Some(_) => {
+            ex.change_bucket(Setting::EncryptionConfigured(true), 200)
+                .await
+        }
+        None => Err(Code::NotImplemented.with(
+            "Encryption is not enabled on this cluster. An operator can run `hamster encrypt`.",
+        )),
     }
 }
 
 /// Handles DeleteBucketEncryption. New objects are encrypted exactly as before.
 pub(super) async fn delete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    ex.change_bucket(Setting::EncryptionConfigured(false), 204).await
+    ex.change_bucket(Setting::EncryptionConfigured(false), 204)
+        .await
 }

@@ -44,7 +44,11 @@ pub(super) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             return Ok(reply);
         }
         let opened = ObjectStream::open(
-            (bytes, &ex.service.cluster, KeyResolver::new(&ex.service.keys, read.customer_key.as_ref())),
+            (
+                bytes,
+                &ex.service.cluster,
+                KeyResolver::new(&ex.service.keys, read.customer_key.as_ref()),
+            ),
             ex.holder,
             &mut reclaimed,
             found.version,
@@ -102,10 +106,16 @@ async fn find(
     let selector = version.clone().unwrap_or(Selector::Current(true));
     let metadata = &ex.service.metadata;
     ex.read_barrier().await?;
-    let Resolved { version: found, located } = if with_location {
+    let Resolved {
+        version: found,
+        located,
+    } = if with_location {
         metadata.resolve_located(bucket, key, selector).await?
     } else {
-        Resolved { version: metadata.resolve_local(bucket, key, selector).await?, located: None }
+        Resolved {
+            version: metadata.resolve_local(bucket, key, selector).await?,
+            located: None,
+        }
     };
     if found.is_none() && metadata.local_bucket(bucket).await?.is_none() {
         return Err(no_such_bucket(bucket));
@@ -113,15 +123,27 @@ async fn find(
     ex.authorise_found(found.as_deref())?;
     match found {
         Some(marker) if marker.is_delete_marker() => {
-            use crate::operation::Operation::{DeleteObjectTagging, GetObjectTagging, PutObjectTagging};
-            let is_tagging =
-                matches!(ex.route.operation, GetObjectTagging | PutObjectTagging | DeleteObjectTagging);
-            Err(delete_marker_error(key, &marker, version.is_some() || is_tagging))
+            use crate::operation::Operation::{
+                DeleteObjectTagging, GetObjectTagging, PutObjectTagging,
+            };
+            let is_tagging = matches!(
+                ex.route.operation,
+                GetObjectTagging | PutObjectTagging | DeleteObjectTagging
+            );
+            Err(delete_marker_error(
+                key,
+                &marker,
+                version.is_some() || is_tagging,
+            ))
         }
         Some(version) => {
             ex.access.audit.borrow_mut().version = audit::id_of(&version);
             let version_id = headers::reported_version_id(ex, bucket, &version).await?;
-            Ok(FoundObject { version, version_id, located })
+            Ok(FoundObject {
+                version,
+                version_id,
+                located,
+            })
         }
         None if version.is_some() => Err(Code::NoSuchVersion.field("Key", key)),
         None => Err(Code::NoSuchKey.field("Key", key)),
@@ -136,12 +158,17 @@ fn delete_marker_error(key: &str, marker: &VersionRecord, addresses_marker: bool
             .header("Last-Modified", http_date_string(marker.modified_ms / 1000)),
         false => Code::NoSuchKey.field("Key", key),
     };
-    error.header("x-amz-delete-marker", "true").header("x-amz-version-id", marker.public_id())
+    error
+        .header("x-amz-delete-marker", "true")
+        .header("x-amz-version-id", marker.public_id())
 }
 
 /// The `versionId` of a query, if any.
 pub(super) fn version_selector(query: Query<'_>) -> S3Result<Option<Selector>> {
-    query.get("versionId")?.map(|text| parse_version_id(&text)).transpose()
+    query
+        .get("versionId")?
+        .map(|text| parse_version_id(&text))
+        .transpose()
 }
 
 /// Parses a version id: `null`, or 32 hexadecimal digits.
@@ -182,26 +209,31 @@ impl<'h> ReadRequest<'h> {
     fn parse(ex: &Exchange<'h, '_>) -> S3Result<ReadRequest<'h>> {
         let head = ex.head;
         let query = head.query();
-        let part = query.get("partNumber")?.map(|text| PartNumber::parse(&text)).transpose()?;
+        let part = query
+            .get("partNumber")?
+            .map(|text| PartNumber::parse(&text))
+            .transpose()?;
         let mut ranges = head.header_all("range");
         let range = ranges.next();
         if part.is_some() && range.is_some() {
-            return Err(
-                Code::InvalidRequest.with("Cannot specify both Range header and partNumber query parameter")
-            );
+            return Err(Code::InvalidRequest
+                .with("Cannot specify both Range header and partNumber query parameter"));
         }
         let overrides = Overrides::from_query(query)?;
         // Otherwise a link could make a browser run any public object as a page.
         if ex.access.principal.name().is_none() && !overrides.is_empty() {
-            return Err(Code::InvalidRequest
-                .with("Request specific response headers cannot be used for anonymous GET requests."));
+            return Err(Code::InvalidRequest.with(
+                "Request specific response headers cannot be used for anonymous GET requests.",
+            ));
         }
         Ok(ReadRequest {
             head,
             version: version_selector(query)?,
             part,
             // Several ranges are ignored even if they are on separate lines.
-            range: range.filter(|_| ranges.next().is_none()).and_then(ByteRange::parse),
+            range: range
+                .filter(|_| ranges.next().is_none())
+                .and_then(ByteRange::parse),
             conditions: Conditions::from_head(head).without_future_date(ex.now_ms),
             overrides,
             customer_key: ex.customer_key(&encryption::OBJECT_KEY_HEADERS)?,
@@ -213,22 +245,32 @@ impl<'h> ReadRequest<'h> {
         let version = &*found.version;
         encryption::check_customer_key(version, self.customer_key.as_ref())?;
         if self.conditions != Conditions::default() {
-            self.conditions.check_read(&version.etag(), version.modified_ms).map_err(|error| match error
-                .code()
-            {
-                Code::NotModified => self.not_modified(error, found),
-                _ => error,
-            })?;
+            self.conditions
+                .check_read(&version.etag(), version.modified_ms)
+                .map_err(|error| match error.code() {
+                    Code::NotModified => self.not_modified(error, found),
+                    _ => error,
+                })?;
         }
         if let Some(number) = self.part {
             return select_part(version, number.into());
         }
         let holds = |_: &ByteRange| if_range_holds(self.head, &version.etag(), version.modified_ms);
         match self.range.filter(holds) {
-            None => Ok(Selection { offset: 0, length: version.size, partial: false, part: None }),
+            None => Ok(Selection {
+                offset: 0,
+                length: version.size,
+                partial: false,
+                part: None,
+            }),
             Some(range) => {
                 let ResolvedRange { start, length } = range.resolve(version.size)?;
-                Ok(Selection { offset: start, length, partial: true, part: None })
+                Ok(Selection {
+                    offset: start,
+                    length,
+                    partial: true,
+                    part: None,
+                })
             }
         }
     }
@@ -239,7 +281,10 @@ impl<'h> ReadRequest<'h> {
         let version = &found.version;
         let mut error = error
             .header("ETag", format!("\"{}\"", version.etag()))
-            .header("Last-Modified", http_date_string(version.modified_ms / 1000));
+            .header(
+                "Last-Modified",
+                http_date_string(version.modified_ms / 1000),
+            );
         if let Some(id) = &found.version_id {
             error = error.header("x-amz-version-id", id);
         }
@@ -254,16 +299,27 @@ impl<'h> ReadRequest<'h> {
     }
 
     /// Builds the reply's status and headers, without a body.
-    fn reply_head(&self, ex: &Exchange<'_, '_>, found: &FoundObject, selection: &Selection) -> Reply {
+    fn reply_head(
+        &self,
+        ex: &Exchange<'_, '_>,
+        found: &FoundObject,
+        selection: &Selection,
+    ) -> Reply {
         let version = &*found.version;
         // A 206 must state its range, and an empty range cannot be expressed.
         let partial = selection.partial && selection.length > 0;
         let mut reply = Reply::empty(if partial { 206 } else { 200 });
         let mut lines = reply.lines();
-        lines.etag(&version.etag()).last_modified(version.modified_ms).header("Accept-Ranges", "bytes");
+        lines
+            .etag(&version.etag())
+            .last_modified(version.modified_ms)
+            .header("Accept-Ranges", "bytes");
         if partial {
             let last = selection.offset + selection.length - 1;
-            lines.header("Content-Range", format!("bytes {}-{last}/{}", selection.offset, version.size));
+            lines.header(
+                "Content-Range",
+                format!("bytes {}-{last}/{}", selection.offset, version.size),
+            );
         }
         if let Some(id) = &found.version_id {
             lines.header("x-amz-version-id", id);
@@ -281,11 +337,24 @@ impl<'h> ReadRequest<'h> {
             lifecycle::write_expiration(ex, version, &mut lines);
         }
         if let Some(lock) = &version.lock {
-            let retention = lock.retention.filter(|_| ex.may_also(Action::GET_OBJECT_RETENTION, version));
-            let legal_hold = lock.legal_hold.filter(|_| ex.may_also(Action::GET_OBJECT_LEGAL_HOLD, version));
-            object_lock::write_headers(&ObjectLock { retention, legal_hold }, &mut lines);
+            let retention = lock
+                .retention
+                .filter(|_| ex.may_also(Action::GET_OBJECT_RETENTION, version));
+            let legal_hold = lock
+                .legal_hold
+                .filter(|_| ex.may_also(Action::GET_OBJECT_LEGAL_HOLD, version));
+            object_lock::write_headers(
+                &ObjectLock {
+                    retention,
+                    legal_hold,
+                },
+                &mut lines,
+            );
         }
-        if let Some(tags) = version.tags.as_ref().filter(|_| ex.may_also(Action::GET_OBJECT_TAGGING, version))
+        if let Some(tags) = version
+            .tags
+            .as_ref()
+            .filter(|_| ex.may_also(Action::GET_OBJECT_TAGGING, version))
         {
             lines.number("x-amz-tagging-count", tags.all.len() as u64);
         }
@@ -298,12 +367,22 @@ impl<'h> ReadRequest<'h> {
 /// Selects the bytes of the part with this number. An object from a single PUT is its own part 1.
 fn select_part(version: &VersionRecord, number: u32) -> S3Result<Selection> {
     if version.part_count == 0 && number == 1 {
-        return Ok(Selection { offset: 0, length: version.size, partial: true, part: None });
+        return Ok(Selection {
+            offset: 0,
+            length: version.size,
+            partial: true,
+            part: None,
+        });
     }
     let mut offset = 0;
     for blob in &version.blobs {
         if blob.part_number == number {
-            return Ok(Selection { offset, length: blob.size, partial: true, part: Some(number) });
+            return Ok(Selection {
+                offset,
+                length: blob.size,
+                partial: true,
+                part: Some(number),
+            });
         }
         offset += blob.size;
     }
@@ -319,12 +398,15 @@ fn write_checksum(
     version: &VersionRecord,
     selection: &Selection,
 ) {
-    let enabled =
-        head.header("x-amz-checksum-mode").is_some_and(|mode| mode.eq_ignore_ascii_case(b"enabled"));
+    let enabled = head
+        .header("x-amz-checksum-mode")
+        .is_some_and(|mode| mode.eq_ignore_ascii_case(b"enabled"));
     if !enabled {
         return;
     }
-    let Some(whole) = headers::checksum_of(version) else { return };
+    let Some(whole) = headers::checksum_of(version) else {
+        return;
+    };
     // As at AWS, the parts of an object with a full-object checksum have none of their own.
     let part = match whole.kind {
         ChecksumType::Composite => selection

@@ -41,11 +41,16 @@ pub(super) fn write_version_id(lines: &mut ResponseHead<'_>, version: &VersionRe
 /// Parses and checks the precondition of a write against the current object. This early check avoids receiving a body
 /// that would be rejected; the state machine checks again and decides.
 pub(super) async fn write_precondition(ex: &Exchange<'_, '_>) -> S3Result<Option<Precondition>> {
-    let Some(precondition) = parse_precondition(ex) else { return Ok(None) };
+    let Some(precondition) = parse_precondition(ex) else {
+        return Ok(None);
+    };
     let current = ex.current_object().await?;
     check_precondition(ex, &precondition, current.as_deref())?;
     let base_version = Some(Precondition::base_version_of(current.as_deref()));
-    Ok(Some(Precondition { base_version, ..precondition }))
+    Ok(Some(Precondition {
+        base_version,
+        ..precondition
+    }))
 }
 
 /// Authorises the request's precondition, and checks it against the current object.
@@ -98,10 +103,17 @@ pub(super) fn checksum_of(version: &VersionRecord) -> Option<xml::Checksum> {
     let stored = version.checksum.as_ref()?;
     let (value, kind) = (stored.value()?, stored.kind());
     let text = checksum::text(&value, kind, version.part_count);
-    Some(xml::Checksum { algorithm: value.algorithm(), text, kind })
+    Some(xml::Checksum {
+        algorithm: value.algorithm(),
+        text,
+        kind,
+    })
 }
 
 /// Writes the checksum header for an uploaded body.
 pub(super) fn write_checksum(lines: &mut ResponseHead<'_>, value: &Checksum) {
-    lines.header(checksum::header(value.algorithm()), checksum::base64_encode(value.as_bytes()));
+    lines.header(
+        checksum::header(value.algorithm()),
+        checksum::base64_encode(value.as_bytes()),
+    );
 }

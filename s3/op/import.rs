@@ -27,12 +27,15 @@ use crate::operation::Operation;
 /// # Errors
 /// The caller, the operation or the cluster's generation does not allow the header.
 pub(super) fn fields<'r>(ex: &Exchange<'r, '_>) -> S3Result<Option<Query<'r>>> {
-    use Operation::{CompleteMultipartUpload, CreateMultipartUpload, DeleteObject, HeadBucket, PutObject};
-    let Some(value) = ex.head.header(IMPORT_HEADER) else { return Ok(None) };
+    use Operation::{
+        CompleteMultipartUpload, CreateMultipartUpload, DeleteObject, HeadBucket, PutObject,
+    };
+    let Some(value) = ex.head.header(IMPORT_HEADER) else {
+        return Ok(None);
+    };
     if !ex.access.principal.is_administrator() {
-        return Err(
-            Code::AccessDenied.with("An import needs the root credential, or an admin key without a policy.")
-        );
+        return Err(Code::AccessDenied
+            .with("An import needs the root credential, or an admin key without a policy."));
     }
     if ex.service.metadata.generation() < IMPORT_GENERATION {
         return Err(Code::NotImplemented.with("An import needs every node to be upgraded first."));
@@ -54,14 +57,24 @@ pub(super) fn add_to(
     ex: &Exchange<'_, '_>,
     precondition: Option<Precondition>,
 ) -> S3Result<Option<Precondition>> {
-    let Some(fields) = fields(ex)? else { return Ok(precondition) };
+    let Some(fields) = fields(ex)? else {
+        return Ok(precondition);
+    };
     let modified_ms = fields.get("modified")?.and_then(|text| text.parse().ok());
     let import = Import {
-        modified_ms: modified_ms.filter(|ms| *ms < LAST_SECOND * 1000).ok_or_else(invalid)?,
+        modified_ms: modified_ms
+            .filter(|ms| *ms < LAST_SECOND * 1000)
+            .ok_or_else(invalid)?,
         is_null: fields.has("null"),
-        follows: fields.get("follows")?.map(|id| parse_version_id(&id)).transpose()?,
+        follows: fields
+            .get("follows")?
+            .map(|id| parse_version_id(&id))
+            .transpose()?,
     };
-    Ok(Some(Precondition { import: Some(Box::new(import)), ..precondition.unwrap_or_default() }))
+    Ok(Some(Precondition {
+        import: Some(Box::new(import)),
+        ..precondition.unwrap_or_default()
+    }))
 }
 
 /// Returns the id of a new upload. No UUID has `ff` where a marked id has.

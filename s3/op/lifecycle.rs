@@ -19,7 +19,14 @@ const SAME_FOR_ALL_CLASSES: &str = "all_storage_classes_128K";
 const VARIES_BY_CLASS: &str = "varies_by_storage_class";
 
 fn with_minimum_size(mut reply: Reply, varies: bool) -> Reply {
-    reply.lines().header(MINIMUM_SIZE, if varies { VARIES_BY_CLASS } else { SAME_FOR_ALL_CLASSES });
+    reply.lines().header(
+        MINIMUM_SIZE,
+        if varies {
+            VARIES_BY_CLASS
+        } else {
+            SAME_FOR_ALL_CLASSES
+        },
+    );
     reply
 }
 
@@ -28,7 +35,10 @@ pub(super) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let Some(lifecycle) = &ex.bucket_record().await?.lifecycle else {
         return Err(Code::NoSuchLifecycleConfiguration.field("BucketName", ex.bucket()?));
     };
-    Ok(with_minimum_size(Reply::xml(|out| xml::write(&lifecycle.rules, out)), lifecycle.minimum_size_varies))
+    Ok(with_minimum_size(
+        Reply::xml(|out| xml::write(&lifecycle.rules, out)),
+        lifecycle.minimum_size_varies,
+    ))
 }
 
 /// Handles PutBucketLifecycleConfiguration.
@@ -46,18 +56,26 @@ pub(super) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     for rule in rules.iter_mut().filter(|rule| rule.id.is_empty()) {
         rule.id = format!("{:016x}", random_u64());
     }
-    let lifecycle = Lifecycle { rules, revision: random_u64(), minimum_size_varies };
+    let lifecycle = Lifecycle {
+        rules,
+        revision: random_u64(),
+        minimum_size_varies,
+    };
     let reply = ex.change_bucket(Setting::Lifecycle(lifecycle), 200).await?;
     Ok(with_minimum_size(reply, minimum_size_varies))
 }
 
 /// Handles DeleteBucketLifecycle.
 pub(super) async fn delete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    ex.change_bucket(Setting::Lifecycle(Lifecycle::default()), 204).await
+    ex.change_bucket(Setting::Lifecycle(Lifecycle::default()), 204)
+        .await
 }
 
 fn rules<'a>(ex: &'a Exchange<'_, '_>) -> Option<(&'a Lifecycle, &'a str)> {
-    Some((ex.access.bucket.as_ref()?.record.lifecycle.as_ref()?, ex.route.key.as_ref()?.as_str()))
+    Some((
+        ex.access.bucket.as_ref()?.record.lifecycle.as_ref()?,
+        ex.route.key.as_ref()?.as_str(),
+    ))
 }
 
 fn date(ms: u64) -> [u8; 29] {
@@ -65,18 +83,36 @@ fn date(ms: u64) -> [u8; 29] {
 }
 
 /// Writes `x-amz-expiration` if a rule expires the current version of the request's key.
-pub(super) fn write_expiration(ex: &Exchange<'_, '_>, version: &VersionRecord, lines: &mut ResponseHead<'_>) {
+pub(super) fn write_expiration(
+    ex: &Exchange<'_, '_>,
+    version: &VersionRecord,
+    lines: &mut ResponseHead<'_>,
+) {
     let position = Position::Current { is_only: false };
-    if let Some((due_ms, rule)) = rules(ex).and_then(|(rules, key)| rules.expiry(key, version, position)) {
+    if let Some((due_ms, rule)) =
+        rules(ex).and_then(|(rules, key)| rules.expiry(key, version, position))
+    {
         let mut id = Vec::new();
         uri::encode_into(rule.id.as_bytes(), EncodeSet::Unreserved, &mut id);
-        lines.pieces("x-amz-expiration", &[b"expiry-date=\"", &date(due_ms), b"\", rule-id=\"", &id, b"\""]);
+        lines.pieces(
+            "x-amz-expiration",
+            &[
+                b"expiry-date=\"",
+                &date(due_ms),
+                b"\", rule-id=\"",
+                &id,
+                b"\"",
+            ],
+        );
     }
 }
 
 /// Writes the headers that say when a rule aborts an upload of the request's key.
 pub(super) fn write_abortion(ex: &Exchange<'_, '_>, created_ms: u64, lines: &mut ResponseHead<'_>) {
-    if let Some((due_ms, rule)) = rules(ex).and_then(|(rules, key)| rules.abortion(key, created_ms)) {
-        lines.header("x-amz-abort-date", date(due_ms)).header("x-amz-abort-rule-id", &rule.id);
+    if let Some((due_ms, rule)) = rules(ex).and_then(|(rules, key)| rules.abortion(key, created_ms))
+    {
+        lines
+            .header("x-amz-abort-date", date(due_ms))
+            .header("x-amz-abort-rule-id", &rule.id);
     }
 }

@@ -14,9 +14,17 @@ pub(super) async fn v1(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let request = ListRequest::parse(&query, "max-keys")?;
     let marker = query.get("marker")?.unwrap_or_default();
     let bucket = ex.existing_bucket().await?;
-    let page = ex.scan(ex.service.metadata.list_objects(request.query(bucket, &marker))).await?;
+    let page = ex
+        .scan(
+            ex.service
+                .metadata
+                .list_objects(request.query(bucket, &marker)),
+        )
+        .await?;
     request.check_next_marker(page.next.as_deref())?;
-    Ok(Reply::xml(|out| list::objects_v1(request.echo(bucket), &marker, &page, OWNER, out)))
+    Ok(Reply::xml(|out| {
+        list::objects_v1(request.echo(bucket), &marker, &page, OWNER, out)
+    }))
 }
 
 /// Handles ListObjectsV2.
@@ -35,12 +43,26 @@ pub(super) async fn v2(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         None => start_after.clone().unwrap_or_default(),
     };
     let bucket = ex.existing_bucket().await?;
-    let page = ex.scan(ex.service.metadata.list_objects(request.query(bucket, &marker))).await?;
+    let page = ex
+        .scan(
+            ex.service
+                .metadata
+                .list_objects(request.query(bucket, &marker)),
+        )
+        .await?;
     let next = page.next.as_deref().map(write_token);
     let continuation = list::Continuation {
         start_after: start_after.as_deref(),
         token: token.as_deref(),
         next_token: next.as_deref(),
     };
-    Ok(Reply::xml(|out| list::objects_v2(request.echo(bucket), continuation, &page.entries, owner, out)))
+    Ok(Reply::xml(|out| {
+        list::objects_v2(
+            request.echo(bucket),
+            continuation,
+            &page.entries,
+            owner,
+            out,
+        )
+    }))
 }

@@ -23,7 +23,9 @@ impl<'a> ListRequest<'a> {
     pub(super) fn parse(query: &Query<'a>, max: &str) -> S3Result<ListRequest<'a>> {
         Ok(ListRequest {
             prefix: query.get("prefix")?.unwrap_or_default(),
-            delimiter: query.get("delimiter")?.filter(|delimiter| !delimiter.is_empty()),
+            delimiter: query
+                .get("delimiter")?
+                .filter(|delimiter| !delimiter.is_empty()),
             max: limit(query, max, LIST_KEYS_MAX)?,
             url: url_encoding(query)?,
         })
@@ -65,11 +67,17 @@ impl<'a> ListRequest<'a> {
 
 /// Parses the `max-…` parameter of a list: a number, capped at the maximum page size.
 pub(super) fn limit(query: &Query<'_>, name: &str, page_max: u32) -> S3Result<u32> {
-    let Some(text) = query.get(name)?.filter(|text| !text.is_empty()) else { return Ok(page_max) };
+    let Some(text) = query.get(name)?.filter(|text| !text.is_empty()) else {
+        return Ok(page_max);
+    };
     match text.parse::<i64>() {
-        Ok(number) if (0..=i64::from(i32::MAX)).contains(&number) => Ok((number as u32).min(page_max)),
+        Ok(number) if (0..=i64::from(i32::MAX)).contains(&number) => {
+            Ok((number as u32).min(page_max))
+        }
         _ => Err(Code::InvalidArgument
-            .with(format!("Argument {name} must be an integer between 0 and 2147483647"))
+            .with(format!(
+                "Argument {name} must be an integer between 0 and 2147483647"
+            ))
             .field("ArgumentName", name)
             .field("ArgumentValue", text)),
     }

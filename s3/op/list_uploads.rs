@@ -17,18 +17,33 @@ pub(super) async fn uploads(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let request = ListRequest::parse(&query, "max-uploads")?;
     let key_marker = query.get("key-marker")?.unwrap_or_default();
     // Without a key marker, an upload id marker is ignored, as AWS documents.
-    let id_marker = query.get("upload-id-marker")?.filter(|id| !id.is_empty() && !key_marker.is_empty());
+    let id_marker = query
+        .get("upload-id-marker")?
+        .filter(|id| !id.is_empty() && !key_marker.is_empty());
     let after = match &id_marker {
         Some(text) => Some(Bytes16::from_hex(text).ok_or_else(|| {
-            Code::InvalidArgument.with("Invalid uploadId marker").field("ArgumentName", "upload-id-marker")
+            Code::InvalidArgument
+                .with("Invalid uploadId marker")
+                .field("ArgumentName", "upload-id-marker")
         })?),
         None => None,
     };
     let bucket = ex.existing_bucket().await?;
-    let page = ex.scan(ex.service.metadata.list_uploads(request.query(bucket, &key_marker), after)).await?;
+    let page = ex
+        .scan(
+            ex.service
+                .metadata
+                .list_uploads(request.query(bucket, &key_marker), after),
+        )
+        .await?;
     request.check_next_marker(page.next.as_ref().map(|(key, _)| key.as_str()))?;
-    let markers = (key_marker.as_ref(), id_marker.as_deref().unwrap_or_default());
-    Ok(Reply::xml(|out| multipart::uploads(request.echo(bucket), markers, &page, OWNER, out)))
+    let markers = (
+        key_marker.as_ref(),
+        id_marker.as_deref().unwrap_or_default(),
+    );
+    Ok(Reply::xml(|out| {
+        multipart::uploads(request.echo(bucket), markers, &page, OWNER, out)
+    }))
 }
 
 /// Handles ListParts.
@@ -46,10 +61,24 @@ pub(super) async fn parts(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         })?,
     };
     let (bucket, key) = (ex.bucket()?, ex.key()?);
-    let found = ex.scan(ex.service.metadata.list_parts(bucket, key, id, marker, max as usize)).await?;
-    let Some(page) = found else { return Err(missing_upload(ex).await) };
+    let found = ex
+        .scan(
+            ex.service
+                .metadata
+                .list_parts(bucket, key, id, marker, max as usize),
+        )
+        .await?;
+    let Some(page) = found else {
+        return Err(missing_upload(ex).await);
+    };
     encryption::check_upload_key_if_needed(&page.upload, customer_key.as_ref())?;
-    let echo = multipart::PartsEcho { bucket, key, marker, max, url };
+    let echo = multipart::PartsEcho {
+        bucket,
+        key,
+        marker,
+        max,
+        url,
+    };
     let mut reply = Reply::xml(|out| multipart::parts(echo, &page, OWNER, out));
     lifecycle::write_abortion(ex, page.upload.created_ms, &mut reply.lines());
     Ok(reply)

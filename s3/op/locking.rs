@@ -37,7 +37,10 @@ async fn lock(ex: &Exchange<'_, '_>) -> S3Result<ObjectLock> {
 
 /// Handles GetObjectRetention.
 pub(super) async fn get_retention(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let retention = lock(ex).await?.retention.ok_or(Code::NoSuchObjectLockConfiguration)?;
+    let retention = lock(ex)
+        .await?
+        .retention
+        .ok_or(Code::NoSuchObjectLockConfiguration)?;
     Ok(Reply::xml(|out| xml::write_retention(&retention, out)))
 }
 
@@ -48,13 +51,20 @@ pub(super) async fn put_retention(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> 
     if let Some(retention) = &retention {
         check_until(retention.until_ms, ex.now_ms)?;
     }
-    let change = ChangeRetention { retention, bypasses_governance: asks_to_bypass(ex.head) };
-    ex.change_version(VersionChange::Retention(change), 200).await
+    let change = ChangeRetention {
+        retention,
+        bypasses_governance: asks_to_bypass(ex.head),
+    };
+    ex.change_version(VersionChange::Retention(change), 200)
+        .await
 }
 
 /// Handles GetObjectLegalHold.
 pub(super) async fn get_legal_hold(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let on = lock(ex).await?.legal_hold.ok_or(Code::NoSuchObjectLockConfiguration)?;
+    let on = lock(ex)
+        .await?
+        .legal_hold
+        .ok_or(Code::NoSuchObjectLockConfiguration)?;
     Ok(Reply::xml(|out| xml::write_legal_hold(on, out)))
 }
 

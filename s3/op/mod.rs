@@ -46,7 +46,8 @@ use engine::budget::BudgetHolder;
 use engine::io;
 use engine::placement::{self, Partition};
 use raft::state::command::{
-    ChangeBucket, ChangeRetention, ChangeVersion, CommandKind, Outcome, Selector, Setting, VersionChange,
+    ChangeBucket, ChangeRetention, ChangeVersion, CommandKind, Outcome, Selector, Setting,
+    VersionChange,
 };
 use raft::state::record::{BucketRecord, ObjectLock, VersionRecord};
 
@@ -98,24 +99,39 @@ impl<'r> Exchange<'r, '_> {
         self.access.stopwatch.lap(Stage::Auth);
         let admission = &self.service.admission;
         let class = self.route.operation.row().class;
-        self.holder.set_account(account(&verified.principal, self.access.client));
-        admission.first_turn(self.turns, &verified.principal, class).await?;
+        self.holder
+            .set_account(account(&verified.principal, self.access.client));
+        admission
+            .first_turn(self.turns, &verified.principal, class)
+            .await?;
         let admitted = admission.admit(&verified.principal, class).await;
         self.access.stopwatch.lap(Stage::Queue);
         admitted
     }
 
     fn bucket(&self) -> S3Result<&str> {
-        self.route.bucket.as_ref().map(|name| name.as_str()).ok_or_else(|| Code::InvalidBucketName.into())
+        self.route
+            .bucket
+            .as_ref()
+            .map(|name| name.as_str())
+            .ok_or_else(|| Code::InvalidBucketName.into())
     }
 
     fn key(&self) -> S3Result<&str> {
-        self.route.key.as_ref().map(|key| key.as_str()).ok_or_else(|| Code::InvalidURI.into())
+        self.route
+            .key
+            .as_ref()
+            .map(|key| key.as_str())
+            .ok_or_else(|| Code::InvalidURI.into())
     }
 
     /// Passes the read barrier, unless the request's authentication has just done so.
     async fn read_barrier(&self) -> S3Result<()> {
-        if self.access.is_fresh.take() { Ok(()) } else { Ok(self.service.metadata.read_barrier().await?) }
+        if self.access.is_fresh.take() {
+            Ok(())
+        } else {
+            Ok(self.service.metadata.read_barrier().await?)
+        }
     }
 
     /// Returns the name of the request's bucket; fails if the bucket does not exist.
@@ -128,20 +144,32 @@ impl<'r> Exchange<'r, '_> {
     async fn bucket_record(&self) -> S3Result<Arc<BucketRecord>> {
         let name = self.bucket()?;
         self.read_barrier().await?;
-        self.service.metadata.local_bucket(name).await?.ok_or_else(|| no_such_bucket(name))
+        self.service
+            .metadata
+            .local_bucket(name)
+            .await?
+            .ok_or_else(|| no_such_bucket(name))
     }
 
     /// Like `existing_bucket`, but may use stale state. For requests that end in a Raft command: the command fails if
     /// another node has just deleted the bucket, so no read barrier is needed.
     async fn bucket_for_write(&self) -> S3Result<&str> {
         let name = self.bucket()?;
-        self.service.metadata.known_bucket(name).await?.map(|_| name).ok_or_else(|| no_such_bucket(name))
+        self.service
+            .metadata
+            .known_bucket(name)
+            .await?
+            .map(|_| name)
+            .ok_or_else(|| no_such_bucket(name))
     }
 
     /// The current object of the request's key, if it has one. Its bucket must exist.
     async fn current_object(&self) -> S3Result<Option<Arc<VersionRecord>>> {
-        let newest =
-            self.service.metadata.resolve(self.bucket()?, self.key()?, Selector::Current(true)).await?;
+        let newest = self
+            .service
+            .metadata
+            .resolve(self.bucket()?, self.key()?, Selector::Current(true))
+            .await?;
         if newest.is_none() {
             self.existing_bucket().await?;
         }
@@ -150,20 +178,32 @@ impl<'r> Exchange<'r, '_> {
 
     /// Parses the SSE-C key in `headers`, if the request has one.
     fn customer_key(&self, headers: &KeyHeaders) -> S3Result<Option<CustomerKey>> {
-        CustomerKey::from_head(self.head, headers, self.service.allows_sse_c(self.access.peer))
+        CustomerKey::from_head(
+            self.head,
+            headers,
+            self.service.allows_sse_c(self.access.peer),
+        )
     }
 
     /// Parses the SSE-C key for a new object, if any, and validates the request's other encryption headers.
     fn customer_key_for_write(&self) -> S3Result<Option<CustomerKey>> {
         let key = self.customer_key(&sse::OBJECT_KEY_HEADERS)?;
-        sse::check_requested(self.head, key.is_some(), self.service.master_key().is_some())?;
+        sse::check_requested(
+            self.head,
+            key.is_some(),
+            self.service.master_key().is_some(),
+        )?;
         Ok(key)
     }
 
     /// Parses the Object Lock headers for a new object; fails if they are present and the bucket has no Object Lock.
     async fn new_object_lock(&self) -> S3Result<Option<ObjectLock>> {
         // An imported retention may have ended.
-        let earliest_ms = if import::fields(self)?.is_some() { 0 } else { self.now_ms };
+        let earliest_ms = if import::fields(self)?.is_some() {
+            0
+        } else {
+            self.now_ms
+        };
         let lock = object_lock::from_head(self.head, earliest_ms)?;
         if lock.is_some() && self.bucket_record().await?.object_lock.is_none() {
             return Err(object_lock::not_enabled());
@@ -175,7 +215,10 @@ impl<'r> Exchange<'r, '_> {
     async fn change_bucket(&mut self, setting: Setting, status: u16) -> S3Result<Reply> {
         let name = self.bucket()?.to_owned();
         match self
-            .commit(CommandKind::ChangeBucket(ChangeBucket { name: name.clone(), setting: Some(setting) }))
+            .commit(CommandKind::ChangeBucket(ChangeBucket {
+                name: name.clone(),
+                setting: Some(setting),
+            }))
             .await
         {
             Err(error) if error.code() == Code::NoSuchBucket => Err(no_such_bucket(&name)),
@@ -196,7 +239,8 @@ impl<'r> Exchange<'r, '_> {
         };
         self.authorise_change(&mut change).await?;
         // Another version may have become current by the time of the commit.
-        let Outcome::Written { version } = self.commit(CommandKind::ChangeVersion(change)).await? else {
+        let Outcome::Written { version } = self.commit(CommandKind::ChangeVersion(change)).await?
+        else {
             return Err(Code::InternalError.into());
         };
         let mut reply = Reply::empty(status);
@@ -215,24 +259,44 @@ impl<'r> Exchange<'r, '_> {
         let mut bypasses = false;
         match &command.change {
             // DeleteObjectTagging sets no tags.
-            Some(VersionChange::Tags(tags)) if self.route.operation == Operation::PutObjectTagging => {
+            Some(VersionChange::Tags(tags))
+                if self.route.operation == Operation::PutObjectTagging =>
+            {
                 details.tags = Some(tags);
             }
-            Some(VersionChange::Retention(ChangeRetention { retention, bypasses_governance })) => {
-                details.lock = Some(ObjectLock { retention: *retention, legal_hold: None });
+            Some(VersionChange::Retention(ChangeRetention {
+                retention,
+                bypasses_governance,
+            })) => {
+                details.lock = Some(ObjectLock {
+                    retention: *retention,
+                    legal_hold: None,
+                });
                 bypasses = *bypasses_governance;
             }
             Some(VersionChange::LegalHold(on)) => {
-                details.lock = Some(ObjectLock { retention: None, legal_hold: Some(*on) });
+                details.lock = Some(ObjectLock {
+                    retention: None,
+                    legal_hold: Some(*on),
+                });
             }
             Some(VersionChange::Grants(grants)) => self.authorise_grants(*grants).await?,
             Some(VersionChange::Tags(_)) | None => {}
         }
         let depends_on_object = self.with_own_check(Object::Found(&found), |own| {
-            let check = Check { details: Details { version_id: own.details.version_id, ..details }, ..own };
+            let check = Check {
+                details: Details {
+                    version_id: own.details.version_id,
+                    ..details
+                },
+                ..own
+            };
             self.require(&check)?;
             if bypasses {
-                self.require(&Check { action: Action::BYPASS_GOVERNANCE_RETENTION, ..check })?;
+                self.require(&Check {
+                    action: Action::BYPASS_GOVERNANCE_RETENTION,
+                    ..check
+                })?;
             }
             Ok::<_, S3Error>(self.decide(&check).depends_on_object)
         })?;
@@ -261,7 +325,10 @@ impl<'r> Exchange<'r, '_> {
 
     /// The size of the record of the request's bucket, bytes. Each change of a bucket rewrites all its settings.
     fn bucket_bytes(&self) -> usize {
-        self.access.bucket.as_ref().map_or(0, |bucket| prost::Message::encoded_len(&*bucket.record))
+        self.access
+            .bucket
+            .as_ref()
+            .map_or(0, |bucket| prost::Message::encoded_len(&*bucket.record))
     }
 
     /// Waits for work that may take a long time. Meanwhile the client of a copy is sent keepalives.
@@ -281,7 +348,10 @@ impl<'r> Exchange<'r, '_> {
     }
 
     fn partition(&self) -> S3Result<Partition> {
-        Ok(placement::partition_of_key(self.bucket()?, self.key()?.as_bytes()))
+        Ok(placement::partition_of_key(
+            self.bucket()?,
+            self.key()?.as_bytes(),
+        ))
     }
 }
 
@@ -305,7 +375,10 @@ async fn poll_alongside<T>(
 }
 
 /// The one account that owns everything: every credential acts for it.
-const OWNER: Owner<'static> = Owner { id: OWNER_ID, account_id: ACCOUNT_ID };
+const OWNER: Owner<'static> = Owner {
+    id: OWNER_ID,
+    account_id: ACCOUNT_ID,
+};
 
 fn no_such_bucket(name: &str) -> S3Error {
     Code::NoSuchBucket.field("BucketName", name)
@@ -336,7 +409,11 @@ pub(crate) async fn check_head(ex: &mut Exchange<'_, '_>, operation: Operation) 
     // A preflight has the query of the request that it announces.
     if operation != Operation::PreflightRequest {
         // A form describes its object in its fields, so its own headers can ask for no feature.
-        let features = if operation == Operation::PostObject { &[] } else { operation.row().features };
+        let features = if operation == Operation::PostObject {
+            &[]
+        } else {
+            operation.row().features
+        };
         object_headers::refuse_unsupported(ex.head, features, OWNER)?;
         ineffective::refuse(ex.head, operation)?;
     }
@@ -360,8 +437,10 @@ mod tests {
             7
         });
         let keepalive = async { ended.wait().await };
-        let done =
-            io::block_on(io::timeout(Duration::from_secs(10), poll_alongside(work.as_mut(), keepalive)));
+        let done = io::block_on(io::timeout(
+            Duration::from_secs(10),
+            poll_alongside(work.as_mut(), keepalive),
+        ));
         assert_eq!(done.unwrap(), Ok(Some(7)));
     }
 }

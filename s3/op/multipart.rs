@@ -52,8 +52,10 @@ pub(super) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         is_conditional: precondition.is_some(),
         policy_headers,
     };
-    ex.commit(CommandKind::CreateUpload(Box::new(CreateUpload { upload }))).await?;
-    let mut reply = Reply::xml(|out| xml::multipart::initiated(&bucket, &key, &upload_id.to_hex(), out));
+    ex.commit(CommandKind::CreateUpload(Box::new(CreateUpload { upload })))
+        .await?;
+    let mut reply =
+        Reply::xml(|out| xml::multipart::initiated(&bucket, &key, &upload_id.to_hex(), out));
     let mut lines = reply.lines();
     lifecycle::write_abortion(ex, ex.now_ms, &mut lines);
     let encrypts = ex.service.master_key().is_some();
@@ -85,7 +87,15 @@ pub(super) async fn missing_upload(ex: &Exchange<'_, '_>) -> S3Error {
 
 /// NoSuchUpload, with the id of the upload.
 pub(super) fn no_such_upload(ex: &Exchange<'_, '_>) -> S3Error {
-    Code::NoSuchUpload.field("UploadId", ex.head.query().get("uploadId").ok().flatten().unwrap_or_default())
+    Code::NoSuchUpload.field(
+        "UploadId",
+        ex.head
+            .query()
+            .get("uploadId")
+            .ok()
+            .flatten()
+            .unwrap_or_default(),
+    )
 }
 
 /// Commits a command on the upload of the request. A refusal names the missing bucket or upload.
@@ -103,7 +113,12 @@ pub(super) fn part_number(ex: &Exchange<'_, '_>) -> S3Result<PartNumber> {
 
 /// The upload of a request, which must exist.
 pub(super) async fn upload(ex: &Exchange<'_, '_>, id: Bytes16) -> S3Result<Arc<UploadRecord>> {
-    match ex.service.metadata.upload(ex.bucket()?, ex.key()?, id).await? {
+    match ex
+        .service
+        .metadata
+        .upload(ex.bucket()?, ex.key()?, id)
+        .await?
+    {
         Some(upload) => Ok(upload),
         None => Err(missing_upload(ex).await),
     }
@@ -111,7 +126,11 @@ pub(super) async fn upload(ex: &Exchange<'_, '_>, id: Bytes16) -> S3Result<Arc<U
 
 /// The partition of a part's blob.
 pub(super) fn part_partition(ex: &Exchange<'_, '_>, number: PartNumber) -> S3Result<Partition> {
-    Ok(placement::partition_of_part(ex.bucket()?, ex.key()?.as_bytes(), number.get()))
+    Ok(placement::partition_of_part(
+        ex.bucket()?,
+        ex.key()?.as_bytes(),
+        number.get(),
+    ))
 }
 
 /// Handles UploadPart.
@@ -122,9 +141,10 @@ pub(super) async fn upload_part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let upload = upload(ex, id).await?;
     encryption::check_upload_key(upload.customer_key, customer_key.as_ref())?;
     let requested = upload.checksum.and_then(|spec| spec.algorithm());
-    if let (Some(requested), Some(sent)) =
-        (requested, checksum::DeclaredDigests::from_head(ex.head)?.algorithm())
-        && requested != sent
+    if let (Some(requested), Some(sent)) = (
+        requested,
+        checksum::DeclaredDigests::from_head(ex.head)?.algorithm(),
+    ) && requested != sent
     {
         return Err(Code::InvalidRequest.with(format!(
             "Checksum Type mismatch occurred, expected checksum Type: {}, actual checksum Type: {}",
@@ -151,6 +171,14 @@ pub(super) async fn upload_part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 pub(super) async fn abort(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let id = upload_id(ex).await?;
     let (bucket, key) = (ex.bucket()?.to_owned(), ex.key()?.to_owned());
-    commit(ex, CommandKind::AbortUpload(AbortUpload { bucket, key, upload_id: id })).await?;
+    commit(
+        ex,
+        CommandKind::AbortUpload(AbortUpload {
+            bucket,
+            key,
+            upload_id: id,
+        }),
+    )
+    .await?;
     Ok(Reply::empty(204))
 }

@@ -62,8 +62,9 @@ pub(super) fn to_result(outcome: Outcome) -> S3Result<Outcome> {
 
 /// The error for a write that apply has handed back too often.
 pub(super) fn permissions_keep_changing() -> S3Error {
-    Code::SlowDown
-        .with("The permissions of the key or the bucket kept changing during this request. Try again.")
+    Code::SlowDown.with(
+        "The permissions of the key or the bucket kept changing during this request. Try again.",
+    )
 }
 
 impl From<raft::Error> for S3Error {
@@ -108,8 +109,16 @@ mod tests {
     fn every_refusal_has_its_code_and_status() {
         let cases = [
             (Outcome::NoSuchBucket, Code::NoSuchBucket, 404),
-            (Outcome::BucketAlreadyExists { same_owner: true }, Code::BucketAlreadyOwnedByYou, 409),
-            (Outcome::BucketAlreadyExists { same_owner: false }, Code::BucketAlreadyExists, 409),
+            (
+                Outcome::BucketAlreadyExists { same_owner: true },
+                Code::BucketAlreadyOwnedByYou,
+                409,
+            ),
+            (
+                Outcome::BucketAlreadyExists { same_owner: false },
+                Code::BucketAlreadyExists,
+                409,
+            ),
             (Outcome::BucketNotEmpty, Code::BucketNotEmpty, 409),
             (Outcome::LockNeedsVersioning, Code::InvalidBucketState, 409),
             (Outcome::NoObjectLock, Code::InvalidRequest, 400),
@@ -122,7 +131,11 @@ mod tests {
             (Outcome::NoSuchUpload, Code::NoSuchUpload, 404),
             (Outcome::InvalidPart { number: 3 }, Code::InvalidPart, 400),
             (Outcome::InvalidPartOrder, Code::InvalidPartOrder, 400),
-            (Outcome::EntityTooSmall { number: 1, size: 7 }, Code::EntityTooSmall, 400),
+            (
+                Outcome::EntityTooSmall { number: 1, size: 7 },
+                Code::EntityTooSmall,
+                400,
+            ),
             (Outcome::EntityTooLarge, Code::EntityTooLarge, 400),
             (Outcome::BadChecksum, Code::BadDigest, 400),
             (Outcome::SizeMismatch, Code::InvalidRequest, 400),
@@ -145,8 +158,14 @@ mod tests {
             code_and_status(engine::Error::Busy("too many requests")),
             code_and_status(engine::Error::Closed),
         ];
-        assert!(retryable.iter().all(|(_, status)| *status == 503), "{retryable:?}");
-        assert_eq!(code_and_status(engine::Error::Full), (Code::InsufficientStorage, 507));
+        assert!(
+            retryable.iter().all(|(_, status)| *status == 503),
+            "{retryable:?}"
+        );
+        assert_eq!(
+            code_and_status(engine::Error::Full),
+            (Code::InsufficientStorage, 507)
+        );
         assert_eq!(
             code_and_status(raft::Error::Bytes(engine::Error::Full)),
             (Code::InsufficientStorage, 507)

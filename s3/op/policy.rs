@@ -11,12 +11,18 @@ use crate::xml::acl as xml;
 
 async fn stored(ex: &Exchange<'_, '_>) -> S3Result<String> {
     let bucket = ex.bucket_record().await?;
-    bucket.policy.clone().ok_or_else(|| Code::NoSuchBucketPolicy.field("BucketName", &bucket.name))
+    bucket
+        .policy
+        .clone()
+        .ok_or_else(|| Code::NoSuchBucketPolicy.field("BucketName", &bucket.name))
 }
 
 /// Handles GetBucketPolicy.
 pub(super) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let mut reply = Reply { body: ReplyBody::Bytes(stored(ex).await?.into_bytes()), ..Reply::empty(200) };
+    let mut reply = Reply {
+        body: ReplyBody::Bytes(stored(ex).await?.into_bytes()),
+        ..Reply::empty(200)
+    };
     reply.lines().header("Content-Type", "application/json");
     Ok(reply)
 }
@@ -26,7 +32,8 @@ pub(super) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let document = xml_body::read(ex).await?;
     let text = std::str::from_utf8(&document).map_err(|_| malformed("it is not UTF-8"))?;
     check(ex, text).await?;
-    ex.change_bucket(Setting::Policy(text.to_owned()), 204).await
+    ex.change_bucket(Setting::Policy(text.to_owned()), 204)
+        .await
 }
 
 fn malformed(why: &str) -> S3Error {
@@ -36,13 +43,24 @@ fn malformed(why: &str) -> S3Error {
 /// Fails unless the request's bucket accepts this policy.
 pub(super) async fn check(ex: &Exchange<'_, '_>, text: &str) -> S3Result<()> {
     let bucket = ex.bucket_record().await?;
-    let policy = Policy::parse(text, Holder::Bucket(&bucket.name)).map_err(|why| malformed(&why))?;
-    if let Some(name) = policy.key_names().find(|name| ex.service.metadata.keys().named(name).is_none()) {
-        return Err(malformed(&format!("no access key has the name {name:?} of a principal")));
+    let policy =
+        Policy::parse(text, Holder::Bucket(&bucket.name)).map_err(|why| malformed(&why))?;
+    if let Some(name) = policy
+        .key_names()
+        .find(|name| ex.service.metadata.keys().named(name).is_none())
+    {
+        return Err(malformed(&format!(
+            "no access key has the name {name:?} of a principal"
+        )));
     }
-    if policy.is_public() && bucket.public_access_block.is_some_and(|block| block.block_policy) {
-        return Err(Code::AccessDenied
-            .with("The bucket's public access block refuses public policies (BlockPublicPolicy)."));
+    if policy.is_public()
+        && bucket
+            .public_access_block
+            .is_some_and(|block| block.block_policy)
+    {
+        return Err(Code::AccessDenied.with(
+            "The bucket's public access block refuses public policies (BlockPublicPolicy).",
+        ));
     }
     Ok(())
 }
@@ -58,7 +76,9 @@ pub(super) async fn status(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let bucket = ex.service.load_bucket(name).await?;
     let policy = bucket.as_ref().and_then(|bucket| bucket.borrowed().policy);
     let policy = policy.ok_or_else(|| Code::NoSuchBucketPolicy.field("BucketName", name))?;
-    Ok(Reply::xml(|out| xml::write_policy_status(policy.is_public(), out)))
+    Ok(Reply::xml(|out| {
+        xml::write_policy_status(policy.is_public(), out)
+    }))
 }
 
 /// Handles GetPublicAccessBlock.
@@ -72,10 +92,12 @@ pub(super) async fn get_block(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 /// Handles PutPublicAccessBlock.
 pub(super) async fn put_block(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let block = xml::parse_block(&xml_body::read(ex).await?).await?;
-    ex.change_bucket(Setting::PublicAccessBlock(block), 200).await
+    ex.change_bucket(Setting::PublicAccessBlock(block), 200)
+        .await
 }
 
 /// Handles DeletePublicAccessBlock.
 pub(super) async fn delete_block(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    ex.change_bucket(Setting::NoPublicAccessBlock(true), 204).await
+    ex.change_bucket(Setting::NoPublicAccessBlock(true), 204)
+        .await
 }

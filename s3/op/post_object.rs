@@ -43,8 +43,13 @@ const HEADER_FIELDS: [&str; 11] = [
     "if-none-match",
     "if-unmodified-since",
 ];
-const SIGNATURE_FIELDS: [&str; 5] =
-    ["x-amz-algorithm", "x-amz-credential", "x-amz-date", "x-amz-security-token", "x-amz-signature"];
+const SIGNATURE_FIELDS: [&str; 5] = [
+    "x-amz-algorithm",
+    "x-amz-credential",
+    "x-amz-date",
+    "x-amz-security-token",
+    "x-amz-signature",
+];
 
 /// The bytes of the body that were read and not yet used.
 struct Buffer {
@@ -56,9 +61,17 @@ struct Buffer {
 impl Buffer {
     async fn new(ex: &mut Exchange<'_, '_>) -> S3Result<Buffer> {
         ex.body.ready().await?;
-        let class = if FIELDS_BYTES_MAX <= SMALL_BLOB_BYTES { Class::Small } else { Class::Large };
+        let class = if FIELDS_BYTES_MAX <= SMALL_BLOB_BYTES {
+            Class::Small
+        } else {
+            Class::Large
+        };
         let _memory = ex.holder.acquire(class, FIELDS_BYTES_MAX).await?;
-        Ok(Buffer { bytes: vec![0; FIELDS_BYTES_MAX], filled: 0, _memory })
+        Ok(Buffer {
+            bytes: vec![0; FIELDS_BYTES_MAX],
+            filled: 0,
+            _memory,
+        })
     }
 
     fn unused(&self) -> &[u8] {
@@ -112,7 +125,9 @@ pub(super) async fn post(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     }
     form.expand_filename()?;
     ex.route.key = Some(ObjectKey::parse(form::required(&form.fields, "key")?)?);
-    let named = form.fields.insert("bucket".to_owned(), ex.bucket()?.to_owned());
+    let named = form
+        .fields
+        .insert("bucket".to_owned(), ex.bucket()?.to_owned());
     let claimed = match form.fields.get("x-amz-credential") {
         Some(credential) => audit::access_key_of(credential),
         None => form.fields.get("awsaccesskeyid").map(String::as_str),
@@ -120,13 +135,22 @@ pub(super) async fn post(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     ex.access.audit.get_mut().form_access_key = claimed.map(str::to_owned);
     let verified = ex
         .service
-        .authenticate(ex.access.client, |verifier| verifier.verify_form(&form.fields, ex.now_ms / 1000))
+        .authenticate(ex.access.client, |verifier| {
+            verifier.verify_form(&form.fields, ex.now_ms / 1000)
+        })
         .await?;
     let admitted = ex.admit_caller(&verified).await?;
-    let policy = form.fields.get("policy").map(|text| PostPolicy::parse(text)).transpose()?;
-    policy.iter().try_for_each(|policy| policy.check(&form.fields, engine::io::unix_ms()))?;
+    let policy = form
+        .fields
+        .get("policy")
+        .map(|text| PostPolicy::parse(text))
+        .transpose()?;
+    policy
+        .iter()
+        .try_for_each(|policy| policy.check(&form.fields, engine::io::unix_ms()))?;
     if named.is_some_and(|named| Some(&named) != form.fields.get("bucket")) {
-        return Err(Code::AccessDenied.with("The form's bucket field names another bucket than the request."));
+        return Err(Code::AccessDenied
+            .with("The form's bucket field names another bucket than the request."));
     }
     let head = equivalent_head(ex.head, &form.fields).await?;
     let mut put = Exchange {
@@ -143,8 +167,12 @@ pub(super) async fn post(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         turns: ex.turns,
     };
     let sizes = policy.map_or(0..=u64::MAX, |policy| policy.sizes);
-    let (version, stored) =
-        admitted.run(ex.holder, Box::pin(store(&mut put, &form, buffer, sizes)).as_mut()).await?;
+    let (version, stored) = admitted
+        .run(
+            ex.holder,
+            Box::pin(store(&mut put, &form, buffer, sizes)).as_mut(),
+        )
+        .await?;
     respond(ex, &form.fields, &version, &stored)
 }
 
@@ -154,22 +182,30 @@ async fn equivalent_head(real: &RequestHead, fields: &Fields) -> S3Result<Reques
     let mut add = |name: &str, value: &[u8]| {
         if value.contains(&b'\r')
             || value.contains(&b'\n')
-            || !name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b':')
+            || !name
+                .bytes()
+                .all(|byte| byte.is_ascii_graphic() && byte != b':')
         {
-            return Err(Code::InvalidArgument.with(format!("The field {name:?} is not valid as a header.")));
+            return Err(
+                Code::InvalidArgument.with(format!("The field {name:?} is not valid as a header."))
+            );
         }
         text.extend([name.as_bytes(), b": ", value, b"\r\n"].concat());
         Ok(())
     };
     for name in ["referer", "user-agent", "x-forwarded-proto"] {
-        real.header_all(name).try_for_each(|value| add(name, value))?;
+        real.header_all(name)
+            .try_for_each(|value| add(name, value))?;
     }
     for (name, value) in fields {
         match name.as_str() {
             "acl" => add("x-amz-acl", value.as_bytes())?,
             "tagging" => {
                 let mut query = Vec::new();
-                for tag in xml::tags::parse(value.as_bytes(), tags::OBJECT_TAGS_MAX).await?.all {
+                for tag in xml::tags::parse(value.as_bytes(), tags::OBJECT_TAGS_MAX)
+                    .await?
+                    .all
+                {
                     for (text, separator) in [(tag.key, b'='), (tag.value, b'&')] {
                         uri::encode_into(text.as_bytes(), EncodeSet::Unreserved, &mut query);
                         query.push(separator);
@@ -186,7 +222,9 @@ async fn equivalent_head(real: &RequestHead, fields: &Fields) -> S3Result<Reques
         }
     }
     let mut head = RequestHead::new();
-    head.parse(&[&text[..], b"\r\n"].concat())?.map(|_| head).ok_or_else(form::malformed)
+    head.parse(&[&text[..], b"\r\n"].concat())?
+        .map(|_| head)
+        .ok_or_else(form::malformed)
 }
 
 /// Authorises the upload and stores the file. Returns the version, and the reply of a PutObject.
@@ -204,7 +242,8 @@ async fn store(
         checksum: Some(declared.algorithm().unwrap_or(checksum::DEFAULT)),
         ..Plan::default()
     };
-    let (mut writer, key) = receive::new_writer(ex, ex.partition()?, None, plan, customer_key.as_ref())?;
+    let (mut writer, key) =
+        receive::new_writer(ex, ex.partition()?, None, plan, customer_key.as_ref())?;
     let largest = OBJECT_PUT_BYTES_MAX.min(*sizes.end());
     loop {
         let (length, is_last) = form.file_content(buffer.unused());
@@ -250,14 +289,26 @@ fn respond(
 ) -> S3Result<Reply> {
     let (bucket, key, etag) = (ex.bucket()?, ex.key()?, version.etag());
     let mut location = complete::location(ex, bucket, key).into_bytes();
-    let redirect = fields.get("success_action_redirect").or(fields.get("redirect"));
+    let redirect = fields
+        .get("success_action_redirect")
+        .or(fields.get("redirect"));
     let redirect = redirect.filter(|url| url.starts_with("https://") || url.starts_with("http://"));
-    let mut reply = match (redirect, fields.get("success_action_status").map(String::as_str)) {
+    let mut reply = match (
+        redirect,
+        fields.get("success_action_status").map(String::as_str),
+    ) {
         (Some(url), _) => {
             location = url.split('#').next().unwrap_or_default().into();
-            for (name, value) in [("bucket", bucket), ("key", key), ("etag", &format!("\"{etag}\""))] {
-                location
-                    .extend([if location.contains(&b'?') { "&" } else { "?" }, name, "="].concat().bytes());
+            for (name, value) in [
+                ("bucket", bucket),
+                ("key", key),
+                ("etag", &format!("\"{etag}\"")),
+            ] {
+                location.extend(
+                    [if location.contains(&b'?') { "&" } else { "?" }, name, "="]
+                        .concat()
+                        .bytes(),
+                );
                 uri::encode_into(value.as_bytes(), EncodeSet::Unreserved, &mut location);
             }
             Reply::empty(303)
@@ -273,10 +324,16 @@ fn respond(
                 xml.etag(&etag);
                 xml.close("PostResponse");
             });
-            Reply { status: 201, ..document }
+            Reply {
+                status: 201,
+                ..document
+            }
         }
         (None, _) => Reply::empty(204),
     };
-    reply.lines().raw(&stored.headers).header("Location", location);
+    reply
+        .lines()
+        .raw(&stored.headers)
+        .header("Location", location);
     Ok(reply)
 }

@@ -17,11 +17,16 @@ const EARLY_QUOTA_BYTES: u64 = 16 << 20;
 /// Handles PutObject.
 pub(super) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let (new, customer_key) = describe(ex).await?;
-    if let Some(size) = ex.body.declared_length().filter(|size| *size >= EARLY_QUOTA_BYTES) {
+    if let Some(size) = ex
+        .body
+        .declared_length()
+        .filter(|size| *size >= EARLY_QUOTA_BYTES)
+    {
         Box::pin(check_quota(ex, size)).await?;
     }
     let partition = ex.partition()?;
-    let received = receive::receive(ex, partition, checksum::DEFAULT, customer_key.as_ref()).await?;
+    let received =
+        receive::receive(ex, partition, checksum::DEFAULT, customer_key.as_ref()).await?;
     Ok(commit(ex, received, new, customer_key.as_ref()).await?.1)
 }
 
@@ -60,7 +65,11 @@ async fn check_quota(ex: &Exchange<'_, '_>, size: u64) -> S3Result<()> {
         Versioning::Unversioned => ex.current_object().await?.map_or(0, |current| current.size),
         Versioning::Suspended => size,
     };
-    if usage.allows(0, size.saturating_sub(replaced)) { Ok(()) } else { Err(Code::QuotaExceeded.into()) }
+    if usage.allows(0, size.saturating_sub(replaced)) {
+        Ok(())
+    } else {
+        Err(Code::QuotaExceeded.into())
+    }
 }
 
 /// Commits a received body as the new object. Returns the version and the reply.
@@ -72,7 +81,9 @@ pub(super) async fn commit(
 ) -> S3Result<(Arc<VersionRecord>, Reply)> {
     let checksum = received.checksum();
     let version_id = ex.service.new_id(ex.now_ms).into();
-    let version = received.put_version(ex, NewObject { version_id, ..new }).await?;
+    let version = received
+        .put_version(ex, NewObject { version_id, ..new })
+        .await?;
     let mut reply = Reply::empty(200);
     let mut lines = reply.lines();
     lines.etag(&version.etag());

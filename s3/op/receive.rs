@@ -9,8 +9,8 @@ use engine::io;
 use engine::placement::Partition;
 use raft::state::command::{CommandKind, Outcome, Precondition, PutPart, PutVersion};
 use raft::state::record::{
-    BlobRecord, Bytes16, Checksum, ChecksumType, ObjectHeaders, ObjectLock, PartRecord, Tags, VersionKind,
-    VersionRecord, WrappedKey,
+    BlobRecord, Bytes16, Checksum, ChecksumType, ObjectHeaders, ObjectLock, PartRecord, Tags,
+    VersionKind, VersionRecord, WrappedKey,
 };
 
 use super::Exchange;
@@ -126,7 +126,9 @@ async fn fill(
         let target = if full { &mut overflow[..] } else { space };
         match ex.body.read(target).await? {
             BodyEvent::Data(_) if full => {
-                return Err(Code::InvalidRequest.with("The body is longer than its declared length."));
+                return Err(
+                    Code::InvalidRequest.with("The body is longer than its declared length.")
+                );
             }
             BodyEvent::Data(count) => {
                 if let Some(checksum) = &mut checksum {
@@ -177,7 +179,9 @@ pub(super) fn verify_body(
                 .trailers()
                 .find(|(name, _)| name.eq_ignore_ascii_case(checksum::header(algorithm)))
                 .map(|(_, text)| text)
-                .ok_or_else(|| Code::MalformedTrailerError.with("The announced trailer is missing."))?;
+                .ok_or_else(|| {
+                    Code::MalformedTrailerError.with("The announced trailer is missing.")
+                })?;
             Some(checksum::parse(algorithm, text.as_bytes())?)
         }
         (None, None) => None,
@@ -193,7 +197,10 @@ pub(super) fn verify_body(
 
 impl Received {
     /// Finishes a writer whose digests include the MD5. `key` is the blob's wrapped data key.
-    pub(super) async fn finish(writer: Box<BlobWriter>, key: Option<Box<WrappedKey>>) -> S3Result<Received> {
+    pub(super) async fn finish(
+        writer: Box<BlobWriter>,
+        key: Option<Box<WrappedKey>>,
+    ) -> S3Result<Received> {
         let size = writer.received();
         let (finished, digests) = writer.finish().await?;
         let blob_ref = finished.blob_ref();
@@ -206,12 +213,19 @@ impl Received {
             codec: u32::from(blob_ref.codec),
             part_number: 0,
             md5: digests.md5.map(Bytes16::from),
-            checksum: digests.checksum.map(|value| value.as_bytes().to_vec()).unwrap_or_default(),
+            checksum: digests
+                .checksum
+                .map(|value| value.as_bytes().to_vec())
+                .unwrap_or_default(),
             key,
             ..BlobRecord::default()
         };
         blob.set_drives(&finished.drives());
-        Ok(Received { blob, digests, finished })
+        Ok(Received {
+            blob,
+            digests,
+            finished,
+        })
     }
 
     /// Verifies the request's body, which this blob holds, and discards the blob if that fails.
@@ -236,7 +250,11 @@ impl Received {
         customer_key: Option<&CustomerKey>,
     ) -> S3Result<()> {
         if let Some(customer_key) = customer_key {
-            self.blob.md5 = Some(customer_key.etag(ex.bucket()?, ex.key()?, self.md5().to_bytes()).into());
+            self.blob.md5 = Some(
+                customer_key
+                    .etag(ex.bucket()?, ex.key()?, self.md5().to_bytes())
+                    .into(),
+            );
         }
         Ok(())
     }
@@ -264,7 +282,15 @@ impl Received {
         ex: &mut Exchange<'_, '_>,
         new: NewObject,
     ) -> S3Result<Arc<VersionRecord>> {
-        let NewObject { version_id, headers, storage_class, lock, tags, grants, precondition } = new;
+        let NewObject {
+            version_id,
+            headers,
+            storage_class,
+            lock,
+            tags,
+            grants,
+            precondition,
+        } = new;
         self.rewrap_key(ex);
         // An empty object needs a blob for its key.
         let has_blob = self.blob.size > 0 || self.blob.key.is_some();
@@ -278,12 +304,24 @@ impl Received {
             lock,
             tags,
             grants,
-            checksum: self.digests.checksum.map(|value| Checksum::new(&value, ChecksumType::FullObject)),
-            blobs: if has_blob { vec![self.blob] } else { Vec::new() },
+            checksum: self
+                .digests
+                .checksum
+                .map(|value| Checksum::new(&value, ChecksumType::FullObject)),
+            blobs: if has_blob {
+                vec![self.blob]
+            } else {
+                Vec::new()
+            },
             ..VersionRecord::default()
         };
         let (bucket, key) = (ex.bucket()?.to_owned(), ex.key()?.to_owned());
-        let put = CommandKind::PutVersion(Box::new(PutVersion { bucket, key, version, precondition }));
+        let put = CommandKind::PutVersion(Box::new(PutVersion {
+            bucket,
+            key,
+            version,
+            precondition,
+        }));
         match commit(ex, self.finished, put).await? {
             Outcome::Written { version } => Ok(version),
             _ => Err(Code::InternalError.into()),
@@ -299,7 +337,10 @@ impl Received {
     ) -> S3Result<PartRecord> {
         self.rewrap_key(ex);
         let md5 = self.md5();
-        let blob = BlobRecord { part_number: number.into(), ..self.blob };
+        let blob = BlobRecord {
+            part_number: number.into(),
+            ..self.blob
+        };
         let part = PartRecord {
             number: number.into(),
             size: blob.size,
@@ -309,14 +350,23 @@ impl Received {
             blob,
         };
         let (bucket, key) = (ex.bucket()?.to_owned(), ex.key()?.to_owned());
-        let put = PutPart { bucket, key, upload_id, part: part.clone() };
+        let put = PutPart {
+            bucket,
+            key,
+            upload_id,
+            part: part.clone(),
+        };
         commit(ex, self.finished, CommandKind::PutPart(Box::new(put))).await?;
         Ok(part)
     }
 }
 
 /// Commits a finished blob with the command that refers to it. Returns the outcome, or an error if the command was refused.
-async fn commit(ex: &mut Exchange<'_, '_>, finished: Finished, kind: CommandKind) -> S3Result<Outcome> {
+async fn commit(
+    ex: &mut Exchange<'_, '_>,
+    finished: Finished,
+    kind: CommandKind,
+) -> S3Result<Outcome> {
     ex.access.stopwatch.lap(Stage::Receive);
     let outcome = Box::pin(ex.commit_with_blob(kind, Some(finished))).await;
     ex.access.stopwatch.lap(Stage::Commit);

@@ -27,14 +27,26 @@ const DURATIONS_S: std::ops::RangeInclusive<u64> = 900..=43_200;
 const DEFAULT_DURATION_S: u64 = 3600;
 /// The ARN that MinIO's documentation gives to clients that insist on one.
 const PLACEHOLDER_ARN: &str = "arn:xxx:xxx:xxx:xxxx";
-const PARAMETERS: [&str; 7] =
-    ["Action", "Version", "RoleArn", "RoleSessionName", "DurationSeconds", "Policy", "WebIdentityToken"];
+const PARAMETERS: [&str; 7] = [
+    "Action",
+    "Version",
+    "RoleArn",
+    "RoleSessionName",
+    "DurationSeconds",
+    "Policy",
+    "WebIdentityToken",
+];
 
 /// Handles all actions. The parameters are in the body or in the query.
 pub(super) async fn call(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    if ex.body.declared_length().is_none_or(|size| size > BODY_BYTES_MAX) {
-        return Err(Code::ValidationError
-            .with(format!("The request needs a Content-Length of at most {BODY_BYTES_MAX}.")));
+    if ex
+        .body
+        .declared_length()
+        .is_none_or(|size| size > BODY_BYTES_MAX)
+    {
+        return Err(Code::ValidationError.with(format!(
+            "The request needs a Content-Length of at most {BODY_BYTES_MAX}."
+        )));
     }
     let declared = DeclaredDigests::from_head(ex.head)?;
     let body = xml_body::read_with_digests(ex, &declared).await?;
@@ -47,15 +59,18 @@ pub(super) async fn call(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         &*action,
         "AssumeRole" | "AssumeRoleWithWebIdentity" | "GetCallerIdentity" | "GetSessionToken"
     ) {
-        return Err(
-            Code::InvalidAction.with(format!("Hamster does not implement the STS action {action:?}."))
-        );
+        return Err(Code::InvalidAction.with(format!(
+            "Hamster does not implement the STS action {action:?}."
+        )));
     }
-    if let Some((name, _)) =
-        parameters.pairs().find(|(name, _)| !PARAMETERS.iter().any(|known| known.as_bytes() == *name))
+    if let Some((name, _)) = parameters
+        .pairs()
+        .find(|(name, _)| !PARAMETERS.iter().any(|known| known.as_bytes() == *name))
     {
-        return Err(Code::ValidationError
-            .with(format!("The parameter {} is not supported.", String::from_utf8_lossy(name))));
+        return Err(Code::ValidationError.with(format!(
+            "The parameter {} is not supported.",
+            String::from_utf8_lossy(name)
+        )));
     }
     if action == "AssumeRoleWithWebIdentity" {
         // This needs no place: once the token is verified, nothing waits.
@@ -84,30 +99,45 @@ pub(super) async fn call(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 
 /// Returns the name of the key in `RoleArn`.
 fn role_name(parameters: Query<'_>) -> S3Result<Option<String>> {
-    let Some(arn) = parameters.get("RoleArn")?.filter(|arn| !arn.is_empty() && arn != PLACEHOLDER_ARN) else {
+    let Some(arn) = parameters
+        .get("RoleArn")?
+        .filter(|arn| !arn.is_empty() && arn != PLACEHOLDER_ARN)
+    else {
         return Ok(None);
     };
     let invalid = || {
-        Code::ValidationError
-            .with(format!("RoleArn must be arn:aws:iam::{ACCOUNT_ID}:role/NAME, with the name of a key."))
+        Code::ValidationError.with(format!(
+            "RoleArn must be arn:aws:iam::{ACCOUNT_ID}:role/NAME, with the name of a key."
+        ))
     };
-    key_of_arn(&arn).map(|name| Some(name.to_owned())).ok_or_else(invalid)
+    key_of_arn(&arn)
+        .map(|name| Some(name.to_owned()))
+        .ok_or_else(invalid)
 }
 
 /// Describes a session of the key with this access key id.
-fn new_session(ex: &Exchange<'_, '_>, parameters: Query<'_>, key_id: &str) -> S3Result<SessionToken> {
-    let duration_s =
-        parameters.get("DurationSeconds")?.map_or(Some(DEFAULT_DURATION_S), |text| text.parse().ok());
+fn new_session(
+    ex: &Exchange<'_, '_>,
+    parameters: Query<'_>,
+    key_id: &str,
+) -> S3Result<SessionToken> {
+    let duration_s = parameters
+        .get("DurationSeconds")?
+        .map_or(Some(DEFAULT_DURATION_S), |text| text.parse().ok());
     let duration_s = duration_s
         .filter(|seconds| DURATIONS_S.contains(seconds))
         .ok_or_else(|| Code::ValidationError.with("DurationSeconds must be from 900 to 43200."))?;
-    let name = parameters.get("RoleSessionName")?.unwrap_or("session".into()).into_owned();
+    let name = parameters
+        .get("RoleSessionName")?
+        .unwrap_or("session".into())
+        .into_owned();
     if !(2..=64).contains(&name.len())
-        || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_+=,.@-".contains(&byte))
+        || !name
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"_+=,.@-".contains(&byte))
     {
-        return Err(
-            Code::ValidationError.with("RoleSessionName must have 2 to 64 letters, digits and _+=,.@-")
-        );
+        return Err(Code::ValidationError
+            .with("RoleSessionName must have 2 to 64 letters, digits and _+=,.@-"));
     }
     Ok(SessionToken {
         access_key_id: format!("ASIA{:016X}", random_u128() as u64),
@@ -115,20 +145,27 @@ fn new_session(ex: &Exchange<'_, '_>, parameters: Query<'_>, key_id: &str) -> S3
         name,
         issued_ms: ex.now_ms,
         expires_ms: (ex.now_ms / 1000 + duration_s) * 1000,
-        policy: parameters.get("Policy")?.map(|text| session_policy(&text)).transpose()?,
+        policy: parameters
+            .get("Policy")?
+            .map(|text| session_policy(&text))
+            .transpose()?,
         ..SessionToken::default()
     })
 }
 
 /// Validates a session's policy, and returns it without white space.
 fn session_policy(text: &str) -> S3Result<String> {
-    let invalid =
-        |why: String| Code::MalformedPolicyDocument.with(format!("The session policy is not valid: {why}."));
+    let invalid = |why: String| {
+        Code::MalformedPolicyDocument.with(format!("The session policy is not valid: {why}."))
+    };
     let compact = serde_json::from_str::<serde_json::Value>(text)
         .map_err(|error| invalid(error.to_string()))?
         .to_string();
     if compact.len() > POLICY_BYTES_MAX {
-        return Err(invalid(format!("it has {} bytes, and the limit is {POLICY_BYTES_MAX}", compact.len())));
+        return Err(invalid(format!(
+            "it has {} bytes, and the limit is {POLICY_BYTES_MAX}",
+            compact.len()
+        )));
     }
     // The original text is validated, because the compact form has dropped repeated names.
     Policy::parse(text, Holder::Key).map_err(invalid)?;
@@ -138,44 +175,86 @@ fn session_policy(text: &str) -> S3Result<String> {
 async fn with_signature(ex: &Exchange<'_, '_>, parameters: Query<'_>) -> S3Result<SessionToken> {
     let principal = &ex.access.principal;
     // A session could otherwise shed its policy and renew itself for ever.
-    let Some(own_id) = principal.access_key().filter(|_| principal.session().is_none()) else {
+    let Some(own_id) = principal
+        .access_key()
+        .filter(|_| principal.session().is_none())
+    else {
         return Err(Code::AccessDenied.with("Temporary credentials cannot obtain further ones."));
     };
     let role = role_name(parameters)?.filter(|name| Some(name.as_str()) != principal.name());
-    let arn = key_arn(role.as_deref().or(principal.name()).unwrap_or_default(), true);
+    let arn = key_arn(
+        role.as_deref().or(principal.name()).unwrap_or_default(),
+        true,
+    );
     let decision = ex.decide_on(&ex.check(Action::ASSUME_ROLE), &arn);
     if !decision.is_allowed && (role.is_some() || decision.reason != Reason::NoAllow) {
         return Err(ex.deny(Action::ASSUME_ROLE, &arn, &decision.reason));
     }
-    let Some(role) = role else { return new_session(ex, parameters, own_id) };
+    let Some(role) = role else {
+        return new_session(ex, parameters, own_id);
+    };
     ex.read_barrier().await?;
-    let key = ex.service.metadata.keys().named(&role).ok_or_else(|| no_such_role(&role))?;
+    let key = ex
+        .service
+        .metadata
+        .keys()
+        .named(&role)
+        .ok_or_else(|| no_such_role(&role))?;
     let session = new_session(ex, parameters, &key.pairs[0].access_key_id)?;
-    Ok(SessionToken { caller_id: Some(own_id.to_string()), ..session })
+    Ok(SessionToken {
+        caller_id: Some(own_id.to_string()),
+        ..session
+    })
 }
 
 fn no_such_role(name: &str) -> S3Error {
-    Code::AccessDenied.with(format!("The role {name:?} does not exist, or cannot be assumed in this way."))
+    Code::AccessDenied.with(format!(
+        "The role {name:?} does not exist, or cannot be assumed in this way."
+    ))
 }
 
 async fn with_web_identity(ex: &Exchange<'_, '_>, parameters: Query<'_>) -> S3Result<SessionToken> {
-    let missing =
-        || Code::ValidationError.with("AssumeRoleWithWebIdentity needs RoleArn and WebIdentityToken.");
-    let (name, token) =
-        role_name(parameters)?.zip(parameters.get("WebIdentityToken")?).ok_or_else(missing)?;
+    let missing = || {
+        Code::ValidationError.with("AssumeRoleWithWebIdentity needs RoleArn and WebIdentityToken.")
+    };
+    let (name, token) = role_name(parameters)?
+        .zip(parameters.get("WebIdentityToken")?)
+        .ok_or_else(missing)?;
     ex.read_barrier().await?;
-    let key = ex.service.metadata.keys().named(&name).ok_or_else(|| no_such_role(&name))?;
-    let trust = key.web_identity.as_ref().ok_or_else(|| no_such_role(&name))?;
+    let key = ex
+        .service
+        .metadata
+        .keys()
+        .named(&name)
+        .ok_or_else(|| no_such_role(&name))?;
+    let trust = key
+        .web_identity
+        .as_ref()
+        .ok_or_else(|| no_such_role(&name))?;
     let verified = web_identity::verify(trust, token.trim(), ex.now_ms);
-    let subject = Some(ex.service.throttled(ex.access.client, None, engine::io::now(), verified)?);
-    Ok(SessionToken { subject, ..new_session(ex, parameters, &key.pairs[0].access_key_id)? })
+    let subject =
+        Some(
+            ex.service
+                .throttled(ex.access.client, None, engine::io::now(), verified)?,
+        );
+    Ok(SessionToken {
+        subject,
+        ..new_session(ex, parameters, &key.pairs[0].access_key_id)?
+    })
 }
 
 fn issue(ex: &mut Exchange<'_, '_>, action: &str, token: &SessionToken) -> S3Result<Reply> {
     let signed = {
         let identities = &mut ex.service.verifier.borrow_mut().identities;
         identities.issue(token).and_then(|text| {
-            Ok((identities.find(&token.access_key_id, Some(text.as_bytes()), ex.now_ms / 1000)?, text))
+            Ok((
+                identities.find(
+                    &token.access_key_id,
+                    Some(text.as_bytes()),
+                    ex.now_ms / 1000,
+                )?,
+                text,
+            ))
         })
     };
     let (signer, text) = signed.map_err(|_| {
@@ -183,19 +262,34 @@ fn issue(ex: &mut Exchange<'_, '_>, action: &str, token: &SessionToken) -> S3Res
     })?;
     // The access log then shows who obtained the new access key id.
     ex.access.principal = signer.principal;
-    let (principal, name) = (&ex.access.principal, ex.access.principal.name().unwrap_or_default());
+    let (principal, name) = (
+        &ex.access.principal,
+        ex.access.principal.name().unwrap_or_default(),
+    );
     Ok(reply(action, |xml| {
         xml.open("Credentials");
         xml.text("AccessKeyId", &token.access_key_id);
-        xml.text("SecretAccessKey", &String::from_utf8_lossy(signer.secret.expose()));
+        xml.text(
+            "SecretAccessKey",
+            &String::from_utf8_lossy(signer.secret.expose()),
+        );
         xml.text("SessionToken", &text);
         xml.time(
             "Expiration",
-            principal.identity().and_then(|identity| identity.expires_ms).unwrap_or(token.expires_ms),
+            principal
+                .identity()
+                .and_then(|identity| identity.expires_ms)
+                .unwrap_or(token.expires_ms),
         );
         xml.close("Credentials");
         xml.open("AssumedRoleUser");
-        xml.text("Arn", &format!("arn:aws:sts::{ACCOUNT_ID}:assumed-role/{name}/{}", token.name));
+        xml.text(
+            "Arn",
+            &format!(
+                "arn:aws:sts::{ACCOUNT_ID}:assumed-role/{name}/{}",
+                token.name
+            ),
+        );
         xml.text("AssumedRoleId", &format!("{name}:{}", token.name));
         xml.close("AssumedRoleUser");
         xml.optional("SubjectFromWebIdentityToken", token.subject.as_deref());
@@ -205,7 +299,9 @@ fn issue(ex: &mut Exchange<'_, '_>, action: &str, token: &SessionToken) -> S3Res
 fn reply(action: &str, write_result: impl FnOnce(&mut Xml<'_>)) -> Reply {
     Reply::xml(|out| {
         let mut xml = Xml::document(out);
-        xml.open(&format!("{action}Response xmlns=\"https://sts.amazonaws.com/doc/2011-06-15/\""));
+        xml.open(&format!(
+            "{action}Response xmlns=\"https://sts.amazonaws.com/doc/2011-06-15/\""
+        ));
         xml.open(&format!("{action}Result"));
         write_result(&mut xml);
         xml.close(&format!("{action}Result"));

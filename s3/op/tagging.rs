@@ -17,7 +17,11 @@ fn all(tags: Option<&Tags>) -> &[Tag] {
 
 /// Handles GetObjectTagging.
 pub(super) async fn get_of_object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let FoundObject { version, version_id, .. } = existing_object(ex).await?;
+    let FoundObject {
+        version,
+        version_id,
+        ..
+    } = existing_object(ex).await?;
     let mut reply = Reply::xml(|out| xml::tags::write(all(version.tags.as_ref()), out));
     if let Some(id) = &version_id {
         reply.lines().header("x-amz-version-id", id);
@@ -34,7 +38,8 @@ pub(super) async fn put_of_object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> 
 
 /// Handles DeleteObjectTagging.
 pub(super) async fn delete_of_object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    ex.change_version(VersionChange::Tags(Tags::default()), 204).await
+    ex.change_version(VersionChange::Tags(Tags::default()), 204)
+        .await
 }
 
 /// Handles GetBucketTagging.

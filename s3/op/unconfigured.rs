@@ -20,13 +20,17 @@ pub(super) async fn response(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let missing = match ex.route.operation {
         Operation::GetBucketAccelerateConfiguration => return Ok(empty("AccelerateConfiguration")),
         Operation::GetBucketLogging => return Ok(empty("BucketLoggingStatus")),
-        Operation::GetBucketNotificationConfiguration => return Ok(empty("NotificationConfiguration")),
+        Operation::GetBucketNotificationConfiguration => {
+            return Ok(empty("NotificationConfiguration"));
+        }
         Operation::GetBucketRequestPayment => return Ok(Reply::xml(xml::bucket_owner_pays)),
         Operation::ListBucketAnalyticsConfigurations => {
             return Ok(no_configurations("ListBucketAnalyticsConfigurationResult"));
         }
         Operation::ListBucketIntelligentTieringConfigurations => {
-            return Ok(no_configurations("ListBucketIntelligentTieringConfigurationsOutput"));
+            return Ok(no_configurations(
+                "ListBucketIntelligentTieringConfigurationsOutput",
+            ));
         }
         Operation::ListBucketInventoryConfigurations => {
             return Ok(no_configurations("ListInventoryConfigurationsResult"));

@@ -18,6 +18,11 @@ pub(super) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 pub(super) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let document = xml_body::read(ex).await?;
     let enabled = xml::request::versioning(&document).await?;
-    let state = if enabled { Versioning::Enabled } else { Versioning::Suspended };
-    ex.change_bucket(Setting::Versioning(state.into()), 200).await
+    let state = if enabled {
+        Versioning::Enabled
+    } else {
+        Versioning::Suspended
+    };
+    ex.change_bucket(Setting::Versioning(state.into()), 200)
+        .await
 }

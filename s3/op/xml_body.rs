@@ -43,20 +43,34 @@ impl Document {
     async fn space(&mut self, ex: &mut Exchange<'_, '_>) -> S3Result<&mut [u8]> {
         if self.received == self.bytes.len() {
             // The body of an STS request is small, and its caller must not queue behind strangers in the anonymous share.
-            if self.received > 0 && self.share.is_none() && !ex.route.operation.authenticates_late() {
-                let bytes =
-                    ex.body.declared_length().map_or(limits::XML_BODY_BYTES_MAX, |length| length as usize);
-                self.share = Some(ex.service.admission.admit_document(ex.share(), bytes).await?);
+            if self.received > 0 && self.share.is_none() && !ex.route.operation.authenticates_late()
+            {
+                let bytes = ex
+                    .body
+                    .declared_length()
+                    .map_or(limits::XML_BODY_BYTES_MAX, |length| length as usize);
+                self.share = Some(
+                    ex.service
+                        .admission
+                        .admit_document(ex.share(), bytes)
+                        .await?,
+                );
             }
             ex.body.ready().await?;
             // One byte beyond the limit shows that a document is too long.
-            let more =
-                self.bytes.len().max(INITIAL_BYTES).min(limits::XML_BODY_BYTES_MAX + 1 - self.bytes.len());
+            let more = self
+                .bytes
+                .len()
+                .max(INITIAL_BYTES)
+                .min(limits::XML_BODY_BYTES_MAX + 1 - self.bytes.len());
             self.memory.push(match self.bytes.len() {
                 ..SMALL_BLOB_BYTES => ex.holder.acquire(Class::Small, more).await?,
                 SMALL_BLOB_BYTES => ex.holder.acquire(Class::Large, more).await?,
                 // Documents that wait for more memory while each holds much could deadlock.
-                _ => ex.holder.try_acquire(Class::Large, more).ok_or_else(no_memory)?,
+                _ => ex
+                    .holder
+                    .try_acquire(Class::Large, more)
+                    .ok_or_else(no_memory)?,
             });
             self.bytes.reserve_exact(more);
             self.bytes.resize(self.bytes.len() + more, 0);
@@ -80,9 +94,17 @@ pub(super) async fn read(ex: &mut Exchange<'_, '_>) -> S3Result<Document> {
     let parsed_bytes = tree::memory_bytes(&document);
     // The buffer of a short document is mostly unused, and covers its parsed form.
     if parsed_bytes > INITIAL_BYTES {
-        let class = if parsed_bytes <= SMALL_BLOB_BYTES { Class::Small } else { Class::Large };
+        let class = if parsed_bytes <= SMALL_BLOB_BYTES {
+            Class::Small
+        } else {
+            Class::Large
+        };
         // The request holds memory already, so it must not wait for more.
-        document.memory.push(ex.holder.try_acquire(class, parsed_bytes).ok_or_else(no_memory)?);
+        document.memory.push(
+            ex.holder
+                .try_acquire(class, parsed_bytes)
+                .ok_or_else(no_memory)?,
+        );
     }
     Ok(document)
 }
@@ -92,7 +114,11 @@ pub(super) async fn read_with_digests(
     ex: &mut Exchange<'_, '_>,
     declared: &DeclaredDigests,
 ) -> S3Result<Document> {
-    if ex.body.declared_length().is_some_and(|size| size > limits::XML_BODY_BYTES_MAX as u64) {
+    if ex
+        .body
+        .declared_length()
+        .is_some_and(|size| size > limits::XML_BODY_BYTES_MAX as u64)
+    {
         return Err(Code::MaxMessageLengthExceeded.into());
     }
     let mut document = Document::default();
@@ -139,7 +165,9 @@ mod tests {
     fn a_long_document_does_not_wait_for_memory_while_it_holds_some() {
         on_a_node(async |service, address| {
             let (budget, mut others) = (service.bytes.budget(), Vec::new());
-            others.extend(std::iter::from_fn(|| budget.holder().try_acquire(Class::Large, 256 << 10)));
+            others.extend(std::iter::from_fn(|| {
+                budget.holder().try_acquire(Class::Large, 256 << 10)
+            }));
             others.pop();
             let mut client = Client::connect(address).await;
             let (head, body) = client

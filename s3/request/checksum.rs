@@ -22,14 +22,18 @@ fn spellings(algorithm: ChecksumAlgorithm) -> [&'static str; 3] {
     match algorithm {
         ChecksumAlgorithm::Crc32 => ["CRC32", "x-amz-checksum-crc32", "ChecksumCRC32"],
         ChecksumAlgorithm::Crc32c => ["CRC32C", "x-amz-checksum-crc32c", "ChecksumCRC32C"],
-        ChecksumAlgorithm::Crc64Nvme => ["CRC64NVME", "x-amz-checksum-crc64nvme", "ChecksumCRC64NVME"],
+        ChecksumAlgorithm::Crc64Nvme => {
+            ["CRC64NVME", "x-amz-checksum-crc64nvme", "ChecksumCRC64NVME"]
+        }
         ChecksumAlgorithm::Sha1 => ["SHA1", "x-amz-checksum-sha1", "ChecksumSHA1"],
         ChecksumAlgorithm::Sha256 => ["SHA256", "x-amz-checksum-sha256", "ChecksumSHA256"],
         ChecksumAlgorithm::Sha512 => ["SHA512", "x-amz-checksum-sha512", "ChecksumSHA512"],
         ChecksumAlgorithm::Md5 => ["MD5", "x-amz-checksum-md5", "ChecksumMD5"],
         ChecksumAlgorithm::XxHash64 => ["XXHASH64", "x-amz-checksum-xxhash64", "ChecksumXXHASH64"],
         ChecksumAlgorithm::XxHash3 => ["XXHASH3", "x-amz-checksum-xxhash3", "ChecksumXXHASH3"],
-        ChecksumAlgorithm::XxHash128 => ["XXHASH128", "x-amz-checksum-xxhash128", "ChecksumXXHASH128"],
+        ChecksumAlgorithm::XxHash128 => {
+            ["XXHASH128", "x-amz-checksum-xxhash128", "ChecksumXXHASH128"]
+        }
     }
 }
 
@@ -50,7 +54,9 @@ pub fn element(algorithm: ChecksumAlgorithm) -> &'static str {
 
 /// Returns the algorithm for an XML element name.
 pub fn algorithm_of_element(name: &str) -> Option<ChecksumAlgorithm> {
-    ChecksumAlgorithm::ALL.into_iter().find(|&algorithm| element(algorithm) == name)
+    ChecksumAlgorithm::ALL
+        .into_iter()
+        .find(|&algorithm| element(algorithm) == name)
 }
 
 /// Returns AWS's name for a checksum type.
@@ -63,14 +69,21 @@ pub fn type_name(kind: ChecksumType) -> &'static str {
 
 /// Looks up an algorithm by name, ignoring case.
 fn algorithm_named(text: &str) -> Option<ChecksumAlgorithm> {
-    ChecksumAlgorithm::ALL.into_iter().find(|&algorithm| name(algorithm).eq_ignore_ascii_case(text))
+    ChecksumAlgorithm::ALL
+        .into_iter()
+        .find(|&algorithm| name(algorithm).eq_ignore_ascii_case(text))
 }
 
 /// Parses a value in base64, as in a header.
 pub fn parse(algorithm: ChecksumAlgorithm, text: &[u8]) -> Result<Checksum, S3Error> {
-    base64_decode(text).and_then(|bytes| Checksum::new(algorithm, &bytes)).ok_or_else(|| {
-        Code::InvalidRequest.with(format!("Value for {} header is invalid.", header(algorithm)))
-    })
+    base64_decode(text)
+        .and_then(|bytes| Checksum::new(algorithm, &bytes))
+        .ok_or_else(|| {
+            Code::InvalidRequest.with(format!(
+                "Value for {} header is invalid.",
+                header(algorithm)
+            ))
+        })
 }
 
 /// Formats a checksum for clients: base64, followed by the number of parts if it is composite.
@@ -107,10 +120,15 @@ impl DeclaredDigests {
     /// Reads Content-MD5, the one `x-amz-checksum-*` that is allowed, `x-amz-trailer` and
     /// `x-amz-sdk-checksum-algorithm`, and refuses contradictions.
     pub fn from_head(head: &RequestHead) -> Result<DeclaredDigests, S3Error> {
-        let content_md5 = head.header("content-md5").map(parse_content_md5).transpose()?;
+        let content_md5 = head
+            .header("content-md5")
+            .map(parse_content_md5)
+            .transpose()?;
         let mut value = None;
         for (name, text) in head.headers() {
-            let Some(kind) = checksum_suffix(name) else { continue };
+            let Some(kind) = checksum_suffix(name) else {
+                continue;
+            };
             if kind.eq_ignore_ascii_case("algorithm")
                 || kind.eq_ignore_ascii_case("type")
                 || kind.eq_ignore_ascii_case("mode")
@@ -123,24 +141,34 @@ impl DeclaredDigests {
             }
         }
         let mut trailer = None;
-        let trailers = head.sent_header_all("x-amz-trailer").flat_map(|names| names.split(|b| *b == b','));
+        let trailers = head
+            .sent_header_all("x-amz-trailer")
+            .flat_map(|names| names.split(|b| *b == b','));
         for name in trailers.map(<[u8]>::trim_ascii) {
-            let Some(kind) = checksum_suffix(name) else { continue };
+            let Some(kind) = checksum_suffix(name) else {
+                continue;
+            };
             let algorithm = algorithm_of_suffix(kind)?;
             if value.is_some() || trailer.replace(algorithm).is_some() {
                 return Err(multiple_checksums_error());
             }
         }
-        let declared = DeclaredDigests { content_md5, value, trailer };
+        let declared = DeclaredDigests {
+            content_md5,
+            value,
+            trailer,
+        };
         let found = declared.algorithm();
         let sdk = head.sent_header_all("x-amz-sdk-checksum-algorithm").next();
-        let sdk = sdk.and_then(|name| std::str::from_utf8(name).ok()).map(parse_algorithm).transpose()?;
+        let sdk = sdk
+            .and_then(|name| std::str::from_utf8(name).ok())
+            .map(parse_algorithm)
+            .transpose()?;
         if let (Some(sdk), Some(found)) = (sdk, found)
             && sdk != found
         {
-            return Err(
-                Code::InvalidRequest.with("Value for x-amz-sdk-checksum-algorithm header is invalid.")
-            );
+            return Err(Code::InvalidRequest
+                .with("Value for x-amz-sdk-checksum-algorithm header is invalid."));
         }
         if let (Some(sdk), None, None) = (sdk, found, content_md5) {
             return Err(Code::InvalidRequest.with(format!(
@@ -153,7 +181,10 @@ impl DeclaredDigests {
 
     /// The algorithm of the checksum that comes with the body, if any.
     pub fn algorithm(&self) -> Option<ChecksumAlgorithm> {
-        self.value.as_ref().map(Checksum::algorithm).or(self.trailer)
+        self.value
+            .as_ref()
+            .map(Checksum::algorithm)
+            .or(self.trailer)
     }
 }
 
@@ -161,7 +192,8 @@ impl DeclaredDigests {
 /// they compute it before there is a body, so it says nothing about the upload.
 pub fn is_placeholder(head: &RequestHead, checksum: &Checksum) -> bool {
     let algorithm = checksum.algorithm();
-    head.sent_header_all(header(algorithm)).next().is_none() && *checksum == Checksum::of(algorithm, &[])
+    head.sent_header_all(header(algorithm)).next().is_none()
+        && *checksum == Checksum::of(algorithm, &[])
 }
 
 /// Returns the error for a request with more than one checksum.
@@ -171,14 +203,18 @@ pub fn multiple_checksums_error() -> S3Error {
 }
 
 fn checksum_suffix(name: &[u8]) -> Option<&str> {
-    let prefix = name.get(..15).filter(|p| p.eq_ignore_ascii_case(b"x-amz-checksum-"))?;
+    let prefix = name
+        .get(..15)
+        .filter(|p| p.eq_ignore_ascii_case(b"x-amz-checksum-"))?;
     std::str::from_utf8(&name[prefix.len()..]).ok()
 }
 
 fn algorithm_of_suffix(name: &str) -> Result<ChecksumAlgorithm, S3Error> {
     algorithm_named(name).ok_or_else(|| {
-        Code::NotImplemented
-            .with(format!("The checksum algorithm {} is not implemented.", name.to_uppercase()))
+        Code::NotImplemented.with(format!(
+            "The checksum algorithm {} is not implemented.",
+            name.to_uppercase()
+        ))
     })
 }
 
@@ -194,7 +230,10 @@ pub fn parse_algorithm(name: &str) -> Result<ChecksumAlgorithm, S3Error> {
 
 /// The checksum that a CreateMultipartUpload requests with `x-amz-checksum-algorithm` and `x-amz-checksum-type`.
 pub fn multipart_from_head(head: &RequestHead) -> Result<Option<ChecksumSpec>, S3Error> {
-    let algorithm = head.header_str("x-amz-checksum-algorithm").map(parse_algorithm).transpose()?;
+    let algorithm = head
+        .header_str("x-amz-checksum-algorithm")
+        .map(parse_algorithm)
+        .transpose()?;
     let kind = checksum_type_from_head(head)?;
     let Some(algorithm) = algorithm else {
         return match kind {
@@ -222,7 +261,9 @@ pub fn multipart_from_head(head: &RequestHead) -> Result<Option<ChecksumSpec>, S
 /// Parses `x-amz-checksum-type`.
 pub fn checksum_type_from_head(head: &RequestHead) -> Result<Option<ChecksumType>, S3Error> {
     let invalid = || Code::InvalidRequest.with("Value for x-amz-checksum-type header is invalid.");
-    let Some(text) = head.header("x-amz-checksum-type") else { return Ok(None) };
+    let Some(text) = head.header("x-amz-checksum-type") else {
+        return Ok(None);
+    };
     [ChecksumType::Composite, ChecksumType::FullObject]
         .into_iter()
         .find(|&kind| type_name(kind).as_bytes() == text)

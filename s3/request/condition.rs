@@ -13,8 +13,12 @@ pub const TAGS_MAX: usize = 100;
 /// The maximum size of the list of one condition, bytes. [`TAGS_MAX`] of our tags fit.
 pub const LIST_BYTES_MAX: usize = 4 << 10;
 
-const LIST_HEADERS: [&str; 4] =
-    ["if-match", "if-none-match", "x-amz-copy-source-if-match", "x-amz-copy-source-if-none-match"];
+const LIST_HEADERS: [&str; 4] = [
+    "if-match",
+    "if-none-match",
+    "x-amz-copy-source-if-match",
+    "x-amz-copy-source-if-none-match",
+];
 
 /// Checks the sizes of a request's lists of entity tags, before anything parses them. A parsed list is kept while the request
 /// waits, and travels through the Raft log, so it must be small enough to need no memory from the budget.
@@ -24,7 +28,9 @@ const LIST_HEADERS: [&str; 4] =
 pub fn check_list_sizes(head: &RequestHead) -> Result<(), S3Error> {
     for name in LIST_HEADERS {
         let bytes: usize = head.header_all(name).map(<[u8]>::len).sum();
-        let mut tags = head.header_all(name).flat_map(|line| line.split(|byte| *byte == b','));
+        let mut tags = head
+            .header_all(name)
+            .flat_map(|line| line.split(|byte| *byte == b','));
         if bytes > LIST_BYTES_MAX || tags.nth(TAGS_MAX).is_some() {
             return Err(Code::InvalidArgument
                 .with(format!(
@@ -38,7 +44,9 @@ pub fn check_list_sizes(head: &RequestHead) -> Result<(), S3Error> {
 
 /// Whether a line of a list of entity tags has none.
 pub fn is_empty_list(line: &[u8]) -> bool {
-    String::from_utf8_lossy(line).split(',').all(|tag| opaque_tag(tag, Comparison::Weak).is_empty())
+    String::from_utf8_lossy(line)
+        .split(',')
+        .all(|tag| opaque_tag(tag, Comparison::Weak).is_empty())
 }
 
 /// The conditions of one request.
@@ -113,7 +121,9 @@ fn opaque_tag(listed: &str, comparison: Comparison) -> &str {
 /// never match: the client then gets the whole object.
 pub fn if_range_holds(head: &RequestHead, etag: &str, modified_ms: u64) -> bool {
     let mut lines = head.header_all("if-range");
-    let Some(validator) = lines.next() else { return true };
+    let Some(validator) = lines.next() else {
+        return true;
+    };
     if lines.next().is_some() {
         return false;
     }
@@ -132,7 +142,12 @@ impl Conditions {
     pub fn from_head(head: &RequestHead) -> Conditions {
         Conditions::from_headers(
             head,
-            ["if-match", "if-none-match", "if-modified-since", "if-unmodified-since"],
+            [
+                "if-match",
+                "if-none-match",
+                "if-modified-since",
+                "if-unmodified-since",
+            ],
         )
     }
 
@@ -166,7 +181,8 @@ impl Conditions {
     /// Drops an If-Modified-Since that lies in the future, as AWS does (RFC 2616, 14.25). A date that is less than a minute ahead
     /// stays, because it may be a Last-Modified from another node's clock.
     pub fn without_future_date(mut self, now_ms: u64) -> Conditions {
-        self.if_modified_since.take_if(|since| *since > now_ms / 1000 + 60);
+        self.if_modified_since
+            .take_if(|since| *since > now_ms / 1000 + 60);
         self
     }
 
@@ -182,7 +198,13 @@ impl Conditions {
     }
 
     fn check(&self, etag: &str, modified_s: u64, read: bool) -> Result<(), S3Error> {
-        let unchanged = |condition| if read { S3Error::from(Code::NotModified) } else { failed(condition) };
+        let unchanged = |condition| {
+            if read {
+                S3Error::from(Code::NotModified)
+            } else {
+                failed(condition)
+            }
+        };
         match (&self.if_match, self.if_unmodified_since) {
             (Some(tags), _) if !tags.matches(etag) => return Err(failed("If-Match")),
             (None, Some(since)) if modified_s > since => return Err(failed("If-Unmodified-Since")),
@@ -233,7 +255,9 @@ mod tests {
     }
 
     fn read(headers: &str) -> u16 {
-        conditions(headers).check_read("abc", DAY * 1000 + 999).map_or_else(|e| e.status(), |()| 200)
+        conditions(headers)
+            .check_read("abc", DAY * 1000 + 999)
+            .map_or_else(|e| e.status(), |()| 200)
     }
 
     #[test]
@@ -263,11 +287,21 @@ mod tests {
     /// whole object again.
     #[test]
     fn a_list_of_tags_may_be_spread_over_several_lines() {
-        assert_eq!(read("If-None-Match: \"x\"\r\nIf-None-Match: \"abc\"\r\n"), 304);
-        assert_eq!(read("If-None-Match: \"x\"\r\nif-none-match: \"y\", \"z\"\r\n"), 200);
+        assert_eq!(
+            read("If-None-Match: \"x\"\r\nIf-None-Match: \"abc\"\r\n"),
+            304
+        );
+        assert_eq!(
+            read("If-None-Match: \"x\"\r\nif-none-match: \"y\", \"z\"\r\n"),
+            200
+        );
         assert_eq!(read("If-Match: \"x\"\r\nIf-Match: \"abc\"\r\n"), 200);
         let twice = head("x-amz-copy-source-if-match: x\r\nx-amz-copy-source-if-match: abc\r\n");
-        assert!(Conditions::from_copy_source(&twice).check_copy_source("abc", 0).is_ok());
+        assert!(
+            Conditions::from_copy_source(&twice)
+                .check_copy_source("abc", 0)
+                .is_ok()
+        );
     }
 
     /// Regression test: If-Match compares strongly (RFC 9110, 13.1.1), but the prefix of a weak tag was skipped.
@@ -296,24 +330,49 @@ mod tests {
             ("Sun, 06 Nov 1994 08:49:38 GMT", false),
         ] {
             let head = head(&format!("If-Range: {validator}\r\n"));
-            assert_eq!(if_range_holds(&head, "abc", DAY * 1000 + 999), holds, "{validator}");
+            assert_eq!(
+                if_range_holds(&head, "abc", DAY * 1000 + 999),
+                holds,
+                "{validator}"
+            );
         }
         assert!(if_range_holds(&head(""), "abc", 0));
-        assert!(!if_range_holds(&head("If-Range: \"abc\"\r\nIf-Range: \"abc\"\r\n"), "abc", 0));
+        assert!(!if_range_holds(
+            &head("If-Range: \"abc\"\r\nIf-Range: \"abc\"\r\n"),
+            "abc",
+            0
+        ));
     }
 
     #[test]
     fn tags_take_precedence_over_dates() {
-        assert_eq!(read(&format!("If-Match: abc\r\nIf-Unmodified-Since: {BEFORE}\r\n")), 200);
-        assert_eq!(read(&format!("If-None-Match: x\r\nIf-Modified-Since: {THEN}\r\n")), 200);
-        assert_eq!(read(&format!("If-None-Match: abc\r\nIf-Modified-Since: {BEFORE}\r\n")), 304);
+        assert_eq!(
+            read(&format!(
+                "If-Match: abc\r\nIf-Unmodified-Since: {BEFORE}\r\n"
+            )),
+            200
+        );
+        assert_eq!(
+            read(&format!(
+                "If-None-Match: x\r\nIf-Modified-Since: {THEN}\r\n"
+            )),
+            200
+        );
+        assert_eq!(
+            read(&format!(
+                "If-None-Match: abc\r\nIf-Modified-Since: {BEFORE}\r\n"
+            )),
+            304
+        );
         assert_eq!(read("If-Match: x\r\nIf-None-Match: abc\r\n"), 412);
     }
 
     #[test]
     fn the_source_of_a_copy_never_answers_not_modified() {
         let head = head("x-amz-copy-source-if-none-match: abc\r\n");
-        let error = Conditions::from_copy_source(&head).check_copy_source("abc", 0).unwrap_err();
+        let error = Conditions::from_copy_source(&head)
+            .check_copy_source("abc", 0)
+            .unwrap_err();
         assert_eq!(
             (error.code(), error.field_value("Condition")),
             (Code::PreconditionFailed, Some("If-None-Match"))
@@ -323,27 +382,50 @@ mod tests {
 
     #[test]
     fn writes_honour_if_match_and_if_none_match() {
-        let write = |headers: &str, current| conditions(headers).check_write(current).map_err(|e| e.code());
+        let write = |headers: &str, current| {
+            conditions(headers)
+                .check_write(current)
+                .map_err(|e| e.code())
+        };
         assert_eq!(write("If-None-Match: *\r\n", None), Ok(()));
-        assert_eq!(write("If-None-Match: *\r\n", Some("abc")), Err(Code::PreconditionFailed));
+        assert_eq!(
+            write("If-None-Match: *\r\n", Some("abc")),
+            Err(Code::PreconditionFailed)
+        );
         assert_eq!(write("If-None-Match: \"abc\"\r\n", None), Ok(()));
         assert_eq!(write("If-None-Match: \"abc\"\r\n", Some("x")), Ok(()));
-        assert_eq!(write("If-None-Match: \"abc\"\r\n", Some("abc")), Err(Code::PreconditionFailed));
+        assert_eq!(
+            write("If-None-Match: \"abc\"\r\n", Some("abc")),
+            Err(Code::PreconditionFailed)
+        );
         assert_eq!(write("If-Match: \"abc\"\r\n", Some("abc")), Ok(()));
-        assert_eq!(write("If-Match: \"abc\"\r\n", Some("x")), Err(Code::PreconditionFailed));
+        assert_eq!(
+            write("If-Match: \"abc\"\r\n", Some("x")),
+            Err(Code::PreconditionFailed)
+        );
         assert_eq!(write("If-Match: \"abc\"\r\n", None), Err(Code::NoSuchKey));
-        assert_eq!(conditions("If-Match: \"abc\"\r\n").required_tags(), Some(&["abc".to_string()][..]));
-        assert_eq!(conditions("If-None-Match: *\r\n").forbidden_tags(), Some(&[][..]));
+        assert_eq!(
+            conditions("If-Match: \"abc\"\r\n").required_tags(),
+            Some(&["abc".to_string()][..])
+        );
+        assert_eq!(
+            conditions("If-None-Match: *\r\n").forbidden_tags(),
+            Some(&[][..])
+        );
     }
 
     #[test]
     fn a_list_of_tags_is_limited_over_all_its_lines() {
-        let check =
-            |lines: &str| check_list_sizes(&crate::test_support::head(lines)).map_err(|error| error.code());
+        let check = |lines: &str| {
+            check_list_sizes(&crate::test_support::head(lines)).map_err(|error| error.code())
+        };
         let longest = vec!["\"0123456789abcdef0123456789abcdef-1000\""; TAGS_MAX].join(",");
         for name in LIST_HEADERS {
             assert_eq!(check(&format!("{name}: {longest}\r\n")), Ok(()));
-            assert_eq!(check(&format!("{name}: {longest}\r\n{name}: a\r\n")), Err(Code::InvalidArgument));
+            assert_eq!(
+                check(&format!("{name}: {longest}\r\n{name}: a\r\n")),
+                Err(Code::InvalidArgument)
+            );
             assert_eq!(
                 check(&format!("{name}: {}\r\n", "a".repeat(LIST_BYTES_MAX + 1))),
                 Err(Code::InvalidArgument)

@@ -18,11 +18,18 @@ pub struct CopySource {
 impl CopySource {
     /// Parses the header: `bucket/key` or `/bucket/key`, percent-encoded, optionally followed by `?versionId=`.
     pub fn from_head(head: &RequestHead) -> Result<CopySource, S3Error> {
-        let invalid = |why: &str| Code::InvalidArgument.with(why).field("ArgumentName", "x-amz-copy-source");
-        let source =
-            head.header("x-amz-copy-source").ok_or_else(|| invalid("x-amz-copy-source is missing."))?;
+        let invalid = |why: &str| {
+            Code::InvalidArgument
+                .with(why)
+                .field("ArgumentName", "x-amz-copy-source")
+        };
+        let source = head
+            .header("x-amz-copy-source")
+            .ok_or_else(|| invalid("x-amz-copy-source is missing."))?;
         if source.starts_with(b"arn:") {
-            return Err(Code::NotImplemented.with("Copy sources by access point are not implemented."));
+            return Err(
+                Code::NotImplemented.with("Copy sources by access point are not implemented.")
+            );
         }
         // In an encoded source the query begins at the last '?', since a '?' in the key is encoded as %3F. An unencoded
         // key may itself contain '?'.
@@ -33,16 +40,23 @@ impl CopySource {
         // Some clients also encode the first slash. As at AWS, `+` is a space.
         let decoded = uri::decode_str(path, true)?;
         let path = decoded.strip_prefix('/').unwrap_or(&decoded);
-        let (bucket, key) =
-            path.split_once('/').ok_or_else(|| invalid("The copy source must have the form bucket/key."))?;
+        let (bucket, key) = path
+            .split_once('/')
+            .ok_or_else(|| invalid("The copy source must have the form bucket/key."))?;
         if key.is_empty() {
             return Err(invalid("The copy source must have the form bucket/key."));
         }
-        let version_id = Query::new(query).get("versionId")?.map(|id| id.into_owned());
+        let version_id = Query::new(query)
+            .get("versionId")?
+            .map(|id| id.into_owned());
         if version_id.as_deref() == Some("") {
             return Err(invalid("Version id cannot be the empty string"));
         }
-        Ok(CopySource { bucket: BucketName::parse(bucket)?, key: ObjectKey::parse(key)?, version_id })
+        Ok(CopySource {
+            bucket: BucketName::parse(bucket)?,
+            key: ObjectKey::parse(key)?,
+            version_id,
+        })
     }
 
     /// Returns the one spelling that policies see: decoded, and without a leading slash or a version id.
@@ -60,7 +74,11 @@ mod tests {
         let text = format!("PUT /b/k HTTP/1.1\r\nHost: h\r\nx-amz-copy-source: {source}\r\n\r\n");
         head.parse(text.as_bytes()).unwrap().unwrap();
         let source = CopySource::from_head(&head).map_err(|e| e.code())?;
-        Ok((source.bucket.into_string(), source.key.into_string(), source.version_id))
+        Ok((
+            source.bucket.into_string(),
+            source.key.into_string(),
+            source.version_id,
+        ))
     }
 
     #[test]
@@ -72,7 +90,10 @@ mod tests {
         assert_eq!(of("bucket//k"), plain("/k"));
         assert_eq!(of("bucket/k?x"), plain("k?x"));
         assert_eq!(of("bucket/k%3FversionId=1"), plain("k?versionId=1"));
-        assert_eq!(of("bucket/k?versionId=null"), Ok(("bucket".into(), "k".into(), Some("null".into()))));
+        assert_eq!(
+            of("bucket/k?versionId=null"),
+            Ok(("bucket".into(), "k".into(), Some("null".into())))
+        );
     }
 
     #[test]
@@ -85,7 +106,10 @@ mod tests {
             ("Bu/k", Code::InvalidBucketName),
             ("bucket/../k", Code::InvalidURI),
             ("bucket/%ff", Code::InvalidURI),
-            ("arn:aws:s3:us-west-2:1:accesspoint/x/object/k", Code::NotImplemented),
+            (
+                "arn:aws:s3:us-west-2:1:accesspoint/x/object/k",
+                Code::NotImplemented,
+            ),
         ] {
             assert_eq!(of(source), Err(code), "{source}");
         }

@@ -85,16 +85,21 @@ impl CustomerKey {
         })?;
         let md5: [u8; 16] = Md5::digest(key.as_slice()).into();
         if checksum::parse_content_md5(sum) != Ok(md5) {
-            return Err(Code::InvalidArgument
-                .with("The calculated MD5 hash of the key did not match the hash that was provided."));
+            return Err(Code::InvalidArgument.with(
+                "The calculated MD5 hash of the key did not match the hash that was provided.",
+            ));
         }
-        Ok(Some(CustomerKey { key: WrappingKey::new(&key), md5: checksum::base64_encode(&md5) }))
+        Ok(Some(CustomerKey {
+            key: WrappingKey::new(&key),
+            md5: checksum::base64_encode(&md5),
+        }))
     }
 
     /// Derives the ETag of a body with this MD5. Listings show the ETag without the key, so it must not help to guess
     /// the body. It differs between objects, but a part that is uploaded twice gets the same ETag.
     pub fn etag(&self, bucket: &str, key: &str, md5: [u8; 16]) -> [u8; 16] {
-        self.key.etag(&[&md5[..], bucket.as_bytes(), &[0], key.as_bytes()].concat())
+        self.key
+            .etag(&[&md5[..], bucket.as_bytes(), &[0], key.as_bytes()].concat())
     }
 
     /// Returns the fingerprint that identifies this key.
@@ -107,36 +112,44 @@ impl CustomerKey {
 fn decode(text: &[u8]) -> Option<Zeroizing<[u8; KEY_BYTES]>> {
     use base64::Engine;
     let mut bytes = Zeroizing::new([0; KEY_BYTES + 4]);
-    let length = base64::engine::general_purpose::STANDARD.decode_slice(text, &mut bytes[..]).ok()?;
+    let length = base64::engine::general_purpose::STANDARD
+        .decode_slice(text, &mut bytes[..])
+        .ok()?;
     (length == KEY_BYTES).then(|| Zeroizing::new(*bytes.first_chunk().unwrap_or(&[0; KEY_BYTES])))
 }
 
 /// Validates the encryption requested for a new object. `encrypts` is whether the cluster has encryption enabled.
 pub fn check_requested(head: &RequestHead, has_customer_key: bool, encrypts: bool) -> S3Result<()> {
-    let invalid = |why: &str| Err(Code::InvalidArgument.with(why).field("ArgumentName", METHOD));
+    let invalid = |why: &str| {
+        Err(Code::InvalidArgument
+            .with(why)
+            .field("ArgumentName", METHOD))
+    };
     match head.header(METHOD) {
         Some(_) if has_customer_key => invalid(
             "Server Side Encryption with Customer provided key is incompatible with the encryption method specified",
         ),
-        Some(b"aws:kms" | b"aws:kms:dsse") => {
-            Err(Code::NotImplemented
-                .with("Encryption with KMS keys (SSE-KMS) is not implemented: use AES256."))
-        }
+        Some(b"aws:kms" | b"aws:kms:dsse") => Err(Code::NotImplemented
+            .with("Encryption with KMS keys (SSE-KMS) is not implemented: use AES256.")),
         None | Some(b"AES256") if has_kms_headers(head) => invalid(
             "Server Side Encryption with AWS KMS managed key requires HTTP header x-amz-server-side-encryption : aws:kms",
         ),
         None => Ok(()),
         Some(b"AES256") if encrypts => Ok(()),
-        Some(b"AES256") => Err(Code::NotImplemented
-            .with("Encryption is not enabled on this cluster. An operator can run `hamster encrypt`.")),
+        Some(b"AES256") => Err(Code::NotImplemented.with(
+            "Encryption is not enabled on this cluster. An operator can run `hamster encrypt`.",
+        )),
         Some(_) => invalid("The encryption method specified is not supported"),
     }
 }
 
 fn has_kms_headers(head: &RequestHead) -> bool {
-    ["x-amz-server-side-encryption-aws-kms-key-id", "x-amz-server-side-encryption-context"]
-        .into_iter()
-        .any(|name| head.header(name).is_some())
+    [
+        "x-amz-server-side-encryption-aws-kms-key-id",
+        "x-amz-server-side-encryption-context",
+    ]
+    .into_iter()
+    .any(|name| head.header(name).is_some())
 }
 
 /// Whether a request names a method of encryption.
@@ -148,7 +161,12 @@ pub fn is_requested(head: &RequestHead) -> bool {
 /// began before encryption was enabled.
 fn key_of(version: &VersionRecord) -> Option<&WrappedKey> {
     let is_encrypted = version.blobs.iter().all(|blob| blob.key.is_some());
-    version.blobs.first()?.key.as_deref().filter(|_| is_encrypted)
+    version
+        .blobs
+        .first()?
+        .key
+        .as_deref()
+        .filter(|_| is_encrypted)
 }
 
 /// Checks that a request supplies the object's SSE-C key, or no key if the object does not use SSE-C.
@@ -183,7 +201,10 @@ pub fn check_upload_key(needed: Option<u64>, sent: Option<&CustomerKey>) -> S3Re
 
 /// [`check_upload_key`] for requests that need the key only if the upload has a checksum (AWS, "CompleteMultipartUpload",
 /// "ListParts").
-pub fn check_upload_key_if_needed(upload: &UploadRecord, sent: Option<&CustomerKey>) -> S3Result<()> {
+pub fn check_upload_key_if_needed(
+    upload: &UploadRecord,
+    sent: Option<&CustomerKey>,
+) -> S3Result<()> {
     match sent {
         None if upload.checksum.is_none() => Ok(()),
         sent => check_upload_key(upload.customer_key, sent),
@@ -191,7 +212,11 @@ pub fn check_upload_key_if_needed(upload: &UploadRecord, sent: Option<&CustomerK
 }
 
 /// Writes the encryption headers for a new or stored object. `key` is the wrapped key of one of its blobs.
-pub fn write_headers(key: Option<&WrappedKey>, sent: Option<&CustomerKey>, response: &mut ResponseHead<'_>) {
+pub fn write_headers(
+    key: Option<&WrappedKey>,
+    sent: Option<&CustomerKey>,
+    response: &mut ResponseHead<'_>,
+) {
     match (key, sent) {
         (Some(key), _) if !key.by_client => drop(response.header(METHOD, AES256)),
         (Some(_), Some(sent)) => write_customer_key(sent, response),
@@ -210,7 +235,11 @@ pub fn write_version_headers(
 
 /// Writes the encryption headers for a copy or a new multipart upload. `encrypts` is whether the cluster has encryption
 /// enabled.
-pub fn write_upload_headers(encrypts: bool, sent: Option<&CustomerKey>, response: &mut ResponseHead<'_>) {
+pub fn write_upload_headers(
+    encrypts: bool,
+    sent: Option<&CustomerKey>,
+    response: &mut ResponseHead<'_>,
+) {
     match sent {
         Some(sent) => write_customer_key(sent, response),
         None if encrypts => drop(response.header(METHOD, AES256)),
@@ -219,7 +248,9 @@ pub fn write_upload_headers(encrypts: bool, sent: Option<&CustomerKey>, response
 }
 
 fn write_customer_key(sent: &CustomerKey, response: &mut ResponseHead<'_>) {
-    response.header(OBJECT_KEY_HEADERS.algorithm, AES256).header(OBJECT_KEY_HEADERS.md5, &sent.md5);
+    response
+        .header(OBJECT_KEY_HEADERS.algorithm, AES256)
+        .header(OBJECT_KEY_HEADERS.md5, &sent.md5);
 }
 
 /// Generates a data key for a new blob and wraps it with the client's key, or else with the master key whose
@@ -237,7 +268,15 @@ pub fn new_data_key(
     };
     let (encryptor, bytes) = wrapping.new_data_key(blob);
     let (bytes, by, by_client) = (bytes.to_vec(), wrapping.fingerprint(), client.is_some());
-    Ok(Some((encryptor, Box::new(WrappedKey { bytes, by, by_client, encrypted_as: None }))))
+    Ok(Some((
+        encryptor,
+        Box::new(WrappedKey {
+            bytes,
+            by,
+            by_client,
+            encrypted_as: None,
+        }),
+    )))
 }
 
 fn master_key(ring: &KeyRing, fingerprint: u64) -> S3Result<&WrappingKey> {
@@ -251,7 +290,11 @@ fn master_key(ring: &KeyRing, fingerprint: u64) -> S3Result<&WrappingKey> {
 /// Rewraps a blob's data key with `master`, if a different master key wraps it and both keys are in the ring.
 pub fn rewrap(ring: &KeyRing, master: u64, blob: &mut BlobRecord) {
     let id = blob.encrypted_as();
-    let Some(key) = blob.key.as_mut().filter(|key| key.master().is_some_and(|by| by != master)) else {
+    let Some(key) = blob
+        .key
+        .as_mut()
+        .filter(|key| key.master().is_some_and(|by| by != master))
+    else {
         return;
     };
     if let (Some(old), Some(new)) = (ring.get(key.by), ring.get(master))
@@ -270,14 +313,21 @@ pub struct KeyResolver {
 impl KeyResolver {
     /// Creates a resolver for the master keys in `ring` and the request's SSE-C key, if any.
     pub fn new(ring: &Arc<KeyRing>, client: Option<&CustomerKey>) -> KeyResolver {
-        KeyResolver { ring: ring.clone(), client: client.map(|client| client.key.clone()) }
+        KeyResolver {
+            ring: ring.clone(),
+            client: client.map(|client| client.key.clone()),
+        }
     }
 
     /// Returns a blob's data key, or `None` if the blob is not encrypted.
     pub fn data_key(&self, blob: &BlobRecord) -> S3Result<Option<DataKey>> {
-        let Some(key) = &blob.key else { return Ok(None) };
+        let Some(key) = &blob.key else {
+            return Ok(None);
+        };
         let wrapping = match (key.by_client, &self.client) {
-            (true, client) => client.as_ref().ok_or_else(|| S3Error::from(Code::AccessDenied))?,
+            (true, client) => client
+                .as_ref()
+                .ok_or_else(|| S3Error::from(Code::AccessDenied))?,
             (false, _) => master_key(&self.ring, key.by)?,
         };
         let unwrapped = wrapping.unwrap(blob.encrypted_as(), &key.bytes);

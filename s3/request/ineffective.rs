@@ -35,8 +35,11 @@ const PROTECTIVE: [&str; 6] = [
 /// The parameters that narrow a write to a version, a part or a subresource. Without them it replaces or deletes the whole
 /// object or bucket.
 static NARROWING: LazyLock<Vec<&str>> = LazyLock::new(|| {
-    let mut names: Vec<_> =
-        ROWS.iter().filter_map(Row::subresource).chain(["partNumber", "versionId"]).collect();
+    let mut names: Vec<_> = ROWS
+        .iter()
+        .filter_map(Row::subresource)
+        .chain(["partNumber", "versionId"])
+        .collect();
     names.sort_unstable();
     names.dedup();
     names
@@ -50,35 +53,62 @@ pub fn refuse(head: &RequestHead, operation: Operation) -> S3Result<()> {
     for (name, value) in head.headers() {
         if has_one_value(name) && head.header(&String::from_utf8_lossy(name)) != Some(value) {
             // Signatures join the lines with commas, so the holder of a URL could cut a signed value at a comma.
-            return Err(invalid(name, "is sent twice with different values: send it once"));
+            return Err(invalid(
+                name,
+                "is sent twice with different values: send it once",
+            ));
         }
         if !is_evaluated(name, operation) {
             let name = String::from_utf8_lossy(name);
             return Err(Code::NotImplemented
-                .with(format!("{} does not evaluate the header {name}: remove it.", operation.name()))
+                .with(format!(
+                    "{} does not evaluate the header {name}: remove it.",
+                    operation.name()
+                ))
                 .field("Header", name));
         }
         if forbids_tags(name) && !is_read(operation) && condition::is_empty_list(value) {
-            return Err(invalid(name, "is empty, so it would always hold: send * or an ETag"));
+            return Err(invalid(
+                name,
+                "is empty, so it would always hold: send * or an ETag",
+            ));
         }
         if is_protective_date(name) && time::parse_http_date(value).is_none() {
-            return Err(invalid(name, "is not an HTTP date, such as Sun, 06 Nov 1994 08:49:37 GMT"));
+            return Err(invalid(
+                name,
+                "is not an HTTP date, such as Sun, 06 Nov 1994 08:49:37 GMT",
+            ));
         }
     }
     for (name, value) in head.query().pairs() {
         // A name with a broken escape is no parameter of S3.
-        let Ok(name) = uri::decode(name, true) else { continue };
+        let Ok(name) = uri::decode(name, true) else {
+            continue;
+        };
         // The parameters of a presigned URL have become headers.
         if is_protective(&name) && head.header(&String::from_utf8_lossy(&name)).is_none() {
-            return Err(invalid(&name, "is a parameter only in a presigned URL: send it as a header"));
+            return Err(invalid(
+                &name,
+                "is a parameter only in a presigned URL: send it as a header",
+            ));
         }
-        if *name == *b"versionId" && !value.is_empty() && !is_read(operation) && !operation.takes_version() {
-            return Err(invalid(&name, &format!("is not a parameter of {}: remove it", operation.name())));
+        if *name == *b"versionId"
+            && !value.is_empty()
+            && !is_read(operation)
+            && !operation.takes_version()
+        {
+            return Err(invalid(
+                &name,
+                &format!("is not a parameter of {}: remove it", operation.name()),
+            ));
         }
         if !is_read(operation)
             && let Some(meant) = meant_parameter(&name)
         {
-            return Err(invalid(&name, &format!("is not a parameter of S3: write {meant}")));
+            return Err(invalid(
+                &name,
+                &format!("is not a parameter of S3: write {meant}"),
+            ));
         }
     }
     Ok(())
@@ -91,17 +121,23 @@ fn meant_parameter(name: &[u8]) -> Option<&'static str> {
     if name.len() > NAME_BYTES_MAX {
         return None;
     }
-    let meant = NARROWING.iter().find(|known| letters(known.as_bytes()).eq(letters(name)))?;
+    let meant = NARROWING
+        .iter()
+        .find(|known| letters(known.as_bytes()).eq(letters(name)))?;
     (meant.as_bytes() != name).then_some(meant)
 }
 
 fn letters(name: &[u8]) -> impl Iterator<Item = u8> {
-    name.iter().filter(|byte| !matches!(byte, b'-' | b'_')).map(u8::to_ascii_lowercase)
+    name.iter()
+        .filter(|byte| !matches!(byte, b'-' | b'_'))
+        .map(u8::to_ascii_lowercase)
 }
 
 fn invalid(name: &[u8], why: &str) -> S3Error {
     let name = String::from_utf8_lossy(name);
-    Code::InvalidArgument.with(format!("{name} {why}.")).field("ArgumentName", name)
+    Code::InvalidArgument
+        .with(format!("{name} {why}."))
+        .field("ArgumentName", name)
 }
 
 fn is(name: &[u8], other: &str) -> bool {

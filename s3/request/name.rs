@@ -129,7 +129,14 @@ mod tests {
 
     #[test]
     fn bucket_names_follow_awss_rules() {
-        for good in ["abc", "a.b.c", "my-bucket-1", "1.2.3.x", "123", &"a".repeat(63)] {
+        for good in [
+            "abc",
+            "a.b.c",
+            "my-bucket-1",
+            "1.2.3.x",
+            "123",
+            &"a".repeat(63),
+        ] {
             assert!(BucketName::parse(good).is_ok(), "{good}");
         }
         for bad in [
@@ -154,7 +161,11 @@ mod tests {
             "a b",
             &"a".repeat(64),
         ] {
-            assert_eq!(BucketName::parse(bad).unwrap_err().code(), Code::InvalidBucketName, "{bad}");
+            assert_eq!(
+                BucketName::parse(bad).unwrap_err().code(),
+                Code::InvalidBucketName,
+                "{bad}"
+            );
         }
     }
 

@@ -59,7 +59,10 @@ pub fn system_headers<'a>(
     stored: &'a ObjectHeaders,
     overrides: &'a Overrides<'_>,
 ) -> impl Iterator<Item = (&'static str, &'a str)> {
-    let content_type = stored.content_type.as_deref().unwrap_or(CONTENT_TYPE_DEFAULT);
+    let content_type = stored
+        .content_type
+        .as_deref()
+        .unwrap_or(CONTENT_TYPE_DEFAULT);
     let stored = [
         ("Content-Type", Some(content_type)),
         ("Cache-Control", stored.cache_control.as_deref()),
@@ -73,12 +76,20 @@ pub fn system_headers<'a>(
 }
 
 /// Writes the stored headers to a response, with the request's `response-*` overrides applied.
-pub fn write_headers(stored: &ObjectHeaders, overrides: &Overrides<'_>, response: &mut ResponseHead<'_>) {
+pub fn write_headers(
+    stored: &ObjectHeaders,
+    overrides: &Overrides<'_>,
+    response: &mut ResponseHead<'_>,
+) {
     for (name, value) in system_headers(stored, overrides) {
         response.header(name, value);
     }
     for entry in &stored.user_metadata {
-        response.client_header(USER_PREFIX, &entry.name, rfc2047::encode(&entry.value).as_bytes());
+        response.client_header(
+            USER_PREFIX,
+            &entry.name,
+            rfc2047::encode(&entry.value).as_bytes(),
+        );
     }
 }
 
@@ -115,7 +126,9 @@ impl<'a> Overrides<'a> {
 }
 
 fn too_large(bytes: usize, max: usize) -> S3Error {
-    Code::MetadataTooLarge.field("Size", bytes.to_string()).field("MaxSizeAllowed", max.to_string())
+    Code::MetadataTooLarge
+        .field("Size", bytes.to_string())
+        .field("MaxSizeAllowed", max.to_string())
 }
 
 /// A header's bytes as text: as UTF-8 if valid, else as ISO 8859-1, HTTP's original charset.
@@ -141,7 +154,10 @@ fn joined(head: &RequestHead, name: &str) -> Option<String> {
 fn content_encoding(head: &RequestHead) -> Option<String> {
     let mut kept = String::new();
     for line in head.header_all("content-encoding").map(to_text) {
-        for coding in line.split(',').filter(|coding| !coding.trim().eq_ignore_ascii_case("aws-chunked")) {
+        for coding in line
+            .split(',')
+            .filter(|coding| !coding.trim().eq_ignore_ascii_case("aws-chunked"))
+        {
             kept.push_str(coding);
             kept.push(',');
         }
@@ -154,7 +170,9 @@ fn content_encoding(head: &RequestHead) -> Option<String> {
 fn user_metadata(head: &RequestHead) -> Result<Vec<UserMetadata>, S3Error> {
     let mut user: Vec<UserMetadata> = Vec::new();
     for (name, value) in head.headers() {
-        let Some(name) = strip_prefix(name, USER_PREFIX).filter(|name| !name.is_empty()) else { continue };
+        let Some(name) = strip_prefix(name, USER_PREFIX).filter(|name| !name.is_empty()) else {
+            continue;
+        };
         let name = String::from_utf8_lossy(name).to_ascii_lowercase();
         let value = rfc2047::decode(&to_text(value));
         match user.iter_mut().find(|entry| entry.name == name) {
@@ -165,7 +183,10 @@ fn user_metadata(head: &RequestHead) -> Result<Vec<UserMetadata>, S3Error> {
             None => user.push(UserMetadata { name, value }),
         }
     }
-    let bytes: usize = user.iter().map(|entry| entry.name.len() + entry.value.len()).sum();
+    let bytes: usize = user
+        .iter()
+        .map(|entry| entry.name.len() + entry.value.len())
+        .sum();
     if bytes > USER_METADATA_BYTES_MAX {
         return Err(too_large(bytes, USER_METADATA_BYTES_MAX));
     }
@@ -174,7 +195,8 @@ fn user_metadata(head: &RequestHead) -> Result<Vec<UserMetadata>, S3Error> {
 
 fn strip_prefix<'a>(name: &'a [u8], prefix: &str) -> Option<&'a [u8]> {
     let head = name.get(..prefix.len())?;
-    head.eq_ignore_ascii_case(prefix.as_bytes()).then(|| &name[prefix.len()..])
+    head.eq_ignore_ascii_case(prefix.as_bytes())
+        .then(|| &name[prefix.len()..])
 }
 
 /// `x-amz-metadata-directive`.
@@ -211,7 +233,9 @@ const STORAGE_CLASSES: [&str; 8] = [
 ];
 
 fn storage_class_named(value: &[u8]) -> Result<&'static str, S3Error> {
-    let named = STORAGE_CLASSES.into_iter().find(|name| name.as_bytes() == value);
+    let named = STORAGE_CLASSES
+        .into_iter()
+        .find(|name| name.as_bytes() == value);
     named.ok_or_else(|| {
         Code::InvalidStorageClass.field("StorageClassRequested", String::from_utf8_lossy(value))
     })
@@ -219,17 +243,30 @@ fn storage_class_named(value: &[u8]) -> Result<&'static str, S3Error> {
 
 /// Parses `x-amz-storage-class` into the form that records use: `None` for STANDARD.
 pub fn storage_class(head: &RequestHead) -> Result<Option<String>, S3Error> {
-    let named = head.header("x-amz-storage-class").map(storage_class_named).transpose()?;
-    Ok(named.filter(|name| *name != STORAGE_CLASSES[0]).map(str::to_owned))
+    let named = head
+        .header("x-amz-storage-class")
+        .map(storage_class_named)
+        .transpose()?;
+    Ok(named
+        .filter(|name| *name != STORAGE_CLASSES[0])
+        .map(str::to_owned))
 }
 
 /// Rejects a request whose headers ask for a feature that its operation does not support. `features` lists the
 /// supported features; `owner` is the single owner of all buckets. Must be called for every operation.
-pub fn refuse_unsupported(head: &RequestHead, features: &[Feature], owner: Owner<'_>) -> Result<(), S3Error> {
+pub fn refuse_unsupported(
+    head: &RequestHead,
+    features: &[Feature],
+    owner: Owner<'_>,
+) -> Result<(), S3Error> {
     for (name, value) in head.headers() {
-        let Some(rest) = strip_prefix(name, "x-amz-") else { continue };
+        let Some(rest) = strip_prefix(name, "x-amz-") else {
+            continue;
+        };
         let mut buffer = [0u8; 64];
-        let Some(lower) = buffer.get_mut(..rest.len()) else { continue };
+        let Some(lower) = buffer.get_mut(..rest.len()) else {
+            continue;
+        };
         lower.copy_from_slice(rest);
         lower.make_ascii_lowercase();
         check(lower, value, features, owner)?;
@@ -244,10 +281,16 @@ fn check(name: &[u8], value: &[u8], features: &[Feature], owner: Owner<'_>) -> R
             return Ok(());
         }
         let header = format!("x-amz-{}", String::from_utf8_lossy(name));
-        Err(Code::NotImplemented.with(format!("{what} not implemented ({header}).")).field("Header", header))
+        Err(Code::NotImplemented
+            .with(format!("{what} not implemented ({header})."))
+            .field("Header", header))
     };
     match name {
-        _ if features.contains(&Feature::Acl) && (name == b"acl" || name.starts_with(b"grant-")) => Ok(()),
+        _ if features.contains(&Feature::Acl)
+            && (name == b"acl" || name.starts_with(b"grant-")) =>
+        {
+            Ok(())
+        }
         b"acl" => match value {
             b"private" | b"bucket-owner-full-control" => Ok(()),
             b"public-read"
@@ -263,35 +306,46 @@ fn check(name: &[u8], value: &[u8], features: &[Feature], owner: Owner<'_>) -> R
         b"tagging-directive" if value != b"REPLACE" => Ok(()),
         b"tagging" | b"tagging-directive" => require(Feature::Tags, "Tags are"),
         b"object-ownership" if value == b"BucketOwnerEnforced" => Ok(()),
-        b"object-ownership" => require(Feature::ObjectOwnership, "Object ownership in this operation is"),
+        b"object-ownership" => require(
+            Feature::ObjectOwnership,
+            "Object ownership in this operation is",
+        ),
         b"bucket-object-lock-enabled" if value.eq_ignore_ascii_case(b"false") => Ok(()),
-        b"bucket-object-lock-enabled" if value.eq_ignore_ascii_case(b"true") => {
-            require(Feature::BucketLock, "Enabling Object Lock in this operation is")
-        }
+        b"bucket-object-lock-enabled" if value.eq_ignore_ascii_case(b"true") => require(
+            Feature::BucketLock,
+            "Enabling Object Lock in this operation is",
+        ),
         b"bucket-object-lock-enabled" => {
             Err(Code::InvalidArgument.field("ArgumentName", "x-amz-bucket-object-lock-enabled"))
         }
         b"website-redirect-location" => require(Feature::WebsiteRedirect, "Website redirection is"),
         b"write-offset-bytes" => require(Feature::Append, "Appending is"),
         b"mfa" => require(Feature::Mfa, "Multi-factor authentication is"),
-        b"if-match-size" | b"if-match-last-modified-time" | b"if-match-initiated-time" => {
-            require(Feature::ConditionOnSizeOrTime, "Conditions on size and time are")
-        }
+        b"if-match-size" | b"if-match-last-modified-time" | b"if-match-initiated-time" => require(
+            Feature::ConditionOnSizeOrTime,
+            "Conditions on size and time are",
+        ),
         b"rename-source" => require(Feature::Rename, "Renaming is"),
         b"expected-bucket-owner" | b"source-expected-bucket-owner" => expected_owner(value, owner),
         _ if name.starts_with(b"grant-") => Err(Code::AccessControlListNotSupported.into()),
-        _ if name.starts_with(b"object-lock-event-hold") => require(Feature::EventHold, "Event holds are"),
+        _ if name.starts_with(b"object-lock-event-hold") => {
+            require(Feature::EventHold, "Event holds are")
+        }
         b"object-lock-mode" | b"object-lock-retain-until-date" | b"object-lock-legal-hold" => {
             require(Feature::ObjectLock, "Object lock is")
         }
-        _ if name.starts_with(b"object-lock-") => Err(Code::InvalidArgument
-            .with(format!("x-amz-{} is not a header of Object Lock.", String::from_utf8_lossy(name)))),
+        _ if name.starts_with(b"object-lock-") => Err(Code::InvalidArgument.with(format!(
+            "x-amz-{} is not a header of Object Lock.",
+            String::from_utf8_lossy(name)
+        ))),
         _ if name.starts_with(b"server-side-encryption-customer-")
             || name.starts_with(b"copy-source-server-side-encryption-") =>
         {
             require(Feature::CustomerKey, "Customer-provided keys (SSE-C) are")
         }
-        _ if name.starts_with(b"server-side-encryption") && !features.contains(&Feature::Encryption) => {
+        _ if name.starts_with(b"server-side-encryption")
+            && !features.contains(&Feature::Encryption) =>
+        {
             Err(Code::InvalidArgument
                 .with("x-amz-server-side-encryption header is not supported for this operation.")
                 .field("ArgumentName", "x-amz-server-side-encryption"))
@@ -306,7 +360,9 @@ fn expected_owner(expected: &[u8], owner: Owner<'_>) -> Result<(), S3Error> {
     let is_account = expected.len() == 12 && expected.iter().all(u8::is_ascii_digit);
     match expected {
         _ if expected == owner.account_id.as_bytes() || expected == owner.id.as_bytes() => Ok(()),
-        _ if is_account => Err(Code::AccessDenied.with("The bucket's owner is not the one expected.")),
+        _ if is_account => {
+            Err(Code::AccessDenied.with("The bucket's owner is not the one expected."))
+        }
         _ => Err(Code::InvalidBucketOwnerAWSAccountID.into()),
     }
 }

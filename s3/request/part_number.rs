@@ -11,13 +11,18 @@ pub struct PartNumber(u16);
 impl PartNumber {
     /// Parses a part number from a query parameter. Fails with InvalidArgument if it is malformed or out of range.
     pub fn parse(text: &str) -> Result<PartNumber, S3Error> {
-        text.parse().ok().and_then(PartNumber::new).ok_or_else(|| PartNumber::invalid(text))
+        text.parse()
+            .ok()
+            .and_then(PartNumber::new)
+            .ok_or_else(|| PartNumber::invalid(text))
     }
 
     /// Returns `None` if `number` is out of range.
     pub fn new(number: i64) -> Option<PartNumber> {
         let number = u16::try_from(number).ok()?;
-        (1..=PART_NUMBER_MAX).contains(&u32::from(number)).then_some(PartNumber(number))
+        (1..=PART_NUMBER_MAX)
+            .contains(&u32::from(number))
+            .then_some(PartNumber(number))
     }
 
     /// Returns the error for an invalid part number.
@@ -47,10 +52,27 @@ mod tests {
     #[test]
     fn part_numbers_lie_between_1_and_10_000() {
         for number in [1, 2, 10_000] {
-            assert_eq!(PartNumber::parse(&number.to_string()).map(u32::from), Ok(number));
+            assert_eq!(
+                PartNumber::parse(&number.to_string()).map(u32::from),
+                Ok(number)
+            );
         }
-        for text in ["", "0", "-1", "10001", "65537", "99999999999999999999", "1.0", "x", " 1"] {
-            assert_eq!(PartNumber::parse(text).unwrap_err().code(), Code::InvalidArgument, "{text:?}");
+        for text in [
+            "",
+            "0",
+            "-1",
+            "10001",
+            "65537",
+            "99999999999999999999",
+            "1.0",
+            "x",
+            " 1",
+        ] {
+            assert_eq!(
+                PartNumber::parse(text).unwrap_err().code(),
+                Code::InvalidArgument,
+                "{text:?}"
+            );
         }
     }
 }

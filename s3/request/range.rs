@@ -56,7 +56,10 @@ impl ByteRange {
                 .field("ActualObjectSize", size.to_string())
                 .header("Content-Range", format!("bytes */{size}")));
         }
-        Ok(ResolvedRange { start, length: end - start })
+        Ok(ResolvedRange {
+            start,
+            length: end - start,
+        })
     }
 
     /// Parses `x-amz-copy-source-range`, which is stricter: it allows only `bytes=first-last`, and only within the
@@ -78,7 +81,9 @@ impl ByteRange {
         match self {
             ByteRange::FromTo(_, last) if last < size => self.resolve(size),
             _ => Err(Code::InvalidArgument
-                .with(format!("Range specified is not valid for source object of size: {size}"))
+                .with(format!(
+                    "Range specified is not valid for source object of size: {size}"
+                ))
                 .field("ArgumentName", "x-amz-copy-source-range")),
         }
     }
@@ -111,7 +116,10 @@ mod tests {
         assert_eq!(resolve("bytes=99-", 100), Some(Ok((99, 1))));
         assert_eq!(resolve("bytes=-10", 100), Some(Ok((90, 10))));
         assert_eq!(resolve("bytes=-1000", 100), Some(Ok((0, 100))));
-        assert_eq!(resolve("bytes=0-99999999999999999999999", 100), Some(Ok((0, 100))));
+        assert_eq!(
+            resolve("bytes=0-99999999999999999999999", 100),
+            Some(Ok((0, 100)))
+        );
     }
 
     #[test]
@@ -124,7 +132,11 @@ mod tests {
             ("bytes=0-", 0),
             ("bytes=0-0", 0),
         ] {
-            assert_eq!(resolve(header, size), Some(Err(Code::InvalidRange)), "{header}");
+            assert_eq!(
+                resolve(header, size),
+                Some(Err(Code::InvalidRange)),
+                "{header}"
+            );
         }
     }
 
@@ -174,11 +186,28 @@ mod tests {
 
     #[test]
     fn the_range_of_a_copy_must_lie_within_its_source() {
-        let resolve =
-            |header: &str| ByteRange::parse_copy_source(header.as_bytes())?.resolve_copy_source(100);
-        assert_eq!(resolve("bytes=0-99").unwrap(), ResolvedRange { start: 0, length: 100 });
-        for header in ["bytes=0-100", "bytes=5-", "bytes=-5", "0-5", "bytes=0-1,3-4"] {
-            assert_eq!(resolve(header).unwrap_err().code(), Code::InvalidArgument, "{header}");
+        let resolve = |header: &str| {
+            ByteRange::parse_copy_source(header.as_bytes())?.resolve_copy_source(100)
+        };
+        assert_eq!(
+            resolve("bytes=0-99").unwrap(),
+            ResolvedRange {
+                start: 0,
+                length: 100
+            }
+        );
+        for header in [
+            "bytes=0-100",
+            "bytes=5-",
+            "bytes=-5",
+            "0-5",
+            "bytes=0-1,3-4",
+        ] {
+            assert_eq!(
+                resolve(header).unwrap_err().code(),
+                Code::InvalidArgument,
+                "{header}"
+            );
         }
     }
 

@@ -15,7 +15,11 @@ const KEY_CHARS_MAX: usize = 128;
 const VALUE_CHARS_MAX: usize = 256;
 
 fn too_many(max: usize) -> S3Error {
-    let what = if max == OBJECT_TAGS_MAX { "Object" } else { "Bucket" };
+    let what = if max == OBJECT_TAGS_MAX {
+        "Object"
+    } else {
+        "Bucket"
+    };
     Code::BadRequest.with(format!("{what} tags cannot be greater than {max}"))
 }
 
@@ -26,8 +30,10 @@ pub fn check(mut tags: Tags, max: usize) -> Result<Tags, S3Error> {
     }
     tags.all.sort_by(|a, b| a.key.cmp(&b.key));
     for (index, Tag { key, value }) in tags.all.iter().enumerate() {
-        let is_allowed =
-            |text: &str| text.chars().all(|c| c.is_alphanumeric() || c == ' ' || "_.:/=+-@".contains(c));
+        let is_allowed = |text: &str| {
+            text.chars()
+                .all(|c| c.is_alphanumeric() || c == ' ' || "_.:/=+-@".contains(c))
+        };
         let why = if key.is_empty() || key.chars().count() > KEY_CHARS_MAX || !is_allowed(key) {
             "The TagKey you have provided is invalid"
         } else if value.chars().count() > VALUE_CHARS_MAX || !is_allowed(value) {
@@ -46,14 +52,19 @@ pub fn check(mut tags: Tags, max: usize) -> Result<Tags, S3Error> {
 
 /// Parses the tags of a new object from `x-amz-tagging`, which is encoded like a query string.
 pub fn from_head(head: &RequestHead) -> Result<Option<Tags>, S3Error> {
-    let Some(text) = head.header("x-amz-tagging") else { return Ok(None) };
+    let Some(text) = head.header("x-amz-tagging") else {
+        return Ok(None);
+    };
     let invalid = || {
         Code::InvalidArgument
             .with("The header 'x-amz-tagging' shall be encoded as UTF-8 then URLEncoded URL query parameters without tag name duplicates.")
             .field("ArgumentName", "x-amz-tagging")
     };
     let mut tags = Tags::default();
-    for pair in text.split(|byte| *byte == b'&').filter(|pair| !pair.is_empty()) {
+    for pair in text
+        .split(|byte| *byte == b'&')
+        .filter(|pair| !pair.is_empty())
+    {
         if tags.all.len() == OBJECT_TAGS_MAX {
             return Err(too_many(OBJECT_TAGS_MAX));
         }
@@ -61,7 +72,11 @@ pub fn from_head(head: &RequestHead) -> Result<Option<Tags>, S3Error> {
             Some(at) => (&pair[..at], &pair[at + 1..]),
             None => (pair, &[][..]),
         };
-        let decode = |text| uri::decode_str(text, true).map(|text| text.into_owned()).map_err(|_| invalid());
+        let decode = |text| {
+            uri::decode_str(text, true)
+                .map(|text| text.into_owned())
+                .map_err(|_| invalid())
+        };
         let (key, value) = (decode(key)?, decode(value)?);
         if tags.all.iter().any(|tag| tag.key == key) {
             return Err(invalid());
@@ -91,14 +106,23 @@ mod tests {
         let mut head = RequestHead::new();
         let text = format!("PUT /b/k HTTP/1.1\r\nHost: h\r\nx-amz-tagging: {header}\r\n\r\n");
         head.parse(text.as_bytes()).unwrap().unwrap();
-        let tags = from_head(&head).map_err(|error| error.code())?.unwrap_or_default();
-        Ok(tags.all.into_iter().map(|tag| (tag.key, tag.value)).collect())
+        let tags = from_head(&head)
+            .map_err(|error| error.code())?
+            .unwrap_or_default();
+        Ok(tags
+            .all
+            .into_iter()
+            .map(|tag| (tag.key, tag.value))
+            .collect())
     }
 
     #[test]
     fn the_header_is_encoded_like_a_query() {
         let pair = |key: &str, value: &str| (key.to_owned(), value.to_owned());
-        assert_eq!(parsed("a=1&b+c=%C3%BC&d"), Ok(vec![pair("a", "1"), pair("b c", "ü"), pair("d", "")]));
+        assert_eq!(
+            parsed("a=1&b+c=%C3%BC&d"),
+            Ok(vec![pair("a", "1"), pair("b c", "ü"), pair("d", "")])
+        );
         assert_eq!(parsed(""), Ok(Vec::new()));
         assert_eq!(parsed("a=1&a=2"), Err(Code::InvalidArgument));
         assert_eq!(parsed("a=%ff"), Err(Code::InvalidArgument));
@@ -106,11 +130,20 @@ mod tests {
 
     #[test]
     fn tags_beyond_the_limits_are_refused() {
-        let many =
-            |count: usize| (0..count).map(|number| format!("k{number}=v")).collect::<Vec<_>>().join("&");
+        let many = |count: usize| {
+            (0..count)
+                .map(|number| format!("k{number}=v"))
+                .collect::<Vec<_>>()
+                .join("&")
+        };
         assert_eq!(parsed(&many(10)).unwrap().len(), 10);
         assert_eq!(parsed(&many(11)), Err(Code::BadRequest));
-        for (key, value, valid) in [(128, 256, true), (129, 0, false), (1, 257, false), (0, 1, false)] {
+        for (key, value, valid) in [
+            (128, 256, true),
+            (129, 0, false),
+            (1, 257, false),
+            (0, 1, false),
+        ] {
             let found = parsed(&format!("{}={}", "k".repeat(key), "v".repeat(value)));
             assert_eq!(found.is_ok(), valid, "{key} {value}: {found:?}");
         }

@@ -9,12 +9,17 @@ fn route_with(method: &str, target: &str, host: &str, extra: &str) -> Result<Rou
 
 fn operation(request: &str) -> Operation {
     let (method, target) = request.split_once(' ').unwrap();
-    route_with(method, target, "localhost:9000", "").unwrap_or_else(|e| panic!("{request}: {e}")).operation
+    route_with(method, target, "localhost:9000", "")
+        .unwrap_or_else(|e| panic!("{request}: {e}"))
+        .operation
 }
 
 fn code(request: &str) -> Code {
     let (method, target) = request.split_once(' ').unwrap();
-    route_with(method, target, "localhost:9000", "").map(|r| panic!("{request}: {r:?}")).unwrap_err().code()
+    route_with(method, target, "localhost:9000", "")
+        .map(|r| panic!("{request}: {r:?}"))
+        .unwrap_err()
+        .code()
 }
 
 #[test]
@@ -48,7 +53,11 @@ fn every_operation_is_found() {
     ] {
         assert_eq!(operation(request), want, "{request}");
     }
-    let copy = |target| route_with("PUT", target, "h", "x-amz-copy-source: /b/k\r\n").unwrap().operation;
+    let copy = |target| {
+        route_with("PUT", target, "h", "x-amz-copy-source: /b/k\r\n")
+            .unwrap()
+            .operation
+    };
     assert_eq!(copy("/bucket/k"), CopyObject);
     assert_eq!(copy("/bucket/k?uploadId=u&partNumber=2"), UploadPartCopy);
 }
@@ -62,7 +71,10 @@ fn subresources_select_an_operation() {
         ("GET /bucket?versioning", "GetBucketVersioning"),
         ("GET /bucket?versioning&list-type=2", "GetBucketVersioning"),
         ("GET /bucket?inventory", "ListBucketInventoryConfigurations"),
-        ("GET /bucket?inventory&id=1", "GetBucketInventoryConfiguration"),
+        (
+            "GET /bucket?inventory&id=1",
+            "GetBucketInventoryConfiguration",
+        ),
         ("POST /bucket", "PostObject"),
         ("OPTIONS /bucket/k", "PreflightRequest"),
         ("GET /bucket/k?acl", "GetObjectAcl"),
@@ -76,7 +88,10 @@ fn subresources_select_an_operation() {
         assert_eq!(operation(request).name(), want, "{request}");
     }
     let refusal = Operation::RestoreObject.not_implemented();
-    assert_eq!((refusal.code(), refusal.message().contains("RestoreObject")), (Code::NotImplemented, true));
+    assert_eq!(
+        (refusal.code(), refusal.message().contains("RestoreObject")),
+        (Code::NotImplemented, true)
+    );
 }
 
 #[test]
@@ -120,7 +135,10 @@ fn keys_keep_their_bytes() {
     assert_eq!(code("GET /bucket/a%00"), Code::InvalidArgument);
     assert_eq!(code("GET /bucket/%ff"), Code::InvalidURI);
     assert_eq!(code("GET /bucket/%f"), Code::InvalidURI);
-    assert_eq!(code(&format!("GET /bucket/{}", "k".repeat(1025))), Code::KeyTooLongError);
+    assert_eq!(
+        code(&format!("GET /bucket/{}", "k".repeat(1025))),
+        Code::KeyTooLongError
+    );
     assert_eq!(code("GET /Bu"), Code::InvalidBucketName);
     assert_eq!(code("GET //k"), Code::InvalidBucketName);
 }
@@ -129,12 +147,25 @@ fn keys_keep_their_bytes() {
 fn hosts_name_buckets_below_the_domains() {
     let at = |host: &str, target: &str| {
         let route = route_with("GET", target, host, "").unwrap();
-        (route.bucket.map(BucketName::into_string), route.key.map(ObjectKey::into_string), route.operation)
+        (
+            route.bucket.map(BucketName::into_string),
+            route.key.map(ObjectKey::into_string),
+            route.operation,
+        )
     };
     let (bucket, key) = (Some("bu.cket".to_string()), Some("a//b".to_string()));
-    assert_eq!(at("bu.cket.s3.example", "/a//b"), (bucket.clone(), key.clone(), Operation::GetObject));
-    assert_eq!(at("bu.cket.EU.s3.example:9000", "/a//b"), (bucket.clone(), key, Operation::GetObject));
-    assert_eq!(at("bu.cket.s3.example", "/"), (bucket, None, Operation::ListObjects));
+    assert_eq!(
+        at("bu.cket.s3.example", "/a//b"),
+        (bucket.clone(), key.clone(), Operation::GetObject)
+    );
+    assert_eq!(
+        at("bu.cket.EU.s3.example:9000", "/a//b"),
+        (bucket.clone(), key, Operation::GetObject)
+    );
+    assert_eq!(
+        at("bu.cket.s3.example", "/"),
+        (bucket, None, Operation::ListObjects)
+    );
     assert_eq!(at("s3.example", "/"), (None, None, Operation::ListBuckets));
     assert_eq!(at("xs3.example", "/"), (None, None, Operation::ListBuckets));
     assert_eq!(at("[::1]:9000", "/"), (None, None, Operation::ListBuckets));

@@ -39,8 +39,13 @@ pub struct Forwarded {
 
 /// Serves a forwarded connection on this core, or closes it if the core is full or draining.
 pub fn serve_forwarded(service: &Rc<Service>, Forwarded { socket, peer }: Forwarded) {
-    let (permit, counters) =
-        (service.balancer.acquire_own().filter(|_| !service.draining()), &service.counters);
+    let (permit, counters) = (
+        service
+            .balancer
+            .acquire_own()
+            .filter(|_| !service.draining()),
+        &service.counters,
+    );
     let (Some(permit), Ok(stream)) = (permit, Stream::adopt(socket)) else {
         return counters.connections_refused.update(|refused| refused + 1);
     };
@@ -63,7 +68,10 @@ async fn accept(service: Rc<Service>, listener: Listener) {
                 refused.set(refused.get() + 1);
             }
             Err(error)
-                if matches!(error.kind(), ErrorKind::ConnectionAborted | ErrorKind::ConnectionReset) => {}
+                if matches!(
+                    error.kind(),
+                    ErrorKind::ConnectionAborted | ErrorKind::ConnectionReset
+                ) => {}
             Err(error) => {
                 tracing::warn!(%error, "cannot accept an S3 connection; retrying");
                 io::sleep(PAUSE_AFTER_ERROR).await;
@@ -91,7 +99,13 @@ async fn unless_draining<T>(service: &Service, next: impl Future<Output = T>) ->
     future::or(next, drained).await
 }
 
-fn admit(service: &Rc<Service>, Assigned { connection: accepted, permit: seat }: Assigned) {
+fn admit(
+    service: &Rc<Service>,
+    Assigned {
+        connection: accepted,
+        permit: seat,
+    }: Assigned,
+) {
     let counters = &service.counters;
     counters.connections.set(counters.connections.get() + 1);
     let service = service.clone();
@@ -107,15 +121,25 @@ fn admit(service: &Rc<Service>, Assigned { connection: accepted, permit: seat }:
 
 /// Reads the PROXY header and performs the TLS handshake, if configured. Returns the stream and the client's address,
 /// or `None` if the connection failed.
-async fn handshake(service: &Service, mut stream: Stream, deadline: &Deadline) -> Option<(Stream, Peer)> {
+async fn handshake(
+    service: &Service,
+    mut stream: Stream,
+    deadline: &Deadline,
+) -> Option<(Stream, Peer)> {
     let mut peer = stream.peer_addr().ok();
     if let Some(proxy) = peer.filter(|peer| service.trusts(*peer)) {
         peer = Some(probe::read_proxy_header(&mut stream, deadline, proxy).await?);
     }
     let tls = service.tls();
-    let peer = Peer { address: peer, is_tls: tls.is_some() };
+    let peer = Peer {
+        address: peer,
+        is_tls: tls.is_some(),
+    };
     if let Some(config) = tls {
-        stream = timeout(limits::HANDSHAKE_TIMEOUT, stream.accept_tls(config)).await.ok()?.ok()?;
+        stream = timeout(limits::HANDSHAKE_TIMEOUT, stream.accept_tls(config))
+            .await
+            .ok()?
+            .ok()?;
     }
     Some((stream, peer))
 }

@@ -61,7 +61,12 @@ enum HeadResult {
 const KEEP_OUT_BYTES: usize = 8 << 10;
 
 /// Serves one connection to its end.
-async fn serve_connection(service: Rc<Service>, stream: Stream, peer: Peer, deadline: Rc<Deadline>) {
+async fn serve_connection(
+    service: Rc<Service>,
+    stream: Stream,
+    peer: Peer,
+    deadline: Rc<Deadline>,
+) {
     let holder = service.bytes.budget().holder();
     let mut wire = Wire::new(stream, deadline, holder, limits::STALL_TIMEOUT);
     let mut head = RequestHead::new();
@@ -70,10 +75,15 @@ async fn serve_connection(service: Rc<Service>, stream: Stream, peer: Peer, dead
         let next = match receive_head(&mut wire, &mut head, limits::IDLE_TIMEOUT).await {
             // Boxed, so that an idle connection does not keep the request future, which is several KiB.
             HeadResult::Head => {
-                Box::pin(serve_requests(&service, &mut wire, &mut head, peer, &mut out)).await
+                Box::pin(serve_requests(
+                    &service, &mut wire, &mut head, peer, &mut out,
+                ))
+                .await
             }
             HeadResult::Idle | HeadResult::Lost => Next::Lost,
-            HeadResult::Refused(error) => refuse_head(&service, &mut wire, peer, &error, &mut out).await,
+            HeadResult::Refused(error) => {
+                refuse_head(&service, &mut wire, peer, &error, &mut out).await
+            }
         };
         match next {
             Next::Request if !service.draining() => {}
@@ -107,7 +117,9 @@ async fn serve_requests(
             HeadResult::Head => {}
             HeadResult::Idle if !service.draining() => return Next::Request,
             HeadResult::Idle | HeadResult::Lost => return Next::Lost,
-            HeadResult::Refused(error) => return refuse_head(service, wire, peer, &error, out).await,
+            HeadResult::Refused(error) => {
+                return refuse_head(service, wire, peer, &error, out).await;
+            }
         }
     }
 }
@@ -152,7 +164,9 @@ async fn receive_head(wire: &mut Wire, head: &mut RequestHead, timeout: Duration
                 return HeadResult::Idle;
             }
             // Read the whole head before rejecting it: a client that is rejected immediately retries immediately.
-            Err(error) if error.kind() == ErrorKind::ResourceBusy && !wire.buffered().is_empty() => {
+            Err(error)
+                if error.kind() == ErrorKind::ResourceBusy && !wire.buffered().is_empty() =>
+            {
                 return match wire.skip_head().await {
                     Err(error) if error.kind() == ErrorKind::UnexpectedEof => HeadResult::Lost,
                     _ => HeadResult::Refused(Code::SlowDown.into()),
@@ -185,7 +199,11 @@ async fn refuse_head(
         out.extend_from_slice(body);
     }
     let unparsed = RequestRecord::unparsed(error.status(), &request_id);
-    service.record_request(&RequestRecord { peer: peer.address, error: Some(error.code()), ..unparsed });
+    service.record_request(&RequestRecord {
+        peer: peer.address,
+        error: Some(error.code()),
+        ..unparsed
+    });
     match wire.write_all(out).await {
         Ok(()) => Next::Close,
         Err(_) => Next::Lost,
@@ -204,7 +222,9 @@ async fn serve_request(
         return probe::respond(service, wire, head, probe, out).await;
     }
     let turns = service.admission.scheduler.begin();
-    turns.run(pin!(answer(service, wire, head, peer, out, &turns))).await
+    turns
+        .run(pin!(answer(service, wire, head, peer, out, &turns)))
+        .await
 }
 
 /// Handles an S3 request, sends its reply and records it.
@@ -218,23 +238,41 @@ async fn answer(
 ) -> Next {
     let client = peer.address.map(|peer| service.client(peer, head));
     let started = io::now();
-    let mut access =
-        Access::new(peer, client, Stopwatch::start(service.is_traced.load(Ordering::Relaxed), started));
+    let mut access = Access::new(
+        peer,
+        client,
+        Stopwatch::start(service.is_traced.load(Ordering::Relaxed), started),
+    );
     let _request = io::begin_request();
     let request_id = service.next_request_id();
     let (bytes_in, bytes_out) = (wire.bytes_in, wire.bytes_out);
     let mut record = RequestRecord::begin(head, client, &request_id);
     let mut rest = UnreadBody::from_head(head);
     let mut early_reply = EarlyReply::new(service, head, &request_id);
-    let result =
-        handle(service, wire, head, &mut access, &mut record, &mut rest, &mut early_reply, turns).await;
+    let result = handle(
+        service,
+        wire,
+        head,
+        &mut access,
+        &mut record,
+        &mut rest,
+        &mut early_reply,
+        turns,
+    )
+    .await;
     access.stopwatch.lap(Stage::Metadata);
     if let Some(not_before) = result.as_ref().err().and_then(S3Error::not_before) {
         Box::pin(io::sleep(not_before - io::now())).await;
         access.stopwatch.lap(Stage::Queue);
     }
-    let denied = result.as_ref().err().filter(|error| error.code().fault() == Fault::Identity);
-    record.denial = access.denial.take().or_else(|| denied.map(|error| error.message().to_owned()));
+    let denied = result
+        .as_ref()
+        .err()
+        .filter(|error| error.code().fault() == Fault::Identity);
+    record.denial = access
+        .denial
+        .take()
+        .or_else(|| denied.map(|error| error.message().to_owned()));
     record.principal = access.principal;
     record.audit = access.audit.into_inner();
     // Ignore an abort for memory pressure that arrived with the last bytes of the body: the work is done, so its reply
@@ -247,8 +285,13 @@ async fn answer(
         }
         Completion::NotBegun(result) => {
             let close = !head.keep_alive() || !rest.can_discard() || service.draining();
-            let sender =
-                ReplySender { service, head, request_id: &request_id, close, cors: &early_reply.cors };
+            let sender = ReplySender {
+                service,
+                head,
+                request_id: &request_id,
+                close,
+                cors: &early_reply.cors,
+            };
             (sender.send(result, wire, out, &mut record).await, close)
         }
     };
@@ -268,7 +311,9 @@ async fn answer(
         (Sent::Lost | Sent::Aborted(_), _) => Next::Lost,
         (Sent::Complete, _) if close => Next::Close,
         // The reply does not wait for an unwanted body.
-        (Sent::Complete, UnreadBody::Bytes(left)) if wire.discard(left).await.is_ok() => Next::Request,
+        (Sent::Complete, UnreadBody::Bytes(left)) if wire.discard(left).await.is_ok() => {
+            Next::Request
+        }
         (Sent::Complete, _) => Next::Lost,
     }
 }
@@ -278,7 +323,11 @@ async fn answer(
 fn with_region(error: S3Error, head: &RequestHead, service: &Service) -> S3Error {
     let wrong_region = error.field_value("Region").is_some();
     let refused_head = head.method() == Method::Head && error.status() >= 400;
-    if wrong_region || refused_head { error.header("x-amz-bucket-region", service.region()) } else { error }
+    if wrong_region || refused_head {
+        error.header("x-amz-bucket-region", service.region())
+    } else {
+        error
+    }
 }
 
 /// Authenticates and authorises a request and dispatches it. `rest` is set to what remains of the body.
@@ -298,15 +347,21 @@ async fn handle(
     let is_checked_here = record.operation.is_none_or(|it| it.row().action.is_some());
     let verified = match service.refusal() {
         Some(reason) => Err(Code::ServiceUnavailable.with(reason)),
-        None if is_checked_here => {
-            service.verify(head, record.peer, now_ms / 1000).await.inspect(|verified| access.adopt(verified))
-        }
+        None if is_checked_here => service
+            .verify(head, record.peer, now_ms / 1000)
+            .await
+            .inspect(|verified| access.adopt(verified)),
         None => Ok(Verified::anonymous(PayloadMode::Unsigned)),
     };
     access.stopwatch.lap(Stage::Auth);
     // All further work is done in the caller's turns. A request that has failed to authenticate counts as anonymous.
-    let class = record.operation.map_or(Class::Other, |operation| operation.row().class);
-    let turn = service.admission.first_turn(turns, &access.principal, class).await;
+    let class = record
+        .operation
+        .map_or(Class::Other, |operation| operation.row().class);
+    let turn = service
+        .admission
+        .first_turn(turns, &access.principal, class)
+        .await;
     access.stopwatch.lap(Stage::Queue);
     let bucket = route.as_ref().ok().and_then(|route| route.bucket.as_ref());
     if let Some(bucket) = bucket
@@ -323,7 +378,11 @@ async fn handle(
     };
     // Routing errors are hidden from strangers.
     let route = route.map_err(|error| {
-        if access.principal == Principal::Anonymous { Code::AccessDenied.into() } else { error }
+        if access.principal == Principal::Anonymous {
+            Code::AccessDenied.into()
+        } else {
+            error
+        }
     })?;
     let holder = wire.holder().clone();
     holder.set_account(account(&access.principal, record.peer));
@@ -351,13 +410,18 @@ async fn handle(
         if operation.authenticates_late() {
             return op::dispatch(&mut exchange).await;
         }
-        let admitted = service.admission.admit(&exchange.access.principal, class).await;
+        let admitted = service
+            .admission
+            .admit(&exchange.access.principal, class)
+            .await;
         exchange.access.stopwatch.lap(Stage::Queue);
         let mut admitted = admitted?;
         if matches!(operation, Operation::CopyObject | Operation::UploadPartCopy) {
             admitted.release();
         }
-        admitted.run(holder, pin!(op::dispatch(&mut exchange))).await
+        admitted
+            .run(holder, pin!(op::dispatch(&mut exchange)))
+            .await
     };
     let mut result = run.await;
     record.bucket = exchange.route.bucket.map(BucketName::into_string);
@@ -373,12 +437,18 @@ async fn handle(
 }
 
 /// Returns the CORS header lines of the reply to a request. An error needs them too, or a browser would hide it.
-async fn cors_headers(service: &Service, head: &RequestHead, bucket: &BucketName) -> S3Result<Vec<u8>> {
+async fn cors_headers(
+    service: &Service,
+    head: &RequestHead,
+    bucket: &BucketName,
+) -> S3Result<Vec<u8>> {
     if head.header("origin").is_none() || head.method() == Method::Options {
         return Ok(Vec::new());
     }
     let bucket = Box::pin(service.metadata.bucket(bucket.as_str())).await?;
-    Ok(bucket.and_then(|bucket| op::cors::headers(bucket.cors.as_ref()?, head)).unwrap_or_default())
+    Ok(bucket
+        .and_then(|bucket| op::cors::headers(bucket.cors.as_ref()?, head))
+        .unwrap_or_default())
 }
 
 /// Sends the reply to one request.
@@ -412,7 +482,11 @@ impl ReplySender<'_> {
                         ..Reply::xml(|out| error.to_sts_xml(self.request_id.as_str(), out))
                     };
                 }
-                Reply::error(&error, &String::from_utf8_lossy(self.head.path()), self.request_id)
+                Reply::error(
+                    &error,
+                    &String::from_utf8_lossy(self.head.path()),
+                    self.request_id,
+                )
             });
             reply.lines().raw(self.cors);
             let without_body = self.head.method() == Method::Head;

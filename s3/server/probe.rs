@@ -28,12 +28,24 @@ pub(super) async fn respond(
         Probe::Ready if service.is_ready() => (200, "ready\n"),
         Probe::Ready => (503, "not ready\n"),
     };
-    let mut reply = Reply { body: ReplyBody::Bytes(text.into()), ..Reply::empty(status) };
-    reply.lines().header("Content-Type", "text/plain; charset=utf-8").header("Cache-Control", "no-store");
+    let mut reply = Reply {
+        body: ReplyBody::Bytes(text.into()),
+        ..Reply::empty(status)
+    };
+    reply
+        .lines()
+        .header("Content-Type", "text/plain; charset=utf-8")
+        .header("Cache-Control", "no-store");
     let close = !head.keep_alive() || service.draining();
     let without_body = head.method() == Method::Head;
     out.clear();
-    reply.write_head(out, service, &service.next_request_id(), without_body, close);
+    reply.write_head(
+        out,
+        service,
+        &service.next_request_id(),
+        without_body,
+        close,
+    );
     if without_body {
         reply.body = ReplyBody::Empty;
     }
@@ -57,7 +69,11 @@ pub(super) async fn read_proxy_header(
     deadline.set_idle(true);
     loop {
         let free = &mut bytes[filled..];
-        let count = deadline.guard(|cx| stream.poll_read(cx, free)).await.ok().filter(|count| *count > 0)?;
+        let count = deadline
+            .guard(|cx| stream.poll_read(cx, free))
+            .await
+            .ok()
+            .filter(|count| *count > 0)?;
         if filled == 0 {
             deadline.set_idle(false);
             deadline.extend(limits::PROXY_HEADER_TIMEOUT);

@@ -16,7 +16,10 @@ use crate::service::balancer::Destination;
 use crate::service::health::Probe;
 use crate::test_support::{Client, on_a_node};
 
-const PEER: Peer = Peer { address: None, is_tls: false };
+const PEER: Peer = Peer {
+    address: None,
+    is_tls: false,
+};
 
 /// A connection that ends when it makes no progress for `stall`, and its client.
 async fn connected(service: &Service, stall: Duration) -> (Wire, Client) {
@@ -28,7 +31,10 @@ async fn connected(service: &Service, stall: Duration) -> (Wire, Client) {
     };
     let slot = service.deadlines.register(stall, assigned.permit);
     let holder = service.bytes.budget().holder();
-    (Wire::new(assigned.connection.into_stream(), slot, holder, stall), client)
+    (
+        Wire::new(assigned.connection.into_stream(), slot, holder, stall),
+        client,
+    )
 }
 
 /// Sends the second half of the body after the budget has aborted the request but before the request notices, and keeps
@@ -38,38 +44,61 @@ async fn expect_reply_after_abort(service: &Rc<Service>, line: &str, body: &str)
     // The socket's buffer may grow while the first bytes travel.
     let filler = vec![b'-'; 1 << 20];
     for _ in 0..100 {
-        while let Some(Ok(_)) = future::poll_once(wire.write(&[std::io::IoSlice::new(&filler)])).await {}
+        while let Some(Ok(_)) =
+            future::poll_once(wire.write(&[std::io::IoSlice::new(&filler)])).await
+        {}
         yield_now().await;
     }
     // A head of this length is charged to the input budget.
     let long = "x".repeat(FREE_INPUT_BYTES);
-    client.send_text(&client.signed_head(line, &[("x-long", &long)], body.len())).await;
+    client
+        .send_text(&client.signed_head(line, &[("x-long", &long)], body.len()))
+        .await;
     let mut head = RequestHead::new();
-    assert!(matches!(receive_head(&mut wire, &mut head, limits::IDLE_TIMEOUT).await, HeadResult::Head));
+    assert!(matches!(
+        receive_head(&mut wire, &mut head, limits::IDLE_TIMEOUT).await,
+        HeadResult::Head
+    ));
     let (first, second) = body.split_at(body.len() / 2);
     client.send_text(first).await;
     let (mut out, budget) = (Vec::new(), service.bytes.budget());
     let mut served = pin!(serve_request(service, &mut wire, &head, PEER, &mut out));
     let mut polls_while_reading = 0;
     while polls_while_reading < 10 {
-        assert!(future::poll_once(served.as_mut()).await.is_none(), "the request must wait for its body");
+        assert!(
+            future::poll_once(served.as_mut()).await.is_none(),
+            "the request must wait for its body"
+        );
         polls_while_reading += usize::from(budget.held(Class::Small) > 0);
         yield_now().await;
     }
-    let input = budget.holder().try_acquire(Class::Input, INPUT_BUDGET_BYTES / 8 * 7).unwrap();
+    let input = budget
+        .holder()
+        .try_acquire(Class::Input, INPUT_BUDGET_BYTES / 8 * 7)
+        .unwrap();
     let aborted = async {
         while budget.shortages().evicted == 0 {
             sleep(Duration::from_millis(1)).await;
         }
     };
-    assert!(timeout(Duration::from_secs(10), aborted).await.is_ok(), "the request was not aborted");
+    assert!(
+        timeout(Duration::from_secs(10), aborted).await.is_ok(),
+        "the request was not aborted"
+    );
     drop(input);
     client.send_text(second).await;
     sleep(Duration::from_millis(10)).await;
     let mut polls_after_commit = 0;
     while polls_after_commit < 10 {
-        assert!(future::poll_once(served.as_mut()).await.is_none(), "the reply must block on the socket");
-        let found = service.metadata.resolve("bucket", "k", Selector::Current(true)).await.unwrap();
+        assert!(
+            future::poll_once(served.as_mut()).await.is_none(),
+            "the reply must block on the socket"
+        );
+        let found = service
+            .metadata
+            .resolve("bucket", "k", Selector::Current(true))
+            .await
+            .unwrap();
         polls_after_commit += usize::from(found.is_some());
         yield_now().await;
     }
@@ -84,7 +113,9 @@ fn an_upload_takes_no_memory_before_its_body_comes() {
         let budget = service.bytes.budget();
         for length in [1000, 8 << 20] {
             let (mut wire, mut client) = connected(&service, limits::STALL_TIMEOUT).await;
-            client.send_text(&client.signed_head("PUT /bucket/k", &[], length)).await;
+            client
+                .send_text(&client.signed_head("PUT /bucket/k", &[], length))
+                .await;
             let mut head = RequestHead::new();
             assert!(matches!(
                 receive_head(&mut wire, &mut head, limits::IDLE_TIMEOUT).await,
@@ -105,7 +136,10 @@ fn an_upload_takes_no_memory_before_its_body_comes() {
                 client.head().await
             };
             let (next, reply) = future::zip(served, answered).await;
-            assert!(next == Next::Request && reply.contains("HTTP/1.1 200 OK\r\n"), "{reply}");
+            assert!(
+                next == Next::Request && reply.contains("HTTP/1.1 200 OK\r\n"),
+                "{reply}"
+            );
         }
     });
 }
@@ -117,18 +151,28 @@ fn a_slow_head_that_holds_memory_others_want_is_dropped_and_refused_when_it_ends
     on_a_node(async |service, address| {
         let budget = service.bytes.budget();
         let mut client = Client::connect(address).await;
-        client.send_text(&format!("GET / HTTP/1.1\r\nx-long: {}\r\n", "y".repeat(30_000))).await;
+        client
+            .send_text(&format!(
+                "GET / HTTP/1.1\r\nx-long: {}\r\n",
+                "y".repeat(30_000)
+            ))
+            .await;
         while budget.held(Class::Input) < 30_000 {
             sleep(Duration::from_millis(1)).await;
         }
-        let others = budget.holder().try_acquire(Class::Input, INPUT_BUDGET_BYTES / 8 * 7).unwrap();
+        let others = budget
+            .holder()
+            .try_acquire(Class::Input, INPUT_BUDGET_BYTES / 8 * 7)
+            .unwrap();
         while budget.held(Class::Input) > others.bytes() {
             sleep(Duration::from_millis(1)).await;
         }
         {
             let mut reply = pin!(client.head());
             assert!(
-                timeout(Duration::from_millis(100), reply.as_mut()).await.is_err(),
+                timeout(Duration::from_millis(100), reply.as_mut())
+                    .await
+                    .is_err(),
                 "the reply came too early"
             );
         }
@@ -157,13 +201,23 @@ fn a_connection_is_reusable_after_a_pause() {
 #[test]
 fn memory_is_charged_to_the_credential_and_the_address_that_a_trusted_proxy_states() {
     let of = |name: &str, peer: &str| {
-        let identity = Identity { name: name.into(), ..Identity::of_root("id".into()) };
-        account(&Principal::Key(identity.into()), Some(SocketAddr::new(peer.parse().unwrap(), 1)))
+        let identity = Identity {
+            name: name.into(),
+            ..Identity::of_root("id".into())
+        };
+        account(
+            &Principal::Key(identity.into()),
+            Some(SocketAddr::new(peer.parse().unwrap(), 1)),
+        )
     };
     assert_eq!(of("a", "10.0.0.1"), of("a", "::ffff:10.0.0.1"));
     assert_ne!(of("a", "10.0.0.1"), of("a", "10.0.0.2"));
     assert_ne!(of("a", "10.0.0.1"), of("b", "10.0.0.1"));
-    assert_eq!(of("a", "2001:db8::1"), of("a", "2001:db8::2:0:0:1"), "one site");
+    assert_eq!(
+        of("a", "2001:db8::1"),
+        of("a", "2001:db8::2:0:0:1"),
+        "one site"
+    );
     assert_ne!(of("a", "2001:db8::1"), of("a", "2001:db8:0:1::1"));
 }
 
@@ -197,13 +251,29 @@ fn a_completion_aborted_as_its_body_completes_still_sends_its_reply() {
     on_a_node(async |service, address| {
         let mut client = Client::connect(address).await;
         let (_, created) = client.request("POST /bucket/k?uploads=", &[], "").await;
-        let upload = created.split_once("<UploadId>").unwrap().1.split_once('<').unwrap().0;
-        let (head, _) =
-            client.request(&format!("PUT /bucket/k?partNumber=1&uploadId={upload}"), &[], "a").await;
+        let upload = created
+            .split_once("<UploadId>")
+            .unwrap()
+            .1
+            .split_once('<')
+            .unwrap()
+            .0;
+        let (head, _) = client
+            .request(
+                &format!("PUT /bucket/k?partNumber=1&uploadId={upload}"),
+                &[],
+                "a",
+            )
+            .await;
         let etag = head.split_once("ETag: ").unwrap().1.lines().next().unwrap();
         let part = format!("<Part><PartNumber>1</PartNumber><ETag>{etag}</ETag></Part>");
         let list = format!("<CompleteMultipartUpload>{part}</CompleteMultipartUpload>");
-        expect_reply_after_abort(&service, &format!("POST /bucket/k?uploadId={upload}"), &list).await;
+        expect_reply_after_abort(
+            &service,
+            &format!("POST /bucket/k?uploadId={upload}"),
+            &list,
+        )
+        .await;
     });
 }
 
@@ -211,11 +281,17 @@ fn a_completion_aborted_as_its_body_completes_still_sends_its_reply() {
 fn a_client_that_takes_a_download_too_slowly_is_cut_off() {
     on_a_node(async |service, address| {
         let body = "x".repeat(8 << 20);
-        Client::connect(address).await.request("PUT /bucket/k", &[], &body).await;
+        Client::connect(address)
+            .await
+            .request("PUT /bucket/k", &[], &body)
+            .await;
         let (mut wire, mut client) = connected(&service, Duration::from_millis(500)).await;
         client.send("GET /bucket/k", &[], "").await;
         let mut head = RequestHead::new();
-        assert!(matches!(receive_head(&mut wire, &mut head, limits::IDLE_TIMEOUT).await, HeadResult::Head));
+        assert!(matches!(
+            receive_head(&mut wire, &mut head, limits::IDLE_TIMEOUT).await,
+            HeadResult::Head
+        ));
         let mut out = Vec::new();
         // 64 KiB every 150 ms: the client never stalls, but reads at less than half the minimum rate.
         let slowly = async {
@@ -226,9 +302,15 @@ fn a_client_that_takes_a_download_too_slowly_is_cut_off() {
                 sleep(Duration::from_millis(150)).await;
             }
         };
-        let served = future::or(serve_request(&service, &mut wire, &head, PEER, &mut out), slowly);
+        let served = future::or(
+            serve_request(&service, &mut wire, &head, PEER, &mut out),
+            slowly,
+        );
         let next = timeout(Duration::from_secs(10), served).await;
-        assert!(matches!(next, Ok(Next::Lost)), "the slow client was not cut off");
+        assert!(
+            matches!(next, Ok(Next::Lost)),
+            "the slow client was not cut off"
+        );
         assert!(wire.bytes_out < body.len() as u64 / 2, "{}", wire.bytes_out);
     });
 }
@@ -241,14 +323,25 @@ fn a_connection_yields_between_pipelined_requests_once_its_time_slice_is_over() 
         let request = "GET / HTTP/1.1\r\nHost: h\r\nAuthorization: x\r\n\r\n";
         client.send_text(&request.repeat(10)).await;
         let mut head = RequestHead::new();
-        assert!(matches!(receive_head(&mut wire, &mut head, limits::IDLE_TIMEOUT).await, HeadResult::Head));
+        assert!(matches!(
+            receive_head(&mut wire, &mut head, limits::IDLE_TIMEOUT).await,
+            HeadResult::Head
+        ));
         // Use up the time slice.
         while future::poll_once(io::yield_if_needed()).await.is_some() {}
         let mut out = Vec::new();
         assert!(
-            future::poll_once(serve_requests(&service, &mut wire, &mut head, PEER, &mut out)).await.is_none()
+            future::poll_once(serve_requests(
+                &service, &mut wire, &mut head, PEER, &mut out
+            ))
+            .await
+            .is_none()
         );
         assert!(wire.bytes_out > 0, "the first request was not answered");
-        assert_eq!(wire.bytes_in, request.len() as u64, "the next request was begun");
+        assert_eq!(
+            wire.bytes_in,
+            request.len() as u64,
+            "the next request was begun"
+        );
     });
 }

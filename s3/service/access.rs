@@ -26,7 +26,10 @@ pub(crate) struct LoadedBucket {
 
 impl LoadedBucket {
     pub(crate) fn borrowed(&self) -> Bucket<'_> {
-        Bucket { record: &self.record, policy: self.policy.as_deref() }
+        Bucket {
+            record: &self.record,
+            policy: self.policy.as_deref(),
+        }
     }
 }
 
@@ -37,7 +40,10 @@ pub async fn authenticate(
     verifier: &RefCell<Verifier>,
     verify: impl Fn(&mut Verifier) -> S3Result<Verified>,
 ) -> S3Result<Verified> {
-    let (version, verified) = (metadata.keys().version(), verify(&mut verifier.borrow_mut()));
+    let (version, verified) = (
+        metadata.keys().version(),
+        verify(&mut verifier.borrow_mut()),
+    );
     let depends_on_keys = match &verified {
         Ok(verified) => !verified.principal.is_root(),
         Err(error) => matches!(error.code(), Code::InvalidAccessKeyId | Code::ExpiredToken),
@@ -45,7 +51,11 @@ pub async fn authenticate(
     if depends_on_keys {
         metadata.read_barrier().await?;
     }
-    if metadata.keys().version() == version { verified } else { verify(&mut verifier.borrow_mut()) }
+    if metadata.keys().version() == version {
+        verified
+    } else {
+        verify(&mut verifier.borrow_mut())
+    }
 }
 
 impl Service {
@@ -64,17 +74,32 @@ impl Service {
             let guessable = verifier.identities.take_guessable();
             is_guess.set(guessable.is_some());
             // Only a right secret leads to the read barrier, so a guess is throttled before it.
-            if is_guess.get() { self.throttled(client, guessable, began, verified) } else { verified }
+            if is_guess.get() {
+                self.throttled(client, guessable, began, verified)
+            } else {
+                verified
+            }
         });
         let verified = verified.await;
         // Any other failure counts only now, because the barrier may have revealed a new key.
-        if is_guess.get() { verified } else { self.throttled(client, None, began, verified) }
+        if is_guess.get() {
+            verified
+        } else {
+            self.throttled(client, None, began, verified)
+        }
     }
 
     /// Returns a bucket from this node's applied state.
     pub(crate) async fn load_bucket(&self, name: &str) -> S3Result<Option<LoadedBucket>> {
-        let Some(record) = self.metadata.local_bucket(name).await? else { return Ok(None) };
-        let Some(text) = &record.policy else { return Ok(Some(LoadedBucket { record, policy: None })) };
+        let Some(record) = self.metadata.local_bucket(name).await? else {
+            return Ok(None);
+        };
+        let Some(text) = &record.policy else {
+            return Ok(Some(LoadedBucket {
+                record,
+                policy: None,
+            }));
+        };
         let mut policies = self.policies.borrow_mut();
         let known = match policies.get(name.as_bytes()) {
             Some(known) if Arc::ptr_eq(&known.record, &record) => return Ok(Some(known)),
@@ -84,7 +109,10 @@ impl Service {
             .and_then(|known| known.policy)
             .unwrap_or_else(|| Rc::new(Policy::stored(text, Holder::Bucket(name))));
         let bytes = 8 * text.len() + prost::Message::encoded_len(&*record);
-        let loaded = LoadedBucket { record, policy: Some(policy) };
+        let loaded = LoadedBucket {
+            record,
+            policy: Some(policy),
+        };
         policies.insert(name.as_bytes(), loaded.clone(), bytes, |_| true);
         Ok(Some(loaded))
     }

@@ -64,7 +64,10 @@ pub(crate) fn account(principal: &Principal, peer: Option<SocketAddr>) -> Accoun
         Some(IpAddr::V4(address)) => u64::from(address.to_bits()),
         Some(IpAddr::V6(address)) => (address.to_bits() >> 64) as u64,
     };
-    Account { credential: Share::of(principal).0, address }
+    Account {
+        credential: Share::of(principal).0,
+        address,
+    }
 }
 
 impl Admission {
@@ -109,7 +112,11 @@ impl Admission {
         let share = Share::of(caller);
         match places.acquire_within(share, 1, QUEUE_DELAY_MAX).await {
             None => Err(self.shed(caller, class)),
-            permit => Ok(Admitted { places, share, permit }),
+            permit => Ok(Admitted {
+                places,
+                share,
+                permit,
+            }),
         }
     }
 
@@ -118,13 +125,24 @@ impl Admission {
     /// # Errors
     /// `SlowDown` after [`QUEUE_TIMEOUT`]. The wait is long because the request's work is done. Meanwhile the request keeps its
     /// place, so newer requests of its key are shed before they have cost anything.
-    pub(crate) async fn admit_command(&self, share: Share, command: &CommandKind) -> S3Result<FairPermit> {
+    pub(crate) async fn admit_command(
+        &self,
+        share: Share,
+        command: &CommandKind,
+    ) -> S3Result<FairPermit> {
         self.admit_command_bytes(share, command.encoded_len()).await
     }
 
     /// Like [`Admission::admit_command`], for work that costs the log and apply as much as a command of `bytes`.
-    pub(crate) async fn admit_command_bytes(&self, share: Share, bytes: usize) -> S3Result<FairPermit> {
-        let permit = self.commands.acquire_within(share, bytes.max(COMMAND_BYTES_MIN), QUEUE_TIMEOUT).await;
+    pub(crate) async fn admit_command_bytes(
+        &self,
+        share: Share,
+        bytes: usize,
+    ) -> S3Result<FairPermit> {
+        let permit = self
+            .commands
+            .acquire_within(share, bytes.max(COMMAND_BYTES_MIN), QUEUE_TIMEOUT)
+            .await;
         permit.ok_or_else(|| {
             self.shed_commands.update(|count| count + 1);
             Code::SlowDown.with("too many commands are pending")
@@ -145,8 +163,12 @@ impl Admission {
     /// # Errors
     /// `SlowDown` after [`QUEUE_TIMEOUT`].
     pub(crate) async fn admit_document(&self, share: Share, bytes: usize) -> S3Result<FairPermit> {
-        let permit = self.documents.acquire_within(share, bytes, QUEUE_TIMEOUT).await;
-        permit.ok_or_else(|| Code::SlowDown.with("This key has too many long documents in progress."))
+        let permit = self
+            .documents
+            .acquire_within(share, bytes, QUEUE_TIMEOUT)
+            .await;
+        permit
+            .ok_or_else(|| Code::SlowDown.with("This key has too many long documents in progress."))
     }
 
     /// Waits until a write may reserve `bytes` for its reply. Hold the permit until the reply is sent.
@@ -154,13 +176,20 @@ impl Admission {
     /// # Errors
     /// `SlowDown` after [`QUEUE_TIMEOUT`].
     pub(crate) async fn admit_reply(&self, share: Share, bytes: usize) -> S3Result<FairPermit> {
-        let permit = self.replies.acquire_within(share, bytes, QUEUE_TIMEOUT).await;
+        let permit = self
+            .replies
+            .acquire_within(share, bytes, QUEUE_TIMEOUT)
+            .await;
         permit.ok_or_else(|| Code::SlowDown.with("This key has too many long replies in progress."))
     }
 
     /// Waits until a copy may queue for a copy permit. Returns `None` after [`COPY_QUEUE_TIMEOUT`].
     pub(crate) async fn admit_copy(&self, share: Share, is_small: bool) -> Option<FairPermit> {
-        let copies = if is_small { &self.small_copies } else { &self.large_copies };
+        let copies = if is_small {
+            &self.small_copies
+        } else {
+            &self.large_copies
+        };
         copies.acquire_within(share, 1, COPY_QUEUE_TIMEOUT).await
     }
 
@@ -222,7 +251,12 @@ mod tests {
             let (admission, client) = (&service.admission, service.bytes.budget().holder());
             let mut working = Vec::new();
             for _ in 0..WORKING_REQUESTS {
-                working.push(admission.admit(&Principal::Anonymous, Class::Put).await.unwrap());
+                working.push(
+                    admission
+                        .admit(&Principal::Anonymous, Class::Put)
+                        .await
+                        .unwrap(),
+                );
             }
             assert!(
                 admission
@@ -230,18 +264,34 @@ mod tests {
                     .await
                     .is_err_and(|error| error.code() == Code::SlowDown)
             );
-            assert!(admission.admit(&Principal::Anonymous, Class::Get).await.is_ok());
+            assert!(
+                admission
+                    .admit(&Principal::Anonymous, Class::Get)
+                    .await
+                    .is_ok()
+            );
             assert_eq!(admission.shed.each_ref().map(Cell::get), [0, 1, 0, 0, 0]);
 
-            let (handler, cx) = (pin!(std::future::pending::<()>()), &mut Context::from_waker(Waker::noop()));
+            let (handler, cx) = (
+                pin!(std::future::pending::<()>()),
+                &mut Context::from_waker(Waker::noop()),
+            );
             let mut upload = pin!(working.pop().unwrap().run(&client, handler));
             assert!(client.poll_demand(cx).is_pending() && upload.as_mut().poll(cx).is_pending());
-            working.push(admission.admit(&Principal::Anonymous, Class::Put).await.unwrap());
+            working.push(
+                admission
+                    .admit(&Principal::Anonymous, Class::Put)
+                    .await
+                    .unwrap(),
+            );
             client.reset_stall();
             assert!(upload.as_mut().poll(cx).is_pending());
             working.pop();
             assert!(
-                admission.admit(&Principal::Anonymous, Class::Put).await.is_err(),
+                admission
+                    .admit(&Principal::Anonymous, Class::Put)
+                    .await
+                    .is_err(),
                 "the upload counts again"
             );
         });
@@ -252,29 +302,47 @@ mod tests {
     fn a_key_that_holds_every_place_and_every_command_does_not_delay_another() {
         on_a_node(async |service, address| {
             let admission = &service.admission;
-            let flood =
-                Principal::Key(Identity { name: "flood".into(), ..Identity::of_root("id".into()) }.into());
+            let flood = Principal::Key(
+                Identity {
+                    name: "flood".into(),
+                    ..Identity::of_root("id".into())
+                }
+                .into(),
+            );
             let mut working = Vec::new();
             for _ in 0..WORKING_REQUESTS {
                 working.push(admission.admit(&flood, Class::Put).await.unwrap());
             }
             assert!(admission.admit(&flood, Class::Put).await.is_err());
-            let _commands =
-                admission.admit_command_bytes(Share::of(&flood), COMMAND_BYTES_IN_FLIGHT).await.unwrap();
-            let (head, _) = Client::connect(address).await.request("PUT /bucket/k", &[], "content").await;
+            let _commands = admission
+                .admit_command_bytes(Share::of(&flood), COMMAND_BYTES_IN_FLIGHT)
+                .await
+                .unwrap();
+            let (head, _) = Client::connect(address)
+                .await
+                .request("PUT /bucket/k", &[], "content")
+                .await;
             assert!(head.starts_with("HTTP/1.1 200 "), "{head}");
         });
     }
 
     /// Sends a request while `semaphore` is exhausted by its own key. It must wait, and succeed or fail afterwards.
-    async fn waits_for(semaphore: &FairSemaphore, address: SocketAddr, line: &str, body: &str) -> String {
+    async fn waits_for(
+        semaphore: &FairSemaphore,
+        address: SocketAddr,
+        line: &str,
+        body: &str,
+    ) -> String {
         let all = semaphore.overdraw(Share::of(&Principal::Root("id".into())), usize::MAX / 2);
         let md5 = crate::request::checksum::base64_encode(&<md5::Md5 as md5::Digest>::digest(body));
         let mut client = Client::connect(address).await;
         let headers = [("content-md5", md5.as_str())];
         let mut reply = pin!(client.request(line, &headers, body));
         while !semaphore.has_waiters() {
-            assert!(futures_lite::future::poll_once(&mut reply).await.is_none(), "{line} did not wait");
+            assert!(
+                futures_lite::future::poll_once(&mut reply).await.is_none(),
+                "{line} did not wait"
+            );
             engine::io::yield_now().await;
         }
         drop(all);
@@ -308,15 +376,24 @@ mod tests {
     fn a_request_with_credentials_in_its_body_takes_a_place_of_its_caller() {
         on_a_node(async |service, address| {
             let anonymous = Share::of(&Principal::Anonymous);
-            let _documents = service.admission.documents.overdraw(anonymous, usize::MAX / 2);
+            let _documents = service
+                .admission
+                .documents
+                .overdraw(anonymous, usize::MAX / 2);
             for (request, class) in [(sts_request(), Class::Other), (form_request(), Class::Put)] {
-                for (flood, status) in [(Principal::Anonymous, "20"), (Principal::Root("id".into()), "503")] {
+                for (flood, status) in [
+                    (Principal::Anonymous, "20"),
+                    (Principal::Root("id".into()), "503"),
+                ] {
                     let places = &service.admission.places[class as usize];
                     let _all = places.overdraw(Share::of(&flood), WORKING_REQUESTS);
                     let mut client = Client::connect(address).await;
                     client.send_text(&request).await;
                     let head = client.head().await;
-                    assert!(head.starts_with(&format!("HTTP/1.1 {status}")), "{class:?}, {flood:?}: {head}");
+                    assert!(
+                        head.starts_with(&format!("HTTP/1.1 {status}")),
+                        "{class:?}, {flood:?}: {head}"
+                    );
                 }
             }
         });

@@ -49,12 +49,20 @@ impl RequestRecord<'_> {
         if let Some(id) = self.audit.version {
             return Some(id.to_hex());
         }
-        self.head?.query().get("versionId").ok().flatten().map(Cow::into_owned)
+        self.head?
+            .query()
+            .get("versionId")
+            .ok()
+            .flatten()
+            .map(Cow::into_owned)
     }
 
     /// The source of a copy, as `bucket/key`, and the version that was read or else asked for.
     pub fn copy_source(&self) -> Option<(String, Option<String>)> {
-        if !matches!(self.operation?, Operation::CopyObject | Operation::UploadPartCopy) {
+        if !matches!(
+            self.operation?,
+            Operation::CopyObject | Operation::UploadPartCopy
+        ) {
             return None;
         }
         let source = CopySource::from_head(self.head?).ok()?;
@@ -65,8 +73,10 @@ impl RequestRecord<'_> {
     /// Whether the request asked to bypass retentions in governance mode, in an operation that can.
     pub fn bypasses_governance(&self) -> bool {
         use Operation::{DeleteObject, DeleteObjects, PutObjectRetention};
-        matches!(self.operation, Some(DeleteObject | DeleteObjects | PutObjectRetention))
-            && self.head.is_some_and(object_lock::asks_to_bypass)
+        matches!(
+            self.operation,
+            Some(DeleteObject | DeleteObjects | PutObjectRetention)
+        ) && self.head.is_some_and(object_lock::asks_to_bypass)
     }
 
     /// The access key id of a request whose signature was not accepted. Anyone can claim any id.
@@ -74,7 +84,10 @@ impl RequestRecord<'_> {
         if self.principal.access_key().is_some() {
             return None;
         }
-        self.audit.form_access_key.clone().or_else(|| claimed_in(self.head?))
+        self.audit
+            .form_access_key
+            .clone()
+            .or_else(|| claimed_in(self.head?))
     }
 }
 
@@ -83,13 +96,20 @@ fn claimed_in(head: &RequestHead) -> Option<String> {
         if let Some(version_2) = authorization.strip_prefix("AWS ") {
             return Some(version_2.split_once(':')?.0.to_owned());
         }
-        let credential = authorization.split_once("Credential=")?.1.split([',', ' ']).next()?;
+        let credential = authorization
+            .split_once("Credential=")?
+            .1
+            .split([',', ' '])
+            .next()?;
         return access_key_of(credential).map(str::to_owned);
     }
     if let Some(credential) = head.query().get("X-Amz-Credential").ok()? {
         return access_key_of(&credential).map(str::to_owned);
     }
-    head.query().get("AWSAccessKeyId").ok()?.map(Cow::into_owned)
+    head.query()
+        .get("AWSAccessKeyId")
+        .ok()?
+        .map(Cow::into_owned)
 }
 
 /// Returns the start of `access-key/day/region/service/aws4_request`. The access key id may contain slashes itself.

@@ -46,14 +46,25 @@ impl Loads {
         self: &Arc<Self>,
         choose: impl FnOnce(&[(usize, usize)]) -> Option<usize>,
     ) -> Option<ConnectionPermit> {
-        let _guard = self.assign_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let now =
-            |load: &Load| (load.active.load(Ordering::Relaxed), load.connections.load(Ordering::Relaxed));
+        let _guard = self
+            .assign_lock
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let now = |load: &Load| {
+            (
+                load.active.load(Ordering::Relaxed),
+                load.connections.load(Ordering::Relaxed),
+            )
+        };
         let loads: Vec<_> = self.cores.iter().map(now).collect();
         let core = choose(&loads)?;
         self.cores[core].active.fetch_add(1, Ordering::Relaxed);
         self.cores[core].connections.fetch_add(1, Ordering::Relaxed);
-        Some(ConnectionPermit { loads: self.clone(), core, active: Cell::new(true) })
+        Some(ConnectionPermit {
+            loads: self.clone(),
+            core,
+            active: Cell::new(true),
+        })
     }
 }
 
@@ -62,8 +73,14 @@ impl Loads {
 fn choose(loads: &[(usize, usize)], own: usize, connections_max: usize) -> Option<usize> {
     let with_room = (0..loads.len()).filter(|core| loads[*core].1 < connections_max);
     let weighted = |core: usize| {
-        let (weight, (active, all)) =
-            (if core == 0 { (loads.len() / 2).clamp(1, RAFT_CORE_WEIGHT) } else { 1 }, loads[core]);
+        let (weight, (active, all)) = (
+            if core == 0 {
+                (loads.len() / 2).clamp(1, RAFT_CORE_WEIGHT)
+            } else {
+                1
+            },
+            loads[core],
+        );
         ((active + 1) * weight, all)
     };
     with_room.min_by_key(|core| (weighted(*core), *core != own))
@@ -137,14 +154,22 @@ impl Balancer {
         let (senders, receivers) = mailboxes(cores, HANDED_CONNECTIONS);
         let inboxes: Arc<[_]> = senders.into();
         let share = |(core, receiver)| {
-            (Balancer { core, loads: loads.clone(), inboxes: inboxes.clone() }, Inbox(receiver))
+            (
+                Balancer {
+                    core,
+                    loads: loads.clone(),
+                    inboxes: inboxes.clone(),
+                },
+                Inbox(receiver),
+            )
         };
         receivers.into_iter().enumerate().map(share).collect()
     }
 
     /// Counts a connection on this core, if it has room.
     pub(crate) fn acquire_own(&self) -> Option<ConnectionPermit> {
-        self.loads.acquire(|loads| (loads[self.core].1 < self.loads.connections_max).then_some(self.core))
+        self.loads
+            .acquire(|loads| (loads[self.core].1 < self.loads.connections_max).then_some(self.core))
     }
 
     /// Finds a core for a connection that this core accepted.
@@ -156,12 +181,16 @@ impl Balancer {
         if permit.core == self.core {
             return Destination::Local(Assigned { connection, permit });
         }
-        let Err(refused) = self.inboxes[permit.core].try_send(Assigned { connection, permit }) else {
+        let Err(refused) = self.inboxes[permit.core].try_send(Assigned { connection, permit })
+        else {
             return Destination::OtherCore;
         };
         // The chosen core's inbox is full or closed: serve the connection here if this core has room.
         self.acquire_own().map_or(Destination::Refused, |permit| {
-            Destination::Local(Assigned { connection: refused.connection, permit })
+            Destination::Local(Assigned {
+                connection: refused.connection,
+                permit,
+            })
         })
     }
 }
@@ -173,11 +202,18 @@ mod tests {
     use super::*;
 
     fn loads(cores: usize, connections_max: usize) -> Arc<Loads> {
-        Balancer::for_cores(cores, connections_max)[0].0.loads.clone()
+        Balancer::for_cores(cores, connections_max)[0]
+            .0
+            .loads
+            .clone()
     }
 
     fn connections(loads: &Loads) -> Vec<usize> {
-        loads.cores.iter().map(|load| load.connections.load(Ordering::Relaxed)).collect()
+        loads
+            .cores
+            .iter()
+            .map(|load| load.connections.load(Ordering::Relaxed))
+            .collect()
     }
 
     #[test]
@@ -200,7 +236,11 @@ mod tests {
             Some(1),
             "ties go to the fewest connections"
         );
-        assert_eq!(choose(&[(1, 1), (1, 1), (1, 1)], 2, 1000), Some(2), "then to the accepting core");
+        assert_eq!(
+            choose(&[(1, 1), (1, 1), (1, 1)], 2, 1000),
+            Some(2),
+            "then to the accepting core"
+        );
     }
 
     #[test]
@@ -212,7 +252,9 @@ mod tests {
     #[test]
     fn a_burst_on_one_listener_is_spread_evenly_before_any_of_it_has_sent_a_byte() {
         let loads = loads(4, 1000);
-        let permits: Vec<_> = (0..42).map(|_| loads.acquire(|now| choose(now, 1, 1000)).unwrap()).collect();
+        let permits: Vec<_> = (0..42)
+            .map(|_| loads.acquire(|now| choose(now, 1, 1000)).unwrap())
+            .collect();
         assert_eq!(connections(&loads), [6, 12, 12, 12]);
         drop(permits);
         assert_eq!(connections(&loads), [0; 4]);
@@ -223,11 +265,18 @@ mod tests {
         let loads = loads(4, 1000);
         let accept = |own: usize| {
             let loads = loads.clone();
-            move || (0..105).map(|_| loads.acquire(|now| choose(now, own, 1000)).unwrap()).collect::<Vec<_>>()
+            move || {
+                (0..105)
+                    .map(|_| loads.acquire(|now| choose(now, own, 1000)).unwrap())
+                    .collect::<Vec<_>>()
+            }
         };
         std::thread::scope(|scope| {
             let threads: Vec<_> = (0..4).map(|own| scope.spawn(accept(own))).collect();
-            let permits: Vec<_> = threads.into_iter().map(|thread| thread.join().unwrap()).collect();
+            let permits: Vec<_> = threads
+                .into_iter()
+                .map(|thread| thread.join().unwrap())
+                .collect();
             assert_eq!(connections(&loads), [60, 120, 120, 120]);
             drop(permits);
         });
@@ -236,8 +285,12 @@ mod tests {
     #[test]
     fn inactive_connections_do_not_keep_new_ones_away() {
         let loads = loads(2, 1000);
-        let idle: Vec<_> = (0..10).map(|_| loads.acquire(|_| Some(0)).unwrap()).collect();
-        let busy: Vec<_> = (0..4).map(|_| loads.acquire(|_| Some(1)).unwrap()).collect();
+        let idle: Vec<_> = (0..10)
+            .map(|_| loads.acquire(|_| Some(0)).unwrap())
+            .collect();
+        let busy: Vec<_> = (0..4)
+            .map(|_| loads.acquire(|_| Some(1)).unwrap())
+            .collect();
         assert_eq!(loads.acquire(|now| choose(now, 0, 1000)).unwrap().core, 1);
         idle.iter().for_each(|permit| permit.set_active(false));
         assert_eq!(loads.acquire(|now| choose(now, 1, 1000)).unwrap().core, 0);

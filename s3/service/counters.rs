@@ -34,7 +34,8 @@ pub struct Counters {
 impl Default for Counters {
     fn default() -> Counters {
         let histogram = || {
-            Histogram::new_with_bounds(1, LATENCY_MAX_US, 2).unwrap_or_else(|_| unreachable!("valid bounds"))
+            Histogram::new_with_bounds(1, LATENCY_MAX_US, 2)
+                .unwrap_or_else(|_| unreachable!("valid bounds"))
         };
         Counters {
             connections: Cell::new(0),
@@ -44,20 +45,35 @@ impl Default for Counters {
             bytes_in: Cell::new(0),
             bytes_out: Cell::new(0),
             requests: RefCell::default(),
-            latency_us: RefCell::new([histogram(), histogram(), histogram(), histogram(), histogram()]),
+            latency_us: RefCell::new([
+                histogram(),
+                histogram(),
+                histogram(),
+                histogram(),
+                histogram(),
+            ]),
         }
     }
 }
 
 impl Counters {
     pub(crate) fn count(&self, record: &RequestRecord<'_>) {
-        let operation = record.operation.map_or("Unknown", |operation| operation.name());
-        *self.requests.borrow_mut().entry((operation, record.status)).or_default() += 1;
+        let operation = record
+            .operation
+            .map_or("Unknown", |operation| operation.name());
+        *self
+            .requests
+            .borrow_mut()
+            .entry((operation, record.status))
+            .or_default() += 1;
         self.bytes_in.set(self.bytes_in.get() + record.bytes_in);
         self.bytes_out.set(self.bytes_out.get() + record.bytes_out);
         if record.head.is_some() {
             let micros = u64::try_from(record.duration.as_micros()).unwrap_or(LATENCY_MAX_US);
-            let class = record.operation.map_or(Class::Other, |operation| operation.row().class) as usize;
+            let class = record
+                .operation
+                .map_or(Class::Other, |operation| operation.row().class)
+                as usize;
             self.latency_us.borrow_mut()[class].saturating_record(micros);
         }
     }

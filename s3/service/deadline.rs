@@ -135,7 +135,13 @@ impl Deadlines {
 
     /// Expires the connections that are waiting between two requests.
     pub(crate) fn expire_idle(&self) {
-        for slot in self.0.borrow().iter().filter_map(Weak::upgrade).filter(|slot| slot.idle.get()) {
+        for slot in self
+            .0
+            .borrow()
+            .iter()
+            .filter_map(Weak::upgrade)
+            .filter(|slot| slot.idle.get())
+        {
             slot.expire(Expiry::TimedOut);
         }
     }

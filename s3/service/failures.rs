@@ -30,7 +30,10 @@ pub struct AuthFailures {
 impl Default for AuthFailures {
     fn default() -> AuthFailures {
         let throttle = Mutex::new(Throttle::new(AUTH_FAILURE_BURST, AUTH_FAILURE_INTERVAL));
-        AuthFailures { throttle, blocks_until: AtomicU64::new(0) }
+        AuthFailures {
+            throttle,
+            blocks_until: AtomicU64::new(0),
+        }
     }
 }
 
@@ -46,7 +49,10 @@ impl AuthFailures {
         }
         if has_failed {
             throttle.fail(source, now);
-            self.blocks_until.fetch_max((now + throttle.delay(source, now)).as_nanos(), Ordering::Relaxed);
+            self.blocks_until.fetch_max(
+                (now + throttle.delay(source, now)).as_nanos(),
+                Ordering::Relaxed,
+            );
         }
         true
     }
@@ -76,12 +82,16 @@ impl Service {
         began: Instant,
         result: S3Result<T>,
     ) -> S3Result<T> {
-        let has_failed = result.as_ref().is_err_and(|error| is_wrong_credential(error.code()));
+        let has_failed = result
+            .as_ref()
+            .is_err_and(|error| is_wrong_credential(error.code()));
         if !has_failed && guessable.is_none() {
             return result;
         }
         if let Some(address) = client.map(|client| client.ip())
-            && !self.auth_failures.admits(Source::of(address).on(guessable), has_failed, io::now())
+            && !self
+                .auth_failures
+                .admits(Source::of(address).on(guessable), has_failed, io::now())
         {
             self.counters.auth_throttled.update(|count| count + 1);
             tracing::warn!(%address, "an address sends wrong credentials to the S3 port too often; it gets 503 SlowDown");

@@ -73,7 +73,11 @@ struct Rank {
 impl Account {
     fn rank(&self, share: Share) -> Option<Rank> {
         let (&first_ticket, _) = self.waiters.first_key_value()?;
-        Some(Rank { held: self.held, first_ticket, share })
+        Some(Rank {
+            held: self.held,
+            first_ticket,
+            share,
+        })
     }
 }
 
@@ -117,7 +121,11 @@ impl State {
 
     /// Removes the next waiter and books its units, if it may have them.
     fn next_to_serve(&mut self) -> Option<(Share, Waiter)> {
-        let Rank { held, first_ticket, share } = *self.order.first()?;
+        let Rank {
+            held,
+            first_ticket,
+            share,
+        } = *self.order.first()?;
         let units = self.accounts[&share].waiters[&first_ticket].units;
         if !self.is_free(units) && !self.is_within_equal_part(held, units) {
             return None;
@@ -133,15 +141,26 @@ impl State {
 impl FairSemaphore {
     /// Creates a semaphore with `limit` units.
     pub(crate) fn new(limit: usize) -> FairSemaphore {
-        let state =
-            State { limit, held: 0, accounts: HashMap::default(), order: BTreeSet::new(), next_ticket: 0 };
+        let state = State {
+            limit,
+            held: 0,
+            accounts: HashMap::default(),
+            order: BTreeSet::new(),
+            next_ticket: 0,
+        };
         FairSemaphore(Rc::new(RefCell::new(state)))
     }
 
     /// Takes `units` at once, ahead of the waiters and beyond any limit. They count against the share like any others.
     pub(crate) fn overdraw(&self, share: Share, units: usize) -> FairPermit {
-        self.0.borrow_mut().change(share, |account| account.held += units);
-        FairPermit { semaphore: self.clone(), share, units }
+        self.0
+            .borrow_mut()
+            .change(share, |account| account.held += units);
+        FairPermit {
+            semaphore: self.clone(),
+            share,
+            units,
+        }
     }
 
     /// Takes `units`, waiting for at most `limit`. Returns `None` on timeout.
@@ -176,13 +195,24 @@ impl FairSemaphore {
         let ticket = state.next_ticket;
         state.next_ticket += 1;
         state.change(share, |account| account.waiters.insert(ticket, waiter));
-        Queued { semaphore: self, share, ticket }
+        Queued {
+            semaphore: self,
+            share,
+            ticket,
+        }
     }
 
     fn serve(&self) {
         loop {
-            let Some((share, Waiter { units, sender })) = self.0.borrow_mut().next_to_serve() else { return };
-            sender.send(FairPermit { semaphore: self.clone(), share, units });
+            let Some((share, Waiter { units, sender })) = self.0.borrow_mut().next_to_serve()
+            else {
+                return;
+            };
+            sender.send(FairPermit {
+                semaphore: self.clone(),
+                share,
+                units,
+            });
         }
     }
 }
@@ -196,7 +226,10 @@ struct Queued<'a> {
 
 impl Drop for Queued<'_> {
     fn drop(&mut self) {
-        self.semaphore.0.borrow_mut().change(self.share, |account| account.waiters.remove(&self.ticket));
+        self.semaphore
+            .0
+            .borrow_mut()
+            .change(self.share, |account| account.waiters.remove(&self.ticket));
         // The next waiter may want fewer units.
         self.semaphore.serve();
     }
@@ -204,7 +237,10 @@ impl Drop for Queued<'_> {
 
 impl Drop for FairPermit {
     fn drop(&mut self) {
-        self.semaphore.0.borrow_mut().change(self.share, |account| account.held -= self.units);
+        self.semaphore
+            .0
+            .borrow_mut()
+            .change(self.share, |account| account.held -= self.units);
         self.semaphore.serve();
     }
 }
@@ -222,7 +258,9 @@ mod tests {
     const LONG: Duration = Duration::from_secs(600);
 
     async fn at_once(semaphore: &FairSemaphore, share: Share, units: usize) -> Option<FairPermit> {
-        poll_once(semaphore.acquire_within(share, units, LONG)).await.flatten()
+        poll_once(semaphore.acquire_within(share, units, LONG))
+            .await
+            .flatten()
     }
 
     #[test]
@@ -273,7 +311,12 @@ mod tests {
             assert_eq!(semaphore.0.borrow().held, 7);
             // It was served, and is dropped before it has noticed.
             drop(small);
-            assert!(semaphore.acquire_within(FLOOD, 3, Duration::ZERO).await.is_none());
+            assert!(
+                semaphore
+                    .acquire_within(FLOOD, 3, Duration::ZERO)
+                    .await
+                    .is_none()
+            );
             drop(held);
             assert!(semaphore.0.borrow().accounts.is_empty());
         })

@@ -31,7 +31,8 @@ impl HealthPath {
     /// A description of the form that a path must have.
     pub fn parse(path: &str) -> Result<HealthPath, String> {
         let unreserved = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
-        let fits = |segment: &str| !matches!(segment, "" | "." | "..") && segment.bytes().all(unreserved);
+        let fits =
+            |segment: &str| !matches!(segment, "" | "." | "..") && segment.bytes().all(unreserved);
         match path.strip_prefix('/') {
             Some(rest) if path.len() <= PATH_BYTES_MAX && rest.split('/').all(fits) => {
                 Ok(HealthPath(path.to_owned()))
@@ -48,7 +49,10 @@ impl HealthPath {
 
     /// The health check that a request asks for, if it is one.
     pub fn probe(&self, head: &RequestHead, domains: &[String]) -> Option<Probe> {
-        let name = head.path().strip_prefix(self.0.as_bytes())?.strip_prefix(b"/")?;
+        let name = head
+            .path()
+            .strip_prefix(self.0.as_bytes())?
+            .strip_prefix(b"/")?;
         let probe = match name {
             b"live" => Probe::Live,
             b"ready" => Probe::Ready,
@@ -70,8 +74,12 @@ mod tests {
 
     fn probe(path: &str, request: &str) -> Option<Probe> {
         let mut head = RequestHead::new();
-        head.parse(format!("{request}\r\n\r\n").as_bytes()).unwrap().unwrap();
-        HealthPath::parse(path).unwrap().probe(&head, &["s3.example.com".to_owned()])
+        head.parse(format!("{request}\r\n\r\n").as_bytes())
+            .unwrap()
+            .unwrap();
+        HealthPath::parse(path)
+            .unwrap()
+            .probe(&head, &["s3.example.com".to_owned()])
     }
 
     #[test]
@@ -80,29 +88,67 @@ mod tests {
             assert!(HealthPath::parse(good).is_ok(), "{good}");
         }
         let long = format!("/{}", "a".repeat(PATH_BYTES_MAX));
-        for bad in ["", "/", "health", "/health/", "//health", "/a/../b", "/a b", "/a%20b", "/a?b", &long] {
+        for bad in [
+            "", "/", "health", "/health/", "//health", "/a/../b", "/a b", "/a%20b", "/a?b", &long,
+        ] {
             assert!(HealthPath::parse(bad).is_err(), "{bad}");
         }
     }
 
     #[test]
     fn a_path_whose_first_segment_could_be_a_bucket_names_that_bucket() {
-        let bucket = |path: &str| HealthPath::parse(path).unwrap().bucket().map(BucketName::into_string);
+        let bucket = |path: &str| {
+            HealthPath::parse(path)
+                .unwrap()
+                .bucket()
+                .map(BucketName::into_string)
+        };
         assert_eq!(bucket("/health"), Some("health".to_owned()));
         assert_eq!(bucket("/health/s3"), Some("health".to_owned()));
-        for path in ["/-/health", "/_", "/h", "/.health", "/HEALTH/x", "/health_check"] {
-            assert_eq!(HealthPath::parse(path).ok().and_then(|path| path.bucket()), None, "{path}");
+        for path in [
+            "/-/health",
+            "/_",
+            "/h",
+            "/.health",
+            "/HEALTH/x",
+            "/health_check",
+        ] {
+            assert_eq!(
+                HealthPath::parse(path).ok().and_then(|path| path.bucket()),
+                None,
+                "{path}"
+            );
         }
     }
 
     #[test]
     fn only_a_plain_get_or_head_of_the_two_paths_is_a_health_check() {
-        let of = |target: &str| probe("/health", &format!("GET {target} HTTP/1.1\r\nHost: 10.0.0.1"));
-        assert_eq!((of("/health/live"), of("/health/ready")), (Some(Probe::Live), Some(Probe::Ready)));
-        assert!(probe("/health", "HEAD /health/live HTTP/1.1\r\nHost: s3.example.com").is_some());
-        for other in
-            ["/health", "/health/", "/health/x", "/health/live/", "/health/%6cive", "/healthy/live", "/live"]
-        {
+        let of = |target: &str| {
+            probe(
+                "/health",
+                &format!("GET {target} HTTP/1.1\r\nHost: 10.0.0.1"),
+            )
+        };
+        assert_eq!(
+            (of("/health/live"), of("/health/ready")),
+            (Some(Probe::Live), Some(Probe::Ready))
+        );
+        assert!(
+            probe(
+                "/health",
+                "HEAD /health/live HTTP/1.1\r\nHost: s3.example.com"
+            )
+            .is_some()
+        );
+        for other in [
+            "/health",
+            "/health/",
+            "/health/x",
+            "/health/live/",
+            "/health/%6cive",
+            "/healthy/live",
+            "/live",
+        ] {
             assert_eq!(of(other), None, "{other}");
         }
         for request in [

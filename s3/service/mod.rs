@@ -150,8 +150,11 @@ impl Service {
     ) -> Rc<Service> {
         let mut ids = IdGenerator::new();
         ids.next(config.started_ms, 0);
-        let verifier =
-            Verifier::with_keys(&config.settings.region, config.credentials, metadata.keys().clone());
+        let verifier = Verifier::with_keys(
+            &config.settings.region,
+            config.credentials,
+            metadata.keys().clone(),
+        );
         let admission = Admission::new(bytes.budget().memory());
         Rc::new(Service {
             metadata,
@@ -208,7 +211,9 @@ impl Service {
             return Some("The node is starting. Try again.");
         }
         let is_wrong = self.has_wrong_credential.load(Ordering::Relaxed);
-        is_wrong.then_some("This node was not started with the cluster's root credential. Try another node.")
+        is_wrong.then_some(
+            "This node was not started with the cluster's root credential. Try another node.",
+        )
     }
 
     pub(crate) fn draining(&self) -> bool {
@@ -232,7 +237,9 @@ impl Service {
 
     /// The fingerprint of the master key for new blobs, if the cluster encrypts.
     pub(crate) fn master_key(&self) -> Option<u64> {
-        self.metadata.encryption().map(|encryption| encryption.master)
+        self.metadata
+            .encryption()
+            .map(|encryption| encryption.master)
     }
 
     /// Whether new requests should be sent here.
@@ -242,7 +249,10 @@ impl Service {
 
     /// The health check that a request asks for, if it is one.
     pub(crate) fn probe(&self, head: &RequestHead) -> Option<Probe> {
-        self.settings.health.as_ref()?.probe(head, &self.settings.domains)
+        self.settings
+            .health
+            .as_ref()?
+            .probe(head, &self.settings.domains)
     }
 
     /// Whether a peer is a proxy that is trusted to state the address of its client.
@@ -252,7 +262,9 @@ impl Service {
 
     /// The client of a request that arrived from `peer`.
     pub(crate) fn client(&self, peer: SocketAddr, head: &RequestHead) -> SocketAddr {
-        self.settings.proxies.client(peer, head.header_all("x-forwarded-for"))
+        self.settings
+            .proxies
+            .client(peer, head.header_all("x-forwarded-for"))
     }
 
     /// Whether a request from `peer` came over TLS: to this port, or to a trusted proxy that says so.
@@ -278,7 +290,8 @@ impl Service {
         now_s: u64,
     ) -> S3Result<Verified> {
         let host_bucket = bucket_of_host(head.host(), &self.settings.domains);
-        self.authenticate(client, |verifier| verifier.verify(head, host_bucket, now_s)).await
+        self.authenticate(client, |verifier| verifier.verify(head, host_bucket, now_s))
+            .await
     }
 
     pub(crate) fn region(&self) -> String {
@@ -366,7 +379,11 @@ impl<'a> RequestRecord<'a> {
         peer: Option<SocketAddr>,
         request_id: &RequestId,
     ) -> RequestRecord<'a> {
-        RequestRecord { head: Some(head), peer, ..RequestRecord::unparsed(0, request_id) }
+        RequestRecord {
+            head: Some(head),
+            peer,
+            ..RequestRecord::unparsed(0, request_id)
+        }
     }
 
     pub(crate) fn unparsed(status: u16, request_id: &RequestId) -> RequestRecord<'a> {

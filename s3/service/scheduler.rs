@@ -83,7 +83,15 @@ impl Scheduler {
     fn account(&self, share: Share) -> Rc<Account> {
         let mut accounts = self.0.accounts.borrow_mut();
         let credit_ns = Cell::new(nanoseconds(QUANTUM_MIN));
-        accounts.entry(share).or_insert_with(|| Rc::new(Account { credit_ns, ..Account::default() })).clone()
+        accounts
+            .entry(share)
+            .or_insert_with(|| {
+                Rc::new(Account {
+                    credit_ns,
+                    ..Account::default()
+                })
+            })
+            .clone()
     }
 
     fn start_rounds(&self) {
@@ -104,11 +112,17 @@ impl Inner {
     /// Gives each share new credit, and wakes requests to use it. Returns whether any request was waiting.
     fn next_round(&self) -> bool {
         let mut accounts = self.accounts.borrow_mut();
-        if accounts.values().all(|account| account.waiting.borrow().is_empty()) {
+        if accounts
+            .values()
+            .all(|account| account.waiting.borrow().is_empty())
+        {
             return false;
         }
         accounts.retain(|_, account| Rc::strong_count(account) > 1 || account.is_busy());
-        let busy = accounts.values().filter(|account| account.is_busy()).count();
+        let busy = accounts
+            .values()
+            .filter(|account| account.is_busy())
+            .count();
         let quantum_ns = (nanoseconds(ROUND) / busy as i64).max(nanoseconds(QUANTUM_MIN));
         for account in accounts.values() {
             account.next_round(quantum_ns);
@@ -172,18 +186,23 @@ impl Turns<'_> {
 
     /// Returns whether the request may run now. If not, it is queued, and `waker` is woken in a later round.
     fn has_turn(&self, waker: &Waker) -> bool {
-        let Some(account) = &*self.account.borrow() else { return true };
+        let Some(account) = &*self.account.borrow() else {
+            return true;
+        };
         let mut waiting = account.waiting.borrow_mut();
-        let is_next =
-            self.ticket.get().map_or(waiting.is_empty(), |ticket| ticket < account.woken_below.get());
+        let is_next = self.ticket.get().map_or(waiting.is_empty(), |ticket| {
+            ticket < account.woken_below.get()
+        });
         if is_next && account.credit_ns.get() > 0 {
             if let Some(ticket) = self.ticket.take() {
                 waiting.remove(&ticket);
             }
             return true;
         }
-        let ticket =
-            self.ticket.get().unwrap_or_else(|| account.next_ticket.replace(account.next_ticket.get() + 1));
+        let ticket = self
+            .ticket
+            .get()
+            .unwrap_or_else(|| account.next_ticket.replace(account.next_ticket.get() + 1));
         self.ticket.set(Some(ticket));
         waiting.insert(ticket, waker.clone());
         self.scheduler.start_rounds();
@@ -191,7 +210,8 @@ impl Turns<'_> {
     }
 
     fn charge(&self, time: Duration) {
-        self.uncharged.update(|earlier| earlier + time.min(CHARGE_MAX));
+        self.uncharged
+            .update(|earlier| earlier + time.min(CHARGE_MAX));
         if let Some(account) = &*self.account.borrow() {
             let time_ns = nanoseconds(self.uncharged.take());
             account.credit_ns.update(|credit| credit - time_ns);
@@ -239,7 +259,9 @@ mod tests {
             for _ in 0..1000 {
                 let scheduler = scheduler.clone();
                 let polls = flood_polls.clone();
-                flood.push(io::spawn(async move { request(&scheduler, Share(1), 3, &polls).await }));
+                flood.push(io::spawn(async move {
+                    request(&scheduler, Share(1), 3, &polls).await
+                }));
             }
             let other = {
                 let scheduler = scheduler.clone();
@@ -267,7 +289,9 @@ mod tests {
             let polls = Cell::new(0);
             let mut first = Box::pin(request(&scheduler, Share(1), 1, &polls));
             let mut second = Box::pin(request(&scheduler, Share(1), 1, &polls));
-            assert!(poll_once(&mut first).await.is_none() && poll_once(&mut second).await.is_none());
+            assert!(
+                poll_once(&mut first).await.is_none() && poll_once(&mut second).await.is_none()
+            );
             assert_eq!(polls.get(), 1, "the first request has used up the credit");
             drop(second);
             assert!(!scheduler.0.next_round());

@@ -38,7 +38,12 @@ struct Laps {
 impl Stopwatch {
     /// Starts a stopwatch, which does nothing unless it `is_on`.
     pub(crate) fn start(is_on: bool, at: Instant) -> Stopwatch {
-        Stopwatch(is_on.then(|| Box::new(Laps { last: Cell::new(at), times: Default::default() })))
+        Stopwatch(is_on.then(|| {
+            Box::new(Laps {
+                last: Cell::new(at),
+                times: Default::default(),
+            })
+        }))
     }
 
     /// Adds the time since the last call to a stage.
@@ -53,6 +58,7 @@ impl Stopwatch {
     /// Ends the last stage, and returns all times.
     pub(crate) fn finish(self) -> Option<Box<StageTimes>> {
         self.lap(Stage::Send);
-        self.0.map(|laps| Box::new(laps.times.map(Cell::into_inner)))
+        self.0
+            .map(|laps| Box::new(laps.times.map(Cell::into_inner)))
     }
 }

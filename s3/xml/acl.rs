@@ -15,12 +15,19 @@ const OWNERSHIPS: [(&str, Ownership); 3] = [
     ("BucketOwnerPreferred", Ownership::BucketOwnerPreferred),
     ("ObjectWriter", Ownership::ObjectWriter),
 ];
-const BLOCKS: [&str; 4] =
-    ["BlockPublicAcls", "IgnorePublicAcls", "BlockPublicPolicy", "RestrictPublicBuckets"];
+const BLOCKS: [&str; 4] = [
+    "BlockPublicAcls",
+    "IgnorePublicAcls",
+    "BlockPublicPolicy",
+    "RestrictPublicBuckets",
+];
 
 /// Returns the object ownership with this name.
 pub fn ownership_named(name: &str) -> Option<Ownership> {
-    OWNERSHIPS.into_iter().find(|(known, _)| *known == name).map(|(_, ownership)| ownership)
+    OWNERSHIPS
+        .into_iter()
+        .find(|(known, _)| *known == name)
+        .map(|(_, ownership)| ownership)
 }
 
 /// Appends `OwnershipControls`.
@@ -30,7 +37,10 @@ pub fn write_ownership(ownership: Ownership, out: &mut Vec<u8>) {
     xml.open("Rule");
     xml.optional(
         "ObjectOwnership",
-        OWNERSHIPS.into_iter().find(|(_, it)| *it == ownership).map(|(name, _)| name),
+        OWNERSHIPS
+            .into_iter()
+            .find(|(_, it)| *it == ownership)
+            .map(|(name, _)| name),
     );
     xml.close("Rule");
     xml.close("OwnershipControls");
@@ -40,8 +50,11 @@ pub fn write_ownership(ownership: Ownership, out: &mut Vec<u8>) {
 pub async fn parse_ownership(document: &[u8]) -> S3Result<Ownership> {
     let root = Element::parse(document, "OwnershipControls", SETTING_XML_BYTES_MAX).await?;
     let rule = root.only(&["Rule"])?.child("Rule")?.ok_or_else(malformed)?;
-    let name = rule.only(&["ObjectOwnership"])?.value_of::<String>("ObjectOwnership")?;
-    name.and_then(|name| ownership_named(&name)).ok_or_else(malformed)
+    let name = rule
+        .only(&["ObjectOwnership"])?
+        .value_of::<String>("ObjectOwnership")?;
+    name.and_then(|name| ownership_named(&name))
+        .ok_or_else(malformed)
 }
 
 /// Appends an `AccessControlPolicy` with these grants to groups, and full control for `owner`.
@@ -60,7 +73,11 @@ pub fn write(owner: Owner<'_>, grants: u32, out: &mut Vec<u8>) {
         xml.text("Permission", permission);
         xml.close("Grant");
     };
-    grant("CanonicalUser", &[("ID", owner.id), ("DisplayName", owner.account_id)], "FULL_CONTROL");
+    grant(
+        "CanonicalUser",
+        &[("ID", owner.id), ("DisplayName", owner.account_id)],
+        "FULL_CONTROL",
+    );
     for (uri, shift) in GROUPS {
         let mut left = grants >> shift & FULL_CONTROL;
         for (permission, _, bits) in PERMISSIONS {
@@ -77,17 +94,35 @@ pub fn write(owner: Owner<'_>, grants: u32, out: &mut Vec<u8>) {
 /// Parses `AccessControlPolicy`.
 pub async fn parse(document: &[u8]) -> S3Result<Acl> {
     let root = Element::parse(document, "AccessControlPolicy", SETTING_XML_BYTES_MAX).await?;
-    let list = root.only(&["Owner", "AccessControlList"])?.child("AccessControlList")?;
-    let mut acl = Acl { grants: 0, needs_acls: list.is_none_or(|list| list.len() != 1) };
-    for grant in
-        list.map(|list| list.only(&["Grant"])).transpose()?.into_iter().flat_map(|list| list.all("Grant"))
+    let list = root
+        .only(&["Owner", "AccessControlList"])?
+        .child("AccessControlList")?;
+    let mut acl = Acl {
+        grants: 0,
+        needs_acls: list.is_none_or(|list| list.len() != 1),
+    };
+    for grant in list
+        .map(|list| list.only(&["Grant"]))
+        .transpose()?
+        .into_iter()
+        .flat_map(|list| list.all("Grant"))
     {
-        let grantee = grant.only(&["Grantee", "Permission"])?.child("Grantee")?.ok_or_else(malformed)?;
-        let name = grant.value_of::<String>("Permission")?.ok_or_else(malformed)?;
-        let (.., permission) =
-            PERMISSIONS.into_iter().find(|(known, ..)| *known == name).ok_or_else(malformed)?;
+        let grantee = grant
+            .only(&["Grantee", "Permission"])?
+            .child("Grantee")?
+            .ok_or_else(malformed)?;
+        let name = grant
+            .value_of::<String>("Permission")?
+            .ok_or_else(malformed)?;
+        let (.., permission) = PERMISSIONS
+            .into_iter()
+            .find(|(known, ..)| *known == name)
+            .ok_or_else(malformed)?;
         acl.grant(
-            &grantee.value_of::<String>("ID")?.or(grantee.value_of("URI")?).unwrap_or_default(),
+            &grantee
+                .value_of::<String>("ID")?
+                .or(grantee.value_of("URI")?)
+                .unwrap_or_default(),
             permission,
         )?;
     }
@@ -96,7 +131,12 @@ pub async fn parse(document: &[u8]) -> S3Result<Acl> {
 
 /// Parses `PublicAccessBlockConfiguration`.
 pub async fn parse_block(document: &[u8]) -> S3Result<PublicAccessBlock> {
-    let root = Element::parse(document, "PublicAccessBlockConfiguration", SETTING_XML_BYTES_MAX).await?;
+    let root = Element::parse(
+        document,
+        "PublicAccessBlockConfiguration",
+        SETTING_XML_BYTES_MAX,
+    )
+    .await?;
     root.only(&BLOCKS)?;
     let flag = |at: usize| match root.value_of::<String>(BLOCKS[at])? {
         Some(text) => text.to_ascii_lowercase().parse().map_err(|_| malformed()),
@@ -145,17 +185,35 @@ mod tests {
     fn every_acl_is_read_back_and_a_grant_to_another_account_is_refused() {
         let text = |id, grants| {
             let mut list = Vec::new();
-            write(Owner { id, account_id: "1" }, grants, &mut list);
+            write(
+                Owner {
+                    id,
+                    account_id: "1",
+                },
+                grants,
+                &mut list,
+            );
             list
         };
         for grants in 0..=255 {
-            assert_eq!(block_on(parse(&text(OWNER_ID, grants))), Ok(Acl { grants, needs_acls: grants != 0 }));
+            assert_eq!(
+                block_on(parse(&text(OWNER_ID, grants))),
+                Ok(Acl {
+                    grants,
+                    needs_acls: grants != 0
+                })
+            );
         }
         assert_eq!(
             block_on(parse(&text("other", 0))).unwrap_err().code(),
             Code::AccessControlListNotSupported
         );
-        assert!(block_on(parse(b"<AccessControlPolicy><Grant/></AccessControlPolicy>")).is_err());
+        assert!(
+            block_on(parse(
+                b"<AccessControlPolicy><Grant/></AccessControlPolicy>"
+            ))
+            .is_err()
+        );
     }
 
     #[test]

@@ -16,19 +16,32 @@ const METHODS: [&str; 5] = ["GET", "PUT", "HEAD", "POST", "DELETE"];
 pub async fn parse(document: &[u8]) -> S3Result<Cors> {
     let root = Element::parse(document, "CORSConfiguration", DOCUMENT_BYTES_MAX).await?;
     if !(1..=RULES_MAX).contains(&root.only(&["CORSRule"])?.len()) {
-        return Err(
-            Code::MalformedXML.with(format!("A CORS configuration must have 1 to {RULES_MAX} rules."))
-        );
+        return Err(Code::MalformedXML.with(format!(
+            "A CORS configuration must have 1 to {RULES_MAX} rules."
+        )));
     }
-    Ok(Cors { rules: root.all("CORSRule").map(parse_rule).collect::<S3Result<_>>()? })
+    Ok(Cors {
+        rules: root
+            .all("CORSRule")
+            .map(parse_rule)
+            .collect::<S3Result<_>>()?,
+    })
 }
 
 fn parse_rule(rule: &Element) -> S3Result<CorsRule> {
-    rule.only(&["ID", "AllowedOrigin", "AllowedMethod", "AllowedHeader", "ExposeHeader", "MaxAgeSeconds"])?;
+    rule.only(&[
+        "ID",
+        "AllowedOrigin",
+        "AllowedMethod",
+        "AllowedHeader",
+        "ExposeHeader",
+        "MaxAgeSeconds",
+    ])?;
     let list = |name, wildcards_max: usize| {
         let checked = |element: &Element| match element.text()?.trim() {
-            text if text.matches('*').count() > wildcards_max => Err(Code::InvalidRequest
-                .with(format!("{name} {text:?} can not have more than {wildcards_max} wildcards."))),
+            text if text.matches('*').count() > wildcards_max => Err(Code::InvalidRequest.with(
+                format!("{name} {text:?} can not have more than {wildcards_max} wildcards."),
+            )),
             text => Ok(text.to_owned()),
         };
         rule.all(name).map(checked).collect::<S3Result<Vec<_>>>()
@@ -37,9 +50,13 @@ fn parse_rule(rule: &Element) -> S3Result<CorsRule> {
     if origins.is_empty() || methods.is_empty() {
         return Err(malformed());
     }
-    if let Some(method) = methods.iter().find(|method| !METHODS.contains(&method.as_str())) {
-        return Err(Code::InvalidRequest
-            .with(format!("Found unsupported HTTP method in CORS config. Unsupported method is {method}")));
+    if let Some(method) = methods
+        .iter()
+        .find(|method| !METHODS.contains(&method.as_str()))
+    {
+        return Err(Code::InvalidRequest.with(format!(
+            "Found unsupported HTTP method in CORS config. Unsupported method is {method}"
+        )));
     }
     let (headers, exposed) = (list("AllowedHeader", 1)?, list("ExposeHeader", 0)?);
     Ok(CorsRule {
@@ -67,7 +84,9 @@ pub fn write(cors: &Cors, out: &mut Vec<u8>) {
         ] {
             values.iter().for_each(|value| xml.text(name, value));
         }
-        rule.max_age_s.into_iter().for_each(|seconds| xml.number("MaxAgeSeconds", seconds.into()));
+        rule.max_age_s
+            .into_iter()
+            .for_each(|seconds| xml.number("MaxAgeSeconds", seconds.into()));
         xml.close("CORSRule");
     }
     xml.close("CORSConfiguration");

@@ -57,9 +57,8 @@ async fn check_rule(elements: &mut Elements<'_>) -> Result<(), S3Error> {
             "BlockedEncryptionTypes" => {
                 while elements.child().await?.is_some() {
                     if elements.text().await?.trim() != "NONE" {
-                        return Err(
-                            Code::NotImplemented.with("Blocking SSE-C per bucket is not implemented.")
-                        );
+                        return Err(Code::NotImplemented
+                            .with("Blocking SSE-C per bucket is not implemented."));
                     }
                 }
             }
@@ -91,8 +90,9 @@ mod tests {
         write_default(&mut written);
         assert_eq!(block_on(check_default(&written)), Ok(()));
         let code = |rule: &str| {
-            let document =
-                format!("<ServerSideEncryptionConfiguration>{rule}</ServerSideEncryptionConfiguration>");
+            let document = format!(
+                "<ServerSideEncryptionConfiguration>{rule}</ServerSideEncryptionConfiguration>"
+            );
             block_on(check_default(document.as_bytes())).map_err(|error| error.code())
         };
         let rule = |algorithm: &str| {
@@ -114,13 +114,19 @@ mod tests {
             by_default(&format!("<SSEAlgorithm>AES256</SSEAlgorithm>{key_id}")),
             Err(Code::InvalidArgument)
         );
-        assert_eq!((by_default(""), by_default(key_id)), (Err(Code::MalformedXML), Err(Code::MalformedXML)));
+        assert_eq!(
+            (by_default(""), by_default(key_id)),
+            (Err(Code::MalformedXML), Err(Code::MalformedXML))
+        );
         assert_eq!(code(""), Err(Code::MalformedXML));
         let blocked = |kind: &str| {
             code(&format!(
                 "<Rule><BlockedEncryptionTypes><EncryptionType>{kind}</EncryptionType></BlockedEncryptionTypes></Rule>"
             ))
         };
-        assert_eq!((blocked("NONE"), blocked("SSE-C")), (Ok(()), Err(Code::NotImplemented)));
+        assert_eq!(
+            (blocked("NONE"), blocked("SSE-C")),
+            (Ok(()), Err(Code::NotImplemented))
+        );
     }
 }

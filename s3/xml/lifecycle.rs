@@ -20,7 +20,12 @@ const NONCURRENT_KEPT_MAX: u32 = 100;
 /// Later expiry dates could not be written as HTTP dates.
 const DAYS_MAX: u32 = 1_000_000;
 const DAY_MS: u64 = 86_400_000;
-const PREDICATES: [&str; 4] = ["Prefix", "Tag", "ObjectSizeGreaterThan", "ObjectSizeLessThan"];
+const PREDICATES: [&str; 4] = [
+    "Prefix",
+    "Tag",
+    "ObjectSizeGreaterThan",
+    "ObjectSizeLessThan",
+];
 
 fn invalid(why: impl Into<String>) -> S3Error {
     Code::InvalidArgument.with(why)
@@ -30,30 +35,48 @@ fn invalid(why: impl Into<String>) -> S3Error {
 pub async fn parse(document: &[u8]) -> S3Result<Vec<LifecycleRule>> {
     let root = Element::parse(document, "LifecycleConfiguration", DOCUMENT_BYTES_MAX).await?;
     if !(1..=RULES_MAX).contains(&root.only(&["Rule"])?.len()) {
-        return Err(
-            Code::MalformedXML.with(format!("A lifecycle configuration must have 1 to {RULES_MAX} rules."))
-        );
+        return Err(Code::MalformedXML.with(format!(
+            "A lifecycle configuration must have 1 to {RULES_MAX} rules."
+        )));
     }
-    let rules = root.all("Rule").map(parse_rule).collect::<S3Result<Vec<_>>>()?;
+    let rules = root
+        .all("Rule")
+        .map(parse_rule)
+        .collect::<S3Result<Vec<_>>>()?;
     let mut ids = BTreeSet::new();
-    match rules.iter().find(|rule| !rule.id.is_empty() && !ids.insert(&rule.id)) {
-        Some(rule) => Err(invalid("Rule ID must be unique. Found same ID for more than one rule")
-            .field("ArgumentValue", &rule.id)),
+    match rules
+        .iter()
+        .find(|rule| !rule.id.is_empty() && !ids.insert(&rule.id))
+    {
+        Some(rule) => Err(
+            invalid("Rule ID must be unique. Found same ID for more than one rule")
+                .field("ArgumentValue", &rule.id),
+        ),
         None => Ok(rules),
     }
 }
 
 /// Parses a child that counts days or versions.
 fn positive(element: &Element, name: &str, max: u32) -> S3Result<Option<u32>> {
-    let in_range = |number: i64| u32::try_from(number).ok().filter(|number| (1..=max).contains(number));
+    let in_range = |number: i64| {
+        u32::try_from(number)
+            .ok()
+            .filter(|number| (1..=max).contains(number))
+    };
     let checked = |number| {
-        in_range(number).ok_or_else(|| invalid(format!("'{name}' must be an integer from 1 to {max}")))
+        in_range(number)
+            .ok_or_else(|| invalid(format!("'{name}' must be an integer from 1 to {max}")))
     };
     element.value_of(name)?.map(checked).transpose()
 }
 
 fn parse_rule(element: &Element) -> S3Result<LifecycleRule> {
-    if element.all("Transition").chain(element.all("NoncurrentVersionTransition")).next().is_some() {
+    if element
+        .all("Transition")
+        .chain(element.all("NoncurrentVersionTransition"))
+        .next()
+        .is_some()
+    {
         return Err(Code::NotImplemented.with(
             "Hamster stores all classes alike and does not implement transitions: remove them from the rule.",
         ));
@@ -67,8 +90,10 @@ fn parse_rule(element: &Element) -> S3Result<LifecycleRule> {
         "NoncurrentVersionExpiration",
         "AbortIncompleteMultipartUpload",
     ])?;
-    let mut rule =
-        LifecycleRule { id: element.text_of("ID")?.unwrap_or_default(), ..LifecycleRule::default() };
+    let mut rule = LifecycleRule {
+        id: element.text_of("ID")?.unwrap_or_default(),
+        ..LifecycleRule::default()
+    };
     rule.is_enabled = match element.value_of::<String>("Status")?.as_deref() {
         Some("Enabled") => true,
         Some("Disabled") => false,
@@ -89,9 +114,14 @@ fn parse_rule(element: &Element) -> S3Result<LifecycleRule> {
         }
     }
     if let Some(expiration) = element.child("Expiration")? {
-        if expiration.only(&["Days", "Date", "ExpiredObjectDeleteMarker"])?.len() != 1 {
-            return Err(Code::MalformedXML
-                .with("Expiration needs exactly one of Days, Date and ExpiredObjectDeleteMarker."));
+        if expiration
+            .only(&["Days", "Date", "ExpiredObjectDeleteMarker"])?
+            .len()
+            != 1
+        {
+            return Err(Code::MalformedXML.with(
+                "Expiration needs exactly one of Days, Date and ExpiredObjectDeleteMarker.",
+            ));
         }
         let midnight = |text: String| {
             let ms = parse_iso8601_ms(text.trim().as_bytes()).filter(|ms| ms % DAY_MS == 0);
@@ -104,11 +134,18 @@ fn parse_rule(element: &Element) -> S3Result<LifecycleRule> {
     if let Some(noncurrent) = element.child("NoncurrentVersionExpiration")? {
         noncurrent.only(&["NoncurrentDays", "NewerNoncurrentVersions"])?;
         rule.noncurrent_days = positive(noncurrent, "NoncurrentDays", DAYS_MAX)?;
-        rule.noncurrent_kept = positive(noncurrent, "NewerNoncurrentVersions", NONCURRENT_KEPT_MAX)?;
-        rule.noncurrent_days.or(rule.noncurrent_kept).ok_or_else(malformed)?;
+        rule.noncurrent_kept =
+            positive(noncurrent, "NewerNoncurrentVersions", NONCURRENT_KEPT_MAX)?;
+        rule.noncurrent_days
+            .or(rule.noncurrent_kept)
+            .ok_or_else(malformed)?;
     }
     if let Some(abort) = element.child("AbortIncompleteMultipartUpload")? {
-        let days = positive(abort.only(&["DaysAfterInitiation"])?, "DaysAfterInitiation", DAYS_MAX)?;
+        let days = positive(
+            abort.only(&["DaysAfterInitiation"])?,
+            "DaysAfterInitiation",
+            DAYS_MAX,
+        )?;
         rule.abort_days = Some(days.ok_or_else(malformed)?);
     }
     check(&rule).map(|()| rule)
@@ -116,18 +153,29 @@ fn parse_rule(element: &Element) -> S3Result<LifecycleRule> {
 
 fn parse_filter(filter: &Element, rule: &mut LifecycleRule) -> S3Result<()> {
     // Some clients write an empty Prefix beside the predicate.
-    let has_empty_prefix = filter.text_of("Prefix")?.is_some_and(|prefix| prefix.is_empty());
+    let has_empty_prefix = filter
+        .text_of("Prefix")?
+        .is_some_and(|prefix| prefix.is_empty());
     if filter.len() > 1 + usize::from(has_empty_prefix) {
-        return Err(Code::MalformedXML.with("A Filter with several predicates must put them into And."));
+        return Err(
+            Code::MalformedXML.with("A Filter with several predicates must put them into And.")
+        );
     }
     if filter.child("And")?.is_some_and(|and| and.len() == 0) {
-        return Err(Code::MalformedXML
-            .with("And needs predicates. To apply a rule to the whole bucket, give an empty Filter."));
+        return Err(Code::MalformedXML.with(
+            "And needs predicates. To apply a rule to the whole bucket, give an empty Filter.",
+        ));
     }
     let predicates = filter.child("And")?.unwrap_or(filter).only(&PREDICATES)?;
     let tag = |tag: &Element| {
-        let (key, value) = (tag.only(&["Key", "Value"])?.text_of("Key")?, tag.text_of("Value")?);
-        Ok(Tag { key: key.ok_or_else(malformed)?, value: value.unwrap_or_default() })
+        let (key, value) = (
+            tag.only(&["Key", "Value"])?.text_of("Key")?,
+            tag.text_of("Value")?,
+        );
+        Ok(Tag {
+            key: key.ok_or_else(malformed)?,
+            value: value.unwrap_or_default(),
+        })
     };
     let all = predicates.all("Tag").map(tag).collect::<S3Result<_>>()?;
     rule.tags = tags::check(Tags { all }, OBJECT_TAGS_MAX)?.all;
@@ -147,11 +195,25 @@ fn check(rule: &LifecycleRule) -> S3Result<()> {
             "A rule's ID has at most {ID_CHARS_MAX} characters, and its prefix at most {KEY_BYTES_MAX} bytes."
         )));
     }
-    if rule.larger_than.zip(rule.smaller_than).is_some_and(|(larger, smaller)| larger >= smaller) {
-        return Err(invalid("ObjectSizeGreaterThan must be less than ObjectSizeLessThan."));
+    if rule
+        .larger_than
+        .zip(rule.smaller_than)
+        .is_some_and(|(larger, smaller)| larger >= smaller)
+    {
+        return Err(invalid(
+            "ObjectSizeGreaterThan must be less than ObjectSizeLessThan.",
+        ));
     }
-    if !has_expiration(rule) && rule.noncurrent_days.or(rule.noncurrent_kept).or(rule.abort_days).is_none() {
-        return Err(Code::InvalidRequest.with("At least one action needs to be specified in a rule"));
+    if !has_expiration(rule)
+        && rule
+            .noncurrent_days
+            .or(rule.noncurrent_kept)
+            .or(rule.abort_days)
+            .is_none()
+    {
+        return Err(
+            Code::InvalidRequest.with("At least one action needs to be specified in a rule")
+        );
     }
     let filters_objects = !rule.tags.is_empty() || rule.larger_than.or(rule.smaller_than).is_some();
     if filters_objects && (rule.abort_days.is_some() || rule.removes_markers == Some(true)) {
@@ -173,17 +235,30 @@ pub fn write(rules: &[LifecycleRule], out: &mut Vec<u8>) {
         } else {
             write_filter(rule, &mut xml);
         }
-        xml.text("Status", if rule.is_enabled { "Enabled" } else { "Disabled" });
+        xml.text(
+            "Status",
+            if rule.is_enabled {
+                "Enabled"
+            } else {
+                "Disabled"
+            },
+        );
         if has_expiration(rule) {
             xml.open("Expiration");
-            rule.days.into_iter().for_each(|days| xml.number("Days", days.into()));
+            rule.days
+                .into_iter()
+                .for_each(|days| xml.number("Days", days.into()));
             rule.date_ms.into_iter().for_each(|ms| xml.time("Date", ms));
-            rule.removes_markers.into_iter().for_each(|on| xml.boolean("ExpiredObjectDeleteMarker", on));
+            rule.removes_markers
+                .into_iter()
+                .for_each(|on| xml.boolean("ExpiredObjectDeleteMarker", on));
             xml.close("Expiration");
         }
         if rule.noncurrent_days.or(rule.noncurrent_kept).is_some() {
             xml.open("NoncurrentVersionExpiration");
-            rule.noncurrent_days.into_iter().for_each(|days| xml.number("NoncurrentDays", days.into()));
+            rule.noncurrent_days
+                .into_iter()
+                .for_each(|days| xml.number("NoncurrentDays", days.into()));
             rule.noncurrent_kept
                 .into_iter()
                 .for_each(|count| xml.number("NewerNoncurrentVersions", count.into()));
@@ -200,7 +275,10 @@ pub fn write(rules: &[LifecycleRule], out: &mut Vec<u8>) {
 }
 
 fn write_filter(rule: &LifecycleRule, xml: &mut Xml<'_>) {
-    let sizes = [("ObjectSizeGreaterThan", rule.larger_than), ("ObjectSizeLessThan", rule.smaller_than)];
+    let sizes = [
+        ("ObjectSizeGreaterThan", rule.larger_than),
+        ("ObjectSizeLessThan", rule.smaller_than),
+    ];
     let predicates = rule.prefix.iter().count()
         + rule.tags.len()
         + sizes.iter().filter(|(_, size)| size.is_some()).count();
@@ -209,7 +287,9 @@ fn write_filter(rule: &LifecycleRule, xml: &mut Xml<'_>) {
         xml.open("And");
     }
     xml.optional("Prefix", rule.prefix.as_deref());
-    rule.tags.iter().for_each(|tag| super::tags::write_tag(tag, xml));
+    rule.tags
+        .iter()
+        .for_each(|tag| super::tags::write_tag(tag, xml));
     for (name, size) in sizes {
         size.into_iter().for_each(|size| xml.number(name, size));
     }

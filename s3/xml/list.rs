@@ -102,7 +102,13 @@ fn objects(xml: &mut Xml<'_>, url: bool, owner: Option<Owner<'_>>, found: &[List
         xml.key("Key", key, url);
         xml.second("LastModified", version.modified_ms);
         xml.etag(&version.etag());
-        write_spec(version.checksum.as_ref().map(raft::state::record::Checksum::spec), xml);
+        write_spec(
+            version
+                .checksum
+                .as_ref()
+                .map(raft::state::record::Checksum::spec),
+            xml,
+        );
         xml.number("Size", version.size);
         if let Some(owner) = owner {
             owner.write("Owner", xml);
@@ -182,30 +188,50 @@ pub fn versions(
         xml.optional("NextVersionIdMarker", version.map(marker_text).as_deref());
     }
     echo.write_rest(page.next.is_some(), &mut xml);
-    entries(&mut xml, echo.url, &page.entries, |xml, ListedVersion { key, version, is_latest }| {
-        let element = if version.is_delete_marker() { "DeleteMarker" } else { "Version" };
-        xml.open(element);
-        xml.key("Key", key, echo.url);
-        xml.text("VersionId", &version.public_id());
-        xml.boolean("IsLatest", *is_latest);
-        if echo.has_milliseconds {
-            xml.time("LastModified", version.modified_ms);
-        } else {
-            xml.second("LastModified", version.modified_ms);
-        }
-        if !version.is_delete_marker() {
-            write_content_fields(version, xml);
-        }
-        owner.write("Owner", xml);
-        xml.close(element);
-    });
+    entries(
+        &mut xml,
+        echo.url,
+        &page.entries,
+        |xml,
+         ListedVersion {
+             key,
+             version,
+             is_latest,
+         }| {
+            let element = if version.is_delete_marker() {
+                "DeleteMarker"
+            } else {
+                "Version"
+            };
+            xml.open(element);
+            xml.key("Key", key, echo.url);
+            xml.text("VersionId", &version.public_id());
+            xml.boolean("IsLatest", *is_latest);
+            if echo.has_milliseconds {
+                xml.time("LastModified", version.modified_ms);
+            } else {
+                xml.second("LastModified", version.modified_ms);
+            }
+            if !version.is_delete_marker() {
+                write_content_fields(version, xml);
+            }
+            owner.write("Owner", xml);
+            xml.close(element);
+        },
+    );
     xml.close("ListVersionsResult");
 }
 
 /// Writes a version's ETag, checksum algorithm, size and storage class.
 fn write_content_fields(version: &VersionRecord, xml: &mut Xml<'_>) {
     xml.etag(&version.etag());
-    write_spec(version.checksum.as_ref().map(raft::state::record::Checksum::spec), xml);
+    write_spec(
+        version
+            .checksum
+            .as_ref()
+            .map(raft::state::record::Checksum::spec),
+        xml,
+    );
     xml.number("Size", version.size);
     write_storage_class(version.storage_class.as_deref(), xml);
 }

@@ -41,7 +41,12 @@ pub fn completed(
 }
 
 /// Appends `CopyPartResult`.
-pub fn part_copied(etag: &str, modified_ms: u64, checksum: Option<&hash::Checksum>, out: &mut Vec<u8>) {
+pub fn part_copied(
+    etag: &str,
+    modified_ms: u64,
+    checksum: Option<&hash::Checksum>,
+    out: &mut Vec<u8>,
+) {
     let mut xml = Xml::document(out);
     xml.root("CopyPartResult");
     xml.second("LastModified", modified_ms);
@@ -53,7 +58,10 @@ pub fn part_copied(etag: &str, modified_ms: u64, checksum: Option<&hash::Checksu
 }
 
 fn part_checksum(xml: &mut Xml<'_>, algorithm: ChecksumAlgorithm, value: &[u8]) {
-    xml.text(checksum::element(algorithm), &checksum::base64_encode(value));
+    xml.text(
+        checksum::element(algorithm),
+        &checksum::base64_encode(value),
+    );
 }
 
 /// The request parameters that the response to ListParts echoes.
@@ -82,7 +90,10 @@ pub fn parts(echo: PartsEcho<'_>, page: &PartsPage, owner: Owner<'_>, out: &mut 
     owner.write("Owner", &mut xml);
     write_storage_class(page.upload.storage_class.as_deref(), &mut xml);
     xml.number("PartNumberMarker", echo.marker.into());
-    xml.number("NextPartNumberMarker", page.parts.last().map_or(0, |part| part.number).into());
+    xml.number(
+        "NextPartNumberMarker",
+        page.parts.last().map_or(0, |part| part.number).into(),
+    );
     xml.number("MaxParts", echo.max.into());
     xml.boolean("IsTruncated", page.next.is_some());
     write_spec(page.upload.checksum, &mut xml);

@@ -68,11 +68,22 @@ pub fn attributes(
 }
 
 /// Writes the parts of an object (AWS, "GetObjectAttributesParts").
-fn parts(version: &VersionRecord, whole: Option<&Checksum>, wanted: &Attributes, xml: &mut Xml<'_>) {
-    let mut rest = version.blobs.iter().filter(|blob| blob.part_number > wanted.marker);
+fn parts(
+    version: &VersionRecord,
+    whole: Option<&Checksum>,
+    wanted: &Attributes,
+    xml: &mut Xml<'_>,
+) {
+    let mut rest = version
+        .blobs
+        .iter()
+        .filter(|blob| blob.part_number > wanted.marker);
     let page: Vec<_> = rest.by_ref().take(wanted.max_parts as usize).collect();
     xml.number("PartNumberMarker", wanted.marker.into());
-    xml.number("NextPartNumberMarker", page.last().map_or(0, |blob| blob.part_number.into()));
+    xml.number(
+        "NextPartNumberMarker",
+        page.last().map_or(0, |blob| blob.part_number.into()),
+    );
     xml.number("MaxParts", wanted.max_parts.into());
     xml.boolean("IsTruncated", rest.next().is_some());
     for blob in page {
@@ -80,7 +91,10 @@ fn parts(version: &VersionRecord, whole: Option<&Checksum>, wanted: &Attributes,
         xml.number("PartNumber", blob.part_number.into());
         xml.number("Size", blob.size);
         if let Some(whole) = whole.filter(|_| !blob.checksum.is_empty()) {
-            xml.text(checksum::element(whole.algorithm), &checksum::base64_encode(&blob.checksum));
+            xml.text(
+                checksum::element(whole.algorithm),
+                &checksum::base64_encode(&blob.checksum),
+            );
         }
         xml.close("Part");
     }
@@ -110,7 +124,11 @@ pub fn deleted<'a>(quiet: bool, rows: impl IntoIterator<Item = Deleted<'a>>, out
     for row in rows {
         match row {
             Deleted::Done { .. } if quiet => {}
-            Deleted::Done { key, version_id, delete_marker } => {
+            Deleted::Done {
+                key,
+                version_id,
+                delete_marker,
+            } => {
                 xml.open("Deleted");
                 xml.text("Key", key);
                 xml.optional("VersionId", version_id);
@@ -120,7 +138,11 @@ pub fn deleted<'a>(quiet: bool, rows: impl IntoIterator<Item = Deleted<'a>>, out
                 }
                 xml.close("Deleted");
             }
-            Deleted::Failed { key, version_id, error } => {
+            Deleted::Failed {
+                key,
+                version_id,
+                error,
+            } => {
                 xml.open("Error");
                 xml.text("Key", key);
                 xml.optional("VersionId", version_id);

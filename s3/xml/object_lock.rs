@@ -50,7 +50,10 @@ async fn parse_default(elements: &mut Elements<'_>) -> Result<DefaultRetention, 
         let text = elements.text().await?;
         let text = text.trim();
         match name.as_str() {
-            "Mode" => set_once(&mut mode, mode_named(text.as_bytes()).ok_or_else(malformed)?)?,
+            "Mode" => set_once(
+                &mut mode,
+                mode_named(text.as_bytes()).ok_or_else(malformed)?,
+            )?,
             "Days" => set_once(&mut days, period("Days", text, DAYS_MAX)?)?,
             "Years" => set_once(&mut years, period("Years", text, YEARS_MAX)?)?,
             _ => return Err(malformed()),
@@ -60,18 +63,24 @@ async fn parse_default(elements: &mut Elements<'_>) -> Result<DefaultRetention, 
         return Err(malformed());
     }
     let mode = mode.ok_or_else(malformed)?.into();
-    Ok(DefaultRetention { mode, days: days.unwrap_or(0), years: years.unwrap_or(0) })
+    Ok(DefaultRetention {
+        mode,
+        days: days.unwrap_or(0),
+        years: years.unwrap_or(0),
+    })
 }
 
 fn period(unit: &'static str, text: &str, max: i64) -> Result<u32, S3Error> {
     let number: i64 = text.parse().map_err(|_| malformed())?;
     let invalid = |why: &str| Code::InvalidArgument.with(why).field("ArgumentName", unit);
     match u32::try_from(number) {
-        Ok(0) | Err(_) if number <= 0 => {
-            Err(invalid("Default retention period must be a positive integer value."))
-        }
+        Ok(0) | Err(_) if number <= 0 => Err(invalid(
+            "Default retention period must be a positive integer value.",
+        )),
         Ok(period) if number <= max => Ok(period),
-        _ => Err(invalid(&format!("Default retention period too large: at most {max} {unit}."))),
+        _ => Err(invalid(&format!(
+            "Default retention period too large: at most {max} {unit}."
+        ))),
     }
 }
 
@@ -104,14 +113,19 @@ pub async fn parse_retention(document: &[u8]) -> Result<Option<Retention>, S3Err
         let text = text.trim().as_bytes();
         match name.as_str() {
             "Mode" => set_once(&mut mode, mode_named(text).ok_or_else(malformed)?)?,
-            "RetainUntilDate" => set_once(&mut until_ms, parse_iso8601_ms(text).ok_or_else(malformed)?)?,
+            "RetainUntilDate" => {
+                set_once(&mut until_ms, parse_iso8601_ms(text).ok_or_else(malformed)?)?
+            }
             _ => return Err(malformed()),
         }
     }
     elements.end().await?;
     match (mode, until_ms) {
         (None, None) => Ok(None),
-        (Some(mode), Some(until_ms)) => Ok(Some(Retention { mode: mode.into(), until_ms })),
+        (Some(mode), Some(until_ms)) => Ok(Some(Retention {
+            mode: mode.into(),
+            until_ms,
+        })),
         _ => Err(malformed()),
     }
 }
@@ -165,12 +179,19 @@ mod tests {
     #[test]
     fn what_is_written_is_read_back() {
         for (days, years) in [(1, 0), (36_500, 0), (0, 1), (0, 100)] {
-            let default = Some(DefaultRetention { mode: LockMode::Compliance.into(), days, years });
+            let default = Some(DefaultRetention {
+                mode: LockMode::Compliance.into(),
+                days,
+                years,
+            });
             let lock = BucketLock { default };
             let document = written(|out| write_configuration(&lock, out));
             assert_eq!(block_on(parse_configuration(&document)), Ok(lock));
         }
-        let retention = Retention { mode: LockMode::Governance.into(), until_ms: 5_364_662_400_123 };
+        let retention = Retention {
+            mode: LockMode::Governance.into(),
+            until_ms: 5_364_662_400_123,
+        };
         let document = written(|out| write_retention(&retention, out));
         assert_eq!(block_on(parse_retention(&document)), Ok(Some(retention)));
         assert_eq!(block_on(parse_retention(b"<Retention/>")), Ok(None));
@@ -187,17 +208,37 @@ mod tests {
                 "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule><DefaultRetention>\
                  {rule}</DefaultRetention></Rule></ObjectLockConfiguration>"
             );
-            block_on(parse_configuration(document.as_bytes())).unwrap_err().code()
+            block_on(parse_configuration(document.as_bytes()))
+                .unwrap_err()
+                .code()
         };
         let mode = "<Mode>GOVERNANCE</Mode>";
         assert_eq!(refused(mode), Code::MalformedXML);
         assert_eq!(refused("<Days>1</Days>"), Code::MalformedXML);
-        assert_eq!(refused(&format!("{mode}<Days>1</Days><Years>1</Years>")), Code::MalformedXML);
-        assert_eq!(refused("<Mode>governance</Mode><Days>1</Days>"), Code::MalformedXML);
-        for length in ["<Days>0</Days>", "<Days>36501</Days>", "<Years>-1</Years>", "<Years>101</Years>"] {
-            assert_eq!(refused(&format!("{mode}{length}")), Code::InvalidArgument, "{length}");
+        assert_eq!(
+            refused(&format!("{mode}<Days>1</Days><Years>1</Years>")),
+            Code::MalformedXML
+        );
+        assert_eq!(
+            refused("<Mode>governance</Mode><Days>1</Days>"),
+            Code::MalformedXML
+        );
+        for length in [
+            "<Days>0</Days>",
+            "<Days>36501</Days>",
+            "<Years>-1</Years>",
+            "<Years>101</Years>",
+        ] {
+            assert_eq!(
+                refused(&format!("{mode}{length}")),
+                Code::InvalidArgument,
+                "{length}"
+            );
         }
-        assert_eq!(refused(&format!("{mode}<Days>x</Days>")), Code::MalformedXML);
+        assert_eq!(
+            refused(&format!("{mode}<Days>x</Days>")),
+            Code::MalformedXML
+        );
     }
 
     #[test]
@@ -208,10 +249,17 @@ mod tests {
             "<Retention><Mode>GOVERNANCE</Mode><RetainUntilDate>tomorrow</RetainUntilDate></Retention>",
         ] {
             assert_eq!(
-                block_on(parse_retention(document.as_bytes())).unwrap_err().code(),
+                block_on(parse_retention(document.as_bytes()))
+                    .unwrap_err()
+                    .code(),
                 Code::MalformedXML
             );
         }
-        assert_eq!(block_on(parse_legal_hold(b"<LegalHold/>")).unwrap_err().code(), Code::MalformedXML);
+        assert_eq!(
+            block_on(parse_legal_hold(b"<LegalHold/>"))
+                .unwrap_err()
+                .code(),
+            Code::MalformedXML
+        );
     }
 }

@@ -107,7 +107,10 @@ impl<'a> Elements<'a> {
 
     fn open(&mut self, name: String) -> Result<Node, S3Error> {
         // Text between the children of an element must be white space; a child has its own text.
-        if !self.text.trim().is_empty() || self.depth == DEPTH_MAX || (self.depth == 0 && self.seen_root) {
+        if !self.text.trim().is_empty()
+            || self.depth == DEPTH_MAX
+            || (self.depth == 0 && self.seen_root)
+        {
             return Err(malformed());
         }
         self.text.clear();

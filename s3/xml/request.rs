@@ -9,7 +9,8 @@ use raft::state::record::Tags;
 use super::parse::{Elements, malformed};
 use crate::error::{Code, S3Error};
 use crate::limits::{
-    DELETE_OBJECTS_MAX, DELETE_XML_BYTES_MAX, PART_NUMBER_MAX, SETTING_XML_BYTES_MAX, XML_BODY_BYTES_MAX,
+    DELETE_OBJECTS_MAX, DELETE_XML_BYTES_MAX, PART_NUMBER_MAX, SETTING_XML_BYTES_MAX,
+    XML_BODY_BYTES_MAX,
 };
 use crate::request::name::ObjectKey;
 use crate::request::part_number::PartNumber;
@@ -40,7 +41,9 @@ pub async fn create_bucket(document: &[u8]) -> Result<(Option<String>, Option<Ta
     let (mut location, mut tags) = (None, None);
     while let Some(name) = elements.child().await? {
         match name.as_str() {
-            "LocationConstraint" => set_once(&mut location, elements.text().await?.trim().to_owned())?,
+            "LocationConstraint" => {
+                set_once(&mut location, elements.text().await?.trim().to_owned())?
+            }
             "Location" | "Bucket" => {
                 return Err(Code::NotImplemented.with("Directory buckets are not implemented."));
             }
@@ -49,7 +52,9 @@ pub async fn create_bucket(document: &[u8]) -> Result<(Option<String>, Option<Ta
         }
     }
     elements.end().await?;
-    let tags = tags.map(|tags| tags::check(tags, tags::BUCKET_TAGS_MAX)).transpose()?;
+    let tags = tags
+        .map(|tags| tags::check(tags, tags::BUCKET_TAGS_MAX))
+        .transpose()?;
     let tags = tags.filter(|tags: &Tags| !tags.all.is_empty());
     Ok((location.filter(|location| !location.is_empty()), tags))
 }
@@ -71,12 +76,12 @@ pub async fn versioning(document: &[u8]) -> Result<bool, S3Error> {
     }
     elements.end().await?;
     if mfa_delete == Some(true) {
-        return Err(
-            Code::NotImplemented.with("Deletes with multi-factor authentication are not implemented.")
-        );
+        return Err(Code::NotImplemented
+            .with("Deletes with multi-factor authentication are not implemented."));
     }
     enabled.ok_or_else(|| {
-        Code::IllegalVersioningConfigurationException.with("The Versioning element must be specified")
+        Code::IllegalVersioningConfigurationException
+            .with("The Versioning element must be specified")
     })
 }
 
@@ -129,11 +134,15 @@ pub async fn delete(document: &[u8]) -> Result<Delete, S3Error> {
     if objects.is_empty() {
         return Err(malformed());
     }
-    Ok(Delete { objects, quiet: quiet.unwrap_or(false) })
+    Ok(Delete {
+        objects,
+        quiet: quiet.unwrap_or(false),
+    })
 }
 
 async fn delete_object(elements: &mut Elements<'_>) -> Result<DeleteObject, S3Error> {
-    let (mut key, mut version_id, mut etag, mut size, mut modified_s) = (None, None, None, None, None);
+    let (mut key, mut version_id, mut etag, mut size, mut modified_s) =
+        (None, None, None, None, None);
     while let Some(name) = elements.child().await? {
         let text = elements.text().await?;
         match name.as_str() {
@@ -141,11 +150,19 @@ async fn delete_object(elements: &mut Elements<'_>) -> Result<DeleteObject, S3Er
             "VersionId" => set_once(&mut version_id, text.trim().to_owned())?,
             "ETag" => set_once(&mut etag, unquoted(&text))?,
             "Size" => set_once(&mut size, text.trim().parse().map_err(|_| malformed())?)?,
-            "LastModifiedTime" => set_once(&mut modified_s, date(text.trim()).ok_or_else(malformed)?)?,
+            "LastModifiedTime" => {
+                set_once(&mut modified_s, date(text.trim()).ok_or_else(malformed)?)?
+            }
             _ => return Err(malformed()),
         }
     }
-    Ok(DeleteObject { key: key.ok_or_else(malformed)?, version_id, etag, size, modified_s })
+    Ok(DeleteObject {
+        key: key.ok_or_else(malformed)?,
+        version_id,
+        etag,
+        size,
+        modified_s,
+    })
 }
 
 /// One part of a CompleteMultipartUpload request.
@@ -174,7 +191,10 @@ pub async fn complete(document: &[u8]) -> Result<Vec<CompletePart>, S3Error> {
     if parts.is_empty() {
         return Err(malformed());
     }
-    if parts.windows(2).any(|pair| pair[0].number >= pair[1].number) {
+    if parts
+        .windows(2)
+        .any(|pair| pair[0].number >= pair[1].number)
+    {
         return Err(Code::InvalidPartOrder.into());
     }
     Ok(parts)
@@ -191,7 +211,10 @@ async fn complete_part(elements: &mut Elements<'_>) -> Result<CompletePart, S3Er
                 let algorithm = checksum::algorithm_of_element(name).ok_or_else(malformed)?;
                 // Some clients write an element for every algorithm that they know, empty if they have no value.
                 if !text.trim().is_empty() {
-                    set_once(&mut found, checksum::parse(algorithm, text.trim().as_bytes())?)?;
+                    set_once(
+                        &mut found,
+                        checksum::parse(algorithm, text.trim().as_bytes())?,
+                    )?;
                 }
             }
         }

@@ -39,7 +39,10 @@ pub(super) async fn parse_set(elements: &mut Elements<'_>) -> Result<Tags, S3Err
                 _ => return Err(malformed()),
             }
         }
-        set.all.push(Tag { key: key.ok_or_else(malformed)?, value: value.ok_or_else(malformed)? });
+        set.all.push(Tag {
+            key: key.ok_or_else(malformed)?,
+            value: value.ok_or_else(malformed)?,
+        });
     }
     Ok(set)
 }

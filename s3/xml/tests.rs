@@ -12,11 +12,17 @@ use super::object::{Attributes, Deleted};
 use super::*;
 use crate::error::Code;
 
-const OWNER: Owner<'static> = Owner { id: "o", account_id: "n" };
+const OWNER: Owner<'static> = Owner {
+    id: "o",
+    account_id: "n",
+};
 const TIME: &str = "<LastModified>1970-01-01T00:00:00.000Z</LastModified>";
 
 fn spec() -> Option<ChecksumSpec> {
-    Some(ChecksumSpec::new(ChecksumAlgorithm::Crc32, ChecksumType::FullObject))
+    Some(ChecksumSpec::new(
+        ChecksumAlgorithm::Crc32,
+        ChecksumType::FullObject,
+    ))
 }
 
 /// Sixteen bytes, and an ETag: `0e` sixteen times over.
@@ -32,22 +38,40 @@ fn inner(root: &str, write: impl FnOnce(&mut Vec<u8>)) -> String {
     let head = format!(
         "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<{root} xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">"
     );
-    text.strip_prefix(&head).unwrap().strip_suffix(&format!("</{root}>")).unwrap().to_owned()
+    text.strip_prefix(&head)
+        .unwrap()
+        .strip_suffix(&format!("</{root}>"))
+        .unwrap()
+        .to_owned()
 }
 
 fn object(key: &str, checksum: Option<ChecksumSpec>) -> Listed<ListedObject> {
-    let checksum = checksum.map(|ChecksumSpec { algorithm, kind }| raft::state::record::Checksum {
-        algorithm,
-        kind,
-        value: Vec::new(),
-    });
-    let version = VersionRecord { md5: e().0, size: 3, checksum, ..VersionRecord::default() };
-    Listed::Row(ListedObject { key: key.to_owned(), version })
+    let checksum = checksum.map(
+        |ChecksumSpec { algorithm, kind }| raft::state::record::Checksum {
+            algorithm,
+            kind,
+            value: Vec::new(),
+        },
+    );
+    let version = VersionRecord {
+        md5: e().0,
+        size: 3,
+        checksum,
+        ..VersionRecord::default()
+    };
+    Listed::Row(ListedObject {
+        key: key.to_owned(),
+        version,
+    })
 }
 
 #[test]
 fn buckets_are_listed_and_located() {
-    let bucket = BucketRecord { name: "b".into(), created_ms: 1, ..BucketRecord::default() };
+    let bucket = BucketRecord {
+        name: "b".into(),
+        created_ms: 1,
+        ..BucketRecord::default()
+    };
     assert_eq!(
         inner("ListAllMyBucketsResult", |out| list::buckets(
             OWNER,
@@ -61,8 +85,14 @@ fn buckets_are_listed_and_located() {
          <CreationDate>1970-01-01T00:00:00.000Z</CreationDate><BucketRegion>r</BucketRegion></Bucket></Buckets>\
          <Prefix>p</Prefix><ContinuationToken>t</ContinuationToken>"
     );
-    assert_eq!(inner("LocationConstraint", |out| list::location("us-east-1", out)), "");
-    assert_eq!(inner("LocationConstraint", |out| list::location("eu", out)), "eu");
+    assert_eq!(
+        inner("LocationConstraint", |out| list::location("us-east-1", out)),
+        ""
+    );
+    assert_eq!(
+        inner("LocationConstraint", |out| list::location("eu", out)),
+        "eu"
+    );
 }
 
 #[test]
@@ -76,10 +106,20 @@ fn objects_are_listed_before_prefixes() {
         has_milliseconds: false,
     };
     let found = [Listed::CommonPrefix("a /".into()), object("a k&", None)];
-    let continuation = Continuation { start_after: Some("a"), token: Some("t"), next_token: Some("n") };
+    let continuation = Continuation {
+        start_after: Some("a"),
+        token: Some("t"),
+        next_token: Some("n"),
+    };
     let etag = e().1;
     assert_eq!(
-        inner("ListBucketResult", |out| list::objects_v2(echo, continuation, &found, None, out)),
+        inner("ListBucketResult", |out| list::objects_v2(
+            echo,
+            continuation,
+            &found,
+            None,
+            out
+        )),
         format!(
             "<Name>b</Name><Prefix>a%20</Prefix><StartAfter>a</StartAfter><ContinuationToken>t</ContinuationToken>\
              <NextContinuationToken>n</NextContinuationToken><Delimiter>/</Delimiter><MaxKeys>2</MaxKeys>\
@@ -88,30 +128,58 @@ fn objects_are_listed_before_prefixes() {
              <CommonPrefixes><Prefix>a%20/</Prefix></CommonPrefixes><KeyCount>2</KeyCount>"
         )
     );
-    let echo = ListEcho { url: false, delimiter: None, ..echo };
-    let page = |next| Page { entries: vec![object("a k&\u{1}", spec())], next };
+    let echo = ListEcho {
+        url: false,
+        delimiter: None,
+        ..echo
+    };
+    let page = |next| Page {
+        entries: vec![object("a k&\u{1}", spec())],
+        next,
+    };
     let rest = format!(
         "<Contents><Key>a k&amp;\u{fffd}</Key>{TIME}<ETag>&quot;{etag}&quot;</ETag>\
          <ChecksumAlgorithm>CRC32</ChecksumAlgorithm><ChecksumType>FULL_OBJECT</ChecksumType><Size>3</Size>\
          <Owner><ID>o</ID><DisplayName>n</DisplayName></Owner><StorageClass>STANDARD</StorageClass></Contents>"
     );
     assert_eq!(
-        inner("ListBucketResult", |out| list::objects_v1(echo, "m", &page(None), OWNER, out)),
+        inner("ListBucketResult", |out| list::objects_v1(
+            echo,
+            "m",
+            &page(None),
+            OWNER,
+            out
+        )),
         format!(
             "<Name>b</Name><Prefix>a </Prefix><Marker>m</Marker><MaxKeys>2</MaxKeys>\
              <IsTruncated>false</IsTruncated>{rest}"
         )
     );
     assert_eq!(
-        inner("ListBucketResult", |out| list::objects_v1(echo, "m", &page(Some("x".into())), OWNER, out)),
+        inner("ListBucketResult", |out| list::objects_v1(
+            echo,
+            "m",
+            &page(Some("x".into())),
+            OWNER,
+            out
+        )),
         format!(
             "<Name>b</Name><Prefix>a </Prefix><Marker>m</Marker><MaxKeys>2</MaxKeys>\
              <IsTruncated>true</IsTruncated>{rest}"
         )
     );
-    let echo = ListEcho { delimiter: Some("/"), ..echo };
+    let echo = ListEcho {
+        delimiter: Some("/"),
+        ..echo
+    };
     assert_eq!(
-        inner("ListBucketResult", |out| list::objects_v1(echo, "m", &page(Some("x".into())), OWNER, out)),
+        inner("ListBucketResult", |out| list::objects_v1(
+            echo,
+            "m",
+            &page(Some("x".into())),
+            OWNER,
+            out
+        )),
         format!(
             "<Name>b</Name><Prefix>a </Prefix><Marker>m</Marker><NextMarker>x</NextMarker><Delimiter>/</Delimiter>\
              <MaxKeys>2</MaxKeys><IsTruncated>true</IsTruncated>{rest}"
@@ -121,21 +189,47 @@ fn objects_are_listed_before_prefixes() {
 
 #[test]
 fn versions_are_listed_with_their_ids() {
-    let echo = ListEcho { bucket: "b", max: 9, ..ListEcho::default() };
+    let echo = ListEcho {
+        bucket: "b",
+        max: 9,
+        ..ListEcho::default()
+    };
     let (id, etag) = e();
-    let version = VersionRecord { null_version: true, md5: id, size: 3, ..VersionRecord::default() };
-    let marker =
-        VersionRecord { version_id: id, kind: VersionKind::DeleteMarker.into(), ..VersionRecord::default() };
+    let version = VersionRecord {
+        null_version: true,
+        md5: id,
+        size: 3,
+        ..VersionRecord::default()
+    };
+    let marker = VersionRecord {
+        version_id: id,
+        kind: VersionKind::DeleteMarker.into(),
+        ..VersionRecord::default()
+    };
     let row = |key: &str, version, is_latest| {
-        Listed::Row(ListedVersion { key: key.to_owned(), version, is_latest })
+        Listed::Row(ListedVersion {
+            key: key.to_owned(),
+            version,
+            is_latest,
+        })
     };
     let page = Page {
-        entries: vec![row("k", version, true), row("d", marker, false), Listed::CommonPrefix("p/".into())],
+        entries: vec![
+            row("k", version, true),
+            row("d", marker, false),
+            Listed::CommonPrefix("p/".into()),
+        ],
         next: Some(("k".to_owned(), Some(VersionMarker::Null))),
     };
     let owner = "<Owner><ID>o</ID><DisplayName>n</DisplayName></Owner>";
     assert_eq!(
-        inner("ListVersionsResult", |out| list::versions(echo, ("", ""), &page, OWNER, out)),
+        inner("ListVersionsResult", |out| list::versions(
+            echo,
+            ("", ""),
+            &page,
+            OWNER,
+            out
+        )),
         format!(
             "<Name>b</Name><Prefix></Prefix><KeyMarker></KeyMarker><VersionIdMarker></VersionIdMarker>\
              <NextKeyMarker>k</NextKeyMarker><NextVersionIdMarker>null</NextVersionIdMarker><MaxKeys>9</MaxKeys>\
@@ -156,7 +250,9 @@ fn multipart_responses_have_the_shape_of_aws() {
         kind: ChecksumType::FullObject,
     };
     assert_eq!(
-        inner("InitiateMultipartUploadResult", |out| multipart::initiated("b", "k<", "u", out)),
+        inner("InitiateMultipartUploadResult", |out| multipart::initiated(
+            "b", "k<", "u", out
+        )),
         "<Bucket>b</Bucket><Key>k&lt;</Key><UploadId>u</UploadId>"
     );
     assert_eq!(
@@ -175,25 +271,56 @@ fn multipart_responses_have_the_shape_of_aws() {
     let part = hash::Checksum::of(ChecksumAlgorithm::Crc32, b"");
     let crc = "<ChecksumCRC32>AAAAAA==</ChecksumCRC32>";
     assert_eq!(
-        inner("CopyPartResult", |out| multipart::part_copied("e", 0, Some(&part), out)),
+        inner("CopyPartResult", |out| multipart::part_copied(
+            "e",
+            0,
+            Some(&part),
+            out
+        )),
         format!("{copied}{crc}")
     );
-    assert_eq!(inner("CopyObjectResult", |out| object::copied("e", 0, None, out)), copied);
+    assert_eq!(
+        inner("CopyObjectResult", |out| object::copied("e", 0, None, out)),
+        copied
+    );
 }
 
 #[test]
 fn parts_and_uploads_are_listed() {
     let (id, text) = e();
-    let upload =
-        || UploadRecord { upload_id: id, key: "k".into(), checksum: spec(), ..UploadRecord::default() };
-    let echo = PartsEcho { bucket: "b", key: "k", marker: 0, max: 1, url: false };
-    let part = PartRecord { number: 1, md5: id, size: 3, checksum: vec![0; 4], ..PartRecord::default() };
-    let page = PartsPage { upload: upload(), parts: vec![part], next: Some(1) };
+    let upload = || UploadRecord {
+        upload_id: id,
+        key: "k".into(),
+        checksum: spec(),
+        ..UploadRecord::default()
+    };
+    let echo = PartsEcho {
+        bucket: "b",
+        key: "k",
+        marker: 0,
+        max: 1,
+        url: false,
+    };
+    let part = PartRecord {
+        number: 1,
+        md5: id,
+        size: 3,
+        checksum: vec![0; 4],
+        ..PartRecord::default()
+    };
+    let page = PartsPage {
+        upload: upload(),
+        parts: vec![part],
+        next: Some(1),
+    };
     let who = "<Initiator><ID>o</ID><DisplayName>n</DisplayName></Initiator><Owner><ID>o</ID>\
         <DisplayName>n</DisplayName></Owner><StorageClass>STANDARD</StorageClass>";
-    let named = "<ChecksumAlgorithm>CRC32</ChecksumAlgorithm><ChecksumType>FULL_OBJECT</ChecksumType>";
+    let named =
+        "<ChecksumAlgorithm>CRC32</ChecksumAlgorithm><ChecksumType>FULL_OBJECT</ChecksumType>";
     assert_eq!(
-        inner("ListPartsResult", |out| multipart::parts(echo, &page, OWNER, out)),
+        inner("ListPartsResult", |out| multipart::parts(
+            echo, &page, OWNER, out
+        )),
         format!(
             "<Bucket>b</Bucket><Key>k</Key><UploadId>{text}</UploadId>{who}<PartNumberMarker>0</PartNumberMarker>\
              <NextPartNumberMarker>1</NextPartNumberMarker><MaxParts>1</MaxParts><IsTruncated>true</IsTruncated>{named}\
@@ -201,10 +328,24 @@ fn parts_and_uploads_are_listed() {
              <ChecksumCRC32>AAAAAA==</ChecksumCRC32></Part>"
         )
     );
-    let echo = ListEcho { bucket: "b", delimiter: Some("/"), max: 5, ..ListEcho::default() };
-    let page = Page { entries: vec![Listed::CommonPrefix("p/".into()), Listed::Row(upload())], next: None };
+    let echo = ListEcho {
+        bucket: "b",
+        delimiter: Some("/"),
+        max: 5,
+        ..ListEcho::default()
+    };
+    let page = Page {
+        entries: vec![Listed::CommonPrefix("p/".into()), Listed::Row(upload())],
+        next: None,
+    };
     assert_eq!(
-        inner("ListMultipartUploadsResult", |out| multipart::uploads(echo, ("", ""), &page, OWNER, out)),
+        inner("ListMultipartUploadsResult", |out| multipart::uploads(
+            echo,
+            ("", ""),
+            &page,
+            OWNER,
+            out
+        )),
         format!(
             "<Bucket>b</Bucket><KeyMarker></KeyMarker><UploadIdMarker></UploadIdMarker><Prefix></Prefix>\
              <Delimiter>/</Delimiter><MaxUploads>5</MaxUploads><IsTruncated>false</IsTruncated><Upload><Key>k</Key>\
@@ -237,11 +378,24 @@ fn only_the_requested_attributes_are_sent() {
         kind: ChecksumType::Composite,
     };
     let of = |checksum, wanted| {
-        inner("GetObjectAttributesResponse", |out| object::attributes(&version, checksum, &wanted, out))
+        inner("GetObjectAttributesResponse", |out| {
+            object::attributes(&version, checksum, &wanted, out)
+        })
     };
-    let none = Attributes { max_parts: 1, marker: 1, ..Attributes::default() };
-    let checksum = "<ChecksumCRC32>AAAAAA==-3</ChecksumCRC32><ChecksumType>COMPOSITE</ChecksumType>";
-    let all = Attributes { etag: true, checksum: true, storage_class: true, size: true, ..none };
+    let none = Attributes {
+        max_parts: 1,
+        marker: 1,
+        ..Attributes::default()
+    };
+    let checksum =
+        "<ChecksumCRC32>AAAAAA==-3</ChecksumCRC32><ChecksumType>COMPOSITE</ChecksumType>";
+    let all = Attributes {
+        etag: true,
+        checksum: true,
+        storage_class: true,
+        size: true,
+        ..none
+    };
     assert_eq!(
         of(Some(&whole), all),
         format!(
@@ -249,7 +403,10 @@ fn only_the_requested_attributes_are_sent() {
              <ObjectSize>12</ObjectSize>"
         )
     );
-    let parts = Attributes { parts: true, ..none };
+    let parts = Attributes {
+        parts: true,
+        ..none
+    };
     assert!(of(None, parts).contains("<PartNumber>4</PartNumber><Size>5</Size></Part>"));
     assert_eq!(
         of(Some(&whole), parts),
@@ -257,8 +414,13 @@ fn only_the_requested_attributes_are_sent() {
          <MaxParts>1</MaxParts><IsTruncated>true</IsTruncated><Part><PartNumber>4</PartNumber><Size>5</Size>\
          <ChecksumCRC32>AAAAAA==</ChecksumCRC32></Part><PartsCount>3</PartsCount></ObjectParts>"
     );
-    assert!(of(Some(&whole), Attributes { marker: 4, ..parts }).contains("<IsTruncated>false</IsTruncated>"));
-    assert!(of(Some(&whole), Attributes { marker: 7, ..parts }).contains("</IsTruncated><PartsCount>3"));
+    assert!(
+        of(Some(&whole), Attributes { marker: 4, ..parts })
+            .contains("<IsTruncated>false</IsTruncated>")
+    );
+    assert!(
+        of(Some(&whole), Attributes { marker: 7, ..parts }).contains("</IsTruncated><PartsCount>3")
+    );
 }
 
 #[test]
@@ -266,13 +428,29 @@ fn each_delete_has_its_own_result() {
     let error = Code::AccessDenied.into();
     let rows = || {
         [
-            Deleted::Done { key: "a", version_id: Some("null"), delete_marker: None },
-            Deleted::Done { key: "b", version_id: None, delete_marker: Some("m") },
-            Deleted::Failed { key: "c", version_id: None, error: &error },
+            Deleted::Done {
+                key: "a",
+                version_id: Some("null"),
+                delete_marker: None,
+            },
+            Deleted::Done {
+                key: "b",
+                version_id: None,
+                delete_marker: Some("m"),
+            },
+            Deleted::Failed {
+                key: "c",
+                version_id: None,
+                error: &error,
+            },
         ]
     };
-    let failed = "<Error><Key>c</Key><Code>AccessDenied</Code><Message>Access Denied</Message></Error>";
-    assert_eq!(inner("DeleteResult", |out| object::deleted(true, rows(), out)), failed);
+    let failed =
+        "<Error><Key>c</Key><Code>AccessDenied</Code><Message>Access Denied</Message></Error>";
+    assert_eq!(
+        inner("DeleteResult", |out| object::deleted(true, rows(), out)),
+        failed
+    );
     assert_eq!(
         inner("DeleteResult", |out| object::deleted(false, rows(), out)),
         format!(

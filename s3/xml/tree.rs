@@ -14,7 +14,9 @@ const BYTES_PER_ELEMENT: usize = 16;
 
 /// Returns an upper bound on the memory of the tree of a document, bytes.
 pub fn memory_bytes(document: &[u8]) -> usize {
-    let elements = memchr::memchr_iter(b'>', document).count().min(DOCUMENT_BYTES_MAX / BYTES_PER_ELEMENT);
+    let elements = memchr::memchr_iter(b'>', document)
+        .count()
+        .min(DOCUMENT_BYTES_MAX / BYTES_PER_ELEMENT);
     // A list of children may be half empty.
     document.len().min(DOCUMENT_BYTES_MAX) + 2 * elements * size_of::<Element>()
 }
@@ -41,10 +43,16 @@ impl Element {
             match elements.node().await? {
                 Node::Open(name) => {
                     elements_left = elements_left.checked_sub(1).ok_or_else(too_many_elements)?;
-                    open.push(Element { name, ..Element::default() });
+                    open.push(Element {
+                        name,
+                        ..Element::default()
+                    });
                 }
                 Node::Close(text) => {
-                    let mut closed = Element { text, ..open.pop().ok_or_else(malformed)? };
+                    let mut closed = Element {
+                        text,
+                        ..open.pop().ok_or_else(malformed)?
+                    };
                     closed.children.shrink_to_fit();
                     let siblings = &mut open.last_mut().ok_or_else(malformed)?.children;
                     if siblings.is_empty() {
@@ -55,7 +63,9 @@ impl Element {
                 }
                 Node::End => {
                     let found = open.pop().and_then(|mut document| document.children.pop());
-                    return found.filter(|found| found.name == root).ok_or_else(malformed);
+                    return found
+                        .filter(|found| found.name == root)
+                        .ok_or_else(malformed);
                 }
             }
         }
@@ -64,7 +74,10 @@ impl Element {
     /// Checks that it has no text, and only children with these names.
     pub(super) fn only(&self, names: &[&str]) -> S3Result<&Element> {
         let is_valid = self.text.trim().is_empty()
-            && self.children.iter().all(|child| names.contains(&child.name.as_str()));
+            && self
+                .children
+                .iter()
+                .all(|child| names.contains(&child.name.as_str()));
         is_valid.then_some(self).ok_or_else(malformed)
     }
 
@@ -86,7 +99,10 @@ impl Element {
 
     /// Returns its text. It must have no children.
     pub(super) fn text(&self) -> S3Result<String> {
-        self.children.is_empty().then(|| self.text.clone()).ok_or_else(malformed)
+        self.children
+            .is_empty()
+            .then(|| self.text.clone())
+            .ok_or_else(malformed)
     }
 
     pub(super) fn text_of(&self, name: &str) -> S3Result<Option<String>> {
@@ -95,7 +111,9 @@ impl Element {
 
     /// Parses the trimmed text of a child.
     pub(super) fn value_of<T: FromStr>(&self, name: &str) -> S3Result<Option<T>> {
-        self.text_of(name)?.map(|text| text.trim().parse().map_err(|_| malformed())).transpose()
+        self.text_of(name)?
+            .map(|text| text.trim().parse().map_err(|_| malformed()))
+            .transpose()
     }
 }
 
@@ -108,7 +126,8 @@ mod tests {
         const ELEMENTS_MAX: usize = 8;
         let parse = |children: usize| {
             let document = format!("<r>{}</r>", "<a/>".repeat(children));
-            let parsing = Element::parse(document.as_bytes(), "r", ELEMENTS_MAX * BYTES_PER_ELEMENT);
+            let parsing =
+                Element::parse(document.as_bytes(), "r", ELEMENTS_MAX * BYTES_PER_ELEMENT);
             engine::io::block_on(parsing)
                 .expect("executor")
                 .map(|root| root.len())

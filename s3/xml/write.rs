@@ -65,13 +65,20 @@ impl<'a> Xml<'a> {
 
     /// Writes an element that contains `true` or `false`.
     pub fn boolean(&mut self, name: &str, value: bool) {
-        self.raw(&["<", name, if value { ">true</" } else { ">false</" }, name, ">"]);
+        self.raw(&[
+            "<",
+            name,
+            if value { ">true</" } else { ">false</" },
+            name,
+            ">",
+        ]);
     }
 
     /// Writes an element that contains a time in milliseconds.
     pub fn time(&mut self, name: &str, unix_ms: u64) {
         self.open(name);
-        self.out.extend_from_slice(&crate::http::time::iso8601_ms(unix_ms));
+        self.out
+            .extend_from_slice(&crate::http::time::iso8601_ms(unix_ms));
         self.close(name);
     }
 
@@ -176,18 +183,27 @@ mod tests {
     fn characters_with_a_meaning_are_escaped_and_others_are_not() {
         assert_eq!(escaped("a<b>&\"'c"), "a&lt;b&gt;&amp;&quot;'c");
         assert_eq!(escaped("grün 🐹 \t\n"), "grün 🐹 \t\n");
-        assert_eq!(escaped("\r\u{7f}\u{85}\u{feff}\u{ffdf}"), "&#13;\u{7f}\u{85}\u{feff}\u{ffdf}");
+        assert_eq!(
+            escaped("\r\u{7f}\u{85}\u{feff}\u{ffdf}"),
+            "&#13;\u{7f}\u{85}\u{feff}\u{ffdf}"
+        );
     }
 
     /// Regression test: control characters were written as numeric references, which XML 1.0 also forbids. Parsers
     /// rejected the documents, and boto3 could not read the code of an error that echoed such a key.
     #[test]
     fn characters_that_xml_forbids_become_the_replacement_character() {
-        assert_eq!(escaped("\0\u{1}\u{b}\u{1f}."), "\u{fffd}\u{fffd}\u{fffd}\u{fffd}.");
+        assert_eq!(
+            escaped("\0\u{1}\u{b}\u{1f}."),
+            "\u{fffd}\u{fffd}\u{fffd}\u{fffd}."
+        );
         assert_eq!(escaped("a\u{fffe}b\u{ffff}"), "a\u{fffd}b\u{fffd}");
         for character in '\0'..=char::MAX {
             let text = escaped(&character.to_string());
-            assert!(text.chars().all(is_xml_char) && !text.contains("&#x"), "{character:?}");
+            assert!(
+                text.chars().all(is_xml_char) && !text.contains("&#x"),
+                "{character:?}"
+            );
             assert_eq!(
                 text == "\u{fffd}",
                 !is_xml_char(character) || character == '\u{fffd}',

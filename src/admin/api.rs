@@ -19,8 +19,8 @@ pub use super::damaged::{Damage, DamagedObject, DamagedPage, DamagedRequest, Dam
 pub use super::drives::{AddDriveRequest, AddedDrive};
 pub use super::failure::{FailureReport, FailureRequest};
 pub use super::keys::{
-    CheckReport, CheckRequest, KeyName, KeyPage, KeyReport, KeyRequest, Pair, Permissions, PreviousPair,
-    RotateRequest,
+    CheckReport, CheckRequest, KeyName, KeyPage, KeyReport, KeyRequest, Pair, Permissions,
+    PreviousPair, RotateRequest,
 };
 pub(crate) use super::level::Caller;
 pub use super::level::{Level, Requirement};
@@ -33,8 +33,8 @@ pub use super::token::{TokenReport, TokenRequest};
 pub use super::topology::{ChangeReport, ChangeRequest, Target};
 pub use super::trace::{TracePage, TraceRequest};
 use super::{
-    Admin, backup, ca, can_stop, damaged, drives, encryption, failure, keys, locate, progress, quota,
-    settings, status, token, topology, trace,
+    Admin, backup, ca, can_stop, damaged, drives, encryption, failure, keys, locate, progress,
+    quota, settings, status, token, topology, trace,
 };
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::telemetry::event_log::AUDIT;
@@ -99,10 +99,13 @@ impl Row {
             summary: summary.trim_ascii(),
             level: O::LEVEL,
             higher_levels: O::HIGHER_LEVELS,
-            request_from_json: |json| Ok(serde_json::from_slice::<O::Request>(json)?.encode_to_vec()),
+            request_from_json: |json| {
+                Ok(serde_json::from_slice::<O::Request>(json)?.encode_to_vec())
+            },
             response_to_json: |bytes| {
-                serde_json::to_vec(&O::Response::decode(bytes)?)
-                    .map_err(|error| ErrorCode::Internal.with(format!("cannot encode the response: {error}")))
+                serde_json::to_vec(&O::Response::decode(bytes)?).map_err(|error| {
+                    ErrorCode::Internal.with(format!("cannot encode the response: {error}"))
+                })
             },
             request_schema: SchemaGenerator::subschema_for::<O::Request>,
             response_schema: SchemaGenerator::subschema_for::<O::Response>,
@@ -112,9 +115,12 @@ impl Row {
 
 /// Returns the HTTP path of an operation, such as `/api/v1/get-status` for `GetStatus`.
 pub fn path(name: &str) -> String {
-    let words = name
-        .chars()
-        .flat_map(|letter| [letter.is_uppercase().then_some('-'), Some(letter.to_ascii_lowercase())]);
+    let words = name.chars().flat_map(|letter| {
+        [
+            letter.is_uppercase().then_some('-'),
+            Some(letter.to_ascii_lowercase()),
+        ]
+    });
     format!("/api/v1/{}", words.flatten().skip(1).collect::<String>())
 }
 
@@ -256,18 +262,24 @@ operations! {
 }
 
 async fn metrics(admin: &Admin, _: Empty) -> RpcResult<Metrics> {
-    Ok(Metrics { text: render(&admin.stats) })
+    Ok(Metrics {
+        text: render(&admin.stats),
+    })
 }
 
 /// Whether a request only asks for a state, as programs do every second. It is logged only at the level `debug`.
 fn is_poll(admin: &Admin, kind: u16, body: &[u8]) -> bool {
     match kind {
-        GetStatus::KIND | GetMetrics::KIND | GetDrainProgress::KIND | GetRemovalProgress::KIND => true,
+        GetStatus::KIND | GetMetrics::KIND | GetDrainProgress::KIND | GetRemovalProgress::KIND => {
+            true
+        }
         Optimize::KIND | Scrub::KIND | RotateCa::KIND => {
             JobRequest::decode(body).is_ok_and(|it| it.action() == JobAction::Show)
         }
         ReadBackup::KIND => BackupRequest::decode(body).is_ok_and(|it| it.id != 0),
-        ReadTrace::KIND => TraceRequest::decode(body).is_ok_and(|it| admin.tracer.is_running(it.id)),
+        ReadTrace::KIND => {
+            TraceRequest::decode(body).is_ok_and(|it| admin.tracer.is_running(it.id))
+        }
         _ => false,
     }
 }
@@ -280,9 +292,14 @@ async fn timed_out<O: Operation>(admin: &Admin, level: Level) -> RpcError {
     }
     // The check that the error advises must not miss a command that takes effect after it.
     admin.metadata.abandon_commands().await;
-    let shows = if O::NAME.ends_with("Key") { "key list" } else { "status" };
-    ErrorCode::Unavailable
-        .with(format!("{what}, and may have taken effect: check `hamster {shows}` and try again"))
+    let shows = if O::NAME.ends_with("Key") {
+        "key list"
+    } else {
+        "status"
+    };
+    ErrorCode::Unavailable.with(format!(
+        "{what}, and may have taken effect: check `hamster {shows}` and try again"
+    ))
 }
 
 async fn run<O: Operation>(
@@ -294,7 +311,10 @@ async fn run<O: Operation>(
 ) -> RpcResult<Vec<u8>> {
     let request = O::Request::decode(body)?;
     let (operation, arguments) = (O::NAME, format!("{request:?}"));
-    let Caller { description: caller, level } = caller;
+    let Caller {
+        description: caller,
+        level,
+    } = caller;
     let requirement = O::requirement(&request);
     if let Err(denial) = requirement.check(operation, level) {
         tracing::warn!(target: AUDIT, operation, caller, %arguments, result = "denied", "admin operation");
@@ -305,7 +325,9 @@ async fn run<O: Operation>(
         Ok(response) => response,
         Err(_) => Err(timed_out::<O>(admin, requirement.level).await),
     };
-    let result = response.as_ref().map_or_else(|error| error.message.as_str(), |_| "ok");
+    let result = response
+        .as_ref()
+        .map_or_else(|error| error.message.as_str(), |_| "ok");
     if is_poll {
         tracing::debug!(target: AUDIT, operation, caller, result, "admin operation");
     } else {
@@ -355,9 +377,16 @@ mod tests {
 
     #[test]
     fn no_two_messages_of_the_cluster_port_share_a_kind() {
-        let kinds: BTreeSet<u16> = TABLE.iter().flat_map(|row| [row.kind, row.kind + 1]).collect();
+        let kinds: BTreeSet<u16> = TABLE
+            .iter()
+            .flat_map(|row| [row.kind, row.kind + 1])
+            .collect();
         assert_eq!(kinds.len(), 2 * TABLE.len());
-        assert!(kinds.into_iter().all(|kind| wire::kind::<RpcKind>(kind).is_err()));
+        assert!(
+            kinds
+                .into_iter()
+                .all(|kind| wire::kind::<RpcKind>(kind).is_err())
+        );
     }
 
     #[test]
@@ -365,7 +394,11 @@ mod tests {
         for row in TABLE {
             let mut levels = vec![row.level];
             levels.extend(row.higher_levels.iter().map(|higher| higher.level));
-            assert!(levels.is_sorted_by(|lower, higher| lower < higher), "{}", row.name);
+            assert!(
+                levels.is_sorted_by(|lower, higher| lower < higher),
+                "{}",
+                row.name
+            );
         }
     }
 }

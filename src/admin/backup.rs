@@ -74,29 +74,42 @@ struct Export {
 }
 
 fn disk_failed(error: std::io::Error) -> RpcError {
-    ErrorCode::Internal
-        .with(format!("cannot export the metadata to a temporary file in the data directory: {error}"))
+    ErrorCode::Internal.with(format!(
+        "cannot export the metadata to a temporary file in the data directory: {error}"
+    ))
 }
 
 async fn start(admin: &Admin) -> RpcResult<u64> {
     admin.wait_for_start().await?;
     admin.metadata.read_barrier().await?;
     if admin.backups.0.borrow().len() >= EXPORTS_MAX {
-        return Err(ErrorCode::Unavailable
-            .with(format!("{EXPORTS_MAX} backups are running at this node: try again later")));
+        return Err(ErrorCode::Unavailable.with(format!(
+            "{EXPORTS_MAX} backups are running at this node: try again later"
+        )));
     }
-    let (id, export) =
-        (random_u64().max(1), Rc::new(Export { file: OnceCell::new(), asked: Cell::new(now()) }));
+    let (id, export) = (
+        random_u64().max(1),
+        Rc::new(Export {
+            file: OnceCell::new(),
+            asked: Cell::new(now()),
+        }),
+    );
     admin.backups.0.borrow_mut().insert(id, export.clone());
     let admin = admin.clone();
     spawn(async move {
         let write = async {
             let file = Spool::create(admin.drives.system.path()).await?;
-            admin.group.export(describe(&admin.record), Box::new(file.clone())).await.map(|_| file)
+            admin
+                .group
+                .export(describe(&admin.record), Box::new(file.clone()))
+                .await
+                .map(|_| file)
         };
         let file = write.await.map_err(disk_failed);
         export.file.get_or_init(|| file);
-        while admin.backups.0.borrow().contains_key(&id) && export.asked.get().elapsed() < IDLE_TIMEOUT {
+        while admin.backups.0.borrow().contains_key(&id)
+            && export.asked.get().elapsed() < IDLE_TIMEOUT
+        {
             sleep(Duration::from_secs(1)).await;
         }
         admin.backups.0.borrow_mut().remove(&id);
@@ -109,15 +122,27 @@ pub(super) async fn read(
     BackupRequest { id, offset }: BackupRequest,
 ) -> RpcResult<BackupChunk> {
     if id == 0 {
-        return Ok(BackupChunk { id: start(admin).await?, ..BackupChunk::default() });
+        return Ok(BackupChunk {
+            id: start(admin).await?,
+            ..BackupChunk::default()
+        });
     }
     let export = admin.backups.0.borrow().get(&id).cloned();
     let export = export.ok_or_else(|| {
         ErrorCode::Unavailable.with("the node has restarted or given up this backup: try again")
     })?;
     export.asked.set(now());
-    let Some(file) = export.file.get() else { return Ok(BackupChunk { id, ..BackupChunk::default() }) };
-    let bytes = file.clone()?.read_at(offset, CHUNK_BYTES).await.map_err(disk_failed)?;
+    let Some(file) = export.file.get() else {
+        return Ok(BackupChunk {
+            id,
+            ..BackupChunk::default()
+        });
+    };
+    let bytes = file
+        .clone()?
+        .read_at(offset, CHUNK_BYTES)
+        .await
+        .map_err(disk_failed)?;
     let is_last = bytes.len() < CHUNK_BYTES;
     if is_last {
         admin.backups.0.borrow_mut().remove(&id);
@@ -130,8 +155,20 @@ pub(super) async fn confirm_recovery(admin: &Admin, _: Empty) -> RpcResult<Confi
     admin.metadata.read_barrier().await?;
     let was_recovering = admin.metadata.settings().is_recovering;
     if was_recovering {
-        admin.change_settings(ChangeSettings { end_recovery: true, ..ChangeSettings::default() }).await?;
+        admin
+            .change_settings(ChangeSettings {
+                end_recovery: true,
+                ..ChangeSettings::default()
+            })
+            .await?;
     }
-    let detached = admin.peers.members().into_iter().filter(|member| member.record.is_detached);
-    Ok(Confirmed { was_recovering, detached: detached.map(|member| member.record.name).collect() })
+    let detached = admin
+        .peers
+        .members()
+        .into_iter()
+        .filter(|member| member.record.is_detached);
+    Ok(Confirmed {
+        was_recovering,
+        detached: detached.map(|member| member.record.name).collect(),
+    })
 }

@@ -28,11 +28,19 @@ pub struct CaStatus {
 /// Says whom a rotation waits for.
 fn waits_for(admin: &Admin, ca: &CaRecord) -> String {
     let members = admin.metadata.members();
-    let name = |member: &raft::state::record::Member| match admin.peers.cluster.is_reachable(member.number) {
+    let name = |member: &raft::state::record::Member| match admin
+        .peers
+        .cluster
+        .is_reachable(member.number)
+    {
         true => member.record.name.clone(),
         false => format!("{} (down: start it, or remove it)", member.record.name),
     };
-    let names = ca.pending(&members).map(name).collect::<Vec<_>>().join(", ");
+    let names = ca
+        .pending(&members)
+        .map(name)
+        .collect::<Vec<_>>()
+        .join(", ");
     match ca.phase() {
         CaPhase::Idle => "it waits for the leader to generate a CA".to_owned(),
         CaPhase::Trust => format!("it waits for {names} to trust the new CA"),
@@ -45,7 +53,10 @@ pub(super) fn status(admin: &Admin) -> CaStatus {
     let (ca, identity) = (admin.ca.borrow(), admin.cluster_keys.identity());
     let trusted = certificates(identity.ca_certificate.as_bytes()).unwrap_or_default();
     CaStatus {
-        trusted: trusted.iter().map(|certificate| hex::encode(fingerprint(certificate))).collect(),
+        trusted: trusted
+            .iter()
+            .map(|certificate| hex::encode(fingerprint(certificate)))
+            .collect(),
         rotation: ca.is_requested.then(|| waits_for(admin, &ca)),
         is_exposed: ca.is_exposed,
     }
@@ -55,7 +66,10 @@ pub(super) async fn rotate(admin: &Admin, request: JobRequest) -> RpcResult<Prog
     admin.wait_for_start().await?;
     admin.metadata.read_barrier().await?;
     if request.action() == JobAction::Start {
-        let change = ChangeCa { step: Some(CaStep::Request(true)), ..ChangeCa::default() };
+        let change = ChangeCa {
+            step: Some(CaStep::Request(true)),
+            ..ChangeCa::default()
+        };
         match admin.metadata.commit(CommandKind::ChangeCa(change)).await? {
             Outcome::Done => {}
             other => return Err(unexpected(&other)),
@@ -63,8 +77,14 @@ pub(super) async fn rotate(admin: &Admin, request: JobRequest) -> RpcResult<Prog
     }
     let ca = admin.metadata.local_ca().await?;
     let progress = match ca.is_requested {
-        true => Progress { obstacle: waits_for(admin, &ca), ..Progress::default() },
-        false => Progress { state: ProgressState::Done.into(), ..Progress::default() },
+        true => Progress {
+            obstacle: waits_for(admin, &ca),
+            ..Progress::default()
+        },
+        false => Progress {
+            state: ProgressState::Done.into(),
+            ..Progress::default()
+        },
     };
     admin.ca.replace(ca);
     Ok(progress)

@@ -40,7 +40,8 @@ pub(super) async fn ask(admin: &Admin, request: CanStopRequest) -> RpcResult<Sto
         let topology = admin.current_topology().await?;
         let on_node = |drive: DriveId| u32::from(drive.node()) == node.number;
         let found = dependents::find(admin, on_node, |drive| topology.is_verified(drive)).await?;
-        let writes = |excluded: &dyn Fn(DriveId) -> bool| tolerance::accepts_writes(&topology, excluded);
+        let writes =
+            |excluded: &dyn Fn(DriveId) -> bool| tolerance::accepts_writes(&topology, excluded);
         reason = if found.count.blobs > 0 {
             let has_bad_link = topology.conditions.contains(&Condition::Skipped);
             let next_step = if has_bad_link {
@@ -50,17 +51,26 @@ pub(super) async fn ask(admin: &Admin, request: CanStopRequest) -> RpcResult<Sto
             } else {
                 "wait for repair to finish"
             };
-            Some(format!("{found} can't be read without {}; {next_step}", node.name))
+            Some(format!(
+                "{found} can't be read without {}; {next_step}",
+                node.name
+            ))
         } else if writes(&|_| false) && !writes(&on_node) {
             Some("too few drives with room would be left for new objects".to_owned())
         } else {
             // The barrier may have brought changes of the members, and a node may have failed meanwhile.
             let drives = topology.layout.drives().iter().map(|drive| drive.id);
-            let counted: Vec<DriveId> = drives.filter(|drive| topology.is_verified(*drive)).collect();
+            let counted: Vec<DriveId> = drives
+                .filter(|drive| topology.is_verified(*drive))
+                .collect();
             judge_members(admin, &request, &counted).await?.1
         };
     }
-    Ok(StopVerdict { can_stop: reason.is_none(), node: node.name, reason: reason.unwrap_or_default() })
+    Ok(StopVerdict {
+        can_stop: reason.is_none(),
+        node: node.name,
+        reason: reason.unwrap_or_default(),
+    })
 }
 
 /// Asks the peers. Returns the requested node, and the [`objection`] to stopping it.
@@ -70,24 +80,39 @@ async fn judge_members(
     counted: &[DriveId],
 ) -> RpcResult<(Member, Option<String>)> {
     let status = status::with_peers(admin).await;
-    let text = request.node.clone().unwrap_or_else(|| admin.record.node_id().to_string());
-    let node = find_member(&text, &status.members, |it| (&it.name, it.number, it.node_id.parse().ok()))?;
+    let text = request
+        .node
+        .clone()
+        .unwrap_or_else(|| admin.record.node_id().to_string());
+    let node = find_member(&text, &status.members, |it| {
+        (&it.name, it.number, it.node_id.parse().ok())
+    })?;
     Ok((node.clone(), objection(&status, node, counted)))
 }
 
 /// Returns the reason why the state of the other members does not allow stopping `node`, if there is one. The answer
 /// so far relies on the shards of the `counted` drives.
 fn objection(status: &Status, node: &Member, counted: &[DriveId]) -> Option<String> {
-    let others = || status.members.iter().filter(|member| member.number != node.number);
+    let others = || {
+        status
+            .members
+            .iter()
+            .filter(|member| member.number != node.number)
+    };
     if others().all(|member| member.state() == MemberState::Joining) {
         return Some("it is the only node".to_owned());
     }
     // A node that is draining or out may be down. While it is up, the caller counts on its shards, so all must reach it.
-    let must_be_reached =
-        |number: u32| number != node.number && status.shard_holders().any(|holder| holder.number == number);
+    let must_be_reached = |number: u32| {
+        number != node.number && status.shard_holders().any(|holder| holder.number == number)
+    };
     for member in others() {
         let name = &member.name;
-        let own = || counted.iter().filter(|drive| u32::from(drive.node()) == member.number);
+        let own = || {
+            counted
+                .iter()
+                .filter(|drive| u32::from(drive.node()) == member.number)
+        };
         let is_needed = member.state() == MemberState::Active || own().next().is_some();
         match status.of(member) {
             None if must_be_reached(member.number) => {
@@ -95,7 +120,10 @@ fn objection(status: &Status, node: &Member, counted: &[DriveId]) -> Option<Stri
             }
             _ if is_needed && !member.reachable => return Some(format!("{name} is down")),
             Some(report) if is_needed && !report.waits_for.is_empty() => {
-                return Some(format!("{name} is not ready: it waits for {}", report.waits_for.join(", ")));
+                return Some(format!(
+                    "{name} is not ready: it waits for {}",
+                    report.waits_for.join(", ")
+                ));
             }
             Some(report) if is_needed && report.lacks_metadata_space => {
                 return Some(format!(
@@ -103,34 +131,50 @@ fn objection(status: &Status, node: &Member, counted: &[DriveId]) -> Option<Stri
                 ));
             }
             Some(report) if report.suspect_shards > 0 => {
-                return Some(format!("{name} is verifying shards that may be damaged; try again"));
+                return Some(format!(
+                    "{name} is verifying shards that may be damaged; try again"
+                ));
             }
             _ => {}
         }
-        let has_failed =
-            |drive: &&Drive| !drive.verified && own().any(|id| u32::from(id.number()) == drive.number);
+        let has_failed = |drive: &&Drive| {
+            !drive.verified && own().any(|id| u32::from(id.number()) == drive.number)
+        };
         if let Some(drive) = member.drives.iter().find(has_failed) {
-            return Some(format!("drive {} of {name} has just failed or restarted; try again", drive.number));
+            return Some(format!(
+                "drive {} of {name} has just failed or restarted; try again",
+                drive.number
+            ));
         }
     }
     let is_cut_off = |member: &&Member| {
         let misses = |seen: &Member| !seen.reachable && must_be_reached(seen.number);
-        must_be_reached(member.number) && status.of(member).is_some_and(|it| it.members.iter().any(misses))
+        must_be_reached(member.number)
+            && status
+                .of(member)
+                .is_some_and(|it| it.members.iter().any(misses))
     };
     if let Some(member) = others().find(is_cut_off) {
         return Some(format!("{} cannot reach all other nodes", member.name));
     }
-    if let Some([one, other]) =
-        status::faulty_links(status).into_keys().find(|ends| !ends.contains(&node.name.as_str()))
+    if let Some([one, other]) = status::faulty_links(status)
+        .into_keys()
+        .find(|ends| !ends.contains(&node.name.as_str()))
     {
-        return Some(format!("the link between {one} and {other} is faulty; see `hamster status`"));
+        return Some(format!(
+            "the link between {one} and {other} is faulty; see `hamster status`"
+        ));
     }
     // A voter that is out still counts towards the size of the quorum.
     status.voter_sets().find_map(|voters| {
-        let ready: Vec<&Member> = status.ready_among(voters).filter(|it| it.number != node.number).collect();
+        let ready: Vec<&Member> = status
+            .ready_among(voters)
+            .filter(|it| it.number != node.number)
+            .collect();
         let all = voters.len();
         let left = status.count_linked(&ready);
-        (2 * left <= all).then(|| format!("{left} of {all} voters would be left, which is not a quorum"))
+        (2 * left <= all)
+            .then(|| format!("{left} of {all} voters would be left, which is not a quorum"))
     })
 }
 
@@ -148,14 +192,20 @@ mod tests {
         assert_eq!(objection_to(&cluster(3), 1), "");
         assert_eq!(objection_to(&cluster(3), 3), "");
         assert_eq!(objection_to(&cluster(1), 1), "it is the only node");
-        assert_eq!(objection_to(&cluster(2), 2), "1 of 2 voters would be left, which is not a quorum");
+        assert_eq!(
+            objection_to(&cluster(2), 2),
+            "1 of 2 voters would be left, which is not a quorum"
+        );
 
         let mut status = cluster(3);
         kill(&mut status, 2);
         assert_eq!(objection_to(&status, 1), "n3 is down");
         assert_eq!(objection_to(&status, 3), "", "it is down already");
         status.members[2].set_state(MemberState::Out);
-        assert_eq!(objection_to(&status, 1), "1 of 3 voters would be left, which is not a quorum");
+        assert_eq!(
+            objection_to(&status, 1),
+            "1 of 3 voters would be left, which is not a quorum"
+        );
 
         let mut status = cluster(3);
         report(&mut status, 2).lacks_metadata_space = true;
@@ -163,7 +213,11 @@ mod tests {
         assert_eq!(objection_to(&status, 3), "");
 
         let mut status = cluster(3);
-        status.members.push(Member { number: 4, state: MemberState::Joining.into(), ..Member::default() });
+        status.members.push(Member {
+            number: 4,
+            state: MemberState::Joining.into(),
+            ..Member::default()
+        });
         assert_eq!(objection_to(&status, 1), "", "a node that has never served");
     }
 
@@ -172,7 +226,12 @@ mod tests {
     fn a_faulty_link_between_the_other_nodes_is_an_objection() {
         let mut status = cluster(3);
         status.data.is_current = true;
-        let all = status::Tolerates { drives: 1, nodes: 1, hosts: 0, zones: 0 };
+        let all = status::Tolerates {
+            drives: 1,
+            nodes: 1,
+            hosts: 0,
+            zones: 0,
+        };
         assert_eq!(status::tolerance::with_quorum(&status, all).nodes, 1);
         let seen = &mut report(&mut status, 1).members[2];
         seen.link_fault = Some(0);
@@ -183,7 +242,11 @@ mod tests {
         let seen = &mut report(&mut status, 1).members[2];
         seen.link_fault = None;
         seen.reachable = false;
-        assert_eq!(status::tolerance::with_quorum(&status, all).nodes, 0, "the link is down");
+        assert_eq!(
+            status::tolerance::with_quorum(&status, all).nodes,
+            0,
+            "the link is down"
+        );
     }
 
     /// Regression: the answer relied on the shards of a node that another node could not read.
@@ -216,7 +279,12 @@ mod tests {
             status.members[4].set_state(state);
             report(&mut status, 1).members[4].reachable = false;
             assert_eq!(objection_to(&status, 3), "");
-            let one = status::Tolerates { drives: 1, nodes: 1, hosts: 1, zones: 1 };
+            let one = status::Tolerates {
+                drives: 1,
+                nodes: 1,
+                hosts: 1,
+                zones: 1,
+            };
             assert_eq!(tolerance::with_quorum(&status, one), one);
         }
     }
@@ -227,7 +295,10 @@ mod tests {
         let mut status = cluster(3);
         status.members[2].set_state(MemberState::Leaving);
         report(&mut status, 1).members[2].reachable = false;
-        assert_eq!(objection_to(&status, 1), "1 of 3 voters would be left, which is not a quorum");
+        assert_eq!(
+            objection_to(&status, 1),
+            "1 of 3 voters would be left, which is not a quorum"
+        );
     }
 
     #[test]
@@ -240,7 +311,8 @@ mod tests {
         };
         assert_eq!(after(|_| ()), "");
         assert!(
-            after(|it| report(it, 4).waits_for.push("its shutdown".into())).starts_with("n5 is not ready")
+            after(|it| report(it, 4).waits_for.push("its shutdown".into()))
+                .starts_with("n5 is not ready")
         );
         assert!(after(|it| it.members[4].drives[0].verified = false).starts_with("drive 0 of n5"));
     }
@@ -256,11 +328,21 @@ mod tests {
             after(|peer| peer.waits_for.push("metadata".into())),
             "n2 is not ready: it waits for metadata"
         );
-        assert_eq!(after(|peer| peer.members[0].reachable = false), "n2 cannot reach all other nodes");
-        assert_eq!(after(|peer| peer.members[2].reachable = false), "", "it misses only the node to stop");
+        assert_eq!(
+            after(|peer| peer.members[0].reachable = false),
+            "n2 cannot reach all other nodes"
+        );
+        assert_eq!(
+            after(|peer| peer.members[2].reachable = false),
+            "",
+            "it misses only the node to stop"
+        );
         assert!(after(|peer| peer.suspect_shards = 1).starts_with("n2 is verifying"));
         assert!(after(|peer| peer.raft.as_mut().unwrap().voters.truncate(0)).is_empty());
-        assert!(after(|peer| peer.raft.as_mut().unwrap().voters = vec![2, 3]).starts_with("1 of 2 voters"));
+        assert!(
+            after(|peer| peer.raft.as_mut().unwrap().voters = vec![2, 3])
+                .starts_with("1 of 2 voters")
+        );
         // Regression: the two sets of a joint consensus were judged as one.
         let joint = after(|peer| peer.raft.as_mut().unwrap().incoming_voters = vec![2, 3]);
         assert!(joint.starts_with("1 of 2 voters"), "{joint}");

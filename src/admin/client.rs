@@ -30,12 +30,19 @@ pub fn call<O: Operation>(data_dir: &Path, request: &O::Request) -> Result<O::Re
     let listening = data_dir::addresses(data_dir)?.map(|addresses| addresses.listen);
     let address = listening.unwrap_or(identity.record.listen_address());
     let request = wire::encode(O::KIND, |out| request.encode_raw(out));
-    call_at(&identity, address, &request, O::KIND + 1, O::TIMEOUT + raft::limits::ABANDON_WAIT)
+    call_at(
+        &identity,
+        address,
+        &request,
+        O::KIND + 1,
+        O::TIMEOUT + raft::limits::ABANDON_WAIT,
+    )
 }
 
 /// Whether no process listens at the address of the node in `data_dir`.
 pub fn is_stopped(data_dir: &Path) -> bool {
-    data_dir::addresses(data_dir).is_ok_and(|addresses| addresses.is_none_or(|it| is_closed(it.listen)))
+    data_dir::addresses(data_dir)
+        .is_ok_and(|addresses| addresses.is_none_or(|it| is_closed(it.listen)))
 }
 
 /// A client of one node's admin API.
@@ -56,18 +63,32 @@ impl HttpClient {
     pub fn call<O: Operation>(&self, request: &O::Request) -> Result<O::Response> {
         let response = self.post(&api::path(O::NAME), &request.encode_to_vec())?;
         O::Response::decode(&response[..]).map_err(|error| {
-            Error::failed(format!("cannot decode the response of {}: {error}", self.endpoint))
+            Error::failed(format!(
+                "cannot decode the response of {}: {error}",
+                self.endpoint
+            ))
         })
     }
 
     fn post(&self, path: &str, body: &[u8]) -> Result<Vec<u8>> {
         let endpoint = &self.endpoint;
-        let request = endpoint.request("POST", path).header("content-type", PROTOBUF).body(body);
+        let request = endpoint
+            .request("POST", path)
+            .header("content-type", PROTOBUF)
+            .body(body);
         let mut request = request.map_err(|error| Error::usage(error.to_string()))?;
-        self.signer.sign(&mut request, Signing::Service(SERVICE, body)).map_err(Error::usage)?;
-        let request = self.agent.configure_request(request).timeout_global(Some(HTTP_TIMEOUT)).build();
+        self.signer
+            .sign(&mut request, Signing::Service(SERVICE, body))
+            .map_err(Error::usage)?;
+        let request = self
+            .agent
+            .configure_request(request)
+            .timeout_global(Some(HTTP_TIMEOUT))
+            .build();
         let unreachable = |error| {
-            Error::refused(format!("no response from {endpoint} ({error}): check --endpoint and --ca"))
+            Error::refused(format!(
+                "no response from {endpoint} ({error}): check --endpoint and --ca"
+            ))
         };
         let mut response = self.agent.run(request).map_err(unreachable)?;
         let body = response
@@ -76,7 +97,10 @@ impl HttpClient {
             .limit(REPLY_BYTES_MAX as u64)
             .read_to_vec()
             .map_err(unreachable)?;
-        let (status, kind) = (response.status().as_u16(), response.headers().get("content-type"));
+        let (status, kind) = (
+            response.status().as_u16(),
+            response.headers().get("content-type"),
+        );
         if status == 200 && kind.is_some_and(|kind| kind == PROTOBUF) {
             return Ok(body);
         }

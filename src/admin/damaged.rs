@@ -83,8 +83,17 @@ pub struct DamagedSet(BTreeMap<[Option<String>; 4], DamagedObject>);
 impl DamagedSet {
     /// Adds an object, or worsens its state.
     pub fn add(&mut self, object: DamagedObject) {
-        let DamagedObject { bucket, key, version, upload_id, state } = object.clone();
-        let known = self.0.entry([Some(bucket), Some(key), version, upload_id]).or_insert(object);
+        let DamagedObject {
+            bucket,
+            key,
+            version,
+            upload_id,
+            state,
+        } = object.clone();
+        let known = self
+            .0
+            .entry([Some(bucket), Some(key), version, upload_id])
+            .or_insert(object);
         known.state = known.state.max(state);
     }
 
@@ -99,7 +108,10 @@ impl DamagedSet {
     }
 }
 
-pub(super) async fn list(admin: &Admin, DamagedRequest { cursor }: DamagedRequest) -> RpcResult<DamagedPage> {
+pub(super) async fn list(
+    admin: &Admin,
+    DamagedRequest { cursor }: DamagedRequest,
+) -> RpcResult<DamagedPage> {
     admin.wait_for_start().await?;
     let topology = admin.current_topology().await?;
     // By the first possible row of each group.
@@ -122,7 +134,9 @@ pub(super) async fn list(admin: &Admin, DamagedRequest { cursor }: DamagedReques
     let is_available = |drive| topology.is_available(drive);
     for (first, (group, damage)) in groups {
         next = Some(first.max(cursor.clone()));
-        while let Some(start) = next.take_if(|_| lookups.len() < DAMAGED_PAGE_BLOBS && now() < deadline) {
+        while let Some(start) =
+            next.take_if(|_| lookups.len() < DAMAGED_PAGE_BLOBS && now() < deadline)
+        {
             let (blobs, rest) = admin.metadata.blobs_of(&group, Some(start)).await?;
             next = rest;
             for (entry, (_, blob)) in blobs {
@@ -134,18 +148,24 @@ pub(super) async fn list(admin: &Admin, DamagedRequest { cursor }: DamagedReques
                 if group.damaged != 0 {
                     // The blob that is begun last has its own time, so that every page makes progress.
                     let deadline = now() + EXAMINATION_TIME;
-                    if dependents::survives(admin, &blob, is_available, is_available, deadline).await
+                    if dependents::survives(admin, &blob, is_available, is_available, deadline)
+                        .await
                         == Some(true)
                     {
                         continue;
                     }
                     // An operator may delete what is called lost, so that needs proof.
-                    if dependents::survives(admin, &blob, exists, is_available, deadline).await != Some(false)
+                    if dependents::survives(admin, &blob, exists, is_available, deadline).await
+                        != Some(false)
                     {
                         damage = Damage::Unavailable;
                     }
                 }
-                lookups.push(spawn(describe(admin.metadata.clone(), entry.record.owner, damage)));
+                lookups.push(spawn(describe(
+                    admin.metadata.clone(),
+                    entry.record.owner,
+                    damage,
+                )));
             }
         }
         if next.is_some() {
@@ -154,9 +174,16 @@ pub(super) async fn list(admin: &Admin, DamagedRequest { cursor }: DamagedReques
     }
     let mut found = DamagedSet::default();
     for lookup in lookups {
-        found.add(lookup.await.ok_or(ErrorCode::Unavailable.with("the node is stopping"))??);
+        found.add(
+            lookup
+                .await
+                .ok_or(ErrorCode::Unavailable.with("the node is stopping"))??,
+        );
     }
-    Ok(DamagedPage { objects: found.into_objects(), cursor: next.unwrap_or_default() })
+    Ok(DamagedPage {
+        objects: found.into_objects(),
+        cursor: next.unwrap_or_default(),
+    })
 }
 
 /// Names the object that owns a blob, given the `owner` row of its index entry.
@@ -164,13 +191,30 @@ async fn describe(metadata: Metadata, owner: Vec<u8>, damage: Damage) -> RpcResu
     let (name, version, upload_id) = match key::decode(&owner)? {
         RowKey::Part(name, upload, _) => (name, None, Some(upload.to_hex())),
         RowKey::Version(name, id) | RowKey::VersionPart(name, id, _) => {
-            let null = metadata.resolve(name.bucket(), name.key(), Selector::Null(true)).await?;
-            (name, Some(public_id(id, null.is_some_and(|null| null.version_id == id))), None)
+            let null = metadata
+                .resolve(name.bucket(), name.key(), Selector::Null(true))
+                .await?;
+            (
+                name,
+                Some(public_id(
+                    id,
+                    null.is_some_and(|null| null.version_id == id),
+                )),
+                None,
+            )
         }
-        _ => return Err(ErrorCode::Internal.with("an entry of the placement index names no object")),
+        _ => {
+            return Err(ErrorCode::Internal.with("an entry of the placement index names no object"));
+        }
     };
     let (bucket, key) = (name.bucket().to_owned(), name.key().to_owned());
-    Ok(DamagedObject { bucket, key, version, upload_id, state: damage.into() })
+    Ok(DamagedObject {
+        bucket,
+        key,
+        version,
+        upload_id,
+        state: damage.into(),
+    })
 }
 
 #[cfg(test)]
@@ -192,7 +236,11 @@ mod tests {
                 ..DamagedObject::default()
             });
         }
-        let states: Vec<Damage> = set.into_objects().iter().map(DamagedObject::state).collect();
+        let states: Vec<Damage> = set
+            .into_objects()
+            .iter()
+            .map(DamagedObject::state)
+            .collect();
         assert_eq!(states, [Damage::Unavailable, Damage::Lost]);
     }
 }

@@ -39,20 +39,31 @@ pub struct Dependents {
 impl fmt::Display for Dependents {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (count, examples) = (Count::from(self.count), Vec::from_iter(&self.examples));
-        let bound = if self.unexamined.blobs > 0 { "up to " } else { "" };
+        let bound = if self.unexamined.blobs > 0 {
+            "up to "
+        } else {
+            ""
+        };
         write!(out, "{bound}{count} of objects such as {examples:?}")
     }
 }
 
 /// Whether other shards can be rebuilt from a drive: it is verified, and not out.
 pub fn is_dependable(topology: &Topology, id: DriveId) -> bool {
-    topology.is_verified(id) && topology.layout.drive(id).is_some_and(|drive| drive.role != Role::Out)
+    topology.is_verified(id)
+        && topology
+            .layout
+            .drive(id)
+            .is_some_and(|drive| drive.role != Role::Out)
 }
 
 /// Returns the drives that are down or not verified, as commands name them.
 pub fn unverified_drives(topology: &Topology) -> Vec<u32> {
     let drives = topology.layout.drives().iter().map(|drive| drive.id);
-    drives.filter(|id| !topology.is_verified(*id)).map(|id| id.0).collect()
+    drives
+        .filter(|id| !topology.is_verified(*id))
+        .map(|id| id.0)
+        .collect()
 }
 
 /// Whether every stripe of a blob has enough intact blocks on the drives that `count`. Damaged shards are read if their drives are
@@ -78,7 +89,13 @@ pub async fn survives(
             Source::Trusted
         });
     }
-    timeout(deadline - now(), is_recoverable(cluster.local(), blob.to_ref()?, &sources)).await.ok()?.ok()
+    timeout(
+        deadline - now(),
+        is_recoverable(cluster.local(), blob.to_ref()?, &sources),
+    )
+    .await
+    .ok()?
+    .ok()
 }
 
 /// Finds the blobs that can be read with the `leaving` drives, at the latest once all drives are back, but not from the other
@@ -112,7 +129,10 @@ pub async fn find(
             }
             if found.examples.len() < MAX_EXAMPLES {
                 let (blobs, _) = admin.metadata.blobs_of(group, None).await?;
-                blobs.iter().take(1).for_each(|(_, (row, _))| found.add_example(row));
+                blobs
+                    .iter()
+                    .take(1)
+                    .for_each(|(_, (row, _))| found.add_example(row));
             }
             continue;
         }
@@ -151,7 +171,8 @@ pub async fn find(
 impl Dependents {
     fn add_example(&mut self, row: &[u8]) {
         if self.examples.len() < MAX_EXAMPLES {
-            self.examples.extend(object_name(row).map(|name| format!("{}/{}", name.bucket(), name.key())));
+            self.examples
+                .extend(object_name(row).map(|name| format!("{}/{}", name.bucket(), name.key())));
         }
     }
 }

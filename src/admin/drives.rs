@@ -54,7 +54,10 @@ pub struct AddedDrive {
 
 /// The drives of this node that were not removed.
 fn own_drives(admin: &Admin) -> RpcResult<Vec<DriveRecord>> {
-    let mut drives = admin.member(&admin.record.node_id().to_string())?.record.drives;
+    let mut drives = admin
+        .member(&admin.record.node_id().to_string())?
+        .record
+        .drives;
     drives.retain(|drive| drive.state() != DriveState::Removed);
     Ok(drives)
 }
@@ -63,8 +66,9 @@ fn own_drives(admin: &Admin) -> RpcResult<Vec<DriveRecord>> {
 fn replaced(drives: &[DriveRecord], text: &str) -> RpcResult<u16> {
     let is_named = |drive: &&DriveRecord| text.parse() == Ok(drive.number) || drive.path == text;
     match drives.iter().rfind(is_named) {
-        None => Err(ErrorCode::NotFound
-            .with(format!("this node has no drive {text}: `hamster drive list` shows its drives"))),
+        None => Err(ErrorCode::NotFound.with(format!(
+            "this node has no drive {text}: `hamster drive list` shows its drives"
+        ))),
         Some(drive) if drive.is_retired => Err(ErrorCode::FailedPrecondition.with(format!(
             "drive {} is replaced already: to add another, run `hamster drive add`",
             drive.number
@@ -78,8 +82,19 @@ fn costlier_profile(admin: &Admin, change: impl FnOnce(&mut Vec<DriveRecord>)) -
     let before = admin.peers.cluster.layout();
     let node = admin.peers.number();
     let mut members = admin.metadata.members().to_vec();
-    change(&mut members.iter_mut().find(|member| member.number == node)?.record.drives);
-    let settings = settings_after(&before, &members, admin.metadata.settings(), Consent::NotAsked);
+    change(
+        &mut members
+            .iter_mut()
+            .find(|member| member.number == node)?
+            .record
+            .drives,
+    );
+    let settings = settings_after(
+        &before,
+        &members,
+        admin.metadata.settings(),
+        Consent::NotAsked,
+    );
     let old = before.profile();
     let new = layout(&members, &settings).profile();
     let [was, is] = [old, new].map(|profile| profile.shards() as f64 / f64::from(profile.k));
@@ -102,8 +117,15 @@ fn add_record(drives: &mut Vec<DriveRecord>, leaving: Option<u16>) {
     if let Some(old) = leaving {
         set_state(drives, old.into(), DriveState::Draining);
     }
-    let number = drives.iter().map(|drive| drive.number + 1).max().unwrap_or(1);
-    drives.push(DriveRecord { number, ..DriveRecord::default() });
+    let number = drives
+        .iter()
+        .map(|drive| drive.number + 1)
+        .max()
+        .unwrap_or(1);
+    drives.push(DriveRecord {
+        number,
+        ..DriveRecord::default()
+    });
 }
 
 /// Returns the size of the shards that the records name on a drive of this node, bytes.
@@ -126,12 +148,20 @@ async fn question(
     replaces: Option<u16>,
     drives: &[DriveRecord],
 ) -> RpcResult<Option<String>> {
-    let FileSystem { sharer, free_bytes, holds_a_drive } =
-        admin.drive_keeper.inspect(path.into()).await.map_err(refusal)?;
+    let FileSystem {
+        sharer,
+        free_bytes,
+        holds_a_drive,
+    } = admin
+        .drive_keeper
+        .inspect(path.into())
+        .await
+        .map_err(refusal)?;
     if holds_a_drive {
         return Ok(None);
     }
-    let moves_out = replaces.is_none() && matches!(drives, [only] if only.number == 0 && !only.is_retired);
+    let moves_out =
+        replaces.is_none() && matches!(drives, [only] if only.number == 0 && !only.is_retired);
     let leaving = if moves_out { Some(0) } else { replaces };
     let mut facts = match sharer {
         Some(sharer) => {
@@ -142,7 +172,8 @@ async fn question(
         None => costlier_profile(admin, |drives| add_record(drives, leaving)).unwrap_or_default(),
     };
     if moves_out {
-        facts += "Unless a --drive names the data directory, all its shards move to the new drive. ";
+        facts +=
+            "Unless a --drive names the data directory, all its shards move to the new drive. ";
     }
     let room = free_bytes.saturating_sub(RESERVE_BYTES);
     let needed = match leaving {
@@ -150,9 +181,16 @@ async fn question(
         None => 0,
     };
     if room == 0 {
-        facts += &format!("It has no room for shards: only {} are free. ", bytes(free_bytes));
+        facts += &format!(
+            "It has no room for shards: only {} are free. ",
+            bytes(free_bytes)
+        );
     } else if room < needed {
-        facts += &format!("It has room for {}, but the old drive holds {}. ", bytes(room), bytes(needed));
+        facts += &format!(
+            "It has room for {}, but the old drive holds {}. ",
+            bytes(room),
+            bytes(needed)
+        );
     }
     Ok((!facts.is_empty()).then(|| format!("{facts}Use {path} as a drive?")))
 }
@@ -167,8 +205,10 @@ async fn reinstate(
     let number = record.number;
     let is_corrupting = drive.disk().is_corrupting();
     if !record.is_retired && !is_corrupting {
-        return Err(ErrorCode::FailedPrecondition
-            .with(format!("{} is in use already, as drive {number}", record.path)));
+        return Err(ErrorCode::FailedPrecondition.with(format!(
+            "{} is in use already, as drive {number}",
+            record.path
+        )));
     }
     if is_corrupting && !drive.disk().history().is_found_clean() {
         return Err(ErrorCode::FailedPrecondition.with(format!(
@@ -177,7 +217,8 @@ async fn reinstate(
     }
     let mut question = String::new();
     if record.is_retired {
-        let activate = |drives: &mut Vec<DriveRecord>| set_state(drives, number, DriveState::Active);
+        let activate =
+            |drives: &mut Vec<DriveRecord>| set_state(drives, number, DriveState::Active);
         if let Some(cost) = costlier_profile(admin, activate) {
             question = format!("{cost}Use drive {number} again?");
         }
@@ -188,18 +229,31 @@ async fn reinstate(
         );
     }
     if !question.is_empty() && !is_confirmed {
-        return Ok(AddedDrive { question: question.trim_end().to_owned(), ..AddedDrive::default() });
+        return Ok(AddedDrive {
+            question: question.trim_end().to_owned(),
+            ..AddedDrive::default()
+        });
     }
     if record.is_retired {
-        admin.drive_keeper.reinstate(drive.id().number()).await.map_err(refusal)?;
-        if own_drives(admin)?.iter().all(|drive| drive.number != number) {
+        admin
+            .drive_keeper
+            .reinstate(drive.id().number())
+            .await
+            .map_err(refusal)?;
+        if own_drives(admin)?
+            .iter()
+            .all(|drive| drive.number != number)
+        {
             return Err(removed_meanwhile(number));
         }
     }
     if is_corrupting {
         drive.disk().update_history(DriveHistory::pardon);
     }
-    Ok(AddedDrive { number, ..AddedDrive::default() })
+    Ok(AddedDrive {
+        number,
+        ..AddedDrive::default()
+    })
 }
 
 fn removed_meanwhile(number: u32) -> RpcError {
@@ -211,7 +265,12 @@ fn removed_meanwhile(number: u32) -> RpcError {
 /// Returns the drive of this node that has this number, if it is open.
 fn open_drive(admin: &Admin, number: u32) -> Option<LocalDrive> {
     let id = DriveId::new(admin.peers.number(), number as u16);
-    admin.peers.cluster.local().drive(id).filter(|drive| !drive.shared().is_gone())
+    admin
+        .peers
+        .cluster
+        .local()
+        .drive(id)
+        .filter(|drive| !drive.shared().is_gone())
 }
 
 fn refusal(error: JobError) -> RpcError {
@@ -221,7 +280,9 @@ fn refusal(error: JobError) -> RpcError {
 pub(super) async fn add(admin: &Admin, request: AddDriveRequest) -> RpcResult<AddedDrive> {
     let path = PathBuf::from(&request.path);
     if !path.is_absolute() {
-        return Err(ErrorCode::InvalidRequest.with(format!("the path {:?} is not absolute", request.path)));
+        return Err(
+            ErrorCode::InvalidRequest.with(format!("the path {:?} is not absolute", request.path))
+        );
     }
     admin.wait_for_start().await?;
     admin.metadata.read_barrier().await?;
@@ -230,8 +291,14 @@ pub(super) async fn add(admin: &Admin, request: AddDriveRequest) -> RpcResult<Ad
             .with("a running node can add a drive once all members are upgraded; until then, restart it with --drive"));
     }
     let before = own_drives(admin)?;
-    let replaces = request.replaces.as_ref().map(|text| replaced(&before, text)).transpose()?;
-    if let Some(record) = before.iter().rfind(|record| Path::new(&record.path) == path && replaces.is_none())
+    let replaces = request
+        .replaces
+        .as_ref()
+        .map(|text| replaced(&before, text))
+        .transpose()?;
+    if let Some(record) = before
+        .iter()
+        .rfind(|record| Path::new(&record.path) == path && replaces.is_none())
         && let Some(drive) = open_drive(admin, record.number)
     {
         return reinstate(admin, record, drive, request.confirmed).await;
@@ -239,9 +306,18 @@ pub(super) async fn add(admin: &Admin, request: AddDriveRequest) -> RpcResult<Ad
     if !request.confirmed
         && let Some(question) = question(admin, &request.path, replaces, &before).await?
     {
-        return Ok(AddedDrive { question, ..AddedDrive::default() });
+        return Ok(AddedDrive {
+            question,
+            ..AddedDrive::default()
+        });
     }
-    let number = u32::from(admin.drive_keeper.add(path, replaces).await.map_err(refusal)?);
+    let number = u32::from(
+        admin
+            .drive_keeper
+            .add(path, replaces)
+            .await
+            .map_err(refusal)?,
+    );
     let after = own_drives(admin)?;
     let Some(record) = after.iter().find(|drive| drive.number == number) else {
         return Err(removed_meanwhile(number));
@@ -254,12 +330,20 @@ pub(super) async fn add(admin: &Admin, request: AddDriveRequest) -> RpcResult<Ad
         return reinstate(admin, record, drive, request.confirmed).await;
     }
     let was_retired = |old: &&DriveRecord| {
-        !old.is_retired && after.iter().find(|new| new.number == old.number).is_none_or(|new| new.is_retired)
+        !old.is_retired
+            && after
+                .iter()
+                .find(|new| new.number == old.number)
+                .is_none_or(|new| new.is_retired)
     };
     Ok(AddedDrive {
         number,
         is_new: before.iter().all(|drive| drive.number != number),
-        retired: before.iter().filter(was_retired).map(|drive| drive.number).collect(),
+        retired: before
+            .iter()
+            .filter(was_retired)
+            .map(|drive| drive.number)
+            .collect(),
         question: String::new(),
     })
 }

@@ -18,13 +18,27 @@ pub(super) async fn change(admin: &Admin, request: EncryptionRequest) -> RpcResu
     let report = |record| Ok(Encryption::new(record, 0));
     let (master, needed) = match (request.rotate, from, held.as_slice()) {
         (false, Some(record), _) => return report(record),
-        (true, Some(record @ EncryptionRecord { retiring: Some(_), .. }), _) => return report(record),
-        (true, None, _) => return Err(refuse("the cluster does not encrypt: run `hamster encrypt` first")),
+        (
+            true,
+            Some(
+                record @ EncryptionRecord {
+                    retiring: Some(_), ..
+                },
+            ),
+            _,
+        ) => return report(record),
+        (true, None, _) => {
+            return Err(refuse(
+                "the cluster does not encrypt: run `hamster encrypt` first",
+            ));
+        }
         (false, None, [master, ..]) => (*master, vec![*master]),
         (true, Some(record), [_, next]) if record.master == *next => return report(record),
         (true, Some(record), [_, next]) => (*next, vec![record.master, *next]),
         (false, None, []) => {
-            return Err(refuse("this node has no master key: start every node with --master-key-file"));
+            return Err(refuse(
+                "this node has no master key: start every node with --master-key-file",
+            ));
         }
         (true, Some(_), _) => {
             return Err(refuse(
@@ -33,10 +47,19 @@ pub(super) async fn change(admin: &Admin, request: EncryptionRequest) -> RpcResu
         }
     };
     check_members(admin, &needed).await?;
-    let to = EncryptionRecord { master, retiring: from.map(|record| record.master) };
-    match admin.metadata.commit(CommandKind::ChangeEncryption(ChangeEncryption { from, to })).await? {
+    let to = EncryptionRecord {
+        master,
+        retiring: from.map(|record| record.master),
+    };
+    match admin
+        .metadata
+        .commit(CommandKind::ChangeEncryption(ChangeEncryption { from, to }))
+        .await?
+    {
         Outcome::Done => report(to),
-        _ => Err(refuse("another command changed the encryption settings meanwhile: see `hamster status`")),
+        _ => Err(refuse(
+            "another command changed the encryption settings meanwhile: see `hamster status`",
+        )),
     }
 }
 
@@ -50,15 +73,19 @@ async fn check_members(admin: &Admin, needed: &[u64]) -> RpcResult<()> {
     }
     let own = u32::from(admin.peers.number());
     let members = status::with_peers(admin).await.members;
-    for member in members.iter().filter(|member| member.number != own && member.is_counted()) {
+    for member in members
+        .iter()
+        .filter(|member| member.number != own && member.is_counted())
+    {
         let name = &member.name;
         let Some(status) = &member.status else {
             return Err(ErrorCode::Unavailable.with(format!(
                 "cannot check the master keys of {name}, because it is down: start it and try again"
             )));
         };
-        if let Some(missing) =
-            needed.iter().find(|key| !status.master_keys.contains(&format_fingerprint(**key)))
+        if let Some(missing) = needed
+            .iter()
+            .find(|key| !status.master_keys.contains(&format_fingerprint(**key)))
         {
             return Err(refuse(format!(
                 "{name} does not have the master key {}: start it with the same keys as this node",

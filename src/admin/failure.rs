@@ -58,19 +58,34 @@ pub(super) async fn predict(
     targets.sort_unstable_by_key(|target| (target.node, target.drive));
     targets.dedup();
     admin.wait_for_start().await?;
-    let (status, before) = (status::with_peers(admin).await, admin.current_topology().await?);
+    let (status, before) = (
+        status::with_peers(admin).await,
+        admin.current_topology().await?,
+    );
     for Target { node, drive } in &targets {
         let member = status.members.iter().find(|member| member.number == *node);
-        if !member.is_some_and(|it| drive.is_none_or(|drive| it.drives.iter().any(|it| it.number == drive))) {
-            let name = drive.map_or(format!("node {node}"), |drive| format!("drive {drive} of node {node}"));
-            return Err(ErrorCode::NotFound
-                .with(format!("{name} does not exist: `hamster status` lists the members")));
+        if !member.is_some_and(|it| {
+            drive.is_none_or(|drive| it.drives.iter().any(|it| it.number == drive))
+        }) {
+            let name = drive.map_or(format!("node {node}"), |drive| {
+                format!("drive {drive} of node {node}")
+            });
+            return Err(ErrorCode::NotFound.with(format!(
+                "{name} does not exist: `hamster status` lists the members"
+            )));
         }
     }
-    let node_fails = |node: u32| targets.iter().any(|it| it.node == node && it.drive.unwrap_or(0) == 0);
+    let node_fails = |node: u32| {
+        targets
+            .iter()
+            .any(|it| it.node == node && it.drive.unwrap_or(0) == 0)
+    };
     let fails = |id: DriveId| {
         node_fails(id.node().into())
-            || targets.contains(&Target { node: id.node().into(), drive: Some(id.number().into()) })
+            || targets.contains(&Target {
+                node: id.node().into(),
+                drive: Some(id.number().into()),
+            })
     };
     let mut after = before.clone();
     for (drive, condition) in before.layout.drives().iter().zip(&mut after.conditions) {
@@ -86,12 +101,20 @@ pub(super) async fn predict(
         None => {}
     };
     admin.metadata.census().for_each(|_| true, add).await;
-    let examples = dependents::find(admin, fails, |drive| before.is_verified(drive)).await?.examples;
+    let examples = dependents::find(admin, fails, |drive| before.is_verified(drive))
+        .await?
+        .examples;
     let keeps_quorum = |voters: &[u32]| {
-        let left: Vec<_> = status.ready_among(voters).filter(|it| !node_fails(it.number)).collect();
+        let left: Vec<_> = status
+            .ready_among(voters)
+            .filter(|it| !node_fails(it.number))
+            .collect();
         2 * status.count_linked(&left) > voters.len()
     };
-    let remaining: Vec<_> = status.shard_holders().filter(|it| !node_fails(it.number)).collect();
+    let remaining: Vec<_> = status
+        .shard_holders()
+        .filter(|it| !node_fails(it.number))
+        .collect();
     Ok(FailureReport {
         has_quorum: status.voter_sets().all(keeps_quorum),
         accepts_writes: tolerance::accepts_writes(&before, fails),
@@ -99,7 +122,11 @@ pub(super) async fn predict(
         critical: critical.into(),
         degraded: degraded.into(),
         examples: examples.into_iter().collect(),
-        unverified_drives: before.unverified.iter().filter(|drive| !fails(**drive)).count() as u32,
+        unverified_drives: before
+            .unverified
+            .iter()
+            .filter(|drive| !fails(**drive))
+            .count() as u32,
         faulty_links: status::bad_links(&status, &remaining).len() as u32,
     })
 }

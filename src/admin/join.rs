@@ -29,7 +29,8 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
         ..MemberRecord::default()
     };
     let token_id = Bytes16::from_slice(&candidate.token).ok_or_else(|| {
-        ErrorCode::InvalidRequest.with("the token's id is malformed: make another with `hamster token`")
+        ErrorCode::InvalidRequest
+            .with("the token's id is malformed: make another with `hamster token`")
     })?;
     let mut join = Join {
         token_id,
@@ -48,21 +49,35 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
     if let Some(text) = &candidate.replaces {
         admin.metadata.read_barrier().await?;
         let replaced = admin.member(text);
-        join.replaces = Some(replaced.as_ref().map_or(Bytes16::default(), |member| member.record.node_id));
+        join.replaces = Some(
+            replaced
+                .as_ref()
+                .map_or(Bytes16::default(), |member| member.record.node_id),
+        );
         // The errors below name members and objects, so a used or revoked token must not get that far.
-        if let Some(Outcome::JoinRefused(refusal)) =
-            admin.metadata.preview_join(Join { force: true, ..join.clone() }).await?
+        if let Some(Outcome::JoinRefused(refusal)) = admin
+            .metadata
+            .preview_join(Join {
+                force: true,
+                ..join.clone()
+            })
+            .await?
             && refusal != JoinRefusal::ReplacesNonMember
         {
             return Err(refused(admin, refusal, &candidate.name));
         }
         // A retry after a lost response replaces nothing, although the name may now match the candidate itself.
-        if !admin.metadata.members().iter().any(|member| member.record.node_id.to_bytes() == candidate.node.0)
+        if !admin
+            .metadata
+            .members()
+            .iter()
+            .any(|member| member.record.node_id.to_bytes() == candidate.node.0)
         {
             let replaced = replaced?;
             let lost;
             (join.unavailable_drives, lost) = check_replacement(admin, &replaced).await?;
-            loss = (lost.count.blobs > 0).then(|| format!("replacing {} loses {lost}", replaced.record.name));
+            loss = (lost.count.blobs > 0)
+                .then(|| format!("replacing {} loses {lost}", replaced.record.name));
         }
     }
     if candidate.needs_unused_address {
@@ -71,8 +86,13 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
     match (admin.metadata.commit(CommandKind::Join(join)).await?, loss) {
         (Outcome::Joined { number }, loss) => {
             let loss = loss.filter(|_| candidate.force);
-            loss.iter().for_each(|loss| tracing::warn!("{loss}; continuing because of --force"));
-            Ok(Admission { number, members: admin.metadata.members().to_vec(), loss })
+            loss.iter()
+                .for_each(|loss| tracing::warn!("{loss}; continuing because of --force"));
+            Ok(Admission {
+                number,
+                members: admin.metadata.members().to_vec(),
+                loss,
+            })
         }
         (Outcome::JoinRefused(JoinRefusal::WouldLoseData(_)), Some(loss)) => {
             Err(ErrorCode::DataLoss.with(loss))
@@ -85,11 +105,16 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
 /// Refuses a new node at the address of a member that it does not replace. It may be that member on a bare mount point, with
 /// another host name.
 async fn check_address(admin: &Admin, join: &Join) -> RpcResult<()> {
-    let Some(new) = &join.member else { return Ok(()) };
+    let Some(new) = &join.member else {
+        return Ok(());
+    };
     admin.metadata.read_barrier().await?;
     let members = admin.metadata.members();
     // A retry after a lost response finds its own record.
-    if members.iter().any(|member| member.record.node_id == new.node_id) {
+    if members
+        .iter()
+        .any(|member| member.record.node_id == new.node_id)
+    {
         return Ok(());
     }
     let holder = members.iter().map(|member| &member.record).find(|member| {
@@ -99,28 +124,46 @@ async fn check_address(admin: &Admin, join: &Join) -> RpcResult<()> {
     });
     let Some(holder) = holder else { return Ok(()) };
     // The error below names a member, so a used or revoked token must not get that far.
-    if let Some(Outcome::JoinRefused(refusal)) =
-        admin.metadata.preview_join(Join { force: true, ..join.clone() }).await?
+    if let Some(Outcome::JoinRefused(refusal)) = admin
+        .metadata
+        .preview_join(Join {
+            force: true,
+            ..join.clone()
+        })
+        .await?
     {
         return Err(refused(admin, refusal, &new.name));
     }
-    let conflict = format!("the member {} has the address {}", holder.name, holder.address);
+    let conflict = format!(
+        "the member {} has the address {}",
+        holder.name, holder.address
+    );
     Err(identity_taken(&conflict, holder, "--advertise"))
 }
 
 /// Refuses to readmit a member that is up, or whose metadata may have writes that the recovered cluster lacks.
-async fn check_readmission(admin: &Admin, node: NodeId, position: Option<Position>) -> RpcResult<()> {
+async fn check_readmission(
+    admin: &Admin,
+    node: NodeId,
+    position: Option<Position>,
+) -> RpcResult<()> {
     let members = admin.metadata.members();
-    let member = members.iter().find(|member| member.record.node_id.to_bytes() == node.0);
+    let member = members
+        .iter()
+        .find(|member| member.record.node_id.to_bytes() == node.0);
     if member.is_some_and(|member| admin.peers.cluster.is_reachable(member.number)) {
-        return Err(
-            ErrorCode::FailedPrecondition.with("this member is still up: stop it before it is readmitted")
-        );
+        return Err(ErrorCode::FailedPrecondition
+            .with("this member is still up: stop it before it is readmitted"));
     }
-    let Some(position) = position else { return Ok(()) };
+    let Some(position) = position else {
+        return Ok(());
+    };
     let recoveries = admin.metadata.recoveries().await?;
     let settings = admin.metadata.settings();
-    let fork = LogEntry { term: settings.recovered_term, index: settings.recovered_index };
+    let fork = LogEntry {
+        term: settings.recovered_term,
+        index: settings.recovered_index,
+    };
     let (lack, kept) = position.compare_with_cluster(fork, &recoveries);
     let message = match lack {
         Lack::Nothing => return Ok(()),
@@ -145,22 +188,38 @@ async fn check_readmission(admin: &Admin, node: NodeId, position: Option<Positio
 /// rebuild from the others. Apply counts those again, and decides.
 async fn check_replacement(admin: &Admin, member: &Member) -> RpcResult<(Vec<u32>, Dependents)> {
     if admin.peers.cluster.is_reachable(member.number) {
-        return Err(ErrorCode::FailedPrecondition
-            .with(format!("the node {} is still up: stop it before it is replaced", member.record.name)));
+        return Err(ErrorCode::FailedPrecondition.with(format!(
+            "the node {} is still up: stop it before it is replaced",
+            member.record.name
+        )));
     }
     let topology = admin.current_topology().await?;
-    let lost =
-        dependents::find(admin, |id| id.node() == member.number, |id| is_dependable(&topology, id)).await?;
+    let lost = dependents::find(
+        admin,
+        |id| id.node() == member.number,
+        |id| is_dependable(&topology, id),
+    )
+    .await?;
     Ok((dependents::unverified_drives(&topology), lost))
 }
 
 /// Explains the choices of a node without data whose name a member has.
 fn name_taken(admin: &Admin, name: &str) -> RpcError {
-    let Some(namesake) = admin.peers.members().into_iter().find(|member| member.record.name == name) else {
-        return ErrorCode::NameTaken
-            .with(format!("another member is called {name}: give this node another --node"));
+    let Some(namesake) = admin
+        .peers
+        .members()
+        .into_iter()
+        .find(|member| member.record.name == name)
+    else {
+        return ErrorCode::NameTaken.with(format!(
+            "another member is called {name}: give this node another --node"
+        ));
     };
-    identity_taken(&format!("another member is called {name}"), &namesake.record, "--node")
+    identity_taken(
+        &format!("another member is called {name}"),
+        &namesake.record,
+        "--node",
+    )
 }
 
 /// Explains the choices of a node without data that may be this `member`. A new node changes `flag` to end the conflict.

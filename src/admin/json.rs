@@ -3,7 +3,9 @@
 use serde::{Deserialize, Deserializer};
 
 /// Reads an enum field by its name.
-pub fn named<'de, E: Deserialize<'de> + Into<i32>, D: Deserializer<'de>>(input: D) -> Result<i32, D::Error> {
+pub fn named<'de, E: Deserialize<'de> + Into<i32>, D: Deserializer<'de>>(
+    input: D,
+) -> Result<i32, D::Error> {
     E::deserialize(input).map(Into::into)
 }
 
@@ -20,6 +22,8 @@ pub mod base64 {
 
     /// Decodes.
     pub fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<u8>, D::Error> {
-        STANDARD.decode(String::deserialize(input)?).map_err(serde::de::Error::custom)
+        STANDARD
+            .decode(String::deserialize(input)?)
+            .map_err(serde::de::Error::custom)
     }
 }

@@ -74,9 +74,17 @@ pub struct ShardLocation {
 }
 
 pub(super) async fn locate(admin: &Admin, request: LocateRequest) -> RpcResult<Location> {
-    let LocateRequest { bucket, key, version_id, offset } = request;
-    let missing =
-        || ErrorCode::NotFound.with(format!("the bucket {bucket:?} has no such version of {key:?}"));
+    let LocateRequest {
+        bucket,
+        key,
+        version_id,
+        offset,
+    } = request;
+    let missing = || {
+        ErrorCode::NotFound.with(format!(
+            "the bucket {bucket:?} has no such version of {key:?}"
+        ))
+    };
     let selector = match version_id.as_deref() {
         None => Selector::Current(true),
         Some("null") => Selector::Null(true),
@@ -88,7 +96,9 @@ pub(super) async fn locate(admin: &Admin, request: LocateRequest) -> RpcResult<L
         Err(raft::Error::InvalidName(_)) => None,
         resolved => resolved?,
     };
-    let version = version.filter(|version| !version.is_delete_marker()).ok_or_else(missing)?;
+    let version = version
+        .filter(|version| !version.is_delete_marker())
+        .ok_or_else(missing)?;
     let members = admin.metadata.members();
     let describe = |blob: &BlobRecord| BlobLocation {
         part: blob.part_number,
@@ -100,22 +110,43 @@ pub(super) async fn locate(admin: &Admin, request: LocateRequest) -> RpcResult<L
             .map(|shard| place(shard, &topology, &members))
             .collect(),
     };
-    let blobs = version.blobs.iter().skip(offset as usize).take(PAGE_BLOBS).map(describe).collect();
-    Ok(Location { blob_count: version.blobs.len() as u32, blobs })
+    let blobs = version
+        .blobs
+        .iter()
+        .skip(offset as usize)
+        .take(PAGE_BLOBS)
+        .map(describe)
+        .collect();
+    Ok(Location {
+        blob_count: version.blobs.len() as u32,
+        blobs,
+    })
 }
 
 fn place(
-    ShardAddress { drive, is_damaged, .. }: ShardAddress,
+    ShardAddress {
+        drive, is_damaged, ..
+    }: ShardAddress,
     topology: &Topology,
     members: &[Member],
 ) -> ShardLocation {
-    let state = match (topology.layout.position(drive), is_damaged, topology.is_available(drive)) {
+    let state = match (
+        topology.layout.position(drive),
+        is_damaged,
+        topology.is_available(drive),
+    ) {
         (None, ..) => "missing",
         (_, true, _) => "damaged",
         (_, _, false) => "down",
         (_, _, true) => "available",
     };
-    let node =
-        members.iter().find(|member| member.number == drive.node()).map(|member| member.record.name.clone());
-    ShardLocation { node, drive: drive.number().into(), state: state.to_owned() }
+    let node = members
+        .iter()
+        .find(|member| member.number == drive.node())
+        .map(|member| member.record.name.clone());
+    ShardLocation {
+        node,
+        drive: drive.number().into(),
+        state: state.to_owned(),
+    }
 }

@@ -103,7 +103,10 @@ impl Admin {
         let reason = match timeout(START_TIMEOUT, self.started.wait()).await {
             Ok(()) if !self.start_cancelled.load(Ordering::Acquire) => return Ok(()),
             Ok(()) => "the node is shutting down".to_owned(),
-            Err(_) => format!("the node still waits for {}", self.stats.waits_for().join(", ")),
+            Err(_) => format!(
+                "the node still waits for {}",
+                self.stats.waits_for().join(", ")
+            ),
         };
         Err(ErrorCode::Unavailable.with(reason))
     }
@@ -130,9 +133,15 @@ impl Admin {
     /// Finds the member, among those that were not removed, that `text` identifies.
     fn member(&self, text: &str) -> RpcResult<Member> {
         let members = self.metadata.members();
-        let present = members.iter().filter(|member| member.record.state() != MemberState::Removed);
+        let present = members
+            .iter()
+            .filter(|member| member.record.state() != MemberState::Removed);
         let found = find_member(text, present, |Member { number, record }| {
-            (&record.name, (*number).into(), Some(NodeId(record.node_id.to_bytes())))
+            (
+                &record.name,
+                (*number).into(),
+                Some(NodeId(record.node_id.to_bytes())),
+            )
         });
         found.cloned()
     }
@@ -140,11 +149,15 @@ impl Admin {
 
 /// Returns the refusal of a request that would have these consequences, and is not confirmed.
 fn needs_consent(consequences: &str) -> RpcError {
-    ErrorCode::FailedPrecondition.with(format!("{consequences}. Nothing was changed: to agree, give --yes"))
+    ErrorCode::FailedPrecondition.with(format!(
+        "{consequences}. Nothing was changed: to agree, give --yes"
+    ))
 }
 
 fn unexpected(outcome: &Outcome) -> RpcError {
-    ErrorCode::Internal.with(format!("the command had the unexpected outcome {outcome:?}"))
+    ErrorCode::Internal.with(format!(
+        "the command had the unexpected outcome {outcome:?}"
+    ))
 }
 
 impl Handler for Admin {
@@ -166,7 +179,10 @@ impl Handler for Admin {
 
     async fn call(&self, caller: &str, kind: u16, body: &[u8]) -> RpcResult<Vec<u8>> {
         // The cluster port has checked that the caller holds a member's key.
-        let caller = api::Caller { description: caller, level: api::Level::Local };
+        let caller = api::Caller {
+            description: caller,
+            level: api::Level::Local,
+        };
         api::dispatch(self, caller, kind, body).await
     }
 }
@@ -182,15 +198,18 @@ fn find_member<'a, M>(
 ) -> RpcResult<&'a M> {
     let mut found = members.into_iter().filter(|member| {
         let (name, number, id) = describe(member);
-        text == name || text.parse() == Ok(number) || id.is_some_and(|id| text.parse().ok() == Some(id))
+        text == name
+            || text.parse() == Ok(number)
+            || id.is_some_and(|id| text.parse().ok() == Some(id))
     });
     match (found.next(), found.next()) {
         (Some(member), None) => Ok(member),
         (None, _) => Err(ErrorCode::NotFound.with(format!(
             "no member has the name, number or id {text:?}: `hamster status` lists the members"
         ))),
-        (Some(_), Some(_)) => Err(ErrorCode::InvalidRequest
-            .with(format!("{text:?} matches two members: give the id that `hamster status --json` shows"))),
+        (Some(_), Some(_)) => Err(ErrorCode::InvalidRequest.with(format!(
+            "{text:?} matches two members: give the id that `hamster status --json` shows"
+        ))),
     }
 }
 
@@ -207,7 +226,10 @@ mod tests {
             });
             found.map(|member| member.1).map_err(|error| error.code())
         };
-        assert_eq!(["a", "2", "c", &NodeId([3; 16]).to_string()].map(find), [Ok(1), Ok(2), Ok(3), Ok(3)]);
+        assert_eq!(
+            ["a", "2", "c", &NodeId([3; 16]).to_string()].map(find),
+            [Ok(1), Ok(2), Ok(3), Ok(3)]
+        );
         assert_eq!(find("3"), Err(ErrorCode::InvalidRequest));
         assert_eq!(["d", "4", ""].map(find), [Err(ErrorCode::NotFound); 3]);
     }

@@ -21,16 +21,27 @@ pub async fn run(admin: Admin) {
     let (mut verdict, mut faults, mut scrub_finished_ms) = Default::default();
     loop {
         let cluster = &admin.peers.cluster;
-        for member in admin.peers.members().iter().filter(|member| cluster.is_reachable(member.number)) {
+        for member in admin
+            .peers
+            .members()
+            .iter()
+            .filter(|member| cluster.is_reachable(member.number))
+        {
             admin.last_contact.borrow_mut().insert(member.number, now());
         }
         if let Ok(Ok(scrubs)) = timeout(READ_TIMEOUT, admin.metadata.scrubs()).await {
-            scrub_finished_ms =
-                scrubs.get(&cluster.number()).map(|it| it.last_finished_ms).filter(|ms| *ms > 0);
+            scrub_finished_ms = scrubs
+                .get(&cluster.number())
+                .map(|it| it.last_finished_ms)
+                .filter(|ms| *ms > 0);
         }
         let status = status::local(&admin);
         let scrub_interval = admin.metadata.settings().scrub_interval();
-        admin.stats.publish_cluster(ClusterStats { scrub_finished_ms, scrub_interval, ..stats(&status) });
+        admin.stats.publish_cluster(ClusterStats {
+            scrub_finished_ms,
+            scrub_interval,
+            ..stats(&status)
+        });
         log_drive_faults(&admin, &mut faults);
         if admin.stats.uptime() > START_GRACE {
             log_verdict(&status.health, &mut verdict);
@@ -72,7 +83,10 @@ fn stats(status: &Status) -> ClusterStats {
         // The worst comes first.
         checks.entry(check.name.clone()).or_insert(check.status);
     }
-    let own = status.members.iter().filter(|member| member.number == status.number);
+    let own = status
+        .members
+        .iter()
+        .filter(|member| member.number == status.number);
     let drives = own.flat_map(|member| &member.drives).map(drive_stats);
     ClusterStats {
         health: status.health.status,
@@ -80,22 +94,36 @@ fn stats(status: &Status) -> ClusterStats {
         tolerates: status.data.tolerates.by_domain().into(),
         drives: drives.collect(),
         generation: status.generation,
-        members: (status.members.len(), status.raft.as_ref().map_or(0, |raft| raft.voters.len())),
+        members: (
+            status.members.len(),
+            status.raft.as_ref().map_or(0, |raft| raft.voters.len()),
+        ),
         ..ClusterStats::default()
     }
 }
 
 /// Logs the verdict if its problems are not the `logged` ones.
 fn log_verdict(health: &Health, logged: &mut BTreeSet<String>) {
-    let problems = health.checks.iter().filter(|check| check.status() != Severity::Ok);
+    let problems = health
+        .checks
+        .iter()
+        .filter(|check| check.status() != Severity::Ok);
     let names: BTreeSet<String> = problems.map(|check| check.name.clone()).collect();
     if names == *logged {
         return;
     }
-    let checks = names.iter().map(String::as_str).collect::<Vec<_>>().join(",");
+    let checks = names
+        .iter()
+        .map(String::as_str)
+        .collect::<Vec<_>>()
+        .join(",");
     match health.status() {
         Severity::Ok => tracing::info!("the cluster's health is OK"),
-        other => tracing::warn!(checks, "the cluster's health is {}: see `hamster status`", json_name(other)),
+        other => tracing::warn!(
+            checks,
+            "the cluster's health is {}: see `hamster status`",
+            json_name(other)
+        ),
     }
     *logged = names;
 }
@@ -103,11 +131,18 @@ fn log_verdict(health: &Health, logged: &mut BTreeSet<String>) {
 /// Logs each drive of a peer whose fault is not the `logged` one.
 fn log_drive_faults(admin: &Admin, logged: &mut BTreeMap<DriveId, Option<DiskFault>>) {
     let cluster = &admin.peers.cluster;
-    for id in
-        cluster.layout().drives().iter().map(|drive| drive.id).filter(|id| id.node() != cluster.number())
+    for id in cluster
+        .layout()
+        .drives()
+        .iter()
+        .map(|drive| drive.id)
+        .filter(|id| id.node() != cluster.number())
     {
         // A link that is new has carried no report yet.
-        let Some(status) = cluster.drive_status(id).filter(|it| it.fault.is_some() || it.is_verified) else {
+        let Some(status) = cluster
+            .drive_status(id)
+            .filter(|it| it.fault.is_some() || it.is_verified)
+        else {
             continue;
         };
         if logged.insert(id, status.fault).flatten() == status.fault {
@@ -115,7 +150,11 @@ fn log_drive_faults(admin: &Admin, logged: &mut BTreeMap<DriveId, Option<DiskFau
         }
         let (node, drive) = (id.node(), id.number());
         match status.fault {
-            Some(fault) => tracing::warn!(node, drive, "a peer is down for writes on one drive: {fault}"),
+            Some(fault) => tracing::warn!(
+                node,
+                drive,
+                "a peer is down for writes on one drive: {fault}"
+            ),
             None => tracing::info!(node, drive, "a peer's disk works again"),
         }
     }

@@ -53,11 +53,19 @@ pub struct Progress {
 
 impl Progress {
     fn new(state: ProgressState, left: BlobCount) -> Progress {
-        Progress { state: state.into(), left: left.into(), ..Progress::default() }
+        Progress {
+            state: state.into(),
+            left: left.into(),
+            ..Progress::default()
+        }
     }
 
     fn at_rate(self, bytes_per_second: f64) -> Progress {
-        Progress { bytes_per_second, eta_seconds: eta_seconds(self.left.bytes, bytes_per_second), ..self }
+        Progress {
+            bytes_per_second,
+            eta_seconds: eta_seconds(self.left.bytes, bytes_per_second),
+            ..self
+        }
     }
 }
 
@@ -107,7 +115,8 @@ impl JobRequest {
 
     /// Returns whether to start or to cancel the job; `None` for neither.
     fn starts(self) -> Option<bool> {
-        self.is_change().then_some(self.action() == JobAction::Start)
+        self.is_change()
+            .then_some(self.action() == JobAction::Start)
     }
 }
 
@@ -159,28 +168,58 @@ impl AsRef<Progress> for ScrubReport {
 
 pub(super) async fn drain(admin: &Admin, target: Target) -> RpcResult<Progress> {
     admin.wait_for_start().await?;
-    let (topology, command) = (admin.current_topology().await?, target.command(TopologyChange::Drain));
+    let (topology, command) = (
+        admin.current_topology().await?,
+        target.command(TopologyChange::Drain),
+    );
     let is_there = |drive| command.concerns(drive) && topology.layout.position(drive).is_some();
-    let mut drives = topology.layout.drives().iter().filter(|drive| command.concerns(drive.id));
+    let mut drives = topology
+        .layout
+        .drives()
+        .iter()
+        .filter(|drive| command.concerns(drive.id));
     let is_wanted = drives.all(|drive| drive.role == Role::Draining);
-    let progress = planned(admin, &topology, |group| group.drives.iter().any(|drive| is_there(*drive))).await;
-    Ok(if is_wanted { progress } else { Progress { state: ProgressState::Cancelled.into(), ..progress } })
+    let progress = planned(admin, &topology, |group| {
+        group.drives.iter().any(|drive| is_there(*drive))
+    })
+    .await;
+    Ok(if is_wanted {
+        progress
+    } else {
+        Progress {
+            state: ProgressState::Cancelled.into(),
+            ..progress
+        }
+    })
 }
 
 /// Passes no read barrier, which a node that is being removed might not get.
 pub(super) async fn removal(admin: &Admin, target: Target) -> RpcResult<Progress> {
     let members = admin.metadata.members();
-    let member = members.iter().find(|member| u32::from(member.number) == target.node);
-    let is_present =
-        member.is_some_and(|it| target.command(TopologyChange::Remove).applied_to(&it.record).is_some());
+    let member = members
+        .iter()
+        .find(|member| u32::from(member.number) == target.node);
+    let is_present = member.is_some_and(|it| {
+        target
+            .command(TopologyChange::Remove)
+            .applied_to(&it.record)
+            .is_some()
+    });
     let state = match member.map(|member| member.record.state()) {
         _ if !is_present => ProgressState::Done,
         Some(MemberState::Leaving) => ProgressState::Running,
         _ => ProgressState::Cancelled,
     };
     let obstacle = "the node has not given up its vote, which needs a quorum of the other voters: start those that are down";
-    let obstacle = if state == ProgressState::Running { obstacle.to_owned() } else { String::new() };
-    Ok(Progress { obstacle, ..Progress::new(state, BlobCount::default()) })
+    let obstacle = if state == ProgressState::Running {
+        obstacle.to_owned()
+    } else {
+        String::new()
+    };
+    Ok(Progress {
+        obstacle,
+        ..Progress::new(state, BlobCount::default())
+    })
 }
 
 pub(super) async fn optimize(admin: &Admin, request: JobRequest) -> RpcResult<Progress> {
@@ -189,11 +228,19 @@ pub(super) async fn optimize(admin: &Admin, request: JobRequest) -> RpcResult<Pr
         check_optimize(admin).await?;
     }
     if let optimize @ Some(_) = request.starts() {
-        admin.change_settings(ChangeSettings { optimize, ..ChangeSettings::default() }).await?;
+        admin
+            .change_settings(ChangeSettings {
+                optimize,
+                ..ChangeSettings::default()
+            })
+            .await?;
     }
     let topology = admin.current_topology().await?;
     let profile = topology.layout.profile();
-    let mut progress = planned(admin, &topology, |group| group.profile != group.wanted(profile)).await;
+    let mut progress = planned(admin, &topology, |group| {
+        group.profile != group.wanted(profile)
+    })
+    .await;
     if progress.state() == ProgressState::Running && !topology.layout.is_optimizing() {
         progress.set_state(ProgressState::Cancelled);
     }
@@ -245,7 +292,11 @@ async fn planned(admin: &Admin, topology: &Topology, is_left: impl Fn(&Group) ->
     // A large blob takes long without changing the counts, so failed steps count only while no other runs.
     let mut peers_jobs = status.all().skip(1).flat_map(|peer| &peer.jobs);
     let is_working = peers_jobs.any(|job| job.running && is_planned(&job.name))
-        || admin.stats.jobs().iter().any(|job| job.is_busy && is_planned(job.name));
+        || admin
+            .stats
+            .jobs()
+            .iter()
+            .any(|job| job.is_busy && is_planned(job.name));
     let obstacle = match error {
         _ if !is_readable => {
             "they cannot be read: bring back what is down, or see `hamster damaged`".to_owned()
@@ -257,24 +308,39 @@ async fn planned(admin: &Admin, topology: &Topology, is_left: impl Fn(&Group) ->
         Some(error) if !is_working => format!("{error}; see `hamster jobs`"),
         _ => String::new(),
     };
-    Progress { obstacle, ..Progress::new(ProgressState::Running, left) }.at_rate(rate)
+    Progress {
+        obstacle,
+        ..Progress::new(ProgressState::Running, left)
+    }
+    .at_rate(rate)
 }
 
 pub(super) async fn scrub(admin: &Admin, request: JobRequest) -> RpcResult<ScrubReport> {
     admin.wait_for_start().await?;
     if let scrub @ Some(_) = request.starts() {
-        admin.change_settings(ChangeSettings { scrub, ..ChangeSettings::default() }).await?;
+        admin
+            .change_settings(ChangeSettings {
+                scrub,
+                ..ChangeSettings::default()
+            })
+            .await?;
     }
     admin.metadata.read_barrier().await?;
     let (settings, records) = (admin.metadata.settings(), admin.metadata.scrubs().await?);
     let status = status::with_peers(admin).await;
     let (mut nodes, mut left) = (Vec::new(), BlobCount::default());
     for member in status.members.iter().filter(|member| member.is_counted()) {
-        let record = records.get(&(member.number as u16)).cloned().unwrap_or_default();
+        let record = records
+            .get(&(member.number as u16))
+            .cloned()
+            .unwrap_or_default();
         let node = node_scrub(member, &record, settings.scrub_request);
         let unread = |stored: u64| (stored as f64 * (1.0 - node.fraction)) as u64;
         for drive in member.drives.iter().filter(|_| node.reachable) {
-            left += BlobCount { blobs: unread(drive.shards), bytes: unread(drive.used_bytes) };
+            left += BlobCount {
+                blobs: unread(drive.shards),
+                bytes: unread(drive.used_bytes),
+            };
         }
         nodes.push(node);
     }
@@ -285,20 +351,43 @@ pub(super) async fn scrub(admin: &Admin, request: JobRequest) -> RpcResult<Scrub
     } else {
         ProgressState::Running
     };
-    let job = status.jobs.iter().find(|job| job.name == "scrub").cloned().unwrap_or_default();
-    let obstacle = job.error_within(health::RECENT_ERROR).unwrap_or_default().to_owned();
+    let job = status
+        .jobs
+        .iter()
+        .find(|job| job.name == "scrub")
+        .cloned()
+        .unwrap_or_default();
+    let obstacle = job
+        .error_within(health::RECENT_ERROR)
+        .unwrap_or_default()
+        .to_owned();
     Ok(ScrubReport {
-        progress: Progress { obstacle, ..Progress::new(state, left) }.at_rate(job.bytes_per_second),
+        progress: Progress {
+            obstacle,
+            ..Progress::new(state, left)
+        }
+        .at_rate(job.bytes_per_second),
         nodes,
     })
 }
 
 fn node_scrub(member: &Member, record: &ScrubRecord, request: u64) -> NodeScrub {
     let finished = record.finished_request >= request;
-    let (ScrubFindings { shards, bytes, damaged, skipped }, fraction) = if finished {
+    let (
+        ScrubFindings {
+            shards,
+            bytes,
+            damaged,
+            skipped,
+        },
+        fraction,
+    ) = if finished {
         (record.last, 1.0)
     } else if record.started_request >= request {
-        (record.current, f64::from(key::partition_in_index(&record.cursor)) / f64::from(PARTITIONS))
+        (
+            record.current,
+            f64::from(key::partition_in_index(&record.cursor)) / f64::from(PARTITIONS),
+        )
     } else {
         Default::default()
     };

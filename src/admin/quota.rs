@@ -33,7 +33,11 @@ pub struct QuotaRequest {
 impl QuotaRequest {
     /// Whether the request does more than ask for the usage.
     pub(super) fn is_change(&self) -> bool {
-        *self != QuotaRequest { bucket: self.bucket.clone(), ..QuotaRequest::default() }
+        *self
+            != QuotaRequest {
+                bucket: self.bucket.clone(),
+                ..QuotaRequest::default()
+            }
     }
 }
 
@@ -80,7 +84,14 @@ pub struct UsagePage {
     pub buckets: Vec<UsageReport>,
 }
 
-fn report(bucket: String, UsageRecord { usage, is_counted, quota }: UsageRecord) -> UsageReport {
+fn report(
+    bucket: String,
+    UsageRecord {
+        usage,
+        is_counted,
+        quota,
+    }: UsageRecord,
+) -> UsageReport {
     UsageReport {
         bucket,
         objects: is_counted.then_some(usage.objects),
@@ -94,7 +105,11 @@ fn report(bucket: String, UsageRecord { usage, is_counted, quota }: UsageRecord)
 
 pub(super) async fn change(
     admin: &Admin,
-    QuotaRequest { bucket, bytes, objects }: QuotaRequest,
+    QuotaRequest {
+        bucket,
+        bytes,
+        objects,
+    }: QuotaRequest,
 ) -> RpcResult<UsageReport> {
     admin.wait_for_start().await?;
     let exists = admin.metadata.bucket(&bucket).await?.is_some();
@@ -105,9 +120,17 @@ pub(super) async fn change(
                 "{bucket:?} is not a valid name for a bucket: `hamster quota` lists the buckets"
             )));
         }
-        let change =
-            ChangeUsage { bucket: bucket.clone(), quota_bytes: bytes, quota_objects: objects, initial: None };
-        match admin.metadata.commit(CommandKind::ChangeUsage(change)).await? {
+        let change = ChangeUsage {
+            bucket: bucket.clone(),
+            quota_bytes: bytes,
+            quota_objects: objects,
+            initial: None,
+        };
+        match admin
+            .metadata
+            .commit(CommandKind::ChangeUsage(change))
+            .await?
+        {
             Outcome::Done => {}
             Outcome::NoSuchBucket => {
                 return Err(ErrorCode::NotFound.with(format!(
@@ -119,15 +142,26 @@ pub(super) async fn change(
     }
     // The store cannot hold a name of any length.
     let is_name = key::check_bucket(&bucket).is_ok();
-    let usage = if is_name { admin.metadata.usage(&bucket).await? } else { UsageRecord::default() };
+    let usage = if is_name {
+        admin.metadata.usage(&bucket).await?
+    } else {
+        UsageRecord::default()
+    };
     if !exists && !is_change && usage.quota == Quota::default() {
-        return Err(ErrorCode::NotFound
-            .with(format!("the bucket {bucket:?} does not exist: `hamster quota` lists the buckets")));
+        return Err(ErrorCode::NotFound.with(format!(
+            "the bucket {bucket:?} does not exist: `hamster quota` lists the buckets"
+        )));
     }
-    Ok(UsageReport { is_absent: !exists, ..report(bucket, usage) })
+    Ok(UsageReport {
+        is_absent: !exists,
+        ..report(bucket, usage)
+    })
 }
 
-pub(super) async fn list(admin: &Admin, UsageRequest { after }: UsageRequest) -> RpcResult<UsagePage> {
+pub(super) async fn list(
+    admin: &Admin,
+    UsageRequest { after }: UsageRequest,
+) -> RpcResult<UsagePage> {
     if !after.is_empty() && key::check_bucket(&after).is_err() {
         return Err(ErrorCode::InvalidRequest
             .with("`after` is not a bucket's name: give the last one of the previous page"));
@@ -136,9 +170,17 @@ pub(super) async fn list(admin: &Admin, UsageRequest { after }: UsageRequest) ->
     admin.metadata.read_barrier().await?;
     let buckets = admin.metadata.bucket_states(&after).await?;
     let last = buckets.last().map(|bucket| bucket.record.name.as_str());
-    let quotas = admin.metadata.uncounted_quotas(&after, last, ABSENT_PER_PAGE).await?;
-    let buckets = buckets.into_iter().map(|bucket| (bucket.record.name, bucket.usage)).collect();
-    Ok(UsagePage { buckets: merge(buckets, quotas, ABSENT_PER_PAGE) })
+    let quotas = admin
+        .metadata
+        .uncounted_quotas(&after, last, ABSENT_PER_PAGE)
+        .await?;
+    let buckets = buckets
+        .into_iter()
+        .map(|bucket| (bucket.record.name, bucket.usage))
+        .collect();
+    Ok(UsagePage {
+        buckets: merge(buckets, quotas, ABSENT_PER_PAGE),
+    })
 }
 
 /// Merges a page of buckets with the first `quotas` of the same range of names, of which at most `quotas_max` were read.
@@ -153,7 +195,13 @@ fn merge(
     }
     let mut page = BTreeMap::new();
     for (name, usage) in quotas {
-        page.insert(name.clone(), UsageReport { is_absent: true, ..report(name, usage) });
+        page.insert(
+            name.clone(),
+            UsageReport {
+                is_absent: true,
+                ..report(name, usage)
+            },
+        );
     }
     for (name, usage) in buckets {
         page.insert(name.clone(), report(name, usage));
@@ -166,14 +214,29 @@ mod tests {
     use super::*;
 
     fn named(names: &str) -> Vec<(String, UsageRecord)> {
-        names.split(' ').map(|name| (name.to_owned(), UsageRecord::default())).collect()
+        names
+            .split(' ')
+            .map(|name| (name.to_owned(), UsageRecord::default()))
+            .collect()
     }
 
     #[test]
     fn a_page_has_buckets_and_quotas_in_order_and_skips_no_quota() {
         let page = merge(named("b d f"), named("a d e"), 4);
-        let names: Vec<_> = page.iter().map(|it| (it.bucket.as_str(), it.is_absent)).collect();
-        assert_eq!(names, [("a", true), ("b", false), ("d", false), ("e", true), ("f", false)]);
+        let names: Vec<_> = page
+            .iter()
+            .map(|it| (it.bucket.as_str(), it.is_absent))
+            .collect();
+        assert_eq!(
+            names,
+            [
+                ("a", true),
+                ("b", false),
+                ("d", false),
+                ("e", true),
+                ("f", false)
+            ]
+        );
         assert_eq!(merge(named("b d f"), named("a d e"), 3), page[..4]);
     }
 }

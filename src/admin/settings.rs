@@ -69,13 +69,21 @@ pub struct TuneRequest {
 impl TuneRequest {
     /// Whether the request does more than ask for the settings, and for the labels of a node.
     pub(super) fn is_change(&self) -> bool {
-        *self != TuneRequest { node: self.node.clone(), confirmed: self.confirmed, ..TuneRequest::default() }
+        *self
+            != TuneRequest {
+                node: self.node.clone(),
+                confirmed: self.confirmed,
+                ..TuneRequest::default()
+            }
     }
 
     /// Whether the request can cost data. False labels let shards gather in one failure domain while `status` reports a
     /// tolerance, a short backup interval displaces all earlier backups, and a wrong clock expires objects early.
     pub(super) fn endangers_data(&self) -> bool {
-        self.zone.is_some() || self.host.is_some() || self.backup_interval_ms.is_some() || self.trust_clock
+        self.zone.is_some()
+            || self.host.is_some()
+            || self.backup_interval_ms.is_some()
+            || self.trust_clock
     }
 }
 
@@ -167,7 +175,11 @@ pub struct ProfileReport {
 impl Admin {
     /// Commits a change of the settings.
     pub(super) async fn change_settings(&self, change: ChangeSettings) -> RpcResult<()> {
-        match self.metadata.commit(CommandKind::ChangeSettings(change)).await? {
+        match self
+            .metadata
+            .commit(CommandKind::ChangeSettings(change))
+            .await?
+        {
             Outcome::Done => Ok(()),
             Outcome::TopologyRefused(refusal) => {
                 let ProfileRecord { k, m } = change.profile.unwrap_or_default();
@@ -204,16 +216,34 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
     }
     if trust_clock {
         let (saved, now_ms) = (admin.metadata.saved_clock().await?, engine::io::unix_ms());
-        let clock =
-            ClockRecord { seen_ms: now_ms, paused_until_ms: 0, ..clock::observe(saved, None, now_ms) };
-        let save = SaveLifecycle { clock: Some(clock), ..SaveLifecycle::default() };
-        admin.metadata.commit(CommandKind::SaveLifecycle(save)).await?;
+        let clock = ClockRecord {
+            seen_ms: now_ms,
+            paused_until_ms: 0,
+            ..clock::observe(saved, None, now_ms)
+        };
+        let save = SaveLifecycle {
+            clock: Some(clock),
+            ..SaveLifecycle::default()
+        };
+        admin
+            .metadata
+            .commit(CommandKind::SaveLifecycle(save))
+            .await?;
     }
     if let Some(member) = member
         && (zone.is_some() || host.is_some() || capacity_bytes.is_some())
     {
-        let change = ChangeLabels { node: member.number.into(), zone, host, capacity_bytes };
-        match admin.metadata.commit(CommandKind::ChangeLabels(change)).await? {
+        let change = ChangeLabels {
+            node: member.number.into(),
+            zone,
+            host,
+            capacity_bytes,
+        };
+        match admin
+            .metadata
+            .commit(CommandKind::ChangeLabels(change))
+            .await?
+        {
             Outcome::Done => {}
             Outcome::TopologyRefused(refusal) => return Err(refused(refusal, &member.record.name)),
             other => return Err(unexpected(&other)),
@@ -246,19 +276,31 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         out_delay_ms: settings.out_delay().as_millis() as u64,
         backup_interval_ms: settings.backup_interval().as_millis() as u64,
         default_acls: settings.acls_by_default,
-        node: node.map(|text| admin.member(&text).map(labels)).transpose()?,
+        node: node
+            .map(|text| admin.member(&text).map(labels))
+            .transpose()?,
     })
 }
 
 /// Refuses labels for a member with which new blobs would tolerate fewer failures.
-fn check_labels(admin: &Admin, number: u16, zone: Option<&String>, host: Option<&String>) -> RpcResult<()> {
+fn check_labels(
+    admin: &Admin,
+    number: u16,
+    zone: Option<&String>,
+    host: Option<&String>,
+) -> RpcResult<()> {
     let mut members = admin.metadata.members().to_vec();
     for Member { record, .. } in members.iter_mut().filter(|member| member.number == number) {
         record.zone = zone.unwrap_or(&record.zone).clone();
         record.host = host.unwrap_or(&record.host).clone();
     }
     let before = admin.peers.cluster.layout();
-    let settings = settings_after(&before, &members, admin.metadata.settings(), Consent::NotAsked);
+    let settings = settings_after(
+        &before,
+        &members,
+        admin.metadata.settings(),
+        Consent::NotAsked,
+    );
     let after = Rc::new(layout(&members, &settings));
     if ToleranceChange::between(&before, &after).is_reduction() {
         return Err(needs_consent(&format!(
@@ -280,14 +322,19 @@ fn check(request: &TuneRequest) -> Result<(), String> {
         }
     }
     for (flag, label) in [("zone", &request.zone), ("host", &request.host)] {
-        label.iter().try_for_each(|label| check_label(flag, label)).map_err(|error| error.to_string())?;
+        label
+            .iter()
+            .try_for_each(|label| check_label(flag, label))
+            .map_err(|error| error.to_string())?;
     }
     if request.host.as_deref() == Some("default") {
         return Err(
-            "--host has no default that the cluster knows: give the name of the node's machine".to_owned()
+            "--host has no default that the cluster knows: give the name of the node's machine"
+                .to_owned(),
         );
     }
-    let has_label = request.zone.is_some() || request.host.is_some() || request.capacity_bytes.is_some();
+    let has_label =
+        request.zone.is_some() || request.host.is_some() || request.capacity_bytes.is_some();
     if has_label && request.node.is_none() {
         return Err("--zone, --host and --capacity need --node".to_owned());
     }
@@ -297,15 +344,30 @@ fn check(request: &TuneRequest) -> Result<(), String> {
 pub(super) async fn profile(admin: &Admin, request: ProfileRequest) -> RpcResult<ProfileReport> {
     let wanted = request.profile.as_deref().map(parse_profile).transpose()?;
     admin.wait_for_start().await?;
-    let (before, settings) = (admin.current_topology().await?.layout, admin.metadata.settings());
+    let (before, settings) = (
+        admin.current_topology().await?.layout,
+        admin.metadata.settings(),
+    );
     if let Some(profile) = wanted.flatten().filter(|profile| !before.allows(*profile)) {
-        return Err(refused(TopologyRefusal::ProfileDoesNotFit, &profile.to_string()));
+        return Err(refused(
+            TopologyRefusal::ProfileDoesNotFit,
+            &profile.to_string(),
+        ));
     }
     let pinned = wanted.unwrap_or(settings.profile.and_then(ProfileRecord::profile));
-    let kept_profile = if wanted.is_some() { None } else { settings.kept_profile };
-    let settings = SettingsRecord { profile: pinned.map(Into::into), kept_profile, ..settings };
+    let kept_profile = if wanted.is_some() {
+        None
+    } else {
+        settings.kept_profile
+    };
+    let settings = SettingsRecord {
+        profile: pinned.map(Into::into),
+        kept_profile,
+        ..settings
+    };
     let after = Rc::new(layout(&admin.metadata.members(), &settings));
-    let (mut now, mut later, profile) = (BlobCount::default(), BlobCount::default(), after.profile());
+    let (mut now, mut later, profile) =
+        (BlobCount::default(), BlobCount::default(), after.profile());
     let visit = |group: Group, count| match reencode_reason(&after, &group) {
         Some(Reason::Repair | Reason::Drain | Reason::Optimize) => now += count,
         _ if group.profile != group.wanted(profile) => later += count,
@@ -314,9 +376,12 @@ pub(super) async fn profile(admin: &Admin, request: ProfileRequest) -> RpcResult
     admin.metadata.census().for_each(|_| true, visit).await;
     let mut facts = profile_change(&before, &after);
     facts.extend((now.blobs > 0).then(|| format!("re-encoded now: {}", Count::from(now))));
-    facts.extend(
-        (later.blobs > 0).then(|| format!("re-encoded only by `hamster optimize`: {}", Count::from(later))),
-    );
+    facts.extend((later.blobs > 0).then(|| {
+        format!(
+            "re-encoded only by `hamster optimize`: {}",
+            Count::from(later)
+        )
+    }));
     let question = if profile.m < before.profile().m {
         format!("Lower the profile to {profile}?")
     } else if ToleranceChange::between(&before, &after).is_reduction() {
@@ -327,7 +392,12 @@ pub(super) async fn profile(admin: &Admin, request: ProfileRequest) -> RpcResult
     let applied = request.confirmed || question.is_empty();
     if applied && wanted.is_some() {
         let profile = Some(settings.profile.unwrap_or_default());
-        admin.change_settings(ChangeSettings { profile, ..ChangeSettings::default() }).await?;
+        admin
+            .change_settings(ChangeSettings {
+                profile,
+                ..ChangeSettings::default()
+            })
+            .await?;
     }
     Ok(ProfileReport {
         applied,
@@ -340,8 +410,12 @@ pub(super) async fn profile(admin: &Admin, request: ProfileRequest) -> RpcResult
 
 /// Parses `K+M`, or `auto` as `None`.
 fn parse_profile(text: &str) -> RpcResult<Option<Profile>> {
-    let parsed =
-        text.split_once('+').and_then(|(k, m)| Some(Profile { k: k.parse().ok()?, m: m.parse().ok()? }));
+    let parsed = text.split_once('+').and_then(|(k, m)| {
+        Some(Profile {
+            k: k.parse().ok()?,
+            m: m.parse().ok()?,
+        })
+    });
     match parsed.filter(|profile| profile.is_supported()) {
         None if text != "auto" => Err(ErrorCode::InvalidRequest.with(format!(
             "{text:?} is not a profile: give auto, 1+0, or K+M from 1+1 to {}, such as 4+2",
@@ -357,7 +431,10 @@ mod tests {
 
     #[test]
     fn a_profile_is_auto_or_a_supported_pair() {
-        assert_eq!(["auto", "4+2"].map(parse_profile), [Ok(None), Ok(Some(Profile { k: 4, m: 2 }))]);
+        assert_eq!(
+            ["auto", "4+2"].map(parse_profile),
+            [Ok(None), Ok(Some(Profile { k: 4, m: 2 }))]
+        );
         for text in ["", "4", "0+1", "2+0", "17+1", "4+9", "4+2+1", "300+1"] {
             assert!(parse_profile(text).is_err(), "{text}");
         }
@@ -366,13 +443,23 @@ mod tests {
     #[test]
     fn values_out_of_range_are_refused() {
         let allows = |change: fn(&mut TuneRequest)| {
-            let mut request = TuneRequest { node: Some("n1".into()), ..TuneRequest::default() };
+            let mut request = TuneRequest {
+                node: Some("n1".into()),
+                ..TuneRequest::default()
+            };
             change(&mut request);
             check(&request).is_ok()
         };
-        assert!(allows(|it| it.out_delay_ms = Some(0)) && allows(|it| it.out_delay_ms = Some(1000)));
-        assert!(!allows(|it| it.out_delay_ms = Some(999)) && !allows(|it| it.scrub_interval_ms = Some(1)));
-        assert!(allows(|it| it.zone = Some("a".into())) && !allows(|it| it.zone = Some("a b".into())));
+        assert!(
+            allows(|it| it.out_delay_ms = Some(0)) && allows(|it| it.out_delay_ms = Some(1000))
+        );
+        assert!(
+            !allows(|it| it.out_delay_ms = Some(999))
+                && !allows(|it| it.scrub_interval_ms = Some(1))
+        );
+        assert!(
+            allows(|it| it.zone = Some("a".into())) && !allows(|it| it.zone = Some("a b".into()))
+        );
         assert!(!allows(|it| (it.node, it.capacity_bytes) = (None, Some(1))));
     }
 }

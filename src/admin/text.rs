@@ -11,17 +11,35 @@ pub fn bytes(count: u64) -> String {
         value /= 1024.0;
         unit += 1;
     }
-    if unit == 0 { format!("{count} B") } else { format!("{value:.1} {}", UNITS[unit]) }
+    if unit == 0 {
+        format!("{count} B")
+    } else {
+        format!("{value:.1} {}", UNITS[unit])
+    }
 }
 
 /// Formats a duration with its two largest units, such as `1h 5m`.
 pub fn duration(time: Duration) -> String {
     let seconds = time.as_secs();
-    let parts =
-        [(seconds / 86_400, 'd'), (seconds / 3600 % 24, 'h'), (seconds / 60 % 60, 'm'), (seconds % 60, 's')];
-    let largest = parts.iter().skip_while(|(count, _)| *count == 0).take(2).filter(|(count, _)| *count > 0);
-    let words: Vec<String> = largest.map(|(count, unit)| format!("{count}{unit}")).collect();
-    if words.is_empty() { "0s".to_owned() } else { words.join(" ") }
+    let parts = [
+        (seconds / 86_400, 'd'),
+        (seconds / 3600 % 24, 'h'),
+        (seconds / 60 % 60, 'm'),
+        (seconds % 60, 's'),
+    ];
+    let largest = parts
+        .iter()
+        .skip_while(|(count, _)| *count == 0)
+        .take(2)
+        .filter(|(count, _)| *count > 0);
+    let words: Vec<String> = largest
+        .map(|(count, unit)| format!("{count}{unit}"))
+        .collect();
+    if words.is_empty() {
+        "0s".to_owned()
+    } else {
+        words.join(" ")
+    }
 }
 
 /// Formats a count with a noun whose plural ends in `s`.
@@ -36,8 +54,8 @@ mod tests {
 
     #[test]
     fn a_duration_shows_its_two_largest_units() {
-        let text =
-            [0, 59, 600, 3661, 86_460, 14 * 86_400].map(|seconds| duration(Duration::from_secs(seconds)));
+        let text = [0, 59, 600, 3661, 86_460, 14 * 86_400]
+            .map(|seconds| duration(Duration::from_secs(seconds)));
         assert_eq!(text, ["0s", "59s", "10m", "1h 1m", "1d", "14d"]);
     }
 }

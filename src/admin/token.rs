@@ -39,14 +39,19 @@ pub(super) async fn create(
 ) -> RpcResult<TokenReport> {
     let ttl = Duration::from_millis(ttl_ms);
     if ttl.is_zero() || ttl > Token::TTL_MAX {
-        return Err(
-            ErrorCode::InvalidRequest.with(format!("ttl_ms is {ttl_ms}: give 1 millisecond to 720 hours"))
-        );
+        return Err(ErrorCode::InvalidRequest.with(format!(
+            "ttl_ms is {ttl_ms}: give 1 millisecond to 720 hours"
+        )));
     }
     admin.wait_for_start().await?;
     let address = match address {
         Some(text) => parse_host_port(&text).map_err(|why| ErrorCode::InvalidRequest.with(why))?,
-        None => admin.member(&admin.record.node_id().to_string())?.record.address,
+        None => {
+            admin
+                .member(&admin.record.node_id().to_string())?
+                .record
+                .address
+        }
     };
     let token = Token::issue(&admin.cluster_keys.identity(), address.clone(), ttl);
     Ok(TokenReport {

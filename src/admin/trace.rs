@@ -59,22 +59,54 @@ pub(super) async fn read(admin: &Admin, request: TraceRequest) -> RpcResult<Trac
     }
     let (peers, name) = (&admin.peers, &admin.record.node_name);
     let started = Vec::from_iter((!admin.tracer.is_running(request.id)).then(|| name.clone()));
-    let (mut requests, dropped) = admin.tracer.poll(request.id, &request.filter).ok_or_else(|| {
-        ErrorCode::FailedPrecondition.with(format!("{TRACES_MAX} traces are running: end one, and wait 5 s"))
-    })?;
-    requests.iter_mut().for_each(|request| request.node.clone_from(name));
-    let mut page = TracePage { requests, dropped, missing: Vec::new(), started };
-    let forwarded = TraceRequest { local_only: true, ..request.clone() };
+    let (mut requests, dropped) =
+        admin
+            .tracer
+            .poll(request.id, &request.filter)
+            .ok_or_else(|| {
+                ErrorCode::FailedPrecondition.with(format!(
+                    "{TRACES_MAX} traces are running: end one, and wait 5 s"
+                ))
+            })?;
+    requests
+        .iter_mut()
+        .for_each(|request| request.node.clone_from(name));
+    let mut page = TracePage {
+        requests,
+        dropped,
+        missing: Vec::new(),
+        started,
+    };
+    let forwarded = TraceRequest {
+        local_only: true,
+        ..request.clone()
+    };
     let start_call = |Member { number, record }| {
         let (dialler, name) = (peers.dialler(), record.name.clone());
         let message = wire::encode(ReadTrace::KIND, |out| forwarded.encode_raw(out));
-        let call = async move { dialler.call::<TracePage>(&record, &message, ReadTrace::KIND + 1).await };
-        (name, peers.cluster.is_reachable(number).then(|| spawn_urgent(call)))
+        let call = async move {
+            dialler
+                .call::<TracePage>(&record, &message, ReadTrace::KIND + 1)
+                .await
+        };
+        (
+            name,
+            peers
+                .cluster
+                .is_reachable(number)
+                .then(|| spawn_urgent(call)),
+        )
     };
-    let others =
-        peers.members().into_iter().filter(|member| member.number != peers.number() && !request.local_only);
+    let others = peers
+        .members()
+        .into_iter()
+        .filter(|member| member.number != peers.number() && !request.local_only);
     for (name, call) in others.map(start_call).collect::<Vec<_>>() {
-        match if let Some(call) = call { call.await } else { None } {
+        match if let Some(call) = call {
+            call.await
+        } else {
+            None
+        } {
             Some(Ok(own)) => {
                 page.requests.extend(own.requests);
                 page.started.extend(own.started);

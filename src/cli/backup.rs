@@ -31,17 +31,24 @@ pub struct Flags {
 pub fn run(Flags { file, remote }: &Flags, out: Out<'_>) -> Result<()> {
     // A rename would replace a device or a pipe, such as /dev/stdout.
     if file.symlink_metadata().is_ok_and(|found| !found.is_file()) {
-        return Err(Error::usage(format!("{} is not a regular file: give the name of one", file.display())));
+        return Err(Error::usage(format!(
+            "{} is not a regular file: give the name of one",
+            file.display()
+        )));
     }
     let mut draft = file.as_os_str().to_owned();
     draft.push(format!(".{}.partial", std::process::id()));
     let draft = PathBuf::from(draft);
-    let fetched = fetch(remote, &draft).and_then(|size| Ok((size, BackupFile::open(&draft)?.read()?.1)));
+    let fetched =
+        fetch(remote, &draft).and_then(|size| Ok((size, BackupFile::open(&draft)?.read()?.1)));
     let (size, summary) = fetched.or_else(|error| files::remove(&draft).and(Err(error)))?;
     files::rename(&draft, file)?;
     let (totals, (_, index)) = (summary.totals, summary.end.unwrap_or_default());
     let report = serde_json::json!({ "bytes": size, "buckets": totals.buckets, "objects": totals.objects, "log_index": index });
-    let (buckets, objects) = (counted(totals.buckets, "bucket"), counted(totals.objects, "object"));
+    let (buckets, objects) = (
+        counted(totals.buckets, "bucket"),
+        counted(totals.objects, "object"),
+    );
     let text = format!(
         "wrote {} ({}): the metadata of {buckets} and {objects}, up to log entry {index}",
         file.display(),
@@ -53,12 +60,20 @@ pub fn run(Flags { file, remote }: &Flags, out: Out<'_>) -> Result<()> {
 /// Writes a backup to a new file. Returns its size in bytes.
 fn fetch(remote: &Remote, path: &Path) -> Result<u64> {
     let failed = |error| files::cannot("write", path, &error);
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).map_err(failed)?;
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)
+        .map_err(failed)?;
     let mut request = BackupRequest::default();
     loop {
         let chunk = remote.call::<ReadBackup>(&request)?;
         file.write_all(&chunk.bytes).map_err(failed)?;
-        request = BackupRequest { id: chunk.id, offset: request.offset + chunk.bytes.len() as u64 };
+        request = BackupRequest {
+            id: chunk.id,
+            offset: request.offset + chunk.bytes.len() as u64,
+        };
         if chunk.is_last {
             return file.sync_all().map(|()| request.offset).map_err(failed);
         }

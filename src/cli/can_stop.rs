@@ -23,10 +23,18 @@ pub fn run(Flags { remote, node }: Flags, out: Out<'_>) -> Result<()> {
         Error::Failed(cause) => Error::Refused(cause),
         other => other,
     })?;
-    let StopVerdict { can_stop, node, reason } = &verdict;
+    let StopVerdict {
+        can_stop,
+        node,
+        reason,
+    } = &verdict;
     if *can_stop {
         return remote.print(out, &verdict, &format!("YES: {node} can be stopped safely"));
     }
-    remote.print(out, &verdict, &format!("NO: {node} cannot be stopped safely: {reason}"))?;
+    remote.print(
+        out,
+        &verdict,
+        &format!("NO: {node} cannot be stopped safely: {reason}"),
+    )?;
     Err(Error::No)
 }

@@ -21,7 +21,9 @@ pub fn run(Flags { remote, limit }: Flags, out: Out<'_>) -> Result<()> {
     let (mut found, mut cursor) = (DamagedSet::default(), Vec::new());
     loop {
         let page = remote.call::<ListDamaged>(&DamagedRequest { cursor })?;
-        page.objects.into_iter().for_each(|object| found.add(object));
+        page.objects
+            .into_iter()
+            .for_each(|object| found.add(object));
         cursor = page.cursor;
         if cursor.is_empty() || found.count() > limit {
             break;
@@ -31,11 +33,17 @@ pub fn run(Flags { remote, limit }: Flags, out: Out<'_>) -> Result<()> {
     objects.truncate(limit);
     let mut lines: Vec<String> = objects.iter().map(line).collect();
     if truncated {
-        lines.push(format!("more than {limit} objects are damaged: raise --limit to list them all"));
+        lines.push(format!(
+            "more than {limit} objects are damaged: raise --limit to list them all"
+        ));
     } else if objects.is_empty() {
         lines.push("no object is unavailable or lost".to_owned());
     }
-    remote.print(out, &serde_json::json!({ "objects": objects, "truncated": truncated }), &lines.join("\n"))
+    remote.print(
+        out,
+        &serde_json::json!({ "objects": objects, "truncated": truncated }),
+        &lines.join("\n"),
+    )
 }
 
 /// The key is quoted, because clients choose it and it may hold control characters.
@@ -44,5 +52,10 @@ fn line(object: &DamagedObject) -> String {
         (Some(version), _) => format!("version {version}"),
         (None, upload) => format!("upload {}", upload.as_deref().unwrap_or_default()),
     };
-    format!("{:<11}  {}  {:?}  {id}", json_name(object.state()), object.bucket, object.key)
+    format!(
+        "{:<11}  {}  {:?}  {id}",
+        json_name(object.state()),
+        object.bucket,
+        object.key
+    )
 }

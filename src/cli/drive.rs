@@ -39,31 +39,60 @@ enum Action {
 }
 
 /// Runs an action.
-pub fn run(Flags { remote, action, yes }: Flags, out: Out<'_>) -> Result<()> {
+pub fn run(
+    Flags {
+        remote,
+        action,
+        yes,
+    }: Flags,
+    out: Out<'_>,
+) -> Result<()> {
     match action {
         Action::Add { path } => add(&remote, &path, None, yes, out),
         Action::Replace { old, path } => add(&remote, &path, Some(old), yes, out),
         Action::List => {
             let status = remote.call::<GetStatus>(&StatusRequest { local_only: true })?;
-            let own = status.members.iter().find(|member| member.number == status.number);
-            let own = own.ok_or_else(|| Error::failed("the node does not know its drives yet: try again"))?;
+            let own = status
+                .members
+                .iter()
+                .find(|member| member.number == status.number);
+            let own = own
+                .ok_or_else(|| Error::failed("the node does not know its drives yet: try again"))?;
             remote.print(out, &own.drives, &table::drives_of(own))
         }
     }
 }
 
-fn add(remote: &Remote, path: &Path, replaces: Option<String>, yes: bool, out: Out<'_>) -> Result<()> {
-    let absolute = std::path::absolute(path).ok().and_then(|path| path.into_os_string().into_string().ok());
-    let path =
-        absolute.ok_or_else(|| Error::usage(format!("{} is no valid path in UTF-8", path.display())))?;
-    let request = AddDriveRequest { path: path.clone(), replaces, confirmed: yes };
+fn add(
+    remote: &Remote,
+    path: &Path,
+    replaces: Option<String>,
+    yes: bool,
+    out: Out<'_>,
+) -> Result<()> {
+    let absolute = std::path::absolute(path)
+        .ok()
+        .and_then(|path| path.into_os_string().into_string().ok());
+    let path = absolute
+        .ok_or_else(|| Error::usage(format!("{} is no valid path in UTF-8", path.display())))?;
+    let request = AddDriveRequest {
+        path: path.clone(),
+        replaces,
+        confirmed: yes,
+    };
     let mut added = remote.call::<AddDrive>(&request)?;
     if !added.question.is_empty() {
         remote.confirm(out, &added, &added.question, yes)?;
-        added = remote.call::<AddDrive>(&AddDriveRequest { confirmed: true, ..request })?;
+        added = remote.call::<AddDrive>(&AddDriveRequest {
+            confirmed: true,
+            ..request
+        })?;
     }
     let mut text = if added.is_new {
-        format!("{path} is drive {}; shards move to it in the background\n", added.number)
+        format!(
+            "{path} is drive {}; shards move to it in the background\n",
+            added.number
+        )
     } else {
         format!("drive {} is back, at {path}\n", added.number)
     };

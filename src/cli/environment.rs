@@ -31,7 +31,8 @@ pub fn with_variables(verb: Command) -> Command {
 fn with_variable(flag: Arg, name: String) -> Arg {
     let is_switch = matches!(flag.get_action(), ArgAction::SetTrue);
     // clap would count these as given, and report conflicts with other flags.
-    let is_unset = |value: String| value.is_empty() || is_switch && OFF.contains(&&value.to_lowercase()[..]);
+    let is_unset =
+        |value: String| value.is_empty() || is_switch && OFF.contains(&&value.to_lowercase()[..]);
     if std::env::var(&name).is_ok_and(is_unset) {
         return flag;
     }

@@ -55,23 +55,41 @@ pub struct Flags {
 }
 
 fn importer(flags: &Flags, events: flume::Sender<Event>) -> Result<Importer> {
-    const NAMES: [&str; 2] = ["HAMSTER_SOURCE_ACCESS_KEY_ID", "HAMSTER_SOURCE_SECRET_ACCESS_KEY"];
+    const NAMES: [&str; 2] = [
+        "HAMSTER_SOURCE_ACCESS_KEY_ID",
+        "HAMSTER_SOURCE_SECRET_ACCESS_KEY",
+    ];
     if flags.from == flags.to {
         return Err(Error::usage("--from and --to are the same server"));
     }
     let source_key = credentials::read_pair(&environment, NAMES)?.ok_or_else(|| {
-        Error::usage(format!("import needs a key of the source: set {}", NAMES.join(" and ")))
+        Error::usage(format!(
+            "import needs a key of the source: set {}",
+            NAMES.join(" and ")
+        ))
     })?;
     let token = credentials::variable_or_file(&environment, "HAMSTER_SOURCE_SESSION_TOKEN")?;
     let client = |endpoint: &Endpoint, signer| {
-        Ok(Client::new(endpoint.clone(), http_agent(flags.ca.as_deref())?, signer, events.clone()))
+        Ok(Client::new(
+            endpoint.clone(),
+            http_agent(flags.ca.as_deref())?,
+            signer,
+            events.clone(),
+        ))
     };
     Ok(Importer {
         source: client(
             &flags.from,
-            Signer::new(&source_key, token.as_deref().map(String::as_str), &flags.from_region),
+            Signer::new(
+                &source_key,
+                token.as_deref().map(String::as_str),
+                &flags.from_region,
+            ),
         )?,
-        target: client(&flags.to, Signer::new(&admin_key("import")?, None, &flags.to_region))?,
+        target: client(
+            &flags.to,
+            Signer::new(&admin_key("import")?, None, &flags.to_region),
+        )?,
         jobs: flags.jobs.into(),
         deletes: flags.delete,
         events: events.clone(),
@@ -81,10 +99,12 @@ fn importer(flags: &Flags, events: flume::Sender<Event>) -> Result<Importer> {
 /// Runs the import.
 pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     let (sender, events) = flume::bounded(EVENTS_MAX);
-    let (importer, buckets, (done, result)) = (importer(&flags, sender)?, flags.buckets, flume::bounded(1));
+    let (importer, buckets, (done, result)) =
+        (importer(&flags, sender)?, flags.buckets, flume::bounded(1));
     spawn_thread("import", move || drop(done.send(importer.run(buckets))))
         .map_err(|error| Error::refused(format!("cannot start a thread: {error}")))?;
-    let (mut summary, mut bucket, mut shown) = (Summary::default(), "all buckets".to_owned(), (now(), 0));
+    let (mut summary, mut bucket, mut shown) =
+        (Summary::default(), "all buckets".to_owned(), (now(), 0));
     let (mut advanced, mut problem) = (now(), String::new());
     loop {
         let event = match events.recv_timeout(PROGRESS_INTERVAL) {
@@ -96,7 +116,9 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
             advanced = now();
         } else if advanced.elapsed() > STALL_TIMEOUT {
             let cause = format!("the import has made no progress for {STALL_TIMEOUT:?}{problem}");
-            return Err(Error::failed(format!("{cause}: check both servers, and run it again to resume")));
+            return Err(Error::failed(format!(
+                "{cause}: check both servers, and run it again to resume"
+            )));
         }
         match event {
             Some(Event::Retrying(why)) => problem = format!(" (retrying: {})", why.escape_debug()),
@@ -112,17 +134,26 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         }
         if shown.0.elapsed() >= PROGRESS_INTERVAL {
             let rate = (summary.bytes - shown.1) as f64 / shown.0.elapsed().as_secs_f64();
-            note(format_args!("{}: {summary}; {}/s{problem}", bucket.escape_debug(), bytes(rate as u64)));
+            note(format_args!(
+                "{}: {summary}; {}/s{problem}",
+                bucket.escape_debug(),
+                bytes(rate as u64)
+            ));
             shown = (now(), summary.bytes);
             if advanced.elapsed() < PROGRESS_INTERVAL {
                 problem.clear();
             }
         }
     }
-    let text =
-        if flags.json { serde_json::json!({ "totals": summary }).to_string() } else { summary.to_string() };
+    let text = if flags.json {
+        serde_json::json!({ "totals": summary }).to_string()
+    } else {
+        summary.to_string()
+    };
     print_line(out, format_args!("{text}"))?;
-    result.recv().map_err(|_| Error::failed("the import has ended unexpectedly: run it again"))??;
+    result
+        .recv()
+        .map_err(|_| Error::failed("the import has ended unexpectedly: run it again"))??;
     match summary.failures {
         0 => Ok(()),
         count => Err(Error::failed(format!(

@@ -48,9 +48,17 @@ pub struct Labels {
 impl Labels {
     /// Whether the record has every label that was given.
     pub fn matches(&self, record: &NodeRecord) -> bool {
-        let names = [(&self.node, &record.node_name), (&self.host, &record.host), (&self.zone, &record.zone)];
-        names.iter().all(|(given, own)| given.as_ref().is_none_or(|given| given == *own))
-            && self.capacity.is_none_or(|capacity| capacity == record.capacity_bytes)
+        let names = [
+            (&self.node, &record.node_name),
+            (&self.host, &record.host),
+            (&self.zone, &record.zone),
+        ];
+        names
+            .iter()
+            .all(|(given, own)| given.as_ref().is_none_or(|given| given == *own))
+            && self
+                .capacity
+                .is_none_or(|capacity| capacity == record.capacity_bytes)
     }
 
     /// Builds the record of a new node from these flags.
@@ -73,11 +81,28 @@ impl Labels {
 /// Creates the cluster and prints what to do next.
 pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     identity::check_label("cluster", &flags.cluster)?;
-    let record = flags.labels.record(flags.listen, flags.advertise.as_deref())?;
-    let record = NodeRecord { cluster_name: flags.cluster.clone(), ..record };
+    let record = flags
+        .labels
+        .record(flags.listen, flags.advertise.as_deref())?;
+    let record = NodeRecord {
+        cluster_name: flags.cluster.clone(),
+        ..record
+    };
     user::become_owner(&flags.data_dir, &[])?;
     let record = identity::init(&DataDir::lock(&flags.data_dir)?, &record)?;
-    print_line(out, format_args!("cluster {} ({})", record.cluster_id(), record.cluster_name))?;
-    print_line(out, format_args!("node    {} ({})", record.node_id(), record.node_name))?;
-    print_line(out, format_args!("next    hamster serve --data-dir {}", flags.data_dir.display()))
+    print_line(
+        out,
+        format_args!("cluster {} ({})", record.cluster_id(), record.cluster_name),
+    )?;
+    print_line(
+        out,
+        format_args!("node    {} ({})", record.node_id(), record.node_name),
+    )?;
+    print_line(
+        out,
+        format_args!(
+            "next    hamster serve --data-dir {}",
+            flags.data_dir.display()
+        ),
+    )
 }

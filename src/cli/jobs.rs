@@ -23,7 +23,12 @@ pub struct Flags {
 impl Flags {
     fn request(&self) -> JobRequest {
         JobRequest {
-            action: if self.cancel { JobAction::Cancel } else { JobAction::Start }.into(),
+            action: if self.cancel {
+                JobAction::Cancel
+            } else {
+                JobAction::Start
+            }
+            .into(),
             confirmed: false,
         }
     }
@@ -42,26 +47,43 @@ pub struct OptimizeFlags {
 /// Shows the jobs of all nodes.
 pub fn list(remote: &Remote, out: Out<'_>) -> Result<()> {
     let status = remote.call::<api::GetStatus>(&StatusRequest::default())?;
-    remote.print(out, &serde_json::json!({ "jobs": status.jobs }), &table::all_jobs(&status))
+    remote.print(
+        out,
+        &serde_json::json!({ "jobs": status.jobs }),
+        &table::all_jobs(&status),
+    )
 }
 
 /// Re-encodes all blobs to the cluster's profile.
 pub fn optimize(OptimizeFlags { job: flags, yes }: &OptimizeFlags, out: Out<'_>) -> Result<()> {
     const DONE: &str = "all blobs have the cluster's profile";
     let remote = &flags.remote;
-    let first = remote.call::<api::Optimize>(&JobRequest { confirmed: *yes, ..flags.request() })?;
+    let first = remote.call::<api::Optimize>(&JobRequest {
+        confirmed: *yes,
+        ..flags.request()
+    })?;
     if first.state() == ProgressState::Done {
         return remote.print(out, &first, DONE);
     } else if flags.cancel {
-        return remote.print(out, &first, &format!("optimize is cancelled, with {} left", first.left));
+        return remote.print(
+            out,
+            &first,
+            &format!("optimize is cancelled, with {} left", first.left),
+        );
     } else if flags.no_wait {
         return remote.print(
             out,
             &first,
-            &format!("re-encoding {}: `hamster jobs` shows the progress", first.left),
+            &format!(
+                "re-encoding {}: `hamster jobs` shows the progress",
+                first.left
+            ),
         );
     }
-    remote.say(out, &format!("re-encoding {}; Ctrl-C stops only the watching", first.left))?;
+    remote.say(
+        out,
+        &format!("re-encoding {}; Ctrl-C stops only the watching", first.left),
+    )?;
     let progress = remote.watch(out, || remote.call::<api::Optimize>(&JobRequest::default()))?;
     remote.conclude(out, &progress, &progress, "optimize", DONE)
 }
@@ -71,22 +93,44 @@ pub fn scrub(flags: &Flags, out: Out<'_>) -> Result<()> {
     let remote = &flags.remote;
     let first = remote.call::<api::Scrub>(&flags.request())?;
     if flags.cancel {
-        return remote.print(out, &first, "the scrub is cancelled; the continuous scrub goes on");
+        return remote.print(
+            out,
+            &first,
+            "the scrub is cancelled; the continuous scrub goes on",
+        );
     } else if flags.no_wait {
-        return remote.print(out, &first, "the scrub has started: `hamster jobs` shows the progress");
+        return remote.print(
+            out,
+            &first,
+            "the scrub has started: `hamster jobs` shows the progress",
+        );
     }
     remote.say(out, "scrubbing all drives; Ctrl-C stops only the watching")?;
     let report = remote.watch(out, || remote.call::<api::Scrub>(&JobRequest::default()))?;
     let lines: Vec<String> = report.nodes.iter().map(node_line).collect();
-    remote.conclude(out, &report, &report.progress, "the scrub", &lines.join("\n"))?;
+    remote.conclude(
+        out,
+        &report,
+        &report.progress,
+        "the scrub",
+        &lines.join("\n"),
+    )?;
     match scrub_problems(&report.nodes)[..] {
         [] => remote.say(out, "the scrub found no damage"),
-        ref problems => Err(Error::failed(format!("{}: see `hamster status`", problems.join("; ")))),
+        ref problems => Err(Error::failed(format!(
+            "{}: see `hamster status`",
+            problems.join("; ")
+        ))),
     }
 }
 
 fn node_line(node: &NodeScrub) -> String {
-    let NodeScrub { name, damaged, skipped, .. } = node;
+    let NodeScrub {
+        name,
+        damaged,
+        skipped,
+        ..
+    } = node;
     if !node.finished {
         return format!("{name}: down, not scrubbed");
     }
@@ -103,9 +147,17 @@ fn scrub_problems(nodes: &[NodeScrub]) -> Vec<String> {
             counted(damaged, "damaged shard")
         ));
     }
-    for NodeScrub { name, finished, skipped, .. } in nodes {
+    for NodeScrub {
+        name,
+        finished,
+        skipped,
+        ..
+    } in nodes
+    {
         if !finished {
-            problems.push(format!("{name} is down, and scrubs its drives when it returns"));
+            problems.push(format!(
+                "{name} is down, and scrubs its drives when it returns"
+            ));
         } else if *skipped > 0 {
             problems.push(format!(
                 "{name} skipped {} on missing or faulty drives, or that did not respond",

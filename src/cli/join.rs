@@ -20,7 +20,12 @@ pub struct TokenFlags {
     #[arg(long, value_name = "TOKEN", help_heading = "Joining")]
     token: Option<String>,
     /// Read the token from a file, which keeps it out of the process list [env: HAMSTER_TOKEN_FILE]
-    #[arg(long, value_name = "FILE", conflicts_with = "token", help_heading = "Joining")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        conflicts_with = "token",
+        help_heading = "Joining"
+    )]
     token_file: Option<PathBuf>,
 }
 
@@ -56,14 +61,21 @@ impl JoinFlags {
     /// Refuses a `--force` that would have no effect.
     pub fn check_force(&self) -> Result<()> {
         if self.force && self.replaces.is_none() {
-            return Err(Error::usage("--force needs --replaces, or `hamster join --readmit`"));
+            return Err(Error::usage(
+                "--force needs --replaces, or `hamster join --readmit`",
+            ));
         }
         Ok(())
     }
 
     /// The member that the new node replaces.
     pub fn replaces(&self) -> Replaces<'_> {
-        self.replaces.as_deref().map_or(Replaces::Nobody, |node| Replaces::Member { node, force: self.force })
+        self.replaces
+            .as_deref()
+            .map_or(Replaces::Nobody, |node| Replaces::Member {
+                node,
+                force: self.force,
+            })
     }
 
     /// The member that a node with `--peer` replaces, if that member has its name or its address.
@@ -71,14 +83,22 @@ impl JoinFlags {
     /// # Errors
     /// `--replaces` is not an id.
     pub fn replaces_former_self(&self) -> Result<Replaces<'static>> {
-        let Some(text) = &self.replaces else { return Ok(Replaces::FormerSelf { id: None, force: false }) };
+        let Some(text) = &self.replaces else {
+            return Ok(Replaces::FormerSelf {
+                id: None,
+                force: false,
+            });
+        };
         let Ok(id) = text.parse() else {
             return Err(Error::usage(format!(
                 "--replaces {text}: with --peer, give the member's id, which the waiting node logs; a name or a number could later \
                  match a member that is intact"
             )));
         };
-        Ok(Replaces::FormerSelf { id: Some(id), force: self.force })
+        Ok(Replaces::FormerSelf {
+            id: Some(id),
+            force: self.force,
+        })
     }
 }
 
@@ -108,8 +128,10 @@ pub struct Flags {
 
 /// Joins and prints what to do next.
 pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
-    let record =
-        flags.labels.record(flags.listen.unwrap_or(config::LISTEN_ADDRESS), flags.advertise.as_deref())?;
+    let record = flags.labels.record(
+        flags.listen.unwrap_or(config::LISTEN_ADDRESS),
+        flags.advertise.as_deref(),
+    )?;
     // Validate the token before taking the lock, which would create the directory.
     let token = flags.join.token.read()?.ok_or_else(|| {
         Error::usage("join needs a token: give --token or --token-file, or set HAMSTER_TOKEN")
@@ -122,7 +144,11 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     let record = if flags.readmit {
         let record = returning(flags, record)?;
         let data = DataDir::lock(&flags.data_dir)?;
-        let position = if flags.join.force { None } else { recovery::local_position(&data)? };
+        let position = if flags.join.force {
+            None
+        } else {
+            recovery::local_position(&data)?
+        };
         if !flags.join.force && position.is_none() {
             print_line(
                 out,
@@ -144,14 +170,33 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
         }
         record
     } else {
-        join_client::join(&DataDir::lock(&flags.data_dir)?, &token, &record, flags.join.replaces())?
+        join_client::join(
+            &DataDir::lock(&flags.data_dir)?,
+            &token,
+            &record,
+            flags.join.replaces(),
+        )?
     };
-    print_line(out, format_args!("cluster {} ({})", record.cluster_id(), record.cluster_name))?;
     print_line(
         out,
-        format_args!("node    {} ({}), number {}", record.node_id(), record.node_name, record.number()),
+        format_args!("cluster {} ({})", record.cluster_id(), record.cluster_name),
     )?;
-    print_line(out, format_args!("next    hamster serve --data-dir {}", flags.data_dir.display()))
+    print_line(
+        out,
+        format_args!(
+            "node    {} ({}), number {}",
+            record.node_id(),
+            record.node_name,
+            record.number()
+        ),
+    )?;
+    print_line(
+        out,
+        format_args!(
+            "next    hamster serve --data-dir {}",
+            flags.data_dir.display()
+        ),
+    )
 }
 
 /// Returns the record of the member that is readmitted: from its identity, or else from its drives and the record `new`.
@@ -167,7 +212,9 @@ fn returning(flags: &Flags, new: NodeRecord) -> Result<NodeRecord> {
         return Ok(NodeRecord { node, ..new });
     }
     let old = identity::load(&flags.data_dir)?.record;
-    let listen = flags.listen.or(data_dir::addresses(&flags.data_dir)?.map(|addresses| addresses.listen));
+    let listen = flags
+        .listen
+        .or(data_dir::addresses(&flags.data_dir)?.map(|addresses| addresses.listen));
     Ok(NodeRecord {
         listen: listen.unwrap_or(old.listen_address()).to_string(),
         advertise: flags.advertise.clone().unwrap_or(old.advertise),

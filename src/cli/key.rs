@@ -11,8 +11,8 @@ use super::remote::Remote;
 use super::status::page::Page;
 use super::tune::parse_time_ms;
 use crate::admin::api::{
-    CheckKey, CheckRequest, CreateKey, KeyName, KeyPage, KeyReport, KeyRequest, ListKeys, Pair, Permissions,
-    RevokeKey, RotateAccessKey, RotateRequest, ShowKey, UpdateKey,
+    CheckKey, CheckRequest, CreateKey, KeyName, KeyPage, KeyReport, KeyRequest, ListKeys, Pair,
+    Permissions, RevokeKey, RotateAccessKey, RotateRequest, ShowKey, UpdateKey,
 };
 use crate::cluster::CALL_BYTES_MAX;
 use crate::data_dir::files;
@@ -112,13 +112,28 @@ struct Settings {
     #[arg(long, value_name = "URL", requires_all = ["oidc_audience", "oidc_subject"], help_heading = "Web identity")]
     oidc_issuer: Option<String>,
     /// Audience that a token must have
-    #[arg(long, value_name = "AUDIENCE", requires = "oidc_issuer", help_heading = "Web identity")]
+    #[arg(
+        long,
+        value_name = "AUDIENCE",
+        requires = "oidc_issuer",
+        help_heading = "Web identity"
+    )]
     oidc_audience: Option<String>,
     /// Subject that a token may have, with * and ? as wildcards; repeat it for each
-    #[arg(long, value_name = "PATTERN", requires = "oidc_issuer", help_heading = "Web identity")]
+    #[arg(
+        long,
+        value_name = "PATTERN",
+        requires = "oidc_issuer",
+        help_heading = "Web identity"
+    )]
     oidc_subject: Vec<String>,
     /// CA certificates (PEM) for the issuer's HTTPS [default: those of the system]
-    #[arg(long, value_name = "FILE", requires = "oidc_issuer", help_heading = "Web identity")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        requires = "oidc_issuer",
+        help_heading = "Web identity"
+    )]
     oidc_ca: Option<PathBuf>,
     /// The issuer's public keys (JWKS), if the cluster cannot fetch them
     #[arg(
@@ -134,11 +149,17 @@ struct Settings {
 /// Parses a duration from now, a date or a timestamp into milliseconds since 1970, or `never` as 0.
 fn parse_expiry(text: &str) -> std::result::Result<u64, String> {
     let parse = |text: &str| s3::http::time::parse_iso8601_ms(text.as_bytes());
-    let after = parse_time_ms(text).ok().filter(|ms| *ms > 0).map(|ms| unix_ms().saturating_add(ms));
-    let at =
-        after.or_else(|| parse(text)).or_else(|| parse(&format!("{text}T00:00:00Z"))).map(|ms| ms.max(1));
-    at.or((text == "never").then_some(0))
-        .ok_or_else(|| "expected a time such as 90d, a date such as 2030-01-31, or never".to_owned())
+    let after = parse_time_ms(text)
+        .ok()
+        .filter(|ms| *ms > 0)
+        .map(|ms| unix_ms().saturating_add(ms));
+    let at = after
+        .or_else(|| parse(text))
+        .or_else(|| parse(&format!("{text}T00:00:00Z")))
+        .map(|ms| ms.max(1));
+    at.or((text == "never").then_some(0)).ok_or_else(|| {
+        "expected a time such as 90d, a date such as 2030-01-31, or never".to_owned()
+    })
 }
 
 /// Reads a file that goes into a request; `-` is standard input.
@@ -146,11 +167,19 @@ fn read(path: &Path) -> Result<String> {
     let (limit, mut text) = (CALL_BYTES_MAX as u64 / 2, String::new());
     let source: Box<dyn Read> = match path.to_str() {
         Some("-") => Box::new(std::io::stdin()),
-        _ => Box::new(std::fs::File::open(path).map_err(|error| files::cannot("read", path, &error))?),
+        _ => Box::new(
+            std::fs::File::open(path).map_err(|error| files::cannot("read", path, &error))?,
+        ),
     };
-    source.take(limit + 1).read_to_string(&mut text).map_err(|error| files::cannot("read", path, &error))?;
+    source
+        .take(limit + 1)
+        .read_to_string(&mut text)
+        .map_err(|error| files::cannot("read", path, &error))?;
     if text.trim().is_empty() || text.len() as u64 > limit {
-        return Err(Error::usage(format!("{} is empty, or longer than {limit} bytes", path.display())));
+        return Err(Error::usage(format!(
+            "{} is empty, or longer than {limit} bytes",
+            path.display()
+        )));
     }
     Ok(text)
 }
@@ -165,7 +194,10 @@ impl Settings {
             is_admin: self.admin,
             is_read_only_admin: self.read_only_admin,
         };
-        let (ca, jwks) = (file(self.oidc_ca)?.unwrap_or_default(), file(self.oidc_keys)?.unwrap_or_default());
+        let (ca, jwks) = (
+            file(self.oidc_ca)?.unwrap_or_default(),
+            file(self.oidc_keys)?.unwrap_or_default(),
+        );
         let trust = |(issuer, audience)| WebIdentity {
             issuer,
             audience,
@@ -188,22 +220,36 @@ impl Settings {
 pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
     let shows_policies = matches!(action, Action::Show { .. });
     let wants_read_only_admin = match &action {
-        Action::Create(settings) | Action::Import { settings, .. } | Action::Update { settings, .. } => {
-            settings.read_only_admin
-        }
+        Action::Create(settings)
+        | Action::Import { settings, .. }
+        | Action::Update { settings, .. } => settings.read_only_admin,
         _ => false,
     };
     let key = match action {
         Action::Create(settings) => remote.call::<CreateKey>(&settings.request()?)?,
-        Action::Import { settings, access_key_id, secret_file } => {
+        Action::Import {
+            settings,
+            access_key_id,
+            secret_file,
+        } => {
             let request = settings.request()?;
-            let pair = Some(Pair { access_key_id, secret_access_key: read(&secret_file)?.trim().to_owned() });
+            let pair = Some(Pair {
+                access_key_id,
+                secret_access_key: read(&secret_file)?.trim().to_owned(),
+            });
             remote.call::<CreateKey>(&KeyRequest { pair, ..request })?
         }
-        Action::Update { settings, no_permissions } => {
+        Action::Update {
+            settings,
+            no_permissions,
+        } => {
             let mut request = settings.request()?;
-            request.permissions = request.permissions.or(no_permissions.then(Permissions::default));
-            if request.permissions.is_none() && request.expires_ms.is_none() && request.web_identity.is_none()
+            request.permissions = request
+                .permissions
+                .or(no_permissions.then(Permissions::default));
+            if request.permissions.is_none()
+                && request.expires_ms.is_none()
+                && request.web_identity.is_none()
             {
                 return Err(Error::usage(
                     "`key update` needs a change: `hamster key update --help` shows the flags",
@@ -212,26 +258,46 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
             remote.call::<UpdateKey>(&request)?
         }
         Action::Show { name } => remote.call::<ShowKey>(&KeyName { name })?,
-        Action::Rotate { name, grace } => {
-            remote.call::<RotateAccessKey>(&RotateRequest { name, grace_ms: grace.unwrap_or(0) })?
-        }
+        Action::Rotate { name, grace } => remote.call::<RotateAccessKey>(&RotateRequest {
+            name,
+            grace_ms: grace.unwrap_or(0),
+        })?,
         Action::Revoke { name } => {
             let KeyName { name } = remote.call::<RevokeKey>(&KeyName { name })?;
-            let text = format!("revoked {name}: no node accepts the key, its presigned URLs or its sessions");
+            let text = format!(
+                "revoked {name}: no node accepts the key, its presigned URLs or its sessions"
+            );
             return remote.print(out, &serde_json::json!({ "revoked": name }), &text);
         }
         Action::List => return list(&remote, out),
-        Action::Check { name, action, resource, context } => {
-            let report = remote.call::<CheckKey>(&CheckRequest { name, action, resource, context })?;
-            let mut text =
-                format!("{}: {}", if report.allowed { "allowed" } else { "denied" }, report.reason);
+        Action::Check {
+            name,
+            action,
+            resource,
+            context,
+        } => {
+            let report = remote.call::<CheckKey>(&CheckRequest {
+                name,
+                action,
+                resource,
+                context,
+            })?;
+            let mut text = format!(
+                "{}: {}",
+                if report.allowed { "allowed" } else { "denied" },
+                report.reason
+            );
             if report.lacks_context {
                 text.push_str(
                     "\nA condition tests a key that counts as absent here: give it with --context.",
                 );
             }
             remote.print(out, &report, &text)?;
-            return if report.allowed { Ok(()) } else { Err(Error::failed("the request would be denied")) };
+            return if report.allowed {
+                Ok(())
+            } else {
+                Err(Error::failed("the request would be denied"))
+            };
         }
     };
     remote.print(out, &key, &describe(&key, shows_policies))?;
@@ -246,7 +312,8 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
 }
 
 fn permissions(key: &KeyReport) -> String {
-    let buckets = |verb, list: &[String]| (!list.is_empty()).then(|| format!("{verb} {}", list.join(", ")));
+    let buckets =
+        |verb, list: &[String]| (!list.is_empty()).then(|| format!("{verb} {}", list.join(", ")));
     let parts = [
         key.admin.then(|| "admin".to_owned()),
         key.read_only_admin.then(|| "read-only admin".to_owned()),
@@ -260,35 +327,61 @@ fn permissions(key: &KeyReport) -> String {
 }
 
 fn describe(key: &KeyReport, with_policies: bool) -> String {
-    let previous = key.previous.iter().map(|pair| format!("{}, until {}", pair.access_key_id, pair.expires));
+    let previous = key
+        .previous
+        .iter()
+        .map(|pair| format!("{}, until {}", pair.access_key_id, pair.expires));
     let lines = [
         ("name", Some(key.name.clone())),
         ("arn", Some(key.arn.clone())),
         ("access key id", key.access_key_id.clone()),
         ("secret access key", key.secret_access_key.clone()),
-        ("previous pairs", previous.reduce(|all, next| format!("{all}; {next}"))),
+        (
+            "previous pairs",
+            previous.reduce(|all, next| format!("{all}; {next}")),
+        ),
         ("issuer", key.oidc_issuer.clone()),
         ("audience", key.oidc_audience.clone()),
-        ("subjects", key.oidc_issuer.as_ref().map(|_| key.oidc_subjects.join(", "))),
+        (
+            "subjects",
+            key.oidc_issuer
+                .as_ref()
+                .map(|_| key.oidc_subjects.join(", ")),
+        ),
         ("permissions", Some(permissions(key))),
         ("state", Some(key.state.clone())),
         ("created", Some(key.created.clone())),
-        ("expires", Some(key.expires.clone().unwrap_or("never".to_owned()))),
+        (
+            "expires",
+            Some(key.expires.clone().unwrap_or("never".to_owned())),
+        ),
     ];
-    let mut text: String =
-        lines.into_iter().filter_map(|(name, value)| Some(format!("{name:<19}{}\n", value?))).collect();
+    let mut text: String = lines
+        .into_iter()
+        .filter_map(|(name, value)| Some(format!("{name:<19}{}\n", value?)))
+        .collect();
     let pretty = |text: &String| {
-        serde_json::from_str::<serde_json::Value>(text).map_or(text.clone(), |json| format!("{json:#}"))
+        serde_json::from_str::<serde_json::Value>(text)
+            .map_or(text.clone(), |json| format!("{json:#}"))
     };
     for (title, policy) in [
         ("Its policy", key.policy.clone()),
-        ("--read and --write stand for", key.shorthand_policy.as_ref().map(pretty)),
+        (
+            "--read and --write stand for",
+            key.shorthand_policy.as_ref().map(pretty),
+        ),
     ] {
         text.extend(
-            policy.filter(|_| with_policies).map(|policy| format!("\n{title}:\n{}\n", policy.trim_end())),
+            policy
+                .filter(|_| with_policies)
+                .map(|policy| format!("\n{title}:\n{}\n", policy.trim_end())),
         );
     }
-    text.extend(key.secret_access_key.as_ref().map(|_| "\nSave the secret now: it is not shown again."));
+    text.extend(
+        key.secret_access_key
+            .as_ref()
+            .map(|_| "\nSave the secret now: it is not shown again."),
+    );
     text
 }
 
@@ -296,7 +389,11 @@ fn list(remote: &Remote, out: Out<'_>) -> Result<()> {
     let mut all = KeyPage::default();
     loop {
         let page = remote.call::<ListKeys>(&KeyName {
-            name: all.keys.last().map(|last| last.name.clone()).unwrap_or_default(),
+            name: all
+                .keys
+                .last()
+                .map(|last| last.name.clone())
+                .unwrap_or_default(),
         })?;
         if page.keys.is_empty() {
             break;
@@ -304,7 +401,11 @@ fn list(remote: &Remote, out: Out<'_>) -> Result<()> {
         all.keys.extend(page.keys);
     }
     let row = |key: &KeyReport| {
-        let expires = key.expires.as_ref().and_then(|time| time.get(..10)).unwrap_or("never");
+        let expires = key
+            .expires
+            .as_ref()
+            .and_then(|time| time.get(..10))
+            .unwrap_or("never");
         [
             key.name.clone(),
             key.access_key_id.clone().unwrap_or("(role)".to_owned()),
@@ -314,6 +415,9 @@ fn list(remote: &Remote, out: Out<'_>) -> Result<()> {
         ]
     };
     let mut page = Page::default();
-    page.table(["name", "access key id", "state", "expires", "permissions"], all.keys.iter().map(row));
+    page.table(
+        ["name", "access key id", "state", "expires", "permissions"],
+        all.keys.iter().map(row),
+    );
     remote.print(out, &all, page.0.trim_start())
 }

@@ -19,9 +19,13 @@ pub struct Flags {
 /// The command line, with one line for each verb where the help has the whole description.
 fn command() -> Command {
     let verb = |verb: &Verb| {
-        verb.command().about(verb.summary).long_about(format!("{}.\n\n{}", verb.summary, verb.description))
+        verb.command()
+            .about(verb.summary)
+            .long_about(format!("{}.\n\n{}", verb.summary, verb.description))
     };
-    let root = Command::new("hamster").about("An S3-compatible object store").disable_help_subcommand(true);
+    let root = Command::new("hamster")
+        .about("An S3-compatible object store")
+        .disable_help_subcommand(true);
     root.subcommands(verbs::all().map(verb))
 }
 
@@ -29,12 +33,17 @@ fn command() -> Command {
 pub fn completions(flags: &Flags, out: Out<'_>) -> Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(flags.shell, &mut command(), "hamster", &mut script);
-    print_line(out, format_args!("{}", String::from_utf8_lossy(&script).trim_end()))
+    print_line(
+        out,
+        format_args!("{}", String::from_utf8_lossy(&script).trim_end()),
+    )
 }
 
 /// Writes `hamster.1`, and `hamster-VERB.1` for each verb, to a directory.
 pub fn write_pages(directory: &Path) -> Result<()> {
-    let write =
-        || std::fs::create_dir_all(directory).and_then(|()| clap_mangen::generate_to(command(), directory));
+    let write = || {
+        std::fs::create_dir_all(directory)
+            .and_then(|()| clap_mangen::generate_to(command(), directory))
+    };
     write().map_err(|error| cannot("write the manual pages to", directory, &error))
 }

@@ -8,35 +8,78 @@ use crate::config::master_keys::KeySource;
 #[derive(clap::Args)]
 pub struct KeyFlags {
     /// File with the master key: 32 bytes, raw, in hexadecimal or in base64
-    #[arg(long, value_name = "FILE", group = "master", help_heading = "Encryption")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        group = "master",
+        help_heading = "Encryption"
+    )]
     master_key_file: Option<PathBuf>,
     /// Shell command that prints the master key
-    #[arg(long, value_name = "COMMAND", group = "master", help_heading = "Encryption")]
+    #[arg(
+        long,
+        value_name = "COMMAND",
+        group = "master",
+        help_heading = "Encryption"
+    )]
     master_key_command: Option<String>,
     /// File with a passphrase to derive the master key from
-    #[arg(long, value_name = "FILE", group = "master", help_heading = "Encryption")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        group = "master",
+        help_heading = "Encryption"
+    )]
     master_passphrase_file: Option<PathBuf>,
     /// File with the next master key, for `hamster rotate-key`
-    #[arg(long, value_name = "FILE", group = "next", requires = "master", help_heading = "Encryption")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        group = "next",
+        requires = "master",
+        help_heading = "Encryption"
+    )]
     new_master_key_file: Option<PathBuf>,
     /// Shell command that prints the next master key
-    #[arg(long, value_name = "COMMAND", group = "next", requires = "master", help_heading = "Encryption")]
+    #[arg(
+        long,
+        value_name = "COMMAND",
+        group = "next",
+        requires = "master",
+        help_heading = "Encryption"
+    )]
     new_master_key_command: Option<String>,
     /// File with a passphrase to derive the next master key from
-    #[arg(long, value_name = "FILE", group = "next", requires = "master", help_heading = "Encryption")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        group = "next",
+        requires = "master",
+        help_heading = "Encryption"
+    )]
     new_master_passphrase_file: Option<PathBuf>,
 }
 
 impl KeyFlags {
     /// Returns the source of the current key, then the source of the next key.
     pub fn sources(self) -> Vec<KeySource> {
-        let source = |file: Option<PathBuf>, command: Option<String>, passphrase: Option<PathBuf>| {
-            let command = command.map(KeySource::Command);
-            file.map(KeySource::File).or(command).or(passphrase.map(KeySource::Passphrase))
-        };
-        let current = source(self.master_key_file, self.master_key_command, self.master_passphrase_file);
-        let next =
-            source(self.new_master_key_file, self.new_master_key_command, self.new_master_passphrase_file);
+        let source =
+            |file: Option<PathBuf>, command: Option<String>, passphrase: Option<PathBuf>| {
+                let command = command.map(KeySource::Command);
+                file.map(KeySource::File)
+                    .or(command)
+                    .or(passphrase.map(KeySource::Passphrase))
+            };
+        let current = source(
+            self.master_key_file,
+            self.master_key_command,
+            self.master_passphrase_file,
+        );
+        let next = source(
+            self.new_master_key_file,
+            self.new_master_key_command,
+            self.new_master_passphrase_file,
+        );
         current.into_iter().chain(next).collect()
     }
 }

@@ -61,7 +61,11 @@ struct Verb {
 
 impl Verb {
     fn command(&self) -> Command {
-        let examples: String = self.examples.iter().map(|example| format!("\n  {example}")).collect();
+        let examples: String = self
+            .examples
+            .iter()
+            .map(|example| format!("\n  {example}"))
+            .collect();
         environment::with_variables((self.flags)(Command::new(self.name)))
             .about(format!("{}.\n\n{}", self.summary, self.description))
             .long_about(None)
@@ -72,7 +76,8 @@ impl Verb {
 
 /// Parses the arguments (without the program's name) and runs the verb that they name.
 pub fn run(arguments: Vec<OsString>, out: Out<'_>) -> Result<()> {
-    let arguments = std::iter::once(OsString::from("hamster")).chain(arguments.into_iter().map(two_dashes));
+    let arguments =
+        std::iter::once(OsString::from("hamster")).chain(arguments.into_iter().map(two_dashes));
     let matches = match command().try_get_matches_from(arguments) {
         Ok(matches) => matches,
         Err(error) => return handle_clap_error(&error, out),
@@ -90,9 +95,9 @@ pub fn run(arguments: Vec<OsString>, out: Out<'_>) -> Result<()> {
 pub fn print_line(out: Out<'_>, text: std::fmt::Arguments<'_>) -> Result<()> {
     match writeln!(out, "{text}") {
         // A reader such as `head` may close the pipe early, which is not a failure.
-        Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {
-            Err(Error::failed(format!("cannot write to standard output: {error}")))
-        }
+        Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => Err(Error::failed(
+            format!("cannot write to standard output: {error}"),
+        )),
         _ => Ok(()),
     }
 }
@@ -101,13 +106,18 @@ pub fn print_line(out: Out<'_>, text: std::fmt::Arguments<'_>) -> Result<()> {
 fn write_while_read(out: Out<'_>, text: &str) -> Result<bool> {
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(false),
-        Err(error) => Err(Error::failed(format!("cannot write to standard output: {error}"))),
+        Err(error) => Err(Error::failed(format!(
+            "cannot write to standard output: {error}"
+        ))),
         Ok(()) => Ok(true),
     }
 }
 
 fn command() -> Command {
-    let version = clap::Arg::new("version").long("version").short('V').action(clap::ArgAction::SetTrue);
+    let version = clap::Arg::new("version")
+        .long("version")
+        .short('V')
+        .action(clap::ArgAction::SetTrue);
     verbs::all().fold(
         Command::new("hamster")
             .override_help(overview())
@@ -131,11 +141,15 @@ fn overview() -> String {
 }
 
 fn verb(name: &str) -> Result<&'static Verb> {
-    verbs::all().find(|verb| verb.name == name).ok_or_else(|| unknown(name))
+    verbs::all()
+        .find(|verb| verb.name == name)
+        .ok_or_else(|| unknown(name))
 }
 
 fn unknown(name: &str) -> Error {
-    Error::usage(format!("unknown verb '{name}': `hamster help` lists the verbs"))
+    Error::usage(format!(
+        "unknown verb '{name}': `hamster help` lists the verbs"
+    ))
 }
 
 fn flags<F: FromArgMatches>(matches: &ArgMatches) -> Result<F> {
@@ -147,7 +161,11 @@ fn version(_: &ArgMatches, out: Out<'_>) -> Result<()> {
 }
 
 fn help(matches: &ArgMatches, out: Out<'_>) -> Result<()> {
-    if let Some(directory) = matches.try_get_one::<std::path::PathBuf>("man").ok().flatten() {
+    if let Some(directory) = matches
+        .try_get_one::<std::path::PathBuf>("man")
+        .ok()
+        .flatten()
+    {
         return manual::write_pages(directory);
     }
     // The root command has no such argument; `get_one` would panic there.
@@ -156,7 +174,10 @@ fn help(matches: &ArgMatches, out: Out<'_>) -> Result<()> {
         Some(name) => {
             let verb = verb(name)?;
             let mut command = verb.command().bin_name(format!("hamster {}", verb.name));
-            print_line(out, format_args!("{}", command.render_help().to_string().trim_end()))
+            print_line(
+                out,
+                format_args!("{}", command.render_help().to_string().trim_end()),
+            )
         }
     }
 }
@@ -165,7 +186,10 @@ fn help(matches: &ArgMatches, out: Out<'_>) -> Result<()> {
 fn handle_clap_error(error: &clap::Error, out: Out<'_>) -> Result<()> {
     use clap::error::{ContextKind, ErrorKind};
     match error.kind() {
-        ErrorKind::DisplayHelp => print_line(out, format_args!("{}", error.render().to_string().trim_end())),
+        ErrorKind::DisplayHelp => print_line(
+            out,
+            format_args!("{}", error.render().to_string().trim_end()),
+        ),
         ErrorKind::ArgumentConflict => Err(Error::usage(format!(
             "{} (a HAMSTER_* environment variable counts as its flag)",
             first_paragraph(error)
@@ -174,14 +198,22 @@ fn handle_clap_error(error: &clap::Error, out: Out<'_>) -> Result<()> {
             Some(name) => Err(unknown(&name.to_string())),
             None => Err(Error::usage(first_paragraph(error))),
         },
-        _ => Err(Error::usage(format!("{} (`hamster help VERB` shows the flags)", first_paragraph(error)))),
+        _ => Err(Error::usage(format!(
+            "{} (`hamster help VERB` shows the flags)",
+            first_paragraph(error)
+        ))),
     }
 }
 
 fn first_paragraph(error: &clap::Error) -> String {
     let text = error.render().to_string();
     let text = text.strip_prefix("error: ").unwrap_or(&text);
-    let words: Vec<&str> = text.split("\n\n").next().unwrap_or_default().split_whitespace().collect();
+    let words: Vec<&str> = text
+        .split("\n\n")
+        .next()
+        .unwrap_or_default()
+        .split_whitespace()
+        .collect();
     words.join(" ")
 }
 
@@ -213,10 +245,19 @@ mod tests {
             let mut out = Vec::new();
             run(vec!["help".into(), verb.name.into()], &mut out).unwrap();
             let text = String::from_utf8(out).unwrap();
-            assert!(text.starts_with(verb.summary) && text.contains(verb.description), "{text}");
-            assert!(!verb.description.is_empty() && !verb.examples.is_empty(), "{}", verb.name);
+            assert!(
+                text.starts_with(verb.summary) && text.contains(verb.description),
+                "{text}"
+            );
+            assert!(
+                !verb.description.is_empty() && !verb.examples.is_empty(),
+                "{}",
+                verb.name
+            );
             for example in verb.examples {
-                let matches = command().try_get_matches_from(example.split(' ')).expect(example);
+                let matches = command()
+                    .try_get_matches_from(example.split(' '))
+                    .expect(example);
                 assert_eq!(matches.subcommand_name(), Some(verb.name));
             }
         }
@@ -227,10 +268,17 @@ mod tests {
         for verb in verbs::all().filter(|verb| verb.group != "run") {
             let command = verb.command();
             let mut bound = command.get_arguments().filter_map(clap::Arg::get_env);
-            assert!(bound.all(|name| name == "HAMSTER_DATA_DIR"), "{}", verb.name);
+            assert!(
+                bound.all(|name| name == "HAMSTER_DATA_DIR"),
+                "{}",
+                verb.name
+            );
         }
         let serve = verb("serve").unwrap().command();
-        let drive = serve.get_arguments().find(|flag| flag.get_long() == Some("drive")).unwrap();
+        let drive = serve
+            .get_arguments()
+            .find(|flag| flag.get_long() == Some("drive"))
+            .unwrap();
         assert_eq!(
             (drive.get_env(), drive.get_value_delimiter()),
             (Some("HAMSTER_DRIVE".as_ref()), Some(','))
@@ -239,12 +287,19 @@ mod tests {
 
     #[test]
     fn a_single_dash_stands_for_two() {
-        for (given, taken) in
-            [("-data-dir", "--data-dir"), ("-h", "-h"), ("--s3", "--s3"), ("-1", "-1"), ("x", "x")]
-        {
+        for (given, taken) in [
+            ("-data-dir", "--data-dir"),
+            ("-h", "-h"),
+            ("--s3", "--s3"),
+            ("-1", "-1"),
+            ("x", "x"),
+        ] {
             assert_eq!(two_dashes(OsString::from(given)), OsString::from(taken));
         }
-        assert_eq!(two_dashes("-data-dir=x".into()), OsString::from("--data-dir=x"));
+        assert_eq!(
+            two_dashes("-data-dir=x".into()),
+            OsString::from("--data-dir=x")
+        );
     }
 
     #[test]

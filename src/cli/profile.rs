@@ -19,20 +19,40 @@ pub struct Flags {
 }
 
 /// Changes the profile if one is given, and prints the profile that applies.
-pub fn run(Flags { profile, remote, yes }: Flags, out: Out<'_>) -> Result<()> {
-    let request = ProfileRequest { profile, confirmed: false };
+pub fn run(
+    Flags {
+        profile,
+        remote,
+        yes,
+    }: Flags,
+    out: Out<'_>,
+) -> Result<()> {
+    let request = ProfileRequest {
+        profile,
+        confirmed: false,
+    };
     let mut report = remote.call::<ChangeProfile>(&request)?;
-    report.facts.iter().try_for_each(|fact| remote.say(out, fact))?;
+    report
+        .facts
+        .iter()
+        .try_for_each(|fact| remote.say(out, fact))?;
     if !report.applied {
         remote.confirm(out, &report, &report.question, yes)?;
-        report = remote.call::<ChangeProfile>(&ProfileRequest { confirmed: true, ..request })?;
+        report = remote.call::<ChangeProfile>(&ProfileRequest {
+            confirmed: true,
+            ..request
+        })?;
     }
-    let ProfileReport { profile, pinned, .. } = &report;
+    let ProfileReport {
+        profile, pinned, ..
+    } = &report;
     let origin = match pinned {
         None => "auto".to_owned(),
         Some(pinned) if pinned == profile => "pinned".to_owned(),
         Some(pinned) => {
-            format!("the pinned profile {pinned} no longer fits: add drives, or run `hamster profile auto`")
+            format!(
+                "the pinned profile {pinned} no longer fits: add drives, or run `hamster profile auto`"
+            )
         }
     };
     remote.print(out, &report, &format!("profile {profile} ({origin})"))

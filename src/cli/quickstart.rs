@@ -37,9 +37,14 @@ fn parse_bucket(name: &str) -> std::result::Result<String, &'static str> {
 pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
     let (config, buckets) = (serve::config(flags.serve)?, flags.bucket);
     if config.s3.is_empty() {
-        return Err(Error::usage("quickstart needs the S3 port: omit --no-s3, or run `hamster serve`"));
+        return Err(Error::usage(
+            "quickstart needs the S3 port: omit --no-s3, or run `hamster serve`",
+        ));
     }
-    if ["HAMSTER_TOKEN", "HAMSTER_TOKEN_FILE"].into_iter().any(|name| environment(name).is_some()) {
+    if ["HAMSTER_TOKEN", "HAMSTER_TOKEN_FILE"]
+        .into_iter()
+        .any(|name| environment(name).is_some())
+    {
         return Err(Error::usage(
             "quickstart creates a cluster of its own, but a join token is set: run `hamster serve` to join, or unset \
              HAMSTER_TOKEN and HAMSTER_TOKEN_FILE",
@@ -51,7 +56,13 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
     if !identity::exists(data.path()) {
         let listen = config.listen.unwrap_or(config::LISTEN_ADDRESS);
         let record = flags.labels.record(listen, config.advertise.as_deref())?;
-        identity::init(&data, &NodeRecord { cluster_name: "hamster".to_owned(), ..record })?;
+        identity::init(
+            &data,
+            &NodeRecord {
+                cluster_name: "hamster".to_owned(),
+                ..record
+            },
+        )?;
     }
     let given = credentials::from_environment(environment)?;
     let is_given = given.is_some();
@@ -60,9 +71,19 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
         None => credentials::quickstart(data.path())?,
     };
     // The output of a container often goes to a log, so a secret that the operator knows already is not printed.
-    let (shown, region) = ((!is_given).then(|| credentials.clone()), config.settings.region.clone());
-    let (encrypted, bucket) = (config.tls.is_some(), buckets.first().cloned().unwrap_or_default());
-    let console_scheme = if config.admin_tls.is_some() { "https" } else { "http" };
+    let (shown, region) = (
+        (!is_given).then(|| credentials.clone()),
+        config.settings.region.clone(),
+    );
+    let (encrypted, bucket) = (
+        config.tls.is_some(),
+        buckets.first().cloned().unwrap_or_default(),
+    );
+    let console_scheme = if config.admin_tls.is_some() {
+        "https"
+    } else {
+        "http"
+    };
     let ready = Box::new(move |addresses: &Addresses| {
         if let Some(address) = addresses.s3.first() {
             // This is the only place that prints the secret.
@@ -127,8 +148,13 @@ mod tests {
     #[test]
     fn the_instructions_can_be_pasted_into_a_shell() {
         let credentials = Credentials::new("AKEY", Zeroizing::new("secret-secret".into())).unwrap();
-        let text =
-            instructions("0.0.0.0:9000".parse().unwrap(), false, "us-east-1", "things", Some(&credentials));
+        let text = instructions(
+            "0.0.0.0:9000".parse().unwrap(),
+            false,
+            "us-east-1",
+            "things",
+            Some(&credentials),
+        );
         for line in [
             "export AWS_ACCESS_KEY_ID=AKEY",
             "export AWS_SECRET_ACCESS_KEY=secret-secret",
@@ -136,9 +162,19 @@ mod tests {
             "export AWS_REGION=us-east-1",
             "export AWS_DEFAULT_REGION=us-east-1",
         ] {
-            assert!(text.lines().any(|printed| printed == line), "{line} is not in\n{text}");
+            assert!(
+                text.lines().any(|printed| printed == line),
+                "{line} is not in\n{text}"
+            );
         }
-        let plain = |line: &str| ["#", "export ", "aws "].iter().any(|start| line.starts_with(start));
-        assert!(text.lines().all(|line| line.is_empty() || plain(line)), "{text}");
+        let plain = |line: &str| {
+            ["#", "export ", "aws "]
+                .iter()
+                .any(|start| line.starts_with(start))
+        };
+        assert!(
+            text.lines().all(|line| line.is_empty() || plain(line)),
+            "{text}"
+        );
     }
 }

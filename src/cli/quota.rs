@@ -3,7 +3,9 @@
 use super::Out;
 use super::remote::Remote;
 use super::status::page::Page;
-use crate::admin::api::{ChangeQuota, ListUsage, QuotaRequest, UsagePage, UsageReport, UsageRequest};
+use crate::admin::api::{
+    ChangeQuota, ListUsage, QuotaRequest, UsagePage, UsageReport, UsageRequest,
+};
 use crate::admin::text::bytes;
 use crate::config;
 use crate::error::Result;
@@ -24,23 +26,45 @@ pub struct Flags {
 }
 
 fn parse_size(text: &str) -> std::result::Result<u64, String> {
-    if text == "none" { Ok(0) } else { config::parse_bytes(text) }
+    if text == "none" {
+        Ok(0)
+    } else {
+        config::parse_bytes(text)
+    }
 }
 
 fn parse_count(text: &str) -> std::result::Result<u64, String> {
     let count = text.parse().ok().filter(|count| *count > 0);
-    count.or((text == "none").then_some(0)).ok_or_else(|| "expected a positive number, or none".to_owned())
+    count
+        .or((text == "none").then_some(0))
+        .ok_or_else(|| "expected a positive number, or none".to_owned())
 }
 
 /// Applies the given limits, and prints the usage.
-pub fn run(Flags { remote, bucket, bytes, objects }: Flags, out: Out<'_>) -> Result<()> {
+pub fn run(
+    Flags {
+        remote,
+        bucket,
+        bytes,
+        objects,
+    }: Flags,
+    out: Out<'_>,
+) -> Result<()> {
     if let Some(bucket) = bucket {
-        let report = remote.call::<ChangeQuota>(&QuotaRequest { bucket, bytes, objects })?;
+        let report = remote.call::<ChangeQuota>(&QuotaRequest {
+            bucket,
+            bytes,
+            objects,
+        })?;
         return remote.print(out, &report, &table(std::slice::from_ref(&report)));
     }
     let mut all = UsagePage::default();
     loop {
-        let after = all.buckets.last().map(|last| last.bucket.clone()).unwrap_or_default();
+        let after = all
+            .buckets
+            .last()
+            .map(|last| last.bucket.clone())
+            .unwrap_or_default();
         let page = remote.call::<ListUsage>(&UsageRequest { after })?;
         if page.buckets.is_empty() {
             return remote.print(out, &all, &table(&all.buckets));
@@ -54,20 +78,34 @@ fn table(reports: &[UsageReport]) -> String {
         let unknown = if report.is_absent { "-" } else { "?" };
         [
             report.bucket.clone(),
-            report.objects.map_or(unknown.to_owned(), |count| count.to_string()),
+            report
+                .objects
+                .map_or(unknown.to_owned(), |count| count.to_string()),
             report.bytes.map_or(unknown.to_owned(), bytes),
             report.upload_bytes.map_or(unknown.to_owned(), bytes),
-            report.quota_objects.map_or("none".to_owned(), |count| count.to_string()),
+            report
+                .quota_objects
+                .map_or("none".to_owned(), |count| count.to_string()),
             report.quota_bytes.map_or("none".to_owned(), bytes),
         ]
     };
     let mut page = Page::default();
     page.table(
-        ["bucket", "objects", "size", "uploads", "object quota", "size quota"],
+        [
+            "bucket",
+            "objects",
+            "size",
+            "uploads",
+            "object quota",
+            "size quota",
+        ],
         reports.iter().map(row),
     );
     let mut notes = Vec::new();
-    if reports.iter().any(|report| report.objects.is_none() && !report.is_absent) {
+    if reports
+        .iter()
+        .any(|report| report.objects.is_none() && !report.is_absent)
+    {
         notes.push(
             "? marks a bucket that is counted once the upgrade is complete. Its quota applies from then on.",
         );

@@ -54,9 +54,15 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     let backup = flags.from.as_deref().map(BackupFile::open).transpose()?;
     user::become_owner(&flags.connection.data_dir, &flags.drive)?;
     let data = DataDir::lock(&flags.connection.data_dir)?;
-    let request = Request { from: backup.as_ref(), drives: &flags.drive, node: flags.node.as_deref() };
+    let request = Request {
+        from: backup.as_ref(),
+        drives: &flags.drive,
+        node: flags.node.as_deref(),
+    };
     let recovery = Recovery::plan(&data, &request)?;
-    explain(&recovery).iter().try_for_each(|line| print_line(out, format_args!("{line}")))?;
+    explain(&recovery)
+        .iter()
+        .try_for_each(|line| print_line(out, format_args!("{line}")))?;
     let running = recovery.running();
     if !running.is_empty() {
         return Err(Error::refused(format!(
@@ -66,37 +72,70 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
         )));
     }
     if !flags.force {
-        return Err(Error::usage("nothing was changed: to do this, give --force"));
+        return Err(Error::usage(
+            "nothing was changed: to do this, give --force",
+        ));
     }
     let result = recovery.run()?;
     let directory = flags.connection.data_dir.display();
-    print_line(out, format_args!("\nrecovered {}. Next:", contents(&result)))?;
-    print_line(out, format_args!("  1. hamster serve --data-dir {directory}"))?;
     print_line(
         out,
-        format_args!("  2. on each other survivor: hamster join --readmit --token TOKEN, then hamster serve"),
+        format_args!("\nrecovered {}. Next:", contents(&result)),
     )?;
-    print_line(out, format_args!("  3. for each lost member: hamster remove --node NAME --force"))?;
-    print_line(out, format_args!("  4. hamster damaged, and then hamster recover --confirm"))
+    print_line(
+        out,
+        format_args!("  1. hamster serve --data-dir {directory}"),
+    )?;
+    print_line(
+        out,
+        format_args!(
+            "  2. on each other survivor: hamster join --readmit --token TOKEN, then hamster serve"
+        ),
+    )?;
+    print_line(
+        out,
+        format_args!("  3. for each lost member: hamster remove --node NAME --force"),
+    )?;
+    print_line(
+        out,
+        format_args!("  4. hamster damaged, and then hamster recover --confirm"),
+    )
 }
 
 fn contents(summary: &Summary) -> String {
-    format!("{} and {}", counted(summary.totals.buckets, "bucket"), counted(summary.totals.objects, "object"))
+    format!(
+        "{} and {}",
+        counted(summary.totals.buckets, "bucket"),
+        counted(summary.totals.objects, "object")
+    )
 }
 
 fn explain(recovery: &Recovery<'_>) -> Vec<String> {
     let node = &recovery.node;
     let position = recovery.summary.position();
-    let mut lines =
-        vec![format!("This makes {} the only voter of the cluster {}.", node.node_name, node.cluster_name)];
+    let mut lines = vec![format!(
+        "This makes {} the only voter of the cluster {}.",
+        node.node_name, node.cluster_name
+    )];
     match &recovery.source {
         Source::Backup(file, backup) => {
-            let time =
-                jiff::Timestamp::from_second((backup.taken_ms / 1000).cast_signed()).unwrap_or_default();
-            lines.push(format!("- The metadata returns to {time}, when {} was taken.", file.path.display()));
-            lines.push(format!("  It has {}, up to {}.", contents(&recovery.summary), position.shared_end()));
+            let time = jiff::Timestamp::from_second((backup.taken_ms / 1000).cast_signed())
+                .unwrap_or_default();
+            lines.push(format!(
+                "- The metadata returns to {time}, when {} was taken.",
+                file.path.display()
+            ));
+            lines.push(format!(
+                "  It has {}, up to {}.",
+                contents(&recovery.summary),
+                position.shared_end()
+            ));
             lines.push("- Every later write is lost. An object that was deleted or moved since is listed as damaged.".to_owned());
-            if let Some(own) = recovery.own_position.as_ref().filter(|own| own.is_ahead_of(&position)) {
+            if let Some(own) = recovery
+                .own_position
+                .as_ref()
+                .filter(|own| own.is_ahead_of(&position))
+            {
                 lines.push(format!(
                     "- WARNING: this node's own metadata is newer, up to {}.",
                     own.shared_end()
@@ -107,7 +146,9 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
         Source::Local { damage, revived } => {
             lines.extend(explain_position(&position));
             lines.extend(
-                damage.as_ref().map(|damage| format!("- Only the intact part of it is used: {damage}.")),
+                damage
+                    .as_ref()
+                    .map(|damage| format!("- Only the intact part of it is used: {damage}.")),
             );
             let revived: Vec<String> = revived.iter().filter_map(describe).collect();
             if !revived.is_empty() {
@@ -115,14 +156,25 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
                     "- These requests take effect, although their clients may have received an error:"
                         .to_owned(),
                 );
-                lines.extend(revived.into_iter().map(|line| format!("    {}", line.escape_debug())));
+                lines.extend(
+                    revived
+                        .into_iter()
+                        .map(|line| format!("    {}", line.escape_debug())),
+                );
             }
         }
     }
     lines.extend(explain_drives(recovery));
-    let others: Vec<String> = recovery.others().into_iter().map(|member| member.name).collect();
+    let others: Vec<String> = recovery
+        .others()
+        .into_iter()
+        .map(|member| member.name)
+        .collect();
     if !others.is_empty() {
-        lines.push(format!("- These members are left out until they are readmitted: {}.", others.join(", ")));
+        lines.push(format!(
+            "- These members are left out until they are readmitted: {}.",
+            others.join(", ")
+        ));
         lines.push(
             "  If they form a quorum without this node, there are two clusters. Keep them stopped."
                 .to_owned(),
@@ -137,13 +189,22 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
 /// Says how far the node's own metadata reaches, in the terms in which survivors can be compared.
 fn explain_position(position: &Position) -> Vec<String> {
     let mut lines = vec![
-        format!("- The metadata is this node's, up to {}.", position.shared_end()),
-        "  Any later write is lost, so use the survivor with the highest term, and then entry.".to_owned(),
+        format!(
+            "- The metadata is this node's, up to {}.",
+            position.shared_end()
+        ),
+        "  Any later write is lost, so use the survivor with the highest term, and then entry."
+            .to_owned(),
     ];
-    let Some(fork) = position.fork else { return lines };
+    let Some(fork) = position.fork else {
+        return lines;
+    };
     let later_forks = position.later_forks();
     if fork.is_confirmed {
-        lines.push(format!("  It went through a confirmed recovery from {}. A survivor that", fork.kept));
+        lines.push(format!(
+            "  It went through a confirmed recovery from {}. A survivor that",
+            fork.kept
+        ));
         lines.push(
             "  does not say the same has another history: compare its entry with that one instead."
                 .to_owned(),
@@ -153,10 +214,14 @@ fn explain_position(position: &Position) -> Vec<String> {
         }
     } else {
         lines.push(
-            "  It also keeps what was written since an unconfirmed recovery from that entry.".to_owned(),
+            "  It also keeps what was written since an unconfirmed recovery from that entry."
+                .to_owned(),
         );
     }
-    lines.push("  If those entries are equal, the first line that differs in this list decides:".to_owned());
+    lines.push(
+        "  If those entries are equal, the first line that differs in this list decides:"
+            .to_owned(),
+    );
     for kept in later_forks {
         lines.push(format!("    {kept}, from which it was recovered again"));
     }
@@ -168,7 +233,10 @@ fn explain_drives(recovery: &Recovery<'_>) -> Vec<String> {
     let mut lines = Vec::new();
     let claimed = recovery.claimed_drives();
     if !claimed.is_empty() {
-        lines.push(format!("- This data directory takes over these drives: {}.", list(&claimed)));
+        lines.push(format!(
+            "- This data directory takes over these drives: {}.",
+            list(&claimed)
+        ));
         lines.push(
             "  No other data directory can start with them afterwards, and the confirmation deletes every"
                 .to_owned(),
@@ -180,7 +248,10 @@ fn explain_drives(recovery: &Recovery<'_>) -> Vec<String> {
     }
     let unclaimed = recovery.unclaimed_drives();
     if !unclaimed.is_empty() {
-        lines.push(format!("- These drives are left untouched, and count as missing: {}.", list(&unclaimed)));
+        lines.push(format!(
+            "- These drives are left untouched, and count as missing: {}.",
+            list(&unclaimed)
+        ));
         lines.push(
             "  `hamster serve` does not use them, even with --drive. Unless this is a test, name them here."
                 .to_owned(),
@@ -190,7 +261,11 @@ fn explain_drives(recovery: &Recovery<'_>) -> Vec<String> {
 }
 
 fn list(paths: &[PathBuf]) -> String {
-    paths.iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(", ")
+    paths
+        .iter()
+        .map(|path| path.display().to_string())
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 /// Describes a command of a client or an operator; `None` for the cluster's own housekeeping.
@@ -200,7 +275,9 @@ fn describe(kind: &CommandKind) -> Option<String> {
         CommandKind::PutVersion(it) => object("put", &it.bucket, &it.key),
         CommandKind::DeleteVersion(it) => object("delete", &it.bucket, &it.key),
         CommandKind::ChangeVersion(it) => object("change the lock or tags of", &it.bucket, &it.key),
-        CommandKind::CreateUpload(it) => object("begin an upload of", &it.upload.bucket, &it.upload.key),
+        CommandKind::CreateUpload(it) => {
+            object("begin an upload of", &it.upload.bucket, &it.upload.key)
+        }
         CommandKind::PutPart(it) => object("put a part of", &it.bucket, &it.key),
         CommandKind::AbortUpload(it) => object("abort an upload of", &it.bucket, &it.key),
         CommandKind::CompleteUpload(it) => object("complete an upload of", &it.bucket, &it.key),
@@ -220,12 +297,20 @@ fn describe(kind: &CommandKind) -> Option<String> {
 fn confirm(flags: &Flags, out: Out<'_>) -> Result<()> {
     let confirmed = flags.connection.call::<ConfirmRecovery>(&Empty {})?;
     let result = match confirmed.was_recovering {
-        true => "the recovery is confirmed: garbage collection, repair and automatic backups resume",
+        true => {
+            "the recovery is confirmed: garbage collection, repair and automatic backups resume"
+        }
         false => "no recovery waits for a confirmation",
     };
     print_line(out, format_args!("{result}"))?;
     if confirmed.detached.is_empty() {
         return Ok(());
     }
-    print_line(out, format_args!("still left out: {}; readmit or remove them", confirmed.detached.join(", ")))
+    print_line(
+        out,
+        format_args!(
+            "still left out: {}; readmit or remove them",
+            confirmed.detached.join(", ")
+        ),
+    )
 }

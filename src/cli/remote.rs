@@ -49,19 +49,30 @@ pub struct Connection {
 impl Connection {
     /// Runs an operation at the node.
     pub fn call<O: Operation>(&self, request: &O::Request) -> Result<O::Response> {
-        let Some(endpoint) = &self.endpoint else { return client::call::<O>(&self.data_dir, request) };
+        let Some(endpoint) = &self.endpoint else {
+            return client::call::<O>(&self.data_dir, request);
+        };
         let connect = || {
             let signer = Signer::new(&admin_key("--endpoint")?, None, config::REGION);
-            Ok(HttpClient { endpoint: endpoint.clone(), agent: http_agent(self.ca.as_deref())?, signer })
+            Ok(HttpClient {
+                endpoint: endpoint.clone(),
+                agent: http_agent(self.ca.as_deref())?,
+                signer,
+            })
         };
-        self.client.get_or_init(connect).as_ref().map_err(Error::clone)?.call::<O>(request)
+        self.client
+            .get_or_init(connect)
+            .as_ref()
+            .map_err(Error::clone)?
+            .call::<O>(request)
     }
 
     /// Whether no process listens at the node's address.
     pub fn is_stopped(&self) -> bool {
-        self.endpoint
-            .as_ref()
-            .map_or_else(|| client::is_stopped(&self.data_dir), Endpoint::refuses_connections)
+        self.endpoint.as_ref().map_or_else(
+            || client::is_stopped(&self.data_dir),
+            Endpoint::refuses_connections,
+        )
     }
 }
 
@@ -76,7 +87,10 @@ pub fn admin_key(user: &str) -> Result<Credentials> {
 
 /// Returns an HTTP client that trusts the CA certificates in a file, or those of the system.
 pub fn http_agent(ca: Option<&Path>) -> Result<ureq::Agent> {
-    let pem = ca.map(|path| files::read(path, Secrecy::Public)).transpose()?.unwrap_or_default();
+    let pem = ca
+        .map(|path| files::read(path, Secrecy::Public))
+        .transpose()?
+        .unwrap_or_default();
     http::client(&String::from_utf8_lossy(&pem)).map_err(Error::usage)
 }
 
@@ -93,15 +107,21 @@ pub struct Remote {
 impl Remote {
     /// Runs an operation at the node. An argument that only the node can reject, such as a name, counts as a refusal.
     pub fn call<O: Operation>(&self, request: &O::Request) -> Result<O::Response> {
-        self.connection.call::<O>(request).map_err(|error| match error {
-            Error::Usage(cause) => Error::Failed(cause),
-            other => other,
-        })
+        self.connection
+            .call::<O>(request)
+            .map_err(|error| match error {
+                Error::Usage(cause) => Error::Failed(cause),
+                other => other,
+            })
     }
 
     /// Prints a line for people. With `--json` it goes to standard error, which leaves the output to the result.
     pub fn say(&self, out: Out<'_>, line: &str) -> Result<()> {
-        let out = if self.json { &mut std::io::stderr() } else { out };
+        let out = if self.json {
+            &mut std::io::stderr()
+        } else {
+            out
+        };
         print_line(out, format_args!("{line}"))
     }
 
@@ -116,27 +136,38 @@ impl Remote {
     }
 
     /// Polls an operation and shows its progress, until it no longer runs or is stuck. Returns the last response.
-    pub fn watch<R: AsRef<Progress>>(&self, out: Out<'_>, poll: impl Fn() -> Result<R>) -> Result<R> {
+    pub fn watch<R: AsRef<Progress>>(
+        &self,
+        out: Out<'_>,
+        poll: impl Fn() -> Result<R>,
+    ) -> Result<R> {
         let (mut answered, mut advanced, mut left, mut shown) = (now(), now(), None, None);
         loop {
             match poll() {
                 Ok(response) => {
                     let progress = response.as_ref();
                     answered = now();
-                    if left.replace(progress.left) != Some(progress.left) || progress.obstacle.is_empty() {
+                    if left.replace(progress.left) != Some(progress.left)
+                        || progress.obstacle.is_empty()
+                    {
                         advanced = now();
                     }
-                    if progress.state() != ProgressState::Running || advanced.elapsed() > STUCK_TIMEOUT {
+                    if progress.state() != ProgressState::Running
+                        || advanced.elapsed() > STUCK_TIMEOUT
+                    {
                         return Ok(response);
                     }
-                    if progress.left.blobs > 0 && shown.is_none_or(|at| now() - at >= LINE_INTERVAL) {
+                    if progress.left.blobs > 0 && shown.is_none_or(|at| now() - at >= LINE_INTERVAL)
+                    {
                         self.say(out, &progress_line(progress))?;
                         shown = Some(now());
                     }
                 }
                 Err(Error::Refused(_)) if answered.elapsed() < ASK_TIMEOUT => {}
                 Err(Error::Refused(cause)) => {
-                    return Err(Error::refused(format!("{cause}; the operation goes on in the cluster")));
+                    return Err(Error::refused(format!(
+                        "{cause}; the operation goes on in the cluster"
+                    )));
                 }
                 Err(error) => return Err(error),
             }
@@ -156,11 +187,16 @@ impl Remote {
         if self.json || progress.state() == ProgressState::Done {
             self.print(out, value, done)?;
         }
-        let left =
-            if progress.left.blobs > 0 { format!(" with {} left", progress.left) } else { String::new() };
+        let left = if progress.left.blobs > 0 {
+            format!(" with {} left", progress.left)
+        } else {
+            String::new()
+        };
         match progress.state() {
             ProgressState::Done => Ok(()),
-            ProgressState::Cancelled => Err(Error::failed(format!("{what} was cancelled meanwhile{left}"))),
+            ProgressState::Cancelled => Err(Error::failed(format!(
+                "{what} was cancelled meanwhile{left}"
+            ))),
             ProgressState::Running => Err(Error::failed(format!(
                 "{what} is stuck{left}, and goes on when it can: {}",
                 progress.obstacle
@@ -169,7 +205,13 @@ impl Remote {
     }
 
     /// Asks the operator, unless `yes` is set. If the answer is no, prints `report` as the JSON result and fails.
-    pub fn confirm(&self, out: Out<'_>, report: &impl Serialize, question: &str, yes: bool) -> Result<()> {
+    pub fn confirm(
+        &self,
+        out: Out<'_>,
+        report: &impl Serialize,
+        question: &str,
+        yes: bool,
+    ) -> Result<()> {
         let answer = if yes { Ok(()) } else { ask(question) };
         if answer.is_err() && self.json {
             self.print(out, report, "")?;
@@ -185,7 +227,8 @@ fn ask(question: &str) -> Result<()> {
             "{question} Nothing was changed: to agree without a terminal, give --yes"
         )));
     }
-    let asked = write!(std::io::stderr(), "{question} [y/N] ").and_then(|()| input.read_line(&mut answer));
+    let asked =
+        write!(std::io::stderr(), "{question} [y/N] ").and_then(|()| input.read_line(&mut answer));
     asked.map_err(|error| Error::failed(format!("cannot read the answer: {error}")))?;
     match &answer.trim().to_lowercase()[..] {
         "y" | "yes" => Ok(()),
@@ -194,7 +237,9 @@ fn ask(question: &str) -> Result<()> {
 }
 
 fn progress_line(progress: &Progress) -> String {
-    let eta = progress.eta_seconds.map(|eta| format!(", about {}", duration(Duration::from_secs(eta))));
+    let eta = progress
+        .eta_seconds
+        .map(|eta| format!(", about {}", duration(Duration::from_secs(eta))));
     let mut line = format!(
         "{} left, {}/s{}",
         progress.left,

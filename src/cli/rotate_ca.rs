@@ -17,11 +17,19 @@ pub struct Flags {
 
 /// Starts a rotation unless one runs, and waits for it.
 pub fn run(Flags { remote, no_wait }: &Flags, out: Out<'_>) -> Result<()> {
-    let call =
-        |action: JobAction| remote.call::<RotateCa>(&JobRequest { action: action.into(), confirmed: false });
+    let call = |action: JobAction| {
+        remote.call::<RotateCa>(&JobRequest {
+            action: action.into(),
+            confirmed: false,
+        })
+    };
     let started = call(JobAction::Start)?;
     if *no_wait {
-        return remote.print(out, &started, "the rotation has begun: `hamster status` shows its progress");
+        return remote.print(
+            out,
+            &started,
+            "the rotation has begun: `hamster status` shows its progress",
+        );
     }
     let progress = remote.watch(out, || call(JobAction::Show))?;
     let done = "the CA was replaced: every member has a new certificate, and earlier join tokens are void.\n\

@@ -16,7 +16,13 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub fn run(connection: &Connection, out: Out<'_>) -> Result<()> {
     let call = api::EncryptionRequest { rotate: true };
     let mut state = connection.call::<api::ChangeEncryption>(&call)?;
-    print_line(out, format_args!("new objects are encrypted with the master key {}", state.master_key))?;
+    print_line(
+        out,
+        format_args!(
+            "new objects are encrypted with the master key {}",
+            state.master_key
+        ),
+    )?;
     let mut shown = 0;
     while !state.retiring_key.is_empty() {
         park_timeout(POLL_INTERVAL);
@@ -25,15 +31,24 @@ pub fn run(connection: &Connection, out: Out<'_>) -> Result<()> {
         if left != shown && left > 0 {
             print_line(
                 out,
-                format_args!("{left} blobs still needed the old key {} at the last scan", state.retiring_key),
+                format_args!(
+                    "{left} blobs still needed the old key {} at the last scan",
+                    state.retiring_key
+                ),
             )?;
             shown = left;
         }
         // The status can be older than the reply.
-        state = status.encryption.filter(|polled| polled.master_key == state.master_key).unwrap_or(state);
+        state = status
+            .encryption
+            .filter(|polled| polled.master_key == state.master_key)
+            .unwrap_or(state);
     }
     print_line(
         out,
-        format_args!("key rotation finished: start the nodes with only the master key {}", state.master_key),
+        format_args!(
+            "key rotation finished: start the nodes with only the master key {}",
+            state.master_key
+        ),
     )
 }

@@ -50,7 +50,12 @@ pub struct Flags {
     #[arg(long, value_name = "DIR", help_heading = "Drives")]
     drive: Vec<PathBuf>,
     /// Give up the drive with this number for a new, empty --drive, which may be at the same path
-    #[arg(long, value_name = "NUMBER", requires = "drive", help_heading = "Drives")]
+    #[arg(
+        long,
+        value_name = "NUMBER",
+        requires = "drive",
+        help_heading = "Drives"
+    )]
     replaces_drive: Vec<u16>,
     /// Address of the S3 port; repeat it for several, such as IPv4 and IPv6
     #[arg(long, value_name = "IP:PORT", default_values_t = [config::S3_ADDRESS], value_parser = parse_address, help_heading = "S3")]
@@ -77,10 +82,20 @@ pub struct Flags {
     #[arg(long, value_name = "IP:PORT", default_value_t = config::ADMIN_ADDRESS, value_parser = parse_address, help_heading = "Admin port")]
     admin: SocketAddr,
     /// Require HTTPS for the console and the admin API, with this certificate chain (PEM); reloaded when the file changes
-    #[arg(long, value_name = "FILE", requires = "admin_tls_key", help_heading = "Admin port")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        requires = "admin_tls_key",
+        help_heading = "Admin port"
+    )]
     admin_tls_cert: Option<PathBuf>,
     /// Private key for --admin-tls-cert (PEM)
-    #[arg(long, value_name = "FILE", requires = "admin_tls_cert", help_heading = "Admin port")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        requires = "admin_tls_cert",
+        help_heading = "Admin port"
+    )]
     admin_tls_key: Option<PathBuf>,
     /// Region that clients sign requests for
     #[arg(long, value_name = "NAME", default_value = config::REGION, help_heading = "S3")]
@@ -98,7 +113,12 @@ pub struct Flags {
     #[arg(long, value_name = "SIZE", value_parser = config::parse_bytes, help_heading = "Performance")]
     memory: Option<u64>,
     /// I/O backend; auto uses io_uring if the system allows it, and epoll otherwise
-    #[arg(long, value_name = "MODE", default_value = "auto", help_heading = "Performance")]
+    #[arg(
+        long,
+        value_name = "MODE",
+        default_value = "auto",
+        help_heading = "Performance"
+    )]
     io: IoMode,
     /// Repair bandwidth limit per second, unless `hamster tune` sets one [default: 10MiB per core, at most 100MiB]
     #[arg(long, value_name = "SIZE", value_parser = config::parse_bytes, help_heading = "Performance")]
@@ -118,13 +138,23 @@ pub struct Flags {
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address, help_heading = "Logs and metrics")]
     metrics: Option<SocketAddr>,
     /// Format of the event log, which goes to standard error
-    #[arg(long, value_name = "FORMAT", default_value = "text", help_heading = "Logs and metrics")]
+    #[arg(
+        long,
+        value_name = "FORMAT",
+        default_value = "text",
+        help_heading = "Logs and metrics"
+    )]
     log_format: event_log::Format,
     /// Log level (error, warn, info, debug), optionally per module, such as warn,raft=debug
     #[arg(long, value_name = "FILTER", default_value = "info", value_parser = event_log::parse_filter, help_heading = "Logs and metrics")]
     log_filter: event_log::Filter,
     /// Format of the access log, which has one line per request
-    #[arg(long, value_name = "FORMAT", default_value = "off", help_heading = "Logs and metrics")]
+    #[arg(
+        long,
+        value_name = "FORMAT",
+        default_value = "off",
+        help_heading = "Logs and metrics"
+    )]
     access_log: LogFormat,
     /// Append the access log to this file [default: standard output]
     #[arg(long, value_name = "FILE", help_heading = "Logs and metrics")]
@@ -133,12 +163,21 @@ pub struct Flags {
 
 /// Runs the node.
 pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
-    let ServeFlags { serve, join: join_flags, peer: peers, labels } = flags;
+    let ServeFlags {
+        serve,
+        join: join_flags,
+        peer: peers,
+        labels,
+    } = flags;
     join_flags.check_force()?;
     let secret = credentials::variable_or_file(&environment, "HAMSTER_CLUSTER_SECRET")?;
-    let secret = secret.map(|secret| ClusterSecret::new(&secret)).transpose()?;
+    let secret = secret
+        .map(|secret| ClusterSecret::new(&secret))
+        .transpose()?;
     if !peers.is_empty() && secret.is_none() {
-        return Err(Error::usage("--peer needs a secret that all nodes share: set HAMSTER_CLUSTER_SECRET"));
+        return Err(Error::usage(
+            "--peer needs a secret that all nodes share: set HAMSTER_CLUSTER_SECRET",
+        ));
     }
     let token = match join_flags.token.read() {
         Ok(None) if !peers.is_empty() => None,
@@ -157,21 +196,40 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
     if !config.s3.is_empty() && credentials.is_none() {
         return Err(credentials::missing());
     }
-    let credentials = credentials.map_or(Ok(Vec::new()), |root| credentials::accepted(root, environment))?;
+    let credentials = credentials.map_or(Ok(Vec::new()), |root| {
+        credentials::accepted(root, environment)
+    })?;
     // Validate the token or identity before taking the lock, which would create the directory.
     let forms = token.is_none() && !peers.is_empty() && !identity::exists(&config.data_dir);
-    let joining = if forms { None } else { joining(token, &labels, &config)? };
-    let replaces = if forms { join_flags.replaces_former_self()? } else { Replaces::Nobody };
+    let joining = if forms {
+        None
+    } else {
+        joining(token, &labels, &config)?
+    };
+    let replaces = if forms {
+        join_flags.replaces_former_self()?
+    } else {
+        Replaces::Nobody
+    };
     user::refuse_root(&config.data_dir, &config.drives)?;
     let data = DataDir::lock(&config.data_dir)?;
     if let Some((token, record)) = joining {
         join(&data, &token, &record, join_flags.replaces())?;
     }
     if let Some(secret) = secret.as_ref().filter(|_| forms) {
-        let record =
-            labels.record(config.listen.unwrap_or(config::LISTEN_ADDRESS), config.advertise.as_deref())?;
+        let record = labels.record(
+            config.listen.unwrap_or(config::LISTEN_ADDRESS),
+            config.advertise.as_deref(),
+        )?;
         let shutdown = node::signals::watch()?;
-        if !forming::form(&data, record, (&peers, secret), &config.drives, replaces, || shutdown.is_open())? {
+        if !forming::form(
+            &data,
+            record,
+            (&peers, secret),
+            &config.drives,
+            replaces,
+            || shutdown.is_open(),
+        )? {
             return Ok(());
         }
     }
@@ -180,7 +238,11 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
     });
     print_line(
         out,
-        format_args!("hamster {} is starting in {}", env!("CARGO_PKG_VERSION"), data.path().display()),
+        format_args!(
+            "hamster {} is starting in {}",
+            env!("CARGO_PKG_VERSION"),
+            data.path().display()
+        ),
     )?;
     let mut startup = startup::prepare(config, data, credentials, Vec::new(), ready)?;
     startup.plan.cluster_secret = secret;
@@ -194,13 +256,22 @@ fn describes_node(labels: &Labels, data_dir: &Path) -> bool {
 }
 
 /// Returns the token and the record with which a new node joins; `None` if the data directory already holds a node.
-fn joining(token: Option<String>, labels: &Labels, config: &Config) -> Result<Option<(String, NodeRecord)>> {
+fn joining(
+    token: Option<String>,
+    labels: &Labels,
+    config: &Config,
+) -> Result<Option<(String, NodeRecord)>> {
     let data_dir = &config.data_dir;
-    let Some(token) = token else { return identity::load(data_dir).map(|_| None) };
+    let Some(token) = token else {
+        return identity::load(data_dir).map(|_| None);
+    };
     if !identity::exists(data_dir) {
         Token::parse(&token)?;
         let listen = config.listen.unwrap_or(config::LISTEN_ADDRESS);
-        return Ok(Some((token, labels.record(listen, config.advertise.as_deref())?)));
+        return Ok(Some((
+            token,
+            labels.record(listen, config.advertise.as_deref())?,
+        )));
     }
     let record = identity::load(data_dir)?.record;
     if Token::parse(&token).is_ok_and(|token| token.cluster != record.cluster) {
@@ -209,20 +280,30 @@ fn joining(token: Option<String>, labels: &Labels, config: &Config) -> Result<Op
             data_dir.display()
         )));
     }
-    tracing::info!("this node is already a member of {}: --token is ignored", record.cluster_name);
+    tracing::info!(
+        "this node is already a member of {}: --token is ignored",
+        record.cluster_name
+    );
     Ok(None)
 }
 
 /// Validates the flags of `serve` and `quickstart`, and builds the configuration.
 pub fn config(flags: Flags) -> Result<Config> {
     config::check_region(&flags.region)?;
-    let domains =
-        flags.domain.iter().map(|domain| config::check_domain(domain)).collect::<Result<Vec<_>>>()?;
+    let domains = flags
+        .domain
+        .iter()
+        .map(|domain| config::check_domain(domain))
+        .collect::<Result<Vec<_>>>()?;
     if flags.access_log == LogFormat::Off && flags.access_log_file.is_some() {
-        return Err(Error::usage("--access-log-file needs --access-log text or --access-log json"));
+        return Err(Error::usage(
+            "--access-log-file needs --access-log text or --access-log json",
+        ));
     }
     let health = flags.s3_health.as_deref();
-    let health = health.map(|path| config::check_health(path, flags.s3_health_over_bucket)).transpose()?;
+    let health = health
+        .map(|path| config::check_health(path, flags.s3_health_over_bucket))
+        .transpose()?;
     let s3 = if flags.no_s3 { Vec::new() } else { flags.s3 };
     let ports = s3.iter().map(|address| ("--s3", *address));
     let ports = ports.chain([("--admin", flags.admin)]);
@@ -248,13 +329,22 @@ pub fn config(flags: Flags) -> Result<Config> {
         cores: flags.cores,
         cpus: flags.cpus,
         io: flags.io,
-        tls: flags.tls_cert.zip(flags.tls_key).map(|(certificate, key)| TlsFiles { certificate, key }),
+        tls: flags
+            .tls_cert
+            .zip(flags.tls_key)
+            .map(|(certificate, key)| TlsFiles { certificate, key }),
         admin_tls: flags
             .admin_tls_cert
             .zip(flags.admin_tls_key)
             .map(|(certificate, key)| TlsFiles { certificate, key }),
-        access_log: AccessLog { format: flags.access_log, file: flags.access_log_file },
-        event_log: event_log::Settings { format: flags.log_format, filter: flags.log_filter },
+        access_log: AccessLog {
+            format: flags.access_log,
+            file: flags.access_log_file,
+        },
+        event_log: event_log::Settings {
+            format: flags.log_format,
+            filter: flags.log_filter,
+        },
         memory: flags.memory,
         repair_rate: flags.repair_rate,
         keys: flags.keys.sources(),
@@ -264,8 +354,18 @@ pub fn config(flags: Flags) -> Result<Config> {
 fn ready_line(addresses: &Addresses) -> String {
     let s3 = match addresses.s3.as_slice() {
         [] => "off".to_owned(),
-        s3 => s3.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(" "),
+        s3 => s3
+            .iter()
+            .map(SocketAddr::to_string)
+            .collect::<Vec<_>>()
+            .join(" "),
     };
-    let metrics = addresses.metrics.map(|address| format!(", metrics {address}")).unwrap_or_default();
-    format!("ready: s3 {s3}, cluster {}, admin {}{metrics}", addresses.listen, addresses.admin)
+    let metrics = addresses
+        .metrics
+        .map(|address| format!(", metrics {address}"))
+        .unwrap_or_default();
+    format!(
+        "ready: s3 {s3}, cluster {}, admin {}{metrics}",
+        addresses.listen, addresses.admin
+    )
 }

@@ -28,13 +28,18 @@ pub struct Flags {
 pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     let TokenReport { token, address } = match flags.connection.endpoint {
         Some(_) => {
-            let request =
-                TokenRequest { ttl_ms: flags.ttl.as_millis() as u64, address: flags.address.clone() };
+            let request = TokenRequest {
+                ttl_ms: flags.ttl.as_millis() as u64,
+                address: flags.address.clone(),
+            };
             flags.connection.call::<CreateToken>(&request)?
         }
         None => issue(flags)?,
     };
-    if flags.address.is_none() && address.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback())
+    if flags.address.is_none()
+        && address
+            .parse()
+            .is_ok_and(|address: SocketAddr| address.ip().is_loopback())
     {
         note(format_args!(
             "other machines cannot connect to {address}: to join from them, give --address HOST:PORT, or run `hamster serve` with \
@@ -50,16 +55,27 @@ fn issue(flags: &Flags) -> Result<TokenReport> {
     let address = match &flags.address {
         Some(address) => address.clone(),
         None => {
-            let listen = data_dir::addresses(&flags.connection.data_dir)?.map(|addresses| addresses.listen);
-            let address = identity.record.advertised(listen.unwrap_or(identity.record.listen_address()));
-            address.parse().map_or(address, |numeric| dial_address(numeric).to_string())
+            let listen =
+                data_dir::addresses(&flags.connection.data_dir)?.map(|addresses| addresses.listen);
+            let address = identity
+                .record
+                .advertised(listen.unwrap_or(identity.record.listen_address()));
+            address
+                .parse()
+                .map_or(address, |numeric| dial_address(numeric).to_string())
         }
     };
-    Ok(TokenReport { token: Token::issue(&identity, address.clone(), flags.ttl)?, address })
+    Ok(TokenReport {
+        token: Token::issue(&identity, address.clone(), flags.ttl)?,
+        address,
+    })
 }
 
 fn parse_ttl(text: &str) -> std::result::Result<Duration, String> {
-    let ttl = text.parse::<jiff::SignedDuration>().ok().and_then(|ttl| Duration::try_from(ttl).ok());
+    let ttl = text
+        .parse::<jiff::SignedDuration>()
+        .ok()
+        .and_then(|ttl| Duration::try_from(ttl).ok());
     ttl.filter(|ttl| !ttl.is_zero() && *ttl <= Token::TTL_MAX)
         .ok_or_else(|| "expected a duration from 1s to 720h, such as 30m or 24h".to_owned())
 }

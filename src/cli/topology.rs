@@ -68,8 +68,18 @@ struct Watched<'a> {
 }
 
 /// Starts a drain, and waits until the node or drive holds no shards.
-pub fn drain(DrainFlags { target, yes, no_wait }: DrainFlags, out: Out<'_>) -> Result<()> {
-    let (report, remote) = (target.change::<api::Drain>(out, false, yes)?, &target.remote);
+pub fn drain(
+    DrainFlags {
+        target,
+        yes,
+        no_wait,
+    }: DrainFlags,
+    out: Out<'_>,
+) -> Result<()> {
+    let (report, remote) = (
+        target.change::<api::Drain>(out, false, yes)?,
+        &target.remote,
+    );
     let (name, flags) = (&report.name, target.to_flags());
     if no_wait {
         return remote.print(
@@ -78,12 +88,18 @@ pub fn drain(DrainFlags { target, yes, no_wait }: DrainFlags, out: Out<'_>) -> R
             &format!("{name} is draining: `hamster status` shows the progress"),
         );
     }
-    remote.say(out, &format!("draining {name}; Ctrl-C stops only the watching"))?;
+    remote.say(
+        out,
+        &format!("draining {name}; Ctrl-C stops only the watching"),
+    )?;
     let progress = &remote.watch(out, || remote.call::<api::GetDrainProgress>(&report.target))?;
     let done = format!("{name} is drained: remove it with `hamster remove {flags}`");
     remote.conclude(
         out,
-        &Watched { report: &report, progress },
+        &Watched {
+            report: &report,
+            progress,
+        },
         progress,
         &format!("the drain of {name}"),
         &done,
@@ -93,17 +109,23 @@ pub fn drain(DrainFlags { target, yes, no_wait }: DrainFlags, out: Out<'_>) -> R
 /// Undoes a drain, or a removal that is not complete.
 pub fn undrain(UndrainFlags { target, yes }: UndrainFlags, out: Out<'_>) -> Result<()> {
     let report = target.change::<api::Undrain>(out, false, yes)?;
-    target.remote.print(out, &report, &format!("{} is undrained", report.name))
+    target
+        .remote
+        .print(out, &report, &format!("{} is undrained", report.name))
 }
 
 /// Removes a node or drive, and waits until that is complete.
 pub fn remove(RemoveFlags { target, force, yes }: RemoveFlags, out: Out<'_>) -> Result<()> {
-    let (report, remote) = (target.change::<api::Remove>(out, force, yes)?, &target.remote);
+    let (report, remote) = (
+        target.change::<api::Remove>(out, force, yes)?,
+        &target.remote,
+    );
     let poll = || match remote.call::<api::GetRemovalProgress>(&report.target) {
         // The process of a node exits when the node is removed.
-        Err(_) if report.is_local && remote.connection.is_stopped() => {
-            Ok(Progress { state: ProgressState::Done.into(), ..Progress::default() })
-        }
+        Err(_) if report.is_local && remote.connection.is_stopped() => Ok(Progress {
+            state: ProgressState::Done.into(),
+            ..Progress::default()
+        }),
         Err(error) if report.is_local => Err(Error::refused(error.to_string())),
         polled => polled,
     };
@@ -112,13 +134,28 @@ pub fn remove(RemoveFlags { target, force, yes }: RemoveFlags, out: Out<'_>) -> 
         Some(_) => "take it out of the node's --drive flags",
         None => "its process exits, and its data directory cannot be used again",
     };
-    let (what, done) = (format!("the removal of {name}"), format!("{name} was removed: {next}"));
-    remote.conclude(out, &Watched { report: &report, progress }, progress, &what, &done)
+    let (what, done) = (
+        format!("the removal of {name}"),
+        format!("{name} was removed: {next}"),
+    );
+    remote.conclude(
+        out,
+        &Watched {
+            report: &report,
+            progress,
+        },
+        progress,
+        &what,
+        &done,
+    )
 }
 
 impl TargetFlags {
     fn node(&self) -> &str {
-        self.node.as_deref().or(self.operand.as_deref()).unwrap_or_default()
+        self.node
+            .as_deref()
+            .or(self.operand.as_deref())
+            .unwrap_or_default()
     }
 
     /// Makes a change. Prints its consequences, and first asks the operator if the node wants that.
@@ -133,7 +170,10 @@ impl TargetFlags {
             ..ChangeRequest::default()
         };
         let report = self.remote.call::<O>(&request)?;
-        report.facts.iter().try_for_each(|fact| self.remote.say(out, fact))?;
+        report
+            .facts
+            .iter()
+            .try_for_each(|fact| self.remote.say(out, fact))?;
         if report.applied {
             return Ok(report);
         }
@@ -151,7 +191,10 @@ impl TargetFlags {
         format!(
             "--node {}{}",
             self.node(),
-            self.drive.as_ref().map(|it| format!(" --drive {it}")).unwrap_or_default()
+            self.drive
+                .as_ref()
+                .map(|it| format!(" --drive {it}"))
+                .unwrap_or_default()
         )
     }
 }

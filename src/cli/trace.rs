@@ -36,7 +36,9 @@ pub struct Flags {
 }
 
 fn parse_status(text: &str) -> std::result::Result<u32, &'static str> {
-    let (digits, range) = text.strip_suffix("xx").map_or((text, 200..600), |class| (class, 2..6));
+    let (digits, range) = text
+        .strip_suffix("xx")
+        .map_or((text, 200..600), |class| (class, 2..6));
     digits
         .parse()
         .ok()
@@ -45,34 +47,74 @@ fn parse_status(text: &str) -> std::result::Result<u32, &'static str> {
 }
 
 fn parse_duration(text: &str) -> std::result::Result<u64, &'static str> {
-    let micros = text.parse::<jiff::SignedDuration>().ok().and_then(|time| time.as_micros().try_into().ok());
+    let micros = text
+        .parse::<jiff::SignedDuration>()
+        .ok()
+        .and_then(|time| time.as_micros().try_into().ok());
     micros.ok_or("expected a duration such as 100ms or 2s")
 }
 
 /// Prints requests until Ctrl-C. Everything that is missing from the output is noted on standard error.
-pub fn run(Flags { remote, bucket, status, slower_than, count }: Flags, out: Out<'_>) -> Result<()> {
-    let filter = Filter { buckets: bucket, statuses: status, min_duration_us: slower_than.unwrap_or(0) };
-    let request = TraceRequest { id: engine::io::random_u64(), filter, local_only: false };
-    let (mut polled, mut missing, mut left) =
-        (Ok(remote.call::<ReadTrace>(&request)?), Vec::new(), count.unwrap_or(usize::MAX));
+pub fn run(
+    Flags {
+        remote,
+        bucket,
+        status,
+        slower_than,
+        count,
+    }: Flags,
+    out: Out<'_>,
+) -> Result<()> {
+    let filter = Filter {
+        buckets: bucket,
+        statuses: status,
+        min_duration_us: slower_than.unwrap_or(0),
+    };
+    let request = TraceRequest {
+        id: engine::io::random_u64(),
+        filter,
+        local_only: false,
+    };
+    let (mut polled, mut missing, mut left) = (
+        Ok(remote.call::<ReadTrace>(&request)?),
+        Vec::new(),
+        count.unwrap_or(usize::MAX),
+    );
     while left > 0 {
         let page = match polled {
-            Err(Error::Refused(cause)) => {
-                crate::admin::api::TracePage { missing: vec![cause], ..Default::default() }
-            }
+            Err(Error::Refused(cause)) => crate::admin::api::TracePage {
+                missing: vec![cause],
+                ..Default::default()
+            },
             other => other?,
         };
         if !page.started.is_empty() {
-            note(format_args!("tracing {} from now on", page.started.join(", ")));
+            note(format_args!(
+                "tracing {} from now on",
+                page.started.join(", ")
+            ));
         }
         page.missing
             .iter()
             .filter(|why| !missing.contains(*why))
             .for_each(|why| note(format_args!("requests are missing: {why}")));
         missing = page.missing;
-        let render =
-            |request| if remote.json { format!("{}\n", serde_json::json!(request)) } else { line(request) };
-        if !write_while_read(out, &page.requests.iter().take(left).map(render).collect::<String>())? {
+        let render = |request| {
+            if remote.json {
+                format!("{}\n", serde_json::json!(request))
+            } else {
+                line(request)
+            }
+        };
+        if !write_while_read(
+            out,
+            &page
+                .requests
+                .iter()
+                .take(left)
+                .map(render)
+                .collect::<String>(),
+        )? {
             break;
         }
         if page.dropped > 0 {
@@ -95,7 +137,11 @@ fn millis(micros: u64) -> String {
 /// Formats a request. A key cannot add lines or escape sequences.
 fn line(request: &TracedRequest) -> String {
     let text = |field: &Option<String>| field.as_deref().unwrap_or("-").escape_debug().to_string();
-    let key = request.key.as_ref().map(|key| format!("/{}", key.escape_debug())).unwrap_or_default();
+    let key = request
+        .key
+        .as_ref()
+        .map(|key| format!("/{}", key.escape_debug()))
+        .unwrap_or_default();
     let time = iso8601_string(request.ended_ms);
     let mut line = format!(
         "{} {} {} {} {}{key} {}@{} {} {}",
@@ -109,14 +155,31 @@ fn line(request: &TracedRequest) -> String {
         bytes(request.bytes_in.max(request.bytes_out)).replace(' ', ""),
         millis(request.duration_us),
     );
-    let Stages { auth, queue, metadata, receive, sync, commit, send } = request.stages_us.unwrap_or_default();
-    let names = ["auth", "queue", "metadata", "receive", "sync", "commit", "send"];
-    for (name, micros) in
-        names.into_iter().zip([auth, queue, metadata, receive, sync, commit, send]).filter(|it| it.1 >= 50)
+    let Stages {
+        auth,
+        queue,
+        metadata,
+        receive,
+        sync,
+        commit,
+        send,
+    } = request.stages_us.unwrap_or_default();
+    let names = [
+        "auth", "queue", "metadata", "receive", "sync", "commit", "send",
+    ];
+    for (name, micros) in names
+        .into_iter()
+        .zip([auth, queue, metadata, receive, sync, commit, send])
+        .filter(|it| it.1 >= 50)
     {
         let _ = write!(line, " {name}={}", millis(micros));
     }
-    line + &request.error.as_ref().map(|code| format!(" {code}")).unwrap_or_default() + "\n"
+    line + &request
+        .error
+        .as_ref()
+        .map(|code| format!(" {code}"))
+        .unwrap_or_default()
+        + "\n"
 }
 
 #[cfg(test)]
@@ -125,8 +188,14 @@ mod tests {
 
     #[test]
     fn a_hostile_key_stays_on_its_line() {
-        let text = line(&TracedRequest { key: Some("a\n\x1b[2J".to_owned()), ..TracedRequest::default() });
-        assert!(text.contains(r"/a\n\u{1b}[2J ") && text.lines().count() == 1, "{text}");
+        let text = line(&TracedRequest {
+            key: Some("a\n\x1b[2J".to_owned()),
+            ..TracedRequest::default()
+        });
+        assert!(
+            text.contains(r"/a\n\u{1b}[2J ") && text.lines().count() == 1,
+            "{text}"
+        );
     }
 
     #[test]

@@ -68,7 +68,10 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         capacity_bytes: flags.capacity,
         confirmed: flags.yes,
     })?;
-    if flags.default_acls.is_some_and(|wanted| wanted != settings.default_acls) {
+    if flags
+        .default_acls
+        .is_some_and(|wanted| wanted != settings.default_acls)
+    {
         return Err(Error::failed(
             "the node has not changed --default-acls, because it runs an older version: finish the upgrade",
         ));
@@ -76,23 +79,45 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     let mut lines = vec![
         format!("repair-rate {}/s", bytes(settings.repair_rate)),
         format!("scrub-rate {}/s", bytes(settings.scrub_rate)),
-        format!("scrub-interval {}", duration(Duration::from_millis(settings.scrub_interval_ms))),
-        format!("out-delay {}", duration(Duration::from_millis(settings.out_delay_ms))),
-        format!("backup-interval {}", duration(Duration::from_millis(settings.backup_interval_ms))),
-        format!("default-acls {}", if settings.default_acls { "on" } else { "off" }),
+        format!(
+            "scrub-interval {}",
+            duration(Duration::from_millis(settings.scrub_interval_ms))
+        ),
+        format!(
+            "out-delay {}",
+            duration(Duration::from_millis(settings.out_delay_ms))
+        ),
+        format!(
+            "backup-interval {}",
+            duration(Duration::from_millis(settings.backup_interval_ms))
+        ),
+        format!(
+            "default-acls {}",
+            if settings.default_acls { "on" } else { "off" }
+        ),
     ];
-    if let Some(Labels { name, zone, host, capacity_bytes }) = &settings.node {
+    if let Some(Labels {
+        name,
+        zone,
+        host,
+        capacity_bytes,
+    }) = &settings.node
+    {
         let capacity = capacity_bytes.map_or("default".to_owned(), bytes);
-        lines.push(format!("node {name}: zone {zone}, host {host}, capacity {capacity}"));
+        lines.push(format!(
+            "node {name}: zone {zone}, host {host}, capacity {capacity}"
+        ));
     }
     if flags.trust_clock {
         lines.push(
-            "The clock is trusted: lifecycle resumes, and its warning ends, within a minute.".to_owned(),
+            "The clock is trusted: lifecycle resumes, and its warning ends, within a minute."
+                .to_owned(),
         );
     }
     if !settings.is_repair_rate_set {
         lines.push(
-            "The cluster sets no repair rate: each node has its own, and this node's is shown.".to_owned(),
+            "The cluster sets no repair rate: each node has its own, and this node's is shown."
+                .to_owned(),
         );
     }
     flags.remote.print(out, &settings, &lines.join("\n"))
@@ -107,17 +132,26 @@ fn parse_switch(text: &str) -> std::result::Result<bool, String> {
 
 /// Parses a number of bytes, or `default` as 0.
 fn parse_size(text: &str) -> std::result::Result<u64, String> {
-    if text == "default" { Ok(0) } else { config::parse_bytes(text) }
+    if text == "default" {
+        Ok(0)
+    } else {
+        config::parse_bytes(text)
+    }
 }
 
 /// Parses a duration into milliseconds, or `default` as 0.
 pub(super) fn parse_time_ms(text: &str) -> std::result::Result<u64, String> {
     let span = text.parse::<jiff::Span>().ok();
-    let time = span.and_then(|span| span.to_duration(jiff::SpanRelativeTo::days_are_24_hours()).ok());
+    let time = span.and_then(|span| {
+        span.to_duration(jiff::SpanRelativeTo::days_are_24_hours())
+            .ok()
+    });
     match time.and_then(|time| u64::try_from(time.as_millis()).ok()) {
         Some(ms) if ms >= 1000 => Ok(ms),
         _ if text == "default" => Ok(0),
-        _ => Err("expected default, or a time of at least 1s, such as 5s, 10m, 12h or 14d".to_owned()),
+        _ => Err(
+            "expected default, or a time of at least 1s, such as 5s, 10m, 12h or 14d".to_owned(),
+        ),
     }
 }
 
@@ -127,7 +161,8 @@ mod tests {
 
     #[test]
     fn a_time_has_a_unit_and_is_at_least_a_second() {
-        let parsed = ["default", "5s", "10m", "1h30m", "14d"].map(|text| parse_time_ms(text).unwrap());
+        let parsed =
+            ["default", "5s", "10m", "1h30m", "14d"].map(|text| parse_time_ms(text).unwrap());
         assert_eq!(parsed, [0, 5000, 600_000, 5_400_000, 14 * 86_400_000]);
         for text in ["", "5", "0s", "500ms", "-5s", "1mo"] {
             assert!(parse_time_ms(text).is_err(), "{text}");

@@ -12,7 +12,8 @@ use prost::Message;
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 
 use super::{
-    ErrorCode, Hello, PURPOSE_CONTROL, REPLY_BYTES_MAX, RpcError, RpcKind, decode_reply, encode, tls,
+    ErrorCode, Hello, PURPOSE_CONTROL, REPLY_BYTES_MAX, RpcError, RpcKind, decode_reply, encode,
+    tls,
 };
 use crate::error::{Error, Result};
 use crate::identity::{Identity, public_key};
@@ -40,17 +41,22 @@ pub fn call_at<M: Message + Default>(
             "cannot connect to the node at {address} ({error}): start it with `hamster serve`"
         ))
     };
-    let broken = |error: io::Error| match (RpcError::from_io(&error).map(RpcError::code), error.kind()) {
-        (Some(ErrorCode::InvalidRequest | ErrorCode::NotFound), _) => Error::usage(error.to_string()),
-        (Some(ErrorCode::Unavailable), _) => Error::refused(error.to_string()),
-        (Some(_), _) => Error::failed(error.to_string()),
-        (None, io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => Error::refused(format!(
-            "the node at {address} did not respond in time: it may be frozen or overloaded"
-        )),
-        // The kernel closes a node's port shortly after the process has exited.
-        (None, io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof) => unreachable(error),
-        (None, _) => Error::refused(format!("no response from the node at {address}: {error}")),
-    };
+    let broken =
+        |error: io::Error| match (RpcError::from_io(&error).map(RpcError::code), error.kind()) {
+            (Some(ErrorCode::InvalidRequest | ErrorCode::NotFound), _) => {
+                Error::usage(error.to_string())
+            }
+            (Some(ErrorCode::Unavailable), _) => Error::refused(error.to_string()),
+            (Some(_), _) => Error::failed(error.to_string()),
+            (None, io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => Error::refused(format!(
+                "the node at {address} did not respond in time: it may be frozen or overloaded"
+            )),
+            // The kernel closes a node's port shortly after the process has exited.
+            (None, io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof) => {
+                unreachable(error)
+            }
+            (None, _) => Error::refused(format!("no response from the node at {address}: {error}")),
+        };
     let hello = Hello {
         cluster: identity.record.cluster.clone(),
         node: identity.record.node.clone(),
@@ -60,16 +66,20 @@ pub fn call_at<M: Message + Default>(
         ..Hello::default()
     };
     let socket = dial(address).map_err(unreachable)?;
-    let mut connection =
-        Connection::new(socket, tls::client(identity)?, identity.record.node_id()).map_err(broken)?;
-    connection.call::<Hello>(&encode(RpcKind::Hello, &hello), RpcKind::Hello as u16).map_err(broken)?;
+    let mut connection = Connection::new(socket, tls::client(identity)?, identity.record.node_id())
+        .map_err(broken)?;
+    connection
+        .call::<Hello>(&encode(RpcKind::Hello, &hello), RpcKind::Hello as u16)
+        .map_err(broken)?;
     connection.extend_deadline(limit);
     connection.call(request, expected).map_err(broken)
 }
 
 /// Describes the user of this process.
 fn user() -> String {
-    let name = ["SUDO_USER", "USER"].into_iter().find_map(|variable| std::env::var(variable).ok());
+    let name = ["SUDO_USER", "USER"]
+        .into_iter()
+        .find_map(|variable| std::env::var(variable).ok());
     format!(
         "{} (uid {}, pid {})",
         name.as_deref().unwrap_or("a user"),
@@ -100,12 +110,18 @@ impl Socket {
     /// Wraps a connection, with the usual deadline.
     pub(super) fn new(tcp: TcpStream) -> io::Result<Socket> {
         tcp.set_nodelay(true)?;
-        Ok(Socket { tcp, deadline: now() + RESPONSE_TIMEOUT })
+        Ok(Socket {
+            tcp,
+            deadline: now() + RESPONSE_TIMEOUT,
+        })
     }
 
     /// Sets another deadline.
     pub(super) fn within(self, limit: Duration) -> Socket {
-        Socket { deadline: now() + limit, ..self }
+        Socket {
+            deadline: now() + limit,
+            ..self
+        }
     }
 
     /// Returns this machine's address on the connection.
@@ -114,8 +130,9 @@ impl Socket {
     }
 
     fn apply_deadline(&self) -> io::Result<&TcpStream> {
-        let left =
-            Some(self.deadline - now()).filter(|left| !left.is_zero()).ok_or(io::ErrorKind::TimedOut)?;
+        let left = Some(self.deadline - now())
+            .filter(|left| !left.is_zero())
+            .ok_or(io::ErrorKind::TimedOut)?;
         self.tcp.set_read_timeout(Some(left))?;
         self.tcp.set_write_timeout(Some(left))?;
         Ok(&self.tcp)
@@ -143,8 +160,13 @@ pub struct Connection(StreamOwned<ClientConnection, Socket>);
 
 impl Connection {
     /// Performs the handshake with a node.
-    pub fn new(mut socket: Socket, config: Arc<ClientConfig>, node: NodeId) -> io::Result<Connection> {
-        let mut session = ClientConnection::new(config, tls::name(node)?).map_err(io::Error::other)?;
+    pub fn new(
+        mut socket: Socket,
+        config: Arc<ClientConfig>,
+        node: NodeId,
+    ) -> io::Result<Connection> {
+        let mut session =
+            ClientConnection::new(config, tls::name(node)?).map_err(io::Error::other)?;
         while session.is_handshaking() {
             session.complete_io(&mut socket)?;
         }
@@ -153,7 +175,11 @@ impl Connection {
 
     /// Returns the public key in the node's certificate.
     pub fn peer_key(&self) -> Vec<u8> {
-        self.0.conn.peer_certificates().and_then(|chain| public_key(chain.first()?)).unwrap_or_default()
+        self.0
+            .conn
+            .peer_certificates()
+            .and_then(|chain| public_key(chain.first()?))
+            .unwrap_or_default()
     }
 
     /// Gives the node `limit` to handle the next request, in addition to the usual timeout.
@@ -190,7 +216,11 @@ pub fn answers(identity: &Identity, address: &str, node: NodeId) -> bool {
 /// Returns the public key of the node that answers at `address`, whatever its certificate.
 pub fn key_at(address: &str) -> Option<Vec<u8>> {
     let socket = dial(address).ok()?.within(CONNECT_TIMEOUT);
-    Some(Connection::new(socket, tls::discovering_client().ok()?, NodeId::default()).ok()?.peer_key())
+    Some(
+        Connection::new(socket, tls::discovering_client().ok()?, NodeId::default())
+            .ok()?
+            .peer_key(),
+    )
 }
 
 /// Returns the address to dial for a listen address: the wildcard address becomes loopback.

@@ -11,7 +11,9 @@ use raft::state::record::MemberRecord;
 
 use super::server::with_timeout;
 use super::tls::{self, ClusterKeys};
-use super::{CALL_BYTES_MAX, Hello, PURPOSE_CONTROL, REPLY_BYTES_MAX, RpcKind, decode_reply, encode};
+use super::{
+    CALL_BYTES_MAX, Hello, PURPOSE_CONTROL, REPLY_BYTES_MAX, RpcKind, decode_reply, encode,
+};
 use crate::identity::NodeRecord;
 
 /// The time limit of a connection attempt, including the exchange of hellos.
@@ -26,7 +28,9 @@ const ADDRESS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Resolves `HOST:PORT`, and connects to the first of its addresses that accepts the connection.
 async fn dial(address: &str) -> io::Result<Stream> {
     let addresses = resolve(address).await?;
-    let (last, others) = addresses.split_last().ok_or(io::ErrorKind::AddrNotAvailable)?;
+    let (last, others) = addresses
+        .split_last()
+        .ok_or(io::ErrorKind::AddrNotAvailable)?;
     for other in others {
         match with_timeout(ADDRESS_TIMEOUT, Stream::connect(*other)).await {
             Ok(stream) => return Ok(stream),
@@ -80,7 +84,9 @@ impl Dialler {
         let node = NodeId(member.node_id.to_bytes());
         let connect = async {
             let stream = dial(address).await?;
-            let mut stream = stream.connect_tls(self.keys.client(), tls::name(node)?).await?;
+            let mut stream = stream
+                .connect_tls(self.keys.client(), tls::name(node)?)
+                .await?;
             if !member.has_key(&tls::peer_key(&stream)) {
                 return Err(io::Error::other(format!(
                     "the certificate at {address} does not have the pinned key of {}",
@@ -88,13 +94,22 @@ impl Dialler {
                 )));
             }
             stream
-                .write_all(&encode(RpcKind::Hello, &Hello { purpose, last_seen, ..self.hello.clone() }))
+                .write_all(&encode(
+                    RpcKind::Hello,
+                    &Hello {
+                        purpose,
+                        last_seen,
+                        ..self.hello.clone()
+                    },
+                ))
                 .await?;
             let (kind, body) = wire::receive(&mut stream, CALL_BYTES_MAX).await?;
             let hello: Hello = decode_reply(kind, &body, RpcKind::Hello as u16)?;
             // Simulated TLS verifies nothing, so there only the hello identifies the peer.
             if hello.node != node.0 {
-                return Err(io::Error::other(format!("the node at {address} is not {node}")));
+                return Err(io::Error::other(format!(
+                    "the node at {address} is not {node}"
+                )));
             }
             if hello.lineage != self.hello.lineage {
                 return Err(io::Error::other(super::OTHER_LINEAGE));
@@ -115,7 +130,9 @@ impl Dialler {
         expected: u16,
     ) -> io::Result<M> {
         let call = async {
-            let (mut stream, _) = self.connect(&member.address, member, PURPOSE_CONTROL, None).await?;
+            let (mut stream, _) = self
+                .connect(&member.address, member, PURPOSE_CONTROL, None)
+                .await?;
             stream.write_all(request).await?;
             let (kind, body) = wire::receive(&mut stream, REPLY_BYTES_MAX).await?;
             decode_reply(kind, &body, expected)

@@ -41,8 +41,15 @@ impl ClusterSecret {
     }
 
     fn mac(&self, kind: RpcKind, node_key: &[u8], nonce: &[u8], message: &[u8]) -> Hmac<Sha256> {
-        let mut mac = Hmac::new_from_slice(self.0.as_bytes()).expect("HMAC takes a key of any length");
-        for part in [&b"hamster-discovery"[..], &(kind as u16).to_le_bytes(), node_key, nonce, message] {
+        let mut mac =
+            Hmac::new_from_slice(self.0.as_bytes()).expect("HMAC takes a key of any length");
+        for part in [
+            &b"hamster-discovery"[..],
+            &(kind as u16).to_le_bytes(),
+            node_key,
+            nonce,
+            message,
+        ] {
             mac.update(&(part.len() as u64).to_le_bytes());
             mac.update(part);
         }
@@ -87,14 +94,28 @@ pub(super) struct NodeState {
 pub(super) fn ask(address: &str, secret: &ClusterSecret) -> io::Result<(Vec<u8>, NodeState)> {
     let socket = dial(address)?.within(EXCHANGE_TIMEOUT);
     let mut connection = Connection::new(socket, tls::discovering_client()?, NodeId::default())?;
-    let (key, nonce) = (connection.peer_key(), engine::io::random_u128().to_le_bytes().to_vec());
-    let mac =
-        secret.mac(RpcKind::Discover, &key, &nonce, address.as_bytes()).finalize().into_bytes().to_vec();
-    let request = Discover { nonce: nonce.clone(), address: address.to_owned(), mac };
-    let reply: Discovered =
-        connection.call(&encode(RpcKind::Discover, &request), RpcKind::Discovered as u16)?;
-    let is_authentic =
-        secret.mac(RpcKind::Discovered, &key, &nonce, &reply.state).verify_slice(&reply.mac).is_ok();
+    let (key, nonce) = (
+        connection.peer_key(),
+        engine::io::random_u128().to_le_bytes().to_vec(),
+    );
+    let mac = secret
+        .mac(RpcKind::Discover, &key, &nonce, address.as_bytes())
+        .finalize()
+        .into_bytes()
+        .to_vec();
+    let request = Discover {
+        nonce: nonce.clone(),
+        address: address.to_owned(),
+        mac,
+    };
+    let reply: Discovered = connection.call(
+        &encode(RpcKind::Discover, &request),
+        RpcKind::Discovered as u16,
+    )?;
+    let is_authentic = secret
+        .mac(RpcKind::Discovered, &key, &nonce, &reply.state)
+        .verify_slice(&reply.mac)
+        .is_ok();
     if key.is_empty() || !is_authentic {
         return Err(io::Error::other("it does not know HAMSTER_CLUSTER_SECRET"));
     }
@@ -110,12 +131,28 @@ pub(super) fn answer(
     state: impl FnOnce(String) -> Result<NodeState>,
 ) -> RpcResult<Vec<u8>> {
     let internal = |error: Error| ErrorCode::Internal.with(error.to_string());
-    let (Discover { nonce, address, mac }, key) =
-        (Discover::decode(request)?, identity.public_key().map_err(internal)?);
-    let verified = secret.mac(RpcKind::Discover, &key, &nonce, address.as_bytes()).verify_slice(&mac);
-    verified.map_err(|_| ErrorCode::Denied.with("the two nodes differ in HAMSTER_CLUSTER_SECRET"))?;
+    let (
+        Discover {
+            nonce,
+            address,
+            mac,
+        },
+        key,
+    ) = (
+        Discover::decode(request)?,
+        identity.public_key().map_err(internal)?,
+    );
+    let verified = secret
+        .mac(RpcKind::Discover, &key, &nonce, address.as_bytes())
+        .verify_slice(&mac);
+    verified
+        .map_err(|_| ErrorCode::Denied.with("the two nodes differ in HAMSTER_CLUSTER_SECRET"))?;
     let state = state(address).map_err(internal)?.encode_to_vec();
-    let mac = secret.mac(RpcKind::Discovered, &key, &nonce, &state).finalize().into_bytes().to_vec();
+    let mac = secret
+        .mac(RpcKind::Discovered, &key, &nonce, &state)
+        .finalize()
+        .into_bytes()
+        .to_vec();
     Ok(encode(RpcKind::Discovered, &Discovered { state, mac }))
 }
 
@@ -125,9 +162,13 @@ pub(super) fn answer_as_member(
     secret: Option<&ClusterSecret>,
     identity: &Identity,
 ) -> RpcResult<Vec<u8>> {
-    let secret =
-        secret.ok_or_else(|| ErrorCode::Denied.with("this member runs without HAMSTER_CLUSTER_SECRET"))?;
-    let issue =
-        |address| Ok(NodeState { token: Some(Token::issue(identity, address, TOKEN_TTL)?), awaits: None });
+    let secret = secret
+        .ok_or_else(|| ErrorCode::Denied.with("this member runs without HAMSTER_CLUSTER_SECRET"))?;
+    let issue = |address| {
+        Ok(NodeState {
+            token: Some(Token::issue(identity, address, TOKEN_TTL)?),
+            awaits: None,
+        })
+    };
     answer(request, secret, identity, issue)
 }

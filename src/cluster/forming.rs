@@ -52,18 +52,24 @@ enum Decision {
 }
 
 fn decide(peers: &[String], answers: &[Answer]) -> Decision {
-    let tokens: Vec<String> =
-        answers.iter().filter_map(|answer| answer.as_ref().ok()?.1.token.clone()).collect();
+    let tokens: Vec<String> = answers
+        .iter()
+        .filter_map(|answer| answer.as_ref().ok()?.1.token.clone())
+        .collect();
     if !tokens.is_empty() {
         return Decision::Join(tokens);
     }
-    let obstacle = |(peer, answer): (&String, &Answer)| match answer.as_ref().map(|(_, state)| &state.awaits)
+    let obstacle = |(peer, answer): (&String, &Answer)| match answer
+        .as_ref()
+        .map(|(_, state)| &state.awaits)
     {
         Err(cause) => Some(format!("{peer} ({cause})")),
         Ok(None) => Some(format!(
             "{peer} (it is joining, or has the drives of an earlier cluster: see `hamster recover`)"
         )),
-        Ok(Some(first)) if *first != peers[0] => Some(format!("{peer} (its first --peer is {first})")),
+        Ok(Some(first)) if *first != peers[0] => {
+            Some(format!("{peer} (its first --peer is {first})"))
+        }
         Ok(Some(_)) => None,
     };
     let obstacles: Vec<String> = peers.iter().zip(answers).filter_map(obstacle).collect();
@@ -92,9 +98,9 @@ impl Responder {
                 Ok((tcp, _)) if Arc::strong_count(&self) < ANSWERS_MAX => {
                     let responder = self.clone();
                     let answer = move || {
-                        responder
-                            .answer(tcp)
-                            .unwrap_or_else(|error| tracing::debug!("cannot answer a peer: {error}"))
+                        responder.answer(tcp).unwrap_or_else(|error| {
+                            tracing::debug!("cannot answer a peer: {error}")
+                        })
                     };
                     if let Err(error) = spawn_thread("discovery", answer) {
                         tracing::warn!("cannot start a thread to answer a peer: {error}");
@@ -107,13 +113,21 @@ impl Responder {
 
     fn answer(&self, tcp: TcpStream) -> io::Result<()> {
         let session = ServerConnection::new(tls::server(&self.identity).map_err(io::Error::other)?);
-        let mut stream =
-            StreamOwned::new(session.map_err(io::Error::other)?, Socket::new(tcp)?.within(EXCHANGE_TIMEOUT));
+        let mut stream = StreamOwned::new(
+            session.map_err(io::Error::other)?,
+            Socket::new(tcp)?.within(EXCHANGE_TIMEOUT),
+        );
         let (kind, request) = receive(&mut stream, CALL_BYTES_MAX)?;
-        let awaits = self.is_empty.load(Ordering::Acquire).then(|| self.first.clone());
+        let awaits = self
+            .is_empty
+            .load(Ordering::Acquire)
+            .then(|| self.first.clone());
         let reply = match kind == RpcKind::Discover as u16 {
             true => discovery::answer(&request, &self.secret, &self.identity, |_| {
-                Ok(NodeState { token: None, awaits })
+                Ok(NodeState {
+                    token: None,
+                    awaits,
+                })
             }),
             false => Err(ErrorCode::Unavailable.with("this node belongs to no cluster yet")),
         };
@@ -126,9 +140,14 @@ impl Responder {
         let own_key = self.identity.public_key()?;
         let ask = |peer| discovery::ask(peer, &self.secret);
         let replies = std::thread::scope(|scope| {
-            let calls: Vec<_> = peers.iter().map(|peer| scope.spawn(move || ask(peer))).collect();
+            let calls: Vec<_> = peers
+                .iter()
+                .map(|peer| scope.spawn(move || ask(peer)))
+                .collect();
             let answer = |call: std::thread::ScopedJoinHandle<'_, io::Result<_>>| {
-                call.join().map_err(|_| "the call failed".to_owned())?.map_err(|error| error.to_string())
+                call.join()
+                    .map_err(|_| "the call failed".to_owned())?
+                    .map_err(|error| error.to_string())
             };
             calls.into_iter().map(answer).collect()
         });
@@ -137,13 +156,19 @@ impl Responder {
 }
 
 /// Counts each node once. Wildcard DNS or a relay can lead several addresses to one node, which must not speak for the others.
-fn distinct(replies: Vec<std::result::Result<(Vec<u8>, NodeState), String>>, own_key: &[u8]) -> Vec<Answer> {
+fn distinct(
+    replies: Vec<std::result::Result<(Vec<u8>, NodeState), String>>,
+    own_key: &[u8],
+) -> Vec<Answer> {
     let mut keys = BTreeSet::new();
     let mut once = |(key, state): (Vec<u8>, NodeState)| match (key == own_key, keys.insert(key)) {
         (is_own, true) => Ok((is_own, state)),
         (_, false) => Err("it leads to the same node as an earlier --peer".to_owned()),
     };
-    replies.into_iter().map(|reply| reply.and_then(&mut once)).collect()
+    replies
+        .into_iter()
+        .map(|reply| reply.and_then(&mut once))
+        .collect()
 }
 
 /// Founds or joins the cluster of `peers`, and stores the identity. `record` holds the operator's choices; without an
@@ -164,7 +189,10 @@ pub fn form(
     if owner.is_none() {
         identity::refuse_used(data.path())?;
     }
-    let anonymous = NodeRecord { node: random_u128().to_le_bytes().to_vec(), ..NodeRecord::default() };
+    let anonymous = NodeRecord {
+        node: random_u128().to_le_bytes().to_vec(),
+        ..NodeRecord::default()
+    };
     let responder = Arc::new(Responder {
         secret: secret.clone(),
         identity: Ca::generate(anonymous.cluster_id())?.enrol(anonymous)?,
@@ -185,7 +213,9 @@ pub fn form(
             )));
         }
         let answers = responder.ask(peers)?;
-        let own = answers.iter().position(|answer| matches!(answer, Ok((true, _))));
+        let own = answers
+            .iter()
+            .position(|answer| matches!(answer, Ok((true, _))));
         if let Some(own) = own.filter(|_| record.advertise.is_empty()) {
             record.advertise.clone_from(&peers[own]);
         }
@@ -193,15 +223,23 @@ pub fn form(
         let waits_for = match decide(peers, &answers) {
             Decision::Found => {
                 tracing::info!("no peer belongs to a cluster: this node founds it");
-                break identity::init(data, &NodeRecord { cluster_name: "hamster".to_owned(), ..record })
-                    .map(|_| true);
+                break identity::init(
+                    data,
+                    &NodeRecord {
+                        cluster_name: "hamster".to_owned(),
+                        ..record
+                    },
+                )
+                .map(|_| true);
             }
             Decision::Wait(waits_for) => waits_for,
             Decision::Join(_) if owner.is_some() => readmission_advice(data, &record, paths),
             Decision::Join(tokens) => {
                 responder.is_empty.store(false, Ordering::Release);
                 let token = &tokens[random_u128() as usize % tokens.len()];
-                let Err(error) = join_client::join(data, token, &record, replaces) else { break Ok(true) };
+                let Err(error) = join_client::join(data, token, &record, replaces) else {
+                    break Ok(true);
+                };
                 responder.is_empty.store(true, Ordering::Release);
                 pause = REFUSAL_INTERVAL;
                 format!("its admission: {error}")
@@ -218,7 +256,9 @@ pub fn form(
         }
     };
     responder.is_stopped.store(true, Ordering::Release);
-    listening.join().map_err(|_| Error::failed("the thread that answers the peers has failed"))?;
+    listening
+        .join()
+        .map_err(|_| Error::failed("the thread that answers the peers has failed"))?;
     formed
 }
 
@@ -245,7 +285,9 @@ fn listen(responder: &Arc<Responder>, address: SocketAddr) -> Result<std::thread
         spawn_thread("discovery", move || responder.listen(&listener))
     };
     start().map_err(|error| {
-        Error::refused(format!("cannot listen on {address}: {error}; give another --listen"))
+        Error::refused(format!(
+            "cannot listen on {address}: {error}; give another --listen"
+        ))
     })
 }
 
@@ -263,14 +305,24 @@ mod tests {
         let empty = |is_own| Ok((is_own, state(None, Some("a"))));
         let at_first = |last: Answer| decide(&peers, &[empty(true), empty(false), last]);
         assert_eq!(at_first(empty(false)), Decision::Found);
-        assert_eq!(at_first(Ok((false, state(Some("t"), None)))), Decision::Join(vec!["t".to_owned()]));
-        for last in
-            [Err("down".to_owned()), Ok((false, state(None, None))), Ok((false, state(None, Some("c"))))]
-        {
+        assert_eq!(
+            at_first(Ok((false, state(Some("t"), None)))),
+            Decision::Join(vec!["t".to_owned()])
+        );
+        for last in [
+            Err("down".to_owned()),
+            Ok((false, state(None, None))),
+            Ok((false, state(None, Some("c")))),
+        ] {
             assert!(matches!(at_first(last), Decision::Wait(why) if why.starts_with("c (")));
         }
-        assert!(matches!(decide(&peers, &[empty(false), empty(true), empty(false)]), Decision::Wait(_)));
+        assert!(matches!(
+            decide(&peers, &[empty(false), empty(true), empty(false)]),
+            Decision::Wait(_)
+        ));
         let aliases = distinct(vec![Ok((vec![1], state(None, Some("a")))); 3], &[1]);
-        assert!(matches!(decide(&peers, &aliases), Decision::Wait(why) if why.contains("the same node")));
+        assert!(
+            matches!(decide(&peers, &aliases), Decision::Wait(why) if why.contains("the same node"))
+        );
     }
 }

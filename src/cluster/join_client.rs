@@ -53,9 +53,20 @@ pub enum Replaces<'a> {
 ///
 /// # Errors
 /// The error names the next step. A retry uses the same node id and key, whatever the outcome of this attempt.
-pub fn join(data: &DataDir, text: &str, record: &NodeRecord, replaces: Replaces<'_>) -> Result<NodeRecord> {
+pub fn join(
+    data: &DataDir,
+    text: &str,
+    record: &NodeRecord,
+    replaces: Replaces<'_>,
+) -> Result<NodeRecord> {
     let token = Token::parse(text)?;
-    let applicant = Applicant::new(data, &NodeRecord { cluster: token.cluster.clone(), ..record.clone() })?;
+    let applicant = Applicant::new(
+        data,
+        &NodeRecord {
+            cluster: token.cluster.clone(),
+            ..record.clone()
+        },
+    )?;
     // The first request is never forced, so that a loss is stated before it happens.
     let (mut call, mut stated) = (request(&applicant, text)?, None);
     if let Replaces::Member { node, .. } = replaces {
@@ -87,8 +98,7 @@ pub fn join(data: &DataDir, text: &str, record: &NodeRecord, replaces: Replaces<
                 (stated, call.force) = (Some(error.to_string()), true);
             }
             (Some(ErrorCode::DataLoss), _) => {
-                let advice =
-                    "start the nodes that are down and wait for repair, or accept the loss with --force";
+                let advice = "start the nodes that are down and wait for repair, or accept the loss with --force";
                 return Err(refused(&token, &format_args!("{error}: {advice}")));
             }
             _ => return Err(refused(&token, &error)),
@@ -118,12 +128,24 @@ pub fn readmit(
 ) -> Result<NodeRecord> {
     let token = Token::parse(text)?;
     if !record.cluster.is_empty() && record.cluster != token.cluster {
-        return Err(Error::refused("the token belongs to another cluster than this node: check both"));
+        return Err(Error::refused(
+            "the token belongs to another cluster than this node: check both",
+        ));
     }
     let cluster = token.cluster.clone();
-    let mut applicant =
-        Applicant::returning(data, NodeRecord { cluster, members: BTreeMap::new(), ..record.clone() })?;
-    let Position { end, fork, recoveries } = position.unwrap_or_default();
+    let mut applicant = Applicant::returning(
+        data,
+        NodeRecord {
+            cluster,
+            members: BTreeMap::new(),
+            ..record.clone()
+        },
+    )?;
+    let Position {
+        end,
+        fork,
+        recoveries,
+    } = position.unwrap_or_default();
     let call = Join {
         readmit: true,
         log_term: end.term,
@@ -133,24 +155,47 @@ pub fn readmit(
         ..request(&applicant, text)?
     };
     let joined = send(&token, &call, record)?.map_err(|error| refused(&token, &error))?;
-    let own = joined.members.get(&joined.number).cloned().unwrap_or_default();
+    let own = joined
+        .members
+        .get(&joined.number)
+        .cloned()
+        .unwrap_or_default();
     // The old log must be gone before the node has the certificate and the lineage to connect.
     replaced::request_resync(data.path(), false)?;
     data.adopt_drives(&own, drives)?;
-    let NodeRecord { node_name, host, zone, capacity_bytes, .. } = &mut applicant.record;
-    (*node_name, *host, *zone, *capacity_bytes) = (own.name, own.host, own.zone, own.capacity_bytes);
+    let NodeRecord {
+        node_name,
+        host,
+        zone,
+        capacity_bytes,
+        ..
+    } = &mut applicant.record;
+    (*node_name, *host, *zone, *capacity_bytes) =
+        (own.name, own.host, own.zone, own.capacity_bytes);
     finish(applicant, joined)
 }
 
 fn request(applicant: &Applicant<'_>, token: &str) -> Result<Join> {
     let (token, node) = (token.to_owned(), Some(applicant.record.clone()));
-    Ok(Join { token, node, request: applicant.request()?, generation: GENERATION, ..Join::default() })
+    Ok(Join {
+        token,
+        node,
+        request: applicant.request()?,
+        generation: GENERATION,
+        ..Join::default()
+    })
 }
 
 /// Sends a request. The inner error is that of the call.
 fn send(token: &Token, call: &Join, record: &NodeRecord) -> Result<io::Result<Joined>> {
     let mut connection = connect(token, record)?;
-    let request = encode(RpcKind::Join, &Join { unix_ms: unix_ms(), ..call.clone() });
+    let request = encode(
+        RpcKind::Join,
+        &Join {
+            unix_ms: unix_ms(),
+            ..call.clone()
+        },
+    );
     Ok(connection.call(&request, RpcKind::Joined as u16))
 }
 
@@ -160,12 +205,21 @@ fn refused(token: &Token, cause: &dyn std::fmt::Display) -> Error {
 
 /// Stores the identity in a response. The connection has proven that it comes from the member that issued the token.
 fn finish(mut applicant: Applicant<'_>, joined: Joined) -> Result<NodeRecord> {
-    let member = |(number, record)| Some(Member { number: u16::try_from(number).ok()?, record });
+    let member = |(number, record)| {
+        Some(Member {
+            number: u16::try_from(number).ok()?,
+            record,
+        })
+    };
     let members: Vec<Member> = joined.members.into_iter().filter_map(member).collect();
     let record = &mut applicant.record;
     (record.number, record.lineage) = (joined.number, joined.lineage);
     (record.cluster_name, record.members) = (joined.cluster_name, NodeRecord::roster(&members));
-    applicant.finish(joined.certificate, joined.ca_certificate, &zeroize::Zeroizing::new(joined.ca_key))
+    applicant.finish(
+        joined.certificate,
+        joined.ca_certificate,
+        &zeroize::Zeroizing::new(joined.ca_key),
+    )
 }
 
 /// Connects to the member that issued a token, for the new node `record`.
@@ -208,7 +262,12 @@ fn dial_with_retry(address: &str) -> io::Result<Socket> {
 /// connection to the cluster.
 fn check_reachable(record: &NodeRecord, local_ip: IpAddr) -> Result<()> {
     // A host name may resolve only once this node runs.
-    let Ok(address) = record.advertised(record.listen_address()).parse::<SocketAddr>() else { return Ok(()) };
+    let Ok(address) = record
+        .advertised(record.listen_address())
+        .parse::<SocketAddr>()
+    else {
+        return Ok(());
+    };
     let ip = address.ip();
     if !ip.is_unspecified() && (!ip.is_loopback() || local_ip.is_loopback()) {
         return Ok(());
@@ -226,16 +285,26 @@ mod tests {
     #[test]
     fn an_address_that_others_cannot_dial_is_refused() {
         let check = |listen: &str, advertise: &str, own: &str| {
-            let record =
-                NodeRecord { listen: listen.into(), advertise: advertise.into(), ..NodeRecord::default() };
+            let record = NodeRecord {
+                listen: listen.into(),
+                advertise: advertise.into(),
+                ..NodeRecord::default()
+            };
             check_reachable(&record, own.parse().unwrap()).map_err(|error| error.to_string())
         };
-        assert_eq!(check("127.0.0.1:1", "", "127.0.0.1"), Ok(()), "all on one machine");
+        assert_eq!(
+            check("127.0.0.1:1", "", "127.0.0.1"),
+            Ok(()),
+            "all on one machine"
+        );
         assert_eq!(check("192.0.2.7:1", "", "192.0.2.7"), Ok(()));
         assert_eq!(check("0.0.0.0:1", "192.0.2.8:2", "192.0.2.7"), Ok(()));
         for listen in ["127.0.0.1:1", "0.0.0.0:1", "[::]:1"] {
             let line = check(listen, "", "192.0.2.7").unwrap_err();
-            assert!(line.contains(listen) && line.contains("such as 192.0.2.7:1"), "{line}");
+            assert!(
+                line.contains(listen) && line.contains("such as 192.0.2.7:1"),
+                "{line}"
+            );
         }
     }
 }

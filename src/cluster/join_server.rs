@@ -161,10 +161,13 @@ pub(super) async fn admit(request: &[u8], server: &Server<impl Handler>) -> RpcR
         return Err(ErrorCode::Denied
             .with("the token is older than `hamster recover`: make another at a running member"));
     }
-    check_time(unix_ms(), call.unix_ms, token.expires_unix_ms).map_err(|why| ErrorCode::Denied.with(why))?;
-    let key = identity::requested_key(&call.request)
-        .ok_or_else(|| ErrorCode::InvalidRequest.with("the certificate signing request is not valid"))?;
-    let candidate = candidate(call, &key, token).map_err(|why| ErrorCode::InvalidRequest.with(why))?;
+    check_time(unix_ms(), call.unix_ms, token.expires_unix_ms)
+        .map_err(|why| ErrorCode::Denied.with(why))?;
+    let key = identity::requested_key(&call.request).ok_or_else(|| {
+        ErrorCode::InvalidRequest.with("the certificate signing request is not valid")
+    })?;
+    let candidate =
+        candidate(call, &key, token).map_err(|why| ErrorCode::InvalidRequest.with(why))?;
     let node = candidate.node;
     let admission = timeout(ADMISSION_TIMEOUT, server.handler.admit(candidate)).await;
     let timed_out =
@@ -175,11 +178,17 @@ pub(super) async fn admit(request: &[u8], server: &Server<impl Handler>) -> RpcR
     let ca = issuer(&identity)?;
     Ok(Joined {
         lineage: server.record.lineage,
-        certificate: ca.certify(node, &key).map_err(|error| ErrorCode::Internal.with(error.to_string()))?,
+        certificate: ca
+            .certify(node, &key)
+            .map_err(|error| ErrorCode::Internal.with(error.to_string()))?,
         ca_certificate: identity.ca_certificate.clone(),
         number: admission.number.into(),
         cluster_name: server.record.cluster_name.clone(),
-        members: admission.members.into_iter().map(|member| (member.number.into(), member.record)).collect(),
+        members: admission
+            .members
+            .into_iter()
+            .map(|member| (member.number.into(), member.record))
+            .collect(),
         ca_key: ca.key(),
         loss: admission.loss,
     })
@@ -187,8 +196,9 @@ pub(super) async fn admit(request: &[u8], server: &Server<impl Handler>) -> RpcR
 
 fn issuer(identity: &Identity) -> RpcResult<&Ca> {
     identity.ca.as_ref().ok_or_else(|| {
-        ErrorCode::FailedPrecondition
-            .with("this node has no identity/ca.key: make the token at another member, and join there")
+        ErrorCode::FailedPrecondition.with(
+            "this node has no identity/ca.key: make the token at another member, and join there",
+        )
     })
 }
 
@@ -197,7 +207,11 @@ fn check_time(now: u64, node_time: u64, expires: u64) -> Result<(), String> {
     let span = |ms: u64| SignedDuration::from_secs((ms / 1000) as i64);
     let difference = now.abs_diff(node_time);
     if difference > CLOCK_SKEW_MS_MAX {
-        let side = if node_time > now { "ahead of" } else { "behind" };
+        let side = if node_time > now {
+            "ahead of"
+        } else {
+            "behind"
+        };
         let difference = span(difference);
         return Err(format!(
             "your clock is {difference:#} {side} the cluster's: synchronise both with NTP, and try again"
@@ -205,23 +219,39 @@ fn check_time(now: u64, node_time: u64, expires: u64) -> Result<(), String> {
     }
     if expires < now {
         let since = span(now - expires);
-        return Err(format!("the token expired {since:#} ago: make another with `hamster token`"));
+        return Err(format!(
+            "the token expired {since:#} ago: make another with `hamster token`"
+        ));
     }
     if expires - now > Token::TTL_MAX.as_millis() as u64 + CLOCK_SKEW_MS_MAX {
         return Err(
-            "the token was made while a clock was ahead: make another with `hamster token`".to_owned()
+            "the token was made while a clock was ahead: make another with `hamster token`"
+                .to_owned(),
         );
     }
     Ok(())
 }
 
 fn candidate(call: Join, key: &PublicKey, token: Token) -> Result<Candidate, String> {
-    let node = call.node.filter(NodeRecord::is_valid).ok_or("the node has no id or no address")?;
+    let node = call
+        .node
+        .filter(NodeRecord::is_valid)
+        .ok_or("the node has no id or no address")?;
     node.check_labels().map_err(|error| error.to_string())?;
-    let replaces = call.replaces.as_deref().map(|text| identity::check_label("replaces", text));
+    let replaces = call
+        .replaces
+        .as_deref()
+        .map(|text| identity::check_label("replaces", text));
     replaces.transpose().map_err(|error| error.to_string())?;
-    let end = LogEntry { term: call.log_term, index: call.log_index };
-    let position = Position { end, fork: call.fork, recoveries: call.recoveries };
+    let end = LogEntry {
+        term: call.log_term,
+        index: call.log_index,
+    };
+    let position = Position {
+        end,
+        fork: call.fork,
+        recoveries: call.recoveries,
+    };
     Ok(Candidate {
         node: node.node_id(),
         key: key.der_bytes().to_vec(),
@@ -257,9 +287,17 @@ mod tests {
             assert!(line.contains(words), "{line}");
         };
         refused(now - 1000, now - 3 * HOUR, "expired 3h ago: make another");
-        refused(now + 2 * HOUR, now - 3 * HOUR, "your clock is 2h ahead of the cluster's");
+        refused(
+            now + 2 * HOUR,
+            now - 3 * HOUR,
+            "your clock is 2h ahead of the cluster's",
+        );
         refused(now, now + 800 * HOUR, "while a clock was ahead");
-        refused(0, now + HOUR, "behind the cluster's: synchronise both with NTP");
+        refused(
+            0,
+            now + HOUR,
+            "behind the cluster's: synchronise both with NTP",
+        );
         refused(u64::MAX, now + HOUR, "ahead of");
     }
 }

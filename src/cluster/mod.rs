@@ -141,7 +141,11 @@ pub fn encode<M: prost::Message>(kind: RpcKind, message: &M) -> Vec<u8> {
 ///
 /// # Errors
 /// The peer's [`RpcError`], or a [`Fault`].
-pub fn decode_reply<M: prost::Message + Default>(kind: u16, body: &[u8], expected: u16) -> io::Result<M> {
+pub fn decode_reply<M: prost::Message + Default>(
+    kind: u16,
+    body: &[u8],
+    expected: u16,
+) -> io::Result<M> {
     if kind == RpcKind::Error as u16 {
         let error = <RpcError as prost::Message>::decode(body).map_err(|_| Fault::Body)?;
         return Err(io::Error::other(error));

@@ -21,7 +21,10 @@ pub struct LogEntry {
 
 impl LogEntry {
     fn kept_by(recovery: &RecoveryRecord) -> LogEntry {
-        LogEntry { term: recovery.term, index: recovery.index }
+        LogEntry {
+            term: recovery.term,
+            index: recovery.index,
+        }
     }
 }
 
@@ -45,8 +48,14 @@ pub struct Fork {
 impl Fork {
     /// Returns the recovery that a copy's settings record; `None` if it has had none.
     pub fn of(settings: &SettingsRecord) -> Option<Fork> {
-        let kept = LogEntry { term: settings.recovered_term, index: settings.recovered_index };
-        (kept != LogEntry::default()).then_some(Fork { kept, is_confirmed: !settings.is_recovering })
+        let kept = LogEntry {
+            term: settings.recovered_term,
+            index: settings.recovered_index,
+        };
+        (kept != LogEntry::default()).then_some(Fork {
+            kept,
+            is_confirmed: !settings.is_recovering,
+        })
     }
 }
 
@@ -86,7 +95,8 @@ impl Position {
     /// The entries from which the copy was recovered again after its fork, oldest first.
     pub fn later_forks(&self) -> Vec<LogEntry> {
         let kept = self.recoveries.iter().map(LogEntry::kept_by);
-        kept.filter(|kept| self.fork.is_some_and(|fork| *kept > fork.kept)).collect()
+        kept.filter(|kept| self.fork.is_some_and(|fork| *kept > fork.kept))
+            .collect()
     }
 
     /// Whether this copy is the better one to recover from.
@@ -106,13 +116,18 @@ impl Position {
 
     /// Compares this copy with a cluster that has been through these `recoveries`, and whose own fork has kept the entries up to
     /// `kept`. Returns what the cluster lacks, and the entry from which it was recovered when the two histories parted.
-    pub fn compare_with_cluster(&self, kept: LogEntry, recoveries: &[RecoveryRecord]) -> (Lack, LogEntry) {
+    pub fn compare_with_cluster(
+        &self,
+        kept: LogEntry,
+        recoveries: &[RecoveryRecord],
+    ) -> (Lack, LogEntry) {
         let Some(shared) = self.recoveries.iter().rfind(|own| recoveries.contains(own)) else {
             return (self.compare_with_recovery(kept), kept);
         };
         let Some(kept) = next_fork(recoveries, shared) else {
             // The cluster has continued the history that the copy was in.
-            let lack = next_fork(&self.recoveries, shared).map_or(Lack::Nothing, Lack::WritesSinceRecovery);
+            let lack = next_fork(&self.recoveries, shared)
+                .map_or(Lack::Nothing, Lack::WritesSinceRecovery);
             return (lack, LogEntry::kept_by(shared));
         };
         let lack = match next_fork(&self.recoveries, shared) {
@@ -141,7 +156,11 @@ impl Position {
 
 /// Returns the entry from which the recovery after `shared` was made.
 fn next_fork(recoveries: &[RecoveryRecord], shared: &RecoveryRecord) -> Option<LogEntry> {
-    recoveries.iter().skip_while(|recovery| *recovery != shared).nth(1).map(LogEntry::kept_by)
+    recoveries
+        .iter()
+        .skip_while(|recovery| *recovery != shared)
+        .nth(1)
+        .map(LogEntry::kept_by)
 }
 
 #[cfg(test)]
@@ -153,27 +172,46 @@ mod tests {
     }
 
     fn recovered(kept: LogEntry, end: LogEntry, is_confirmed: bool) -> Position {
-        Position { end, fork: Some(Fork { kept, is_confirmed }), recoveries: Vec::new() }
+        Position {
+            end,
+            fork: Some(Fork { kept, is_confirmed }),
+            recoveries: Vec::new(),
+        }
     }
 
     #[test]
     fn the_term_that_a_recovery_begins_does_not_make_its_copy_the_better_one() {
         let worse = recovered(entry(1, 50), entry(2, 55), false);
-        let better = Position { end: entry(1, 80), ..Position::default() };
+        let better = Position {
+            end: entry(1, 80),
+            ..Position::default()
+        };
         assert!(better.is_ahead_of(&worse) && !worse.is_ahead_of(&better));
-        assert_eq!(better.compare_with_recovery(entry(1, 50)), Lack::LaterWrites);
+        assert_eq!(
+            better.compare_with_recovery(entry(1, 50)),
+            Lack::LaterWrites
+        );
         for is_confirmed in [false, true] {
             let worse = recovered(entry(1, 50), entry(2, 55), is_confirmed);
-            assert_eq!(worse.compare_with_recovery(entry(1, 80)), Lack::WritesSinceRecovery(entry(1, 50)));
+            assert_eq!(
+                worse.compare_with_recovery(entry(1, 80)),
+                Lack::WritesSinceRecovery(entry(1, 50))
+            );
         }
         let better = recovered(entry(1, 80), entry(2, 82), false);
-        assert_eq!(better.compare_with_recovery(entry(1, 50)), Lack::BetterRecovery(entry(1, 80)));
+        assert_eq!(
+            better.compare_with_recovery(entry(1, 50)),
+            Lack::BetterRecovery(entry(1, 80))
+        );
     }
 
     #[test]
     fn the_writes_since_a_recovery_are_not_dropped_silently_for_a_higher_term() {
         let copy = recovered(entry(1, 50), entry(2, 900), false);
-        assert_eq!(copy.compare_with_recovery(entry(3, 80)), Lack::WritesSinceRecovery(entry(1, 50)));
+        assert_eq!(
+            copy.compare_with_recovery(entry(3, 80)),
+            Lack::WritesSinceRecovery(entry(1, 50))
+        );
     }
 
     fn recovery(term: u64, index: u64, nonce: u64) -> RecoveryRecord {
@@ -189,7 +227,8 @@ mod tests {
     }
 
     fn lack(copy: &Position, cluster: &Position) -> Lack {
-        copy.compare_with_cluster(cluster.shared_end(), &cluster.recoveries).0
+        copy.compare_with_cluster(cluster.shared_end(), &cluster.recoveries)
+            .0
     }
 
     /// Regression: only the first of two unconfirmed recoveries was remembered, so the term of the second counted as progress.
@@ -204,19 +243,28 @@ mod tests {
             (Lack::LaterWrites, entry(3, 29))
         );
         assert_eq!(lack(&after(&[first], entry(3, 29)), &worse), Lack::Nothing);
-        assert_eq!(lack(&worse, &better), Lack::WritesSinceRecovery(entry(3, 29)));
+        assert_eq!(
+            lack(&worse, &better),
+            Lack::WritesSinceRecovery(entry(3, 29))
+        );
 
         let better = after(&[first, recovery(3, 39, 3)], entry(4, 41));
         assert!(better.is_ahead_of(&worse));
         assert_eq!(lack(&better, &worse), Lack::BetterRecovery(entry(3, 39)));
-        assert_eq!(lack(&worse, &better), Lack::WritesSinceRecovery(entry(3, 29)));
+        assert_eq!(
+            lack(&worse, &better),
+            Lack::WritesSinceRecovery(entry(3, 29))
+        );
     }
 
     #[test]
     fn two_recoveries_from_the_same_entry_are_different_histories() {
         let copy = after(&[recovery(1, 17, 1)], entry(2, 20));
         let cluster = after(&[recovery(1, 17, 2), recovery(2, 30, 3)], entry(3, 35));
-        assert_eq!(lack(&copy, &cluster), Lack::WritesSinceRecovery(entry(1, 17)));
+        assert_eq!(
+            lack(&copy, &cluster),
+            Lack::WritesSinceRecovery(entry(1, 17))
+        );
     }
 
     #[test]

@@ -37,7 +37,11 @@ pub struct Roster(BTreeMap<u16, MemberRecord>);
 impl Roster {
     /// Updates a member. A removal is final, although a replay of the log shows the member as active again.
     pub fn update(&mut self, number: u16, record: &MemberRecord) {
-        if self.0.get(&number).is_none_or(|known| known.state() != MemberState::Removed) {
+        if self
+            .0
+            .get(&number)
+            .is_none_or(|known| known.state() != MemberState::Removed)
+        {
             self.0.insert(number, record.clone());
         }
     }
@@ -49,13 +53,21 @@ impl Roster {
 
     /// Whether any member has been removed. A removed node still holds the CA key.
     pub fn has_removed(&self) -> bool {
-        self.0.values().any(|record| record.state() == MemberState::Removed)
+        self.0
+            .values()
+            .any(|record| record.state() == MemberState::Removed)
     }
 
     /// Checks a peer's id, key and number against the roster.
     pub fn verdict(&self, peer: &PeerId) -> Verdict {
-        match self.0.iter().find(|(_, record)| record.node_id.to_bytes() == peer.node.0) {
-            Some((_, record)) if record.state() == MemberState::Removed => Verdict::Refused(REMOVED),
+        match self
+            .0
+            .iter()
+            .find(|(_, record)| record.node_id.to_bytes() == peer.node.0)
+        {
+            Some((_, record)) if record.state() == MemberState::Removed => {
+                Verdict::Refused(REMOVED)
+            }
             Some((number, record)) if *number == peer.number && !record.has_key(&peer.key) => {
                 Verdict::OtherKey
             }
@@ -73,15 +85,28 @@ mod tests {
     #[test]
     fn a_removed_node_or_a_wrong_number_or_key_is_refused() {
         let mut roster = Roster::default();
-        for (byte, state) in [(1, MemberState::Active), (2, MemberState::Removed), (2, MemberState::Active)] {
+        for (byte, state) in [
+            (1, MemberState::Active),
+            (2, MemberState::Removed),
+            (2, MemberState::Active),
+        ] {
             let (node_id, public_key) = ([byte; 16].into(), vec![byte]);
             roster.update(
                 byte.into(),
-                &MemberRecord { node_id, public_key, state: state.into(), ..MemberRecord::default() },
+                &MemberRecord {
+                    node_id,
+                    public_key,
+                    state: state.into(),
+                    ..MemberRecord::default()
+                },
             );
         }
         let verdict = |(node, key, number)| {
-            roster.verdict(&PeerId { node: NodeId([node; 16]), key: vec![key], number })
+            roster.verdict(&PeerId {
+                node: NodeId([node; 16]),
+                key: vec![key],
+                number,
+            })
         };
         assert_eq!(
             [(1, 1, 1), (4, 4, 4), (1, 9, 1)].map(verdict),

@@ -29,7 +29,10 @@ pub enum ErrorCode {
 impl ErrorCode {
     /// Creates an error of this class.
     pub fn with(self, message: impl Into<String>) -> RpcError {
-        RpcError { message: message.into(), code: self.into() }
+        RpcError {
+            message: message.into(),
+            code: self.into(),
+        }
     }
 }
 
@@ -64,19 +67,23 @@ impl std::error::Error for RpcError {}
 
 impl From<prost::DecodeError> for RpcError {
     fn from(error: prost::DecodeError) -> Self {
-        ErrorCode::InvalidRequest
-            .with(format!("cannot decode the request ({error}): use the same version of hamster as the node"))
+        ErrorCode::InvalidRequest.with(format!(
+            "cannot decode the request ({error}): use the same version of hamster as the node"
+        ))
     }
 }
 
 impl From<raft::Error> for RpcError {
     fn from(error: raft::Error) -> Self {
         match error {
-            raft::Error::Unavailable(_) | raft::Error::OutcomeUnknown | raft::Error::OutcomeLost => {
-                ErrorCode::Unavailable
-                    .with(format!("{error}; `hamster status` shows whether the cluster has a quorum"))
+            raft::Error::Unavailable(_)
+            | raft::Error::OutcomeUnknown
+            | raft::Error::OutcomeLost => ErrorCode::Unavailable.with(format!(
+                "{error}; `hamster status` shows whether the cluster has a quorum"
+            )),
+            raft::Error::UpgradeIncomplete(_) => {
+                ErrorCode::FailedPrecondition.with(error.to_string())
             }
-            raft::Error::UpgradeIncomplete(_) => ErrorCode::FailedPrecondition.with(error.to_string()),
             _ => ErrorCode::Internal.with(format!("{error}; see the node's log")),
         }
     }

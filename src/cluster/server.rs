@@ -14,8 +14,8 @@ use super::discovery::{self, ClusterSecret};
 use super::join_server::{self, Admission, Candidate};
 use super::tls::{self, ClusterKeys};
 use super::{
-    CALL_BYTES_MAX, ErrorCode, Hello, MemberList, PURPOSE_CONTROL, PURPOSE_DATA, PURPOSE_RAFT, RpcKind,
-    RpcResult, encode,
+    CALL_BYTES_MAX, ErrorCode, Hello, MemberList, PURPOSE_CONTROL, PURPOSE_DATA, PURPOSE_RAFT,
+    RpcKind, RpcResult, encode,
 };
 use crate::identity::NodeRecord;
 use crate::net::accept::{HandshakeSlot, accept};
@@ -74,24 +74,32 @@ impl<H: Handler> Server<H> {
     }
 
     async fn connection(&self, stream: Stream, slot: HandshakeSlot) -> io::Result<()> {
-        let mut stream =
-            with_timeout(EXCHANGE_TIMEOUT, stream.accept_cluster_tls(self.keys.server())).await?;
+        let mut stream = with_timeout(
+            EXCHANGE_TIMEOUT,
+            stream.accept_cluster_tls(self.keys.server()),
+        )
+        .await?;
         let has_certificate = tls::has_certificate(&stream);
         if !has_certificate && !tls::is_applicant(&stream) {
             return Ok(());
         }
-        let (kind, body) = with_timeout(EXCHANGE_TIMEOUT, wire::receive(&mut stream, CALL_BYTES_MAX)).await?;
+        let (kind, body) =
+            with_timeout(EXCHANGE_TIMEOUT, wire::receive(&mut stream, CALL_BYTES_MAX)).await?;
         if !has_certificate {
             let reply = match wire::kind(kind)? {
-                RpcKind::Join => {
-                    join_server::admit(&body, self).await.map(|joined| encode(RpcKind::Joined, &joined))
-                }
+                RpcKind::Join => join_server::admit(&body, self)
+                    .await
+                    .map(|joined| encode(RpcKind::Joined, &joined)),
                 RpcKind::Discover => {
                     discovery::answer_as_member(&body, self.secret.as_ref(), &self.keys.identity())
                 }
-                _ => Err(ErrorCode::Denied.with("this call is for members only: join the cluster first")),
+                _ => {
+                    Err(ErrorCode::Denied
+                        .with("this call is for members only: join the cluster first"))
+                }
             };
-            let reply = reply.inspect_err(|error| tracing::warn!("refused a request to join: {error}"));
+            let reply =
+                reply.inspect_err(|error| tracing::warn!("refused a request to join: {error}"));
             return finish(&mut stream, reply).await;
         }
         let hello = match self.check_hello(&stream, kind, &body) {
@@ -117,14 +125,19 @@ impl<H: Handler> Server<H> {
         if own.duplicate {
             return finish(&mut stream, Ok(encode(RpcKind::Hello, &own))).await;
         }
-        with_timeout(EXCHANGE_TIMEOUT, stream.write_all(&encode(RpcKind::Hello, &own))).await?;
+        with_timeout(
+            EXCHANGE_TIMEOUT,
+            stream.write_all(&encode(RpcKind::Hello, &own)),
+        )
+        .await?;
         if hello.purpose != PURPOSE_CONTROL {
             self.handler.adopt(hello, stream);
             return Ok(());
         }
         let caller = describe(&hello, &stream, &self.handler.members());
         loop {
-            let (kind, body) = with_timeout(IDLE_TIMEOUT, wire::receive(&mut stream, CALL_BYTES_MAX)).await?;
+            let (kind, body) =
+                with_timeout(IDLE_TIMEOUT, wire::receive(&mut stream, CALL_BYTES_MAX)).await?;
             // The caller may have been removed since its last call.
             let reply = match self.authorize(&hello, &key).await {
                 Ok(_) if kind == RpcKind::ListMembers as u16 => {
@@ -144,7 +157,9 @@ impl<H: Handler> Server<H> {
     /// Handles [`RpcKind::GetCaKey`].
     fn ca_key(&self, request: &[u8]) -> RpcResult<Vec<u8>> {
         let ca = self.keys.identity().ca_of(&String::decode(request)?);
-        let ca = ca.ok_or_else(|| ErrorCode::NotFound.with("this node does not have the key of that CA"))?;
+        let ca = ca.ok_or_else(|| {
+            ErrorCode::NotFound.with("this node does not have the key of that CA")
+        })?;
         Ok(encode(RpcKind::CaKey, &ca.key()))
     }
 
@@ -156,18 +171,24 @@ impl<H: Handler> Server<H> {
         let hello = Hello::decode(body)?;
         if hello.cluster != self.record.cluster {
             let cluster = self.record.cluster_id();
-            return Err(ErrorCode::Denied.with(format!("this node belongs to the cluster {cluster}")));
+            return Err(
+                ErrorCode::Denied.with(format!("this node belongs to the cluster {cluster}"))
+            );
         }
         let node = NodeId(hello.node.as_slice().try_into().unwrap_or_default());
         if !tls::is_node(stream, node) {
-            return Err(ErrorCode::Denied.with(format!("your certificate is not that of the node {node}")));
+            return Err(
+                ErrorCode::Denied.with(format!("your certificate is not that of the node {node}"))
+            );
         }
         if hello.lineage != self.record.lineage {
             return Err(ErrorCode::Denied.with(super::OTHER_LINEAGE));
         }
         match hello.purpose {
             PURPOSE_CONTROL | PURPOSE_RAFT | PURPOSE_DATA => Ok(hello),
-            other => Err(ErrorCode::InvalidRequest.with(format!("unknown connection purpose {other}"))),
+            other => {
+                Err(ErrorCode::InvalidRequest.with(format!("unknown connection purpose {other}")))
+            }
         }
     }
 
@@ -179,11 +200,22 @@ impl<H: Handler> Server<H> {
 
 /// Describes a caller: the user that it claims to be, the member whose certificate it has, and its address.
 fn describe(hello: &Hello, stream: &Stream, members: &MemberList) -> String {
-    let member = members.members.values().find(|member| member.node_id.to_bytes()[..] == hello.node[..]);
+    let member = members
+        .members
+        .values()
+        .find(|member| member.node_id.to_bytes()[..] == hello.node[..]);
     let node = member.map_or_else(|| hex::encode(&hello.node), |member| member.name.clone());
-    let user: String =
-        hello.user.chars().filter(|it| it.is_ascii_graphic() || *it == ' ').take(100).collect();
-    let address = stream.peer_addr().map_or("an unknown address".to_owned(), |address| address.to_string());
+    let user: String = hello
+        .user
+        .chars()
+        .filter(|it| it.is_ascii_graphic() || *it == ' ')
+        .take(100)
+        .collect();
+    let address = stream
+        .peer_addr()
+        .map_or("an unknown address".to_owned(), |address| {
+            address.to_string()
+        });
     format!(
         "{} with the certificate of {node} from {address}",
         if user.is_empty() { "a program" } else { &user }
@@ -201,6 +233,11 @@ async fn finish(stream: &mut Stream, reply: RpcResult<Vec<u8>>) -> io::Result<()
 }
 
 /// Awaits a future, or fails with [`io::ErrorKind::TimedOut`] after `limit`.
-pub async fn with_timeout<T>(limit: Duration, future: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    timeout(limit, future).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+pub async fn with_timeout<T>(
+    limit: Duration,
+    future: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
+    timeout(limit, future)
+        .await
+        .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }

@@ -34,19 +34,31 @@ fn new_node(name: &str) -> NodeRecord {
 
 pub(super) fn init_cluster(name: &str) -> (tempfile::TempDir, Identity) {
     let dir = tempfile::tempdir().unwrap();
-    let record = NodeRecord { cluster_name: name.into(), ..new_node("n") };
+    let record = NodeRecord {
+        cluster_name: name.into(),
+        ..new_node("n")
+    };
     identity::init(&DataDir::lock(dir.path()).unwrap(), &record).unwrap();
     let identity = identity::load(dir.path()).unwrap();
     (dir, identity)
 }
 
 /// Serves the node of a data directory while `client` runs on another thread.
-fn with_server<T: Send + 'static>(served: &Path, client: impl FnOnce(SocketAddr) -> T + Send + 'static) -> T {
+fn with_server<T: Send + 'static>(
+    served: &Path,
+    client: impl FnOnce(SocketAddr) -> T + Send + 'static,
+) -> T {
     let identity = identity::load(served).unwrap();
     let record = identity.record.clone();
     let keys = ClusterKeys::new(identity, Box::new(|_| Ok(()))).unwrap();
     block_on(async move {
-        let server = Server { record, cores: 1, keys, secret: None, handler: FakeNode::default() };
+        let server = Server {
+            record,
+            cores: 1,
+            keys,
+            secret: None,
+            handler: FakeNode::default(),
+        };
         let listener = Listener::bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap();
         drop(spawn(server.run(listener)));
@@ -79,7 +91,9 @@ impl Handler for FakeNode {
         spawn(async move {
             while stream.write_all(&bytes).await.is_ok() {
                 bytes.resize(16, 0);
-                let Ok(count @ 1..) = stream.read(&mut bytes).await else { return };
+                let Ok(count @ 1..) = stream.read(&mut bytes).await else {
+                    return;
+                };
                 bytes.truncate(count);
             }
         });
@@ -92,8 +106,9 @@ impl Handler for FakeNode {
     /// Admits each name once and each token once. The first response to a node named `unlucky` is an error.
     async fn admit(&self, candidate: Candidate) -> RpcResult<Admission> {
         let mut members = self.members.borrow_mut();
-        let known =
-            members.iter().position(|other| (other.node, &other.key) == (candidate.node, &candidate.key));
+        let known = members
+            .iter()
+            .position(|other| (other.node, &other.key) == (candidate.node, &candidate.key));
         let at = match known {
             Some(at) => at,
             None if members.iter().any(|other| other.name == candidate.name) => {
@@ -111,10 +126,18 @@ impl Handler for FakeNode {
                 members.len() - 1
             }
         };
-        let record =
-            |member: &Candidate| MemberRecord { address: member.address.clone(), ..MemberRecord::default() };
-        let members = (2..).zip(members.iter().map(record)).map(|(number, record)| Member { number, record });
-        Ok(Admission { number: at as u16 + 2, members: members.collect(), loss: None })
+        let record = |member: &Candidate| MemberRecord {
+            address: member.address.clone(),
+            ..MemberRecord::default()
+        };
+        let members = (2..)
+            .zip(members.iter().map(record))
+            .map(|(number, record)| Member { number, record });
+        Ok(Admission {
+            number: at as u16 + 2,
+            members: members.collect(),
+            loss: None,
+        })
     }
 
     async fn call(&self, _: &str, kind: u16, body: &[u8]) -> RpcResult<Vec<u8>> {
@@ -138,21 +161,36 @@ fn token(member: &Identity, address: SocketAddr, ttl: Duration) -> String {
 const HOUR: Duration = Duration::from_secs(3600);
 
 fn join_in(dir: &Path, token: &str, name: &str) -> Result<NodeRecord> {
-    join(&DataDir::lock(dir).unwrap(), token, &new_node(name), super::join_client::Replaces::Nobody)
+    join(
+        &DataDir::lock(dir).unwrap(),
+        token,
+        &new_node(name),
+        super::join_client::Replaces::Nobody,
+    )
 }
 
 #[track_caller]
 fn refused<T>(result: Result<T>, words: &[&str]) {
     let line = result.err().expect("a refusal").to_string();
-    assert!(words.iter().all(|word| line.contains(word)) && !line.contains('\n'), "{line}");
+    assert!(
+        words.iter().all(|word| line.contains(word)) && !line.contains('\n'),
+        "{line}"
+    );
 }
 
 #[test]
 fn a_call_returns_its_response_or_the_nodes_own_error() {
     let (dir, founder) = init_cluster("c");
-    let results =
-        with_server(dir.path(), move |address| [ECHO, 200].map(|kind| call(&founder, address, kind)));
-    assert_eq!(results, [Ok("text".to_owned()), Err(Error::usage("no such operation"))]);
+    let results = with_server(dir.path(), move |address| {
+        [ECHO, 200].map(|kind| call(&founder, address, kind))
+    });
+    assert_eq!(
+        results,
+        [
+            Ok("text".to_owned()),
+            Err(Error::usage("no such operation"))
+        ]
+    );
 }
 
 #[test]
@@ -178,7 +216,11 @@ fn a_hello_of_another_cluster_is_refused_by_name() {
 }
 
 /// Sends bytes to the cluster port over TLS without a client certificate, and returns the reply.
-async fn send_unauthenticated(address: SocketAddr, config: rustls::ClientConfig, bytes: &[u8]) -> Vec<u8> {
+async fn send_unauthenticated(
+    address: SocketAddr,
+    config: rustls::ClientConfig,
+    bytes: &[u8],
+) -> Vec<u8> {
     let stream = Stream::connect(address).await.unwrap();
     let name = super::tls::name(NodeId::default()).unwrap();
     let mut stream = stream.connect_tls(config.into(), name).await.unwrap();
@@ -193,9 +235,11 @@ async fn send_unauthenticated(address: SocketAddr, config: rustls::ClientConfig,
 fn a_peer_without_a_certificate_can_only_request_to_join() {
     let (dir, founder) = init_cluster("c");
     with_server(dir.path(), move |address| {
-        let config =
-            joining_client(&founder.ca.as_ref().unwrap().fingerprint, &founder.public_key().unwrap())
-                .unwrap();
+        let config = joining_client(
+            &founder.ca.as_ref().unwrap().fingerprint,
+            &founder.public_key().unwrap(),
+        )
+        .unwrap();
         let send = |config: &rustls::ClientConfig, bytes: &[u8]| {
             let reply = block_on(send_unauthenticated(address, config.clone(), bytes)).unwrap();
             String::from_utf8_lossy(&reply).into_owned()
@@ -206,7 +250,10 @@ fn a_peer_without_a_certificate_can_only_request_to_join() {
             purpose: PURPOSE_CONTROL,
             ..Hello::default()
         };
-        let (hello, join) = (encode(RpcKind::Hello, &hello), encode(RpcKind::Join, &Join::default()));
+        let (hello, join) = (
+            encode(RpcKind::Hello, &hello),
+            encode(RpcKind::Join, &Join::default()),
+        );
         assert!(send(&config, &hello).contains("members only"));
         assert!(send(&config, &join).contains("invalid or incomplete token"));
         // A message above the size limit, and a message of another protocol.
@@ -232,29 +279,62 @@ fn a_node_joins_and_connects_to_members() {
 
         let keys = ClusterKeys::new(identity, Box::new(|_| Ok(()))).unwrap();
         let dialler = Dialler::new(keys.clone(), &joined, 0, 3, 1);
-        let impostor = Dialler::new(keys.clone(), &NodeRecord { number: 77, ..joined.clone() }, 0, 3, 1);
+        let impostor = Dialler::new(
+            keys.clone(),
+            &NodeRecord {
+                number: 77,
+                ..joined.clone()
+            },
+            0,
+            3,
+            1,
+        );
         let pretender = Dialler::new(keys, &founder.record, 0, 3, 1);
         let (node, address) = (founder.record.node_id(), &address.to_string());
         let public_key = founder.public_key().unwrap();
-        let member = &MemberRecord { node_id: node.0.into(), public_key, ..MemberRecord::default() };
+        let member = &MemberRecord {
+            node_id: node.0.into(),
+            public_key,
+            ..MemberRecord::default()
+        };
         block_on(async {
-            let (mut stream, hello) = dialler.connect(address, member, PURPOSE_RAFT, None).await.unwrap();
-            assert_eq!((hello.cores, NodeId(hello.node.try_into().unwrap())), (1, node));
+            let (mut stream, hello) = dialler
+                .connect(address, member, PURPOSE_RAFT, None)
+                .await
+                .unwrap();
+            assert_eq!(
+                (hello.cores, NodeId(hello.node.try_into().unwrap())),
+                (1, node)
+            );
             let mut bytes = [0; 16];
             assert_eq!(stream.read(&mut bytes).await.unwrap(), 16);
             assert_eq!(bytes[..], joined.node);
 
-            let refusal = |result: io::Result<(Stream, Hello)>| result.err().expect("a refusal").to_string();
+            let refusal =
+                |result: io::Result<(Stream, Hello)>| result.err().expect("a refusal").to_string();
             let impostor = refusal(impostor.connect(address, member, PURPOSE_RAFT, None).await);
-            assert!(impostor.contains("another member has that number"), "{impostor}");
+            assert!(
+                impostor.contains("another member has that number"),
+                "{impostor}"
+            );
             let unknown = refusal(dialler.connect(address, member, 9, None).await);
             assert!(unknown.contains("purpose 9"), "{unknown}");
             let pretended = refusal(pretender.connect(address, member, PURPOSE_DATA, None).await);
             assert!(pretended.contains("not that of the node"), "{pretended}");
-            let other_key = MemberRecord { public_key: vec![7; 32], ..member.clone() };
-            let forged = refusal(dialler.connect(address, &other_key, PURPOSE_DATA, None).await);
+            let other_key = MemberRecord {
+                public_key: vec![7; 32],
+                ..member.clone()
+            };
+            let forged = refusal(
+                dialler
+                    .connect(address, &other_key, PURPOSE_DATA, None)
+                    .await,
+            );
             assert!(forged.contains("pinned key"), "{forged}");
-            let other = MemberRecord { node_id: joined.node_id().0.into(), ..MemberRecord::default() };
+            let other = MemberRecord {
+                node_id: joined.node_id().0.into(),
+                ..MemberRecord::default()
+            };
             let elsewhere = refusal(dialler.connect(address, &other, PURPOSE_DATA, None).await);
             assert!(elsewhere.contains("certificate"), "{elsewhere}");
         })
@@ -268,13 +348,28 @@ fn a_refused_node_can_retry() {
     with_server(dir.path(), move |address| {
         let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
         let [first, second] = [(); 2].map(|()| token(&founder, address, HOUR));
-        refused(join_in(dirs[0].path(), &first, "unlucky"), &["cannot join through", "no leader"]);
+        refused(
+            join_in(dirs[0].path(), &first, "unlucky"),
+            &["cannot join through", "no leader"],
+        );
         // The first attempt was committed: other nodes cannot use its token or name, and a retry gets its number.
-        refused(join_in(dirs[1].path(), &first, "m"), &["another node used the token"]);
-        refused(join_in(dirs[1].path(), &second, "unlucky"), &["the name unlucky is taken", "--node"]);
+        refused(
+            join_in(dirs[1].path(), &first, "m"),
+            &["another node used the token"],
+        );
+        refused(
+            join_in(dirs[1].path(), &second, "unlucky"),
+            &["the name unlucky is taken", "--node"],
+        );
         assert_eq!(join_in(dirs[1].path(), &second, "m").unwrap().number(), 3);
-        assert_eq!(join_in(dirs[0].path(), &first, "unlucky").unwrap().number(), 2);
-        refused(join_in(dirs[0].path(), &second, "m"), &["already holds a node"]);
+        assert_eq!(
+            join_in(dirs[0].path(), &first, "unlucky").unwrap().number(),
+            2
+        );
+        refused(
+            join_in(dirs[0].path(), &second, "m"),
+            &["already holds a node"],
+        );
     });
 }
 
@@ -285,14 +380,20 @@ fn a_failed_join_reports_the_cause() {
     with_server(dir.path(), move |address| {
         let new = tempfile::tempdir().unwrap();
         let join = |token: &str| join_in(new.path(), token, "m");
-        refused(join(&token(&founder, address, Duration::ZERO)), &["expired", "hamster token"]);
+        refused(
+            join(&token(&founder, address, Duration::ZERO)),
+            &["expired", "hamster token"],
+        );
         // Another node listens at the address, or intercepts the connection.
         refused(
             join(&token(&other, address, HOUR)),
             &["not the member that issued the token", &address.to_string()],
         );
         let closed_port = "127.0.0.1:1".parse().unwrap();
-        refused(join(&token(&founder, closed_port, HOUR)), &["cannot connect to 127.0.0.1:1"]);
+        refused(
+            join(&token(&founder, closed_port, HOUR)),
+            &["cannot connect to 127.0.0.1:1"],
+        );
         refused(join("hamster-join-"), &["whole line"]);
         assert!(!identity::exists(new.path()));
         assert!(join(&token(&founder, address, HOUR)).is_ok());
@@ -301,8 +402,13 @@ fn a_failed_join_reports_the_cause() {
 
 #[test]
 fn the_wire_format_is_stable() {
-    let hello =
-        Hello { cluster: vec![1, 2], node: vec![3], purpose: PURPOSE_CONTROL, cores: 2, ..Hello::default() };
+    let hello = Hello {
+        cluster: vec![1, 2],
+        node: vec![3],
+        purpose: PURPOSE_CONTROL,
+        cores: 2,
+        ..Hello::default()
+    };
     let frame = encode(RpcKind::Hello, &hello);
     let sum = hex::encode(&frame[12..16]);
     assert_eq!(
@@ -324,13 +430,22 @@ fn a_parked_connection_resumes_without_losing_bytes() {
         let expected = sent.clone();
         let near = spawn(async move {
             let stream = Stream::connect(address).await.unwrap();
-            let mut stream = stream.connect_tls(client, tls::name(node).unwrap()).await.unwrap();
+            let mut stream = stream
+                .connect_tls(client, tls::name(node).unwrap())
+                .await
+                .unwrap();
             stream.write_all(&sent).await.unwrap();
             let mut response = [0; 2];
             stream.read(&mut response).await.unwrap();
             response
         });
-        let mut far = listener.accept().await.unwrap().accept_cluster_tls(keys.server()).await.unwrap();
+        let mut far = listener
+            .accept()
+            .await
+            .unwrap()
+            .accept_cluster_tls(keys.server())
+            .await
+            .unwrap();
         // More has arrived than is read here.
         let mut filled = far.read(&mut received[..10]).await.unwrap();
         let mut far: Stream = far.park().unwrap().into_stream();
@@ -371,7 +486,13 @@ fn a_truncated_tls_record_is_an_error_not_a_clean_close() {
             socket.write_all(&records).unwrap();
         })
         .unwrap();
-        let mut far = listener.accept().await.unwrap().accept_cluster_tls(keys.server()).await.unwrap();
+        let mut far = listener
+            .accept()
+            .await
+            .unwrap()
+            .accept_cluster_tls(keys.server())
+            .await
+            .unwrap();
         near.join().unwrap();
         let (mut received, mut buffer) = (0, vec![0; 100_000]);
         while received < 40_000 {

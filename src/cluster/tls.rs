@@ -14,8 +14,8 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
-    CertificateError, CipherSuite, ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig,
-    SignatureScheme,
+    CertificateError, CipherSuite, ClientConfig, DigitallySignedStruct, RootCertStore,
+    ServerConfig, SignatureScheme,
 };
 
 use crate::error::{Error, Result};
@@ -43,18 +43,28 @@ struct Configs {
 
 impl Configs {
     fn new(identity: Identity) -> Result<Configs> {
-        Ok(Configs { server: server(&identity)?, client: client(&identity)?, identity: Arc::new(identity) })
+        Ok(Configs {
+            server: server(&identity)?,
+            client: client(&identity)?,
+            identity: Arc::new(identity),
+        })
     }
 }
 
 impl ClusterKeys {
     /// Builds the TLS configurations from an identity, whose later changes go to `save`.
     pub fn new(identity: Identity, save: SaveIdentity) -> Result<Arc<ClusterKeys>> {
-        Ok(Arc::new(ClusterKeys { current: RwLock::new(Configs::new(identity)?), save: Mutex::new(save) }))
+        Ok(Arc::new(ClusterKeys {
+            current: RwLock::new(Configs::new(identity)?),
+            save: Mutex::new(save),
+        }))
     }
 
     fn current(&self) -> Configs {
-        self.current.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.current
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     /// The identity.
@@ -78,8 +88,10 @@ impl ClusterKeys {
     /// # Errors
     /// `change` fails, the files cannot be written, or an earlier change still waits for the disk.
     pub fn update(&self, change: impl FnOnce(&Identity) -> Result<Identity>) -> Result<()> {
-        let save =
-            self.save.try_lock().map_err(|_| Error::failed("cannot save the identity: the disk hangs"))?;
+        let save = self
+            .save
+            .try_lock()
+            .map_err(|_| Error::failed("cannot save the identity: the disk hangs"))?;
         let configs = Configs::new(change(&self.identity())?)?;
         save(&configs.identity)?;
         *self.current.write().unwrap_or_else(PoisonError::into_inner) = configs;
@@ -89,10 +101,11 @@ impl ClusterKeys {
 
 /// Builds the server side of [`ClusterKeys::server`].
 pub(super) fn server(identity: &Identity) -> Result<Arc<ServerConfig>> {
-    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots(identity)?), provider())
-        .allow_unauthenticated()
-        .build()
-        .map_err(|error| invalid_file("ca.pem", &error))?;
+    let verifier =
+        WebPkiClientVerifier::builder_with_provider(Arc::new(roots(identity)?), provider())
+            .allow_unauthenticated()
+            .build()
+            .map_err(|error| invalid_file("ca.pem", &error))?;
     let (mut chain, key) = own_certificate(identity)?;
     // A joining node needs the CA certificate to verify the chain.
     chain.extend(ca_certificates(identity)?);
@@ -115,7 +128,9 @@ pub fn client(identity: &Identity) -> Result<Arc<ClientConfig>> {
     let mut provider = CryptoProvider::clone(&provider());
     // The client's order decides. Prefer AES-128: AES-256 is slower, and each byte of a large object passes through TLS
     // several times.
-    provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+    provider
+        .cipher_suites
+        .sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
     let mut config = ClientConfig::builder_with_details(Arc::new(provider), Arc::new(FixedTime))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|error| invalid_file("node.pem", &error))?
@@ -139,7 +154,10 @@ pub(super) fn discovering_client() -> io::Result<Arc<ClientConfig>> {
 }
 
 fn applicant_client(pins: Option<(Vec<u8>, Vec<u8>)>) -> io::Result<Arc<ClientConfig>> {
-    let verifier = PinnedVerifier { pins, provider: provider() };
+    let verifier = PinnedVerifier {
+        pins,
+        provider: provider(),
+    };
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(io::Error::other)?
@@ -172,7 +190,10 @@ pub fn is_node(stream: &Stream, node: NodeId) -> bool {
 
 /// Returns the public key in the peer's certificate; empty if the peer has presented no Ed25519 key.
 pub fn peer_key(stream: &Stream) -> Vec<u8> {
-    stream.peer_certificate().and_then(public_key).unwrap_or_default()
+    stream
+        .peer_certificate()
+        .and_then(public_key)
+        .unwrap_or_default()
 }
 
 /// Whether the peer has no certificate and has negotiated the join protocol.
@@ -187,12 +208,16 @@ fn ca_certificates(identity: &Identity) -> Result<Vec<CertificateDer<'static>>> 
 fn roots(identity: &Identity) -> Result<RootCertStore> {
     let mut roots = RootCertStore::empty();
     for certificate in ca_certificates(identity)? {
-        roots.add(certificate).map_err(|error| invalid_file("ca.pem", &error))?;
+        roots
+            .add(certificate)
+            .map_err(|error| invalid_file("ca.pem", &error))?;
     }
     Ok(roots)
 }
 
-fn own_certificate(identity: &Identity) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)> {
+fn own_certificate(
+    identity: &Identity,
+) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)> {
     let chain = certificates(identity.node_certificate.as_bytes())
         .map_err(|error| invalid_file("node.pem", &error))?;
     let key = PrivateKeyDer::from_pem_slice(identity.node_key.as_bytes())
@@ -228,17 +253,33 @@ impl ServerCertVerifier for PinnedVerifier {
         _ocsp: &[u8],
         _now: UnixTime,
     ) -> std::result::Result<ServerCertVerified, rustls::Error> {
-        let Some((ca_fingerprint, issuer)) = &self.pins else { return Ok(ServerCertVerified::assertion()) };
-        let ca = chain.iter().find(|certificate| fingerprint(certificate)[..] == ca_fingerprint[..]);
+        let Some((ca_fingerprint, issuer)) = &self.pins else {
+            return Ok(ServerCertVerified::assertion());
+        };
+        let ca = chain
+            .iter()
+            .find(|certificate| fingerprint(certificate)[..] == ca_fingerprint[..]);
         let mut roots = RootCertStore::empty();
-        roots.add(ca.ok_or(CertificateError::UnknownIssuer)?.clone().into_owned())?;
+        roots.add(
+            ca.ok_or(CertificateError::UnknownIssuer)?
+                .clone()
+                .into_owned(),
+        )?;
         let algorithms = self.provider.signature_verification_algorithms.all;
         if public_key(node).as_ref() != Some(issuer) {
-            return Err(rustls::Error::General("the token was issued by another node".to_owned()));
+            return Err(rustls::Error::General(
+                "the token was issued by another node".to_owned(),
+            ));
         }
         // Ignore the local clock: the member checks it during the join, and reports any skew.
         let node = ParsedCertificate::try_from(node)?;
-        verify_server_cert_signed_by_trust_anchor(&node, &roots, chain, WITHIN_VALIDITY, algorithms)?;
+        verify_server_cert_signed_by_trust_anchor(
+            &node,
+            &roots,
+            chain,
+            WITHIN_VALIDITY,
+            algorithms,
+        )?;
         Ok(ServerCertVerified::assertion())
     }
 
@@ -248,7 +289,9 @@ impl ServerCertVerifier for PinnedVerifier {
         _certificate: &CertificateDer<'_>,
         _signature: &DigitallySignedStruct,
     ) -> std::result::Result<HandshakeSignatureValid, rustls::Error> {
-        Err(rustls::Error::General("TLS 1.2 is not supported".to_owned()))
+        Err(rustls::Error::General(
+            "TLS 1.2 is not supported".to_owned(),
+        ))
     }
 
     fn verify_tls13_signature(
@@ -262,7 +305,9 @@ impl ServerCertVerifier for PinnedVerifier {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
+        self.provider
+            .signature_verification_algorithms
+            .supported_schemes()
     }
 }
 

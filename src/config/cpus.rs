@@ -42,7 +42,10 @@ pub fn parse(text: &str) -> std::result::Result<CpuList, String> {
     let number = |text: &str| match text.parse() {
         _ if !text.bytes().all(|byte| byte.is_ascii_digit()) => Err(syntax_error()),
         Ok(cpu) if cpu < CpuSet::MAX_CPU => Ok(cpu),
-        Ok(_) => Err(format!("the highest possible CPU number is {}", CpuSet::MAX_CPU - 1)),
+        Ok(_) => Err(format!(
+            "the highest possible CPU number is {}",
+            CpuSet::MAX_CPU - 1
+        )),
         Err(_) => Err(syntax_error()),
     };
     let mut cpus = Vec::new();
@@ -69,7 +72,11 @@ pub fn set_affinity(cpus: &CpuList) -> Result<()> {
     let cannot = |error| Error::refused(format!("cannot run on CPUs {cpus}: {error}; omit --cpus"));
     let allowed = sched_getaffinity(None).map_err(cannot)?;
     if let Some(cpu) = cpus.0.iter().find(|cpu| !allowed.is_set(**cpu)) {
-        let allowed = CpuList((0..CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu)).collect());
+        let allowed = CpuList(
+            (0..CpuSet::MAX_CPU)
+                .filter(|cpu| allowed.is_set(*cpu))
+                .collect(),
+        );
         return Err(Error::refused(format!(
             "CPU {cpu} is not available to this process: choose --cpus from {allowed}"
         )));
@@ -113,8 +120,13 @@ mod tests {
 
     #[test]
     fn a_forbidden_cpu_is_refused_with_a_list_of_the_allowed_ones() {
-        let line = set_affinity(&CpuList(vec![CpuSet::MAX_CPU - 1])).unwrap_err().to_string();
-        assert!(line.contains("CPU 1023") && line.contains("--cpus"), "{line}");
+        let line = set_affinity(&CpuList(vec![CpuSet::MAX_CPU - 1]))
+            .unwrap_err()
+            .to_string();
+        assert!(
+            line.contains("CPU 1023") && line.contains("--cpus"),
+            "{line}"
+        );
     }
 
     proptest! {

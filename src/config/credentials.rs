@@ -31,7 +31,9 @@ pub struct Credentials {
 
 impl fmt::Debug for Credentials {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.debug_struct("Credentials").field("access_key_id", &self.access_key_id).finish_non_exhaustive()
+        out.debug_struct("Credentials")
+            .field("access_key_id", &self.access_key_id)
+            .finish_non_exhaustive()
     }
 }
 
@@ -39,26 +41,37 @@ impl Credentials {
     /// Validates an access key id and its secret.
     pub fn new(access_key_id: &str, secret_access_key: Zeroizing<String>) -> Result<Self> {
         let id_is_valid = (3..=128).contains(&access_key_id.len())
-            && access_key_id.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte));
+            && access_key_id
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte));
         if !id_is_valid {
             return Err(Error::usage(format!(
                 "{ACCESS_KEY_ID} takes 3 to 128 letters, digits, '_', '-' and '.'"
             )));
         }
         let secret_is_valid = (8..=128).contains(&secret_access_key.len())
-            && secret_access_key.bytes().all(|byte| byte.is_ascii_graphic());
+            && secret_access_key
+                .bytes()
+                .all(|byte| byte.is_ascii_graphic());
         if !secret_is_valid {
             return Err(Error::usage(format!(
                 "{SECRET_ACCESS_KEY} takes 8 to 128 visible ASCII characters without spaces"
             )));
         }
-        Ok(Self { access_key_id: access_key_id.to_owned(), secret_access_key })
+        Ok(Self {
+            access_key_id: access_key_id.to_owned(),
+            secret_access_key,
+        })
     }
 
     /// Returns the fingerprint by which members compare their credentials: the first 8 bytes of a SHA-256, salted with
     /// the cluster's id.
     pub fn fingerprint(&self, cluster: &[u8]) -> u64 {
-        fingerprint(cluster, &self.access_key_id, self.secret_access_key.as_bytes())
+        fingerprint(
+            cluster,
+            &self.access_key_id,
+            self.secret_access_key.as_bytes(),
+        )
     }
 }
 
@@ -66,7 +79,10 @@ impl Credentials {
 pub(crate) fn fingerprint(cluster: &[u8], access_key_id: &str, secret: &[u8]) -> u64 {
     let text = Zeroizing::new([cluster, access_key_id.as_bytes(), b":", secret].concat());
     let hash = Checksum::of(ChecksumAlgorithm::Sha256, &text);
-    hash.as_bytes().first_chunk().copied().map_or(0, u64::from_le_bytes)
+    hash.as_bytes()
+        .first_chunk()
+        .copied()
+        .map_or(0, u64::from_le_bytes)
 }
 
 /// Reads the root credential from the environment, if it is set. `variable` looks up a name.
@@ -75,9 +91,15 @@ pub fn from_environment(variable: impl Fn(&str) -> Option<String>) -> Result<Opt
 }
 
 /// Returns the credentials that a node accepts: `root`, then the previous credential if the environment has it.
-pub fn accepted(root: Credentials, variable: impl Fn(&str) -> Option<String>) -> Result<Vec<Credentials>> {
+pub fn accepted(
+    root: Credentials,
+    variable: impl Fn(&str) -> Option<String>,
+) -> Result<Vec<Credentials>> {
     let old = read_pair(&variable, OLD)?;
-    if old.as_ref().is_some_and(|old| old.access_key_id == root.access_key_id) {
+    if old
+        .as_ref()
+        .is_some_and(|old| old.access_key_id == root.access_key_id)
+    {
         return Err(Error::usage(format!(
             "{ACCESS_KEY_ID} equals {}: give the new credential a new access key id",
             OLD[0]
@@ -91,11 +113,17 @@ pub(crate) fn read_pair(
     variable: &impl Fn(&str) -> Option<String>,
     [id_name, secret_name]: [&str; 2],
 ) -> Result<Option<Credentials>> {
-    let (id, secret) = (variable_or_file(variable, id_name)?, variable_or_file(variable, secret_name)?);
+    let (id, secret) = (
+        variable_or_file(variable, id_name)?,
+        variable_or_file(variable, secret_name)?,
+    );
     match (id, secret) {
         (Some(id), Some(secret)) => Credentials::new(&id, secret).map(Some).map_err(|error| {
             Error::usage(
-                error.to_string().replace(ACCESS_KEY_ID, id_name).replace(SECRET_ACCESS_KEY, secret_name),
+                error
+                    .to_string()
+                    .replace(ACCESS_KEY_ID, id_name)
+                    .replace(SECRET_ACCESS_KEY, secret_name),
             )
         }),
         (None, None) => Ok(None),
@@ -127,12 +155,14 @@ pub fn quickstart(data_dir: &Path) -> Result<Credentials> {
                     ))
                 })
         };
-        return Credentials::new(&value(ACCESS_KEY_ID)?, value(SECRET_ACCESS_KEY)?).map_err(|error| {
-            Error::refused(format!(
-                "{}: {error}: restore it, or remove it to make a new credential",
-                path.display()
-            ))
-        });
+        return Credentials::new(&value(ACCESS_KEY_ID)?, value(SECRET_ACCESS_KEY)?).map_err(
+            |error| {
+                Error::refused(format!(
+                    "{}: {error}: restore it, or remove it to make a new credential",
+                    path.display()
+                ))
+            },
+        );
     }
     let credentials = random();
     let text = Zeroizing::new(format!(
@@ -152,10 +182,21 @@ pub(crate) fn random() -> Credentials {
     let mut bytes = Zeroizing::new([0u8; 56]);
     engine::io::fill_random(&mut bytes[..]);
     let mut access_key_id = String::from("HMST");
-    access_key_id.extend(bytes[..16].iter().map(|byte| CAPITALS[usize::from(byte % 32)] as char));
+    access_key_id.extend(
+        bytes[..16]
+            .iter()
+            .map(|byte| CAPITALS[usize::from(byte % 32)] as char),
+    );
     let mut secret = Zeroizing::new(String::with_capacity(40));
-    secret.extend(bytes[16..].iter().map(|byte| LETTERS[usize::from(byte % 64)] as char));
-    Credentials { access_key_id, secret_access_key: secret }
+    secret.extend(
+        bytes[16..]
+            .iter()
+            .map(|byte| LETTERS[usize::from(byte % 64)] as char),
+    );
+    Credentials {
+        access_key_id,
+        secret_access_key: secret,
+    }
 }
 
 /// Returns the value of the variable `name`, or the contents of the file that `{name}_FILE` names.
@@ -165,12 +206,16 @@ pub(crate) fn variable_or_file(
 ) -> Result<Option<Zeroizing<String>>> {
     let file_name = format!("{name}_FILE");
     match (variable(name).map(Zeroizing::new), variable(&file_name)) {
-        (Some(_), Some(_)) => Err(Error::usage(format!("both {name} and {file_name} are set: unset one"))),
+        (Some(_), Some(_)) => Err(Error::usage(format!(
+            "both {name} and {file_name} are set: unset one"
+        ))),
         (Some(value), None) => Ok(Some(value)),
         (None, Some(path)) => {
             // Orchestrators choose the file mode of mounted secrets, so the mode is not checked.
             let text = files::read_secret_text(Path::new(&path), Secrecy::Public)?;
-            Ok(Some(Zeroizing::new(text.trim_end_matches(['\n', '\r']).to_owned())))
+            Ok(Some(Zeroizing::new(
+                text.trim_end_matches(['\n', '\r']).to_owned(),
+            )))
         }
         (None, None) => Ok(None),
     }
@@ -185,16 +230,26 @@ mod tests {
     use super::*;
 
     fn lookup<'a>(pairs: &'a [(&'a str, &'a str)]) -> impl Fn(&str) -> Option<String> + 'a {
-        move |name| pairs.iter().find(|pair| pair.0 == name).map(|pair| pair.1.to_owned())
+        move |name| {
+            pairs
+                .iter()
+                .find(|pair| pair.0 == name)
+                .map(|pair| pair.1.to_owned())
+        }
     }
 
     #[test]
     fn the_environment_gives_both_or_none() {
         assert!(from_environment(lookup(&[])).unwrap().is_none());
-        let both =
-            from_environment(lookup(&[(ACCESS_KEY_ID, "key"), (SECRET_ACCESS_KEY, "12345678")])).unwrap();
+        let both = from_environment(lookup(&[
+            (ACCESS_KEY_ID, "key"),
+            (SECRET_ACCESS_KEY, "12345678"),
+        ]))
+        .unwrap();
         assert_eq!(both.unwrap().access_key_id, "key");
-        let half = from_environment(lookup(&[(ACCESS_KEY_ID, "key")])).unwrap_err().to_string();
+        let half = from_environment(lookup(&[(ACCESS_KEY_ID, "key")]))
+            .unwrap_err()
+            .to_string();
         assert!(half.contains(SECRET_ACCESS_KEY), "{half}");
     }
 
@@ -204,16 +259,24 @@ mod tests {
         let path = dir.path().join("secret");
         std::fs::write(&path, "a-secret-of-mine\n").unwrap();
         let path = path.to_str().unwrap();
-        let pairs = [(ACCESS_KEY_ID, "key"), ("HAMSTER_SECRET_ACCESS_KEY_FILE", path)];
+        let pairs = [
+            (ACCESS_KEY_ID, "key"),
+            ("HAMSTER_SECRET_ACCESS_KEY_FILE", path),
+        ];
         let read = from_environment(lookup(&pairs)).unwrap().unwrap();
         assert_eq!(read.secret_access_key.as_str(), "a-secret-of-mine");
-        let twice = [(SECRET_ACCESS_KEY, "12345678"), ("HAMSTER_SECRET_ACCESS_KEY_FILE", path)];
+        let twice = [
+            (SECRET_ACCESS_KEY, "12345678"),
+            ("HAMSTER_SECRET_ACCESS_KEY_FILE", path),
+        ];
         assert!(from_environment(lookup(&twice)).is_err());
     }
 
     #[test]
     fn bad_values_are_refused_without_showing_them() {
-        let error = Credentials::new("key", Zeroizing::new("short".into())).unwrap_err().to_string();
+        let error = Credentials::new("key", Zeroizing::new("short".into()))
+            .unwrap_err()
+            .to_string();
         assert!(!error.contains("short"), "{error}");
         assert!(Credentials::new("k y", Zeroizing::new("12345678".into())).is_err());
     }
@@ -225,7 +288,10 @@ mod tests {
         let second = quickstart(dir.path()).unwrap();
         assert_eq!(first.access_key_id, second.access_key_id);
         assert_eq!(first.secret_access_key, second.secret_access_key);
-        assert_eq!((first.access_key_id.len(), first.secret_access_key.len()), (20, 40));
+        assert_eq!(
+            (first.access_key_id.len(), first.secret_access_key.len()),
+            (20, 40)
+        );
         assert!(!format!("{first:?}").contains(first.secret_access_key.as_str()));
         let path = dir.path().join(QUICKSTART_FILE);
         assert!(files::read(&path, Secrecy::Secret).is_ok());
@@ -237,16 +303,36 @@ mod tests {
         let first = "HAMSTER_ACCESS_KEY_ID=AKEY\n";
         let cases: &[(&str, &str, Option<String>, bool)] = &[
             ("D9: no `quickstart.env`", QUICKSTART_FILE, None, true),
-            ("D10: `quickstart.env.new`", "quickstart.env.new", Some("HAMSTER_ACC".to_owned()), true),
-            ("D11: `quickstart.env`, empty", QUICKSTART_FILE, Some(String::new()), false),
-            ("cut after a line", QUICKSTART_FILE, Some(first.to_owned()), false),
+            (
+                "D10: `quickstart.env.new`",
+                "quickstart.env.new",
+                Some("HAMSTER_ACC".to_owned()),
+                true,
+            ),
+            (
+                "D11: `quickstart.env`, empty",
+                QUICKSTART_FILE,
+                Some(String::new()),
+                false,
+            ),
+            (
+                "cut after a line",
+                QUICKSTART_FILE,
+                Some(first.to_owned()),
+                false,
+            ),
             (
                 "cut in the secret",
                 QUICKSTART_FILE,
                 Some(format!("{first}HAMSTER_SECRET_ACCESS_KEY=abc")),
                 false,
             ),
-            ("changed", QUICKSTART_FILE, Some("H\u{0}MSTER_ACCESS_KEY_ID=AKEY".to_owned()), false),
+            (
+                "changed",
+                QUICKSTART_FILE,
+                Some("H\u{0}MSTER_ACCESS_KEY_ID=AKEY".to_owned()),
+                false,
+            ),
         ];
         for (row, name, text, made) in cases {
             let dir = tempfile::tempdir().unwrap();
@@ -257,12 +343,18 @@ mod tests {
                 Ok(credentials) => {
                     assert!(*made, "{row}");
                     let again = quickstart(dir.path()).unwrap();
-                    assert_eq!(credentials.secret_access_key, again.secret_access_key, "{row}");
+                    assert_eq!(
+                        credentials.secret_access_key, again.secret_access_key,
+                        "{row}"
+                    );
                 }
                 Err(error) => {
                     let line = error.to_string();
                     let words = ["quickstart.env", "remove it to make a new credential"];
-                    assert!(!made && words.iter().all(|word| line.contains(word)), "{row}: {line}");
+                    assert!(
+                        !made && words.iter().all(|word| line.contains(word)),
+                        "{row}: {line}"
+                    );
                     assert_eq!(error.exit_code(), 3, "{row}");
                 }
             }

@@ -32,7 +32,9 @@ pub enum KeySource {
 
 /// Loads the keys from their sources, in order. `cluster` is the cluster's id.
 pub fn load(sources: &[KeySource], cluster: &[u8]) -> Result<KeyRing> {
-    let keys = sources.iter().map(|source| Ok(WrappingKey::new(&*source.key(cluster)?)));
+    let keys = sources
+        .iter()
+        .map(|source| Ok(WrappingKey::new(&*source.key(cluster)?)));
     keys.collect::<Result<_>>().map(KeyRing::new)
 }
 
@@ -56,7 +58,9 @@ impl KeySource {
             }
             KeySource::Command(command) => parse(&run_command(command)?)
                 .ok_or_else(|| invalid("the output of the master key command".to_owned())),
-            KeySource::Passphrase(path) => derive(&files::read_secret_text(path, Secrecy::Public)?, cluster),
+            KeySource::Passphrase(path) => {
+                derive(&files::read_secret_text(path, Secrecy::Public)?, cluster)
+            }
         }
     }
 }
@@ -69,7 +73,9 @@ fn parse(bytes: &[u8]) -> Option<Zeroizing<[u8; KEY_BYTES]>> {
     let text = bytes.trim_ascii();
     let mut key = Zeroizing::new([0; KEY_BYTES + 2]);
     let length = match text.len() {
-        64 => hex::decode_to_slice(text, &mut key[..KEY_BYTES]).map(|()| KEY_BYTES).ok(),
+        64 => hex::decode_to_slice(text, &mut key[..KEY_BYTES])
+            .map(|()| KEY_BYTES)
+            .ok(),
         44 => STANDARD.decode_slice(text, &mut key[..]).ok(),
         _ => None,
     };
@@ -79,11 +85,18 @@ fn parse(bytes: &[u8]) -> Option<Zeroizing<[u8; KEY_BYTES]>> {
 
 fn run_command(command: &str) -> Result<Zeroizing<Vec<u8>>> {
     let failed = |why: String| Error::refused(format!("the master key command failed: {why}"));
-    let shell =
-        Command::new("sh").args(["-c", command]).stdin(Stdio::null()).stderr(Stdio::inherit()).output();
+    let shell = Command::new("sh")
+        .args(["-c", command])
+        .stdin(Stdio::null())
+        .stderr(Stdio::inherit())
+        .output();
     let output = shell.map_err(|error| failed(error.to_string()))?;
     let bytes = Zeroizing::new(output.stdout);
-    if output.status.success() { Ok(bytes) } else { Err(failed(output.status.to_string())) }
+    if output.status.success() {
+        Ok(bytes)
+    } else {
+        Err(failed(output.status.to_string()))
+    }
 }
 
 /// Derives a key from a passphrase. The cluster's id is the salt: it is random, and all members know it.
@@ -94,14 +107,19 @@ fn derive(passphrase: &str, cluster: &[u8]) -> Result<Zeroizing<[u8; KEY_BYTES]>
             "the master key passphrase is too short: use at least {PASSPHRASE_CHARS_MIN} characters"
         )));
     }
-    let failed = |error: argon2::Error| Error::refused(format!("cannot derive the master key: {error}"));
+    let failed =
+        |error: argon2::Error| Error::refused(format!("cannot derive the master key: {error}"));
     let (memory, passes, lanes) = ARGON2_COST;
     let params = Params::new(memory, passes, lanes, Some(KEY_BYTES)).map_err(failed)?;
     let mut memory = Zeroizing::new(vec![Block::default(); params.block_count()]);
     let mut key = Zeroizing::new([0; KEY_BYTES]);
     let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
-    let derived =
-        argon2.hash_password_into_with_memory(passphrase.as_bytes(), cluster, &mut *key, &mut *memory);
+    let derived = argon2.hash_password_into_with_memory(
+        passphrase.as_bytes(),
+        cluster,
+        &mut *key,
+        &mut *memory,
+    );
     derived.map(|()| key).map_err(failed)
 }
 
@@ -118,11 +136,18 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let key: [u8; KEY_BYTES] = std::array::from_fn(|at| at as u8 * 7);
         let expected = format_fingerprint(WrappingKey::new(&key).fingerprint());
-        let forms = [key.to_vec(), (hex::encode(key) + "\n").into(), STANDARD.encode(key).into_bytes()];
+        let forms = [
+            key.to_vec(),
+            (hex::encode(key) + "\n").into(),
+            STANDARD.encode(key).into_bytes(),
+        ];
         for form in forms {
             let path = dir.path().join("key");
             std::fs::write(&path, &form).unwrap();
-            assert_eq!(fingerprint(KeySource::File(path.clone())).as_ref(), Ok(&expected));
+            assert_eq!(
+                fingerprint(KeySource::File(path.clone())).as_ref(),
+                Ok(&expected)
+            );
             let printed = KeySource::Command(format!("cat {}", path.display()));
             assert_eq!(fingerprint(printed).as_ref(), Ok(&expected));
         }
@@ -132,10 +157,21 @@ mod tests {
     fn an_invalid_key_is_refused_without_showing_it() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
-        for wrong in ["secret", &"x".repeat(64), &"=".repeat(44), &"a".repeat(33), ""] {
+        for wrong in [
+            "secret",
+            &"x".repeat(64),
+            &"=".repeat(44),
+            &"a".repeat(33),
+            "",
+        ] {
             std::fs::write(&path, wrong).unwrap();
-            let line = fingerprint(KeySource::File(path.clone())).unwrap_err().to_string();
-            assert!(line.contains("32 bytes") && (wrong.is_empty() || !line.contains(wrong)), "{line}");
+            let line = fingerprint(KeySource::File(path.clone()))
+                .unwrap_err()
+                .to_string();
+            assert!(
+                line.contains("32 bytes") && (wrong.is_empty() || !line.contains(wrong)),
+                "{line}"
+            );
         }
         let failed = fingerprint(KeySource::Command("exit 3".to_owned())).unwrap_err();
         assert!(failed.to_string().contains("exit status: 3"), "{failed}");
@@ -147,7 +183,10 @@ mod tests {
     #[test]
     fn the_key_of_a_passphrase_never_changes() {
         let key = derive("correct horse battery staple\n", &[7; 16]).unwrap();
-        assert_eq!(hex::encode(*key), "6ad10af97f1744119bd7135c85121dc589794f9c5d646200b8ad4d6becf15084");
+        assert_eq!(
+            hex::encode(*key),
+            "6ad10af97f1744119bd7135c85121dc589794f9c5d646200b8ad4d6becf15084"
+        );
         assert_ne!(derive("correct horse battery staple", &[8; 16]), Ok(key));
     }
 }

@@ -41,7 +41,11 @@ impl MemoryPlan {
             Some(given) if given < least => {
                 return Err(Error::usage(format!(
                     "--memory {} is too little with --cores {cores}: give at least {}MiB, or use fewer cores",
-                    if given < MIB { format!("{given} (bytes)") } else { format!("{}MiB", given / MIB) },
+                    if given < MIB {
+                        format!("{given} (bytes)")
+                    } else {
+                        format!("{}MiB", given / MIB)
+                    },
                     least.div_ceil(MIB)
                 )));
             }
@@ -61,7 +65,9 @@ impl MemoryPlan {
                     machine / MIB
                 )));
             }
-            None => ((cores + 1) * DEFAULT_BYTES_PER_CORE).min(machine / 2).max(least),
+            None => ((cores + 1) * DEFAULT_BYTES_PER_CORE)
+                .min(machine / 2)
+                .max(least),
         };
         if total > machine / 3 * 2 {
             tracing::warn!(
@@ -97,14 +103,25 @@ impl MemoryPlan {
 pub fn of_machine() -> Option<u64> {
     let read = |path: &std::path::Path| std::fs::read_to_string(path).ok();
     let info = read("/proc/meminfo".as_ref())?;
-    let kib: u64 = info.strip_prefix("MemTotal:")?.split_whitespace().next()?.parse().ok()?;
+    let kib: u64 = info
+        .strip_prefix("MemTotal:")?
+        .split_whitespace()
+        .next()?
+        .parse()
+        .ok()?;
     let groups = read("/proc/self/cgroup".as_ref()).unwrap_or_default();
-    let group = groups.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
+    let group = groups
+        .lines()
+        .find_map(|line| line.strip_prefix("0::/"))
+        .unwrap_or_default();
     let group = std::path::Path::new("/sys/fs/cgroup").join(group);
     // Version 2 has a limit at each level. With version 1, a container sees its own group as the root.
     let files = group.ancestors().map(|group| group.join("memory.max"));
     let files = files.chain(["/sys/fs/cgroup/memory/memory.limit_in_bytes".into()]);
-    files.filter_map(|file| read(&file)?.trim().parse().ok()).chain([kib << 10]).min()
+    files
+        .filter_map(|file| read(&file)?.trim().parse().ok())
+        .chain([kib << 10])
+        .min()
 }
 
 #[cfg(test)]
@@ -116,7 +133,10 @@ mod tests {
     #[test]
     fn the_default_follows_the_cores_and_leaves_half_of_a_small_machine() {
         let plan = |cores, machine| MemoryPlan::new(None, cores, Some(machine * MIB)).unwrap();
-        assert_eq!((plan(2, 24_000).total, plan(2, 24_000).core), (768 * MIB, CoreMemory::default()));
+        assert_eq!(
+            (plan(2, 24_000).total, plan(2, 24_000).core),
+            (768 * MIB, CoreMemory::default())
+        );
         assert_eq!(plan(2, 512).total, 256 * MIB);
         assert_eq!(plan(2, 128).total, 116 * MIB);
         assert!(of_machine().is_some_and(|bytes| bytes > 64 * MIB));
@@ -125,10 +145,21 @@ mod tests {
     #[test]
     fn too_little_and_too_much_are_refused_with_the_limit() {
         let refusal = |given, cores| {
-            MemoryPlan::new(Some(given * MIB), cores, Some(1024 * MIB)).unwrap_err().to_string()
+            MemoryPlan::new(Some(given * MIB), cores, Some(1024 * MIB))
+                .unwrap_err()
+                .to_string()
         };
-        assert!(refusal(128, 8).contains("at least 272MiB"), "{}", refusal(128, 8));
-        assert!(MemoryPlan::new(None, 32, Some(512 * MIB)).unwrap_err().to_string().contains("needs 896MiB"));
+        assert!(
+            refusal(128, 8).contains("at least 272MiB"),
+            "{}",
+            refusal(128, 8)
+        );
+        assert!(
+            MemoryPlan::new(None, 32, Some(512 * MIB))
+                .unwrap_err()
+                .to_string()
+                .contains("needs 896MiB")
+        );
         assert!(refusal(2048, 1).contains("1024MiB"));
     }
 

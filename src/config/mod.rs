@@ -23,9 +23,11 @@ use crate::telemetry::event_log;
 /// The default of `--s3`.
 pub const S3_ADDRESS: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 9000);
 /// The default of `--admin`.
-pub const ADMIN_ADDRESS: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 9001);
+pub const ADMIN_ADDRESS: SocketAddr =
+    SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 9001);
 /// The default of `--listen`, the cluster port.
-pub const LISTEN_ADDRESS: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 7946);
+pub const LISTEN_ADDRESS: SocketAddr =
+    SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 7946);
 /// The default of `--data-dir`.
 pub const DATA_DIR: &str = "hamster-data";
 /// The default of `--repair-rate` per core, in bytes per second. A higher rate noticeably raises client latency.
@@ -89,7 +91,10 @@ impl Default for Config {
             advertise: None,
             admin: ADMIN_ADDRESS,
             metrics: None,
-            settings: Arc::new(Settings { region: REGION.to_owned(), ..Settings::default() }),
+            settings: Arc::new(Settings {
+                region: REGION.to_owned(),
+                ..Settings::default()
+            }),
             cores: None,
             cpus: None,
             memory: None,
@@ -97,7 +102,10 @@ impl Default for Config {
             tls: None,
             admin_tls: None,
             event_log: event_log::Settings::default(),
-            access_log: AccessLog { format: LogFormat::Off, file: None },
+            access_log: AccessLog {
+                format: LogFormat::Off,
+                file: None,
+            },
             repair_rate: None,
             keys: Vec::new(),
         }
@@ -130,7 +138,9 @@ pub fn parse_address(text: &str) -> std::result::Result<SocketAddr, String> {
         Some(port) => format!("127.0.0.1:{port}"),
         None => text.to_owned(),
     };
-    numeric.parse().map_err(|_| "expected IP:PORT, such as 127.0.0.1:9000 or [::]:9000".to_owned())
+    numeric
+        .parse()
+        .map_err(|_| "expected IP:PORT, such as 127.0.0.1:9000 or [::]:9000".to_owned())
 }
 
 /// Parses an address that other nodes dial: `IP:PORT` or `NAME:PORT`. A name is not resolved here.
@@ -139,8 +149,9 @@ pub fn parse_host_port(text: &str) -> std::result::Result<String, String> {
         return Ok(address.to_string());
     }
     // Container runtimes assign names with underscores.
-    let is_name =
-        |host: &str| check_domain(&host.replace('_', "x")).is_ok() && host.contains(char::is_alphabetic);
+    let is_name = |host: &str| {
+        check_domain(&host.replace('_', "x")).is_ok() && host.contains(char::is_alphabetic)
+    };
     match text.rsplit_once(':') {
         Some((host, port)) if is_name(host) && port.parse::<u16>().is_ok_and(|port| port > 0) => {
             Ok(text.to_owned())
@@ -163,15 +174,17 @@ pub fn parse_bytes(text: &str) -> std::result::Result<u64, String> {
         ("KiB", 1 << 10),
         ("B", 1),
     ];
-    let (digits, unit) =
-        UNITS.iter().find_map(|(name, unit)| Some((text.strip_suffix(name)?, *unit))).unwrap_or((text, 1));
+    let (digits, unit) = UNITS
+        .iter()
+        .find_map(|(name, unit)| Some((text.strip_suffix(name)?, *unit)))
+        .unwrap_or((text, 1));
     let number: Option<u64> = digits.trim().parse().ok();
     match number.and_then(|number| number.checked_mul(unit)) {
         Some(bytes) if bytes > 0 => Ok(bytes),
-        _ => {
-            Err("expected a positive integer with an optional unit, such as 512MiB, 500GB or 10TiB"
-                .to_owned())
-        }
+        _ => Err(
+            "expected a positive integer with an optional unit, such as 512MiB, 500GB or 10TiB"
+                .to_owned(),
+        ),
     }
 }
 
@@ -186,8 +199,16 @@ pub fn parse_cores(text: &str) -> std::result::Result<u16, String> {
 /// Validates a region name, which appears in signatures: lower-case letters, digits and hyphens.
 pub fn check_region(region: &str) -> Result<()> {
     let is_valid = (1..=64).contains(&region.len())
-        && region.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-');
-    if is_valid { Ok(()) } else { Err(Error::usage("--region takes lower-case letters, digits and '-'")) }
+        && region
+            .bytes()
+            .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-');
+    if is_valid {
+        Ok(())
+    } else {
+        Err(Error::usage(
+            "--region takes lower-case letters, digits and '-'",
+        ))
+    }
 }
 
 /// Validates a domain and converts it to lower case.
@@ -195,19 +216,24 @@ pub fn check_domain(domain: &str) -> Result<String> {
     let domain = domain.trim_matches('.').to_ascii_lowercase();
     let is_valid_label = |label: &str| {
         (1..=63).contains(&label.len())
-            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+            && label
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
             && !label.starts_with('-')
             && !label.ends_with('-')
     };
     if domain.len() <= 253 && domain.split('.').all(is_valid_label) {
         return Ok(domain);
     }
-    Err(Error::usage("--domain takes a host name without a port, such as s3.example.com"))
+    Err(Error::usage(
+        "--domain takes a host name without a port, such as s3.example.com",
+    ))
 }
 
 /// Validates the health check path of the S3 port. A path that could name a bucket requires `over_bucket`.
 pub fn check_health(path: &str, over_bucket: bool) -> Result<HealthPath> {
-    let health = HealthPath::parse(path).map_err(|why| Error::usage(format!("--s3-health: {why}")))?;
+    let health =
+        HealthPath::parse(path).map_err(|why| Error::usage(format!("--s3-health: {why}")))?;
     match health.bucket() {
         Some(bucket) if !over_bucket => Err(Error::usage(format!(
             "--s3-health {path} conflicts with a bucket named {}: use a path that is not a bucket name, such as /-/health, or add \
@@ -240,9 +266,15 @@ mod tests {
     fn addresses_take_an_ip_or_localhost_and_a_port() {
         assert_eq!(parse_address("localhost:9000").unwrap(), S3_ADDRESS);
         assert!(parse_address("[::1]:1").is_ok());
-        assert!(["pod-0.ns:1", "a_b:1", "[::1]:1"].iter().all(|good| parse_host_port(good).is_ok()));
         assert!(
-            ["pod", ":1", "a b:1", "pod:0", "1.2.3.999:1"].iter().all(|bad| parse_host_port(bad).is_err())
+            ["pod-0.ns:1", "a_b:1", "[::1]:1"]
+                .iter()
+                .all(|good| parse_host_port(good).is_ok())
+        );
+        assert!(
+            ["pod", ":1", "a b:1", "pod:0", "1.2.3.999:1"]
+                .iter()
+                .all(|bad| parse_host_port(bad).is_err())
         );
         assert!(parse_address("9000").is_err());
         assert!(parse_address("127.0.0.1:99999").is_err());
@@ -262,21 +294,38 @@ mod tests {
     fn a_health_path_that_could_name_a_bucket_needs_a_flag() {
         assert!(check_health("/-/health", false).is_ok());
         let line = check_health("/health", false).unwrap_err().to_string();
-        assert!(line.contains("bucket named health") && line.contains("--s3-health-over-bucket"), "{line}");
+        assert!(
+            line.contains("bucket named health") && line.contains("--s3-health-over-bucket"),
+            "{line}"
+        );
         assert!(check_health("/health", true).is_ok());
         assert!(check_health("health", true).is_err());
     }
 
     #[test]
     fn two_ports_never_share_an_address() {
-        let [one, two]: [SocketAddr; 2] = ["127.0.0.1:1", "[::1]:1"].map(|address| address.parse().unwrap());
+        let [one, two]: [SocketAddr; 2] =
+            ["127.0.0.1:1", "[::1]:1"].map(|address| address.parse().unwrap());
         let any: SocketAddr = "127.0.0.1:0".parse().unwrap();
         assert!(
-            check_ports([("--s3", one), ("--s3", two), ("--admin", any), ("--listen", any)].into_iter())
-                .is_ok()
+            check_ports(
+                [
+                    ("--s3", one),
+                    ("--s3", two),
+                    ("--admin", any),
+                    ("--listen", any)
+                ]
+                .into_iter()
+            )
+            .is_ok()
         );
-        let line = check_ports([("--s3", one), ("--s3", two), ("--admin", one)].into_iter()).unwrap_err();
-        assert!(line.to_string().contains("--s3 and --admin both use 127.0.0.1:1"), "{line}");
+        let line =
+            check_ports([("--s3", one), ("--s3", two), ("--admin", one)].into_iter()).unwrap_err();
+        assert!(
+            line.to_string()
+                .contains("--s3 and --admin both use 127.0.0.1:1"),
+            "{line}"
+        );
     }
 
     #[test]
@@ -287,6 +336,8 @@ mod tests {
         }
         assert!(check_region("eu-1").is_ok());
         assert!(check_region("EU").is_err());
-        assert!(parse_cores("0").is_err() && parse_cores("257").is_err() && parse_cores("8").is_ok());
+        assert!(
+            parse_cores("0").is_err() && parse_cores("257").is_err() && parse_cores("8").is_ok()
+        );
     }
 }

@@ -40,7 +40,11 @@ pub fn restrict_dir(path: &Path) -> Result<()> {
     make_private_dir(path)?;
     let restrict = || {
         let mode = fs::metadata(path)?.mode();
-        if mode & 0o077 == 0 { Ok(()) } else { fs::set_permissions(path, fs::Permissions::from_mode(0o700)) }
+        if mode & 0o077 == 0 {
+            Ok(())
+        } else {
+            fs::set_permissions(path, fs::Permissions::from_mode(0o700))
+        }
     };
     restrict().map_err(|error| cannot("restrict access to", path, &error))
 }
@@ -48,7 +52,9 @@ pub fn restrict_dir(path: &Path) -> Result<()> {
 /// Reads a whole small file. Rejects a [`Secrecy::Secret`] file that other users can access.
 pub fn read(path: &Path, secrecy: Secrecy) -> Result<Vec<u8>> {
     let mut file = File::open(path).map_err(|error| cannot("read", path, &error))?;
-    let meta = file.metadata().map_err(|error| cannot("read", path, &error))?;
+    let meta = file
+        .metadata()
+        .map_err(|error| cannot("read", path, &error))?;
     if secrecy == Secrecy::Secret && meta.mode() & 0o077 != 0 {
         return Err(Error::refused(format!(
             "{} is accessible to other users (mode {:03o}): run `chmod 600 {0}`",
@@ -66,7 +72,10 @@ pub fn read(path: &Path, secrecy: Secrecy) -> Result<Vec<u8>> {
     // Allocated up front to fit any secret, even one read from a pipe: a buffer that grows would leave an unwiped
     // copy.
     let mut bytes = Vec::with_capacity((meta.len() as usize).max(SECRET_BYTES));
-    (&mut file).take(FILE_BYTES_MAX).read_to_end(&mut bytes).map_err(|error| cannot("read", path, &error))?;
+    (&mut file)
+        .take(FILE_BYTES_MAX)
+        .read_to_end(&mut bytes)
+        .map_err(|error| cannot("read", path, &error))?;
     Ok(bytes)
 }
 
@@ -78,13 +87,20 @@ pub fn read_secret_text(path: &Path, secrecy: Secrecy) -> Result<Zeroizing<Strin
 }
 
 fn not_text(path: &Path) -> Error {
-    Error::refused(format!("{} is not UTF-8 text: restore it from a backup", path.display()))
+    Error::refused(format!(
+        "{} is not UTF-8 text: restore it from a backup",
+        path.display()
+    ))
 }
 
 /// Creates a file of mode 600 and syncs it. The caller syncs the directory.
 pub fn create_secret(path: &Path, bytes: &[u8]) -> Result<()> {
     let write = || {
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+        let mut file = OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(path)?;
         // The umask may have cleared bits, and callers rely on exactly this mode.
         file.set_permissions(fs::Permissions::from_mode(0o600))?;
         file.write_all(bytes)?;
@@ -110,7 +126,11 @@ pub fn replace_secret(path: &Path, bytes: &[u8]) -> Result<()> {
 
 /// Durably removes a file, or a directory with its contents, if it exists.
 pub fn remove(path: &Path) -> Result<()> {
-    match if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) } {
+    match if path.is_dir() {
+        fs::remove_dir_all(path)
+    } else {
+        fs::remove_file(path)
+    } {
         Ok(()) => sync_dir(path.parent().unwrap_or(Path::new("."))),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         Err(error) => Err(cannot("remove", path, &error)),
@@ -120,21 +140,30 @@ pub fn remove(path: &Path) -> Result<()> {
 /// Durably renames a file or a directory.
 pub fn rename(from: &Path, to: &Path) -> Result<()> {
     fs::rename(from, to).map_err(|error| cannot("write", to, &error))?;
-    [to, from].into_iter().try_for_each(|path| sync_dir(path.parent().unwrap_or(Path::new("."))))
+    [to, from]
+        .into_iter()
+        .try_for_each(|path| sync_dir(path.parent().unwrap_or(Path::new("."))))
 }
 
 /// Makes the entries of a directory durable.
 pub fn sync_dir(path: &Path) -> Result<()> {
     // The parent of a bare file name is the empty path.
-    let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
-    File::open(path).and_then(|dir| dir.sync_all()).map_err(|error| cannot("sync", path, &error))
+    let path = if path.as_os_str().is_empty() {
+        Path::new(".")
+    } else {
+        path
+    };
+    File::open(path)
+        .and_then(|dir| dir.sync_all())
+        .map_err(|error| cannot("sync", path, &error))
 }
 
 /// Sets a directory's time of change, which waits while its file system is frozen. Returns false if it does not exist.
 pub fn touch(path: &Path) -> bool {
     let touched = File::open(path).and_then(|directory| {
-        directory
-            .set_modified(std::time::UNIX_EPOCH + std::time::Duration::from_millis(engine::io::unix_ms()))
+        directory.set_modified(
+            std::time::UNIX_EPOCH + std::time::Duration::from_millis(engine::io::unix_ms()),
+        )
     });
     !touched.is_err_and(|error| error.kind() == ErrorKind::NotFound)
 }
@@ -149,7 +178,10 @@ pub fn cannot(operation: &str, path: &Path, error: &std::io::Error) -> Error {
         ErrorKind::NotADirectory => ": a part of the path is a file",
         _ => "",
     };
-    Error::refused(format!("cannot {operation} {}: {error}{advice}", path.display()))
+    Error::refused(format!(
+        "cannot {operation} {}: {error}{advice}",
+        path.display()
+    ))
 }
 
 #[cfg(test)]
@@ -175,7 +207,10 @@ mod tests {
         create_secret(&path, b"x").unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
         let message = read(&path, Secrecy::Secret).unwrap_err().to_string();
-        assert!(message.contains("mode 644") && message.contains("chmod 600"), "{message}");
+        assert!(
+            message.contains("mode 644") && message.contains("chmod 600"),
+            "{message}"
+        );
         assert!(read(&path, Secrecy::Public).is_ok());
     }
 
@@ -195,9 +230,19 @@ mod tests {
     fn a_missing_file_and_a_huge_one_are_refused_by_name() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("gone");
-        assert!(read(&path, Secrecy::Public).unwrap_err().to_string().contains("gone"));
+        assert!(
+            read(&path, Secrecy::Public)
+                .unwrap_err()
+                .to_string()
+                .contains("gone")
+        );
         let file = File::create(&path).unwrap();
         file.set_len(FILE_BYTES_MAX + 1).unwrap();
-        assert!(read(&path, Secrecy::Public).unwrap_err().to_string().contains("more than"));
+        assert!(
+            read(&path, Secrecy::Public)
+                .unwrap_err()
+                .to_string()
+                .contains("more than")
+        );
     }
 }

@@ -57,7 +57,10 @@ pub const CORES_MAX: u16 = 256;
 
 const DRIVES_FILE: &str = "drives";
 const GENERATION_FILE: &str = "generation";
-const GENERATION_RECORD: RecordType = RecordType { tag: *b"genr", version: 1 };
+const GENERATION_RECORD: RecordType = RecordType {
+    tag: *b"genr",
+    version: 1,
+};
 /// A file that only versions without drives wrote.
 const OLD_CORES_FILE: &str = "cores";
 
@@ -96,7 +99,9 @@ pub struct Addresses {
     pub metrics: Option<SocketAddr>,
 }
 
-fn one_or_more<'de, D: Deserializer<'de>>(from: D) -> std::result::Result<Vec<SocketAddr>, D::Error> {
+fn one_or_more<'de, D: Deserializer<'de>>(
+    from: D,
+) -> std::result::Result<Vec<SocketAddr>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged)]
     enum OneOrMore {
@@ -115,7 +120,10 @@ impl DataDir {
     pub fn lock(path: &Path) -> Result<Self> {
         user::refuse_root(path, &[])?;
         generation::require(recorded_generation(path)?, GENERATION).map_err(|error| {
-            Error::refused(format!("cannot use {}: {error}; nothing was changed", path.display()))
+            Error::refused(format!(
+                "cannot use {}: {error}; nothing was changed",
+                path.display()
+            ))
         })?;
         files::make_private_dir(path)?;
         let lock_path = path.join("lock");
@@ -130,13 +138,18 @@ impl DataDir {
         match lock.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => return Err(in_use(path, &mut lock)),
-            Err(TryLockError::Error(error)) => return Err(files::cannot("lock", &lock_path, &error)),
+            Err(TryLockError::Error(error)) => {
+                return Err(files::cannot("lock", &lock_path, &error));
+            }
         }
         // The process id is only for the error message of a second process.
-        let written = lock.set_len(0).and_then(|()| writeln!(lock, "{}", std::process::id()));
+        let written = lock
+            .set_len(0)
+            .and_then(|()| writeln!(lock, "{}", std::process::id()));
         written.map_err(|error| files::cannot("write", &lock_path, &error))?;
         // Use an absolute path, so that nothing depends on the working directory.
-        let path = std::path::absolute(path).map_err(|error| files::cannot("find", path, &error))?;
+        let path =
+            std::path::absolute(path).map_err(|error| files::cannot("find", path, &error))?;
         Ok(Self { path, _lock: lock })
     }
 
@@ -177,7 +190,9 @@ impl DataDir {
     /// Creates the directories of the log and the metadata, inaccessible to other users. The metadata store makes its
     /// files world-readable, and the data directory may have been created with a laxer mode.
     pub fn create_private_dirs(&self) -> Result<()> {
-        [LOG_DIR, METADATA_DIR].into_iter().try_for_each(|name| files::restrict_dir(&self.path.join(name)))
+        [LOG_DIR, METADATA_DIR]
+            .into_iter()
+            .try_for_each(|name| files::restrict_dir(&self.path.join(name)))
     }
 
     /// Writes the marker that lets the first start in this directory, but not in a copy of it, create the Raft group.
@@ -217,7 +232,12 @@ fn recorded_generation(data_dir: &Path) -> Result<u32> {
     if !path.exists() {
         return Ok(0);
     }
-    record::decode(GENERATION_RECORD, &files::read(&path, Secrecy::Public)?, &path).map_err(|_| {
+    record::decode(
+        GENERATION_RECORD,
+        &files::read(&path, Secrecy::Public)?,
+        &path,
+    )
+    .map_err(|_| {
         Error::refused(format!(
             "{} is damaged: remove it, and start the version that ran last",
             path.display()
@@ -230,15 +250,24 @@ pub fn record_generation(data_dir: &Path, generation: u32) -> Result<()> {
     if recorded_generation(data_dir)? >= generation {
         return Ok(());
     }
-    files::replace_secret(&data_dir.join(GENERATION_FILE), &record::encode(GENERATION_RECORD, &generation))
+    files::replace_secret(
+        &data_dir.join(GENERATION_FILE),
+        &record::encode(GENERATION_RECORD, &generation),
+    )
 }
 
 /// Lists the names in a directory; empty if the directory is missing.
 fn names(dir: &Path) -> Result<Vec<String>> {
-    let list =
-        || std::fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name())).collect::<std::io::Result<Vec<_>>>();
+    let list = || {
+        std::fs::read_dir(dir)?
+            .map(|entry| Ok(entry?.file_name()))
+            .collect::<std::io::Result<Vec<_>>>()
+    };
     match list() {
-        Ok(names) => Ok(names.iter().map(|name| name.to_string_lossy().into_owned()).collect()),
+        Ok(names) => Ok(names
+            .iter()
+            .map(|name| name.to_string_lossy().into_owned())
+            .collect()),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
         Err(error) => Err(files::cannot("list", dir, &error)),
     }
@@ -254,8 +283,9 @@ fn core_dirs(data_dir: &Path) -> Result<Vec<usize>> {
 
 /// Whether a node has ever begun to store something in a data directory.
 pub fn holds_data(data_dir: &Path) -> Result<bool> {
-    let is_data =
-        |name: &String| [DRIVES_FILE, OLD_CORES_FILE, LOG_DIR, METADATA_DIR].contains(&name.as_str());
+    let is_data = |name: &String| {
+        [DRIVES_FILE, OLD_CORES_FILE, LOG_DIR, METADATA_DIR].contains(&name.as_str())
+    };
     Ok(names(data_dir)?.iter().any(is_data) || !core_dirs(data_dir)?.is_empty())
 }
 
@@ -267,13 +297,18 @@ pub fn addresses(data_dir: &Path) -> Result<Option<Addresses>> {
     }
     let bytes = files::read(&path, Secrecy::Secret)?;
     serde_json::from_slice(&bytes).map(Some).map_err(|_| {
-        Error::refused(format!("{} is damaged: remove it and restart `hamster serve`", path.display()))
+        Error::refused(format!(
+            "{} is damaged: remove it and restart `hamster serve`",
+            path.display()
+        ))
     })
 }
 
 fn in_use(path: &Path, lock: &mut File) -> Error {
     let mut owner = String::new();
-    let read = lock.seek(SeekFrom::Start(0)).and_then(|_| lock.take(20).read_to_string(&mut owner));
+    let read = lock
+        .seek(SeekFrom::Start(0))
+        .and_then(|_| lock.take(20).read_to_string(&mut owner));
     let owner = match read {
         Ok(_) if !owner.trim().is_empty() => format!(" (process {})", owner.trim()),
         _ => String::new(),

@@ -35,7 +35,10 @@ pub struct RecordType {
 /// Encodes a message as a file.
 pub fn encode<M: prost::Message>(kind: RecordType, message: &M) -> Vec<u8> {
     let body = message.encode_to_vec();
-    assert!(body.len() <= BODY_BYTES_MAX, "the record body exceeds {BODY_BYTES_MAX} bytes");
+    assert!(
+        body.len() <= BODY_BYTES_MAX,
+        "the record body exceeds {BODY_BYTES_MAX} bytes"
+    );
     let mut out = Vec::with_capacity(HEAD_BYTES + body.len());
     out.extend_from_slice(&MAGIC);
     out.extend_from_slice(&kind.tag);
@@ -49,9 +52,17 @@ pub fn encode<M: prost::Message>(kind: RecordType, message: &M) -> Vec<u8> {
 }
 
 /// Decodes the output of [`encode`]. Errors name `path`.
-pub fn decode<M: prost::Message + Default>(kind: RecordType, bytes: &[u8], path: &Path) -> Result<M> {
-    let bad =
-        |problem: &str| Error::refused(format!("{} {problem}: restore it from a backup", path.display()));
+pub fn decode<M: prost::Message + Default>(
+    kind: RecordType,
+    bytes: &[u8],
+    path: &Path,
+) -> Result<M> {
+    let bad = |problem: &str| {
+        Error::refused(format!(
+            "{} {problem}: restore it from a backup",
+            path.display()
+        ))
+    };
     let Some((head, body)) = bytes.split_at_checked(HEAD_BYTES) else {
         return Err(bad("is truncated"));
     };
@@ -99,11 +110,20 @@ mod tests {
         text: String,
     }
 
-    const KIND: RecordType = RecordType { tag: *b"test", version: 2 };
+    const KIND: RecordType = RecordType {
+        tag: *b"test",
+        version: 2,
+    };
 
     #[test]
     fn the_record_format_is_stable() {
-        let bytes = encode(KIND, &Sample { number: 7, text: "ab".into() });
+        let bytes = encode(
+            KIND,
+            &Sample {
+                number: 7,
+                text: "ab".into(),
+            },
+        );
         let golden = "484d53527465737402000000060000000000000008071202 6162".replace(' ', "");
         let mut crc_cleared = bytes.clone();
         crc_cleared[16..20].fill(0);
@@ -113,7 +133,9 @@ mod tests {
     #[test]
     fn a_newer_version_is_refused_by_its_number() {
         let bytes = encode(RecordType { version: 3, ..KIND }, &Sample::default());
-        let message = decode::<Sample>(KIND, &bytes, Path::new("r")).unwrap_err().to_string();
+        let message = decode::<Sample>(KIND, &bytes, Path::new("r"))
+            .unwrap_err()
+            .to_string();
         assert!(message.contains("version 3"), "{message}");
     }
 

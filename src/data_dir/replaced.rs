@@ -30,7 +30,10 @@ const KEEPS_HISTORY: &[u8] = b"keep the history\n";
 /// Makes the next start of the node in this data directory resynchronise. `keeps_history` is false if an operator has vouched
 /// for the directory.
 pub fn request_resync(data_dir: &Path, keeps_history: bool) -> Result<()> {
-    if ![RESYNC_BEGIN_MARK, RESYNC_MARK, RECOVERY_MARK].iter().any(|mark| data_dir.join(mark).exists()) {
+    if ![RESYNC_BEGIN_MARK, RESYNC_MARK, RECOVERY_MARK]
+        .iter()
+        .any(|mark| data_dir.join(mark).exists())
+    {
         archive(data_dir)?;
     }
     files::replace_secret(
@@ -42,10 +45,15 @@ pub fn request_resync(data_dir: &Path, keeps_history: bool) -> Result<()> {
 
 /// Renames `replaced/` to the first free name of `replaced.1/`, `replaced.2/`, and so on.
 fn archive(data_dir: &Path) -> Result<()> {
-    let (current, name) =
-        (data_dir.join(REPLACED_DIR), |number| data_dir.join(format!("{REPLACED_DIR}.{number}")));
+    let (current, name) = (data_dir.join(REPLACED_DIR), |number| {
+        data_dir.join(format!("{REPLACED_DIR}.{number}"))
+    });
     match (1..u32::MAX).map(name).find(|path| !path.exists()) {
-        Some(free) if [METADATA_DIR, LOG_DIR].iter().any(|name| current.join(name).exists()) => {
+        Some(free)
+            if [METADATA_DIR, LOG_DIR]
+                .iter()
+                .any(|name| current.join(name).exists()) =>
+        {
             files::rename(&current, &free)
         }
         _ => Ok(()),
@@ -70,10 +78,18 @@ impl DataDir {
         }
         let begin = self.path.join(RESYNC_BEGIN_MARK);
         if begin.exists() {
-            [METADATA_DIR, LOG_DIR].into_iter().try_for_each(|name| self.set_aside(name))?;
+            [METADATA_DIR, LOG_DIR]
+                .into_iter()
+                .try_for_each(|name| self.set_aside(name))?;
             self.create_private_dirs()?;
-            let history = self.path.join(REPLACED_DIR).join(LOG_DIR).join(HISTORY_FILE);
-            if files::read(&begin, Secrecy::Public)? == KEEPS_HISTORY && raft::offline::is_history(&history) {
+            let history = self
+                .path
+                .join(REPLACED_DIR)
+                .join(LOG_DIR)
+                .join(HISTORY_FILE);
+            if files::read(&begin, Secrecy::Public)? == KEEPS_HISTORY
+                && raft::offline::is_history(&history)
+            {
                 let bytes = files::read(&history, Secrecy::Public)?;
                 files::replace_secret(&self.path.join(LOG_DIR).join(HISTORY_FILE), &bytes)?;
             }
@@ -85,7 +101,10 @@ impl DataDir {
 
     /// Moves the log's or the store's directory to `replaced/`. If an earlier step has done that, deletes the newer one.
     pub fn set_aside(&self, name: &str) -> Result<()> {
-        let (current, aside) = (self.path.join(name), self.path.join(REPLACED_DIR).join(name));
+        let (current, aside) = (
+            self.path.join(name),
+            self.path.join(REPLACED_DIR).join(name),
+        );
         if aside.exists() || !current.exists() {
             return files::remove(&current);
         }
@@ -97,7 +116,11 @@ impl DataDir {
     pub fn before_resync(&self, name: &str) -> PathBuf {
         let aside = self.path.join(REPLACED_DIR).join(name);
         let resyncs = self.has(RESYNC_MARK) || self.has(RESYNC_BEGIN_MARK);
-        if resyncs && aside.exists() { aside } else { self.path.join(name) }
+        if resyncs && aside.exists() {
+            aside
+        } else {
+            self.path.join(name)
+        }
     }
 
     /// Undoes a resynchronisation that has not ended, and keeps the node from starting until [`DataDir::end_recovery`].

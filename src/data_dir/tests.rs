@@ -10,7 +10,10 @@ fn a_locked_directory_is_refused_with_the_id_of_its_process() {
     let dir = tempfile::tempdir().unwrap();
     let held = DataDir::lock(dir.path()).unwrap();
     let message = DataDir::lock(dir.path()).unwrap_err().to_string();
-    assert!(message.contains(&format!("process {}", std::process::id())), "{message}");
+    assert!(
+        message.contains(&format!("process {}", std::process::id())),
+        "{message}"
+    );
     drop(held);
     DataDir::lock(dir.path()).unwrap();
 }
@@ -40,8 +43,13 @@ fn addresses_in_the_old_format_are_read() {
     ] {
         let text = format!("{{\"s3\":{s3},\"listen\":\"127.0.0.1:1\",\"admin\":\"127.0.0.1:2\"}}");
         files::replace_secret(&dir.path().join("addresses"), text.as_bytes()).unwrap();
-        let shown: Vec<_> =
-            addresses(dir.path()).unwrap().unwrap().s3.iter().map(SocketAddr::to_string).collect();
+        let shown: Vec<_> = addresses(dir.path())
+            .unwrap()
+            .unwrap()
+            .s3
+            .iter()
+            .map(SocketAddr::to_string)
+            .collect();
         assert_eq!(shown, read);
     }
 }
@@ -66,7 +74,13 @@ fn directory(entries: &[Entry<'_>]) -> tempfile::TempDir {
 /// Starts without `--drive`. Returns the number of stores of the data directory.
 fn start(data: &DataDir, cores: u16) -> Result<u16> {
     data.check_format()?;
-    let request = drives::Request { node: b"node", cores, paths: &[], replaces: &[], removed: &[] };
+    let request = drives::Request {
+        node: b"node",
+        cores,
+        paths: &[],
+        replaces: &[],
+        removed: &[],
+    };
     Ok(data.open_drives(request)?.all[0].stores)
 }
 
@@ -84,26 +98,55 @@ fn the_drives_are_never_guessed_if_there_is_data() {
     let cases: &[(&str, &[Entry<'_>], Stores)] = &[
         ("D2: no `drives` and no data", &[], Ok(3)),
         ("and an empty log", &[("raft/", b"")], Ok(3)),
-        ("D3: no `drives`, but core directories", &[("core-01/", b"")], Err(restore)),
-        ("and only the log left", &[("raft/", b""), ("raft/0000000000000001.wal", b"x")], Err(restore)),
+        (
+            "D3: no `drives`, but core directories",
+            &[("core-01/", b"")],
+            Err(restore),
+        ),
+        (
+            "and only the log left",
+            &[("raft/", b""), ("raft/0000000000000001.wal", b"x")],
+            Err(restore),
+        ),
         ("D4: `drives`, empty", &[("drives", b"")], Err(restore)),
         ("cut", &[("drives", &two[..two.len() - 1])], Err(restore)),
         ("changed", &[("drives", &changed)], Err(restore)),
-        ("D5: `drives.new` alone", &[("drives.new", &two[..5])], Ok(3)),
-        ("beside", &[("drives", &two), ("drives.new", b"junk")], Ok(2)),
-        ("D6: `cores`", &[("cores", b""), ("core-00/", b"")], Err(&["earlier version", "copy the objects"])),
+        (
+            "D5: `drives.new` alone",
+            &[("drives.new", &two[..5])],
+            Ok(3),
+        ),
+        (
+            "beside",
+            &[("drives", &two), ("drives.new", b"junk")],
+            Ok(2),
+        ),
+        (
+            "D6: `cores`",
+            &[("cores", b""), ("core-00/", b"")],
+            Err(&["earlier version", "copy the objects"]),
+        ),
     ];
     for (row, entries, wanted) in cases {
         let dir = directory(entries);
         let data = DataDir::lock(dir.path()).unwrap();
-        let before = (names(dir.path()).unwrap(), fs::read(dir.path().join("drives")).ok());
+        let before = (
+            names(dir.path()).unwrap(),
+            fs::read(dir.path().join("drives")).ok(),
+        );
         match (start(&data, 3), wanted) {
             (Ok(stores), Ok(wanted)) => assert_eq!(stores, *wanted, "{row}"),
             (Err(error), Err(words)) => {
                 let line = error.to_string();
-                assert!(words.iter().all(|word| line.contains(word)), "{row}: {line}");
+                assert!(
+                    words.iter().all(|word| line.contains(word)),
+                    "{row}: {line}"
+                );
                 assert_eq!(
-                    (names(dir.path()).unwrap(), fs::read(dir.path().join("drives")).ok()),
+                    (
+                        names(dir.path()).unwrap(),
+                        fs::read(dir.path().join("drives")).ok()
+                    ),
                     before,
                     "{row}"
                 );
@@ -125,7 +168,11 @@ fn leftover_small_files_do_not_prevent_a_start() {
     let cases: &[(&str, &[Entry<'_>], bool)] = &[
         ("D1: `lock`, empty", &[("lock", b"")], false),
         ("of a dead process", &[("lock", b"4194999\n")], false),
-        ("with something else in it", &[("lock", &[0xff; 5000])], false),
+        (
+            "with something else in it",
+            &[("lock", &[0xff; 5000])],
+            false,
+        ),
         ("D7: `addresses`, empty", &[("addresses", b"")], true),
         ("cut", &[("addresses", &text[..text.len() / 2])], true),
         ("D8: `addresses.new`", &[("addresses.new", b"{")], false),
@@ -134,26 +181,44 @@ fn leftover_small_files_do_not_prevent_a_start() {
         let dir = directory(entries);
         match addresses(dir.path()) {
             Err(error) => {
-                assert!(*damaged && error.to_string().contains("restart `hamster serve`"), "{row}: {error}")
+                assert!(
+                    *damaged && error.to_string().contains("restart `hamster serve`"),
+                    "{row}: {error}"
+                )
             }
             Ok(found) => assert!(!damaged && found.is_none(), "{row}"),
         }
         let data = DataDir::lock(dir.path()).unwrap();
         start(&data, 1).unwrap();
         data.write_addresses(&recorded).unwrap();
-        assert_eq!(addresses(dir.path()).unwrap().as_ref(), Some(&recorded), "{row}");
+        assert_eq!(
+            addresses(dir.path()).unwrap().as_ref(),
+            Some(&recorded),
+            "{row}"
+        );
         assert!(DataDir::lock(dir.path()).is_err(), "{row}: locked");
         let left: Vec<String> = names(dir.path()).unwrap();
-        assert!(!left.iter().any(|name| name.ends_with(".new")), "{row}: {left:?}");
+        assert!(
+            !left.iter().any(|name| name.ends_with(".new")),
+            "{row}: {left:?}"
+        );
     }
 }
 
 #[test]
 fn existing_data_is_detected() {
     for name in ["drives", "cores", "raft/", "meta/", "core-00/"] {
-        assert!(holds_data(directory(&[(name, b"")]).path()).unwrap(), "{name}");
+        assert!(
+            holds_data(directory(&[(name, b"")]).path()).unwrap(),
+            "{name}"
+        );
     }
-    let bare: &[Entry<'_>] = &[("lock", b""), ("lost+found/", b""), ("identity.new/", b""), ("core-x/", b"")];
+    let bare: &[Entry<'_>] = &[
+        ("lock", b""),
+        ("lost+found/", b""),
+        ("identity.new/", b""),
+        ("core-x/", b""),
+    ];
     assert!(!holds_data(directory(bare).path()).unwrap());
     assert!(!holds_data(&directory(&[]).path().join("none")).unwrap());
 }
@@ -166,7 +231,10 @@ fn a_directory_of_a_later_generation_is_refused_untouched() {
         record_generation(dir.path(), generation).unwrap();
     }
     let message = DataDir::lock(dir.path()).unwrap_err().to_string();
-    assert!(message.contains(&format!("generation {}", GENERATION + 1)), "{message}");
+    assert!(
+        message.contains(&format!("generation {}", GENERATION + 1)),
+        "{message}"
+    );
     assert_eq!(names(dir.path()).unwrap(), [GENERATION_FILE]);
 }
 
@@ -183,7 +251,8 @@ fn the_log_and_the_store_from_before_a_resynchronisation_survive_every_interrupt
     let dir = tempfile::tempdir().unwrap();
     let data = DataDir::lock(dir.path()).unwrap();
     let holds = |place: &str| {
-        [LOG_DIR, METADATA_DIR].map(|name| names(&dir.path().join(place).join(name)).unwrap().concat())
+        [LOG_DIR, METADATA_DIR]
+            .map(|name| names(&dir.path().join(place).join(name)).unwrap().concat())
     };
     write_metadata(&data, "first");
     replaced::request_resync(dir.path(), true).unwrap();
@@ -191,7 +260,10 @@ fn the_log_and_the_store_from_before_a_resynchronisation_survive_every_interrupt
     assert_eq!(data.prepare_resync(), Ok(true), "R1: the store had moved");
     assert_eq!(
         (holds(""), holds("replaced")),
-        (["", ""].map(String::from), ["first", "first"].map(String::from))
+        (
+            ["", ""].map(String::from),
+            ["first", "first"].map(String::from)
+        )
     );
     write_metadata(&data, "partial");
     replaced::request_resync(dir.path(), true).unwrap();
@@ -201,9 +273,20 @@ fn the_log_and_the_store_from_before_a_resynchronisation_survive_every_interrupt
     data.begin_recovery().unwrap();
     assert_eq!(holds(""), ["first"; 2], "R3: the other members are lost");
     data.set_aside(LOG_DIR).unwrap();
-    assert!(data.prepare_resync().unwrap_err().to_string().contains("hamster recover"), "R4: interrupted");
-    data.begin_recovery().and_then(|()| data.end_recovery()).unwrap();
-    assert_eq!((data.prepare_resync(), &holds("replaced")[0][..]), (Ok(false), "first"));
+    assert!(
+        data.prepare_resync()
+            .unwrap_err()
+            .to_string()
+            .contains("hamster recover"),
+        "R4: interrupted"
+    );
+    data.begin_recovery()
+        .and_then(|()| data.end_recovery())
+        .unwrap();
+    assert_eq!(
+        (data.prepare_resync(), &holds("replaced")[0][..]),
+        (Ok(false), "first")
+    );
     data.begin_recovery().unwrap();
     assert_eq!(
         names(&dir.path().join("replaced.1").join(LOG_DIR)).unwrap(),

@@ -25,7 +25,11 @@ impl Owner {
     /// Returns the owner of a file; `None` if it cannot be examined, which its first use then reports.
     pub(super) fn of(path: &Path) -> Option<Owner> {
         let found = path.metadata().ok()?;
-        Some(Owner { uid: found.uid(), gid: found.gid(), path: path.to_owned() })
+        Some(Owner {
+            uid: found.uid(),
+            gid: found.gid(),
+            path: path.to_owned(),
+        })
     }
 
     fn is_root(&self) -> bool {
@@ -42,7 +46,10 @@ fn other_user(data_dir: &Path, drive_paths: &[PathBuf]) -> Option<Owner> {
     if let Some(owner) = Owner::of(&data_dir.join(IDENTITY_DIR)) {
         return (!owner.is_root()).then_some(owner);
     }
-    Owner::of(data_dir).into_iter().chain(drives::marker_owners(drive_paths)).find(|owner| !owner.is_root())
+    Owner::of(data_dir)
+        .into_iter()
+        .chain(drives::marker_owners(drive_paths))
+        .find(|owner| !owner.is_root())
 }
 
 /// Checks that this process is not root, or that the node with this data directory and these drives belongs to root.
@@ -50,7 +57,9 @@ fn other_user(data_dir: &Path, drive_paths: &[PathBuf]) -> Option<Owner> {
 /// # Errors
 /// It belongs to another user.
 pub fn refuse_root(data_dir: &Path, drive_paths: &[PathBuf]) -> Result<()> {
-    let Some(Owner { uid, path, .. }) = other_user(data_dir, drive_paths) else { return Ok(()) };
+    let Some(Owner { uid, path, .. }) = other_user(data_dir, drive_paths) else {
+        return Ok(());
+    };
     Err(Error::refused(format!(
         "cannot run as root, because {} belongs to the user {uid}, who could not open the files that root would create: run as that \
          user, with `systemctl start hamster` or `runuser -u USER --`, or give the directory to root with `chown -R`",
@@ -90,7 +99,10 @@ pub fn become_owner(data_dir: &Path, drive_paths: &[PathBuf]) -> Result<()> {
             owner.uid
         ))
     })?;
-    note(format_args!("running as the user {}, who owns {path}", owner.uid));
+    note(format_args!(
+        "running as the user {}, who owns {path}",
+        owner.uid
+    ));
     Ok(())
 }
 
@@ -99,7 +111,9 @@ fn note_new_directory_of_root(data_dir: &Path) {
     if !geteuid().is_root() || data_dir.exists() {
         return;
     }
-    let Some(parent) = data_dir.ancestors().find_map(Owner::of) else { return };
+    let Some(parent) = data_dir.ancestors().find_map(Owner::of) else {
+        return;
+    };
     if !parent.is_root() {
         note(format_args!(
             "{directory} will belong to root; if the user {uid} is to run the node, run `chown -R {uid} {directory}` afterwards",

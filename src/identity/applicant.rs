@@ -8,8 +8,9 @@ use std::path::Path;
 use zeroize::Zeroizing;
 
 use super::{
-    CA_CERTIFICATE, CA_KEY, Ca, Identity, NODE, NODE_CERTIFICATE, NODE_KEY, NODE_RECORD, NodeRecord,
-    certificates, complete_record, discard, identity_dir, joining_dir, refuse_used, rename, write_dir,
+    CA_CERTIFICATE, CA_KEY, Ca, Identity, NODE, NODE_CERTIFICATE, NODE_KEY, NODE_RECORD,
+    NodeRecord, certificates, complete_record, discard, identity_dir, joining_dir, refuse_used,
+    rename, write_dir,
 };
 use crate::data_dir::files::{self, Secrecy};
 use crate::data_dir::{DataDir, record};
@@ -37,7 +38,11 @@ impl<'a> Applicant<'a> {
     /// Prepares the member that `record` names to be readmitted: with its key, or with a new one if its identity is lost.
     pub fn returning(data: &'a DataDir, record: NodeRecord) -> Result<Applicant<'a>> {
         match super::exists(data.path()) {
-            true => Ok(Applicant { data, key: super::load(data.path())?.node_key, record }),
+            true => Ok(Applicant {
+                data,
+                key: super::load(data.path())?.node_key,
+                record,
+            }),
             false => Applicant::resume(data, record, false),
         }
     }
@@ -53,7 +58,10 @@ impl<'a> Applicant<'a> {
         }
         discard(&directory)?;
         let key = certificates::new_key()?;
-        let files = [(NODE_KEY, key.as_bytes()), (NODE, &record::encode(NODE_RECORD, &record))];
+        let files = [
+            (NODE_KEY, key.as_bytes()),
+            (NODE, &record::encode(NODE_RECORD, &record)),
+        ];
         write_dir(data, &directory, &files)?;
         Ok(Applicant { data, key, record })
     }
@@ -70,9 +78,13 @@ impl<'a> Applicant<'a> {
         ca_certificate: String,
         ca_key: &str,
     ) -> Result<NodeRecord> {
-        let invalid =
-            |_| Error::failed("the cluster sent an invalid certificate or CA key: try the join again");
-        let (ca, next_ca_key) = (Some(Ca::new(&ca_certificate, ca_key).map_err(invalid)?), None);
+        let invalid = |_| {
+            Error::failed("the cluster sent an invalid certificate or CA key: try the join again")
+        };
+        let (ca, next_ca_key) = (
+            Some(Ca::new(&ca_certificate, ca_key).map_err(invalid)?),
+            None,
+        );
         let identity = Identity {
             record: self.record,
             ca_certificate,
@@ -101,7 +113,8 @@ impl<'a> Applicant<'a> {
 
 fn read(directory: &Path) -> Result<(NodeRecord, Zeroizing<String>)> {
     let path = directory.join(NODE);
-    let record: NodeRecord = record::decode(NODE_RECORD, &files::read(&path, Secrecy::Secret)?, &path)?;
+    let record: NodeRecord =
+        record::decode(NODE_RECORD, &files::read(&path, Secrecy::Secret)?, &path)?;
     let key = files::read_secret_text(&directory.join(NODE_KEY), Secrecy::Secret)?;
     certificates::request(&key)?;
     Ok((record, key))

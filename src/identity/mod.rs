@@ -60,7 +60,10 @@ use crate::data_dir::record::RecordType;
 use crate::data_dir::{self, DataDir};
 use crate::error::{Error, Result};
 
-const NODE_RECORD: RecordType = RecordType { tag: *b"node", version: 1 };
+const NODE_RECORD: RecordType = RecordType {
+    tag: *b"node",
+    version: 1,
+};
 const CA_CERTIFICATE: &str = "ca.pem";
 const CA_KEY: &str = "ca.key";
 const NEXT_CA_KEY: &str = "next-ca.key";
@@ -138,13 +141,27 @@ impl NodeRecord {
 
     /// Returns the address that other nodes connect to while this node listens on `listen`.
     pub fn advertised(&self, listen: SocketAddr) -> String {
-        if self.advertise.is_empty() { listen.to_string() } else { self.advertise.clone() }
+        if self.advertise.is_empty() {
+            listen.to_string()
+        } else {
+            self.advertise.clone()
+        }
     }
 
     /// Returns the value of [`NodeRecord::members`] for these members: only the fields that a connection needs.
-    pub fn roster<'a>(members: impl IntoIterator<Item = &'a Member>) -> BTreeMap<u32, MemberRecord> {
+    pub fn roster<'a>(
+        members: impl IntoIterator<Item = &'a Member>,
+    ) -> BTreeMap<u32, MemberRecord> {
         let entry = |Member { number, record }: &Member| {
-            let MemberRecord { node_id, name, address, public_key, state, is_detached, .. } = record.clone();
+            let MemberRecord {
+                node_id,
+                name,
+                address,
+                public_key,
+                state,
+                is_detached,
+                ..
+            } = record.clone();
             let kept = MemberRecord {
                 node_id,
                 name,
@@ -161,7 +178,10 @@ impl NodeRecord {
 
     /// Whether another member has a copy of the metadata.
     pub fn has_peers(&self) -> bool {
-        let mut others = self.members.iter().filter(|(number, _)| **number != u32::from(self.number()));
+        let mut others = self
+            .members
+            .iter()
+            .filter(|(number, _)| **number != u32::from(self.number()));
         others.any(|(_, member)| member.is_counted() && !member.is_detached)
     }
 
@@ -170,13 +190,20 @@ impl NodeRecord {
         self.cluster.len() == 16
             && self.node.len() == 16
             && self.listen.parse::<SocketAddr>().is_ok()
-            && (self.advertise.is_empty() || crate::config::parse_host_port(&self.advertise).is_ok())
+            && (self.advertise.is_empty()
+                || crate::config::parse_host_port(&self.advertise).is_ok())
     }
 
     /// Checks the name and the labels.
     pub fn check_labels(&self) -> Result<()> {
-        let labels = [("node", &self.node_name), ("host", &self.host), ("zone", &self.zone)];
-        labels.iter().try_for_each(|(flag, text)| check_label(flag, text))
+        let labels = [
+            ("node", &self.node_name),
+            ("host", &self.host),
+            ("zone", &self.zone),
+        ];
+        labels
+            .iter()
+            .try_for_each(|(flag, text)| check_label(flag, text))
     }
 
     fn check(&self, path: &Path) -> Result<()> {
@@ -209,7 +236,9 @@ pub struct Identity {
 
 impl fmt::Debug for Identity {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.debug_struct("Identity").field("record", &self.record).finish_non_exhaustive()
+        out.debug_struct("Identity")
+            .field("record", &self.record)
+            .finish_non_exhaustive()
     }
 }
 
@@ -234,7 +263,11 @@ pub fn exists(data_dir: &Path) -> bool {
 pub fn init(data: &DataDir, record: &NodeRecord) -> Result<NodeRecord> {
     refuse_used(data.path())?;
     discard(&joining_dir(data.path()))?;
-    let record = NodeRecord { cluster: new_id(), number: 1, ..complete_record(record) };
+    let record = NodeRecord {
+        cluster: new_id(),
+        number: 1,
+        ..complete_record(record)
+    };
     data.write_founding_mark()?;
     create(data, record)
 }
@@ -243,7 +276,11 @@ pub fn init(data: &DataDir, record: &NodeRecord) -> Result<NodeRecord> {
 pub fn create(data: &DataDir, record: NodeRecord) -> Result<NodeRecord> {
     let identity = certificates::mint(record)?;
     let contents = stored::Contents::of(&identity);
-    let files: Vec<_> = contents.files().into_iter().filter(|(_, bytes)| !bytes.is_empty()).collect();
+    let files: Vec<_> = contents
+        .files()
+        .into_iter()
+        .filter(|(_, bytes)| !bytes.is_empty())
+        .collect();
     write_dir(data, &identity_dir(data.path()), &files)?;
     Ok(identity.record)
 }
@@ -253,7 +290,9 @@ fn write_dir(data: &DataDir, target: &Path, files: &[(&str, &[u8])]) -> Result<(
     let temp = data.path().join("identity.new");
     discard(&temp)?;
     files::make_private_dir(&temp)?;
-    files.iter().try_for_each(|(name, bytes)| files::create_secret(&temp.join(name), bytes))?;
+    files
+        .iter()
+        .try_for_each(|(name, bytes)| files::create_secret(&temp.join(name), bytes))?;
     files::sync_dir(&temp)?;
     rename(data, &temp, target)
 }
@@ -307,8 +346,9 @@ pub fn host_name() -> String {
 
 /// Validates a name or label: visible ASCII, 1 to 64 bytes. The error names `flag`.
 pub fn check_label(flag: &str, text: &str) -> Result<()> {
-    let is_valid =
-        !text.is_empty() && text.len() <= LABEL_BYTES_MAX && text.bytes().all(|byte| byte.is_ascii_graphic());
+    let is_valid = !text.is_empty()
+        && text.len() <= LABEL_BYTES_MAX
+        && text.bytes().all(|byte| byte.is_ascii_graphic());
     if is_valid {
         return Ok(());
     }
@@ -319,7 +359,11 @@ pub fn check_label(flag: &str, text: &str) -> Result<()> {
 
 /// Adds a new id and the creation time to a new node's record.
 fn complete_record(record: &NodeRecord) -> NodeRecord {
-    NodeRecord { node: new_id(), created_unix_ms: unix_ms(), ..record.clone() }
+    NodeRecord {
+        node: new_id(),
+        created_unix_ms: unix_ms(),
+        ..record.clone()
+    }
 }
 
 fn new_id() -> Vec<u8> {
@@ -328,7 +372,9 @@ fn new_id() -> Vec<u8> {
 
 fn discard(dir: &Path) -> Result<()> {
     match std::fs::remove_dir_all(dir) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(files::cannot("remove", dir, &error)),
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            Err(files::cannot("remove", dir, &error))
+        }
         _ => Ok(()),
     }
 }

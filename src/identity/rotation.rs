@@ -21,16 +21,24 @@ impl Identity {
 
     /// Returns this identity with the key of a CA that is about to be introduced.
     pub fn with_next(&self, next: &Ca) -> Identity {
-        Identity { next_ca_key: Some(Zeroizing::new(next.key())), ..self.clone() }
+        Identity {
+            next_ca_key: Some(Zeroizing::new(next.key())),
+            ..self.clone()
+        }
     }
 
     /// Returns this identity once it has completed a phase of the rotation to `new`. The node's key stays the same.
     pub fn after(&self, phase: CaPhase, new: &Ca) -> Result<Identity> {
-        let others = self.trusted().filter(|certificate| *certificate != new.certificate);
+        let others = self
+            .trusted()
+            .filter(|certificate| *certificate != new.certificate);
         if phase <= CaPhase::Trust {
             // Only the issuer stays: any further CA is that of a round which was given up.
             let ca_certificate = others.take(1).chain([&new.certificate[..]]).collect();
-            return Ok(Identity { ca_certificate, ..self.with_next(new) });
+            return Ok(Identity {
+                ca_certificate,
+                ..self.with_next(new)
+            });
         }
         let others = others.filter(|_| phase == CaPhase::Reissue);
         Ok(Identity {

@@ -6,15 +6,18 @@ use std::path::Path;
 use zeroize::{Zeroize, Zeroizing};
 
 use super::{
-    CA_CERTIFICATE, CA_KEY, Ca, Identity, NEXT_CA_KEY, NODE, NODE_CERTIFICATE, NODE_KEY, NODE_RECORD,
-    NodeRecord, certificates, identity_dir, refuse_orphaned_data,
+    CA_CERTIFICATE, CA_KEY, Ca, Identity, NEXT_CA_KEY, NODE, NODE_CERTIFICATE, NODE_KEY,
+    NODE_RECORD, NodeRecord, certificates, identity_dir, refuse_orphaned_data,
 };
 use crate::data_dir::files::{self, Secrecy};
 use crate::data_dir::record::{self, RecordType};
 use crate::error::{Error, Result};
 
 const UPDATE: &str = "update";
-const UPDATE_RECORD: RecordType = RecordType { tag: *b"updt", version: 1 };
+const UPDATE_RECORD: RecordType = RecordType {
+    tag: *b"updt",
+    version: 1,
+};
 
 /// The contents of the files; empty for an absent file. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -35,7 +38,9 @@ pub(super) struct Contents {
 
 impl Drop for Contents {
     fn drop(&mut self) {
-        [&mut self.ca_key, &mut self.next_ca_key, &mut self.node_key].into_iter().for_each(Zeroize::zeroize);
+        [&mut self.ca_key, &mut self.next_ca_key, &mut self.node_key]
+            .into_iter()
+            .for_each(Zeroize::zeroize);
     }
 }
 
@@ -74,7 +79,9 @@ pub fn save(data_dir: &Path, identity: &Identity) -> Result<()> {
         let path = directory.join(name);
         if bytes.is_empty() {
             files::remove(&path)?;
-        } else if !files::read(&path, Secrecy::Secret).is_ok_and(|old| *Zeroizing::new(old) == bytes) {
+        } else if !files::read(&path, Secrecy::Secret)
+            .is_ok_and(|old| *Zeroizing::new(old) == bytes)
+        {
             files::replace_secret(&path, bytes)?;
         }
     }
@@ -127,16 +134,26 @@ fn read(directory: &Path) -> Result<Identity> {
                 .find(|(it, bytes)| *it == name && !bytes.is_empty())
                 .map(|it| it.1.to_vec()),
             // A file in a directory that this user may not search is not missing.
-            None if !path.try_exists().map_err(|error| files::cannot("read", &path, &error))? => None,
+            None if !path
+                .try_exists()
+                .map_err(|error| files::cannot("read", &path, &error))? =>
+            {
+                None
+            }
             None => Some(files::read(&path, secrecy)?),
         };
         Ok(bytes.map(Zeroizing::new))
     };
-    let text = |bytes: Zeroizing<Vec<u8>>| Zeroizing::new(String::from_utf8_lossy(&bytes).into_owned());
+    let text =
+        |bytes: Zeroizing<Vec<u8>>| Zeroizing::new(String::from_utf8_lossy(&bytes).into_owned());
     let required = |name: &str, secrecy| {
         let path = directory.join(name);
-        optional(name, secrecy)?
-            .ok_or_else(|| Error::refused(format!("{} is missing: restore it from a backup", path.display())))
+        optional(name, secrecy)?.ok_or_else(|| {
+            Error::refused(format!(
+                "{} is missing: restore it from a backup",
+                path.display()
+            ))
+        })
     };
     let path = directory.join(NODE);
     let record: NodeRecord = record::decode(NODE_RECORD, &required(NODE, Secrecy::Secret)?, &path)?;
@@ -144,7 +161,9 @@ fn read(directory: &Path) -> Result<Identity> {
     let ca_certificate = text(required(CA_CERTIFICATE, Secrecy::Public)?).to_string();
     let identity = Identity {
         // Anyone who can read the CA key can sign certificates of this cluster.
-        ca: optional(CA_KEY, Secrecy::Secret)?.map(|key| Ca::new(&ca_certificate, &text(key))).transpose()?,
+        ca: optional(CA_KEY, Secrecy::Secret)?
+            .map(|key| Ca::new(&ca_certificate, &text(key)))
+            .transpose()?,
         next_ca_key: optional(NEXT_CA_KEY, Secrecy::Secret)?.map(text),
         node_certificate: text(required(NODE_CERTIFICATE, Secrecy::Public)?).to_string(),
         node_key: text(required(NODE_KEY, Secrecy::Secret)?),

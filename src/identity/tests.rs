@@ -35,9 +35,16 @@ fn init_writes_an_identity_that_loads_and_that_only_its_owner_reads() {
     let loaded = load(&data).unwrap();
     assert_eq!(loaded.record, made);
     assert_ne!(made.cluster, made.node);
-    assert_eq!(fs::metadata(identity_dir(&data)).unwrap().mode() & 0o777, 0o700);
+    assert_eq!(
+        fs::metadata(identity_dir(&data)).unwrap().mode() & 0o777,
+        0o700
+    );
     for name in FILES {
-        assert_eq!(fs::metadata(identity_dir(&data).join(name)).unwrap().mode() & 0o777, 0o600, "{name}");
+        assert_eq!(
+            fs::metadata(identity_dir(&data).join(name)).unwrap().mode() & 0o777,
+            0o600,
+            "{name}"
+        );
     }
     let shown = format!("{loaded:?}");
     assert!(!shown.contains("PRIVATE KEY"), "{shown}");
@@ -53,8 +60,14 @@ fn changed(change: impl FnOnce(&Path)) -> tempfile::TempDir {
 
 #[track_caller]
 fn refused<T>(row: &str, result: Result<T>, words: &[&str]) {
-    let line = result.err().unwrap_or_else(|| panic!("{row}: not refused")).to_string();
-    assert!(words.iter().all(|word| line.contains(word)) && !line.contains('\n'), "{row}: {line}");
+    let line = result
+        .err()
+        .unwrap_or_else(|| panic!("{row}: not refused"))
+        .to_string();
+    assert!(
+        words.iter().all(|word| line.contains(word)) && !line.contains('\n'),
+        "{row}: {line}"
+    );
 }
 
 #[test]
@@ -90,7 +103,11 @@ fn a_complete_identity_is_loaded_despite_leftover_files() {
             }
         });
         let record = load(dir.path()).unwrap().record;
-        refused(row, init_in(dir.path()), &["already holds a node", "hamster serve"]);
+        refused(
+            row,
+            init_in(dir.path()),
+            &["already holds a node", "hamster serve"],
+        );
         assert_eq!(load(dir.path()).unwrap().record, record, "{row}");
     }
 }
@@ -99,11 +116,22 @@ fn a_complete_identity_is_loaded_despite_leftover_files() {
 #[test]
 fn a_lost_identity_is_not_replaced_over_its_data() {
     for name in ["cores", "raft", "meta", "core-00"] {
-        let row = format!("{}identity lost beside {name}", if name == "cores" { "I5: " } else { "" });
+        let row = format!(
+            "{}identity lost beside {name}",
+            if name == "cores" { "I5: " } else { "" }
+        );
         let dir = changed(|directory| fs::remove_dir_all(directory).unwrap());
         fs::create_dir(dir.path().join(name)).unwrap();
-        refused(&row, load(dir.path()), &["identity directory is missing", "restore it"]);
-        refused(&row, init_in(dir.path()), &["identity directory is missing", "another --data-dir"]);
+        refused(
+            &row,
+            load(dir.path()),
+            &["identity directory is missing", "restore it"],
+        );
+        refused(
+            &row,
+            init_in(dir.path()),
+            &["identity directory is missing", "another --data-dir"],
+        );
         assert!(!exists(dir.path()), "{row}");
     }
 }
@@ -131,8 +159,16 @@ fn a_damaged_identity_is_refused_by_the_name_of_its_file() {
         for (row, change) in changes.into_iter().skip(usize::from(name == CA_KEY)) {
             let dir = changed(|directory| change(&directory.join(name)));
             let word = if row == "changed" { "identity/" } else { name };
-            refused(&format!("{row}: {name}"), load(dir.path()), &[word, "restore it from a backup"]);
-            refused(&format!("{row}: {name}"), init_in(dir.path()), &["already holds a node"]);
+            refused(
+                &format!("{row}: {name}"),
+                load(dir.path()),
+                &[word, "restore it from a backup"],
+            );
+            refused(
+                &format!("{row}: {name}"),
+                init_in(dir.path()),
+                &["already holds a node"],
+            );
         }
     }
 }
@@ -145,7 +181,11 @@ fn files_of_two_nodes_are_refused() {
         let dir = changed(|mine| {
             fs::copy(identity_dir(other.path()).join(name), mine.join(name)).unwrap();
         });
-        refused(&row, load(dir.path()), &["identity/", "restore it from a backup"]);
+        refused(
+            &row,
+            load(dir.path()),
+            &["identity/", "restore it from a backup"],
+        );
     }
 }
 
@@ -162,7 +202,11 @@ fn an_identity_readable_by_others_or_not_a_directory_is_refused() {
         fs::remove_dir_all(directory).unwrap();
         fs::write(directory, "").unwrap();
     });
-    refused("I10: not a directory", load(dir.path()), &["is not a directory", "move it away"]);
+    refused(
+        "I10: not a directory",
+        load(dir.path()),
+        &["is not a directory", "move it away"],
+    );
 }
 
 #[test]
@@ -198,8 +242,15 @@ fn the_node_record_format_is_stable() {
     let bytes = record::encode(NODE_RECORD, &record);
     let crc = hex::encode(&bytes[16..20]);
     assert_eq!(hex::encode(&bytes), golden.replace("CRCCRCCR", &crc));
-    assert_eq!(record::decode::<NodeRecord>(NODE_RECORD, &bytes, Path::new("node")).unwrap(), record);
-    assert_eq!(record.number(), 1, "old records of a cluster's first node have no number");
+    assert_eq!(
+        record::decode::<NodeRecord>(NODE_RECORD, &bytes, Path::new("node")).unwrap(),
+        record
+    );
+    assert_eq!(
+        record.number(),
+        1,
+        "old records of a cluster's first node have no number"
+    );
 
     let later = NodeRecord {
         number: 3,
@@ -212,11 +263,19 @@ fn the_node_record_format_is_stable() {
 
 /// Returns a node that is joining the cluster of `member`, and the certificate issued to it.
 fn admitted<'a>(data: &'a DataDir, member: &Identity) -> (Applicant<'a>, String) {
-    let record = NodeRecord { cluster: member.record.cluster.clone(), ..new_node() };
+    let record = NodeRecord {
+        cluster: member.record.cluster.clone(),
+        ..new_node()
+    };
     let mut applicant = Applicant::new(data, &record).unwrap();
     let key = requested_key(&applicant.request().unwrap()).unwrap();
     applicant.record.number = 2;
-    let certificate = member.ca.as_ref().unwrap().certify(applicant.record.node_id(), &key).unwrap();
+    let certificate = member
+        .ca
+        .as_ref()
+        .unwrap()
+        .certify(applicant.record.node_id(), &key)
+        .unwrap();
     (applicant, certificate)
 }
 
@@ -236,20 +295,41 @@ fn a_joining_node_keeps_its_id_and_key_across_crashes() {
         (NODE, &record::encode(NODE_RECORD, &first)),
     ] {
         fs::write(joining.join(format!("{name}.new")), "half").unwrap();
-        refused("I11: join requested, and maybe admitted", load(dir.path()), &["no node in"]);
+        refused(
+            "I11: join requested, and maybe admitted",
+            load(dir.path()),
+            &["no node in"],
+        );
         let (again, same) = admitted(&data, &member);
-        assert_eq!((&again.record.node, &same), (&first.node, &certificate), "{name}");
+        assert_eq!(
+            (&again.record.node, &same),
+            (&first.node, &certificate),
+            "{name}"
+        );
         files::replace_secret(&joining.join(name), bytes).unwrap();
     }
     let (applicant, certificate) = admitted(&data, &member);
-    applicant.finish(certificate, member.ca_certificate, &member.ca.unwrap().key()).unwrap();
+    applicant
+        .finish(
+            certificate,
+            member.ca_certificate,
+            &member.ca.unwrap().key(),
+        )
+        .unwrap();
     let joined = load(dir.path()).unwrap();
-    assert_eq!((joined.record.node_id(), joined.record.number()), (first.node_id(), 2));
+    assert_eq!(
+        (joined.record.node_id(), joined.record.number()),
+        (first.node_id(), 2)
+    );
     assert!(joined.ca.is_some());
     fs::remove_file(identity_dir(dir.path()).join(CA_KEY)).unwrap();
     assert!(load(dir.path()).unwrap().ca.is_none(), "I13: no `ca.key`");
     assert!(!joining.exists());
-    refused("joined", Applicant::new(&data, &first).map(drop), &["already holds a node"]);
+    refused(
+        "joined",
+        Applicant::new(&data, &first).map(drop),
+        &["already holds a node"],
+    );
 }
 
 #[test]
@@ -279,8 +359,15 @@ fn an_invalid_join_response_is_not_stored() {
         &["invalid"],
     );
     let (applicant, _) = admitted(&data, &clusters[0]);
-    let (certificate, ca) = (clusters[0].node_certificate.clone(), clusters[0].ca_certificate.clone());
-    refused("another node's certificate", applicant.finish(certificate, ca, &key(0)), &["invalid"]);
+    let (certificate, ca) = (
+        clusters[0].node_certificate.clone(),
+        clusters[0].ca_certificate.clone(),
+    );
+    refused(
+        "another node's certificate",
+        applicant.finish(certificate, ca, &key(0)),
+        &["invalid"],
+    );
     assert!(!exists(dir.path()));
 }
 
@@ -294,7 +381,14 @@ fn a_new_advertised_address_is_stored() {
     let (listen, address) = (record.listen_address(), "node.example:1");
     assert_eq!(record.advertised(listen), listen.to_string());
     record.advertise = address.to_owned();
-    save(dir.path(), &Identity { record, ..load(dir.path()).unwrap() }).unwrap();
+    save(
+        dir.path(),
+        &Identity {
+            record,
+            ..load(dir.path()).unwrap()
+        },
+    )
+    .unwrap();
     assert_eq!(load(dir.path()).unwrap().record.advertised(listen), address);
 }
 
@@ -303,22 +397,37 @@ fn a_truncated_altered_or_foreign_token_is_refused() {
     let cluster = changed(|_| {});
     let member = load(cluster.path()).unwrap();
     let ca = member.ca.as_ref().unwrap();
-    let issue = |address: &str| Token::issue(&member, address.to_owned(), Duration::from_secs(60)).unwrap();
+    let issue =
+        |address: &str| Token::issue(&member, address.to_owned(), Duration::from_secs(60)).unwrap();
     let text = issue("host:1");
     assert_eq!(Token::verify(&text, ca).unwrap().address, "host:1");
-    assert_eq!(Token::parse(&format!(" {text}\n")).unwrap().ca_fingerprint, ca.fingerprint);
-    assert_ne!(Token::parse(&text).unwrap().id, Token::parse(&issue("host:1")).unwrap().id);
+    assert_eq!(
+        Token::parse(&format!(" {text}\n")).unwrap().ca_fingerprint,
+        ca.fingerprint
+    );
+    assert_ne!(
+        Token::parse(&text).unwrap().id,
+        Token::parse(&issue("host:1")).unwrap().id
+    );
     for end in 0..text.len() {
         refused("cut", Token::parse(&text[..end]), &["whole line"]);
     }
     for at in 0..text.len() {
         let mut changed = text.clone().into_bytes();
         changed[at] = if changed[at] == b'A' { b'B' } else { b'A' };
-        refused("changed", Token::parse(std::str::from_utf8(&changed).unwrap()), &["whole line"]);
+        refused(
+            "changed",
+            Token::parse(std::str::from_utf8(&changed).unwrap()),
+            &["whole line"],
+        );
     }
     let other = changed(|_| {});
     let other = load(other.path()).unwrap().ca.unwrap();
-    refused("another cluster's", Token::verify(&text, &other), &["another cluster"]);
+    refused(
+        "another cluster's",
+        Token::verify(&text, &other),
+        &["another cluster"],
+    );
 }
 
 /// I15: a crash after any of the files of an update was replaced.
@@ -329,8 +438,10 @@ fn an_interrupted_update_loads_as_the_new_identity() {
     init(&DataDir::lock(dir.path()).unwrap(), &new_node()).unwrap();
     let (old, directory) = (load(dir.path()).unwrap(), identity_dir(dir.path()));
     let ca = Ca::generate(old.record.cluster_id()).unwrap();
-    let new =
-        old.after(CaPhase::Trust, &ca).and_then(|trusting| trusting.after(CaPhase::Reissue, &ca)).unwrap();
+    let new = old
+        .after(CaPhase::Trust, &ca)
+        .and_then(|trusting| trusting.after(CaPhase::Reissue, &ca))
+        .unwrap();
     for name in [CA_CERTIFICATE, CA_KEY, NODE_CERTIFICATE] {
         save(dir.path(), &old).unwrap();
         let obstacle = directory.join(format!("{name}.new"));
@@ -343,7 +454,13 @@ fn an_interrupted_update_loads_as_the_new_identity() {
         );
         fs::remove_dir(&obstacle).unwrap();
     }
-    assert_eq!(new.trusted().collect::<Vec<_>>(), [&ca.certificate, &old.ca_certificate]);
-    assert_eq!(new.after(CaPhase::Drop, &ca).unwrap().ca_certificate, ca.certificate);
+    assert_eq!(
+        new.trusted().collect::<Vec<_>>(),
+        [&ca.certificate, &old.ca_certificate]
+    );
+    assert_eq!(
+        new.after(CaPhase::Drop, &ca).unwrap().ca_certificate,
+        ca.certificate
+    );
     assert_eq!(new.public_key(), old.public_key());
 }

@@ -19,7 +19,10 @@ use crate::data_dir::record::{self, RecordType};
 use crate::error::{Error, Result};
 
 const PREFIX: &str = "hamster-join-";
-const TOKEN_RECORD: RecordType = RecordType { tag: *b"join", version: 1 };
+const TOKEN_RECORD: RecordType = RecordType {
+    tag: *b"join",
+    version: 1,
+};
 
 /// The contents of a token. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -78,7 +81,11 @@ impl Token {
         };
         let token = token.encode_to_vec();
         let text = signed_text(&token);
-        let signed = SignedToken { signature: ca.sign(&text)?, issuer_signature: issuer.sign(&text)?, token };
+        let signed = SignedToken {
+            signature: ca.sign(&text)?,
+            issuer_signature: issuer.sign(&text)?,
+            token,
+        };
         let record = record::encode(TOKEN_RECORD, &signed);
         Ok(format!("{PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode(record)))
     }
@@ -97,7 +104,11 @@ impl Token {
             ));
         }
         let token = signed.token()?;
-        if !verify(&token.issuer, &signed_text(&signed.token), &signed.issuer_signature) {
+        if !verify(
+            &token.issuer,
+            &signed_text(&signed.token),
+            &signed.issuer_signature,
+        ) {
             return Err(Error::refused(
                 "the token's signature is invalid: make another with `hamster token`",
             ));
@@ -109,8 +120,9 @@ impl Token {
 impl SignedToken {
     fn parse(text: &str) -> Result<SignedToken> {
         let text = text.trim().strip_prefix(PREFIX);
-        let record =
-            text.and_then(|text| BASE64_URL_SAFE_NO_PAD.decode(text).ok()).ok_or_else(invalid_token)?;
+        let record = text
+            .and_then(|text| BASE64_URL_SAFE_NO_PAD.decode(text).ok())
+            .ok_or_else(invalid_token)?;
         record::decode(TOKEN_RECORD, &record, Path::new("")).map_err(|_| invalid_token())
     }
 

@@ -51,7 +51,11 @@ pub type Outcome<T> = Result<T, Failure>;
 impl Failure {
     /// The HTTP status, if a server has refused.
     pub fn status(&self) -> Option<u16> {
-        if let Failure::Refused { status, .. } = self { Some(*status) } else { None }
+        if let Failure::Refused { status, .. } = self {
+            Some(*status)
+        } else {
+            None
+        }
     }
 
     /// Whether a server has refused with this S3 error code.
@@ -61,20 +65,30 @@ impl Failure {
 
     /// Whether the same request may succeed later.
     pub fn is_transient(&self) -> bool {
-        matches!(self, Failure::Transport(_) | Failure::Refused { status: 408 | 429 | 500 | 502..=504, .. })
-            || self.is("RequestTimeout")
+        matches!(
+            self,
+            Failure::Transport(_)
+                | Failure::Refused {
+                    status: 408 | 429 | 500 | 502..=504,
+                    ..
+                }
+        ) || self.is("RequestTimeout")
     }
 }
 
 impl fmt::Display for Failure {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Failure::Refused { text, .. } | Failure::Transport(text) | Failure::Invalid(text)) = self;
+        let (Failure::Refused { text, .. } | Failure::Transport(text) | Failure::Invalid(text)) =
+            self;
         out.write_str(text)
     }
 }
 
 /// Repeats a step, with pauses, while it fails in a way that `may_retry` accepts.
-pub fn retry<T>(may_retry: impl Fn(&Failure) -> bool, mut step: impl FnMut() -> Outcome<T>) -> Outcome<T> {
+pub fn retry<T>(
+    may_retry: impl Fn(&Failure) -> bool,
+    mut step: impl FnMut() -> Outcome<T>,
+) -> Outcome<T> {
     for pause_ms in PAUSES_MS {
         match step() {
             Err(failure) if may_retry(&failure) => park_timeout(Duration::from_millis(pause_ms)),
@@ -128,7 +142,12 @@ impl Client {
         signer: Signer,
         events: flume::Sender<Event>,
     ) -> Client {
-        Client { endpoint, agent, signer, events }
+        Client {
+            endpoint,
+            agent,
+            signer,
+            events,
+        }
     }
 
     /// Begins a request. An empty bucket or key is left out.
@@ -139,7 +158,13 @@ impl Client {
         key: &str,
         query: &[(&str, &str)],
     ) -> Call<'_> {
-        Call { client: self, method, target: s3_target(bucket, key, query), headers: Vec::new(), bytes: 0 }
+        Call {
+            client: self,
+            method,
+            target: s3_target(bucket, key, query),
+            headers: Vec::new(),
+            bytes: 0,
+        }
     }
 }
 
@@ -149,7 +174,11 @@ impl Call<'_> {
         mut self,
         headers: impl IntoIterator<Item = (impl Into<String>, impl Into<String>)>,
     ) -> Self {
-        self.headers.extend(headers.into_iter().map(|(name, value)| (name.into(), value.into())));
+        self.headers.extend(
+            headers
+                .into_iter()
+                .map(|(name, value)| (name.into(), value.into())),
+        );
         self
     }
 
@@ -185,62 +214,98 @@ impl Call<'_> {
 
     /// Like [`Call::fetch`], but ignores the body of the response.
     pub fn fetch_headers(&self) -> Outcome<HeaderMap> {
-        retry(Failure::is_transient, || Ok(self.send()?.into_parts().0.headers))
+        retry(Failure::is_transient, || {
+            Ok(self.send()?.into_parts().0.headers)
+        })
     }
 
     /// Receives the headers and the document of a response.
     pub fn read(&self, response: Response<Body>) -> Outcome<(HeaderMap, String)> {
         let (head, body) = response.into_parts();
-        let text = body.into_with_config().limit(DOCUMENT_BYTES_MAX).read_to_string();
+        let text = body
+            .into_with_config()
+            .limit(DOCUMENT_BYTES_MAX)
+            .read_to_string();
         Ok((head.headers, text.map_err(|error| self.broken(&error))?))
     }
 
     fn broken(&self, error: &dyn fmt::Display) -> Failure {
-        Failure::Transport(format!("a {} at {} failed: {error}", self.method, self.client.endpoint))
+        Failure::Transport(format!(
+            "a {} at {} failed: {error}",
+            self.method, self.client.endpoint
+        ))
     }
 
     fn run(&self, body: SendBody<'_>, length: Option<u64>) -> Outcome<Response<Body>> {
         let result = self.exchange(body, length);
-        let failure = result.as_ref().err().filter(|failure| failure.is_transient());
+        let failure = result
+            .as_ref()
+            .err()
+            .filter(|failure| failure.is_transient());
         // The receiver is gone only when the process is ending.
         let _ = self
             .client
             .events
-            .send(failure.map_or(Event::Responded, |failure| Event::Retrying(failure.to_string())));
+            .send(failure.map_or(Event::Responded, |failure| {
+                Event::Retrying(failure.to_string())
+            }));
         result
     }
 
     fn exchange(&self, body: SendBody<'_>, length: Option<u64>) -> Outcome<Response<Body>> {
-        let Client { endpoint, agent, signer, .. } = self.client;
+        let Client {
+            endpoint,
+            agent,
+            signer,
+            ..
+        } = self.client;
         let headers = self
             .headers
             .iter()
             .cloned()
             .chain(length.map(|length| ("content-length".to_owned(), length.to_string())));
-        let request = headers.fold(endpoint.request(self.method, &self.target), |request, (name, value)| {
-            request.header(name, value.as_bytes())
-        });
+        let request = headers.fold(
+            endpoint.request(self.method, &self.target),
+            |request, (name, value)| request.header(name, value.as_bytes()),
+        );
         let mut request = request
             .body(body)
             .map_err(|error| Failure::Invalid(format!("cannot build a request: {error}")))?;
-        signer.sign(&mut request, Signing::S3).map_err(Failure::Invalid)?;
+        signer
+            .sign(&mut request, Signing::S3)
+            .map_err(Failure::Invalid)?;
         let limit = REQUEST_TIMEOUT + Duration::from_secs(self.bytes / RATE_MIN);
-        let request = agent.configure_request(request).timeout_global(Some(limit)).build();
+        let request = agent
+            .configure_request(request)
+            .timeout_global(Some(limit))
+            .build();
         let response = agent.run(request).map_err(|error| self.broken(&error))?;
         let status = response.status();
         if status.is_success() {
             return Ok(response);
         }
         let is_marker = response.headers().contains_key("x-amz-delete-marker");
-        let ErrorDocument { mut code, message } =
-            self.read(response).and_then(|(_, xml)| parse(&xml)).unwrap_or_default();
-        let reason = if code.is_empty() { status.to_string() } else { format!("{code}: {message}") };
+        let ErrorDocument { mut code, message } = self
+            .read(response)
+            .and_then(|(_, xml)| parse(&xml))
+            .unwrap_or_default();
+        let reason = if code.is_empty() {
+            status.to_string()
+        } else {
+            format!("{code}: {message}")
+        };
         if code.is_empty() && is_marker {
             code = DELETE_MARKER.to_owned();
         }
         // The first parameter names the setting, and so the permission that is missing.
-        let setting = self.target.split(['?', '=']).nth(1).filter(|name| *name != "versionId");
-        let setting = setting.map(|name| format!(" of ?{name}")).unwrap_or_default();
+        let setting = self
+            .target
+            .split(['?', '='])
+            .nth(1)
+            .filter(|name| *name != "versionId");
+        let setting = setting
+            .map(|name| format!(" of ?{name}"))
+            .unwrap_or_default();
         Err(Failure::Refused {
             status: status.as_u16(),
             code,

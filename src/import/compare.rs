@@ -20,22 +20,33 @@ pub struct Comparison<'a> {
 }
 
 fn identity(version: &Version) -> (u64, u64, bool, bool) {
-    (version.modified_ms, version.size, version.is_marker, version.id == NULL)
+    (
+        version.modified_ms,
+        version.size,
+        version.is_marker,
+        version.id == NULL,
+    )
 }
 
 /// Compares two histories, each oldest first.
 pub fn compare<'a>(source: &'a [Version], target: &'a [Version]) -> Comparison<'a> {
     let mut unpaired: BTreeMap<_, VecDeque<usize>> = BTreeMap::new();
-    source
-        .iter()
-        .enumerate()
-        .for_each(|(index, version)| unpaired.entry(identity(version)).or_default().push_back(index));
+    source.iter().enumerate().for_each(|(index, version)| {
+        unpaired
+            .entry(identity(version))
+            .or_default()
+            .push_back(index)
+    });
     let (mut comparison, mut has_copy) = (Comparison::default(), vec![false; source.len()]);
     for copy in target {
         let original = unpaired.get_mut(&identity(copy)).and_then(|candidates| {
             // The ETag tells versions of the same second apart, but does not survive every copy.
-            candidates
-                .remove(candidates.iter().position(|index| source[*index].etag == copy.etag).unwrap_or(0))
+            candidates.remove(
+                candidates
+                    .iter()
+                    .position(|index| source[*index].etag == copy.etag)
+                    .unwrap_or(0),
+            )
         });
         match original {
             Some(index) => {
@@ -45,9 +56,16 @@ pub fn compare<'a>(source: &'a [Version], target: &'a [Version]) -> Comparison<'
             None => comparison.extra.push(copy),
         }
     }
-    let end = has_copy.iter().rposition(|has| *has).map_or(0, |last| last + 1);
-    comparison.gaps =
-        source[..end].iter().zip(has_copy).filter(|(_, has)| !has).map(|(version, _)| version).collect();
+    let end = has_copy
+        .iter()
+        .rposition(|has| *has)
+        .map_or(0, |last| last + 1);
+    comparison.gaps = source[..end]
+        .iter()
+        .zip(has_copy)
+        .filter(|(_, has)| !has)
+        .map(|(version, _)| version)
+        .collect();
     comparison.new = source[end..].iter().collect();
     comparison
 }
@@ -60,7 +78,13 @@ mod tests {
     fn history(text: &str) -> Vec<Version> {
         let version = |word: &str| {
             let (modified_ms, etag) = (word[..1].parse().unwrap(), word[1..].to_owned());
-            Version { id: word.to_owned(), modified_ms, size: 0, is_marker: etag == "-", etag }
+            Version {
+                id: word.to_owned(),
+                modified_ms,
+                size: 0,
+                is_marker: etag == "-",
+                etag,
+            }
         };
         text.split_whitespace().map(version).collect()
     }
@@ -77,9 +101,15 @@ mod tests {
             ("", "1a", ["", "", "1a"]),
         ] {
             let (source, target) = (history(source), history(target));
-            let Comparison { new, gaps, extra, .. } = compare(&source, &target);
+            let Comparison {
+                new, gaps, extra, ..
+            } = compare(&source, &target);
             let ids = |versions: Vec<&Version>| {
-                versions.iter().map(|it| it.id.as_str()).collect::<Vec<_>>().join(" ")
+                versions
+                    .iter()
+                    .map(|it| it.id.as_str())
+                    .collect::<Vec<_>>()
+                    .join(" ")
             };
             assert_eq!([new, gaps, extra].map(ids), expected, "{source:?}");
         }

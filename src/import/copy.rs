@@ -35,8 +35,14 @@ const STORED_HEADERS: [&str; 7] = [
     "x-amz-website-redirect-location",
 ];
 /// The storage classes that need no restore before a read.
-const STORAGE_CLASSES: [&str; 6] =
-    ["STANDARD", "REDUCED_REDUNDANCY", "STANDARD_IA", "ONEZONE_IA", "INTELLIGENT_TIERING", "GLACIER_IR"];
+const STORAGE_CLASSES: [&str; 6] = [
+    "STANDARD",
+    "REDUCED_REDUNDANCY",
+    "STANDARD_IA",
+    "ONEZONE_IA",
+    "INTELLIGENT_TIERING",
+    "GLACIER_IR",
+];
 /// The size of the parts of an object whose own parts are unknown, bytes. 10,000 of them hold 10 TB.
 const PART_BYTES: u64 = 1 << 30;
 const ENCRYPTION: &str = "x-amz-server-side-encryption";
@@ -45,8 +51,13 @@ const EXPECT_BYTES: u64 = 256 << 10;
 
 /// Splits an ETag into its digest and its number of parts.
 fn split_etag(etag: &str) -> Option<([u8; 16], Option<u32>)> {
-    let (digest, parts) = etag.split_once('-').map_or((etag, None), |(digest, parts)| (digest, Some(parts)));
-    Some((hex::decode(digest).ok()?.try_into().ok()?, parts.map(str::parse).transpose().ok()?))
+    let (digest, parts) = etag
+        .split_once('-')
+        .map_or((etag, None), |(digest, parts)| (digest, Some(parts)));
+    Some((
+        hex::decode(digest).ok()?.try_into().ok()?,
+        parts.map(str::parse).transpose().ok()?,
+    ))
 }
 
 /// Whether a version's ETag is a digest of its bytes that a copy has too, given the headers of a response for it.
@@ -72,7 +83,9 @@ impl<R: Read> Read for Transfer<'_, R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let count = self.body.read(into)?;
         if count as u64 > self.left || count == 0 && self.left > 0 && !into.is_empty() {
-            return Err(io::Error::other("the source has sent another length than it announced"));
+            return Err(io::Error::other(
+                "the source has sent another length than it announced",
+            ));
         }
         self.md5.update(&into[..count]);
         self.left -= count as u64;
@@ -132,13 +145,19 @@ impl Bucket<'_> {
         follows: Option<&str>,
         attempt: &mut Attempt,
     ) -> Outcome<String> {
-        let follows = follows.map(|id| format!("&follows={id}")).unwrap_or_default();
+        let follows = follows
+            .map(|id| format!("&follows={id}"))
+            .unwrap_or_default();
         let import = format!(
             "modified={}{follows}{}",
             version.modified_ms,
             if version.id == NULL { "&null" } else { "" }
         );
-        let id_of = |headers: &HeaderMap| header(headers, "x-amz-version-id").unwrap_or(NULL).to_owned();
+        let id_of = |headers: &HeaderMap| {
+            header(headers, "x-amz-version-id")
+                .unwrap_or(NULL)
+                .to_owned()
+        };
         if version.is_marker {
             let marked = self
                 .importer
@@ -148,16 +167,29 @@ impl Bucket<'_> {
                 .send()?;
             return Ok(id_of(marked.headers()));
         }
-        let (copy, mut notes) = (Copy { bucket: self, key, version, import }, Vec::new());
+        let (copy, mut notes) = (
+            Copy {
+                bucket: self,
+                key,
+                version,
+                import,
+            },
+            Vec::new(),
+        );
         let parts = split_etag(&version.etag).and_then(|(_, parts)| parts);
-        let (original, stored, etag) = match parts.is_some() || version.size > OBJECT_PUT_BYTES_MAX {
+        let (original, stored, etag) = match parts.is_some() || version.size > OBJECT_PUT_BYTES_MAX
+        {
             true => copy.in_parts(parts, &mut notes)?,
             false => copy.at_once(&mut notes)?,
         };
         if etag != version.etag {
             notes.push(format!("its ETag changes from {} to {etag}", version.etag));
         }
-        attempt.findings.extend(notes.into_iter().map(|note| (Severity::Differs, version.id.clone(), note)));
+        attempt.findings.extend(
+            notes
+                .into_iter()
+                .map(|note| (Severity::Differs, version.id.clone(), note)),
+        );
         if original.contains_key(ENCRYPTION)
             && !stored.contains_key(ENCRYPTION)
             && !self.has_reported_encryption.swap(true, Ordering::Relaxed)
@@ -165,7 +197,8 @@ impl Bucket<'_> {
             self.report(
                 Severity::Differs,
                 None,
-                "the source encrypts objects, but Hamster does not: see `hamster encrypt`".to_owned(),
+                "the source encrypts objects, but Hamster does not: see `hamster encrypt`"
+                    .to_owned(),
             );
         }
         Ok(id_of(&stored))
@@ -182,8 +215,14 @@ impl Bucket<'_> {
                 ("key-marker", &last.key),
                 ("upload-id-marker", &last.upload_id),
             ];
-            let page: UploadPage =
-                parse(&self.importer.target.call("GET", self.name, "", &query).fetch()?.1)?;
+            let page: UploadPage = parse(
+                &self
+                    .importer
+                    .target
+                    .call("GET", self.name, "", &query)
+                    .fetch()?
+                    .1,
+            )?;
             for Upload { key, upload_id } in page.upload {
                 let key = decode_str(key.as_bytes(), true)
                     .map_err(|error| Failure::Invalid(error.to_string()))?
@@ -191,10 +230,10 @@ impl Bucket<'_> {
                 if only.is_some_and(|only| only != key) {
                     return Ok(found);
                 }
-                found.extend(
-                    (upload_id.get(16..18) == Some("ff"))
-                        .then(|| Upload { key: key.clone(), upload_id: upload_id.clone() }),
-                );
+                found.extend((upload_id.get(16..18) == Some("ff")).then(|| Upload {
+                    key: key.clone(),
+                    upload_id: upload_id.clone(),
+                }));
                 last = Upload { key, upload_id };
             }
             if !page.is_truncated {
@@ -205,11 +244,18 @@ impl Bucket<'_> {
 
     /// Aborts the uploads that interrupted runs have left, and that no version needs any more.
     pub(super) fn abort_uploads(&self) -> Outcome<()> {
-        self.uploads(None)?.iter().try_for_each(|upload| self.abort(&upload.key, &upload.upload_id))
+        self.uploads(None)?
+            .iter()
+            .try_for_each(|upload| self.abort(&upload.key, &upload.upload_id))
     }
 
     fn abort(&self, key: &str, upload_id: &str) -> Outcome<()> {
-        match self.importer.target.call("DELETE", self.name, key, &[("uploadId", upload_id)]).fetch() {
+        match self
+            .importer
+            .target
+            .call("DELETE", self.name, key, &[("uploadId", upload_id)])
+            .fetch()
+        {
             Err(failure) if !failure.is("NoSuchUpload") => Err(failure),
             _ => Ok(()),
         }
@@ -218,22 +264,34 @@ impl Bucket<'_> {
 
 impl Copy<'_> {
     fn source(&self, method: &'static str, query: &[(&str, &str)]) -> Call<'_> {
-        let call =
-            self.bucket.call_version(&self.bucket.importer.source, method, (self.key, self.version), query);
+        let call = self.bucket.call_version(
+            &self.bucket.importer.source,
+            method,
+            (self.key, self.version),
+            query,
+        );
         // A null version can be overwritten meanwhile.
         call.headers([("if-match", format!("\"{}\"", self.version.etag))])
             .headers([("accept-encoding", "identity")])
     }
 
     fn target(&self, method: &'static str, query: &[(&str, &str)]) -> Call<'_> {
-        self.bucket.importer.target.call(method, self.bucket.name, self.key, query)
+        self.bucket
+            .importer
+            .target
+            .call(method, self.bucket.name, self.key, query)
     }
 
     /// Returns the headers that give a new object the metadata, tags and lock of the original.
-    fn describe(&self, original: &HeaderMap, notes: &mut Vec<String>) -> Outcome<Vec<(String, String)>> {
+    fn describe(
+        &self,
+        original: &HeaderMap,
+        notes: &mut Vec<String>,
+    ) -> Outcome<Vec<(String, String)>> {
         let mut headers = Vec::new();
-        for (name, value) in
-            original.iter().map(|(name, value)| (name.as_str(), str::from_utf8(value.as_bytes())))
+        for (name, value) in original
+            .iter()
+            .map(|(name, value)| (name.as_str(), str::from_utf8(value.as_bytes())))
         {
             let is_stored = STORED_HEADERS.contains(&name) || name.starts_with("x-amz-meta-");
             match (name, value) {
@@ -252,26 +310,50 @@ impl Copy<'_> {
                 _ => {}
             }
         }
-        let attributes = self.bucket.attributes(&self.bucket.importer.source, (self.key, self.version))?;
-        let tags: Vec<_> = attributes.tags.iter().map(|tag| (tag.key.as_str(), tag.value.as_str())).collect();
+        let attributes = self
+            .bucket
+            .attributes(&self.bucket.importer.source, (self.key, self.version))?;
+        let tags: Vec<_> = attributes
+            .tags
+            .iter()
+            .map(|tag| (tag.key.as_str(), tag.value.as_str()))
+            .collect();
         headers.extend(
             s3_target("", "", &tags)
                 .strip_prefix("/?")
                 .map(|tags| ("x-amz-tagging".to_owned(), tags.to_owned())),
         );
         if let Some((mode, until_ms)) = attributes.retention {
-            headers.extend([(MODE.to_owned(), mode), (UNTIL.to_owned(), iso8601_string(until_ms))]);
+            headers.extend([
+                (MODE.to_owned(), mode),
+                (UNTIL.to_owned(), iso8601_string(until_ms)),
+            ]);
         }
-        headers.extend(attributes.has_hold.then(|| (HOLD.to_owned(), "ON".to_owned())));
+        headers.extend(
+            attributes
+                .has_hold
+                .then(|| (HOLD.to_owned(), "ON".to_owned())),
+        );
         Ok(headers)
     }
 
     /// Sends the body of a response to Hamster. Returns the headers of Hamster's response, and the MD5 of the bytes.
-    fn transfer(&self, from: Response<Body>, length: u64, to: Call<'_>) -> Outcome<(HeaderMap, [u8; 16])> {
+    fn transfer(
+        &self,
+        from: Response<Body>,
+        length: u64,
+        to: Call<'_>,
+    ) -> Outcome<(HeaderMap, [u8; 16])> {
         let body = from.into_body().into_reader();
-        let mut transfer = Transfer { body, md5: Md5::new(), left: length, importer: self.bucket.importer };
-        let to =
-            to.transferring(length).headers((length >= EXPECT_BYTES).then_some(("expect", "100-continue")));
+        let mut transfer = Transfer {
+            body,
+            md5: Md5::new(),
+            left: length,
+            importer: self.bucket.importer,
+        };
+        let to = to
+            .transferring(length)
+            .headers((length >= EXPECT_BYTES).then_some(("expect", "100-continue")));
         let (headers, _) = to.read(to.send_stream(&mut transfer, length)?)?;
         Ok((headers, transfer.md5.finalize().into()))
     }
@@ -285,14 +367,22 @@ impl Copy<'_> {
         let response = get.send()?;
         let original = response.headers().clone();
         if length_of(&original)? != self.version.size {
-            return Err(Failure::Invalid("the source sends another size than it has listed".to_owned()));
+            return Err(Failure::Invalid(
+                "the source sends another size than it has listed".to_owned(),
+            ));
         }
-        let expected = split_etag(&self.version.etag).filter(|_| keeps_etag(self.version, &original));
-        let checksum = ["crc32", "crc32c", "crc64nvme", "sha1", "sha256"].into_iter().find_map(|algorithm| {
-            let name = format!("x-amz-checksum-{algorithm}");
-            header(&original, &name).map(|value| (name, value))
-        });
-        let put = self.target("PUT", &[]).headers(self.describe(&original, notes)?).headers(checksum);
+        let expected =
+            split_etag(&self.version.etag).filter(|_| keeps_etag(self.version, &original));
+        let checksum = ["crc32", "crc32c", "crc64nvme", "sha1", "sha256"]
+            .into_iter()
+            .find_map(|algorithm| {
+                let name = format!("x-amz-checksum-{algorithm}");
+                header(&original, &name).map(|value| (name, value))
+            });
+        let put = self
+            .target("PUT", &[])
+            .headers(self.describe(&original, notes)?)
+            .headers(checksum);
         let put = put
             .headers([(IMPORT_HEADER, &self.import)])
             .headers(expected.map(|(md5, _)| ("content-md5", STANDARD.encode(md5))));
@@ -304,7 +394,9 @@ impl Copy<'_> {
                 .err()
                 .map(|why| format!(", and the copy {id} cannot be deleted: {why}"))
                 .unwrap_or_default();
-            return Err(Failure::Invalid(format!("the bytes were damaged on their way to Hamster{left}")));
+            return Err(Failure::Invalid(format!(
+                "the bytes were damaged on their way to Hamster{left}"
+            )));
         }
         Ok((original, stored, hex::encode(md5)))
     }
@@ -317,8 +409,10 @@ impl Copy<'_> {
     ) -> Outcome<(HeaderMap, HeaderMap, String)> {
         let size = self.version.size;
         // Unlike a HEAD, a GET states why it is refused.
-        let original =
-            self.source("GET", &[]).headers((size > 0).then_some(("range", "bytes=0-0"))).fetch_headers()?;
+        let original = self
+            .source("GET", &[])
+            .headers((size > 0).then_some(("range", "bytes=0-0")))
+            .fetch_headers()?;
         let count = match count {
             Some(count @ 2..) => self.has_parts(count)?.then_some(count),
             one => one.filter(|_| size <= OBJECT_PUT_BYTES_MAX),
@@ -329,12 +423,16 @@ impl Copy<'_> {
         for number in 1..=total {
             let (length, md5) = match present.remove(&number) {
                 Some(part) => part,
-                None => retry(Failure::is_transient, || self.copy_part(&upload_id, number, count, offset))?,
+                None => retry(Failure::is_transient, || {
+                    self.copy_part(&upload_id, number, count, offset)
+                })?,
             };
             offset += length;
             digests.update(md5);
-            list +=
-                &format!("<Part><PartNumber>{number}</PartNumber><ETag>{}</ETag></Part>", hex::encode(md5));
+            list += &format!(
+                "<Part><PartNumber>{number}</PartNumber><ETag>{}</ETag></Part>",
+                hex::encode(md5)
+            );
         }
         let etag = format!("{}-{total}", hex::encode(digests.finalize()));
         if offset != size
@@ -345,16 +443,21 @@ impl Copy<'_> {
                 "its parts have {offset} bytes and the ETag {etag}, unlike its listing at the source"
             )));
         }
-        let complete =
-            self.target("POST", &[("uploadId", &upload_id)]).headers([(IMPORT_HEADER, &self.import)]);
-        let (stored, _) =
-            complete.send_document(&format!("<CompleteMultipartUpload>{list}</CompleteMultipartUpload>"))?;
+        let complete = self
+            .target("POST", &[("uploadId", &upload_id)])
+            .headers([(IMPORT_HEADER, &self.import)]);
+        let (stored, _) = complete.send_document(&format!(
+            "<CompleteMultipartUpload>{list}</CompleteMultipartUpload>"
+        ))?;
         Ok((original, stored, etag))
     }
 
     /// Whether the source sends the parts of the version by the numbers 1 to `count`.
     fn has_parts(&self, count: u32) -> Outcome<bool> {
-        match self.source("HEAD", &[("partNumber", &count.to_string())]).fetch() {
+        match self
+            .source("HEAD", &[("partNumber", &count.to_string())])
+            .fetch()
+        {
             Ok((headers, _)) => {
                 let ends = header(&headers, "content-range").is_none_or(|range| {
                     range.ends_with(&format!(
@@ -374,24 +477,40 @@ impl Copy<'_> {
     fn open_upload(&self, headers: Vec<(String, String)>) -> Outcome<(String, Parts)> {
         let mut sorted = headers.clone();
         sorted.sort();
-        let mark = hex::encode(&Md5::digest(format!("{:?}", (self.key, self.version, sorted)))[..7]);
+        let mark =
+            hex::encode(&Md5::digest(format!("{:?}", (self.key, self.version, sorted)))[..7]);
         let mut parts = BTreeMap::new();
-        let Some(Upload { upload_id, .. }) =
-            self.bucket.uploads(Some(self.key))?.into_iter().find(|it| it.upload_id.ends_with(&mark))
+        let Some(Upload { upload_id, .. }) = self
+            .bucket
+            .uploads(Some(self.key))?
+            .into_iter()
+            .find(|it| it.upload_id.ends_with(&mark))
         else {
             let create = self
                 .target("POST", &[("uploads", "")])
                 .headers(headers)
                 .headers([(IMPORT_HEADER, format!("mark={mark}"))]);
-            return Ok((parse::<Upload>(&create.read(create.send()?)?.1)?.upload_id, parts));
+            return Ok((
+                parse::<Upload>(&create.read(create.send()?)?.1)?.upload_id,
+                parts,
+            ));
         };
         loop {
             let after = parts.keys().next_back().unwrap_or(&0).to_string();
             let page: PartPage = parse(
-                &self.target("GET", &[("uploadId", &upload_id), ("part-number-marker", &after)]).fetch()?.1,
+                &self
+                    .target(
+                        "GET",
+                        &[("uploadId", &upload_id), ("part-number-marker", &after)],
+                    )
+                    .fetch()?
+                    .1,
             )?;
             let known = |part: Part| {
-                Some((part.part_number, (part.size, split_etag(part.etag.trim_matches('"'))?.0)))
+                Some((
+                    part.part_number,
+                    (part.size, split_etag(part.etag.trim_matches('"'))?.0),
+                ))
             };
             parts.extend(page.part.into_iter().filter_map(known));
             if !page.is_truncated {
@@ -414,13 +533,19 @@ impl Copy<'_> {
             _ if left == 0 => return put.send().map(|_| (0, Md5::digest([]).into())),
             Some(1) => self.source("GET", &[]),
             Some(_) => self.source("GET", &[("partNumber", &text)]),
-            None => self
-                .source("GET", &[])
-                .headers([("range", format!("bytes={offset}-{}", offset + left.min(PART_BYTES) - 1))]),
+            None => self.source("GET", &[]).headers([(
+                "range",
+                format!("bytes={offset}-{}", offset + left.min(PART_BYTES) - 1),
+            )]),
         };
         let response = get.transferring(left.min(OBJECT_PUT_BYTES_MAX)).send()?;
-        let (length, range) = (length_of(response.headers())?, header(response.headers(), "content-range"));
-        if range.map_or(offset > 0, |range| !range.starts_with(&format!("bytes {offset}-"))) {
+        let (length, range) = (
+            length_of(response.headers())?,
+            header(response.headers(), "content-range"),
+        );
+        if range.map_or(offset > 0, |range| {
+            !range.starts_with(&format!("bytes {offset}-"))
+        }) {
             return Err(Failure::Invalid(format!(
                 "the source has sent other bytes than those of part {number}"
             )));
@@ -428,7 +553,9 @@ impl Copy<'_> {
         let (stored, md5) = self.transfer(response, length, put)?;
         if etag_of(&stored) != hex::encode(md5) {
             self.bucket.abort(self.key, upload_id)?;
-            return Err(Failure::Invalid(format!("part {number} was damaged on its way to Hamster")));
+            return Err(Failure::Invalid(format!(
+                "part {number} was damaged on its way to Hamster"
+            )));
         }
         Ok((length, md5))
     }
@@ -440,5 +567,7 @@ fn length_of(headers: &HeaderMap) -> Outcome<u64> {
 }
 
 fn etag_of(headers: &HeaderMap) -> &str {
-    header(headers, "etag").unwrap_or_default().trim_matches('"')
+    header(headers, "etag")
+        .unwrap_or_default()
+        .trim_matches('"')
 }

@@ -65,7 +65,9 @@ enum Update {
 
 /// Whether comparing the key again may help: a server was busy, or the key has changed since it was listed.
 fn may_retry(failure: &Failure) -> bool {
-    failure.is_transient() || matches!(failure.status(), Some(404 | 409 | 412)) || failure.is("BadDigest")
+    failure.is_transient()
+        || matches!(failure.status(), Some(404 | 409 | 412))
+        || failure.is("BadDigest")
 }
 
 /// The results of one attempt at a key. Only those of the last attempt are reported.
@@ -83,16 +85,26 @@ impl Bucket<'_> {
         let result = retry(
             |failure| may_retry(failure) && (!failure.is_transient() || self.servers_respond()),
             || {
-                attempt.findings.retain(|(severity, ..)| *severity == Severity::Differs);
+                attempt
+                    .findings
+                    .retain(|(severity, ..)| *severity == Severity::Differs);
                 attempt.unchanged = 0;
-                let list_source =
-                    || Lister::new(&self.importer.source, self.name, self.is_versioned).versions_of(key);
-                self.synchronise(key, &listed.take().map_or_else(list_source, Ok)?, &mut attempt)
+                let list_source = || {
+                    Lister::new(&self.importer.source, self.name, self.is_versioned)
+                        .versions_of(key)
+                };
+                self.synchronise(
+                    key,
+                    &listed.take().map_or_else(list_source, Ok)?,
+                    &mut attempt,
+                )
             },
         );
         if let Err(failure) = result {
             self.is_incomplete.store(true, Ordering::Relaxed);
-            attempt.findings.push((Severity::Failed, String::new(), failure.to_string()));
+            attempt
+                .findings
+                .push((Severity::Failed, String::new(), failure.to_string()));
         }
         (0..attempt.unchanged).for_each(|_| self.importer.send(Event::Unchanged));
         attempt
@@ -116,16 +128,26 @@ impl Bucket<'_> {
 
     /// Whether the source has a key that it does not list. MinIO hides `a/b` while the object `a` exists.
     fn is_hidden(&self, key: &str) -> Outcome<bool> {
-        match self.importer.source.call("HEAD", self.name, key, &[]).fetch() {
-            Err(failure) if matches!(failure.status(), Some(400 | 404)) => Ok(failure.is(DELETE_MARKER)),
+        match self
+            .importer
+            .source
+            .call("HEAD", self.name, key, &[])
+            .fetch()
+        {
+            Err(failure) if matches!(failure.status(), Some(400 | 404)) => {
+                Ok(failure.is(DELETE_MARKER))
+            }
             found => found.map(|_| true),
         }
     }
 
     fn synchronise(&self, key: &str, source: &[Version], attempt: &mut Attempt) -> Outcome<()> {
         if source.is_empty() && self.is_hidden(key)? {
-            let reason = "the source has it but does not list it, so Hamster's copy was left as it is";
-            attempt.findings.push((Severity::Differs, String::new(), reason.to_owned()));
+            let reason =
+                "the source has it but does not list it, so Hamster's copy was left as it is";
+            attempt
+                .findings
+                .push((Severity::Differs, String::new(), reason.to_owned()));
             return Ok(());
         }
         let list_target = || Lister::of_target(&self.importer.target, self.name).versions_of(key);
@@ -133,20 +155,33 @@ impl Bucket<'_> {
         if self.importer.deletes && self.delete_extra(key, compare(source, &target), attempt)? {
             target = list_target()?;
         }
-        let Comparison { pairs, mut new, gaps, mut extra } = compare(source, &target);
+        let Comparison {
+            pairs,
+            mut new,
+            gaps,
+            mut extra,
+        } = compare(source, &target);
         for (original, copy) in pairs {
             match self.update(key, original, copy, attempt) {
-                Ok(Update::OtherBytes) if original.id == NULL && source.last() == Some(original) => {
+                Ok(Update::OtherBytes)
+                    if original.id == NULL && source.last() == Some(original) =>
+                {
                     new.push(original)
                 }
                 Ok(Update::OtherBytes) => attempt.fail(
                     original,
-                    format!("Hamster's version {} has its time and size, but other bytes", copy.id),
+                    format!(
+                        "Hamster's version {} has its time and size, but other bytes",
+                        copy.id
+                    ),
                 ),
                 Ok(Update::Changed) => self.importer.send(Event::Updated),
                 Ok(Update::Unchanged) => attempt.unchanged += 1,
                 Err(failure) if may_retry(&failure) => return Err(failure),
-                Err(failure) => attempt.fail(original, format!("cannot update its tags or lock: {failure}")),
+                Err(failure) => attempt.fail(
+                    original,
+                    format!("cannot update its tags or lock: {failure}"),
+                ),
             }
         }
         for version in gaps {
@@ -154,7 +189,10 @@ impl Bucket<'_> {
         }
         let mut newest = target.last().map(|version| version.id.clone());
         for version in new {
-            if extra.last().is_some_and(|own| own.modified_ms > version.modified_ms) {
+            if extra
+                .last()
+                .is_some_and(|own| own.modified_ms > version.modified_ms)
+            {
                 attempt.fail(
                     version,
                     "Hamster has a newer version that the source lacks: to replace it, give --delete",
@@ -168,7 +206,9 @@ impl Bucket<'_> {
                     self.importer.send(Event::Copied);
                 }
                 // Later versions must wait for this one, unless it is encrypted with a client's key or archived.
-                Err(failure) if !failure.is("InvalidRequest") && !failure.is("InvalidObjectState") => {
+                Err(failure)
+                    if !failure.is("InvalidRequest") && !failure.is("InvalidObjectState") =>
+                {
                     return Err(failure);
                 }
                 Err(failure) => attempt.fail(version, failure.to_string()),
@@ -185,24 +225,43 @@ impl Bucket<'_> {
     }
 
     /// Deletes the versions that only Hamster has. Returns whether there were any.
-    fn delete_extra(&self, key: &str, comparison: Comparison<'_>, attempt: &mut Attempt) -> Outcome<bool> {
+    fn delete_extra(
+        &self,
+        key: &str,
+        comparison: Comparison<'_>,
+        attempt: &mut Attempt,
+    ) -> Outcome<bool> {
         // A copy replaces the null version in one step.
         let is_replaced = |version: &Version| {
             version.id == NULL
-                && comparison.new.iter().any(|new| new.id == NULL && new.modified_ms >= version.modified_ms)
+                && comparison
+                    .new
+                    .iter()
+                    .any(|new| new.id == NULL && new.modified_ms >= version.modified_ms)
         };
-        for version in comparison.extra.iter().filter(|version| !is_replaced(version)) {
-            let delete = self.importer.target.call("DELETE", self.name, key, &[("versionId", &version.id)]);
-            match delete.headers(self.has_lock.then_some((BYPASS, "true"))).fetch() {
+        for version in comparison
+            .extra
+            .iter()
+            .filter(|version| !is_replaced(version))
+        {
+            let delete =
+                self.importer
+                    .target
+                    .call("DELETE", self.name, key, &[("versionId", &version.id)]);
+            match delete
+                .headers(self.has_lock.then_some((BYPASS, "true")))
+                .fetch()
+            {
                 Ok(_) => self.report(
                     Severity::Deleted,
                     Some((key, &version.id)),
                     "the source does not have it".to_owned(),
                 ),
                 Err(failure) if failure.is_transient() => return Err(failure),
-                Err(failure) => {
-                    attempt.fail(version, format!("only Hamster has it, and cannot delete it: {failure}"))
-                }
+                Err(failure) => attempt.fail(
+                    version,
+                    format!("only Hamster has it, and cannot delete it: {failure}"),
+                ),
             }
         }
         Ok(!comparison.extra.is_empty())
@@ -216,30 +275,56 @@ impl Bucket<'_> {
         (key, version): (&str, &Version),
         query: &[(&str, &str)],
     ) -> Call<'c> {
-        let id = self.is_versioned.then_some(("versionId", version.id.as_str()));
-        client.call(method, self.name, key, &Vec::from_iter(query.iter().copied().chain(id)))
+        let id = self
+            .is_versioned
+            .then_some(("versionId", version.id.as_str()));
+        client.call(
+            method,
+            self.name,
+            key,
+            &Vec::from_iter(query.iter().copied().chain(id)),
+        )
     }
 
     /// Reads the attributes of a version. The headers of the object do not serve: servers omit those that the caller may not see.
-    pub(super) fn attributes(&self, client: &Client, version: (&str, &Version)) -> Outcome<Attributes> {
-        let get = |name| self.call_version(client, "GET", version, &[(name, "")]).fetch().map(|(_, xml)| xml);
+    pub(super) fn attributes(
+        &self,
+        client: &Client,
+        version: (&str, &Version),
+    ) -> Outcome<Attributes> {
+        let get = |name| {
+            self.call_version(client, "GET", version, &[(name, "")])
+                .fetch()
+                .map(|(_, xml)| xml)
+        };
         let lock = |name| match get(name) {
             Err(failure) if failure.is("NoSuchObjectLockConfiguration") => Ok(Lock::default()),
             xml => parse::<Lock>(&xml?),
         };
         let mut tags = match get("tagging") {
-            Err(failure) if failure.is("NoSuchTagSet") || failure.status() == Some(501) => Vec::new(),
+            Err(failure) if failure.is("NoSuchTagSet") || failure.status() == Some(501) => {
+                Vec::new()
+            }
             xml => parse::<Tagging>(&xml?)?.tag_set.tags,
         };
         tags.sort();
-        let mut attributes = Attributes { tags, ..Attributes::default() };
+        let mut attributes = Attributes {
+            tags,
+            ..Attributes::default()
+        };
         if self.has_lock {
-            let Lock { mode, retain_until_date: until, .. } = lock("retention")?;
+            let Lock {
+                mode,
+                retain_until_date: until,
+                ..
+            } = lock("retention")?;
             if let Some(mode) = mode.filter(|mode| !mode.is_empty()) {
                 let until_ms = parse_iso8601_ms(until.as_bytes());
                 attributes.retention = Some((
                     mode,
-                    until_ms.ok_or_else(|| Failure::Invalid(format!("a retention ends at {until:?}")))?,
+                    until_ms.ok_or_else(|| {
+                        Failure::Invalid(format!("a retention ends at {until:?}"))
+                    })?,
                 ));
             }
             attributes.has_hold = lock("legal-hold")?.status == "ON";
@@ -264,25 +349,38 @@ impl Bucket<'_> {
             && has_same_parts
             && super::copy::keeps_etag(
                 original,
-                &self.call_version(source, "HEAD", (key, original), &[]).fetch()?.0,
+                &self
+                    .call_version(source, "HEAD", (key, original), &[])
+                    .fetch()?
+                    .0,
             )
         {
             return Ok(Update::OtherBytes);
         }
-        let [mut wanted, mut found] =
-            [self.attributes(source, (key, original))?, self.attributes(target, (key, copy))?];
+        let [mut wanted, mut found] = [
+            self.attributes(source, (key, original))?,
+            self.attributes(target, (key, copy))?,
+        ];
         for attributes in [&mut wanted, &mut found] {
-            attributes.retention.take_if(|(_, until_ms)| *until_ms <= unix_ms());
+            attributes
+                .retention
+                .take_if(|(_, until_ms)| *until_ms <= unix_ms());
         }
         if !self.importer.deletes && wanted.keep_lock_of(&found) {
             let reason = "its lock in Hamster is stronger than at the source; --delete weakens it";
-            attempt.findings.push((Severity::Differs, original.id.clone(), reason.to_owned()));
+            attempt
+                .findings
+                .push((Severity::Differs, original.id.clone(), reason.to_owned()));
         }
         let mut changes = Vec::new();
         if wanted.tags != found.tags {
             let escape = |text: &str| quick_xml::escape::escape(text).into_owned();
             let tag = |tag: &Tag| {
-                format!("<Tag><Key>{}</Key><Value>{}</Value></Tag>", escape(&tag.key), escape(&tag.value))
+                format!(
+                    "<Tag><Key>{}</Key><Value>{}</Value></Tag>",
+                    escape(&tag.key),
+                    escape(&tag.value)
+                )
             };
             changes.push((
                 "tagging",
@@ -303,18 +401,29 @@ impl Bucket<'_> {
         }
         if wanted.retention != found.retention {
             let fields = |(mode, ms)| {
-                format!("<Mode>{mode}</Mode><RetainUntilDate>{}</RetainUntilDate>", iso8601_string(ms))
+                format!(
+                    "<Mode>{mode}</Mode><RetainUntilDate>{}</RetainUntilDate>",
+                    iso8601_string(ms)
+                )
             };
             changes.push((
                 "retention",
-                format!("<Retention>{}</Retention>", wanted.retention.map(fields).unwrap_or_default()),
+                format!(
+                    "<Retention>{}</Retention>",
+                    wanted.retention.map(fields).unwrap_or_default()
+                ),
             ));
         }
         for (name, xml) in &changes {
             let put = self.call_version(target, "PUT", (key, copy), &[(name, "")]);
-            put.headers((*name == "retention").then_some((BYPASS, "true"))).send_document(xml)?;
+            put.headers((*name == "retention").then_some((BYPASS, "true")))
+                .send_document(xml)?;
         }
-        Ok(if changes.is_empty() { Update::Unchanged } else { Update::Changed })
+        Ok(if changes.is_empty() {
+            Update::Unchanged
+        } else {
+            Update::Changed
+        })
     }
 }
 
@@ -337,6 +446,7 @@ impl Attributes {
 
 impl Attempt {
     fn fail(&mut self, version: &Version, reason: impl Into<String>) {
-        self.findings.push((Severity::Failed, version.id.clone(), reason.into()));
+        self.findings
+            .push((Severity::Failed, version.id.clone(), reason.into()));
     }
 }

@@ -100,20 +100,39 @@ impl<'a> Lister<'a> {
 
     /// Begins a listing of the copies in Hamster, with their exact times.
     pub fn of_target(client: &'a Client, bucket: &'a str) -> Lister<'a> {
-        Lister { is_target: true, ..Lister::new(client, bucket, true) }
+        Lister {
+            is_target: true,
+            ..Lister::new(client, bucket, true)
+        }
     }
 
     /// Returns the versions of one key, oldest first.
     pub fn versions_of(self, key: &'a str) -> Outcome<Vec<Version>> {
         let first = Lister { only: key, ..self }.next().transpose()?;
-        Ok(first.filter(|history| history.key == key).map(|history| history.versions).unwrap_or_default())
+        Ok(first
+            .filter(|history| history.key == key)
+            .map(|history| history.versions)
+            .unwrap_or_default())
     }
 
     fn fetch(&mut self, markers: &[(&'static str, String)]) -> Outcome<()> {
-        let kind = if self.lists_versions { ("versions", "") } else { ("list-type", "2") };
+        let kind = if self.lists_versions {
+            ("versions", "")
+        } else {
+            ("list-type", "2")
+        };
         // Most keys have few versions, and many other keys may begin with the same text.
-        let count = if self.only.is_empty() || !markers.is_empty() { "1000" } else { "10" };
-        let mut query = vec![kind, ("encoding-type", "url"), ("max-keys", count), ("prefix", self.only)];
+        let count = if self.only.is_empty() || !markers.is_empty() {
+            "1000"
+        } else {
+            "10"
+        };
+        let mut query = vec![
+            kind,
+            ("encoding-type", "url"),
+            ("max-keys", count),
+            ("prefix", self.only),
+        ];
         if self.is_target {
             query.push((s3::MILLISECONDS_PARAMETER, ""));
         }
@@ -129,7 +148,9 @@ impl<'a> Lister<'a> {
 
     fn add_page(&mut self, xml: &str) -> Outcome<()> {
         let Page { elements } = parse(xml)?;
-        let is_encoded = elements.iter().any(|it| matches!(it, Element::EncodingType(kind) if kind == "url"));
+        let is_encoded = elements
+            .iter()
+            .any(|it| matches!(it, Element::EncodingType(kind) if kind == "url"));
         let decode = |text: String| match is_encoded {
             true => decode_str(text.as_bytes(), true)
                 .map(String::from)
@@ -140,14 +161,36 @@ impl<'a> Lister<'a> {
         for element in elements {
             let is_marker = matches!(element, Element::DeleteMarker(_));
             match element {
-                Element::Version(entry) | Element::DeleteMarker(entry) | Element::Contents(entry) => {
-                    let Entry { key, version_id, is_latest, last_modified, etag, size } = entry;
-                    let modified_ms = parse_iso8601_ms(last_modified.as_bytes()).ok_or_else(|| {
-                        Failure::Invalid(format!("a listing has the time {last_modified:?}"))
-                    })?;
-                    let id = version_id.filter(|id| !id.is_empty()).unwrap_or_else(|| NULL.to_owned());
-                    let (size, etag) = if is_marker { (0, "") } else { (size, etag.trim_matches('"')) };
-                    let version = Version { id, modified_ms, size, etag: etag.to_owned(), is_marker };
+                Element::Version(entry)
+                | Element::DeleteMarker(entry)
+                | Element::Contents(entry) => {
+                    let Entry {
+                        key,
+                        version_id,
+                        is_latest,
+                        last_modified,
+                        etag,
+                        size,
+                    } = entry;
+                    let modified_ms =
+                        parse_iso8601_ms(last_modified.as_bytes()).ok_or_else(|| {
+                            Failure::Invalid(format!("a listing has the time {last_modified:?}"))
+                        })?;
+                    let id = version_id
+                        .filter(|id| !id.is_empty())
+                        .unwrap_or_else(|| NULL.to_owned());
+                    let (size, etag) = if is_marker {
+                        (0, "")
+                    } else {
+                        (size, etag.trim_matches('"'))
+                    };
+                    let version = Version {
+                        id,
+                        modified_ms,
+                        size,
+                        etag: etag.to_owned(),
+                        is_marker,
+                    };
                     self.listed.push_back((decode(key)?, is_latest, version));
                 }
                 Element::IsTruncated(value) => is_truncated = Some(value),
@@ -172,7 +215,10 @@ impl Iterator for Lister<'_> {
     fn next(&mut self) -> Option<Outcome<History>> {
         // The versions of the first key may continue on the next page.
         while self.listed.front().map(|it| &it.0) == self.listed.back().map(|it| &it.0)
-            && self.listed.front().is_none_or(|it| self.only.is_empty() || it.0 == self.only)
+            && self
+                .listed
+                .front()
+                .is_none_or(|it| self.only.is_empty() || it.0 == self.only)
             && let Some(markers) = self.next.take()
         {
             if let Err(failure) = self.fetch(&markers) {
@@ -185,7 +231,10 @@ impl Iterator for Lister<'_> {
         let mut own: Vec<_> = self.listed.drain(..count).collect();
         // Some servers list all delete markers of a page after its versions.
         own.sort_by_key(|(_, is_latest, version)| Reverse((*is_latest, version.modified_ms)));
-        Some(Ok(History { key, versions: own.into_iter().rev().map(|(.., version)| version).collect() }))
+        Some(Ok(History {
+            key,
+            versions: own.into_iter().rev().map(|(.., version)| version).collect(),
+        }))
     }
 }
 
@@ -215,7 +264,9 @@ pub fn buckets(client: &Client) -> Outcome<Vec<String>> {
         let query = Vec::from_iter(token.as_deref().map(|token| ("continuation-token", token)));
         let page: BucketList = parse(&client.call("GET", "", "", &query).fetch()?.1)?;
         names.extend(page.buckets.all.into_iter().map(|bucket| bucket.name));
-        token = page.continuation_token.filter(|next| !next.is_empty() && Some(next) != token.as_ref());
+        token = page
+            .continuation_token
+            .filter(|next| !next.is_empty() && Some(next) != token.as_ref());
         if token.is_none() {
             return Ok(names);
         }
@@ -249,15 +300,25 @@ mod tests {
             entry("Version", "b", 4),
         ];
         let mut lister = Lister::new(&server, "bucket", true);
-        assert!(lister.add_page("<Other><Name>bucket</Name></Other>").is_err());
+        assert!(
+            lister
+                .add_page("<Other><Name>bucket</Name></Other>")
+                .is_err()
+        );
         let page = format!(
             "<R><Prefix/><IsTruncated>false</IsTruncated>{}<EncodingType>url</EncodingType></R>",
             entries.concat()
         );
         lister.add_page(&page).unwrap();
         let History { key, versions } = lister.next().unwrap().unwrap();
-        let order: Vec<_> = versions.iter().map(|version| (version.id.as_str(), version.is_marker)).collect();
-        assert_eq!((key.as_str(), order), ("a +", vec![("1", false), ("2", true), ("3", false)]));
+        let order: Vec<_> = versions
+            .iter()
+            .map(|version| (version.id.as_str(), version.is_marker))
+            .collect();
+        assert_eq!(
+            (key.as_str(), order),
+            ("a +", vec![("1", false), ("2", true), ("3", false)])
+        );
         assert_eq!(lister.count(), 1);
     }
 }

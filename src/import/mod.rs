@@ -84,7 +84,11 @@ impl Importer {
                         "the import of {name} has stopped: {why}; run it again to resume"
                     )));
                 }
-                Err(why) => bucket.report(Severity::Failed, None, format!("cannot import the bucket: {why}")),
+                Err(why) => bucket.report(
+                    Severity::Failed,
+                    None,
+                    format!("cannot import the bucket: {why}"),
+                ),
                 Ok(()) => {}
             }
         }
@@ -101,12 +105,21 @@ impl Bucket<'_> {
     fn import(&self) -> Outcome<()> {
         let (Importer { source, target, .. }, mut seen) = (self.importer, BTreeSet::new());
         let keys = Lister::new(source, self.name, self.is_versioned).inspect(|listed| {
-            seen.extend(listed.as_ref().ok().map(|history| FixedState.hash_one(&history.key)));
+            seen.extend(
+                listed
+                    .as_ref()
+                    .ok()
+                    .map(|history| FixedState.hash_one(&history.key)),
+            );
         });
-        self.for_each(keys, |history| self.import_key(&history.key, Some(history.versions)))?;
+        self.for_each(keys, |history| {
+            self.import_key(&history.key, Some(history.versions))
+        })?;
         // The source is asked again about each of these keys before anything is reported or deleted.
         let others = Lister::of_target(target, self.name).filter(|listed| {
-            !listed.as_ref().is_ok_and(|history| seen.contains(&FixedState.hash_one(&history.key)))
+            !listed
+                .as_ref()
+                .is_ok_and(|history| seen.contains(&FixedState.hash_one(&history.key)))
         });
         self.for_each(others, |history| self.import_key(&history.key, None))?;
         if !self.is_incomplete.load(Ordering::Relaxed) {
@@ -131,12 +144,16 @@ impl Bucket<'_> {
             keys.take_while(|_| !is_stuck())
                 .try_for_each(|history| history.map(|history| drop(queue.send(history))))
         })?;
-        self.outage.get().map_or(Ok(()), |why| Err(Failure::Transport(why.clone())))
+        self.outage
+            .get()
+            .map_or(Ok(()), |why| Err(Failure::Transport(why.clone())))
     }
 
     /// Reports a finding about the bucket, or about the version with this key and id.
     fn report(&self, severity: Severity, version: Option<(&str, &str)>, reason: String) {
-        let (key, version_id) = version.map(|(key, id)| (key.to_owned(), id.to_owned())).unzip();
+        let (key, version_id) = version
+            .map(|(key, id)| (key.to_owned(), id.to_owned()))
+            .unzip();
         let version_id = version_id.filter(|id| !id.is_empty());
         self.importer.send(Event::Finding(Finding {
             severity,

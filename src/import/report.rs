@@ -51,20 +51,28 @@ pub struct Finding {
 
 impl fmt::Display for Finding {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let key = self.key.as_ref().map(|key| format!("/{key}")).unwrap_or_default();
-        let version = self.version_id.as_ref().map(|id| format!(" (version {id})")).unwrap_or_default();
+        let key = self
+            .key
+            .as_ref()
+            .map(|key| format!("/{key}"))
+            .unwrap_or_default();
+        let version = self
+            .version_id
+            .as_ref()
+            .map(|id| format!(" (version {id})"))
+            .unwrap_or_default();
         let label = match self.severity {
             Severity::Failed => "FAILED ",
             Severity::Differs => "differs",
             Severity::Deleted => "deleted",
         };
         // Names and messages come from another server, and must not control the terminal.
-        format!("{label} {}{key}{version}: {}", self.bucket, self.reason).chars().try_for_each(|letter| {
-            match letter.is_control() {
+        format!("{label} {}{key}{version}: {}", self.bucket, self.reason)
+            .chars()
+            .try_for_each(|letter| match letter.is_control() {
                 true => write!(out, "{}", letter.escape_default()),
                 false => write!(out, "{letter}"),
-            }
-        })
+            })
     }
 }
 
@@ -105,9 +113,27 @@ impl Summary {
 
 impl fmt::Display for Summary {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Summary { unchanged, updated, deleted, .. } = self;
-        write!(out, "{} copied, {} sent, ", counted(self.copied, "version"), bytes(self.bytes))?;
-        write!(out, "{unchanged} unchanged, {updated} updated, {deleted} deleted, ")?;
-        write!(out, "{}, {}", counted(self.differences, "difference"), counted(self.failures, "failure"))
+        let Summary {
+            unchanged,
+            updated,
+            deleted,
+            ..
+        } = self;
+        write!(
+            out,
+            "{} copied, {} sent, ",
+            counted(self.copied, "version"),
+            bytes(self.bytes)
+        )?;
+        write!(
+            out,
+            "{unchanged} unchanged, {updated} updated, {deleted} deleted, "
+        )?;
+        write!(
+            out,
+            "{}, {}",
+            counted(self.differences, "difference"),
+            counted(self.failures, "failure")
+        )
     }
 }

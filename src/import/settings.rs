@@ -42,7 +42,8 @@ impl Bucket<'_> {
             Ok((_, document)) if name == "logging" && document.contains("<!--") => Ok(None),
             Ok((_, document)) => Ok(Some(document).filter(|document| document.contains(mark))),
             Err(failure)
-                if matches!(failure.status(), Some(404 | 405 | 501)) && !failure.is("NoSuchBucket") =>
+                if matches!(failure.status(), Some(404 | 405 | 501))
+                    && !failure.is("NoSuchBucket") =>
             {
                 Ok(None)
             }
@@ -51,7 +52,12 @@ impl Bucket<'_> {
     }
 
     fn set(&self, name: &str, document: &str) -> Outcome<()> {
-        let put = || self.importer.target.call("PUT", self.name, "", &[(name, "")]).send_document(document);
+        let put = || {
+            self.importer
+                .target
+                .call("PUT", self.name, "", &[(name, "")])
+                .send_document(document)
+        };
         retry(Failure::is_transient, put).map(drop)
     }
 
@@ -59,14 +65,21 @@ impl Bucket<'_> {
     pub(super) fn prepare(&mut self) -> Outcome<()> {
         let (source, target) = (&self.importer.source, &self.importer.target);
         let versioning = self.setting(source, ("versioning", "<Status>"))?;
-        if versioning.as_ref().is_some_and(|xml| xml.contains("<Exclude")) {
+        if versioning
+            .as_ref()
+            .is_some_and(|xml| xml.contains("<Exclude"))
+        {
             self.report(
                 Severity::Differs,
                 None,
-                "Hamster keeps the versions of all keys, also of those that the source excludes".to_owned(),
+                "Hamster keeps the versions of all keys, also of those that the source excludes"
+                    .to_owned(),
             );
         }
-        let status = versioning.map(|xml| parse::<Versioning>(&xml)).transpose()?.and_then(|it| it.status);
+        let status = versioning
+            .map(|xml| parse::<Versioning>(&xml))
+            .transpose()?
+            .and_then(|it| it.status);
         let lock = self.setting(source, ("object-lock", "<ObjectLockEnabled>"))?;
         (self.is_versioned, self.has_lock) = (status.is_some(), lock.is_some());
         match target.call("PUT", self.name, "", &[]).fetch() {
@@ -74,12 +87,17 @@ impl Bucket<'_> {
             _ => {}
         }
         // Another server would ignore the header, and give every copy the present time.
-        match target.call("HEAD", self.name, "", &[]).headers([(IMPORT_HEADER, "check")]).fetch() {
+        match target
+            .call("HEAD", self.name, "", &[])
+            .headers([(IMPORT_HEADER, "check")])
+            .fetch()
+        {
             Ok((headers, _)) if headers.contains_key(IMPORT_HEADER) => {}
             Err(failure) if failure.is_transient() => return Err(failure),
             Err(failure) if failure.status() == Some(403) => {
                 return Err(Failure::Invalid(
-                    "Hamster needs the root credential, or an admin key without a policy".to_owned(),
+                    "Hamster needs the root credential, or an admin key without a policy"
+                        .to_owned(),
                 ));
             }
             _ => {
@@ -91,7 +109,9 @@ impl Bucket<'_> {
         if let Some(status) = status {
             self.set(
                 "versioning",
-                &format!("<VersioningConfiguration><Status>{status}</Status></VersioningConfiguration>"),
+                &format!(
+                    "<VersioningConfiguration><Status>{status}</Status></VersioningConfiguration>"
+                ),
             )?;
         }
         lock.map_or(Ok(()), |lock| self.set("object-lock", &lock))
@@ -109,7 +129,10 @@ impl Bucket<'_> {
                     self.report(
                         Severity::Failed,
                         None,
-                        format!("its earlier {} setting stays in force in Hamster: {failure}", setting.0),
+                        format!(
+                            "its earlier {} setting stays in force in Hamster: {failure}",
+                            setting.0
+                        ),
                     );
                     continue;
                 }
@@ -134,16 +157,21 @@ impl Bucket<'_> {
     fn copy_setting(&self, setting @ (name, _): (&str, &str)) -> Outcome<Option<&'static str>> {
         let (source, target) = (&self.importer.source, &self.importer.target);
         match self.setting(source, setting)? {
-            Some(_) if name == "acl" => Ok(Some("it has grants to groups; replace them with a policy")),
-            Some(_) if UNSUPPORTED.contains(&setting) => Ok(Some("Hamster does not have this feature")),
-            Some(_) if name == "lifecycle" && self.is_incomplete.load(Ordering::Relaxed) => {
-                Ok(Some("its rules would treat the incomplete histories as complete"))
+            Some(_) if name == "acl" => {
+                Ok(Some("it has grants to groups; replace them with a policy"))
             }
+            Some(_) if UNSUPPORTED.contains(&setting) => {
+                Ok(Some("Hamster does not have this feature"))
+            }
+            Some(_) if name == "lifecycle" && self.is_incomplete.load(Ordering::Relaxed) => Ok(
+                Some("its rules would treat the incomplete histories as complete"),
+            ),
             Some(document) => self.set(name, &document).map(|()| None),
             None if !self.has_own(setting)? => Ok(None),
-            None if self.importer.deletes => {
-                target.call("DELETE", self.name, "", &[(name, "")]).fetch().map(|_| None)
-            }
+            None if self.importer.deletes => target
+                .call("DELETE", self.name, "", &[(name, "")])
+                .fetch()
+                .map(|_| None),
             None => Ok(Some("only Hamster has one; --delete removes it")),
         }
     }

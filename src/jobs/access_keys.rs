@@ -33,26 +33,38 @@ pub struct Roots {
 impl Roots {
     /// Returns the credentials.
     pub fn table(&self) -> Arc<CredentialTable> {
-        self.credentials.as_ref().map(|credentials| credentials.snapshot().table).unwrap_or_default()
+        self.credentials
+            .as_ref()
+            .map(|credentials| credentials.snapshot().table)
+            .unwrap_or_default()
     }
 
     /// Returns the secret of the root credential that all members have; `None` if this node lacks it.
     pub async fn agreed(&self) -> raft::Result<Option<Secret>> {
         let (signing, table) = (self.group.signing().await?, self.table());
         let is_agreed = |(id, secret): &(&str, &Secret)| {
-            signing
-                .as_ref()
-                .is_none_or(|signing| signing.credential == fingerprint(&self.cluster, id, secret.expose()))
+            signing.as_ref().is_none_or(|signing| {
+                signing.credential == fingerprint(&self.cluster, id, secret.expose())
+            })
         };
-        Ok(table.iter().find(is_agreed).map(|(_, secret)| secret.clone()))
+        Ok(table
+            .iter()
+            .find(is_agreed)
+            .map(|(_, secret)| secret.clone()))
     }
 }
 
 /// Replaces a key unless it has changed meanwhile. A job finds that case again at its next step.
 async fn replace(metadata: &Metadata, old: &KeyRecord, new: KeyRecord) -> raft::Result<()> {
     if new != *old {
-        let change = ChangeKey { name: old.name.clone(), old: Some(old.clone()), new: Some(new) };
-        metadata.commit(CommandKind::ChangeKey(Box::new(change))).await?;
+        let change = ChangeKey {
+            name: old.name.clone(),
+            old: Some(old.clone()),
+            new: Some(new),
+        };
+        metadata
+            .commit(CommandKind::ChangeKey(Box::new(change)))
+            .await?;
     }
     Ok(())
 }
@@ -68,7 +80,11 @@ pub struct KeySecrets {
 impl KeySecrets {
     /// Creates the job.
     pub fn new(metadata: Metadata, roots: Roots) -> KeySecrets {
-        KeySecrets { metadata, roots, idle_at: None }
+        KeySecrets {
+            metadata,
+            roots,
+            idle_at: None,
+        }
     }
 }
 
@@ -77,21 +93,39 @@ impl Job for KeySecrets {
 
     async fn step(&mut self, _: &Arc<JobProgress>) -> Result<Next, JobError> {
         let (version, members) = (self.metadata.keys().version(), self.metadata.members());
-        if self.idle_at.as_ref().is_some_and(|idle| idle.0 == version && Arc::ptr_eq(&idle.1, &members)) {
+        if self
+            .idle_at
+            .as_ref()
+            .is_some_and(|idle| idle.0 == version && Arc::ptr_eq(&idle.1, &members))
+        {
             return Ok(Next::Idle);
         }
-        let (keys, table, mut unusable) = (self.metadata.keys().all(), self.roots.table(), Vec::new());
-        let agreed = if keys.is_empty() { None } else { self.roots.agreed().await? };
-        for (root, old) in agreed.iter().flat_map(|root| keys.iter().map(move |key| (root, key))) {
+        let (keys, table, mut unusable) =
+            (self.metadata.keys().all(), self.roots.table(), Vec::new());
+        let agreed = if keys.is_empty() {
+            None
+        } else {
+            self.roots.agreed().await?
+        };
+        for (root, old) in agreed
+            .iter()
+            .flat_map(|root| keys.iter().map(move |key| (root, key)))
+        {
             let mut new = None;
-            for (at, pair) in
-                old.pairs.iter().enumerate().filter(|(_, pair)| secrets::decrypt(root, pair).is_none())
+            for (at, pair) in old
+                .pairs
+                .iter()
+                .enumerate()
+                .filter(|(_, pair)| secrets::decrypt(root, pair).is_none())
             {
-                match table.iter().find_map(|(_, other)| secrets::decrypt(other, pair)) {
+                match table
+                    .iter()
+                    .find_map(|(_, other)| secrets::decrypt(other, pair))
+                {
                     Some(secret) => {
                         let encrypted = secrets::encrypt(root, &pair.access_key_id, &secret);
-                        new.get_or_insert_with(|| KeyRecord::clone(old)).pairs[at].encrypted_secret =
-                            encrypted;
+                        new.get_or_insert_with(|| KeyRecord::clone(old)).pairs[at]
+                            .encrypted_secret = encrypted;
                     }
                     None if at == 0 => unusable.push(&old.name),
                     None => {}
@@ -125,7 +159,11 @@ pub struct IssuerKeys {
 impl IssuerKeys {
     /// Creates the job.
     pub fn new(metadata: Metadata, group: raft::Node) -> IssuerKeys {
-        IssuerKeys { metadata, group, refreshed: now() }
+        IssuerKeys {
+            metadata,
+            group,
+            refreshed: now(),
+        }
     }
 }
 
@@ -139,24 +177,37 @@ impl Job for IssuerKeys {
         self.refreshed = now();
         let keys = self.metadata.keys().all();
         let source = |key: &KeyRecord| {
-            key.web_identity.as_ref().filter(|it| !it.is_static).map(|it| (it.issuer.clone(), it.ca.clone()))
+            key.web_identity
+                .as_ref()
+                .filter(|it| !it.is_static)
+                .map(|it| (it.issuer.clone(), it.ca.clone()))
         };
         let mut fetched = BTreeMap::new();
-        for (issuer, ca) in keys.iter().filter_map(|key| source(key)).collect::<BTreeSet<_>>() {
+        for (issuer, ca) in keys
+            .iter()
+            .filter_map(|key| source(key))
+            .collect::<BTreeSet<_>>()
+        {
             let source = (issuer.clone(), ca.clone());
-            match blocking(oidc::FETCH_TIMEOUT, move || Ok(oidc::fetch_keys(&issuer, &ca)))
-                .await
-                .and_then(|keys| Ok(keys?))
+            match blocking(oidc::FETCH_TIMEOUT, move || {
+                Ok(oidc::fetch_keys(&issuer, &ca))
+            })
+            .await
+            .and_then(|keys| Ok(keys?))
             {
                 Ok(jwks) => drop(fetched.insert(source, jwks)),
-                Err(why) => progress
-                    .fail(&format_args!("the last keys of the issuer {} stay in use: {why}", source.0)),
+                Err(why) => progress.fail(&format_args!(
+                    "the last keys of the issuer {} stay in use: {why}",
+                    source.0
+                )),
             }
         }
         for old in &keys {
             if let Some(jwks) = source(old).and_then(|source| fetched.get(&source)) {
                 let mut new = KeyRecord::clone(old);
-                new.web_identity.iter_mut().for_each(|trust| trust.jwks.clone_from(jwks));
+                new.web_identity
+                    .iter_mut()
+                    .for_each(|trust| trust.jwks.clone_from(jwks));
                 replace(&self.metadata, old, new).await?;
             }
         }

@@ -50,13 +50,25 @@ pub fn describe(node: &NodeRecord) -> BackupRecord {
 /// comes from a wrong clock, and counts as the oldest. Blocks.
 pub fn list(drives: &[PathBuf]) -> Vec<(u64, PathBuf)> {
     let time = |path: &Path| {
-        let time = jiff::civil::DateTime::strptime(NAME_FORMAT, path.file_name()?.to_str()?).ok()?;
-        u64::try_from(jiff::tz::Offset::UTC.to_timestamp(time).ok()?.as_millisecond()).ok()
+        let time =
+            jiff::civil::DateTime::strptime(NAME_FORMAT, path.file_name()?.to_str()?).ok()?;
+        u64::try_from(
+            jiff::tz::Offset::UTC
+                .to_timestamp(time)
+                .ok()?
+                .as_millisecond(),
+        )
+        .ok()
     };
-    let entries = drives
-        .iter()
-        .flat_map(|drive| std::fs::read_dir(drive.join(BACKUP_DIR)).into_iter().flatten().flatten());
-    let mut found: Vec<_> = entries.filter_map(|entry| Some((time(&entry.path())?, entry.path()))).collect();
+    let entries = drives.iter().flat_map(|drive| {
+        std::fs::read_dir(drive.join(BACKUP_DIR))
+            .into_iter()
+            .flatten()
+            .flatten()
+    });
+    let mut found: Vec<_> = entries
+        .filter_map(|entry| Some((time(&entry.path())?, entry.path())))
+        .collect();
     let now_ms = unix_ms();
     found.sort_by_key(|(time, _)| (*time <= now_ms + CLOCK_SKEW_MS, *time));
     found
@@ -78,7 +90,14 @@ pub struct Backup {
 impl Backup {
     /// Creates the job.
     pub fn new(context: Context, group: raft::Node, node: NodeRecord) -> Backup {
-        Backup { context, group, node, checked: now(), latest_ms: None, moves: 0 }
+        Backup {
+            context,
+            group,
+            node,
+            checked: now(),
+            latest_ms: None,
+            moves: 0,
+        }
     }
 
     /// Whether many shards have moved since the latest backup, and no more are about to.
@@ -86,27 +105,49 @@ impl Backup {
         let census = self.context.metadata.census();
         let moves = census.versions().moves - self.moves;
         moves > census.totals().objects / OBJECTS_PER_MOVE
-            && self.context.registry.redundancy().work.iter().all(|work| work.blobs == 0)
+            && self
+                .context
+                .registry
+                .redundancy()
+                .work
+                .iter()
+                .all(|work| work.blobs == 0)
     }
 
     /// Writes a backup, and deletes the oldest ones. Returns its size in bytes.
-    async fn write(&self, drives: Vec<PathBuf>, backup: BackupRecord) -> std::result::Result<u64, JobError> {
+    async fn write(
+        &self,
+        drives: Vec<PathBuf>,
+        backup: BackupRecord,
+    ) -> std::result::Result<u64, JobError> {
         let name = jiff::Timestamp::from_millisecond(backup.taken_ms.cast_signed())?
             .strftime(NAME_FORMAT)
             .to_string();
         let all = drives.clone();
         let (draft, file) = blocking(TIMEOUTS.0, move || create_draft(&all)).await?;
-        let exported = timeout(TIMEOUTS.1, self.group.export(backup, Box::new(file.try_clone()?))).await;
+        let exported = timeout(
+            TIMEOUTS.1,
+            self.group.export(backup, Box::new(file.try_clone()?)),
+        )
+        .await;
         let exported = exported.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()));
         let finish = move || {
-            let size = exported.and_then(|_| file.sync_all()).and_then(|()| Ok(file.metadata()?.len()));
-            let size =
-                size.or_else(|error| files::remove(&draft).and(Err(files::cannot("write", &draft, &error))))?;
+            let size = exported
+                .and_then(|_| file.sync_all())
+                .and_then(|()| Ok(file.metadata()?.len()));
+            let size = size.or_else(|error| {
+                files::remove(&draft).and(Err(files::cannot("write", &draft, &error)))
+            })?;
             let path = draft.with_file_name(name);
             files::rename(&draft, &path)?;
-            let mut others =
-                list(&drives).into_iter().rev().filter(|(_, other)| *other != path).skip(KEPT - 1);
-            others.try_for_each(|(_, old)| files::remove(&old)).map(|()| size)
+            let mut others = list(&drives)
+                .into_iter()
+                .rev()
+                .filter(|(_, other)| *other != path)
+                .skip(KEPT - 1);
+            others
+                .try_for_each(|(_, old)| files::remove(&old))
+                .map(|()| size)
         };
         blocking(TIMEOUTS.1, finish).await
     }
@@ -115,17 +156,27 @@ impl Backup {
 /// Creates the file of a new backup on the drive that has room, and whose latest backup is the oldest.
 fn create_draft(drives: &[PathBuf]) -> Result<(PathBuf, File)> {
     let backups = list(drives);
-    let size = backups.last().and_then(|(_, path)| path.metadata().ok()).map_or(0, |file| file.len());
-    let has_room =
-        |drive: &&PathBuf| engine::io::free_bytes(drive).is_ok_and(|free| free > RESERVE_BYTES + 2 * size);
-    let latest = |drive: &&PathBuf| backups.iter().rposition(|(_, path)| path.starts_with(drive));
+    let size = backups
+        .last()
+        .and_then(|(_, path)| path.metadata().ok())
+        .map_or(0, |file| file.len());
+    let has_room = |drive: &&PathBuf| {
+        engine::io::free_bytes(drive).is_ok_and(|free| free > RESERVE_BYTES + 2 * size)
+    };
+    let latest = |drive: &&PathBuf| {
+        backups
+            .iter()
+            .rposition(|(_, path)| path.starts_with(drive))
+    };
     let drive = drives.iter().filter(has_room).min_by_key(latest);
     let drive = drive.ok_or_else(|| {
         Error::failed("cannot back up the metadata: no working drive has room; free some space")
     })?;
     // A drive that was unmounted must not be created again.
     let directory = drive.join(BACKUP_DIR);
-    drive.metadata().map_err(|error| files::cannot("use", drive, &error))?;
+    drive
+        .metadata()
+        .map_err(|error| files::cannot("use", drive, &error))?;
     files::restrict_dir(&directory)?;
     let draft = directory.join("draft");
     File::create(&draft)
@@ -137,11 +188,14 @@ impl Job for Backup {
     const NAME: &'static str = "backup";
 
     async fn step(&mut self, progress: &Arc<JobProgress>) -> std::result::Result<Next, JobError> {
-        let Context { metadata, bytes, .. } = &self.context;
+        let Context {
+            metadata, bytes, ..
+        } = &self.context;
         let (settings, interval) = (metadata.settings(), metadata.settings().backup_interval());
         let is_outdated = self.is_outdated();
         let is_recent = |ms: Option<u64>| {
-            !is_outdated && ms.is_some_and(|ms| Duration::from_millis(unix_ms().abs_diff(ms)) < interval)
+            !is_outdated
+                && ms.is_some_and(|ms| Duration::from_millis(unix_ms().abs_diff(ms)) < interval)
         };
         let delay = interval.min(if is_outdated { MOVES_DELAY } else { DELAY });
         // Until a recovery is confirmed, the operator may still want a backup from before it.
@@ -149,11 +203,17 @@ impl Job for Backup {
             return Ok(Next::Idle);
         }
         self.checked = now();
-        let working =
-            bytes.drives().filter(|drive| drive.disk().fault().is_none() && !drive.shared().is_gone());
-        let drives: Vec<PathBuf> = working.map(|drive| drive.disk().path().to_owned()).collect();
+        let working = bytes
+            .drives()
+            .filter(|drive| drive.disk().fault().is_none() && !drive.shared().is_gone());
+        let drives: Vec<PathBuf> = working
+            .map(|drive| drive.disk().path().to_owned())
+            .collect();
         let all = drives.clone();
-        self.latest_ms = blocking(TIMEOUTS.0, move || Ok(list(&all).pop().map(|(time, _)| time))).await?;
+        self.latest_ms = blocking(TIMEOUTS.0, move || {
+            Ok(list(&all).pop().map(|(time, _)| time))
+        })
+        .await?;
         // Without a quorum this node's rows may be old.
         if is_recent(self.latest_ms) || metadata.read_barrier().await.is_err() {
             return Ok(Next::Idle);
@@ -174,11 +234,19 @@ mod tests {
     fn a_backup_that_a_wrong_clock_dated_in_the_future_counts_as_the_oldest() {
         let drive = tempfile::tempdir().unwrap();
         std::fs::create_dir(drive.path().join(BACKUP_DIR)).unwrap();
-        let paths = ["2999", "2001", "2002"]
-            .map(|year| drive.path().join(BACKUP_DIR).join(format!("metadata-{year}0101T000000Z.backup")));
-        paths.iter().for_each(|path| std::fs::write(path, b"").unwrap());
-        let listed: Vec<PathBuf> =
-            list(&[drive.path().to_owned()]).into_iter().map(|(_, path)| path).collect();
+        let paths = ["2999", "2001", "2002"].map(|year| {
+            drive
+                .path()
+                .join(BACKUP_DIR)
+                .join(format!("metadata-{year}0101T000000Z.backup"))
+        });
+        paths
+            .iter()
+            .for_each(|path| std::fs::write(path, b"").unwrap());
+        let listed: Vec<PathBuf> = list(&[drive.path().to_owned()])
+            .into_iter()
+            .map(|(_, path)| path)
+            .collect();
         assert_eq!(listed, paths);
     }
 }

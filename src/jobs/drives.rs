@@ -78,25 +78,49 @@ impl DriveKeeper {
                 && records.iter().any(|it| it.file_system != 0)
         };
         let unreported = RefCell::new(Some(source.initial_records()).filter(is_incomplete));
-        let state = State { changing: Semaphore::new(1), drives: RefCell::default(), unreported };
-        DriveKeeper { context, source, sizes, state: Rc::new(state) }
+        let state = State {
+            changing: Semaphore::new(1),
+            drives: RefCell::default(),
+            unreported,
+        };
+        DriveKeeper {
+            context,
+            source,
+            sizes,
+            state: Rc::new(state),
+        }
     }
 
     fn with_absence<T>(&self, drive: &LocalDrive, change: impl FnOnce(&mut Absence) -> T) -> T {
-        change(self.state.drives.borrow_mut().entry(drive.id().number()).or_default())
+        change(
+            self.state
+                .drives
+                .borrow_mut()
+                .entry(drive.id().number())
+                .or_default(),
+        )
     }
 
     /// The numbers of this node's drives that the metadata shows as removed.
     fn removed(&self) -> Vec<u32> {
         let members = self.context.metadata.members();
-        let own = members.iter().filter(|member| member.number == self.context.cluster.number());
+        let own = members
+            .iter()
+            .filter(|member| member.number == self.context.cluster.number());
         let drives = own.flat_map(|member| &member.record.drives);
-        drives.filter(|drive| drive.state() == DriveState::Removed).map(|drive| drive.number).collect()
+        drives
+            .filter(|drive| drive.state() == DriveState::Removed)
+            .map(|drive| drive.number)
+            .collect()
     }
 
     /// The numbers of the drives that this process may still write.
     fn in_use(&self) -> Vec<u16> {
-        let held = self.context.bytes.drives().filter(|drive| !self.with_absence(drive, |it| it.is_released));
+        let held = self
+            .context
+            .bytes
+            .drives()
+            .filter(|drive| !self.with_absence(drive, |it| it.is_released));
         held.map(|drive| drive.id().number()).collect()
     }
 
@@ -137,15 +161,19 @@ impl DriveKeeper {
             let source = keeper.source.clone();
             let in_use = keeper.in_use();
             let removed = keeper.removed();
-            let found =
-                blocking(SOURCE_TIMEOUT, move || source.add(&path, replaces, &in_use, &removed)).await?;
+            let found = blocking(SOURCE_TIMEOUT, move || {
+                source.add(&path, replaces, &in_use, &removed)
+            })
+            .await?;
             let drive = keeper.open(found).await?;
             let number = drive.id().number();
             keeper.report().await.map_err(|error| {
                 format!("drive {number} was added, and is used once the cluster has recorded it: {error}")
             })?;
             match drive.disk().missing_cause() {
-                Some(cause) => Err(format!("drive {number} was added, but is missing: {cause}").into()),
+                Some(cause) => {
+                    Err(format!("drive {number} was added, but is missing: {cause}").into())
+                }
                 None => Ok(number),
             }
         });
@@ -153,9 +181,15 @@ impl DriveKeeper {
     }
 
     /// Opens a drive on all cores. The caller holds `changing`.
-    async fn open(&self, FoundDrive { config, records }: FoundDrive) -> Result<LocalDrive, JobError> {
+    async fn open(
+        &self,
+        FoundDrive { config, records }: FoundDrive,
+    ) -> Result<LocalDrive, JobError> {
         let bytes = &self.context.bytes;
-        if let Some(old) = bytes.drives().find(|drive| drive.id().number() == config.number) {
+        if let Some(old) = bytes
+            .drives()
+            .find(|drive| drive.id().number() == config.number)
+        {
             let history = old.disk().history();
             config.disk.update_history(|new| *new = history);
         }
@@ -173,13 +207,19 @@ impl DriveKeeper {
 
     /// Commits the records that the metadata may lack. The caller holds `changing`.
     async fn report(&self) -> Result<(), JobError> {
-        let Context { metadata, cluster, .. } = &self.context;
+        let Context {
+            metadata, cluster, ..
+        } = &self.context;
         let unreported = self.state.unreported.borrow().clone();
         // Until then a drive can only return to its path, so the record stays true.
-        let Some(drives) = unreported.filter(|_| metadata.generation() >= SAFEGUARD_GENERATION) else {
+        let Some(drives) = unreported.filter(|_| metadata.generation() >= SAFEGUARD_GENERATION)
+        else {
             return Ok(());
         };
-        let report = ReportDrives { node: cluster.number().into(), drives };
+        let report = ReportDrives {
+            node: cluster.number().into(),
+            drives,
+        };
         let outcome = metadata.commit(CommandKind::ReportDrives(report)).await?;
         if outcome != Outcome::Done {
             return Err(format!("the record of the drives was refused: {outcome:?}").into());
@@ -191,7 +231,9 @@ impl DriveKeeper {
     /// Goes on closing a drive that is missing or removed.
     async fn close(&self, drive: LocalDrive, is_removed: bool) -> Result<(), JobError> {
         if is_removed && !drive.shared().is_gone() {
-            let removed_at = self.with_absence(&drive, |absence| *absence.removed_at.get_or_insert_with(now));
+            let removed_at = self.with_absence(&drive, |absence| {
+                *absence.removed_at.get_or_insert_with(now)
+            });
             if removed_at.elapsed() < PIN_TIMEOUT && !drive.is_unpinned().await? {
                 return Ok(());
             }
@@ -220,7 +262,8 @@ impl DriveKeeper {
         let is_due = self.with_absence(&drive, |absence| {
             let is_due = !absence.is_sought
                 && (absence.returns == 0
-                    || absence.returned_at.elapsed() > backoff(absence.returns, RETURN_BACKOFF_MAX));
+                    || absence.returned_at.elapsed()
+                        > backoff(absence.returns, RETURN_BACKOFF_MAX));
             absence.is_sought |= is_due;
             is_due
         });
@@ -249,7 +292,12 @@ impl DriveKeeper {
             return Ok(());
         }
         let _changing = self.state.changing.acquire(1).await;
-        if !self.context.bytes.drive(drive.id()).is_some_and(|current| current.is_same(drive)) {
+        if !self
+            .context
+            .bytes
+            .drive(drive.id())
+            .is_some_and(|current| current.is_same(drive))
+        {
             return Ok(());
         }
         self.with_absence(drive, |absence| {
@@ -258,13 +306,19 @@ impl DriveKeeper {
             absence.returned_at = now();
         });
         if self.with_absence(drive, |absence| absence.openings >= RETURNS_MAX) {
-            return Err("it keeps going missing: replace it, or take it back with `hamster drive add`".into());
+            return Err(
+                "it keeps going missing: replace it, or take it back with `hamster drive add`"
+                    .into(),
+            );
         }
         self.context.bytes.node_drives().check_free_slot()?;
         let source = self.source.clone();
         let in_use = self.in_use();
         let removed = self.removed();
-        let found = blocking(SOURCE_TIMEOUT, move || source.find_again(&old, &in_use, &removed)).await?;
+        let found = blocking(SOURCE_TIMEOUT, move || {
+            source.find_again(&old, &in_use, &removed)
+        })
+        .await?;
         engine::reach!("drive-taken-back");
         self.open(found).await.map(drop)
     }
@@ -274,7 +328,9 @@ impl Job for DriveKeeper {
     const NAME: &'static str = "drives";
 
     async fn step(&mut self, progress: &Arc<JobProgress>) -> Result<Next, JobError> {
-        let Some(_changing) = self.state.changing.try_acquire(1) else { return Ok(Next::Idle) };
+        let Some(_changing) = self.state.changing.try_acquire(1) else {
+            return Ok(Next::Idle);
+        };
         let removed = self.removed();
         for drive in self.context.bytes.drives().collect::<Vec<_>>() {
             let is_removed = removed.contains(&drive.id().number().into());

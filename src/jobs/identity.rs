@@ -47,8 +47,15 @@ impl IdentityUpkeep {
 
     /// Commits a step. A refusal means that the rotation has changed meanwhile, which the next step sees.
     async fn commit(&self, round: u32, step: CaStep) -> Result<Next, JobError> {
-        let change = ChangeCa { step: Some(step), round, node: self.context.cluster.number().into() };
-        self.context.metadata.commit(CommandKind::ChangeCa(change)).await?;
+        let change = ChangeCa {
+            step: Some(step),
+            round,
+            node: self.context.cluster.number().into(),
+        };
+        self.context
+            .metadata
+            .commit(CommandKind::ChangeCa(change))
+            .await?;
         Ok(Next::Continue)
     }
 
@@ -56,8 +63,10 @@ impl IdentityUpkeep {
     async fn introduce(&self, state: &CaRecord) -> Result<Next, JobError> {
         let new = Ca::generate(self.keys.identity().record.cluster_id())?;
         let certificate = new.certificate.clone();
-        self.update(move |identity| Ok(identity.with_next(&new))).await?;
-        self.commit(state.round + 1, CaStep::Introduce(certificate)).await
+        self.update(move |identity| Ok(identity.with_next(&new)))
+            .await?;
+        self.commit(state.round + 1, CaStep::Introduce(certificate))
+            .await
     }
 
     /// Returns the round's CA: with the key that this node has, or that another member gives it.
@@ -65,17 +74,31 @@ impl IdentityUpkeep {
         if let Some(ca) = self.keys.identity().ca_of(&state.certificate) {
             return Some(ca);
         }
-        let Context { metadata, cluster, .. } = &self.context;
-        let (request, members) = (encode(RpcKind::GetCaKey, &state.certificate), metadata.members());
-        for member in
-            members.iter().filter(|it| it.number != cluster.number() && cluster.is_reachable(it.number))
+        let Context {
+            metadata, cluster, ..
+        } = &self.context;
+        let (request, members) = (
+            encode(RpcKind::GetCaKey, &state.certificate),
+            metadata.members(),
+        );
+        for member in members
+            .iter()
+            .filter(|it| it.number != cluster.number() && cluster.is_reachable(it.number))
         {
-            let key = self.dialler.call(&member.record, &request, RpcKind::CaKey as u16).await;
+            let key = self
+                .dialler
+                .call(&member.record, &request, RpcKind::CaKey as u16)
+                .await;
             match key.map(|key: String| Ca::new(&state.certificate, &Zeroizing::new(key))) {
                 Ok(Ok(ca)) => return Some(ca),
-                Ok(Err(_)) => tracing::warn!("{} sent a key that is not the new CA's", member.record.name),
+                Ok(Err(_)) => {
+                    tracing::warn!("{} sent a key that is not the new CA's", member.record.name)
+                }
                 Err(error) => {
-                    tracing::debug!("cannot get the new CA's key from {}: {error}", member.record.name)
+                    tracing::debug!(
+                        "cannot get the new CA's key from {}: {error}",
+                        member.record.name
+                    )
                 }
             }
         }
@@ -87,11 +110,23 @@ impl Job for IdentityUpkeep {
     const NAME: &'static str = "identity";
 
     async fn step(&mut self, _: &Arc<JobProgress>) -> Result<Next, JobError> {
-        let (metadata, own) = (&self.context.metadata, u32::from(self.context.cluster.number()));
+        let (metadata, own) = (
+            &self.context.metadata,
+            u32::from(self.context.cluster.number()),
+        );
         let members = NodeRecord::roster(metadata.members().iter());
         if members != self.keys.identity().record.members {
-            let record = |old: &Identity| NodeRecord { members, ..old.record.clone() };
-            self.update(move |old| Ok(Identity { record: record(old), ..old.clone() })).await?;
+            let record = |old: &Identity| NodeRecord {
+                members,
+                ..old.record.clone()
+            };
+            self.update(move |old| {
+                Ok(Identity {
+                    record: record(old),
+                    ..old.clone()
+                })
+            })
+            .await?;
         }
         let mut state = metadata.local_ca().await?;
         self.seen.replace(state.clone());
@@ -111,12 +146,22 @@ impl Job for IdentityUpkeep {
             return Ok(Next::Wait);
         }
         match self.obtain(&state).await {
-            Some(new) => self.update(move |identity| identity.after(phase, &new)).await?,
-            None if phase == CaPhase::Trust && state.creator == own => return self.introduce(&state).await,
+            Some(new) => {
+                self.update(move |identity| identity.after(phase, &new))
+                    .await?
+            }
+            None if phase == CaPhase::Trust && state.creator == own => {
+                return self.introduce(&state).await;
+            }
             None => return Ok(Next::Wait),
         }
         engine::reach!("ca-phase-completed");
-        tracing::info!(round = state.round, ?phase, "this node has completed a phase of the CA's rotation");
-        self.commit(state.round, CaStep::Complete(phase.into())).await
+        tracing::info!(
+            round = state.round,
+            ?phase,
+            "this node has completed a phase of the CA's rotation"
+        );
+        self.commit(state.round, CaStep::Complete(phase.into()))
+            .await
     }
 }

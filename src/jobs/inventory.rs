@@ -61,12 +61,19 @@ impl DriveState {
         if let Some(error) = findings.error {
             return Err(error);
         }
-        let unmarked = if self.keeps_orphans { Vec::new() } else { self.drive.unmarked().await? };
+        let unmarked = if self.keeps_orphans {
+            Vec::new()
+        } else {
+            self.drive.unmarked().await?
+        };
         let (orphans, others): (Vec<_>, Vec<_>) = unmarked.into_iter().partition(is_orphan);
         let (drive, missing, blobs) = (self.drive.id(), findings.missing, orphans.len() as u64);
         self.drive.delete_orphans(orphans).await?;
         progress.add(BlobCount { blobs, bytes: 0 });
-        self.withholds_space = self.drive.end_withholding(findings.hidden.iter().copied()).await?;
+        self.withholds_space = self
+            .drive
+            .end_withholding(findings.hidden.iter().copied())
+            .await?;
         self.undecided = others.into_iter().map(|(_, id)| id).collect();
         if missing > 0 {
             tracing::error!(%drive, shards = missing, "a drive lacks shards; repair rebuilds them where it can");
@@ -83,7 +90,9 @@ impl DriveState {
 
     /// The time until the next inventory; `None` if it needs none.
     fn due_in(&self) -> Option<Duration> {
-        let Some((at, events)) = self.last else { return Some(Duration::ZERO) };
+        let Some((at, events)) = self.last else {
+            return Some(Duration::ZERO);
+        };
         let has_events = events != self.drive.disk().orphan_events();
         let delay = if has_events {
             Some(INVENTORY_INTERVAL)
@@ -107,13 +116,18 @@ struct Findings {
 impl Inventory {
     /// Creates the job.
     pub fn new(context: Context) -> Inventory {
-        Inventory { drives: Vec::new(), context, asked: now() }
+        Inventory {
+            drives: Vec::new(),
+            context,
+            asked: now(),
+        }
     }
 
     /// Follows the drives that are opened and closed. Each opening needs an inventory.
     fn update_drives(&mut self) {
         let current: Vec<LocalDrive> = self.context.bytes.drives().collect();
-        self.drives.retain(|state| current.iter().any(|drive| drive.is_same(&state.drive)));
+        self.drives
+            .retain(|state| current.iter().any(|drive| drive.is_same(&state.drive)));
         for drive in current {
             if !self.drives.iter().any(|state| state.drive.is_same(&drive)) {
                 self.drives.push(DriveState {
@@ -136,16 +150,23 @@ impl Inventory {
         findings: &mut [Findings],
         progress: &JobProgress,
     ) -> Result<(), JobError> {
-        let Context { metadata, cluster, .. } = &self.context;
+        let Context {
+            metadata, cluster, ..
+        } = &self.context;
         let mut cursor = IndexCursor::new(cluster.number());
         while let Some(entries) = metadata.next_entries(&mut cursor).await? {
             for (at, findings) in due.iter().zip(&mut *findings) {
                 if findings.error.is_none() {
-                    findings.error = self.mark_drive(&self.drives[*at].drive, &entries, findings).await.err();
+                    findings.error = self
+                        .mark_drive(&self.drives[*at].drive, &entries, findings)
+                        .await
+                        .err();
                 }
             }
             if let Some(last) = entries.last() {
-                progress.set_fraction(Some(f64::from(last.group.partition) / f64::from(PARTITIONS)));
+                progress.set_fraction(Some(
+                    f64::from(last.group.partition) / f64::from(PARTITIONS),
+                ));
             }
         }
         progress.set_fraction(None);
@@ -172,8 +193,10 @@ impl Inventory {
         ended: &BTreeSet<DataId>,
         progress: &JobProgress,
     ) -> Result<(), JobError> {
-        let began: Vec<_> =
-            due.iter().map(|at| (now(), self.drives[*at].drive.disk().orphan_events())).collect();
+        let began: Vec<_> = due
+            .iter()
+            .map(|at| (now(), self.drives[*at].drive.disk().orphan_events()))
+            .collect();
         let mut findings: Vec<Findings> = due.iter().map(|_| Findings::default()).collect();
         for (state, findings) in due.iter().map(|at| &self.drives[*at]).zip(&mut findings) {
             // Recovery leaves all shards unmarked. New shards are marked, but their writes may have been abandoned since.
@@ -184,13 +207,18 @@ impl Inventory {
         }
         let incarnations = self.context.metadata.incarnations().await?;
         self.mark(due, &mut findings, progress).await?;
-        for (at, _) in due.iter().zip(&findings).filter(|(_, findings)| findings.error.is_none()) {
+        for (at, _) in due
+            .iter()
+            .zip(&findings)
+            .filter(|(_, findings)| findings.error.is_none())
+        {
             self.drives[*at].drive.shared().set_verified();
         }
         // A core that lags may still hand out a record that names an unmarked shard.
         self.context.metadata.wait_for_cores().await?;
         let is_orphan = |(_, id): &(Partition, DataId)| {
-            let is_current = |origin: Origin| incarnations.get(&origin.node) == Some(&origin.incarnation);
+            let is_current =
+                |origin: Origin| incarnations.get(&origin.node) == Some(&origin.incarnation);
             ended.contains(id) || !Origin::of(id.0).is_some_and(|(origin, _)| is_current(origin))
         };
         for ((at, began), findings) in due.iter().zip(began).zip(findings) {
@@ -219,22 +247,40 @@ async fn mark_entries(
     findings: &mut Findings,
 ) -> Result<Vec<UnconfirmedShard>, JobError> {
     let shard_of = |entry: &'_ IndexEntry| {
-        let (index, blob) = (entry.group.drives.iter().position(|it| *it == drive.id())?, entry.blob());
+        let (index, blob) = (
+            entry.group.drives.iter().position(|it| *it == drive.id())?,
+            entry.blob(),
+        );
         // A blob of a few blocks leaves some shards empty.
-        let is_stored =
-            Layout { profile: blob.profile, size: blob.size }.shard_payload(blob.shard_at(index as u8)) > 0;
+        let is_stored = Layout {
+            profile: blob.profile,
+            size: blob.size,
+        }
+        .shard_payload(blob.shard_at(index as u8))
+            > 0;
         is_stored.then(|| (blob, entry.group.is_small, entry.shard(index)))
     };
     let shards: Vec<_> = entries.iter().filter_map(shard_of).collect();
     let missing = BTreeSet::from_iter(
-        drive.mark(shards.iter().map(|(blob, _, shard)| (blob.partition, shard.stored_as))).await?,
+        drive
+            .mark(
+                shards
+                    .iter()
+                    .map(|(blob, _, shard)| (blob.partition, shard.stored_as)),
+            )
+            .await?,
     );
     let mut suspects = Vec::new();
     for (blob, is_small, shard) in shards {
         let is_missing = missing.contains(&shard.stored_as);
-        findings.hidden.extend((is_missing && !is_small).then_some(blob.partition));
-        let suspect =
-            UnconfirmedShard { drive: drive.id(), partition: blob.partition, data_id: blob.data_id };
+        findings
+            .hidden
+            .extend((is_missing && !is_small).then_some(blob.partition));
+        let suspect = UnconfirmedShard {
+            drive: drive.id(),
+            partition: blob.partition,
+            data_id: blob.data_id,
+        };
         match (is_missing, shard.is_damaged) {
             (true, false) => suspects.push(suspect),
             // Its file may have been put back. Reading it takes long, and the record already errs on the safe side.
@@ -250,8 +296,14 @@ impl Job for Inventory {
 
     async fn step(&mut self, progress: &Arc<JobProgress>) -> Result<Next, JobError> {
         self.update_drives();
-        let working: Vec<usize> = (0..self.drives.len()).filter(|at| self.drives[*at].works()).collect();
-        let undecided = || working.iter().flat_map(|at| self.drives[*at].undecided.iter().copied());
+        let working: Vec<usize> = (0..self.drives.len())
+            .filter(|at| self.drives[*at].works())
+            .collect();
+        let undecided = || {
+            working
+                .iter()
+                .flat_map(|at| self.drives[*at].undecided.iter().copied())
+        };
         let mut ended = BTreeSet::new();
         if undecided().next().is_some() && self.asked.elapsed() >= ORPHAN_GC_INTERVAL {
             ended = self.context.ended_writes(undecided()).await?;
@@ -261,7 +313,9 @@ impl Job for Inventory {
             let is_kept = |id: &DataId| {
                 ended.contains(id) || Origin::of(id.0).is_none_or(|(origin, _)| origin.node != own)
             };
-            self.drives.iter_mut().for_each(|state| state.undecided.retain(is_kept));
+            self.drives
+                .iter_mut()
+                .for_each(|state| state.undecided.retain(is_kept));
         }
         let is_recovering = self.context.metadata.settings().is_recovering;
         let is_due = |state: &DriveState| {
@@ -275,7 +329,8 @@ impl Job for Inventory {
             .filter(|at| self.drives[*at].retry_at <= now() && is_due(&self.drives[*at]))
             .collect();
         if due.is_empty() {
-            let has_work = |state: &DriveState| !state.undecided.is_empty() || state.due_in().is_some();
+            let has_work =
+                |state: &DriveState| !state.undecided.is_empty() || state.due_in().is_some();
             return Ok(if working.iter().any(|at| has_work(&self.drives[*at])) {
                 Next::Wait
             } else {
@@ -284,6 +339,8 @@ impl Job for Inventory {
         }
         let _busy = progress.busy();
         tracing::info!(drives = due.len(), "inventory started");
-        self.run(&due, &ended, progress).await.map(|()| Next::Continue)
+        self.run(&due, &ended, progress)
+            .await
+            .map(|()| Next::Continue)
     }
 }

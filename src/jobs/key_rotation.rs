@@ -36,13 +36,22 @@ pub struct KeyRotation {
 impl KeyRotation {
     /// Creates the job.
     pub fn new(context: Context, group: raft::Node, keys: Arc<KeyRing>) -> KeyRotation {
-        KeyRotation { context, group, keys, seen: None, scan: None, pending: 0 }
+        KeyRotation {
+            context,
+            group,
+            keys,
+            seen: None,
+            scan: None,
+            pending: 0,
+        }
     }
 
     /// Logs a change of the settings, and abandons a scan that began before it.
     fn observe(&mut self, record: Option<EncryptionRecord>) {
         let before = std::mem::replace(&mut self.seen, record);
-        let Some(record) = record.filter(|record| before != Some(*record)) else { return };
+        let Some(record) = record.filter(|record| before != Some(*record)) else {
+            return;
+        };
         (self.scan, self.pending) = (None, 0);
         if before.is_none_or(|before| before.master != record.master)
             && self.keys.get(record.master).is_none()
@@ -61,23 +70,38 @@ impl KeyRotation {
     }
 
     /// Rewraps the data keys of some blobs, concurrently. A key that fails is found again by the next scan.
-    async fn rewrap(&self, blobs: Vec<ReferencedBlob>, retiring: u64, master: u64, progress: &JobProgress) {
+    async fn rewrap(
+        &self,
+        blobs: Vec<ReferencedBlob>,
+        retiring: u64,
+        master: u64,
+        progress: &JobProgress,
+    ) {
         let start = |(row, mut blob): ReferencedBlob| {
             s3::request::encryption::rewrap(&self.keys, master, &mut blob);
             let (metadata, size) = (self.context.metadata.clone(), blob.size);
             spawn(async move {
-                let (Some(name), Some(key)) =
-                    (object_name(&row), blob.key.filter(|key| key.master() == Some(master)))
-                else {
+                let (Some(name), Some(key)) = (
+                    object_name(&row),
+                    blob.key.filter(|key| key.master() == Some(master)),
+                ) else {
                     let object = object_of(&row);
                     return Err(format!(
                         "cannot rewrap the data key of {object}; check that this node has both master keys"
                     ));
                 };
-                let new = RewrappedKey { data_id: blob.data_id, key: *key };
+                let new = RewrappedKey {
+                    data_id: blob.data_id,
+                    key: *key,
+                };
                 let (bucket, key) = (name.bucket().to_owned(), name.key().to_owned());
-                let change =
-                    CommandKind::RewrapKeys(Box::new(RewrapKeys { bucket, key, row, retiring, new }));
+                let change = CommandKind::RewrapKeys(Box::new(RewrapKeys {
+                    bucket,
+                    key,
+                    row,
+                    retiring,
+                    new,
+                }));
                 metadata
                     .commit(change)
                     .await
@@ -99,12 +123,21 @@ impl Job for KeyRotation {
     const NAME: &'static str = "key-rotation";
 
     async fn step(&mut self, progress: &Arc<JobProgress>) -> Result<Next, JobError> {
-        let (metadata, record) = (self.context.metadata.clone(), self.context.metadata.encryption());
+        let (metadata, record) = (
+            self.context.metadata.clone(),
+            self.context.metadata.encryption(),
+        );
         self.observe(record);
         let held = self.keys.fingerprints().collect();
-        self.context.registry.publish_keys(KeyStats { held, record, pending_blobs: self.pending });
-        let Some(EncryptionRecord { master, retiring: Some(old) }) =
-            record.filter(|_| self.group.is_leader())
+        self.context.registry.publish_keys(KeyStats {
+            held,
+            record,
+            pending_blobs: self.pending,
+        });
+        let Some(EncryptionRecord {
+            master,
+            retiring: Some(old),
+        }) = record.filter(|_| self.group.is_leader())
         else {
             (self.scan, self.pending) = (None, 0);
             return Ok(Next::Idle);
@@ -114,7 +147,11 @@ impl Job for KeyRotation {
             metadata.read_barrier().await?;
         }
         let (mut blobs, next) = metadata.all_blobs(start).await?;
-        blobs.retain(|(_, blob)| blob.key.as_ref().is_some_and(|key| key.master() == Some(old)));
+        blobs.retain(|(_, blob)| {
+            blob.key
+                .as_ref()
+                .is_some_and(|key| key.master() == Some(old))
+        });
         let found = found.unwrap_or(0) + blobs.len() as u64;
         self.rewrap(blobs, old, master, progress).await;
         self.scan = next.map(|next| (next, found));
@@ -124,8 +161,16 @@ impl Job for KeyRotation {
         engine::reach!("keys-replaced", found > 0);
         self.pending = found;
         if found == 0 {
-            let to = EncryptionRecord { master, retiring: None };
-            metadata.commit(CommandKind::ChangeEncryption(ChangeEncryption { from: record, to })).await?;
+            let to = EncryptionRecord {
+                master,
+                retiring: None,
+            };
+            metadata
+                .commit(CommandKind::ChangeEncryption(ChangeEncryption {
+                    from: record,
+                    to,
+                }))
+                .await?;
         }
         Ok(Next::Wait)
     }

@@ -34,13 +34,18 @@ impl<T: 'static> Lanes<T> {
     pub fn new() -> Lanes<T> {
         Lanes {
             lanes: BTreeMap::new(),
-            ended: Rc::new(Ended { results: RefCell::default(), event: Event::new() }),
+            ended: Rc::new(Ended {
+                results: RefCell::default(),
+                event: Event::new(),
+            }),
         }
     }
 
     /// Whether a drive has no step in progress, and is not backing off after an error.
     pub fn is_ready(&self, drive: DriveId) -> bool {
-        self.lanes.get(&drive).is_none_or(|lane| !lane.is_running && lane.retry_at <= now())
+        self.lanes
+            .get(&drive)
+            .is_none_or(|lane| !lane.is_running && lane.retry_at <= now())
     }
 
     /// Whether any step is in progress.
@@ -49,7 +54,11 @@ impl<T: 'static> Lanes<T> {
     }
 
     /// Starts a step for a drive that is ready.
-    pub fn start(&mut self, drive: DriveId, step: impl Future<Output = Result<T, JobError>> + 'static) {
+    pub fn start(
+        &mut self,
+        drive: DriveId,
+        step: impl Future<Output = Result<T, JobError>> + 'static,
+    ) {
         self.lanes.entry(drive).or_default().is_running = true;
         let ended = self.ended.clone();
         spawn(async move {
@@ -62,7 +71,11 @@ impl<T: 'static> Lanes<T> {
     /// Returns the results of the steps that have ended, and reports their errors. If there are none, waits for one for at most
     /// [`JOB_POLL_INTERVAL`].
     pub async fn collect(&mut self, progress: &JobProgress) -> Vec<(DriveId, T)> {
-        if self.is_running() && timeout(JOB_POLL_INTERVAL, self.ended.event.wait()).await.is_err() {
+        if self.is_running()
+            && timeout(JOB_POLL_INTERVAL, self.ended.event.wait())
+                .await
+                .is_err()
+        {
             return Vec::new();
         }
         let mut outputs = Vec::new();

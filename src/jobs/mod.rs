@@ -86,7 +86,9 @@ pub trait Job: 'static {
 
 /// The pause after this many failures in a row.
 fn backoff(failures: u32, longest: Duration) -> Duration {
-    JOB_POLL_INTERVAL.saturating_mul(1 << failures.saturating_sub(1).min(16)).min(longest)
+    JOB_POLL_INTERVAL
+        .saturating_mul(1 << failures.saturating_sub(1).min(16))
+        .min(longest)
 }
 
 /// Runs a job on this core for as long as the core runs.
@@ -128,14 +130,23 @@ pub(crate) async fn blocking<T: Send + 'static>(
 /// Builds the command that replaces the record of the blob that `row` references, if it is still `old`.
 fn change_blob(row: &[u8], old: BlobRecord, new: BlobRecord) -> CommandKind {
     // Apply refuses a row that has no blob.
-    let (bucket, key) =
-        object_name(row).map(|name| (name.bucket().to_owned(), name.key().to_owned())).unwrap_or_default();
-    CommandKind::ChangeBlob(Box::new(ChangeBlob { bucket, key, row: row.to_vec(), old, new }))
+    let (bucket, key) = object_name(row)
+        .map(|name| (name.bucket().to_owned(), name.key().to_owned()))
+        .unwrap_or_default();
+    CommandKind::ChangeBlob(Box::new(ChangeBlob {
+        bucket,
+        key,
+        row: row.to_vec(),
+        old,
+        new,
+    }))
 }
 
 /// Names the object that a row belongs to, for the log.
 fn object_of(row: &[u8]) -> String {
-    object_name(row).map(|name| format!("{}/{}", name.bucket(), name.key())).unwrap_or_default()
+    object_name(row)
+        .map(|name| format!("{}/{}", name.bucket(), name.key()))
+        .unwrap_or_default()
 }
 
 #[cfg(test)]

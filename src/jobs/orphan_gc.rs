@@ -35,7 +35,10 @@ impl Context {
                 None => drop(ended.insert(id)),
             }
         }
-        for (node, ids) in by_node.into_iter().filter(|(node, _)| self.cluster.is_reachable(*node)) {
+        for (node, ids) in by_node
+            .into_iter()
+            .filter(|(node, _)| self.cluster.is_reachable(*node))
+        {
             match self.cluster.filter_in_flight(node, &ids).await {
                 Ok(in_flight) => {
                     let in_flight = BTreeSet::from_iter(in_flight);
@@ -43,10 +46,9 @@ impl Context {
                     ended.extend(ids.into_iter().filter(|id| !in_flight.contains(id)));
                 }
                 // One node that is starting or stopping must not hold up the shards of the others.
-                Err(error) => self
-                    .registry
-                    .job(OrphanGc::NAME)
-                    .fail(&format_args!("cannot ask member {node} for its writes in flight: {error}")),
+                Err(error) => self.registry.job(OrphanGc::NAME).fail(&format_args!(
+                    "cannot ask member {node} for its writes in flight: {error}"
+                )),
             }
         }
         Ok(ended)
@@ -63,7 +65,11 @@ pub struct OrphanGc {
 impl OrphanGc {
     /// Creates the job.
     pub fn new(context: Context) -> OrphanGc {
-        OrphanGc { context, checked: now(), is_waiting: false }
+        OrphanGc {
+            context,
+            checked: now(),
+            is_waiting: false,
+        }
     }
 }
 
@@ -75,7 +81,11 @@ impl Job for OrphanGc {
             return Ok(Next::Idle);
         }
         if self.checked.elapsed() < ORPHAN_GC_INTERVAL {
-            return Ok(if self.is_waiting { Next::Wait } else { Next::Idle });
+            return Ok(if self.is_waiting {
+                Next::Wait
+            } else {
+                Next::Idle
+            });
         }
         let (context, arrivals) = (&self.context, &self.context.bytes.node_drives().arrivals);
         let shards = arrivals.older_than(ORPHAN_GC_INTERVAL);
@@ -83,30 +93,51 @@ impl Job for OrphanGc {
         if shards.is_empty() {
             return Ok(Next::Idle);
         }
-        let ended = context.ended_writes(shards.iter().map(|shard| shard.data_id)).await?;
+        let ended = context
+            .ended_writes(shards.iter().map(|shard| shard.data_id))
+            .await?;
         context.metadata.read_barrier().await?;
         let mut orphans = BTreeMap::<_, Vec<_>>::new();
-        for shard in shards.into_iter().filter(|shard| ended.contains(&shard.data_id)) {
-            let found = context.metadata.find_blob(shard.partition, shard.data_id).await?;
-            let is_it =
-                |it: engine::shard::ShardAddress| (it.drive, it.stored_as) == (shard.drive, shard.data_id);
+        for shard in shards
+            .into_iter()
+            .filter(|shard| ended.contains(&shard.data_id))
+        {
+            let found = context
+                .metadata
+                .find_blob(shard.partition, shard.data_id)
+                .await?;
+            let is_it = |it: engine::shard::ShardAddress| {
+                (it.drive, it.stored_as) == (shard.drive, shard.data_id)
+            };
             if found.is_some_and(|(_, blob)| blob.shards().any(is_it)) {
                 arrivals.remove(shard.drive, shard.data_id);
             } else {
-                orphans.entry(shard.drive).or_default().push((shard.partition, shard.data_id));
+                orphans
+                    .entry(shard.drive)
+                    .or_default()
+                    .push((shard.partition, shard.data_id));
             }
         }
         // A core that lags may still hand out a record that names such a shard.
         context.metadata.wait_for_cores().await?;
-        for (drive, shards) in
-            orphans.into_iter().filter_map(|(id, shards)| Some((context.bytes.drive(id)?, shards)))
+        for (drive, shards) in orphans
+            .into_iter()
+            .filter_map(|(id, shards)| Some((context.bytes.drive(id)?, shards)))
         {
             if let Err(error) = drive.delete_orphans(shards.iter().copied()).await {
-                progress.fail(&format_args!("cannot delete orphans on {}: {error}", drive.id()));
+                progress.fail(&format_args!(
+                    "cannot delete orphans on {}: {error}",
+                    drive.id()
+                ));
                 drive.disk().note_orphans();
             }
-            shards.iter().for_each(|(_, id)| arrivals.remove(drive.id(), *id));
-            progress.add(BlobCount { blobs: shards.len() as u64, bytes: 0 });
+            shards
+                .iter()
+                .for_each(|(_, id)| arrivals.remove(drive.id(), *id));
+            progress.add(BlobCount {
+                blobs: shards.len() as u64,
+                bytes: 0,
+            });
         }
         Ok(Next::Wait)
     }

@@ -72,7 +72,10 @@ struct Advance {
 }
 
 fn cursor_of(record: &ScrubRecord, drive: DriveId) -> &[u8] {
-    record.drive_cursors.get(&drive.number().into()).unwrap_or(&record.cursor)
+    record
+        .drive_cursors
+        .get(&drive.number().into())
+        .unwrap_or(&record.cursor)
 }
 
 fn is_requested(record: &ScrubRecord) -> bool {
@@ -80,27 +83,41 @@ fn is_requested(record: &ScrubRecord) -> bool {
 }
 
 fn begin_pass(record: &mut ScrubRecord) {
-    (record.cursor, record.started_ms, record.current) = (Vec::new(), unix_ms(), ScrubFindings::default());
+    (record.cursor, record.started_ms, record.current) =
+        (Vec::new(), unix_ms(), ScrubFindings::default());
     record.drive_cursors.clear();
 }
 
 /// Follows the operator's requests. Returns the partition up to which the pass is due (exclusive).
 fn schedule(record: &mut ScrubRecord, settings: &SettingsRecord) -> Partition {
-    let (interval_ms, partitions) = (settings.scrub_interval().as_millis(), u128::from(PARTITIONS));
+    let (interval_ms, partitions) = (
+        settings.scrub_interval().as_millis(),
+        u128::from(PARTITIONS),
+    );
     if record.started_request < settings.scrub_request {
         begin_pass(record);
         record.started_request = settings.scrub_request;
     }
     if is_requested(record) && settings.is_scrub_cancelled {
         // The pass goes on from here at the continuous pace.
-        let ahead_ms = interval_ms * u128::from(key::partition_in_index(&record.cursor)) / partitions;
+        let ahead_ms =
+            interval_ms * u128::from(key::partition_in_index(&record.cursor)) / partitions;
         record.started_ms = unix_ms().saturating_sub(ahead_ms as u64);
         record.finished_request = record.started_request;
     }
     // A pass that began by a clock that was ahead must not wait for that time.
-    record.started_ms = if record.started_ms == 0 { unix_ms() } else { record.started_ms.min(unix_ms()) };
-    let due = u128::from(unix_ms().saturating_sub(record.started_ms)) * partitions / interval_ms.max(1);
-    if is_requested(record) { PARTITIONS } else { due.min(partitions) as Partition }
+    record.started_ms = if record.started_ms == 0 {
+        unix_ms()
+    } else {
+        record.started_ms.min(unix_ms())
+    };
+    let due =
+        u128::from(unix_ms().saturating_sub(record.started_ms)) * partitions / interval_ms.max(1);
+    if is_requested(record) {
+        PARTITIONS
+    } else {
+        due.min(partitions) as Partition
+    }
 }
 
 impl Scrub {
@@ -121,25 +138,37 @@ impl Scrub {
 
     /// Sets the rate: the full scrub rate for a requested pass, otherwise twice what the interval requires.
     fn set_rate(&self, record: &ScrubRecord) {
-        let Context { metadata, cluster, registry, .. } = &self.context;
+        let Context {
+            metadata,
+            cluster,
+            registry,
+            ..
+        } = &self.context;
         let (settings, redundancy) = (metadata.settings(), registry.redundancy());
-        let own = redundancy.drives.iter().filter(|(drive, _)| drive.node() == cluster.number());
-        let stored: u64 =
-            own.map(|(_, count)| count.bytes + count.blobs * engine::io::ALIGNMENT as u64).sum();
+        let own = redundancy
+            .drives
+            .iter()
+            .filter(|(drive, _)| drive.node() == cluster.number());
+        let stored: u64 = own
+            .map(|(_, count)| count.bytes + count.blobs * engine::io::ALIGNMENT as u64)
+            .sum();
         let needed = (2 * stored / settings.scrub_interval().as_secs().max(1)).max(SLOWEST_RATE);
-        let hurries = record.finished_request < settings.scrub_request && !settings.is_scrub_cancelled;
-        self.limiter.set_rate(if hurries || !self.hurried.is_empty() {
-            settings.scrub_rate()
-        } else {
-            needed.min(settings.scrub_rate())
-        });
+        let hurries =
+            record.finished_request < settings.scrub_request && !settings.is_scrub_cancelled;
+        self.limiter
+            .set_rate(if hurries || !self.hurried.is_empty() {
+                settings.scrub_rate()
+            } else {
+                needed.min(settings.scrub_rate())
+            });
     }
 
     /// Moves the position of one drive, and that of the pass to the drive that is last.
     fn set_cursor(&self, record: &mut ScrubRecord, moved: DriveId, cursor: Vec<u8>) {
         let drives = self.context.bytes.drives().map(|drive| drive.id());
-        let mut cursors: BTreeMap<u32, Vec<u8>> =
-            drives.map(|drive| (drive.number().into(), cursor_of(record, drive).to_vec())).collect();
+        let mut cursors: BTreeMap<u32, Vec<u8>> = drives
+            .map(|drive| (drive.number().into(), cursor_of(record, drive).to_vec()))
+            .collect();
         cursors.insert(moved.number().into(), cursor);
         record.cursor = cursors.values().min().cloned().unwrap_or_default();
         cursors.retain(|_, cursor| *cursor != record.cursor);
@@ -148,21 +177,36 @@ impl Scrub {
 
     /// Whether a drive has a fault that may soon be over.
     fn is_awaited(&mut self, drive: &LocalDrive) -> bool {
-        if drive.disk().fault().is_none_or(|fault| fault == DiskFault::Missing) {
+        if drive
+            .disk()
+            .fault()
+            .is_none_or(|fault| fault == DiskFault::Missing)
+        {
             self.faulty_since.remove(&drive.id());
             return false;
         }
-        self.faulty_since.entry(drive.id()).or_insert_with(now).elapsed() < FAULT_GRACE
+        self.faulty_since
+            .entry(drive.id())
+            .or_insert_with(now)
+            .elapsed()
+            < FAULT_GRACE
     }
 
     /// Starts a step on a drive if one is due. Returns whether the drive has shards to read before the partition `end`.
-    fn start_step(&mut self, record: &mut ScrubRecord, drive: LocalDrive, mut end: Partition) -> bool {
+    fn start_step(
+        &mut self,
+        record: &mut ScrubRecord,
+        drive: LocalDrive,
+        mut end: Partition,
+    ) -> bool {
         let id = drive.id();
         let history = drive.disk().history();
         let is_awaited = self.is_awaited(&drive);
         if history.integrity() != Integrity::Suspect || drive.disk().fault().is_some() {
             self.hurried.remove(&id);
-        } else if !is_requested(record) || key::partition_in_index(cursor_of(record, id)) >= PARTITIONS {
+        } else if !is_requested(record)
+            || key::partition_in_index(cursor_of(record, id)) >= PARTITIONS
+        {
             // The part that was read before the burst may have been damaged since.
             if self.hurried.insert(id) {
                 self.set_cursor(record, id, Vec::new());
@@ -182,8 +226,16 @@ impl Scrub {
                     corrupt_before: cursor.is_empty().then_some(history.corrupt_shards),
                 }
             });
-            let step = Advance { pass: pass.number, cursor, found: ScrubFindings::default() };
-            let reader = DriveReader { context: self.context.clone(), limiter: self.limiter.clone(), drive };
+            let step = Advance {
+                pass: pass.number,
+                cursor,
+                found: ScrubFindings::default(),
+            };
+            let reader = DriveReader {
+                context: self.context.clone(),
+                limiter: self.limiter.clone(),
+                drive,
+            };
             self.lanes.start(id, reader.advance(step, end));
         }
         true
@@ -191,13 +243,22 @@ impl Scrub {
 
     /// Records the result of a step.
     fn end_step(&mut self, record: &mut ScrubRecord, id: DriveId, step: Advance) {
-        let Some(pass) = self.passes.get_mut(&id).filter(|pass| pass.number == step.pass) else { return };
+        let Some(pass) = self
+            .passes
+            .get_mut(&id)
+            .filter(|pass| pass.number == step.pass)
+        else {
+            return;
+        };
         if step.found.skipped + step.found.damaged > 0 {
             pass.corrupt_before = None;
         }
         let is_complete = key::partition_in_index(&step.cursor) >= PARTITIONS;
-        if let Some(drive) =
-            self.context.bytes.drive(id).filter(|drive| is_complete && drive.disk().fault().is_none())
+        if let Some(drive) = self
+            .context
+            .bytes
+            .drive(id)
+            .filter(|drive| is_complete && drive.disk().fault().is_none())
         {
             drive.disk().update_history(|history| {
                 history.end_scrub(pass.corrupt_before == Some(history.corrupt_shards));
@@ -211,22 +272,37 @@ impl Scrub {
     async fn save(&mut self, record: &ScrubRecord) -> Result<(), JobError> {
         let (saved, at) = &self.saved;
         let milestones = |it: &ScrubRecord| {
-            (it.started_request, it.finished_request, it.last_finished_ms, it.started_ms == 0)
+            (
+                it.started_request,
+                it.finished_request,
+                it.last_finished_ms,
+                it.started_ms == 0,
+            )
         };
         let is_due = record.current != saved.current
             && at.elapsed() >= SAVE_INTERVALS[usize::from(!is_requested(record))];
         if is_due || milestones(record) != milestones(saved) {
-            let mut save = SaveScrub { node: self.context.cluster.number().into(), progress: record.clone() };
+            let mut save = SaveScrub {
+                node: self.context.cluster.number().into(),
+                progress: record.clone(),
+            };
             if self.context.metadata.generation() < SAFEGUARD_GENERATION {
                 save.progress.drive_cursors.clear();
             }
-            self.context.metadata.commit(CommandKind::SaveScrub(save)).await?;
+            self.context
+                .metadata
+                .commit(CommandKind::SaveScrub(save))
+                .await?;
             self.saved = (record.clone(), now());
         }
         Ok(())
     }
 
-    async fn work(&mut self, record: &mut ScrubRecord, progress: &JobProgress) -> Result<Next, JobError> {
+    async fn work(
+        &mut self,
+        record: &mut ScrubRecord,
+        progress: &JobProgress,
+    ) -> Result<Next, JobError> {
         let request = record.started_request;
         let end = schedule(record, &self.context.metadata.settings());
         if record.started_request != request {
@@ -240,7 +316,10 @@ impl Scrub {
         self.set_rate(record);
         let is_running = self.lanes.is_running();
         for (drive, step) in self.lanes.collect(progress).await {
-            progress.add(BlobCount { blobs: step.found.shards, bytes: step.found.bytes });
+            progress.add(BlobCount {
+                blobs: step.found.shards,
+                bytes: step.found.bytes,
+            });
             progress.add_traffic(step.found.bytes, 0);
             self.end_step(record, drive, step);
         }
@@ -248,7 +327,12 @@ impl Scrub {
         progress.set_fraction(Some(f64::from(position) / f64::from(PARTITIONS)));
         let has_no_drive = self.context.bytes.drives().next().is_none();
         if end == PARTITIONS && (position >= PARTITIONS || has_no_drive) {
-            let ScrubFindings { shards, bytes, damaged, skipped } = record.current;
+            let ScrubFindings {
+                shards,
+                bytes,
+                damaged,
+                skipped,
+            } = record.current;
             tracing::info!(shards, bytes, damaged, skipped, "scrub finished");
             engine::reach!("scrub-finished");
             (record.last, record.last_finished_ms) = (record.current, unix_ms());
@@ -286,12 +370,21 @@ impl DriveReader {
         let began = now();
         let fault = self.drive.disk().fault();
         let start = step.cursor.clone().max(key::index_of_partition(0));
-        let (entries, next) = self.context.metadata.entries_on(self.drive.id(), start, end).await?;
+        let (entries, next) = self
+            .context
+            .metadata
+            .entries_on(self.drive.id(), start, end)
+            .await?;
         for (number, some) in entries.chunks(SCRUB_CONCURRENCY).enumerate() {
-            if number > 0 && (began.elapsed() > JOB_POLL_INTERVAL || self.drive.disk().fault() != fault) {
+            if number > 0
+                && (began.elapsed() > JOB_POLL_INTERVAL || self.drive.disk().fault() != fault)
+            {
                 return Ok(step);
             }
-            let tasks: Vec<_> = some.iter().map(|entry| spawn(self.clone().verify(entry.clone()))).collect();
+            let tasks: Vec<_> = some
+                .iter()
+                .map(|entry| spawn(self.clone().verify(entry.clone())))
+                .collect();
             for task in tasks {
                 add(&mut step.found, task.await.ok_or("the node is stopping")??);
             }
@@ -304,21 +397,44 @@ impl DriveReader {
 
     /// Verifies the drive's shard of one blob.
     async fn verify(self, entry: IndexEntry) -> Result<ScrubFindings, JobError> {
-        let DriveReader { context, limiter, drive } = self;
-        let skipped = ScrubFindings { skipped: 1, ..ScrubFindings::default() };
+        let DriveReader {
+            context,
+            limiter,
+            drive,
+        } = self;
+        let skipped = ScrubFindings {
+            skipped: 1,
+            ..ScrubFindings::default()
+        };
         let index = entry.group.drives.iter().position(|it| *it == drive.id());
-        let Some(index) = index.filter(|_| drive.disk().fault().is_none()) else { return Ok(skipped) };
+        let Some(index) = index.filter(|_| drive.disk().fault().is_none()) else {
+            return Ok(skipped);
+        };
         let blob = entry.blob();
         let shard = entry.shard(index);
         let holder = context.cluster.holders([shard].into_iter()).remove(0);
-        let suspect =
-            UnconfirmedShard { drive: drive.id(), partition: blob.partition, data_id: blob.data_id };
-        let read = ScrubFindings { shards: 1, ..ScrubFindings::default() };
-        let verdict = verify_shard(&context.bytes, &holder, blob, index as u8, Some(&limiter)).await;
+        let suspect = UnconfirmedShard {
+            drive: drive.id(),
+            partition: blob.partition,
+            data_id: blob.data_id,
+        };
+        let read = ScrubFindings {
+            shards: 1,
+            ..ScrubFindings::default()
+        };
+        let verdict =
+            verify_shard(&context.bytes, &holder, blob, index as u8, Some(&limiter)).await;
         let error = match verdict {
-            Ok(Verdict::Intact(bytes)) if !shard.is_damaged => return Ok(ScrubFindings { bytes, ..read }),
+            Ok(Verdict::Intact(bytes)) if !shard.is_damaged => {
+                return Ok(ScrubFindings { bytes, ..read });
+            }
             Ok(_) => match context.verify(suspect).await {
-                Ok(is_damaged) => return Ok(ScrubFindings { damaged: is_damaged.into(), ..read }),
+                Ok(is_damaged) => {
+                    return Ok(ScrubFindings {
+                        damaged: is_damaged.into(),
+                        ..read
+                    });
+                }
                 // Without a quorum nothing can be recorded, so the scrub waits.
                 Err(error) if error.is::<raft::Error>() => return Err(error),
                 Err(error) => error,
@@ -340,7 +456,12 @@ impl Job for Scrub {
         let mut record = match self.record.take() {
             Some(record) => record,
             None => {
-                let saved = self.context.metadata.scrubs().await?.remove(&self.context.cluster.number());
+                let saved = self
+                    .context
+                    .metadata
+                    .scrubs()
+                    .await?
+                    .remove(&self.context.cluster.number());
                 self.saved = (saved.unwrap_or_default(), now());
                 self.saved.0.clone()
             }
@@ -359,11 +480,17 @@ mod tests {
 
     /// One partition is due each hour.
     fn hourly() -> SettingsRecord {
-        SettingsRecord { scrub_interval_ms: u64::from(PARTITIONS) * HOUR_MS, ..SettingsRecord::default() }
+        SettingsRecord {
+            scrub_interval_ms: u64::from(PARTITIONS) * HOUR_MS,
+            ..SettingsRecord::default()
+        }
     }
 
     fn at(partition: Partition, started_ms: u64) -> ScrubRecord {
-        let current = ScrubFindings { shards: 1, ..ScrubFindings::default() };
+        let current = ScrubFindings {
+            shards: 1,
+            ..ScrubFindings::default()
+        };
         ScrubRecord {
             cursor: key::index_of_partition(partition),
             started_ms,
@@ -374,7 +501,13 @@ mod tests {
 
     #[test]
     fn the_continuous_pass_is_spread_over_the_interval() {
-        for (hours, due) in [(0, 0), (1, 1), (100, 100), (4096, PARTITIONS), (70_000, PARTITIONS)] {
+        for (hours, due) in [
+            (0, 0),
+            (1, 1),
+            (100, 100),
+            (4096, PARTITIONS),
+            (70_000, PARTITIONS),
+        ] {
             let mut record = at(0, unix_ms() - hours * HOUR_MS - HOUR_MS / 2);
             let before = record.clone();
             assert_eq!((schedule(&mut record, &hourly()), record), (due, before));
@@ -392,18 +525,32 @@ mod tests {
 
     #[test]
     fn each_request_starts_one_whole_pass_and_a_cancelled_one_goes_on_slowly() {
-        let (mut record, mut settings) =
-            (at(500, unix_ms()), SettingsRecord { scrub_request: 1, ..hourly() });
+        let (mut record, mut settings) = (
+            at(500, unix_ms()),
+            SettingsRecord {
+                scrub_request: 1,
+                ..hourly()
+            },
+        );
         assert_eq!(schedule(&mut record, &settings), PARTITIONS);
         assert!(record.cursor.is_empty() && record.current.shards == 0);
         record.cursor = key::index_of_partition(900);
         assert_eq!(
-            (schedule(&mut record, &settings), key::partition_in_index(&record.cursor)),
+            (
+                schedule(&mut record, &settings),
+                key::partition_in_index(&record.cursor)
+            ),
             (PARTITIONS, 900)
         );
         settings.is_scrub_cancelled = true;
-        assert_eq!((schedule(&mut record, &settings), is_requested(&record)), (900, false));
+        assert_eq!(
+            (schedule(&mut record, &settings), is_requested(&record)),
+            (900, false)
+        );
         (settings.scrub_request, settings.is_scrub_cancelled) = (2, false);
-        assert_eq!((schedule(&mut record, &settings), record.cursor.len()), (PARTITIONS, 0));
+        assert_eq!(
+            (schedule(&mut record, &settings), record.cursor.len()),
+            (PARTITIONS, 0)
+        );
     }
 }

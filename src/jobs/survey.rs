@@ -27,27 +27,39 @@ pub struct Assessor {
 impl Assessor {
     /// Creates an assessor that remembers nothing.
     pub fn new(metadata: Metadata) -> Assessor {
-        Assessor { metadata, known: Rc::default() }
+        Assessor {
+            metadata,
+            known: Rc::default(),
+        }
     }
 
     /// Returns the redundancy of all blobs in a topology, as far as this node has applied the log.
     pub async fn assess(&self, topology: &Topology) -> Redundancy {
         // A concurrent call finds nothing here, and assesses all groups itself.
-        let mut known =
-            self.known.take().filter(|(of, _)| of == topology).map(|(_, known)| known).unwrap_or_default();
-        let (healthy, mut redundancy, mut groups) =
-            (Topology::healthy(topology.layout.clone()), Redundancy::default(), 0);
+        let mut known = self
+            .known
+            .take()
+            .filter(|(of, _)| of == topology)
+            .map(|(_, known)| known)
+            .unwrap_or_default();
+        let (healthy, mut redundancy, mut groups) = (
+            Topology::healthy(topology.layout.clone()),
+            Redundancy::default(),
+            0,
+        );
         let add = |group: Group, count| {
-            let assessment = known
-                .get(&group)
-                .copied()
-                .unwrap_or_else(|| *known.entry(group.clone()).or_insert(topology.assess(&healthy, &group)));
+            let assessment = known.get(&group).copied().unwrap_or_else(|| {
+                *known
+                    .entry(group.clone())
+                    .or_insert(topology.assess(&healthy, &group))
+            });
             redundancy.add(&group, count, assessment);
             groups += 1;
         };
         self.metadata.census().for_each(|_| true, add).await;
         // Groups that no longer exist must not pile up.
-        self.known.replace((known.len() <= 2 * groups).then(|| (topology.clone(), known)));
+        self.known
+            .replace((known.len() <= 2 * groups).then(|| (topology.clone(), known)));
         redundancy
     }
 }
@@ -62,7 +74,11 @@ pub struct Survey {
 impl Survey {
     /// Creates the job.
     pub fn new(context: Context, assessor: Assessor) -> Survey {
-        Survey { context, assessor, published: None }
+        Survey {
+            context,
+            assessor,
+            published: None,
+        }
     }
 }
 
@@ -70,7 +86,12 @@ impl Job for Survey {
     const NAME: &'static str = "survey";
 
     async fn step(&mut self, _: &Arc<JobProgress>) -> Result<Next, JobError> {
-        let Context { metadata, cluster, registry, .. } = &self.context;
+        let Context {
+            metadata,
+            cluster,
+            registry,
+            ..
+        } = &self.context;
         let inputs = (cluster.topology(), metadata.census().versions());
         if self.published.as_ref() != Some(&inputs) {
             registry.publish_redundancy(self.assessor.assess(&inputs.0).await);

@@ -7,12 +7,19 @@ use super::*;
 
 #[test]
 fn the_pause_doubles_with_each_failure_up_to_a_limit() {
-    let pauses = [1, 2, 3, 4, 17, 33, u32::MAX].map(|failures| backoff(failures, 5 * JOB_POLL_INTERVAL));
-    assert_eq!(pauses, [1, 2, 4, 5, 5, 5, 5].map(|intervals| intervals * JOB_POLL_INTERVAL));
+    let pauses =
+        [1, 2, 3, 4, 17, 33, u32::MAX].map(|failures| backoff(failures, 5 * JOB_POLL_INTERVAL));
+    assert_eq!(
+        pauses,
+        [1, 2, 4, 5, 5, 5, 5].map(|intervals| intervals * JOB_POLL_INTERVAL)
+    );
 }
 
 /// Returns these results, `None` for an error. Records when each step began, and whether the job was shown as busy.
-struct Scripted(std::vec::IntoIter<Option<Next>>, Rc<RefCell<Vec<(Instant, bool)>>>);
+struct Scripted(
+    std::vec::IntoIter<Option<Next>>,
+    Rc<RefCell<Vec<(Instant, bool)>>>,
+);
 
 impl Job for Scripted {
     const NAME: &'static str = "scripted";
@@ -20,7 +27,10 @@ impl Job for Scripted {
     async fn step(&mut self, progress: &Arc<JobProgress>) -> Result<Next, JobError> {
         self.1.borrow_mut().push((now(), progress.stats().is_busy));
         let step = self.1.borrow().len();
-        self.0.next().unwrap_or(Some(Next::Idle)).ok_or_else(|| format!("step {step} failed").into())
+        self.0
+            .next()
+            .unwrap_or(Some(Next::Idle))
+            .ok_or_else(|| format!("step {step} failed").into())
     }
 }
 
@@ -30,7 +40,10 @@ fn a_job_goes_on_after_errors_which_are_counted_and_is_busy_until_it_is_idle() {
     let ran = block_on(async {
         start(
             &registry,
-            Scripted(vec![None, None, Some(Next::Continue), Some(Next::Idle)].into_iter(), steps.clone()),
+            Scripted(
+                vec![None, None, Some(Next::Continue), Some(Next::Idle)].into_iter(),
+                steps.clone(),
+            ),
         );
         let five_steps = async {
             while steps.borrow().len() < 5 {
@@ -42,9 +55,18 @@ fn a_job_goes_on_after_errors_which_are_counted_and_is_busy_until_it_is_idle() {
     assert!(ran.unwrap());
     let (steps, stats) = (steps.take(), registry.job(Scripted::NAME).stats());
     assert_eq!(
-        steps[..5].iter().map(|(_, is_busy)| *is_busy).collect::<Vec<_>>(),
+        steps[..5]
+            .iter()
+            .map(|(_, is_busy)| *is_busy)
+            .collect::<Vec<_>>(),
         [false, true, true, true, false]
     );
-    assert!(steps[2].0 - steps[1].0 > JOB_POLL_INTERVAL * 3 / 2, "the second pause is twice as long");
-    assert_eq!((stats.errors, stats.last_error.unwrap().0.as_str()), (2, "step 2 failed"));
+    assert!(
+        steps[2].0 - steps[1].0 > JOB_POLL_INTERVAL * 3 / 2,
+        "the second pause is twice as long"
+    );
+    assert_eq!(
+        (stats.errors, stats.last_error.unwrap().0.as_str()),
+        (2, "step 2 failed")
+    );
 }

@@ -28,12 +28,22 @@ pub struct Upkeep {
 impl Upkeep {
     /// Creates the job.
     pub fn new(context: Context, group: raft::Node) -> Upkeep {
-        Upkeep { context, group, outages: BTreeMap::new(), reclaimed: BTreeSet::new() }
+        Upkeep {
+            context,
+            group,
+            outages: BTreeMap::new(),
+            reclaimed: BTreeSet::new(),
+        }
     }
 
     /// Returns the command that a drive needs.
     fn change_of(&mut self, id: DriveId, drive: &DriveRecord) -> Option<ChangeTopology> {
-        let Context { metadata, cluster, registry, .. } = &self.context;
+        let Context {
+            metadata,
+            cluster,
+            registry,
+            ..
+        } = &self.context;
         let command = |change: TopologyChange| ChangeTopology {
             node: id.node().into(),
             drive: Some(drive.number),
@@ -53,7 +63,10 @@ impl Upkeep {
             DriveState::Active => Observation::Up,
             DriveState::Draining | DriveState::Removed => return None,
         };
-        let clock = self.outages.entry(id).or_insert_with(|| OutageClock::resume(drive.outage_ms, now()));
+        let clock = self
+            .outages
+            .entry(id)
+            .or_insert_with(|| OutageClock::resume(drive.outage_ms, now()));
         clock.observe(observation, now(), delay);
         if observation == Observation::Out
             && status.fault.is_none()
@@ -68,12 +81,18 @@ impl Upkeep {
         let outage_ms = clock
             .to_save(drive.outage_ms, delay)
             .filter(|_| metadata.generation() >= SAFEGUARD_GENERATION)?;
-        Some(ChangeTopology::save_outage(id.node(), Some(drive.number), outage_ms))
+        Some(ChangeTopology::save_outage(
+            id.node(),
+            Some(drive.number),
+            outage_ms,
+        ))
     }
 
     /// Ends `optimize` once all blobs have its profile, or the cluster's profile has changed.
     async fn end_optimize(&self) -> Result<(), JobError> {
-        let Context { metadata, cluster, .. } = &self.context;
+        let Context {
+            metadata, cluster, ..
+        } = &self.context;
         let (Some(profile), layout) = (metadata.settings().optimize_to, cluster.layout()) else {
             return Ok(());
         };
@@ -81,11 +100,17 @@ impl Upkeep {
         if layout.is_optimizing() {
             metadata
                 .census()
-                .for_each(|_| true, |group, _| is_done &= group.profile == group.wanted(layout.profile()))
+                .for_each(
+                    |_| true,
+                    |group, _| is_done &= group.profile == group.wanted(layout.profile()),
+                )
                 .await;
         }
         if is_done {
-            let end = ChangeSettings { end_optimize: Some(profile), ..ChangeSettings::default() };
+            let end = ChangeSettings {
+                end_optimize: Some(profile),
+                ..ChangeSettings::default()
+            };
             metadata.commit(CommandKind::ChangeSettings(end)).await?;
         }
         Ok(())
@@ -100,7 +125,9 @@ impl Job for Upkeep {
         let members = metadata.members();
         for member in members.iter().filter(|member| member.record.is_counted()) {
             for drive in &member.record.drives {
-                commands.extend(self.change_of(DriveId::new(member.number, drive.number as u16), drive));
+                commands.extend(
+                    self.change_of(DriveId::new(member.number, drive.number as u16), drive),
+                );
             }
         }
         if !self.group.is_leader() {
@@ -108,17 +135,25 @@ impl Job for Upkeep {
         }
         for command in commands {
             // A refusal means that this node's view was out of date.
-            let outcome = metadata.commit(CommandKind::ChangeTopology(command.clone())).await?;
+            let outcome = metadata
+                .commit(CommandKind::ChangeTopology(command.clone()))
+                .await?;
             engine::reach!(
                 "drive-out-or-back",
-                matches!(command.change(), TopologyChange::MarkOut | TopologyChange::MarkIn)
+                matches!(
+                    command.change(),
+                    TopologyChange::MarkOut | TopologyChange::MarkIn
+                )
             );
             if outcome != Outcome::Done {
                 tracing::debug!(?command, ?outcome, "a change of a drive was refused");
             }
         }
         self.end_optimize().await?;
-        for member in members.iter().filter(|member| member.record.state() == MemberState::Removed) {
+        for member in members
+            .iter()
+            .filter(|member| member.record.state() == MemberState::Removed)
+        {
             if !self.reclaimed.contains(&member.number) {
                 metadata.reclaim_for_removed(member.number).await?;
                 self.reclaimed.insert(member.number);

@@ -29,14 +29,20 @@ pub struct BucketUsage {
 impl BucketUsage {
     /// Creates the job.
     pub fn new(context: Context, group: raft::Node) -> BucketUsage {
-        BucketUsage { context, group, due: now() }
+        BucketUsage {
+            context,
+            group,
+            due: now(),
+        }
     }
 }
 
 /// Orders buckets: those above half of a quota first, the fullest before the others, and then the largest.
 fn rank(record: &UsageRecord) -> Reverse<(u128, u64)> {
     let percent = |used: u64, limit: u64| {
-        (u128::from(used) * 100).checked_div(limit.into()).filter(|percent| *percent >= 50)
+        (u128::from(used) * 100)
+            .checked_div(limit.into())
+            .filter(|percent| *percent >= 50)
     };
     let fullest = percent(record.usage.bytes(), record.quota.bytes)
         .max(percent(record.usage.objects, record.quota.objects));
@@ -47,7 +53,12 @@ impl Job for BucketUsage {
     const NAME: &'static str = "usage";
 
     async fn step(&mut self, progress: &Arc<JobProgress>) -> Result<Next, JobError> {
-        let (Context { metadata, registry, .. }, began) = (&self.context, now());
+        let (
+            Context {
+                metadata, registry, ..
+            },
+            began,
+        ) = (&self.context, now());
         if began < self.due || metadata.generation() < TENANCY_GENERATION {
             return Ok(Next::Idle);
         }
@@ -70,9 +81,16 @@ impl Job for BucketUsage {
         self.due = now() + INTERVAL.max(began.elapsed() * PAUSE_FACTOR);
         for bucket in uncounted.into_iter().filter(|_| self.group.is_leader()) {
             engine::reach!("bucket-counted");
-            let (_busy, initial) = (progress.busy(), Some(metadata.initial_usage(&bucket).await?));
+            let (_busy, initial) = (
+                progress.busy(),
+                Some(metadata.initial_usage(&bucket).await?),
+            );
             metadata
-                .commit(CommandKind::ChangeUsage(ChangeUsage { bucket, initial, ..ChangeUsage::default() }))
+                .commit(CommandKind::ChangeUsage(ChangeUsage {
+                    bucket,
+                    initial,
+                    ..ChangeUsage::default()
+                }))
                 .await?;
         }
         Ok(Next::Idle)

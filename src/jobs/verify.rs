@@ -46,11 +46,19 @@ impl Context {
         keeps_stalling: bool,
     ) -> Result<bool, JobError> {
         for _ in 0..ATTEMPTS {
-            let Some((row, old)) = self.metadata.find_blob(shard.partition, shard.data_id).await? else {
+            let Some((row, old)) = self
+                .metadata
+                .find_blob(shard.partition, shard.data_id)
+                .await?
+            else {
                 return Ok(false);
             };
-            let found = (0..).zip(old.shards()).find(|(_, address)| address.drive == shard.drive);
-            let (Some((index, address)), Some(blob)) = (found, old.to_ref()) else { return Ok(false) };
+            let found = (0..)
+                .zip(old.shards())
+                .find(|(_, address)| address.drive == shard.drive);
+            let (Some((index, address)), Some(blob)) = (found, old.to_ref()) else {
+                return Ok(false);
+            };
             let holder = self.cluster.holders([address].into_iter()).remove(0);
             engine::reach!("shard-keeps-stalling", keeps_stalling);
             let verdict = if keeps_stalling {
@@ -62,7 +70,10 @@ impl Context {
             if is_damaged == address.is_damaged {
                 return Ok(is_damaged);
             }
-            let new = BlobRecord { damaged: old.damaged ^ 1 << index, ..old.clone() };
+            let new = BlobRecord {
+                damaged: old.damaged ^ 1 << index,
+                ..old.clone()
+            };
             if self.metadata.commit(change_blob(&row, old, new)).await? != Outcome::Done {
                 continue;
             }
@@ -89,7 +100,10 @@ impl Context {
     }
 
     /// Verifies shards concurrently. Returns the result for each, in order.
-    pub(super) async fn verify_all(&self, shards: &[UnconfirmedShard]) -> Vec<Result<bool, JobError>> {
+    pub(super) async fn verify_all(
+        &self,
+        shards: &[UnconfirmedShard],
+    ) -> Vec<Result<bool, JobError>> {
         let mut results = Vec::with_capacity(shards.len());
         for some in shards.chunks(VERIFY_CONCURRENCY) {
             let start = |shard: &UnconfirmedShard| {
@@ -124,7 +138,12 @@ pub struct Verify {
 impl Verify {
     /// Creates the job.
     pub fn new(context: Context) -> Verify {
-        Verify { context, lanes: Lanes::new(), tried: BTreeMap::new(), stalls: Stalls::default() }
+        Verify {
+            context,
+            lanes: Lanes::new(),
+            tried: BTreeMap::new(),
+            stalls: Stalls::default(),
+        }
     }
 }
 
@@ -139,7 +158,10 @@ async fn settle(
     context.metadata.read_barrier().await?;
     let mut results = context.verify_all(&shards).await;
     for (shard, result) in shards.iter().zip(&mut results) {
-        if result.as_ref().is_err_and(|error| error.downcast_ref() == Some(&DISK_STALLED)) {
+        if result
+            .as_ref()
+            .is_err_and(|error| error.downcast_ref() == Some(&DISK_STALLED))
+        {
             // In a batch, the read may only have queued behind another.
             let count = stalls.borrow().get(shard).unwrap_or(&0) + u32::from(shards.len() == 1);
             stalls.borrow_mut().insert(*shard, count);
@@ -153,7 +175,10 @@ async fn settle(
             progress.add(BlobCount::one(0));
         }
     }
-    results.into_iter().reduce(Result::or).map_or(Ok(()), |result| result.map(drop))
+    results
+        .into_iter()
+        .reduce(Result::or)
+        .map_or(Ok(()), |result| result.map(drop))
 }
 
 impl Job for Verify {
@@ -167,20 +192,35 @@ impl Job for Verify {
         let _busy = progress.busy();
         // A faulty drive cannot tell which of its shards are damaged, so its suspects wait until it works.
         for drive in drives.all().filter(|drive| drive.disk.fault().is_none()) {
-            let mut shards =
-                drives.suspects.next(drive.id, self.tried.get(&drive.id).copied(), VERIFY_CONCURRENCY);
-            if shards.iter().any(|shard| self.stalls.borrow().contains_key(shard)) {
+            let mut shards = drives.suspects.next(
+                drive.id,
+                self.tried.get(&drive.id).copied(),
+                VERIFY_CONCURRENCY,
+            );
+            if shards
+                .iter()
+                .any(|shard| self.stalls.borrow().contains_key(shard))
+            {
                 shards.truncate(1);
             }
             if let Some(last) = shards.last().filter(|_| self.lanes.is_ready(drive.id)) {
                 self.tried.insert(drive.id, *last);
                 self.lanes.start(
                     drive.id,
-                    settle(self.context.clone(), shards, self.stalls.clone(), progress.clone()),
+                    settle(
+                        self.context.clone(),
+                        shards,
+                        self.stalls.clone(),
+                        progress.clone(),
+                    ),
                 );
             }
         }
-        let next = if self.lanes.is_running() { Next::Continue } else { Next::Wait };
+        let next = if self.lanes.is_running() {
+            Next::Continue
+        } else {
+            Next::Wait
+        };
         self.lanes.collect(progress).await;
         Ok(next)
     }

@@ -48,6 +48,8 @@ where
         let (held, evicted) = (Rc::new(()), Rc::new(Event::new()));
         slots.push_back((Rc::downgrade(&held), evicted.clone()));
         let connection = serve(stream, HandshakeSlot { _held: held });
-        drop(spawn_urgent(future::or(connection, async move { evicted.wait().await })));
+        drop(spawn_urgent(future::or(connection, async move {
+            evicted.wait().await
+        })));
     }
 }

@@ -33,9 +33,15 @@ pub fn client_tls(ca: &str) -> Result<TlsConfig, String> {
             .map_err(|error| format!("the CA certificates are not valid: {error}"))?,
     };
     let roots = RootCerts::Specific(Arc::new(
-        roots.iter().map(|der| Certificate::from_der(der).to_owned()).collect(),
+        roots
+            .iter()
+            .map(|der| Certificate::from_der(der).to_owned())
+            .collect(),
     ));
-    Ok(TlsConfig::builder().unversioned_rustls_crypto_provider(provider()).root_certs(roots).build())
+    Ok(TlsConfig::builder()
+        .unversioned_rustls_crypto_provider(provider())
+        .root_certs(roots)
+        .build())
 }
 
 /// Returns a client that follows no redirect, and treats every status as a response. For `ca` see [`client_tls`].
@@ -73,8 +79,16 @@ impl FromStr for Endpoint {
             _ => return Err(EXPECTED),
         };
         let is_bare = uri.path() == "/" && uri.query().is_none() && !text.contains('@');
-        let host = uri.authority().filter(|_| is_bare).ok_or(EXPECTED)?.as_str().to_ascii_lowercase();
-        Ok(Endpoint { scheme, host: host.strip_suffix(default_port).unwrap_or(&host).to_owned() })
+        let host = uri
+            .authority()
+            .filter(|_| is_bare)
+            .ok_or(EXPECTED)?
+            .as_str()
+            .to_ascii_lowercase();
+        Ok(Endpoint {
+            scheme,
+            host: host.strip_suffix(default_port).unwrap_or(&host).to_owned(),
+        })
     }
 }
 
@@ -101,7 +115,10 @@ impl Endpoint {
 
     /// Begins a request. `target` is an encoded path, with its query.
     pub fn request(&self, method: &str, target: &str) -> ureq::http::request::Builder {
-        Request::builder().method(method).uri(format!("{self}{target}")).header("host", &self.host)
+        Request::builder()
+            .method(method)
+            .uri(format!("{self}{target}"))
+            .header("host", &self.host)
     }
 }
 
@@ -144,9 +161,17 @@ impl Signer {
     /// Creates a signer. `token` is the session token of temporary credentials.
     pub fn new(pair: &Credentials, token: Option<&str>, region: &str) -> Signer {
         let (id, secret) = (pair.access_key_id.as_str(), pair.secret_access_key.as_str());
-        let credentials =
-            aws_credential_types::Credentials::new(id, secret, token.map(str::to_owned), None, "hamster");
-        Signer { credentials, region: region.to_owned() }
+        let credentials = aws_credential_types::Credentials::new(
+            id,
+            secret,
+            token.map(str::to_owned),
+            None,
+            "hamster",
+        );
+        Signer {
+            credentials,
+            region: region.to_owned(),
+        }
     }
 
     /// Adds a signature to a request's headers or query.
@@ -156,7 +181,10 @@ impl Signer {
     pub fn sign<B>(&self, request: &mut Request<B>, signing: Signing<'_>) -> Result<(), String> {
         let url = request.uri().to_string();
         if url.len() > URL_BYTES_MAX {
-            return Err(format!("its URL has {} bytes, and the limit is {URL_BYTES_MAX}", url.len()));
+            return Err(format!(
+                "its URL has {} bytes, and the limit is {URL_BYTES_MAX}",
+                url.len()
+            ));
         }
         let mut settings = SigningSettings::default();
         settings.percent_encoding_mode = PercentEncodingMode::Single;
@@ -174,18 +202,35 @@ impl Signer {
             Signing::Service(name, body) => (name, SignableBody::Bytes(body)),
         };
         let failed = |error: &dyn std::fmt::Display| format!("cannot sign the request: {error}");
-        let (identity, time) =
-            (self.credentials.clone().into(), UNIX_EPOCH + Duration::from_millis(engine::io::unix_ms()));
-        let params =
-            SigningParams::builder().identity(&identity).region(&self.region).name(service).time(time);
-        let params = params.settings(settings).build().map_err(|error| failed(&error))?.into();
+        let (identity, time) = (
+            self.credentials.clone().into(),
+            UNIX_EPOCH + Duration::from_millis(engine::io::unix_ms()),
+        );
+        let params = SigningParams::builder()
+            .identity(&identity)
+            .region(&self.region)
+            .name(service)
+            .time(time);
+        let params = params
+            .settings(settings)
+            .build()
+            .map_err(|error| failed(&error))?
+            .into();
         let mut headers = Vec::new();
         for (name, value) in request.headers() {
-            headers.push((name.as_str(), str::from_utf8(value.as_bytes()).map_err(|error| failed(&error))?));
+            headers.push((
+                name.as_str(),
+                str::from_utf8(value.as_bytes()).map_err(|error| failed(&error))?,
+            ));
         }
-        let signed = SignableRequest::new(request.method().as_str(), url, headers.into_iter(), body)
-            .and_then(|signable| sigv4::sign(signable, &params));
-        signed.map_err(|error| failed(&error))?.into_parts().0.apply_to_request_http1x(request);
+        let signed =
+            SignableRequest::new(request.method().as_str(), url, headers.into_iter(), body)
+                .and_then(|signable| sigv4::sign(signable, &params));
+        signed
+            .map_err(|error| failed(&error))?
+            .into_parts()
+            .0
+            .apply_to_request_http1x(request);
         Ok(())
     }
 }
@@ -196,12 +241,27 @@ mod tests {
 
     #[test]
     fn an_endpoint_is_a_scheme_and_a_host_as_a_browser_sends_it() {
-        let parse = |text: &str| text.parse::<Endpoint>().map(|endpoint| endpoint.to_string()).ok();
-        assert_eq!(parse("https://S3.example.com:443/").as_deref(), Some("https://s3.example.com"));
-        assert_eq!(parse("http://[::1]:443").as_deref(), Some("http://[::1]:443"));
-        for text in
-            ["host:9000", "ftp://host", "http://host/path", "http://user:secret@host", "http://host?a", ""]
-        {
+        let parse = |text: &str| {
+            text.parse::<Endpoint>()
+                .map(|endpoint| endpoint.to_string())
+                .ok()
+        };
+        assert_eq!(
+            parse("https://S3.example.com:443/").as_deref(),
+            Some("https://s3.example.com")
+        );
+        assert_eq!(
+            parse("http://[::1]:443").as_deref(),
+            Some("http://[::1]:443")
+        );
+        for text in [
+            "host:9000",
+            "ftp://host",
+            "http://host/path",
+            "http://user:secret@host",
+            "http://host?a",
+            "",
+        ] {
             assert_eq!(parse(text), None, "{text}");
         }
     }

@@ -25,7 +25,11 @@ struct Discovery {
 /// Whether keys from this URL can be trusted: it is HTTPS, or on this machine.
 fn is_safe(url: &str) -> bool {
     let is_local = |host: &str| {
-        host == "localhost" || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+        host == "localhost"
+            || host
+                .trim_matches(['[', ']'])
+                .parse()
+                .is_ok_and(|ip: IpAddr| ip.is_loopback())
     };
     url.parse::<Uri>().is_ok_and(|uri| match uri.scheme_str() {
         Some("https") => true,
@@ -46,15 +50,28 @@ pub fn fetch_keys(issuer: &str, ca: &str) -> Result<String, String> {
         if !is_safe(url) {
             return Err(format!("{url} is not an https URL"));
         }
-        let read =
-            || agent.get(url).call()?.body_mut().with_config().limit(DOCUMENT_BYTES_MAX).read_to_string();
+        let read = || {
+            agent
+                .get(url)
+                .call()?
+                .body_mut()
+                .with_config()
+                .limit(DOCUMENT_BYTES_MAX)
+                .read_to_string()
+        };
         read().map_err(|error| format!("cannot get {url}: {error}"))
     };
-    let url = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
+    let url = format!(
+        "{}/.well-known/openid-configuration",
+        issuer.trim_end_matches('/')
+    );
     let discovery: Discovery = serde_json::from_str(&get(&url)?)
         .map_err(|error| format!("{url} is not a discovery document: {error}"))?;
     if discovery.issuer != issuer {
-        return Err(format!("{url} names the issuer {:?}: give exactly that text", discovery.issuer));
+        return Err(format!(
+            "{url} names the issuer {:?}: give exactly that text",
+            discovery.issuer
+        ));
     }
     normalise_keys(&get(&discovery.jwks_uri)?)
         .map_err(|why| format!("cannot use {}: {why}", discovery.jwks_uri))
@@ -67,9 +84,14 @@ mod tests {
     #[test]
     fn plain_http_is_accepted_only_on_this_machine() {
         assert!(
-            ["https://id.example", "http://localhost:1/a", "http://127.0.0.1", "http://[::1]:2"]
-                .into_iter()
-                .all(is_safe)
+            [
+                "https://id.example",
+                "http://localhost:1/a",
+                "http://127.0.0.1",
+                "http://[::1]:2"
+            ]
+            .into_iter()
+            .all(is_safe)
         );
         assert!(
             ![

@@ -34,8 +34,14 @@ type Stamp = [(u64, u64, i64, i64); 2];
 impl FileTls {
     /// Loads the certificate and the key. Fails if either is invalid, or if they do not match.
     pub fn load(files: &TlsFiles) -> Result<Arc<Self>> {
-        let current = Mutex::new(Loaded { stamp: stamp(files)?, config: read_config(files)? });
-        Ok(Arc::new(Self { files: files.clone(), current }))
+        let current = Mutex::new(Loaded {
+            stamp: stamp(files)?,
+            config: read_config(files)?,
+        });
+        Ok(Arc::new(Self {
+            files: files.clone(),
+            current,
+        }))
     }
 
     /// The configuration for the next connection.
@@ -67,9 +73,13 @@ impl FileTls {
                 reported = failure;
             }
         };
-        engine::io::spawn_thread("tls-files", body).map(drop).map_err(|error| {
-            Error::failed(format!("cannot start the thread that watches a certificate: {error}"))
-        })
+        engine::io::spawn_thread("tls-files", body)
+            .map(drop)
+            .map_err(|error| {
+                Error::failed(format!(
+                    "cannot start the thread that watches a certificate: {error}"
+                ))
+            })
     }
 
     /// Reloads the files if they changed; returns whether they did.
@@ -92,7 +102,8 @@ impl FileTls {
 }
 
 fn read_config(files: &TlsFiles) -> Result<Arc<ServerConfig>> {
-    let invalid = |path: &Path, problem: &str| Error::refused(format!("{}: {problem}", path.display()));
+    let invalid =
+        |path: &Path, problem: &str| Error::refused(format!("{}: {problem}", path.display()));
     let chain = certificates(&files::read(&files.certificate, Secrecy::Public)?).map_err(|_| {
         invalid(
             &files.certificate,
@@ -101,13 +112,19 @@ fn read_config(files: &TlsFiles) -> Result<Arc<ServerConfig>> {
     })?;
     let key = zeroize::Zeroizing::new(files::read(&files.key, Secrecy::Public)?);
     let key = PrivateKeyDer::from_pem_slice(&key).map_err(|_| {
-        invalid(&files.key, "no PEM private key found: pass the key to --tls-key or --admin-tls-key")
+        invalid(
+            &files.key,
+            "no PEM private key found: pass the key to --tls-key or --admin-tls-key",
+        )
     })?;
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
         .map_err(|error| {
-            invalid(&files.certificate, &format!("does not match its key ({error}): give a matching pair"))
+            invalid(
+                &files.certificate,
+                &format!("does not match its key ({error}): give a matching pair"),
+            )
         })?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Arc::new(config))
@@ -127,7 +144,11 @@ pub fn certificates(
     pem: &[u8],
 ) -> std::result::Result<Vec<CertificateDer<'static>>, rustls::pki_types::pem::Error> {
     let chain = CertificateDer::pem_slice_iter(pem).collect::<std::result::Result<Vec<_>, _>>()?;
-    if chain.is_empty() { Err(rustls::pki_types::pem::Error::NoItemsFound) } else { Ok(chain) }
+    if chain.is_empty() {
+        Err(rustls::pki_types::pem::Error::NoItemsFound)
+    } else {
+        Ok(chain)
+    }
 }
 
 /// Returns the crypto provider for all TLS connections.
@@ -147,7 +168,10 @@ mod tests {
     #[test]
     fn changed_files_are_reloaded_and_invalid_files_are_ignored() {
         let dir = tempfile::tempdir().unwrap();
-        let files = TlsFiles { certificate: dir.path().join("c"), key: dir.path().join("k") };
+        let files = TlsFiles {
+            certificate: dir.path().join("c"),
+            key: dir.path().join("k"),
+        };
         let (certificate, key) = pair("one");
         std::fs::write(&files.certificate, &certificate).unwrap();
         std::fs::write(&files.key, &key).unwrap();
@@ -179,7 +203,10 @@ mod tests {
     #[test]
     fn a_hung_mount_blocks_no_core_and_its_files_are_loaded_once_it_recovers() {
         let dir = tempfile::tempdir().unwrap();
-        let files = TlsFiles { certificate: dir.path().join("c"), key: dir.path().join("k") };
+        let files = TlsFiles {
+            certificate: dir.path().join("c"),
+            key: dir.path().join("k"),
+        };
         let (certificate, key) = pair("one");
         std::fs::write(&files.certificate, &certificate).unwrap();
         std::fs::write(&files.key, &key).unwrap();
@@ -188,7 +215,13 @@ mod tests {
 
         // Opening a FIFO that has no writer blocks, like a hung mount.
         let pipe = dir.path().join("pipe");
-        assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
+        assert!(
+            std::process::Command::new("mkfifo")
+                .arg(&pipe)
+                .status()
+                .unwrap()
+                .success()
+        );
         std::fs::rename(&pipe, &files.certificate).unwrap();
         let core = Arc::clone(&tls);
         engine::io::block_on(async move {
@@ -204,15 +237,26 @@ mod tests {
         let (certificate, key) = pair("another");
         std::fs::write(&files.key, &key).unwrap();
         std::fs::write(&files.certificate, &certificate).unwrap();
-        eventually("the new certificate", || !Arc::ptr_eq(&first, &tls.current()));
+        eventually("the new certificate", || {
+            !Arc::ptr_eq(&first, &tls.current())
+        });
     }
 
     #[test]
     fn a_key_of_another_certificate_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let files = TlsFiles { certificate: dir.path().join("c"), key: dir.path().join("k") };
+        let files = TlsFiles {
+            certificate: dir.path().join("c"),
+            key: dir.path().join("k"),
+        };
         std::fs::write(&files.certificate, pair("one").0).unwrap();
         std::fs::write(&files.key, pair("two").1).unwrap();
-        assert!(FileTls::load(&files).err().unwrap().to_string().contains("matching pair"));
+        assert!(
+            FileTls::load(&files)
+                .err()
+                .unwrap()
+                .to_string()
+                .contains("matching pair")
+        );
     }
 }

@@ -34,7 +34,9 @@ pub fn choose_io(mode: IoMode, cores: u16) -> Result<()> {
     let advice = match mode {
         IoMode::Epoll if HAS_EPOLL => "--io epoll was given".to_owned(),
         IoMode::Epoll => {
-            return Err(Error::usage("this build runs on glommio, which needs io_uring: omit --io"));
+            return Err(Error::usage(
+                "this build runs on glommio, which needs io_uring: omit --io",
+            ));
         }
         _ => match probe_io_uring().and_then(|()| check_locked_memory(cores)) {
             Err(refusal) if mode == IoMode::Auto && HAS_EPOLL => refusal.to_string(),
@@ -49,7 +51,9 @@ pub fn choose_io(mode: IoMode, cores: u16) -> Result<()> {
 fn probe_io_uring() -> Result<()> {
     match io_uring::IoUring::new(2) {
         Ok(ring) if ring.params().is_feature_ext_arg() => Ok(()),
-        Ok(_) => Err(Error::refused("this kernel's io_uring is too old: run Linux 5.15 or newer")),
+        Ok(_) => Err(Error::refused(
+            "this kernel's io_uring is too old: run Linux 5.15 or newer",
+        )),
         Err(error) => Err(io_uring_error(&error)),
     }
 }
@@ -63,7 +67,9 @@ fn io_uring_error(error: &std::io::Error) -> Error {
             "this kernel has no io_uring: run Linux 5.15 or newer, or allow io_uring in the sandbox",
         ),
         ErrorKind::OutOfMemory => locked_memory_error(None),
-        _ => Error::refused(format!("io_uring cannot be used: {error}; check the kernel and the sandbox")),
+        _ => Error::refused(format!(
+            "io_uring cannot be used: {error}; check the kernel and the sandbox"
+        )),
     }
 }
 
@@ -86,7 +92,11 @@ fn locked_memory_fits(limit: Option<u64>, cores: u16) -> Result<()> {
 
 fn locked_memory_error(sizes: Option<(u64, u64)>) -> Error {
     let sizes = sizes.map_or(String::new(), |(limit, needed)| {
-        format!(" ({} KiB allowed, {} KiB needed)", limit >> 10, needed >> 10)
+        format!(
+            " ({} KiB allowed, {} KiB needed)",
+            limit >> 10,
+            needed >> 10
+        )
     });
     Error::refused(format!(
         "too little locked memory{sizes}: raise it with `ulimit -l`, under systemd with LimitMEMLOCK=, or give fewer --cores"
@@ -99,7 +109,13 @@ pub fn open_files() -> Result<u64> {
     if current == maximum {
         return enough_files(current);
     }
-    match setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
+    match setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: maximum,
+            maximum,
+        },
+    ) {
         Ok(()) => enough_files(maximum),
         // Raising it is optional: the current limit may be enough.
         Err(_) => enough_files(current),
@@ -119,7 +135,9 @@ fn enough_files(limit: Option<u64>) -> Result<u64> {
 /// clients cannot use up the descriptors that segments and metadata need.
 pub fn connections_per_core(open_files: u64, cores: u16) -> usize {
     let share = open_files / 2 / u64::from(cores.max(1));
-    usize::try_from(share).unwrap_or(usize::MAX).clamp(CONNECTIONS_MIN, s3::limits::CONNECTIONS_PER_CORE)
+    usize::try_from(share)
+        .unwrap_or(usize::MAX)
+        .clamp(CONNECTIONS_MIN, s3::limits::CONNECTIONS_PER_CORE)
 }
 
 /// Checks that an address can be listened on, and picks a port if its port is 0.
@@ -133,7 +151,9 @@ pub fn port(flag: &str, address: SocketAddr) -> Result<SocketAddr> {
     let bound = loop {
         attempts.next();
         match TcpListener::bind(address).and_then(|listener| listener.local_addr()) {
-            Err(error) if error.kind() == ErrorKind::AddrInUse && !is_listened_on(address.port()) => {
+            Err(error)
+                if error.kind() == ErrorKind::AddrInUse && !is_listened_on(address.port()) =>
+            {
                 break Ok(address);
             }
             Err(error) if error.kind() == ErrorKind::AddrInUse && !attempts.is_empty() => {
@@ -151,10 +171,12 @@ pub fn port(flag: &str, address: SocketAddr) -> Result<SocketAddr> {
             ErrorKind::PermissionDenied => Error::refused(format!(
                 "no permission to listen on {address}: give a port above 1023 with {flag}, or allow CAP_NET_BIND_SERVICE"
             )),
-            ErrorKind::AddrNotAvailable => {
-                Error::refused(format!("{address} is not an address of this machine: give another {flag}"))
-            }
-            _ => Error::refused(format!("cannot listen on {address}: {error}; give another {flag}")),
+            ErrorKind::AddrNotAvailable => Error::refused(format!(
+                "{address} is not an address of this machine: give another {flag}"
+            )),
+            _ => Error::refused(format!(
+                "cannot listen on {address}: {error}; give another {flag}"
+            )),
         }),
     }
 }
@@ -164,25 +186,33 @@ pub fn port(flag: &str, address: SocketAddr) -> Result<SocketAddr> {
 /// [`port`] alone leaves a gap until the cores listen, in which a second node would pass it too. The two would then share the
 /// port's connections. The claim is an abstract Unix socket (unix(7)), which the kernel releases when the process ends.
 pub fn claim_port(flag: &str, address: SocketAddr) -> Result<Option<UnixListener>> {
-    let bind =
-        || UnixListener::bind_addr(&unix::SocketAddr::from_abstract_name(format!("hamster/{address}"))?);
+    let bind = || {
+        UnixListener::bind_addr(&unix::SocketAddr::from_abstract_name(format!(
+            "hamster/{address}"
+        ))?)
+    };
     for _ in 0..PORT_ATTEMPTS {
         match bind() {
             Ok(claim) => return Ok(Some(claim)),
-            Err(error) if error.kind() == ErrorKind::AddrInUse => std::thread::park_timeout(PORT_PAUSE),
+            Err(error) if error.kind() == ErrorKind::AddrInUse => {
+                std::thread::park_timeout(PORT_PAUSE)
+            }
             Err(error) => {
                 tracing::warn!(%error, "cannot claim {address}: make sure that no other node is started with it");
                 return Ok(None);
             }
         }
     }
-    Err(Error::refused(format!("{address} is taken by another hamster: stop it, or give another {flag}")))
+    Err(Error::refused(format!(
+        "{address} is taken by another hamster: stop it, or give another {flag}"
+    )))
 }
 
 /// Checks that a new node has room for its first log segments and one large object, besides the reserve.
 pub fn first_space(data_dir: &Path, cores: u16) -> Result<()> {
     // The Raft log and each core keep one segment open and one prepared.
-    let needed = RESERVE_BYTES + EXTENT_GROWTH_BYTES + 2 * LOG_SEGMENT_BYTES * (u64::from(cores) + 1);
+    let needed =
+        RESERVE_BYTES + EXTENT_GROWTH_BYTES + 2 * LOG_SEGMENT_BYTES * (u64::from(cores) + 1);
     match engine::io::free_bytes(data_dir) {
         Ok(free) if free < needed => Err(Error::refused(format!(
             "{} has {} MiB free, and this node needs {} MiB to start: use a larger file system, or give \
@@ -202,7 +232,11 @@ pub fn file_access(data_dir: &Path) -> Result<()> {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         name == LOG_DIR || name == METADATA_DIR || name.starts_with("core-")
     };
-    match entries(data_dir).map(|entry| entry.path()).filter(is_ours).find_map(first_denied) {
+    match entries(data_dir)
+        .map(|entry| entry.path())
+        .filter(is_ours)
+        .find_map(first_denied)
+    {
         Some(path) => Err(Error::refused(format!(
             "this user cannot write {}: as root, run `chown -R {} {}`",
             path.display(),
@@ -220,27 +254,38 @@ fn entries(directory: &Path) -> impl Iterator<Item = std::fs::DirEntry> + use<> 
 
 /// Returns a file at or below `path` that this user cannot read and write.
 fn first_denied(path: PathBuf) -> Option<PathBuf> {
-    if accessat(CWD, &path, Access::READ_OK | Access::WRITE_OK, AtFlags::EACCESS) == Err(Errno::ACCESS) {
+    if accessat(
+        CWD,
+        &path,
+        Access::READ_OK | Access::WRITE_OK,
+        AtFlags::EACCESS,
+    ) == Err(Errno::ACCESS)
+    {
         return Some(path);
     }
     // A link could lead in a circle.
-    let children = entries(&path).filter(|entry| entry.file_type().is_ok_and(|kind| !kind.is_symlink()));
+    let children =
+        entries(&path).filter(|entry| entry.file_type().is_ok_and(|kind| !kind.is_symlink()));
     children.map(|entry| entry.path()).find_map(first_denied)
 }
 
 /// Whether some socket of this machine listens on a port, according to the kernel's tables (proc(5), `/proc/net/tcp`).
 fn is_listened_on(port: u16) -> bool {
     const LISTEN: &str = "0A";
-    ["/proc/net/tcp", "/proc/net/tcp6"].iter().any(|path| match std::fs::read_to_string(path) {
-        // If the table can't be read, assume that the port is in use.
-        Err(error) => error.kind() != ErrorKind::NotFound,
-        Ok(table) => table.lines().skip(1).any(|line| {
-            let mut fields = line.split_whitespace().skip(1);
-            let (local, state) = (fields.next(), fields.nth(1));
-            let local_port = local.and_then(|local| local.rsplit_once(':')).map(|(_, port)| port);
-            state == Some(LISTEN) && local_port == Some(&format!("{port:04X}"))
-        }),
-    })
+    ["/proc/net/tcp", "/proc/net/tcp6"]
+        .iter()
+        .any(|path| match std::fs::read_to_string(path) {
+            // If the table can't be read, assume that the port is in use.
+            Err(error) => error.kind() != ErrorKind::NotFound,
+            Ok(table) => table.lines().skip(1).any(|line| {
+                let mut fields = line.split_whitespace().skip(1);
+                let (local, state) = (fields.next(), fields.nth(1));
+                let local_port = local
+                    .and_then(|local| local.rsplit_once(':'))
+                    .map(|(_, port)| port);
+                state == Some(LISTEN) && local_port == Some(&format!("{port:04X}"))
+            }),
+        })
 }
 
 #[cfg(test)]
@@ -263,7 +308,10 @@ mod tests {
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = taken.local_addr().unwrap();
         let message = port("--s3", address).unwrap_err().to_string();
-        assert!(message.contains(&address.to_string()) && message.contains("--s3"), "{message}");
+        assert!(
+            message.contains(&address.to_string()) && message.contains("--s3"),
+            "{message}"
+        );
     }
 
     /// Regression: two nodes that started at the same moment both listened, and each got some of the requests.
@@ -271,24 +319,36 @@ mod tests {
     fn an_address_is_claimed_by_one_node_before_it_listens() {
         let address = port("--s3", "127.0.0.1:0".parse().unwrap()).unwrap();
         let claim = claim_port("--s3", address).unwrap();
-        assert!(claim_port("--s3", address).unwrap_err().to_string().contains("taken by another hamster"));
+        assert!(
+            claim_port("--s3", address)
+                .unwrap_err()
+                .to_string()
+                .contains("taken by another hamster")
+        );
         drop(claim);
         assert!(claim_port("--s3", address).unwrap().is_some());
     }
 
     #[test]
     fn port_zero_becomes_a_port() {
-        assert_ne!(port("--s3", "127.0.0.1:0".parse().unwrap()).unwrap().port(), 0);
+        assert_ne!(
+            port("--s3", "127.0.0.1:0".parse().unwrap()).unwrap().port(),
+            0
+        );
     }
 
     #[test]
     fn locked_memory_is_counted_per_core() {
         assert!(locked_memory_fits(None, 256).is_ok());
         assert!(locked_memory_fits(Some(64 * LOCKED_BYTES_PER_CORE), 64).is_ok());
-        let message = locked_memory_fits(Some(64 << 10), 2).unwrap_err().to_string();
+        let message = locked_memory_fits(Some(64 << 10), 2)
+            .unwrap_err()
+            .to_string();
         assert!(
-            message.contains(&format!("64 KiB allowed, {} KiB needed", LOCKED_BYTES_PER_CORE >> 9))
-                && message.contains("ulimit -l"),
+            message.contains(&format!(
+                "64 KiB allowed, {} KiB needed",
+                LOCKED_BYTES_PER_CORE >> 9
+            )) && message.contains("ulimit -l"),
             "{message}"
         );
     }
@@ -296,7 +356,10 @@ mod tests {
     #[test]
     fn a_kernel_that_refuses_rings_is_distinguished_from_one_without() {
         let forbidden = io_uring_error(&std::io::Error::from_raw_os_error(1)).to_string();
-        assert!(forbidden.contains("io_uring_disabled") && forbidden.contains("seccomp"), "{forbidden}");
+        assert!(
+            forbidden.contains("io_uring_disabled") && forbidden.contains("seccomp"),
+            "{forbidden}"
+        );
         let missing = io_uring_error(&std::io::Error::from_raw_os_error(38)).to_string();
         assert!(missing.contains("no io_uring"), "{missing}");
         let memory = io_uring_error(&std::io::Error::from_raw_os_error(12)).to_string();
@@ -313,6 +376,9 @@ mod tests {
     fn connections_leave_half_of_the_open_files_to_the_store() {
         assert_eq!(connections_per_core(1024, 2), 256);
         assert_eq!(connections_per_core(FILES_MIN, 256), CONNECTIONS_MIN);
-        assert_eq!(connections_per_core(u64::MAX, 1), s3::limits::CONNECTIONS_PER_CORE);
+        assert_eq!(
+            connections_per_core(u64::MAX, 1),
+            s3::limits::CONNECTIONS_PER_CORE
+        );
     }
 }

@@ -62,7 +62,9 @@ pub(super) const CLOSE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs a core from start-up to shutdown.
 pub async fn run(core: usize, shared: Arc<NodeContext>) {
-    let Some(parts) = shared.take_parts(core) else { return };
+    let Some(parts) = shared.take_parts(core) else {
+        return;
+    };
     if core == 0 {
         shared.drives.start_monitors();
     }
@@ -70,28 +72,64 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
         sizes: shared.plan.sizes,
         ..config
     });
-    let bytes = bytes
-        .await
-        .unwrap_or_else(|error| fatal::exit(&Error::refused(format!("cannot open the segments: {error}"))));
+    let bytes = bytes.await.unwrap_or_else(|error| {
+        fatal::exit(&Error::refused(format!(
+            "cannot open the segments: {error}"
+        )))
+    });
     if core == 0 {
-        bytes.drives().for_each(|drive| drop(spawn(drive.run_trials())));
+        bytes
+            .drives()
+            .for_each(|drive| drop(spawn(drive.run_trials())));
     }
-    bytes.homes().for_each(|home| stats::log_damage(home.segments()));
-    shared.core_opened(bytes.homes().map(|home| home.segments().stats().index_entries).sum());
+    bytes
+        .homes()
+        .for_each(|home| stats::log_damage(home.segments()));
+    shared.core_opened(
+        bytes
+            .homes()
+            .map(|home| home.segments().stats().index_entries)
+            .sum(),
+    );
     let metadata = parts.metadata.start(&bytes);
-    let peer_pool = PeerPool::start(&shared.plan.identity, parts.handover, &bytes, metadata.nonce());
-    let (pool, limiter, default_rate) =
-        (peer_pool.clone(), shared.repair_limiter.clone(), shared.default_repair_rate);
+    let peer_pool = PeerPool::start(
+        &shared.plan.identity,
+        parts.handover,
+        &bytes,
+        metadata.nonce(),
+    );
+    let (pool, limiter, default_rate) = (
+        peer_pool.clone(),
+        shared.repair_limiter.clone(),
+        shared.default_repair_rate,
+    );
     metadata.watch_members(move |members, settings| {
         pool.update_members(members, settings);
         if core == 0 {
-            limiter.set_rate(if settings.repair_rate > 0 { settings.repair_rate } else { default_rate });
+            limiter.set_rate(if settings.repair_rate > 0 {
+                settings.repair_rate
+            } else {
+                default_rate
+            });
         }
     });
     let (cluster, registry) = (peer_pool.cluster.clone(), shared.plan.registry.clone());
-    let context = Context { metadata: metadata.clone(), bytes: bytes.clone(), cluster, registry };
-    let service =
-        LazyCell::new(|| open_s3(core, &shared, &metadata, &peer_pool.cluster, &bytes, parts.balancer));
+    let context = Context {
+        metadata: metadata.clone(),
+        bytes: bytes.clone(),
+        cluster,
+        registry,
+    };
+    let service = LazyCell::new(|| {
+        open_s3(
+            core,
+            &shared,
+            &metadata,
+            &peer_pool.cluster,
+            &bytes,
+            parts.balancer,
+        )
+    });
     // Without health checks, a closed port is the best signal to a load balancer that the node is not ready.
     if shared.plan.config.settings.health.is_some() {
         LazyCell::force(&service);
@@ -100,7 +138,9 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
     if let Some((init, opener)) = parts.group {
         match start_raft(init, &shared, &context, &peer_pool).await {
             Ok(node) => group = Some(node),
-            Err(error) => fatal::exit(&Error::refused(format!("cannot open the metadata: {error}"))),
+            Err(error) => fatal::exit(&Error::refused(format!(
+                "cannot open the metadata: {error}"
+            ))),
         }
         drop(opener);
     }
@@ -113,7 +153,9 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
     for name in shared.plan.buckets.iter().filter(|_| group.is_some()) {
         create_bucket(&metadata, name.clone(), &shared.plan.shutdown).await;
     }
-    service.iter().for_each(|service| service.set_starting(false));
+    service
+        .iter()
+        .for_each(|service| service.set_starting(false));
     spawn(stats::publish_every(
         REPORT_INTERVAL,
         core,
@@ -130,9 +172,14 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
     shared.plan.shutdown.wait().await;
     if core == 0 {
         tracing::info!("shutting down");
-        shared.plan.registry.set_waits_for(vec!["its shutdown".to_owned()]);
+        shared
+            .plan
+            .registry
+            .set_waits_for(vec!["its shutdown".to_owned()]);
     }
-    let resignation = group.clone().map(|group| spawn(async move { group.resign().await }));
+    let resignation = group
+        .clone()
+        .map(|group| spawn(async move { group.resign().await }));
     if let Some(service) = &*service {
         service.drain(DRAIN_TIMEOUT).await;
     }
@@ -156,7 +203,9 @@ async fn close(shared: &NodeContext, bytes: &ByteStore, group: Option<raft::Node
         if let Some(group) = group
             && let Err(error) = group.stop().await
         {
-            fatal::exit(&Error::failed(format!("cannot close the metadata: {error}")));
+            fatal::exit(&Error::failed(format!(
+                "cannot close the metadata: {error}"
+            )));
         }
     };
     let (mut closed, deadline) = (pin!(closed), io::now() + CLOSE_TIMEOUT);
@@ -172,10 +221,16 @@ async fn close(shared: &NodeContext, bytes: &ByteStore, group: Option<raft::Node
 /// Starts the jobs that need no Raft node. Those that run once per node go to the last core, since core 0 runs Raft.
 fn start_jobs(shared: &NodeContext, context: &Context) {
     let (registry, bytes) = (&context.registry, context.bytes.clone());
-    context.metadata.start_reclaim(Box::new(move |records| Box::pin(reclaim(bytes.clone(), records))));
+    context.metadata.start_reclaim(Box::new(move |records| {
+        Box::pin(reclaim(bytes.clone(), records))
+    }));
     jobs::start(
         registry,
-        Repair::new(context.clone(), shared.plan.keys.clone(), shared.repair_limiter.clone()),
+        Repair::new(
+            context.clone(),
+            shared.plan.keys.clone(),
+            shared.repair_limiter.clone(),
+        ),
     );
     if context.bytes.core() + 1 == shared.cores {
         jobs::start(registry, Inventory::new(context.clone()));
@@ -229,7 +284,10 @@ async fn start_raft(
         &plan.config.settings.region,
         shared.has_wrong_credential.clone(),
     );
-    let (record, keys) = (plan.identity.record.clone(), plan.identity.cluster_tls.clone());
+    let (record, keys) = (
+        plan.identity.record.clone(),
+        plan.identity.cluster_tls.clone(),
+    );
     let server = Server {
         record,
         cores: plan.registry.cores(),
@@ -240,7 +298,12 @@ async fn start_raft(
     spawn_urgent(server.run(bind("the cluster port", plan.addresses.listen)));
     let node = starting.node();
     node.serve_reads(metadata);
-    let mut health = HealthCheck::new(shared.clone(), node.clone(), metadata.clone(), peer_pool.clone());
+    let mut health = HealthCheck::new(
+        shared.clone(),
+        node.clone(),
+        metadata.clone(),
+        peer_pool.clone(),
+    );
     let cancelled = async {
         shared.plan.shutdown.wait().await;
         tracing::info!("shutting down before the start is complete");
@@ -253,7 +316,9 @@ async fn start_raft(
     }
     for mark in [FOUNDING_MARK, RESYNC_MARK] {
         let removed = remove_mark(&shared.plan.config.data_dir, mark).await;
-        removed.map_err(|error| raft::Error::Store(format!("cannot remove the file {mark}: {error}")))?;
+        removed.map_err(|error| {
+            raft::Error::Store(format!("cannot remove the file {mark}: {error}"))
+        })?;
     }
     peer_pool.set_started();
     health.check().await;
@@ -262,21 +327,41 @@ async fn start_raft(
     jobs::start(&plan.registry, drive_keeper);
     start_group_jobs(plan, context, roots);
     let (group, dialler) = (node.clone(), peer_pool.dialler());
-    jobs::start(&plan.registry, IdentityUpkeep { context: context.clone(), group, keys, dialler, seen: ca });
+    jobs::start(
+        &plan.registry,
+        IdentityUpkeep {
+            context: context.clone(),
+            group,
+            keys,
+            dialler,
+            seen: ca,
+        },
+    );
     Ok(node)
 }
 
 /// Starts the jobs of core 0 that need only the Raft node.
 fn start_group_jobs(plan: &Plan, context: &Context, roots: Roots) {
-    let (Context { metadata, registry, .. }, node) = (context, roots.group.clone());
+    let (
+        Context {
+            metadata, registry, ..
+        },
+        node,
+    ) = (context, roots.group.clone());
     jobs::start(registry, Upkeep::new(context.clone(), node.clone()));
-    jobs::start(registry, KeyRotation::new(context.clone(), node.clone(), plan.keys.clone()));
+    jobs::start(
+        registry,
+        KeyRotation::new(context.clone(), node.clone(), plan.keys.clone()),
+    );
     jobs::start(registry, Lifecycle::new(metadata.clone(), node.clone()));
     jobs::start(registry, BucketUsage::new(context.clone(), node.clone()));
     jobs::start(registry, KeySecrets::new(metadata.clone(), roots));
     jobs::start(registry, IssuerKeys::new(metadata.clone(), node.clone()));
     if plan.keeps_backups {
-        jobs::start(registry, Backup::new(context.clone(), node, plan.identity.record.clone()));
+        jobs::start(
+            registry,
+            Backup::new(context.clone(), node, plan.identity.record.clone()),
+        );
     }
 }
 
@@ -309,9 +394,9 @@ async fn check_no_blobs(shared: &NodeContext) -> raft::Result<()> {
 fn bind(purpose: &str, address: SocketAddr) -> Listener {
     match Listener::bind(address) {
         Ok(listener) => listener,
-        Err(error) => {
-            fatal::exit(&Error::refused(format!("cannot listen on {address} for {purpose}: {error}")))
-        }
+        Err(error) => fatal::exit(&Error::refused(format!(
+            "cannot listen on {address} for {purpose}: {error}"
+        ))),
     }
 }
 
@@ -326,8 +411,17 @@ fn open_s3(
 ) -> Option<Rc<Service>> {
     let plan = &shared.plan;
     let credentials = plan.credentials.clone()?;
-    let listeners: Vec<_> = plan.addresses.s3.iter().map(|address| bind("S3", *address)).collect();
-    let (tls, logger, registry) = (plan.s3_tls.clone(), plan.logger.clone(), plan.registry.clone());
+    let listeners: Vec<_> = plan
+        .addresses
+        .s3
+        .iter()
+        .map(|address| bind("S3", *address))
+        .collect();
+    let (tls, logger, registry) = (
+        plan.s3_tls.clone(),
+        plan.logger.clone(),
+        plan.registry.clone(),
+    );
     let tracer = shared.tracer.clone();
     let log = move |request: &RequestRecord<'_>| {
         stats::log_request(logger.as_ref(), request);
@@ -358,15 +452,19 @@ fn open_s3(
 /// its next inventory, so that they do not hold up the other drives.
 async fn reclaim(bytes: ByteStore, blobs: Vec<ReleasedBlob>) -> Vec<Bytes16> {
     let start = |drive: LocalDrive| {
-        let here = blobs.iter().filter(|blob| blob.drives().any(|it| it == drive.id()));
-        let shards: Vec<_> =
-            here.map(|blob| (blob.partition as u16, DataId(blob.data_id.to_bytes()))).collect();
+        let here = blobs
+            .iter()
+            .filter(|blob| blob.drives().any(|it| it == drive.id()));
+        let shards: Vec<_> = here
+            .map(|blob| (blob.partition as u16, DataId(blob.data_id.to_bytes())))
+            .collect();
         spawn(async move {
             let deleted = drive.delete_all(shards).await;
             if let Err(error) = &deleted {
                 tracing::warn!(drive = %drive.id(), %error, "cannot delete released shards");
             }
-            let is_faulty = deleted.is_err() && (drive.disk().fault().is_some() || drive.shared().is_gone());
+            let is_faulty =
+                deleted.is_err() && (drive.disk().fault().is_some() || drive.shared().is_gone());
             if is_faulty {
                 drive.disk().note_orphans();
             }
@@ -374,27 +472,47 @@ async fn reclaim(bytes: ByteStore, blobs: Vec<ReleasedBlob>) -> Vec<Bytes16> {
         })
     };
     let mut all_gone = true;
-    for task in bytes.drives().filter(|drive| !drive.shared().is_gone()).map(start).collect::<Vec<_>>() {
+    for task in bytes
+        .drives()
+        .filter(|drive| !drive.shared().is_gone())
+        .map(start)
+        .collect::<Vec<_>>()
+    {
         all_gone &= task.await == Some(true);
     }
-    blobs.iter().filter(|_| all_gone).map(|blob| blob.data_id).collect()
+    blobs
+        .iter()
+        .filter(|_| all_gone)
+        .map(|blob| blob.data_id)
+        .collect()
 }
 
 /// Creates a bucket unless it exists. Retries until it succeeds or the node shuts down, since the disk may be slow.
 async fn create_bucket(metadata: &Metadata, name: String, shutdown: &Latch) {
     loop {
-        let create =
-            CreateBucket { name: name.clone(), owner: s3::OWNER_ID.to_owned(), ..CreateBucket::default() };
+        let create = CreateBucket {
+            name: name.clone(),
+            owner: s3::OWNER_ID.to_owned(),
+            ..CreateBucket::default()
+        };
         match metadata.commit(CommandKind::CreateBucket(create)).await {
             Ok(Outcome::Done | Outcome::BucketAlreadyExists { .. }) => return,
-            Err(raft::Error::Unavailable(_) | raft::Error::OutcomeUnknown | raft::Error::OutcomeLost) => {
+            Err(
+                raft::Error::Unavailable(_)
+                | raft::Error::OutcomeUnknown
+                | raft::Error::OutcomeLost,
+            ) => {
                 engine::reach!("first-bucket-tried-again");
                 if timeout(RETRY_DELAY, shutdown.wait()).await.is_ok() {
                     return;
                 }
             }
-            Ok(other) => fatal::exit(&Error::failed(format!("cannot create bucket {name}: {other:?}"))),
-            Err(error) => fatal::exit(&Error::failed(format!("cannot create bucket {name}: {error}"))),
+            Ok(other) => fatal::exit(&Error::failed(format!(
+                "cannot create bucket {name}: {other:?}"
+            ))),
+            Err(error) => fatal::exit(&Error::failed(format!(
+                "cannot create bucket {name}: {error}"
+            ))),
         }
     }
 }

@@ -13,8 +13,8 @@ use raft::state::record::{DriveRecord, DriveState};
 
 use super::Plan;
 use crate::data_dir::drives::{
-    DRIVES_MAX, Drive, DriveNotes, DriveSource, Drives, FileSystem, FoundDrive, MARKER_FILE, Request, device,
-    device_and_free_bytes, with_deadline,
+    DRIVES_MAX, Drive, DriveNotes, DriveSource, Drives, FileSystem, FoundDrive, MARKER_FILE,
+    Request, device, device_and_free_bytes, with_deadline,
 };
 use crate::data_dir::{DataDir, files};
 use crate::error::{Error, Result};
@@ -55,35 +55,59 @@ pub(super) fn open(
     rows: &impl Reader,
 ) -> Result<OpenDrives> {
     let (record, system) = (&plan.identity.record, DiskSpace::new(data.path()));
-    let members =
-        read::members(rows).map_err(|error| Error::refused(format!("cannot read the members: {error}")))?;
+    let members = read::members(rows)
+        .map_err(|error| Error::refused(format!("cannot read the members: {error}")))?;
     let own = members
         .iter()
         .filter(|member| member.number == record.number())
         .flat_map(|member| &member.record.drives);
-    let removed: Vec<u32> =
-        own.clone().filter(|it| it.state() == DriveState::Removed).map(|it| it.number).collect();
+    let removed: Vec<u32> = own
+        .clone()
+        .filter(|it| it.state() == DriveState::Removed)
+        .map(|it| it.number)
+        .collect();
     let (paths, replaces) = (&plan.config.drives[..], &plan.config.replaces_drives[..]);
-    let drives =
-        data.open_drives(Request { node: &record.node, cores, paths, replaces, removed: &removed })?;
+    let drives = data.open_drives(Request {
+        node: &record.node,
+        cores,
+        paths,
+        replaces,
+        removed: &removed,
+    })?;
     system.set_probe_count(drives.probe_count);
     if removed.contains(&0) && drives.all.iter().all(|drive| drive.marker.is_some()) {
         data.remove_stores();
     }
     let mut configs = Vec::new();
     for drive in &drives.all {
-        let disk = if drive.marker.is_some() { DiskSpace::new(&drive.path) } else { system.clone() };
-        let has_served = own.clone().any(|known| known.number == u32::from(drive.number));
+        let disk = if drive.marker.is_some() {
+            DiskSpace::new(&drive.path)
+        } else {
+            system.clone()
+        };
+        let has_served = own
+            .clone()
+            .any(|known| known.number == u32::from(drive.number));
         let is_only_copy = members.len() == 1 && drives.all.len() == 1;
-        match drive.size.clone().and_then(|_| create_stores(drive, has_served, is_only_copy)) {
+        match drive
+            .size
+            .clone()
+            .and_then(|_| create_stores(drive, has_served, is_only_copy))
+        {
             Err(cause) if drive.marker.is_none() => return Err(Error::refused(cause)),
             Err(cause) => disk.set_missing(cause),
             Ok(()) => {}
         }
         configs.push(configure(drive, disk));
     }
-    let notes = DriveNotes { shared_file_systems: drives.notes(), skipped: drives.skipped.clone() };
-    notes.shared_file_systems.iter().for_each(|note| tracing::warn!("{note}"));
+    let notes = DriveNotes {
+        shared_file_systems: drives.notes(),
+        skipped: drives.skipped.clone(),
+    };
+    notes
+        .shared_file_systems
+        .iter()
+        .for_each(|note| tracing::warn!("{note}"));
     let open = OpenDrives {
         shared: NodeDrives::new(record.number(), cores.into(), system, configs),
         records: records(&drives),
@@ -112,7 +136,11 @@ fn configure(drive: &Drive, disk: Arc<DiskSpace>) -> DriveConfig {
     if let Some(device) = drive.device {
         disk.set_device(device::describe(device));
     }
-    DriveConfig { number: drive.number, disk, stores: drive.stores }
+    DriveConfig {
+        number: drive.number,
+        disk,
+        stores: drive.stores,
+    }
 }
 
 fn records(drives: &Drives) -> Vec<DriveRecord> {
@@ -129,15 +157,21 @@ fn records(drives: &Drives) -> Vec<DriveRecord> {
 
 impl HostDrives {
     fn update_notes(&self, drives: &Drives) {
-        *lock(&self.notes) =
-            DriveNotes { shared_file_systems: drives.notes(), skipped: drives.skipped.clone() };
+        *lock(&self.notes) = DriveNotes {
+            shared_file_systems: drives.notes(),
+            skipped: drives.skipped.clone(),
+        };
     }
 }
 
 impl DriveSource for HostDrives {
     fn is_mounted(&self, old: &DriveConfig) -> bool {
         let is_it = |drive: &&Drive| drive.number == old.number;
-        let marker = lock(&self.drives).all.iter().find(is_it).and_then(|drive| drive.marker.clone());
+        let marker = lock(&self.drives)
+            .all
+            .iter()
+            .find(is_it)
+            .and_then(|drive| drive.marker.clone());
         let path = old.disk.path();
         files::read(&path.join(MARKER_FILE), files::Secrecy::Public).is_ok_and(|found| marker.is_some_and(|it| it[..] == found[..]))
             && store_paths(path, old.stores).all(|store| store.exists())
@@ -145,18 +179,35 @@ impl DriveSource for HostDrives {
             && files::touch(path)
     }
 
-    fn add(&self, path: &Path, replaces: Option<u16>, in_use: &[u16], removed: &[u32]) -> Result<FoundDrive> {
+    fn add(
+        &self,
+        path: &Path,
+        replaces: Option<u16>,
+        in_use: &[u16],
+        removed: &[u32],
+    ) -> Result<FoundDrive> {
         let mut drives = lock(&self.drives);
         if drives.all.len() >= DRIVES_MAX && !drives.all.iter().any(|drive| drive.path == path) {
-            return Err(Error::usage(format!("a node can have at most {DRIVES_MAX} drives")));
+            return Err(Error::usage(format!(
+                "a node can have at most {DRIVES_MAX} drives"
+            )));
         }
         // An earlier call may have locked a directory after its caller had given up.
-        for drive in drives.all.iter_mut().filter(|drive| !in_use.contains(&drive.number)) {
+        for drive in drives
+            .all
+            .iter_mut()
+            .filter(|drive| !in_use.contains(&drive.number))
+        {
             drive.lock = None;
         }
         let paths = &[path.to_owned()];
-        let request =
-            Request { node: &self.node, cores: self.cores, paths, replaces: replaces.as_slice(), removed };
+        let request = Request {
+            node: &self.node,
+            cores: self.cores,
+            paths,
+            replaces: replaces.as_slice(),
+            removed,
+        };
         let (drive, retired) = self.data.open_drive(request, in_use)?;
         let has_served = drives.all.iter().any(|known| known.number == drive.number);
         let disk = DiskSpace::new(&drive.path);
@@ -165,30 +216,47 @@ impl DriveSource for HostDrives {
         }
         let config = configure(&drive, disk);
         let flag = format!("--drive {} ", drive.path.display());
-        drives.skipped.retain(|sentence| !sentence.starts_with(&flag));
+        drives
+            .skipped
+            .retain(|sentence| !sentence.starts_with(&flag));
         drives.all.retain(|known| known.number != drive.number);
         drives.all.push(drive);
         for drive in &mut drives.all {
             drive.is_retired = retired.contains(&drive.number.into());
         }
         self.update_notes(&drives);
-        Ok(FoundDrive { config, records: records(&drives) })
+        Ok(FoundDrive {
+            config,
+            records: records(&drives),
+        })
     }
 
     fn inspect(&self, path: &Path) -> Result<FileSystem> {
         let (device, free_bytes) = device_and_free_bytes(path)
             .map_err(|cause| Error::refused(format!("cannot use {}: {cause}", path.display())))?;
         let is_sharer = |drive: &&Drive| drive.device == Some(device) && drive.marker.is_some();
-        let mut sharer =
-            lock(&self.drives).all.iter().find(is_sharer).map(|drive| format!("drive {}", drive.number));
-        for (path, name) in [(self.data.path(), "the data directory"), (Path::new("/"), "the root directory")]
-        {
-            if sharer.is_none() && device_and_free_bytes(path).is_ok_and(|(other, _)| other == device) {
+        let mut sharer = lock(&self.drives)
+            .all
+            .iter()
+            .find(is_sharer)
+            .map(|drive| format!("drive {}", drive.number));
+        for (path, name) in [
+            (self.data.path(), "the data directory"),
+            (Path::new("/"), "the root directory"),
+        ] {
+            if sharer.is_none()
+                && device_and_free_bytes(path).is_ok_and(|(other, _)| other == device)
+            {
                 sharer = Some(name.to_owned());
             }
         }
-        let holds_a_drive = with_deadline(path, |path| Ok(path.join(MARKER_FILE).exists())) == Ok(true);
-        Ok(FileSystem { sharer, free_bytes, holds_a_drive })
+        let holds_a_drive =
+            with_deadline(path, |path| Ok(path.join(MARKER_FILE).exists())) == Ok(true);
+        Ok(FileSystem {
+            sharer,
+            free_bytes,
+            holds_a_drive,
+        })
     }
 
     fn reinstate(&self, number: u16) -> Result<Vec<DriveRecord>> {
@@ -207,7 +275,9 @@ impl DriveSource for HostDrives {
 
     fn release(&self, number: u16, is_removed: bool) {
         let mut drives = lock(&self.drives);
-        let Some(at) = drives.all.iter().position(|drive| drive.number == number) else { return };
+        let Some(at) = drives.all.iter().position(|drive| drive.number == number) else {
+            return;
+        };
         let drive = &mut drives.all[at];
         drive.lock = None;
         // Another disk may get the same device number.
@@ -226,21 +296,36 @@ impl DriveSource for HostDrives {
 
 /// Creates the directories of a drive's stores, inaccessible to other users. One that was lost is created again and filled by
 /// repair, unless the drive has the only copy of all data.
-fn create_stores(drive: &Drive, has_served: bool, is_only_copy: bool) -> std::result::Result<(), String> {
+fn create_stores(
+    drive: &Drive,
+    has_served: bool,
+    is_only_copy: bool,
+) -> std::result::Result<(), String> {
     let stores = drive.stores;
     with_deadline(&drive.path, move |directory| {
         let mut is_changed = !has_served;
         for path in store_paths(directory, stores) {
             if has_served && !path.exists() {
                 if is_only_copy {
-                    return Err(format!("{} is missing: {}", path.display(), raft::RESTORE_ADVICE));
+                    return Err(format!(
+                        "{} is missing: {}",
+                        path.display(),
+                        raft::RESTORE_ADVICE
+                    ));
                 }
                 is_changed = true;
-                tracing::error!("{} is missing; repair rebuilds its shards where it can", path.display());
+                tracing::error!(
+                    "{} is missing; repair rebuilds its shards where it can",
+                    path.display()
+                );
             }
             files::restrict_dir(&path).map_err(|error| error.to_string())?;
         }
         // A read-only file system may refuse even a sync that has nothing to write.
-        if is_changed { files::sync_dir(directory).map_err(|error| error.to_string()) } else { Ok(()) }
+        if is_changed {
+            files::sync_dir(directory).map_err(|error| error.to_string())
+        } else {
+            Ok(())
+        }
     })
 }

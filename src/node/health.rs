@@ -59,7 +59,15 @@ impl HealthCheck {
         peer_pool: Rc<PeerPool>,
     ) -> Self {
         let (members, signing, logged) = Default::default();
-        HealthCheck { shared, node, metadata, peer_pool, members, signing, logged }
+        HealthCheck {
+            shared,
+            node,
+            metadata,
+            peer_pool,
+            members,
+            signing,
+            logged,
+        }
     }
 
     /// Checks at every interval. Never returns.
@@ -78,14 +86,21 @@ impl HealthCheck {
             match signing.unwrap_or(Err(raft::Error::Unavailable("the read timed out"))) {
                 Ok(signing) => (self.members, self.signing) = (members, signing),
                 Err(error) => {
-                    tracing::warn!("cannot read the fingerprint of the cluster's root credential: {error}")
+                    tracing::warn!(
+                        "cannot read the fingerprint of the cluster's root credential: {error}"
+                    )
                 }
             }
         }
-        self.shared.has_wrong_credential.store(self.has_wrong_credential(), Ordering::Relaxed);
+        self.shared
+            .has_wrong_credential
+            .store(self.has_wrong_credential(), Ordering::Relaxed);
         self.peer_pool.evict_guests();
         let stats = self.node.stats();
-        let health = Health { waits_for: self.waits_for(&stats), warnings: self.warnings(&stats) };
+        let health = Health {
+            waits_for: self.waits_for(&stats),
+            warnings: self.warnings(&stats),
+        };
         let is_in_grace = self.shared.plan.registry.uptime() < START_GRACE;
         self.log_members(is_in_grace);
         self.log_group(&stats);
@@ -99,13 +114,21 @@ impl HealthCheck {
 
     fn has_wrong_credential(&self) -> bool {
         let accepted = &self.shared.plan.identity.credentials;
-        self.signing.as_ref().is_some_and(|signing| !accepted.contains(&signing.credential))
+        self.signing
+            .as_ref()
+            .is_some_and(|signing| !accepted.contains(&signing.credential))
     }
 
     fn waits_for(&self, stats: &Stats) -> Vec<String> {
         let plan = &self.shared.plan;
         let mut needs: Vec<String> = stats.unavailable.iter().map(ToString::to_string).collect();
-        needs.extend(self.shared.drives.system.fault().map(|fault| format!("a working disk ({fault})")));
+        needs.extend(
+            self.shared
+                .drives
+                .system
+                .fault()
+                .map(|fault| format!("a working disk ({fault})")),
+        );
         if plan.credentials.is_none() {
             return needs;
         }
@@ -119,9 +142,15 @@ impl HealthCheck {
         if let Some(SigningRecord { region, .. }) = &self.signing
             && *region != plan.config.settings.region
         {
-            needs.push(format!("the cluster's region (restart this node with --region {region})"));
+            needs.push(format!(
+                "the cluster's region (restart this node with --region {region})"
+            ));
         }
-        let keys = self.metadata.encryption().into_iter().flat_map(|keys| [Some(keys.master), keys.retiring]);
+        let keys = self
+            .metadata
+            .encryption()
+            .into_iter()
+            .flat_map(|keys| [Some(keys.master), keys.retiring]);
         for key in keys.flatten().filter(|key| plan.keys.get(*key).is_none()) {
             needs.push(format!(
                 "the cluster's master key {} (restart this node with that key)",
@@ -130,19 +159,29 @@ impl HealthCheck {
         }
         if stats.clock_skew_ms.unsigned_abs() > SKEW_LIMIT_MS {
             needs.push(
-                "a correct clock (it is over 15 minutes off the cluster's time: set it by NTP)".to_owned(),
+                "a correct clock (it is over 15 minutes off the cluster's time: set it by NTP)"
+                    .to_owned(),
             );
         }
         needs
     }
 
     fn warnings(&self, stats: &Stats) -> Vec<String> {
-        let skewed =
-            stats.clock_offsets_ms.iter().filter(|(_, offset)| offset.unsigned_abs() > SKEW_WARNING_MS);
+        let skewed = stats
+            .clock_offsets_ms
+            .iter()
+            .filter(|(_, offset)| offset.unsigned_abs() > SKEW_WARNING_MS);
         let warning = |(member, offset): (&u64, &i64)| {
             let side = if *offset > 0 { "behind" } else { "ahead of" };
-            let by = if offset.unsigned_abs() > SKEW_LIMIT_MS { "15 minutes" } else { "2 s" };
-            format!("the clock is over {by} {side} that of {} (set all clocks by NTP)", self.name(*member))
+            let by = if offset.unsigned_abs() > SKEW_LIMIT_MS {
+                "15 minutes"
+            } else {
+                "2 s"
+            };
+            format!(
+                "the clock is over {by} {side} that of {} (set all clocks by NTP)",
+                self.name(*member)
+            )
         };
         let is_full = self.shared.drives.system.room_bytes() < engine::limits::LEAST_ROOM_BYTES;
         let full = is_full.then(|| {
@@ -151,8 +190,9 @@ impl HealthCheck {
         let plan = &self.shared.plan;
         let has_unused_key =
             plan.keys.fingerprints().next().is_some() && self.metadata.encryption().is_none();
-        let unencrypted = (has_unused_key && stats.unavailable.is_none())
-            .then(|| "a master key is loaded, but encryption is off (run `hamster encrypt`)".to_owned());
+        let unencrypted = (has_unused_key && stats.unavailable.is_none()).then(|| {
+            "a master key is loaded, but encryption is off (run `hamster encrypt`)".to_owned()
+        });
         let old_credential = (plan.identity.credentials.len() > 1).then(|| {
             "the previous root credential is still accepted (restart without HAMSTER_OLD_* once all clients have the new one)"
                 .to_owned()
@@ -174,10 +214,18 @@ impl HealthCheck {
         let differs = |member: &&Member| {
             member.number != self.peer_pool.number()
                 && member.record.state() == MemberState::Active
-                && member.record.signing.as_ref().is_some_and(|signing| signing.credential != *own)
+                && member
+                    .record
+                    .signing
+                    .as_ref()
+                    .is_some_and(|signing| signing.credential != *own)
         };
-        let names: Vec<&str> =
-            self.members.iter().filter(differs).map(|member| &member.record.name[..]).collect();
+        let names: Vec<&str> = self
+            .members
+            .iter()
+            .filter(differs)
+            .map(|member| &member.record.name[..])
+            .collect();
         (!names.is_empty()).then(|| {
             format!(
                 "the root credential differs from that of {} (restart all nodes with the same pair before clients use it)",
@@ -187,23 +235,46 @@ impl HealthCheck {
     }
 
     fn name(&self, number: u64) -> String {
-        let member = self.members.iter().find(|member| u64::from(member.number) == number);
-        member.map_or_else(|| format!("member {number}"), |member| member.record.name.clone())
+        let member = self
+            .members
+            .iter()
+            .find(|member| u64::from(member.number) == number);
+        member.map_or_else(
+            || format!("member {number}"),
+            |member| member.record.name.clone(),
+        )
     }
 
     fn log_health(&mut self, health: &Health) {
         let before = std::mem::replace(&mut self.logged.health, health.clone());
         if health.waits_for != before.waits_for {
             match health.waits_for.as_slice() {
-                [] => tracing::info!("this node no longer waits for {}", without_advice(&before.waits_for)),
-                needs => tracing::error!("this node is not ready: it waits for {}", needs.join(", and ")),
+                [] => tracing::info!(
+                    "this node no longer waits for {}",
+                    without_advice(&before.waits_for)
+                ),
+                needs => tracing::error!(
+                    "this node is not ready: it waits for {}",
+                    needs.join(", and ")
+                ),
             }
         }
-        for warning in health.warnings.iter().filter(|warning| !before.warnings.contains(warning)) {
+        for warning in health
+            .warnings
+            .iter()
+            .filter(|warning| !before.warnings.contains(warning))
+        {
             tracing::warn!("{warning}");
         }
-        for warning in before.warnings.iter().filter(|warning| !health.warnings.contains(warning)) {
-            tracing::info!("warning cleared: {}", without_advice(std::slice::from_ref(warning)));
+        for warning in before
+            .warnings
+            .iter()
+            .filter(|warning| !health.warnings.contains(warning))
+        {
+            tracing::info!(
+                "warning cleared: {}",
+                without_advice(std::slice::from_ref(warning))
+            );
         }
     }
 
@@ -222,8 +293,10 @@ impl HealthCheck {
 
     fn log_members(&mut self, is_in_grace: bool) {
         let connected: BTreeSet<u64> = self.peer_pool.peers().connected().into_iter().collect();
-        for Member { number, record } in
-            self.members.iter().filter(|member| member.number != self.peer_pool.number())
+        for Member { number, record } in self
+            .members
+            .iter()
+            .filter(|member| member.number != self.peer_pool.number())
         {
             let is_up = connected.contains(&(*number).into());
             let (state, is_fault) = match record.state() {
@@ -233,7 +306,9 @@ impl HealthCheck {
                 MemberState::Joining => ("was admitted, and has not served yet", false),
                 MemberState::Out => ("is out: its shards are rebuilt on other nodes", true),
                 _ if is_up => match self.peer_pool.cluster.link_fault(*number) {
-                    Some(LinkFault::Unstable) => ("has a faulty link: connections break or time out", true),
+                    Some(LinkFault::Unstable) => {
+                        ("has a faulty link: connections break or time out", true)
+                    }
                     Some(LinkFault::Slow) => ("has a faulty link: data moves slowly", true),
                     None => ("is up", false),
                 },
@@ -253,8 +328,12 @@ impl HealthCheck {
 
     fn log_clock_jump(&mut self) {
         let (wall_ms, at) = (unix_ms(), now());
-        let Some((before_ms, before)) = self.logged.clock.replace((wall_ms, at)) else { return };
-        let jump_ms = wall_ms.wrapping_sub(before_ms + (at - before).as_millis() as u64).cast_signed();
+        let Some((before_ms, before)) = self.logged.clock.replace((wall_ms, at)) else {
+            return;
+        };
+        let jump_ms = wall_ms
+            .wrapping_sub(before_ms + (at - before).as_millis() as u64)
+            .cast_signed();
         if jump_ms.unsigned_abs() > SKEW_WARNING_MS {
             tracing::warn!("this node's clock jumped by {:+} s", jump_ms / 1000);
         }
@@ -263,5 +342,9 @@ impl HealthCheck {
 
 /// Joins the problems into one phrase, without the advice in parentheses.
 fn without_advice(needs: &[String]) -> String {
-    needs.iter().filter_map(|need| need.split(" (").next()).collect::<Vec<_>>().join(", and ")
+    needs
+        .iter()
+        .filter_map(|need| need.split(" (").next())
+        .collect::<Vec<_>>()
+        .join(", and ")
 }

@@ -166,12 +166,19 @@ impl NodeContext {
             .zip(Handover::for_cores(cores))
             .map(|(((mut bytes, metadata), balancer), handover)| {
                 bytes.memory = plan.core_memory;
-                Mutex::new(Some(CoreParts { bytes, metadata, group: group.take(), balancer, handover }))
+                Mutex::new(Some(CoreParts {
+                    bytes,
+                    metadata,
+                    group: group.take(),
+                    balancer,
+                    handover,
+                }))
             })
             .collect();
         let default_rate = MAX_REPAIR_RATE.min(REPAIR_RATE_PER_CORE * cores as u64);
         let default_repair_rate = plan.config.repair_rate.unwrap_or(default_rate);
-        plan.registry.set_waits_for(vec!["segments".to_owned(), "metadata".to_owned()]);
+        plan.registry
+            .set_waits_for(vec!["segments".to_owned(), "metadata".to_owned()]);
         Ok(Arc::new(NodeContext {
             plan,
             cores,
@@ -194,14 +201,19 @@ impl NodeContext {
 
     /// Takes a core's components; `None` if they have already been taken.
     pub fn take_parts(&self, core: usize) -> Option<CoreParts> {
-        self.parts[core].lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.parts[core]
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take()
     }
 
     /// Records that a core has opened its segments, and found `entries` index entries.
     pub fn core_opened(&self, entries: usize) {
         self.index_entries.fetch_add(entries, Ordering::AcqRel);
         if self.opened.fetch_add(1, Ordering::AcqRel) + 1 == self.cores {
-            self.plan.registry.set_waits_for(vec!["metadata".to_owned()]);
+            self.plan
+                .registry
+                .set_waits_for(vec!["metadata".to_owned()]);
         }
     }
 
@@ -217,7 +229,13 @@ impl NodeContext {
             return;
         }
         self.plan.registry.set_waits_for(Vec::new());
-        if let Some(ready) = self.plan.ready.lock().unwrap_or_else(PoisonError::into_inner).take() {
+        if let Some(ready) = self
+            .plan
+            .ready
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take()
+        {
             ready(&self.plan.addresses);
         }
     }
@@ -242,19 +260,30 @@ fn watch_exit(cores: usize, drives: Arc<NodeDrives>) -> Result<flume::Sender<()>
         } else {
             core::CLOSE_TIMEOUT
         });
-        let drive = hung.map_or("a drive".to_owned(), |drive| drive.disk.path().display().to_string());
+        let drive = hung.map_or("a drive".to_owned(), |drive| {
+            drive.disk.path().display().to_string()
+        });
         fatal::exit(&Error::failed(format!(
             "cannot close {drive}, because it does not respond: check dmesg"
         )));
     };
-    engine::io::spawn_thread("exit-watch", watch)
-        .map_err(|error| Error::refused(format!("cannot start a thread: {error}; check `ulimit -u`")))?;
+    engine::io::spawn_thread("exit-watch", watch).map_err(|error| {
+        Error::refused(format!("cannot start a thread: {error}; check `ulimit -u`"))
+    })?;
     Ok(closed)
 }
 
 /// Runs a node until it has shut down.
 pub fn run(startup: Startup) -> Result<()> {
-    let Startup { data, port_claims: _port_claims, cores, memory, log_writer, admin_tls, mut plan } = startup;
+    let Startup {
+        data,
+        port_claims: _port_claims,
+        cores,
+        memory,
+        log_writer,
+        admin_tls,
+        mut plan,
+    } = startup;
     web::start(web::Port {
         addresses: plan.addresses.clone(),
         tls: admin_tls,
@@ -263,15 +292,23 @@ pub fn run(startup: Startup) -> Result<()> {
         registry: plan.registry.clone(),
         gateway: plan.gateway.clone(),
     })?;
-    tracing::info!("using {} MiB of memory for buffers and caches", memory.total >> 20);
+    tracing::info!(
+        "using {} MiB of memory for buffers and caches",
+        memory.total >> 20
+    );
     let data = Arc::new(data);
     let (kv, resyncs) = store::open(&data, &plan.identity.cluster_tls, memory.store)?;
-    let drives::OpenDrives { shared: drives, records } =
-        drives::open(&data, &mut plan, cores, &kv.snapshot())?;
+    let drives::OpenDrives {
+        shared: drives,
+        records,
+    } = drives::open(&data, &mut plan, cores, &kv.snapshot())?;
     let _history = HistoryKeeper::start(data.path(), drives.clone())?;
     let cores = usize::from(cores);
     let number = plan.identity.record.number().into();
-    let signing = |&credential| SigningRecord { credential, region: plan.config.settings.region.clone() };
+    let signing = |&credential| SigningRecord {
+        credential,
+        region: plan.config.settings.region.clone(),
+    };
     let member = MemberRecord {
         public_key: plan.identity.public_key.clone(),
         signing: plan.identity.credentials.first().map(signing),
@@ -282,7 +319,13 @@ pub fn run(startup: Startup) -> Result<()> {
     let founds = number == 1 && data.has_founding_mark()?;
     // The Raft log must not queue behind the segments in the data directory.
     let _log_threads = engine::io::isolate(&data.path().join(LOG_DIR));
-    let group = GroupConfig::new(number, data.path().join(LOG_DIR), drives.system.clone(), cores, on_fatal());
+    let group = GroupConfig::new(
+        number,
+        data.path().join(LOG_DIR),
+        drives.system.clone(),
+        cores,
+        on_fatal(),
+    );
     let group = GroupConfig {
         row_cache_bytes: memory.row_cache,
         member,
@@ -304,7 +347,9 @@ pub fn run(startup: Startup) -> Result<()> {
     };
     let executors = run_executors(cores, run_core)
         .map_err(|error| Error::refused(format!("cannot start the cores: {error}; check the limits on threads (`ulimit -u`, TasksMax=) and locked memory (`ulimit -l`)")))?;
-    executors.join().map_err(|error| Error::failed(format!("a core failed: {error}")))?;
+    executors
+        .join()
+        .map_err(|error| Error::failed(format!("a core failed: {error}")))?;
     if let Some(writer) = log_writer {
         writer.finish();
     }

@@ -77,10 +77,18 @@ impl Summary {
         let read = || {
             let mut members = read::members(rows)?;
             members.retain(|member| member.record.state() != MemberState::Removed);
-            let end = AppliedState::read(rows)?.last.map(|last| (last.leader_id.term, last.index));
+            let end = AppliedState::read(rows)?
+                .last
+                .map(|last| (last.leader_id.term, last.index));
             let fork = Fork::of(&read::settings(rows)?);
             let recoveries = read::recoveries(rows)?;
-            Ok(Summary { end, fork, recoveries, totals: Census::load(rows)?.totals, members })
+            Ok(Summary {
+                end,
+                fork,
+                recoveries,
+                totals: Census::load(rows)?.totals,
+                members,
+            })
         };
         read().map_err(failed)
     }
@@ -88,7 +96,11 @@ impl Summary {
     /// Returns how far the copy reaches.
     pub fn position(&self) -> Position {
         let (term, index) = self.end.unwrap_or_default();
-        Position { end: LogEntry { term, index }, fork: self.fork, recoveries: self.recoveries.clone() }
+        Position {
+            end: LogEntry { term, index },
+            fork: self.fork,
+            recoveries: self.recoveries.clone(),
+        }
     }
 }
 
@@ -125,12 +137,17 @@ impl BackupFile {
     /// Opens a backup, without reading it.
     pub fn open(path: &Path) -> Result<BackupFile> {
         let file = File::open(path).map_err(|error| files::cannot("read", path, &error))?;
-        Ok(BackupFile { path: path.to_owned(), file })
+        Ok(BackupFile {
+            path: path.to_owned(),
+            file,
+        })
     }
 
     /// Verifies the backup, and returns its description and its summary.
     pub fn read(&self) -> Result<(BackupRecord, Summary)> {
-        let rows = snapshot::summary(&mut self.rewound()?).map_err(|error| self.unusable(&error))?.snapshot();
+        let rows = snapshot::summary(&mut self.rewound()?)
+            .map_err(|error| self.unusable(&error))?
+            .snapshot();
         let backup = read::backup(&rows)
             .map_err(failed)?
             .ok_or_else(|| self.unusable(&"it does not name its cluster"))?;
@@ -139,13 +156,19 @@ impl BackupFile {
 
     /// Returns a reader of the whole file. It shares its offset with the earlier ones.
     fn rewound(&self) -> Result<snapshot::Source> {
-        let mut file = self.file.try_clone().map_err(|error| self.unusable(&error))?;
+        let mut file = self
+            .file
+            .try_clone()
+            .map_err(|error| self.unusable(&error))?;
         file.rewind().map_err(|error| self.unusable(&error))?;
         Ok(Box::new(file))
     }
 
     fn unusable(&self, cause: &dyn std::fmt::Display) -> Error {
-        Error::refused(format!("cannot use the backup {}: {cause}", self.path.display()))
+        Error::refused(format!(
+            "cannot use the backup {}: {cause}",
+            self.path.display()
+        ))
     }
 }
 
@@ -155,7 +178,14 @@ impl BackupFile {
 /// This user lacks the permission to read it. It may then well be intact.
 pub fn local_position(data: &DataDir) -> Result<Option<Position>> {
     checks::file_access(data.path())?;
-    let recovery = Recovery::plan(data, &Request { from: None, drives: &[], node: None });
+    let recovery = Recovery::plan(
+        data,
+        &Request {
+            from: None,
+            drives: &[],
+            node: None,
+        },
+    );
     Ok(recovery.ok().map(|recovery| recovery.summary.position()))
 }
 
@@ -164,17 +194,29 @@ impl<'a> Recovery<'a> {
     pub fn plan(data: &'a DataDir, request: &Request<'a>) -> Result<Recovery<'a>> {
         checks::choose_io(IoMode::Auto, 1)?;
         checks::file_access(data.path())?;
-        let identity = identity::exists(data.path()).then(|| identity::load(data.path())).transpose()?;
+        let identity = identity::exists(data.path())
+            .then(|| identity::load(data.path()))
+            .transpose()?;
         let mut recovery = Recovery {
             data,
             drives: request.drives,
-            node: identity.as_ref().map(|identity| identity.record.clone()).unwrap_or_default(),
+            node: identity
+                .as_ref()
+                .map(|identity| identity.record.clone())
+                .unwrap_or_default(),
             identity,
             tail: Tail::default(),
             replaces_store: false,
-            source: Source::Local { damage: None, revived: Vec::new() },
+            source: Source::Local {
+                damage: None,
+                revived: Vec::new(),
+            },
             summary: Summary::default(),
-            own_position: if request.from.is_some() { local_position(data)? } else { None },
+            own_position: if request.from.is_some() {
+                local_position(data)?
+            } else {
+                None
+            },
         };
         match request.from {
             Some(file) => recovery.read_backup(file, request.node)?,
@@ -185,10 +227,15 @@ impl<'a> Recovery<'a> {
 
     /// Returns the node's id as its identity or its drives give it, and checks that they agree.
     fn node_id(&self) -> Result<Option<Vec<u8>>> {
-        let own = self.identity.as_ref().map(|identity| identity.record.node.clone());
+        let own = self
+            .identity
+            .as_ref()
+            .map(|identity| identity.record.node.clone());
         let owner = drives::owner(self.drives)?;
         if own.is_some() && owner.is_some() && own != owner {
-            return Err(Error::usage("--drive names drives of another node than that of --data-dir"));
+            return Err(Error::usage(
+                "--drive names drives of another node than that of --data-dir",
+            ));
         }
         Ok(own.or(owner))
     }
@@ -198,37 +245,58 @@ impl<'a> Recovery<'a> {
             return Err(self.needs_backup("it has no identity"));
         }
         self.node_id()?;
-        let (log, id) = (log_at(&self.data.before_resync(LOG_DIR)), self.node.number().into());
+        let (log, id) = (
+            log_at(&self.data.before_resync(LOG_DIR)),
+            self.node.number().into(),
+        );
         let store = open_store(&self.data.before_resync(METADATA_DIR), Default::default())?;
         let tail = match &store {
             Ok(kv) => offline_work(offline::read_tail(&log, kv, id))?,
             Err(_) => offline_work(offline::read_tail(&log, &MemoryKv::new(), id))?,
         };
-        self.summary =
-            store.as_ref().map_or_else(|_| Ok(Summary::default()), |kv| Summary::of(&kv.snapshot()))?;
+        self.summary = store
+            .as_ref()
+            .map_or_else(|_| Ok(Summary::default()), |kv| Summary::of(&kv.snapshot()))?;
         self.replaces_store = store.is_err();
         let damage = store.as_ref().err().or(tail.as_ref().err()).cloned();
-        let rest_of_log = WalConfig { accepts_lost_end: true, ..log };
+        let rest_of_log = WalConfig {
+            accepts_lost_end: true,
+            ..log
+        };
         self.tail = match (tail, &store) {
             (Ok(tail), _) => tail,
             // If only the end of the log is lost, the entries before it are still worth more than the store alone.
-            (Err(_), Ok(kv)) => offline_work(offline::read_tail(&rest_of_log, kv, id))?.unwrap_or_default(),
+            (Err(_), Ok(kv)) => {
+                offline_work(offline::read_tail(&rest_of_log, kv, id))?.unwrap_or_default()
+            }
             (Err(_), Err(_)) => Tail::default(),
         };
         self.summary.end = self.tail.end().or(self.summary.end);
         if self.summary.end.is_none() {
-            return Err(
-                self.needs_backup(damage.as_deref().unwrap_or("its log and its metadata store are empty"))
-            );
+            return Err(self.needs_backup(
+                damage
+                    .as_deref()
+                    .unwrap_or("its log and its metadata store are empty"),
+            ));
         }
-        self.source = Source::Local { damage, revived: self.tail.uncommitted().map_err(failed)? };
+        self.source = Source::Local {
+            damage,
+            revived: self.tail.uncommitted().map_err(failed)?,
+        };
         Ok(())
     }
 
     fn needs_backup(&self, cause: &str) -> Error {
-        let places = [self.drives, &self.data.drive_paths(), &[self.data.path().to_owned()]].concat();
+        let places = [
+            self.drives,
+            &self.data.drive_paths(),
+            &[self.data.path().to_owned()],
+        ]
+        .concat();
         let found = match backup::list(&places).pop() {
-            Some((_, latest)) => format!("the latest on this node's drives is {}", latest.display()),
+            Some((_, latest)) => {
+                format!("the latest on this node's drives is {}", latest.display())
+            }
             None => "look in the directory `backups` of the drives of all nodes".to_owned(),
         };
         Error::refused(format!(
@@ -287,14 +355,22 @@ impl<'a> Recovery<'a> {
         let unclaimed = if self.data.has_started() {
             self.data.unclaimed_drives()
         } else {
-            let own = self.summary.members.iter().filter(|member| member.number == self.node.number());
+            let own = self
+                .summary
+                .members
+                .iter()
+                .filter(|member| member.number == self.node.number());
             own.flat_map(|member| &member.record.drives)
                 .filter(|drive| drive.number != 0 && drive.state() != DriveState::Removed)
                 .map(|drive| (drive.number, PathBuf::from(&drive.path)))
                 .collect()
         };
         let named = drives::numbers(self.drives);
-        unclaimed.into_iter().filter(|(number, _)| !named.contains(number)).map(|(_, path)| path).collect()
+        unclaimed
+            .into_iter()
+            .filter(|(number, _)| !named.contains(number))
+            .map(|(_, path)| path)
+            .collect()
     }
 
     /// The other members, as the metadata or the identity knows them.
@@ -302,24 +378,36 @@ impl<'a> Recovery<'a> {
         let mut others: BTreeMap<u32, MemberRecord> = self.node.members.clone();
         others.extend(NodeRecord::roster(&self.summary.members));
         others.remove(&self.node.number().into());
-        others.into_values().filter(|member| member.state() != MemberState::Removed).collect()
+        others
+            .into_values()
+            .filter(|member| member.state() != MemberState::Removed)
+            .collect()
     }
 
     /// The names of the other members that are running, and have the recorded key or a trusted certificate. Blocks.
     pub fn running(&self) -> Vec<String> {
         let runs = |member: &MemberRecord| {
             let is_trusted = |own| answers(own, &member.address, NodeId(member.node_id.to_bytes()));
-            key_at(&member.address)
-                .is_some_and(|key| key == member.public_key || self.identity.as_ref().is_some_and(is_trusted))
+            key_at(&member.address).is_some_and(|key| {
+                key == member.public_key || self.identity.as_ref().is_some_and(is_trusted)
+            })
         };
-        self.others().into_iter().filter(runs).map(|member| member.name).collect()
+        self.others()
+            .into_iter()
+            .filter(runs)
+            .map(|member| member.name)
+            .collect()
     }
 
     /// Carries the recovery out, and returns the summary of the result. After a crash, plan and run it again.
     pub fn run(self) -> Result<Summary> {
         let (data, store) = (self.data, self.data.path().join(METADATA_DIR));
         data.begin_recovery()?;
-        let record = NodeRecord { lineage: random_u64().max(1), members: BTreeMap::new(), ..self.node };
+        let record = NodeRecord {
+            lineage: random_u64().max(1),
+            members: BTreeMap::new(),
+            ..self.node
+        };
         match self.identity {
             Some(identity) => identity::save(data.path(), &Identity { record, ..identity })?,
             None => drop(identity::create(data, record)?),
@@ -336,7 +424,10 @@ impl<'a> Recovery<'a> {
             Source::Local { .. } => offline_work(self.tail.apply(&kv))?,
         }
         kv.persist().map_err(failed)?;
-        let (identity, members) = (identity::load(data.path())?, Summary::of(&kv.snapshot())?.members);
+        let (identity, members) = (
+            identity::load(data.path())?,
+            Summary::of(&kv.snapshot())?.members,
+        );
         let mut survivor = members.into_iter().find(|member| member.number == identity.record.number()).ok_or_else(|| {
             Error::refused("this node was removed, or its metadata is older than its join: recover on another member")
         })?;
@@ -344,7 +435,11 @@ impl<'a> Recovery<'a> {
         data.adopt_drives(&survivor.record, self.drives)?;
         data.set_aside(LOG_DIR)?;
         data.create_private_dirs()?;
-        offline_work(offline::refound(&log_at(&data.path().join(LOG_DIR)), &*kv, &survivor))?;
+        offline_work(offline::refound(
+            &log_at(&data.path().join(LOG_DIR)),
+            &*kv,
+            &survivor,
+        ))?;
         data.end_recovery()?;
         Summary::of(&kv.snapshot())
     }
@@ -360,7 +455,11 @@ fn record_of(Member { number, record }: &Member, backup: &BackupRecord) -> NodeR
         number: (*number).into(),
         node_name: record.name.clone(),
         listen: address.unwrap_or(LISTEN_ADDRESS).to_string(),
-        advertise: if address.is_some() { String::new() } else { record.address.clone() },
+        advertise: if address.is_some() {
+            String::new()
+        } else {
+            record.address.clone()
+        },
         host: record.host.clone(),
         zone: record.zone.clone(),
         capacity_bytes: record.capacity_bytes,

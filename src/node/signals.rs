@@ -30,8 +30,9 @@ fn start() -> Result<Latch> {
             }
         }
     };
-    engine::io::spawn_thread("signals", body)
-        .map_err(|error| Error::refused(format!("cannot start a thread: {error}; raise `ulimit -u`")))?;
+    engine::io::spawn_thread("signals", body).map_err(|error| {
+        Error::refused(format!("cannot start a thread: {error}; raise `ulimit -u`"))
+    })?;
     Ok(shutdown)
 }
 

@@ -60,14 +60,19 @@ pub fn prepare(
     let open_files = checks::open_files()?;
     data.check_format()?;
     let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get());
-    let cores = config.cores.unwrap_or(cpus.min(usize::from(crate::data_dir::CORES_MAX)) as u16);
+    let cores = config
+        .cores
+        .unwrap_or(cpus.min(usize::from(crate::data_dir::CORES_MAX)) as u16);
     let memory = MemoryPlan::new(config.memory, cores, memory::of_machine())?;
     memory.limit_page_size();
     checks::choose_io(config.io, cores)?;
     let listen = config.listen.unwrap_or(record.listen_address());
     checks::file_access(data.path())?;
     if !data.path().join(LOG_DIR).exists() {
-        checks::first_space(data.path(), if config.drives.is_empty() { cores } else { 0 })?;
+        checks::first_space(
+            data.path(),
+            if config.drives.is_empty() { cores } else { 0 },
+        )?;
     }
     let mut port_claims = Vec::new();
     let mut port = |flag, address| {
@@ -76,33 +81,61 @@ pub fn prepare(
         Ok(address)
     };
     let addresses = Addresses {
-        s3: config.s3.iter().map(|address| port("--s3", *address)).collect::<Result<_>>()?,
+        s3: config
+            .s3
+            .iter()
+            .map(|address| port("--s3", *address))
+            .collect::<Result<_>>()?,
         listen: port("--listen", listen)?,
         admin: port("--admin", config.admin)?,
-        metrics: config.metrics.map(|address| port("--metrics", address)).transpose()?,
+        metrics: config
+            .metrics
+            .map(|address| port("--metrics", address))
+            .transpose()?,
     };
     let keys = Arc::new(master_keys::load(&config.keys, &record.cluster)?);
     let (public_key, data_dir) = (identity.public_key()?, data.path().to_owned());
-    let cluster_tls =
-        ClusterKeys::new(identity, Box::new(move |identity| identity::save(&data_dir, identity)))?;
+    let cluster_tls = ClusterKeys::new(
+        identity,
+        Box::new(move |identity| identity::save(&data_dir, identity)),
+    )?;
     let s3_tls = config.tls.as_ref().map(FileTls::load).transpose()?;
     let admin_tls = config.admin_tls.as_ref().map(FileTls::load).transpose()?;
     let registry = StatsRegistry::new(cores);
     let (logger, log_writer) = access_log::start(&config.access_log, &registry)?.unzip();
-    let record = NodeRecord { advertise: config.advertise.clone().unwrap_or(record.advertise), ..record };
+    let record = NodeRecord {
+        advertise: config.advertise.clone().unwrap_or(record.advertise),
+        ..record
+    };
     if record != cluster_tls.identity().record {
-        cluster_tls.update(|old| Ok(Identity { record: record.clone(), ..old.clone() }))?;
+        cluster_tls.update(|old| {
+            Ok(Identity {
+                record: record.clone(),
+                ..old.clone()
+            })
+        })?;
     }
     data.create_private_dirs()?;
     data.write_addresses(&addresses)?;
     let shutdown = signals::watch()?;
-    s3_tls.iter().chain(&admin_tls).try_for_each(FileTls::watch)?;
+    s3_tls
+        .iter()
+        .chain(&admin_tls)
+        .try_for_each(FileTls::watch)?;
 
     config.data_dir = data.path().to_owned();
     let s3_is_on = !config.s3.is_empty();
     credentials.retain(|_| s3_is_on);
-    let fingerprints = credentials.iter().map(|credential| credential.fingerprint(&record.cluster)).collect();
-    let signer = |pair: Credentials| (pair.access_key_id, Secret::new(pair.secret_access_key.as_str()));
+    let fingerprints = credentials
+        .iter()
+        .map(|credential| credential.fingerprint(&record.cluster))
+        .collect();
+    let signer = |pair: Credentials| {
+        (
+            pair.access_key_id,
+            Secret::new(pair.secret_access_key.as_str()),
+        )
+    };
     let plan = Plan {
         config,
         connections_per_core: checks::connections_per_core(open_files, cores),
@@ -110,7 +143,12 @@ pub fn prepare(
         core_memory: memory.core,
         credentials: s3_is_on.then(|| Signers::new(credentials.into_iter().map(signer))),
         keys,
-        identity: LocalNode { record, cluster_tls, public_key, credentials: fingerprints },
+        identity: LocalNode {
+            record,
+            cluster_tls,
+            public_key,
+            credentials: fingerprints,
+        },
         cluster_secret: None,
         keeps_backups: true,
         s3_tls,
@@ -123,5 +161,13 @@ pub fn prepare(
         drive_source: Arc::new(super::drives::NoDrives),
         ready: Mutex::new(Some(ready)),
     };
-    Ok(Startup { data, port_claims, cores, memory, log_writer, admin_tls, plan })
+    Ok(Startup {
+        data,
+        port_claims,
+        cores,
+        memory,
+        log_writer,
+        admin_tls,
+        plan,
+    })
 }

@@ -31,18 +31,33 @@ pub struct Sources {
 const STATUS_BYTES_MAX: u64 = 16 << 10;
 
 /// Publishes a core's statistics at every interval, forever. Core 0 also publishes those of the process.
-pub async fn publish_every(interval: Duration, core: usize, shared: Arc<NodeContext>, sources: Sources) {
+pub async fn publish_every(
+    interval: Duration,
+    core: usize,
+    shared: Arc<NodeContext>,
+    sources: Sources,
+) {
     loop {
-        shared.plan.registry.publish(u16::try_from(core).unwrap_or(u16::MAX), core_stats(&sources));
+        shared.plan.registry.publish(
+            u16::try_from(core).unwrap_or(u16::MAX),
+            core_stats(&sources),
+        );
         if core == 0 {
-            shared.plan.registry.publish_system(system(&shared.drives.system));
+            shared
+                .plan
+                .registry
+                .publish_system(system(&shared.drives.system));
         }
         sleep(interval).await;
     }
 }
 
 fn core_stats(sources: &Sources) -> CoreStats {
-    let store = sources.bytes.homes().map(|home| home.segments().stats()).fold(Stats::default(), Stats::plus);
+    let store = sources
+        .bytes
+        .homes()
+        .map(|home| home.segments().stats())
+        .fold(Stats::default(), Stats::plus);
     let metadata = sources.metadata.stats();
     let (busy, total) = io::busy_share();
     let mut stats = CoreStats {
@@ -70,7 +85,8 @@ fn core_stats(sources: &Sources) -> CoreStats {
         orphans_deleted: store.orphans_deleted,
         index_entries: store.index_entries as u64,
         index_bytes: store.index_bytes as u64,
-        buffers_used_bytes: (sources.bytes.budget().memory().bodies - sources.bytes.budget_free()) as u64,
+        buffers_used_bytes: (sources.bytes.budget().memory().bodies - sources.bytes.budget_free())
+            as u64,
         buffers_limit_bytes: sources.bytes.budget().memory().bodies as u64,
         shortages: sources.bytes.budget().shortages(),
         input_used_bytes: sources.bytes.budget().held(MemoryClass::Input) as u64,
@@ -99,12 +115,19 @@ fn core_stats(sources: &Sources) -> CoreStats {
             .requests
             .borrow()
             .iter()
-            .map(|((operation, status), count)| RequestCount { operation, status: *status, count: *count })
+            .map(|((operation, status), count)| RequestCount {
+                operation,
+                status: *status,
+                count: *count,
+            })
             .collect();
         stats.latency = Class::ALL
             .iter()
             .zip(counters.latency_us.borrow().iter())
-            .map(|(class, histogram)| Latency { class: class.name(), histogram: histogram.clone() })
+            .map(|(class, histogram)| Latency {
+                class: class.name(),
+                histogram: histogram.clone(),
+            })
             .collect();
     }
     stats
@@ -121,7 +144,10 @@ fn system(disk: &io::DiskSpace) -> SystemStats {
 /// Resident memory, from the line `VmRSS: N kB` of `/proc/self/status` (proc(5)).
 fn resident_bytes() -> Option<u64> {
     let status = io::read_small_file(Path::new("/proc/self/status"), STATUS_BYTES_MAX).ok()?;
-    let line = std::str::from_utf8(&status).ok()?.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    let line = std::str::from_utf8(&status)
+        .ok()?
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:"))?;
     let kib: u64 = line.trim().strip_suffix(" kB")?.parse().ok()?;
     Some(kib << 10)
 }
@@ -139,7 +165,10 @@ fn batch_records(sizes: &[u64]) -> Option<Histogram<u64>> {
 /// dropped silently.
 pub fn log_damage(store: &Store) {
     for damage in store.report().damage {
-        tracing::error!("{}: recovery found a damaged segment: {damage:?}", store.directory().display());
+        tracing::error!(
+            "{}: recovery found a damaged segment: {damage:?}",
+            store.directory().display()
+        );
     }
 }
 
@@ -147,8 +176,9 @@ pub fn log_damage(store: &Store) {
 pub fn log_request(logger: Option<&Logger>, request: &RequestRecord<'_>) {
     let Some(logger) = logger else { return };
     let (head, name) = (request.head, request.principal.name());
-    let session =
-        name.zip(request.principal.session()).map(|(name, it)| format!("{name}/{}/{}", it.name, it.caller));
+    let session = name
+        .zip(request.principal.session())
+        .map(|(name, it)| format!("{name}/{}/{}", it.name, it.caller));
     let version_id = request.version_id();
     let source = request.copy_source();
     let claimed_access_key = request.claimed_access_key();

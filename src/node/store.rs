@@ -17,9 +17,16 @@ use crate::error::{Error, Result};
 use crate::fatal;
 
 /// Returns the store, and whether the node resynchronises.
-pub fn open(data: &DataDir, keys: &Arc<ClusterKeys>, memory: StoreMemory) -> Result<(FjallKv, bool)> {
+pub fn open(
+    data: &DataDir,
+    keys: &Arc<ClusterKeys>,
+    memory: StoreMemory,
+) -> Result<(FjallKv, bool)> {
     let (mut resyncs, record) = (data.prepare_resync()?, keys.identity().record.clone());
-    let (path, may_resync) = (data.path().join(METADATA_DIR), record.has_peers() && data.has_started());
+    let (path, may_resync) = (
+        data.path().join(METADATA_DIR),
+        record.has_peers() && data.has_started(),
+    );
     let mut opened = open_store(&path, memory)?;
     if let Some(kv) = opened.as_ref().ok().filter(|_| may_resync) {
         let tail = offline_work(offline::read_tail(
@@ -39,7 +46,10 @@ pub fn open(data: &DataDir, keys: &Arc<ClusterKeys>, memory: StoreMemory) -> Res
         opened = open_store(&path, memory)?;
     }
     let kv = opened.map_err(|damage| {
-        Error::refused(format!("cannot open {}: {damage}: {RESTORE_ADVICE}", path.display()))
+        Error::refused(format!(
+            "cannot open {}: {damage}: {RESTORE_ADVICE}",
+            path.display()
+        ))
     })?;
     let (data_dir, keys) = (data.path().to_owned(), keys.clone());
     // A single node goes on, because it can still serve the other rows.
@@ -55,23 +65,32 @@ pub fn open(data: &DataDir, keys: &Arc<ClusterKeys>, memory: StoreMemory) -> Res
 }
 
 /// Opens the store in a directory, unless it is damaged.
-pub(super) fn open_store(path: &Path, memory: StoreMemory) -> Result<std::result::Result<FjallKv, Damage>> {
+pub(super) fn open_store(
+    path: &Path,
+    memory: StoreMemory,
+) -> Result<std::result::Result<FjallKv, Damage>> {
     match FjallKv::open_with(path, memory) {
         Ok(kv) => Ok(Ok(kv)),
         Err(damage @ raft::Error::StoreDamaged(_)) => Ok(Err(damage.to_string())),
-        Err(error) => Err(Error::refused(format!("cannot open {}: {error}", path.display()))),
+        Err(error) => Err(Error::refused(format!(
+            "cannot open {}: {error}",
+            path.display()
+        ))),
     }
 }
 
 /// The configuration of the log in a directory, for [`offline_work`].
 pub(super) fn log_at(directory: &Path) -> WalConfig {
-    WalConfig::new(directory.to_owned(), DiskSpace::new(directory.parent().unwrap_or(directory)))
+    WalConfig::new(
+        directory.to_owned(),
+        DiskSpace::new(directory.parent().unwrap_or(directory)),
+    )
 }
 
 /// Runs work on the log and the store, on an executor of its own.
 pub(super) fn offline_work<T>(work: impl Future<Output = raft::Result<T>>) -> Result<T> {
-    let done =
-        block_on(work).map_err(|error| Error::refused(format!("cannot start an executor: {error}")))?;
+    let done = block_on(work)
+        .map_err(|error| Error::refused(format!("cannot start an executor: {error}")))?;
     done.map_err(|error| Error::refused(error.to_string()))
 }
 
@@ -79,7 +98,11 @@ pub(super) fn offline_work<T>(work: impl Future<Output = raft::Result<T>>) -> Re
 pub fn generation_guard(data: &DataDir) -> GenerationGuard {
     let data_dir = data.path().to_owned();
     let record = move |generation| {
-        record_generation(&data_dir, generation).map_err(|error| raft::Error::Refused(error.to_string()))
+        record_generation(&data_dir, generation)
+            .map_err(|error| raft::Error::Refused(error.to_string()))
     };
-    GenerationGuard { record: Arc::new(record), ..GenerationGuard::default() }
+    GenerationGuard {
+        record: Arc::new(record),
+        ..GenerationGuard::default()
+    }
 }

@@ -121,7 +121,10 @@ enum Message {
 }
 
 /// Opens the log and starts its writer; `None` if it is off.
-pub fn start(config: &AccessLog, registry: &Arc<StatsRegistry>) -> Result<Option<(Logger, Writer)>> {
+pub fn start(
+    config: &AccessLog,
+    registry: &Arc<StatsRegistry>,
+) -> Result<Option<(Logger, Writer)>> {
     if config.format == LogFormat::Off {
         return Ok(None);
     }
@@ -143,9 +146,14 @@ pub fn start(config: &AccessLog, registry: &Arc<StatsRegistry>) -> Result<Option
             }
         }
     };
-    let thread = engine::io::spawn_thread("access-log", body)
-        .map_err(|error| Error::refused(format!("cannot start a thread: {error}; raise `ulimit -u`")))?;
-    let logger = Logger { format: config.format, lines: lines.clone(), registry: Arc::clone(registry) };
+    let thread = engine::io::spawn_thread("access-log", body).map_err(|error| {
+        Error::refused(format!("cannot start a thread: {error}; raise `ulimit -u`"))
+    })?;
+    let logger = Logger {
+        format: config.format,
+        lines: lines.clone(),
+        registry: Arc::clone(registry),
+    };
     Ok(Some((logger, Writer { lines, thread })))
 }
 
@@ -187,25 +195,50 @@ fn text(entry: &Entry<'_>) -> String {
         push_word(&mut line, word);
         line.push(' ');
     }
-    push_quoted(&mut line, entry.key.map(|key| truncate(key, TARGET_BYTES_MAX)));
+    push_quoted(
+        &mut line,
+        entry.key.map(|key| truncate(key, TARGET_BYTES_MAX)),
+    );
     let micros = entry.duration.as_micros();
     let _ = write!(line, " {} {} ", entry.status, entry.error.unwrap_or("-"));
     let _ = write!(line, "{} {} {micros} ", entry.bytes_in, entry.bytes_out);
-    push_word(&mut line, entry.access_key_id.map(|id| truncate(id, USER_AGENT_BYTES_MAX)));
+    push_word(
+        &mut line,
+        entry
+            .access_key_id
+            .map(|id| truncate(id, USER_AGENT_BYTES_MAX)),
+    );
     line.push(' ');
-    push_quoted(&mut line, entry.user_agent.map(|agent| truncate(agent, USER_AGENT_BYTES_MAX)));
+    push_quoted(
+        &mut line,
+        entry
+            .user_agent
+            .map(|agent| truncate(agent, USER_AGENT_BYTES_MAX)),
+    );
     line.push(' ');
     push_quoted(&mut line, target(entry).as_deref());
     line.push(' ');
-    push_word(&mut line, entry.key_name.map(|name| truncate(name, TARGET_BYTES_MAX)));
+    push_word(
+        &mut line,
+        entry.key_name.map(|name| truncate(name, TARGET_BYTES_MAX)),
+    );
     line.push(' ');
-    push_quoted(&mut line, entry.denial.map(|denial| truncate(denial, TARGET_BYTES_MAX)));
+    push_quoted(
+        &mut line,
+        entry
+            .denial
+            .map(|denial| truncate(denial, TARGET_BYTES_MAX)),
+    );
     line.push(' ');
     push_word(&mut line, entry.version_id.map(truncate_id));
     line.push(' ');
     push_quoted(&mut line, entry.copy_source);
     let bypass = entry.bypasses_governance.then_some("bypass-governance");
-    for word in [entry.copy_source_version_id, bypass, entry.claimed_access_key_id] {
+    for word in [
+        entry.copy_source_version_id,
+        bypass,
+        entry.claimed_access_key_id,
+    ] {
         line.push(' ');
         push_word(&mut line, word.map(truncate_id));
     }
@@ -253,10 +286,14 @@ fn json(entry: &Entry<'_>) -> String {
         bytes_out: entry.bytes_out,
         duration_us: u64::try_from(entry.duration.as_micros()).unwrap_or(u64::MAX),
         access_key_id: entry.access_key_id,
-        user_agent: entry.user_agent.map(|agent| truncate(agent, USER_AGENT_BYTES_MAX)),
+        user_agent: entry
+            .user_agent
+            .map(|agent| truncate(agent, USER_AGENT_BYTES_MAX)),
         target: target(entry),
         key_name: entry.key_name.map(|name| truncate(name, TARGET_BYTES_MAX)),
-        denial: entry.denial.map(|denial| truncate(denial, TARGET_BYTES_MAX)),
+        denial: entry
+            .denial
+            .map(|denial| truncate(denial, TARGET_BYTES_MAX)),
         version_id: entry.version_id.map(truncate_id),
         copy_source: entry.copy_source,
         copy_source_version_id: entry.copy_source_version_id.map(truncate_id),
@@ -289,8 +326,9 @@ fn target(entry: &Entry<'_>) -> Option<String> {
     if entry.path.is_empty() {
         return None;
     }
-    let truncated =
-        |bytes: &[u8]| String::from_utf8_lossy(&bytes[..bytes.len().min(TARGET_BYTES_MAX)]).into_owned();
+    let truncated = |bytes: &[u8]| {
+        String::from_utf8_lossy(&bytes[..bytes.len().min(TARGET_BYTES_MAX)]).into_owned()
+    };
     let mut shown = truncated(entry.path);
     if !entry.query.is_empty() {
         push_masked_query(&truncated(entry.query), &mut shown);
@@ -299,7 +337,9 @@ fn target(entry: &Entry<'_>) -> Option<String> {
 }
 
 fn time(unix_ms: u64) -> String {
-    let timestamp = i64::try_from(unix_ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
+    let timestamp = i64::try_from(unix_ms)
+        .ok()
+        .and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
     timestamp.map_or("-".to_owned(), |timestamp| format!("{timestamp:.3}"))
 }
 
@@ -316,7 +356,10 @@ fn truncate_id(id: &str) -> &str {
 fn push_word(line: &mut String, word: Option<&str>) {
     match word {
         Some(word)
-            if !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'"') =>
+            if !word.is_empty()
+                && word
+                    .bytes()
+                    .all(|byte| byte.is_ascii_graphic() && byte != b'"') =>
         {
             line.push_str(word);
         }
@@ -364,9 +407,12 @@ fn is_secret(name: &str) -> bool {
     let mut decoded = Vec::with_capacity(name.len());
     let mut rest = name.as_bytes();
     while let Some((&first, tail)) = rest.split_first() {
-        let hexadecimal = tail.get(..2).and_then(|digits| std::str::from_utf8(digits).ok());
-        let byte =
-            hexadecimal.filter(|_| first == b'%').and_then(|digits| u8::from_str_radix(digits, 16).ok());
+        let hexadecimal = tail
+            .get(..2)
+            .and_then(|digits| std::str::from_utf8(digits).ok());
+        let byte = hexadecimal
+            .filter(|_| first == b'%')
+            .and_then(|digits| u8::from_str_radix(digits, 16).ok());
         decoded.push(byte.unwrap_or(first).to_ascii_lowercase());
         rest = if byte.is_some() { &tail[2..] } else { tail };
     }
@@ -394,11 +440,17 @@ impl Sink {
         let (file, inode): (Box<dyn Write + Send>, u64) = match &path {
             None => (Box::new(io::stdout()), 0),
             Some(path) => {
-                let (file, inode) = append(path).map_err(|error| files::cannot("append to", path, &error))?;
+                let (file, inode) =
+                    append(path).map_err(|error| files::cannot("append to", path, &error))?;
                 (Box::new(file), inode)
             }
         };
-        Ok(Self { path, file: BufWriter::with_capacity(64 * 1024, file), inode, failed: false })
+        Ok(Self {
+            path,
+            file: BufWriter::with_capacity(64 * 1024, file),
+            inode,
+            failed: false,
+        })
     }
 
     fn write(&mut self, line: &str) {
@@ -437,7 +489,11 @@ impl Sink {
 
 fn append(path: &Path) -> io::Result<(File, u64)> {
     // Object keys may be private: only the owner and the group that collects logs can read them.
-    let file = OpenOptions::new().append(true).create(true).mode(0o640).open(path)?;
+    let file = OpenOptions::new()
+        .append(true)
+        .create(true)
+        .mode(0o640)
+        .open(path)?;
     let inode = file.metadata()?.ino();
     Ok((file, inode))
 }
@@ -486,7 +542,10 @@ mod tests {
 
     #[test]
     fn an_invalid_bucket_name_is_quoted() {
-        let line = text(&Entry { bucket: Some("a b\n"), ..entry("/") });
+        let line = text(&Entry {
+            bucket: Some("a b\n"),
+            ..entry("/")
+        });
         assert!(line.contains(" GetObject \"a b\\u{a}\" "), "{line}");
     }
 
@@ -552,15 +611,24 @@ mod tests {
         }
         assert_eq!((words, quoted), (22, false), "{line}");
         let value: serde_json::Value = serde_json::from_str(&json(&entry)).unwrap();
-        assert_eq!((&value["key"], &value["user_agent"]), (&bad.into(), &bad.into()));
+        assert_eq!(
+            (&value["key"], &value["user_agent"]),
+            (&bad.into(), &bad.into())
+        );
     }
 
     #[test]
     fn signatures_and_tokens_are_masked_however_they_are_spelled() {
         for (given, shown) in [
-            ("/b/k?X-Amz-Signature=abc&x=1", "/b/k?X-Amz-Signature=***&x=1"),
+            (
+                "/b/k?X-Amz-Signature=abc&x=1",
+                "/b/k?X-Amz-Signature=***&x=1",
+            ),
             ("/k?x-amz%2dsignature=abc", "/k?x-amz%2dsignature=***"),
-            ("/k?AWSAccessKeyId=A&Signature=abc%3D", "/k?AWSAccessKeyId=A&Signature=***"),
+            (
+                "/k?AWSAccessKeyId=A&Signature=abc%3D",
+                "/k?AWSAccessKeyId=A&Signature=***",
+            ),
             ("/k?X-Amz-Security-Token=t", "/k?X-Amz-Security-Token=***"),
             (
                 "/k?%58-Amz-Signature=a=b&Signature=c&signature=d",
@@ -584,7 +652,10 @@ mod tests {
     fn lines_reach_the_file_and_a_renamed_one_is_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
-        let config = AccessLog { format: LogFormat::Text, file: Some(path.clone()) };
+        let config = AccessLog {
+            format: LogFormat::Text,
+            file: Some(path.clone()),
+        };
         let mut sink = Sink::open(config.file.clone()).unwrap();
         sink.write("one\n");
         sink.flush();
@@ -592,14 +663,21 @@ mod tests {
         sink.flush();
         sink.write("two\n");
         sink.flush();
-        assert_eq!(std::fs::read_to_string(dir.path().join("old")).unwrap(), "one\n");
+        assert_eq!(
+            std::fs::read_to_string(dir.path().join("old")).unwrap(),
+            "one\n"
+        );
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "two\n");
 
         let registry = StatsRegistry::new(1);
         let (logger, writer) = start(&config, &registry).unwrap().unwrap();
         logger.log(&entry("/b/k"));
         writer.finish();
-        assert!(std::fs::read_to_string(&path).unwrap().contains("GetObject"));
+        assert!(
+            std::fs::read_to_string(&path)
+                .unwrap()
+                .contains("GetObject")
+        );
         logger.log(&entry("/b/k"));
         assert_eq!(registry.access_log_dropped(), 1);
     }

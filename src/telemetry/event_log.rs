@@ -69,9 +69,12 @@ pub struct Settings {
 /// # Errors
 /// An item is neither a level nor such a pair.
 pub fn parse_filter(text: &str) -> std::result::Result<Filter, String> {
-    let is_valid = text.split(',').all(|item| item.contains('=') || item.parse::<LevelFilter>().is_ok());
+    let is_valid = text
+        .split(',')
+        .all(|item| item.contains('=') || item.parse::<LevelFilter>().is_ok());
     let given = text.parse::<Targets>().ok().filter(|_| is_valid);
-    let given = given.ok_or("a filter is a level and MODULE=LEVEL pairs, such as warn,raft=debug")?;
+    let given =
+        given.ok_or("a filter is a level and MODULE=LEVEL pairs, such as warn,raft=debug")?;
     let level = given.default_level().unwrap_or(LevelFilter::INFO);
     let filter = Targets::new().with_default(level.min(LevelFilter::WARN));
     Ok(filter
@@ -85,9 +88,17 @@ pub fn parse_filter(text: &str) -> std::result::Result<Filter, String> {
 /// # Errors
 /// No thread can be started.
 pub fn start(settings: &Settings) -> Result<()> {
-    let failed = |error: &dyn fmt::Display| Error::refused(format!("cannot start the event log: {error}"));
+    let failed =
+        |error: &dyn fmt::Display| Error::refused(format!("cannot start the event log: {error}"));
     let (queue, lines) = flume::bounded(QUEUE_LINES);
-    if LOG.set(EventLog { format: settings.format, queue, state: Mutex::default() }).is_err() {
+    if LOG
+        .set(EventLog {
+            format: settings.format,
+            queue,
+            state: Mutex::default(),
+        })
+        .is_err()
+    {
         return Ok(());
     }
     let write = move || {
@@ -98,7 +109,9 @@ pub fn start(settings: &Settings) -> Result<()> {
         }
     };
     spawn_thread("event-log", write).map_err(|error| failed(&error))?;
-    let subscriber = tracing_subscriber::registry().with(LOG.wait()).with(settings.filter.clone());
+    let subscriber = tracing_subscriber::registry()
+        .with(LOG.wait())
+        .with(settings.filter.clone());
     tracing::subscriber::set_global_default(subscriber).map_err(|error| failed(&error))?;
     LogTracer::init_with_filter(LevelFilter::current().as_log()).map_err(|error| failed(&error))
 }
@@ -106,14 +119,26 @@ pub fn start(settings: &Settings) -> Result<()> {
 /// Writes the queued lines, and then the error with which the process ends. Waits for at most two seconds. Returns false, and
 /// writes nothing, if the log was not started.
 pub fn finish(error: Option<&Error>) -> bool {
-    let Some(log) = LOG.get().filter(|log| !log.queue.is_disconnected()) else { return false };
+    let Some(log) = LOG.get().filter(|log| !log.queue.is_disconnected()) else {
+        return false;
+    };
     IS_FINISHED.store(true, Ordering::Relaxed);
     let text = error.map_or_else(String::new, |error| match log.format {
         Format::Text => format!("hamster: {error}\n"),
         Format::Json => log.render(Level::ERROR, "hamster", &error.to_string(), Map::new()),
     });
     let (written, flushed) = flume::bounded(1);
-    if log.queue.send_timeout(Line { text, _written: Some(written) }, FLUSH_TIMEOUT).is_ok() {
+    if log
+        .queue
+        .send_timeout(
+            Line {
+                text,
+                _written: Some(written),
+            },
+            FLUSH_TIMEOUT,
+        )
+        .is_ok()
+    {
         // If standard error is blocked, there is no other place to report that.
         let _ = flushed.recv_timeout(FLUSH_TIMEOUT);
     }
@@ -131,7 +156,9 @@ pub struct Counts {
 
 /// See [`Counts`].
 pub fn counts() -> Counts {
-    LOG.get().map(|log| log.state().counts.clone()).unwrap_or_default()
+    LOG.get()
+        .map(|log| log.state().counts.clone())
+        .unwrap_or_default()
 }
 
 struct Line {
@@ -180,9 +207,17 @@ impl EventLog {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn render(&self, level: Level, target: &str, message: &str, mut fields: Map<String, Value>) -> String {
-        let time =
-            format!("{:.3}", jiff::Timestamp::from_millisecond(unix_ms().cast_signed()).unwrap_or_default());
+    fn render(
+        &self,
+        level: Level,
+        target: &str,
+        message: &str,
+        mut fields: Map<String, Value>,
+    ) -> String {
+        let time = format!(
+            "{:.3}",
+            jiff::Timestamp::from_millisecond(unix_ms().cast_signed()).unwrap_or_default()
+        );
         if self.format == Format::Json {
             let head = [
                 ("time", time.as_str()),
@@ -194,7 +229,10 @@ impl EventLog {
             return format!("{}\n", Value::Object(fields));
         }
         // Messages may quote a client or a peer.
-        let mut line = format!("{time} {level:<5} {target}: {}", message.replace(char::is_control, " "));
+        let mut line = format!(
+            "{time} {level:<5} {target}: {}",
+            message.replace(char::is_control, " ")
+        );
         for (name, value) in fields {
             // Writing to a String can't fail.
             let _ = write!(line, " {name}={value}");
@@ -219,8 +257,16 @@ impl<S: Subscriber> Layer<S> for &'static EventLog {
         };
         let admitted = {
             let mut state = self.state();
-            *state.counts.events.entry((level, target.to_owned())).or_default() += 1;
-            state.limiters.entry((target.to_owned(), metadata.line())).or_default().admit(limit, now())
+            *state
+                .counts
+                .events
+                .entry((level, target.to_owned()))
+                .or_default() += 1;
+            state
+                .limiters
+                .entry((target.to_owned(), metadata.line()))
+                .or_default()
+                .admit(limit, now())
         };
         let Some(suppressed) = admitted else { return };
         let (mut message, mut fields) = (String::new(), Map::new());
@@ -231,12 +277,10 @@ impl<S: Subscriber> Layer<S> for &'static EventLog {
                 "message" => message = value,
                 name if name.starts_with("log.") => {}
                 // Numbers, booleans and quoted strings keep their types.
-                name => {
-                    drop(fields.insert(
-                        name.to_owned(),
-                        serde_json::from_str(&value).unwrap_or(Value::String(value)),
-                    ))
-                }
+                name => drop(fields.insert(
+                    name.to_owned(),
+                    serde_json::from_str(&value).unwrap_or(Value::String(value)),
+                )),
             }
         });
         if suppressed > 0 {
@@ -244,7 +288,10 @@ impl<S: Subscriber> Layer<S> for &'static EventLog {
         }
         if self
             .queue
-            .try_send(Line { text: self.render(level, target, &message, fields), _written: None })
+            .try_send(Line {
+                text: self.render(level, target, &message, fields),
+                _written: None,
+            })
             .is_err()
         {
             self.state().counts.dropped += 1;
@@ -257,21 +304,45 @@ mod tests {
     use super::*;
 
     /// Runs `events` with a writer that never reads the queue; returns the queued lines and the counts.
-    fn logged(format: Format, filter: &str, capacity: usize, events: impl FnOnce()) -> (Vec<String>, Counts) {
+    fn logged(
+        format: Format,
+        filter: &str,
+        capacity: usize,
+        events: impl FnOnce(),
+    ) -> (Vec<String>, Counts) {
         let (queue, lines) = flume::bounded(capacity);
-        let log: &EventLog = Box::leak(Box::new(EventLog { format, queue, state: Mutex::default() }));
-        let subscriber = tracing_subscriber::registry().with(log).with(parse_filter(filter).unwrap());
+        let log: &EventLog = Box::leak(Box::new(EventLog {
+            format,
+            queue,
+            state: Mutex::default(),
+        }));
+        let subscriber = tracing_subscriber::registry()
+            .with(log)
+            .with(parse_filter(filter).unwrap());
         tracing::subscriber::with_default(subscriber, events);
-        (lines.drain().map(|line| line.text).collect(), log.state().counts.clone())
+        (
+            lines.drain().map(|line| line.text).collect(),
+            log.state().counts.clone(),
+        )
     }
 
     #[test]
     fn an_event_is_one_line_with_time_level_and_fields() {
         let event = || tracing::warn!(target: "s3", count = 3, "a\nb");
         assert!(logged(Format::Text, "info", 9, event).0[0].ends_with("Z WARN  s3: a b count=3\n"));
-        let json: Value = serde_json::from_str(&logged(Format::Json, "info", 9, event).0[0]).unwrap();
-        assert!(json["level"] == "WARN" && json["message"] == "a\nb" && json["count"] == 3, "{json}");
-        assert!(json["time"].as_str().unwrap().parse::<jiff::Timestamp>().is_ok());
+        let json: Value =
+            serde_json::from_str(&logged(Format::Json, "info", 9, event).0[0]).unwrap();
+        assert!(
+            json["level"] == "WARN" && json["message"] == "a\nb" && json["count"] == 3,
+            "{json}"
+        );
+        assert!(
+            json["time"]
+                .as_str()
+                .unwrap()
+                .parse::<jiff::Timestamp>()
+                .is_ok()
+        );
     }
 
     #[test]
@@ -279,24 +350,39 @@ mod tests {
         let events = || {
             tracing::info!(target: "raft::consensus::node", "own");
             tracing::info!(target: "openraft::core", "chatter");
-            let record =
-                tracing_log::log::Record::builder().target("fjall").level(Level::WARN.as_log()).build();
+            let record = tracing_log::log::Record::builder()
+                .target("fjall")
+                .level(Level::WARN.as_log())
+                .build();
             tracing_log::format_trace(&record).unwrap();
         };
-        for (filter, lines) in [("info", 2), ("openraft=info", 3), ("raft=warn", 1), ("error", 0)] {
-            assert_eq!(logged(Format::Text, filter, 9, events).0.len(), lines, "{filter}");
+        for (filter, lines) in [
+            ("info", 2),
+            ("openraft=info", 3),
+            ("raft=warn", 1),
+            ("error", 0),
+        ] {
+            assert_eq!(
+                logged(Format::Text, filter, 9, events).0.len(),
+                lines,
+                "{filter}"
+            );
         }
         assert!(parse_filter("verbose").is_err() && parse_filter("raft=loud").is_err());
     }
 
     #[test]
     fn a_flood_or_a_blocked_writer_drops_lines_without_blocking() {
-        let (lines, counts) =
-            logged(Format::Text, "info", 5, || (0..100).for_each(|_| tracing::error!("again")));
-        assert_eq!((lines.len(), counts.dropped, counts.events.values().sum()), (5, 15, 100u64));
+        let (lines, counts) = logged(Format::Text, "info", 5, || {
+            (0..100).for_each(|_| tracing::error!("again"))
+        });
+        assert_eq!(
+            (lines.len(), counts.dropped, counts.events.values().sum()),
+            (5, 15, 100u64)
+        );
         let mut limiter = RateLimiter::default();
-        let admitted =
-            [0, 1, 2, 600].map(|at| limiter.admit(LIBRARY_LIMIT, Instant(0) + Duration::from_secs(at)));
+        let admitted = [0, 1, 2, 600]
+            .map(|at| limiter.admit(LIBRARY_LIMIT, Instant(0) + Duration::from_secs(at)));
         assert_eq!(admitted, [Some(0), None, None, Some(2)]);
     }
 }

@@ -36,7 +36,10 @@ impl Filter {
     fn matches(&self, bucket: Option<&String>, status: u32, duration: Duration) -> bool {
         (self.buckets.is_empty() || bucket.is_some_and(|bucket| self.buckets.contains(bucket)))
             && (self.statuses.is_empty()
-                || self.statuses.iter().any(|it| [status, status / 100].contains(it)))
+                || self
+                    .statuses
+                    .iter()
+                    .any(|it| [status, status / 100].contains(it)))
             && duration >= Duration::from_micros(self.min_duration_us)
     }
 }
@@ -152,10 +155,20 @@ impl Tracer {
         if traces.len() == TRACES_MAX && !traces.contains_key(&id) {
             return None;
         }
-        let old = traces
-            .insert(id, Trace { filter: filter.clone(), polled_at: now(), requests: Vec::new(), dropped: 0 });
+        let old = traces.insert(
+            id,
+            Trace {
+                filter: filter.clone(),
+                polled_at: now(),
+                requests: Vec::new(),
+                dropped: 0,
+            },
+        );
         self.is_active.store(true, Ordering::Relaxed);
-        Some(old.map(|old| (old.requests, old.dropped)).unwrap_or_default())
+        Some(
+            old.map(|old| (old.requests, old.dropped))
+                .unwrap_or_default(),
+        )
     }
 
     /// Adds a finished request to the traces that it matches.
@@ -169,8 +182,14 @@ impl Tracer {
     #[cold]
     fn add(&self, request: &RequestRecord<'_>) {
         for trace in self.traces().values_mut() {
-            match trace.filter.matches(request.bucket.as_ref(), request.status.into(), request.duration) {
-                true if trace.requests.len() < QUEUE_REQUESTS_MAX => trace.requests.push(describe(request)),
+            match trace.filter.matches(
+                request.bucket.as_ref(),
+                request.status.into(),
+                request.duration,
+            ) {
+                true if trace.requests.len() < QUEUE_REQUESTS_MAX => {
+                    trace.requests.push(describe(request))
+                }
                 true => trace.dropped += 1,
                 false => {}
             }
@@ -180,16 +199,29 @@ impl Tracer {
 
 fn describe(request: &RequestRecord<'_>) -> TracedRequest {
     let stages_us = request.stages.as_ref().map(|times| {
-        let [auth, queue, metadata, receive, sync, commit, send] = times.map(|time| time.as_micros() as u64);
-        Stages { auth, queue, metadata, receive, sync, commit, send }
+        let [auth, queue, metadata, receive, sync, commit, send] =
+            times.map(|time| time.as_micros() as u64);
+        Stages {
+            auth,
+            queue,
+            metadata,
+            receive,
+            sync,
+            commit,
+            send,
+        }
     });
     TracedRequest {
         ended_ms: unix_ms(),
         node: String::new(),
         request_id: request.request_id.as_str().to_owned(),
-        client: request.peer.map(|peer| peer.ip().to_canonical().to_string()),
+        client: request
+            .peer
+            .map(|peer| peer.ip().to_canonical().to_string()),
         key_name: request.principal.name().map(str::to_owned),
-        operation: request.operation.map(|operation| operation.name().to_owned()),
+        operation: request
+            .operation
+            .map(|operation| operation.name().to_owned()),
         bucket: request.bucket.clone(),
         key: request.key.clone(),
         status: request.status.into(),
@@ -209,19 +241,30 @@ mod tests {
     fn a_request_must_meet_every_given_condition() {
         let (photos, second) = ("photos".to_owned(), Duration::from_secs(1));
         assert!(Filter::default().matches(None, 200, Duration::ZERO));
-        let filter =
-            Filter { buckets: vec![photos.clone()], statuses: vec![404, 5], min_duration_us: 1_000_000 };
-        let statuses = [200, 403, 404, 503].map(|status| filter.matches(Some(&photos), status, second));
+        let filter = Filter {
+            buckets: vec![photos.clone()],
+            statuses: vec![404, 5],
+            min_duration_us: 1_000_000,
+        };
+        let statuses =
+            [200, 403, 404, 503].map(|status| filter.matches(Some(&photos), status, second));
         assert_eq!(statuses, [false, false, true, true]);
-        assert!(!filter.matches(Some(&photos), 404, second / 2) && !filter.matches(None, 404, second));
+        assert!(
+            !filter.matches(Some(&photos), 404, second / 2) && !filter.matches(None, 404, second)
+        );
     }
 
     #[test]
     fn the_number_of_traces_is_limited() {
         let tracer = Tracer::default();
         assert!(!tracer.is_active.load(Ordering::Relaxed));
-        let started = (0..=TRACES_MAX as u64).filter_map(|id| tracer.poll(id, &Filter::default())).count();
+        let started = (0..=TRACES_MAX as u64)
+            .filter_map(|id| tracer.poll(id, &Filter::default()))
+            .count();
         assert_eq!(started, TRACES_MAX);
-        assert!(tracer.poll(0, &Filter::default()).is_some() && tracer.is_active.load(Ordering::Relaxed));
+        assert!(
+            tracer.poll(0, &Filter::default()).is_some()
+                && tracer.is_active.load(Ordering::Relaxed)
+        );
     }
 }

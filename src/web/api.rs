@@ -21,13 +21,20 @@ const JSON: &str = "application/json";
 
 pub(super) fn routes() -> Router<Arc<App>> {
     TABLE.iter().fold(Router::new(), |router, row| {
-        router.route(&api::path(row.name), post(move |State(app), request| run(app, row, request)))
+        router.route(
+            &api::path(row.name),
+            post(move |State(app), request| run(app, row, request)),
+        )
     })
 }
 
 /// Returns a JSON response.
 pub(super) fn json(value: &impl Serialize) -> Response {
-    ([(header::CONTENT_TYPE, JSON)], serde_json::json!(value).to_string()).into_response()
+    (
+        [(header::CONTENT_TYPE, JSON)],
+        serde_json::json!(value).to_string(),
+    )
+        .into_response()
 }
 
 async fn run(app: Arc<App>, row: &'static Row, request: Request) -> ApiResult<Response> {
@@ -43,19 +50,31 @@ async fn run(app: Arc<App>, row: &'static Row, request: Request) -> ApiResult<Re
             row.name, row.level
         )));
     };
-    let is_protobuf = request.headers.get(header::CONTENT_TYPE).is_some_and(|kind| kind == PROTOBUF);
+    let is_protobuf = request
+        .headers
+        .get(header::CONTENT_TYPE)
+        .is_some_and(|kind| kind == PROTOBUF);
     let arguments = match is_protobuf || body.is_empty() {
         true => body.to_vec(),
         false => (row.request_from_json)(&body).map_err(ApiError::invalid)?,
     };
-    let called = app.port.gateway.run_operation(&caller.name, move |backend| {
-        Box::pin(async move {
-            let caller = Caller { description: &described, level };
-            Ok(api::dispatch(&backend.admin, caller, row.kind, &arguments).await?)
-        })
-    });
+    let called = app
+        .port
+        .gateway
+        .run_operation(&caller.name, move |backend| {
+            Box::pin(async move {
+                let caller = Caller {
+                    description: &described,
+                    level,
+                };
+                Ok(api::dispatch(&backend.admin, caller, row.kind, &arguments).await?)
+            })
+        });
     let response = called.await?.split_off(HEAD_BYTES);
-    let (kind, body) =
-        if is_protobuf { (PROTOBUF, response) } else { (JSON, (row.response_to_json)(&response)?) };
+    let (kind, body) = if is_protobuf {
+        (PROTOBUF, response)
+    } else {
+        (JSON, (row.response_to_json)(&response)?)
+    };
     Ok(([(header::CONTENT_TYPE, kind)], body).into_response())
 }

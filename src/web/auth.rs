@@ -57,12 +57,19 @@ pub(super) fn new_throttle() -> Throttle {
 pub(super) async fn read_body(body: Body) -> ApiResult<Bytes> {
     let read = tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, CALL_BYTES_MAX)).await;
     read.map_err(|_| ApiError::invalid("its body did not arrive in time"))?
-        .map_err(|error| ApiError::invalid(format!("cannot read a body of at most 64 KiB: {error}")))
+        .map_err(|error| {
+            ApiError::invalid(format!("cannot read a body of at most 64 KiB: {error}"))
+        })
 }
 
 /// Returns the token in a request's `Authorization: Bearer` header.
 pub(super) fn bearer(request: &Parts) -> Option<&str> {
-    request.headers.get(header::AUTHORIZATION)?.to_str().ok()?.strip_prefix("Bearer ")
+    request
+        .headers
+        .get(header::AUTHORIZATION)?
+        .to_str()
+        .ok()?
+        .strip_prefix("Bearer ")
 }
 
 /// Returns the function that verifies an access key id and its secret.
@@ -76,7 +83,11 @@ pub(super) fn check_secret(
 impl App {
     /// Returns the address of a request's client, behind any trusted proxies.
     pub(super) fn address_of(&self, request: &Parts) -> IpAddr {
-        let forwarded = request.headers.get_all("x-forwarded-for").iter().map(|value| value.as_bytes());
+        let forwarded = request
+            .headers
+            .get_all("x-forwarded-for")
+            .iter()
+            .map(|value| value.as_bytes());
         let client = Client::of(&request.extensions)
             .map(|it| self.port.settings.proxies.client(it.address, forwarded));
         client.map_or(IpAddr::from([0; 4]), |client| client.ip().to_canonical())
@@ -92,7 +103,11 @@ impl App {
     }
 
     /// Verifies an access key id and its secret.
-    pub(super) async fn verify_pair(&self, request: &Parts, pair: Credentials) -> ApiResult<Caller> {
+    pub(super) async fn verify_pair(
+        &self,
+        request: &Parts,
+        pair: Credentials,
+    ) -> ApiResult<Caller> {
         self.verify(request, check_secret(pair)).await
     }
 
@@ -107,8 +122,9 @@ impl App {
             )));
         }
         let head = to_head(request)?;
-        let verify =
-            move |verifier: &mut Verifier| verifier.verify_service(SERVICE, &head, &body, unix_ms() / 1000);
+        let verify = move |verifier: &mut Verifier| {
+            verifier.verify_service(SERVICE, &head, &body, unix_ms() / 1000)
+        };
         self.throttled(request, verify).await
     }
 
@@ -121,16 +137,26 @@ impl App {
         let address = self.address_of(request);
         let source = Source::of(address);
         // A right secret takes longer than a wrong one, so an attempt that must not reveal its result must not be made.
-        let turn = self.attempts.acquire_within(source, TURN_TIMEOUT).await.ok_or_else(|| {
-            ApiError::unavailable(format!(
-                "other requests from {address} are still being authenticated: try again"
-            ))
-        })?;
+        let turn = self
+            .attempts
+            .acquire_within(source, TURN_TIMEOUT)
+            .await
+            .ok_or_else(|| {
+                ApiError::unavailable(format!(
+                    "other requests from {address} are still being authenticated: try again"
+                ))
+            })?;
         let delay = lock(&self.throttle).delay(source, now());
         if !delay.is_zero() {
-            let message =
-                format!("too many wrong credentials from {address}: try again in {} s", delay.as_secs() + 1);
-            return Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, "TooManyAttempts", message));
+            let message = format!(
+                "too many wrong credentials from {address}: try again in {} s",
+                delay.as_secs() + 1
+            );
+            return Err(ApiError::new(
+                StatusCode::TOO_MANY_REQUESTS,
+                "TooManyAttempts",
+                message,
+            ));
         }
         let turn = Arc::new(Mutex::new(Some(turn)));
         let held = turn.clone();
@@ -148,7 +174,11 @@ impl App {
                 verified
             })
             .await;
-        if let Some(error) = result.as_ref().err().filter(|error| error.status == StatusCode::UNAUTHORIZED) {
+        if let Some(error) = result
+            .as_ref()
+            .err()
+            .filter(|error| error.status == StatusCode::UNAUTHORIZED)
+        {
             lock(&self.throttle).fail(source, now());
             tracing::warn!(target: AUDIT, %address, reason = error.body.message, "the admin port refused a credential");
         }
@@ -164,10 +194,23 @@ impl App {
         let identify = async move |backend: Rc<Backend>| {
             let principal = backend.authenticate(verify).await?;
             let name = principal.name().unwrap_or_default().to_owned();
-            let buckets = backend.admin.metadata.keys().named(&name).map(|key| named_buckets(&key));
-            Ok(Caller { name, level: level_of(&principal), buckets: buckets.unwrap_or_default() })
+            let buckets = backend
+                .admin
+                .metadata
+                .keys()
+                .named(&name)
+                .map(|key| named_buckets(&key));
+            Ok(Caller {
+                name,
+                level: level_of(&principal),
+                buckets: buckets.unwrap_or_default(),
+            })
         };
-        let caller = self.port.gateway.call(move |backend| Box::pin(identify(backend))).await?;
+        let caller = self
+            .port
+            .gateway
+            .call(move |backend| Box::pin(identify(backend)))
+            .await?;
         Client::of(&request.extensions).inspect(|client| client.set_authenticated(&caller.name));
         Ok(caller)
     }
@@ -186,8 +229,10 @@ fn level_of(principal: &Principal) -> Option<Level> {
 
 /// Converts a request's head to the form that the verifier reads.
 fn to_head(request: &Parts) -> ApiResult<RequestHead> {
-    let (mut text, mut head) =
-        (format!("{} {} HTTP/1.1\r\n", request.method, request.uri).into_bytes(), RequestHead::new());
+    let (mut text, mut head) = (
+        format!("{} {} HTTP/1.1\r\n", request.method, request.uri).into_bytes(),
+        RequestHead::new(),
+    );
     for (name, value) in &request.headers {
         text.extend([name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"].concat());
     }
@@ -202,12 +247,25 @@ fn to_head(request: &Parts) -> ApiResult<RequestHead> {
 /// Returns the buckets in a key's `--read` and `--write`, and in the statements of its policy that allow something.
 fn named_buckets(key: &KeyRecord) -> BTreeSet<String> {
     fn each(value: &Value) -> &[Value] {
-        value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice)
+        value
+            .as_array()
+            .map_or(std::slice::from_ref(value), Vec::as_slice)
     }
     let policy: Value = serde_json::from_str(&key.policy).unwrap_or_default();
-    let allowing = each(&policy["Statement"]).iter().filter(|statement| statement["Effect"] == "Allow");
+    let allowing = each(&policy["Statement"])
+        .iter()
+        .filter(|statement| statement["Effect"] == "Allow");
     let resources = allowing.flat_map(|statement| each(&statement["Resource"]));
-    let in_policy = resources.filter_map(|arn| arn.as_str()?.strip_prefix(S3_ARN)?.split('/').next());
-    let names = key.read.iter().chain(&key.write).map(String::as_str).chain(in_policy);
-    names.filter(|name| BucketName::parse(name).is_ok()).map(str::to_owned).collect()
+    let in_policy =
+        resources.filter_map(|arn| arn.as_str()?.strip_prefix(S3_ARN)?.split('/').next());
+    let names = key
+        .read
+        .iter()
+        .chain(&key.write)
+        .map(String::as_str)
+        .chain(in_policy);
+    names
+        .filter(|name| BucketName::parse(name).is_ok())
+        .map(str::to_owned)
+        .collect()
 }

@@ -27,7 +27,13 @@ pub(super) type ApiResult<T> = Result<T, ApiError>;
 
 impl ApiError {
     pub(super) fn new(status: StatusCode, code: &str, message: impl Into<String>) -> ApiError {
-        ApiError { status, body: ErrorBody { code: code.to_owned(), message: message.into() } }
+        ApiError {
+            status,
+            body: ErrorBody {
+                code: code.to_owned(),
+                message: message.into(),
+            },
+        }
     }
 
     pub(super) fn unauthenticated(message: impl Into<String>) -> ApiError {
@@ -43,7 +49,9 @@ impl ApiError {
     }
 
     pub(super) fn invalid(why: impl std::fmt::Display) -> ApiError {
-        ErrorCode::InvalidRequest.with(format!("the request is not valid: {why}")).into()
+        ErrorCode::InvalidRequest
+            .with(format!("the request is not valid: {why}"))
+            .into()
     }
 
     pub(super) fn unavailable(message: impl Into<String>) -> ApiError {
@@ -69,9 +77,15 @@ impl From<RpcError> for ApiError {
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let challenge =
-            (self.status == StatusCode::UNAUTHORIZED).then_some([(header::WWW_AUTHENTICATE, "Bearer")]);
+        let challenge = (self.status == StatusCode::UNAUTHORIZED)
+            .then_some([(header::WWW_AUTHENTICATE, "Bearer")]);
         let body = serde_json::json!(self.body).to_string();
-        (self.status, challenge, [(header::CONTENT_TYPE, "application/json")], body).into_response()
+        (
+            self.status,
+            challenge,
+            [(header::CONTENT_TYPE, "application/json")],
+            body,
+        )
+            .into_response()
     }
 }

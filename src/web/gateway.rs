@@ -65,12 +65,28 @@ impl Default for Gateway {
 
 impl Gateway {
     /// Runs the calls on this core from now on.
-    pub(crate) fn serve_calls(&self, admin: Admin, region: &str, has_wrong_credential: Arc<AtomicBool>) {
-        let verifier =
-            |roots| RefCell::new(Verifier::with_keys(region, roots, admin.metadata.keys().clone()));
+    pub(crate) fn serve_calls(
+        &self,
+        admin: Admin,
+        region: &str,
+        has_wrong_credential: Arc<AtomicBool>,
+    ) {
+        let verifier = |roots| {
+            RefCell::new(Verifier::with_keys(
+                region,
+                roots,
+                admin.metadata.keys().clone(),
+            ))
+        };
         let verifier = admin.roots.credentials.clone().map(verifier);
-        let (backend, calls) =
-            (Rc::new(Backend { admin, verifier, has_wrong_credential }), self.calls.1.clone());
+        let (backend, calls) = (
+            Rc::new(Backend {
+                admin,
+                verifier,
+                has_wrong_credential,
+            }),
+            self.calls.1.clone(),
+        );
         spawn_urgent(async move {
             while let Ok(call) = calls.recv_async().await {
                 spawn_urgent(call(backend.clone()));
@@ -101,9 +117,9 @@ impl Gateway {
             Box::pin(async move {
                 // The core holds the permit, so that a client cannot get it back by disconnecting.
                 let _permit = permit;
-                spawn(run(backend))
-                    .await
-                    .unwrap_or_else(|| Err(ApiError::unavailable("the node is stopping: try another")))
+                spawn(run(backend)).await.unwrap_or_else(|| {
+                    Err(ApiError::unavailable("the node is stopping: try another"))
+                })
             })
         })
         .await
@@ -153,7 +169,10 @@ impl Backend {
         &self,
         verify: impl Fn(&mut Verifier) -> S3Result<Verified>,
     ) -> ApiResult<Principal> {
-        let verifier = self.verifier.as_ref().filter(|_| !self.has_wrong_credential.load(Ordering::Relaxed));
+        let verifier = self
+            .verifier
+            .as_ref()
+            .filter(|_| !self.has_wrong_credential.load(Ordering::Relaxed));
         let verifier = verifier.ok_or_else(|| {
             ApiError::unavailable("this node lacks the cluster's root credential, and cannot verify keys: use a node that serves S3")
         })?;
@@ -167,7 +186,8 @@ impl Backend {
             }
             // The reply does not tell which access key ids exist.
             Err(error)
-                if error.code().fault() == Fault::Identity && error.field_value("ServerTime").is_none() =>
+                if error.code().fault() == Fault::Identity
+                    && error.field_value("ServerTime").is_none() =>
             {
                 Err(ApiError::unauthenticated(
                     "the access key id or the secret is wrong, or the key has expired",
@@ -187,8 +207,14 @@ mod tests {
     fn a_key_has_few_operations_at_the_core_even_if_its_clients_stop_waiting() {
         let gateway = Gateway::default();
         gateway.is_open.store(true, Ordering::Release);
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-        for key in ["flood"; 3 * OPERATIONS_PER_KEY].into_iter().chain(["other"]) {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .build()
+            .unwrap();
+        for key in ["flood"; 3 * OPERATIONS_PER_KEY]
+            .into_iter()
+            .chain(["other"])
+        {
             let operation = gateway.run_operation(key, |_| Box::pin(async { Ok(()) }));
             drop(runtime.block_on(futures_lite::future::poll_once(operation)));
         }

@@ -16,12 +16,22 @@ pub(super) struct KeyedSemaphore<K> {
 
 impl<K: Ord> KeyedSemaphore<K> {
     pub(super) fn new(permits_per_key: usize) -> KeyedSemaphore<K> {
-        KeyedSemaphore { permits_per_key, semaphores: Mutex::default() }
+        KeyedSemaphore {
+            permits_per_key,
+            semaphores: Mutex::default(),
+        }
     }
 
     /// Takes one of a key's permits. Returns `None` if none becomes free within `limit`.
-    pub(super) async fn acquire_within(&self, key: K, limit: Duration) -> Option<OwnedSemaphorePermit> {
-        tokio::time::timeout(limit, self.semaphore_of(key).acquire_owned()).await.ok()?.ok()
+    pub(super) async fn acquire_within(
+        &self,
+        key: K,
+        limit: Duration,
+    ) -> Option<OwnedSemaphorePermit> {
+        tokio::time::timeout(limit, self.semaphore_of(key).acquire_owned())
+            .await
+            .ok()?
+            .ok()
     }
 
     fn semaphore_of(&self, key: K) -> Arc<Semaphore> {

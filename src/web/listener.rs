@@ -68,7 +68,9 @@ pub(super) fn start(
     tls: Option<Arc<FileTls>>,
     router: Router,
 ) -> io::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     let listener = runtime.block_on(TcpListener::bind(address))?;
     engine::io::spawn_thread(&format!("{name}-port"), move || {
         runtime.block_on(accept(name, listener, tls, router))
@@ -76,7 +78,12 @@ pub(super) fn start(
     .map(drop)
 }
 
-async fn accept(name: &'static str, listener: TcpListener, tls: Option<Arc<FileTls>>, router: Router) {
+async fn accept(
+    name: &'static str,
+    listener: TcpListener,
+    tls: Option<Arc<FileTls>>,
+    router: Router,
+) {
     // Oldest first.
     let mut connections: Vec<(JoinHandle<()>, Client)> = Vec::new();
     let mut warned: Option<Instant> = None;
@@ -89,8 +96,15 @@ async fn accept(name: &'static str, listener: TcpListener, tls: Option<Arc<FileT
                 continue;
             }
         };
-        let (client, tls, router) =
-            (Client { address, is_tls: false, key: Arc::default() }, tls.clone(), router.clone());
+        let (client, tls, router) = (
+            Client {
+                address,
+                is_tls: false,
+                key: Arc::default(),
+            },
+            tls.clone(),
+            router.clone(),
+        );
         let known = client.clone();
         let task = tokio::spawn(async move {
             // An I/O error or a timeout affects only this client.
@@ -115,12 +129,21 @@ async fn accept(name: &'static str, listener: TcpListener, tls: Option<Arc<FileT
 /// Returns the index of a connection to close, given the key of each, oldest first.
 fn surplus<'a>(keys: impl Iterator<Item = Option<&'a String>>) -> Option<usize> {
     let mut by_key: BTreeMap<_, Vec<usize>> = BTreeMap::new();
-    keys.enumerate().for_each(|(index, key)| by_key.entry(key).or_default().push(index));
-    if let Some(strangers) = by_key.remove(&None).filter(|strangers| strangers.len() > STRANGERS_MAX) {
+    keys.enumerate()
+        .for_each(|(index, key)| by_key.entry(key).or_default().push(index));
+    if let Some(strangers) = by_key
+        .remove(&None)
+        .filter(|strangers| strangers.len() > STRANGERS_MAX)
+    {
         return strangers.first().copied();
     }
     let is_full = by_key.values().map(Vec::len).sum::<usize>() > AUTHENTICATED_MAX;
-    by_key.values().filter(|_| is_full).max_by_key(|own| own.len())?.first().copied()
+    by_key
+        .values()
+        .filter(|_| is_full)
+        .max_by_key(|own| own.len())?
+        .first()
+        .copied()
 }
 
 async fn handshake(
@@ -135,8 +158,20 @@ async fn handshake(
     timeout(HEAD_TIMEOUT, socket.peek(&mut first)).await??;
     match tls.filter(|_| first == [TLS_HANDSHAKE]) {
         Some(tls) => {
-            let stream = timeout(HEAD_TIMEOUT, TlsAcceptor::from(tls.current()).accept(socket)).await??;
-            serve(stream, Client { is_tls: true, ..client }, router).await
+            let stream = timeout(
+                HEAD_TIMEOUT,
+                TlsAcceptor::from(tls.current()).accept(socket),
+            )
+            .await??;
+            serve(
+                stream,
+                Client {
+                    is_tls: true,
+                    ..client
+                },
+                router,
+            )
+            .await
         }
         None => serve(socket, client, router).await,
     }
@@ -158,7 +193,10 @@ async fn serve(
         .header_read_timeout(HEAD_TIMEOUT)
         .max_buf_size(BUFFER_BYTES)
         .half_close(true);
-    server.serve_connection(TokioIo::new(stream), service).await.map_err(io::Error::other)
+    server
+        .serve_connection(TokioIo::new(stream), service)
+        .await
+        .map_err(io::Error::other)
 }
 
 #[cfg(test)]
@@ -171,11 +209,18 @@ mod tests {
     #[test]
     fn a_key_with_many_connections_displaces_only_its_own() {
         let (root, greedy) = ("root".to_owned(), "greedy".to_owned());
-        let keys = |count| [Some(&root), None].into_iter().chain(repeat_n(Some(&greedy), count));
+        let keys = |count| {
+            [Some(&root), None]
+                .into_iter()
+                .chain(repeat_n(Some(&greedy), count))
+        };
         assert_eq!(
             [AUTHENTICATED_MAX - 1, AUTHENTICATED_MAX].map(|count| surplus(keys(count))),
             [None, Some(2)]
         );
-        assert_eq!(surplus(keys(0).chain(repeat_n(None, STRANGERS_MAX))), Some(1));
+        assert_eq!(
+            surplus(keys(0).chain(repeat_n(None, STRANGERS_MAX))),
+            Some(1)
+        );
     }
 }

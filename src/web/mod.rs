@@ -105,9 +105,17 @@ pub(crate) fn start(port: Port) -> Result<()> {
     listen("admin", address, tls, router(app))
 }
 
-fn listen(name: &'static str, address: SocketAddr, tls: Option<Arc<FileTls>>, router: Router) -> Result<()> {
-    listener::start(name, address, tls, router)
-        .map_err(|error| Error::refused(format!("cannot listen on {address} for the {name} port: {error}")))
+fn listen(
+    name: &'static str,
+    address: SocketAddr,
+    tls: Option<Arc<FileTls>>,
+    router: Router,
+) -> Result<()> {
+    listener::start(name, address, tls, router).map_err(|error| {
+        Error::refused(format!(
+            "cannot listen on {address} for the {name} port: {error}"
+        ))
+    })
 }
 
 /// The routes that need no credentials, and cannot reach the cores.
@@ -121,7 +129,10 @@ fn monitoring_routes(registry: Arc<StatsRegistry>) -> Router {
 
 async fn serve_liveness() -> Response {
     if engine::io::is_core_blocked() {
-        text(StatusCode::SERVICE_UNAVAILABLE, "a core is blocked\n".to_owned())
+        text(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "a core is blocked\n".to_owned(),
+        )
     } else {
         text(StatusCode::OK, "live\n".to_owned())
     }
@@ -131,24 +142,40 @@ fn router(app: Arc<App>) -> Router {
     let protected = api::routes()
         .route("/", get(assets::page))
         .route("/assets/{name}", get(assets::file))
-        .route("/api/openapi.json", get(async || api::json(&openapi::document())))
+        .route(
+            "/api/openapi.json",
+            get(async || api::json(&openapi::document())),
+        )
         .route(sessions::SIGN_IN, post(sessions::sign_in))
         .route(sessions::SIGN_OUT, post(sessions::sign_out))
         .route(sessions::SESSION, get(sessions::describe))
         .route(objects::FORWARD, any(objects::forward))
         .route(objects::SHARE, post(objects::share))
-        .route(objects::DOWNLOAD, post(objects::issue_ticket).get(objects::download))
+        .route(
+            objects::DOWNLOAD,
+            post(objects::issue_ticket).get(objects::download),
+        )
         .layer(middleware::from_fn_with_state(app.clone(), protect));
-    monitoring_routes(app.port.registry.clone()).merge(protected.with_state(app)).fallback(async || {
-        ApiError::new(StatusCode::NOT_FOUND, "NotFound", "no such path: /api/openapi.json lists them")
-    })
+    monitoring_routes(app.port.registry.clone())
+        .merge(protected.with_state(app))
+        .fallback(async || {
+            ApiError::new(
+                StatusCode::NOT_FOUND,
+                "NotFound",
+                "no such path: /api/openapi.json lists them",
+            )
+        })
 }
 
 /// Refuses plain HTTP on a port with TLS, and adds the headers that restrict a browser.
 async fn protect(State(app): State<Arc<App>>, request: Request, next: Next) -> Response {
-    if app.port.tls.is_some() && !Client::of(request.extensions()).is_some_and(|client| client.is_tls) {
-        return ApiError::denied("this port serves the console and the API only over TLS: use https://")
-            .into_response();
+    if app.port.tls.is_some()
+        && !Client::of(request.extensions()).is_some_and(|client| client.is_tls)
+    {
+        return ApiError::denied(
+            "this port serves the console and the API only over TLS: use https://",
+        )
+        .into_response();
     }
     let mut response = next.run(request).await;
     for (name, value) in [
@@ -156,20 +183,40 @@ async fn protect(State(app): State<Arc<App>>, request: Request, next: Next) -> R
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::REFERRER_POLICY, "no-referrer"),
         (header::CACHE_CONTROL, "no-store"),
-        (header::HeaderName::from_static("cross-origin-opener-policy"), "same-origin"),
-        (header::HeaderName::from_static("cross-origin-resource-policy"), "same-origin"),
+        (
+            header::HeaderName::from_static("cross-origin-opener-policy"),
+            "same-origin",
+        ),
+        (
+            header::HeaderName::from_static("cross-origin-resource-policy"),
+            "same-origin",
+        ),
     ] {
-        response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
+        response
+            .headers_mut()
+            .entry(name)
+            .or_insert(HeaderValue::from_static(value));
     }
     response
 }
 
 fn text(status: StatusCode, body: String) -> Response {
-    (status, [(header::CACHE_CONTROL, "no-store"), (header::CONNECTION, "close")], body).into_response()
+    (
+        status,
+        [
+            (header::CACHE_CONTROL, "no-store"),
+            (header::CONNECTION, "close"),
+        ],
+        body,
+    )
+        .into_response()
 }
 
 async fn serve_metrics(State(registry): State<Arc<StatsRegistry>>) -> impl IntoResponse {
-    let kind = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
+    let kind = [(
+        header::CONTENT_TYPE,
+        "text/plain; version=0.0.4; charset=utf-8",
+    )];
     (kind, text(StatusCode::OK, metrics::render(&registry)))
 }
 
@@ -177,7 +224,10 @@ async fn serve_readiness(State(registry): State<Arc<StatsRegistry>>) -> Response
     match registry.waits_for().as_slice() {
         _ if engine::io::is_core_blocked() => serve_liveness().await,
         [] => text(StatusCode::OK, "ready\n".to_owned()),
-        waits => text(StatusCode::SERVICE_UNAVAILABLE, format!("waits for: {}\n", waits.join(", "))),
+        waits => text(
+            StatusCode::SERVICE_UNAVAILABLE,
+            format!("waits for: {}\n", waits.join(", ")),
+        ),
     }
 }
 

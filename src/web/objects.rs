@@ -78,7 +78,9 @@ impl ObjectName {
             || !is_name(&self.key, 1024)
             || self.version_id.as_ref().is_some_and(|id| !is_name(id, 32))
         {
-            return Err(ApiError::invalid("the bucket, the key or the version id is empty or too long"));
+            return Err(ApiError::invalid(
+                "the bucket, the key or the version id is empty or too long",
+            ));
         }
         let query = Vec::from_iter(self.version_id.as_deref().map(|id| ("versionId", id)));
         Ok(s3_target(&self.bucket, &self.key, &query))
@@ -86,58 +88,91 @@ impl ObjectName {
 }
 
 fn parameters(request: &Parts) -> ApiResult<Vec<(String, String)>> {
-    Query::try_from_uri(&request.uri).map(|Query(pairs)| pairs).map_err(ApiError::invalid)
+    Query::try_from_uri(&request.uri)
+        .map(|Query(pairs)| pairs)
+        .map_err(ApiError::invalid)
 }
 
 /// Forwards a request. The bucket and the key are parameters, because browsers remove `..` from paths.
 pub(super) async fn forward(State(app): State<Arc<App>>, request: Request) -> ApiResult<Response> {
     let (request, body) = request.into_parts();
     let ((pair, _), parameters) = (app.session(&request).await?, parameters(&request)?);
-    let pairs = parameters.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-    let (names, query): (Vec<_>, Vec<_>) = pairs.partition(|(name, _)| matches!(*name, "bucket" | "key"));
+    let pairs = parameters
+        .iter()
+        .map(|(name, value)| (name.as_str(), value.as_str()));
+    let (names, query): (Vec<_>, Vec<_>) =
+        pairs.partition(|(name, _)| matches!(*name, "bucket" | "key"));
     let [bucket, key] =
         ["bucket", "key"].map(|name| names.iter().find(|it| it.0 == name).map_or("", |it| it.1));
     send(&app, &pair, &request, &s3_target(bucket, key, &query), body).await
 }
 
-pub(super) async fn issue_ticket(State(app): State<Arc<App>>, request: Request) -> ApiResult<Response> {
+pub(super) async fn issue_ticket(
+    State(app): State<Arc<App>>,
+    request: Request,
+) -> ApiResult<Response> {
     let (request, body) = request.into_parts();
     app.session(&request).await?;
-    let object: ObjectName = serde_json::from_slice(&read_body(body).await?).map_err(ApiError::invalid)?;
-    let ticket = lock(&app.sessions).issue_ticket(bearer(&request).unwrap_or_default(), object.target()?);
+    let object: ObjectName =
+        serde_json::from_slice(&read_body(body).await?).map_err(ApiError::invalid)?;
+    let ticket =
+        lock(&app.sessions).issue_ticket(bearer(&request).unwrap_or_default(), object.target()?);
     let ticket = ticket.ok_or_else(ApiError::session_ended)?;
-    Ok(json(&Link { url: format!("{DOWNLOAD}?ticket={ticket}") }))
+    Ok(json(&Link {
+        url: format!("{DOWNLOAD}?ticket={ticket}"),
+    }))
 }
 
 pub(super) async fn download(State(app): State<Arc<App>>, request: Parts) -> ApiResult<Response> {
-    let ticket = parameters(&request)?.into_iter().find(|(name, _)| name == "ticket");
-    let (pair, target) =
-        ticket.and_then(|(_, ticket)| lock(&app.sessions).redeem(&ticket)).ok_or_else(|| {
+    let ticket = parameters(&request)?
+        .into_iter()
+        .find(|(name, _)| name == "ticket");
+    let (pair, target) = ticket
+        .and_then(|(_, ticket)| lock(&app.sessions).redeem(&ticket))
+        .ok_or_else(|| {
             ApiError::unauthenticated("the link was used or has expired: start the download again")
         })?;
     app.verify_pair(&request, pair.clone()).await?;
     let mut response = send(&app, &pair, &request, &target, Body::empty()).await?;
     // The path is percent-encoded, as RFC 8187 needs it.
-    let name = target.split('?').next().and_then(|path| path.rsplit('/').next()).unwrap_or_default();
-    let disposition =
-        HeaderValue::try_from(format!("attachment; filename*=UTF-8''{name}")).map_err(ApiError::invalid)?;
-    response.headers_mut().insert(header::CONTENT_DISPOSITION, disposition);
+    let name = target
+        .split('?')
+        .next()
+        .and_then(|path| path.rsplit('/').next())
+        .unwrap_or_default();
+    let disposition = HeaderValue::try_from(format!("attachment; filename*=UTF-8''{name}"))
+        .map_err(ApiError::invalid)?;
+    response
+        .headers_mut()
+        .insert(header::CONTENT_DISPOSITION, disposition);
     Ok(response)
 }
 
 pub(super) async fn share(State(app): State<Arc<App>>, request: Request) -> ApiResult<Response> {
     let (request, body) = request.into_parts();
     let (pair, _) = app.session(&request).await?;
-    let ShareRequest { object, endpoint, seconds } =
-        serde_json::from_slice(&read_body(body).await?).map_err(ApiError::invalid)?;
+    let ShareRequest {
+        object,
+        endpoint,
+        seconds,
+    } = serde_json::from_slice(&read_body(body).await?).map_err(ApiError::invalid)?;
     if !(1..=EXPIRES_SECONDS_MAX).contains(&seconds) {
-        return Err(ApiError::invalid("a link lasts from one second to seven days"));
+        return Err(ApiError::invalid(
+            "a link lasts from one second to seven days",
+        ));
     }
     let endpoint: Endpoint = endpoint.parse().map_err(ApiError::invalid)?;
-    let mut link = endpoint.request("GET", &object.target()?).body(()).map_err(ApiError::invalid)?;
+    let mut link = endpoint
+        .request("GET", &object.target()?)
+        .body(())
+        .map_err(ApiError::invalid)?;
     let signer = Signer::new(&pair, None, &app.port.settings.region);
-    signer.sign(&mut link, Signing::S3Url(Duration::from_secs(seconds))).map_err(ApiError::invalid)?;
-    Ok(json(&Link { url: link.uri().to_string() }))
+    signer
+        .sign(&mut link, Signing::S3Url(Duration::from_secs(seconds)))
+        .map_err(ApiError::invalid)?;
+    Ok(json(&Link {
+        url: link.uri().to_string(),
+    }))
 }
 
 /// Returns the headers of S3, and those in a list.
@@ -157,9 +192,14 @@ async fn send(
     target: &str,
     body: Body,
 ) -> ApiResult<Response> {
-    let request = Request::builder().method(&original.method).uri(target).header(header::HOST, "console");
+    let request = Request::builder()
+        .method(&original.method)
+        .uri(target)
+        .header(header::HOST, "console");
     let mut request = request.body(body).map_err(ApiError::invalid)?;
-    request.headers_mut().extend(select(&original.headers, &REQUEST_HEADERS));
+    request
+        .headers_mut()
+        .extend(select(&original.headers, &REQUEST_HEADERS));
     Signer::new(pair, None, &app.port.settings.region)
         .sign(&mut request, Signing::S3)
         .map_err(ApiError::invalid)?;
@@ -169,28 +209,44 @@ async fn send(
     };
     let (near, far) = UnixStream::pair().map_err(|error| failed(&error))?;
     let client = Client::of(&original.extensions);
-    let peer = Peer { address: client.map(|it| it.address), is_tls: client.is_some_and(|it| it.is_tls) };
-    app.port
-        .gateway
-        .forward(Forwarded { socket: far.into_std().map_err(|error| failed(&error))?.into(), peer })?;
+    let peer = Peer {
+        address: client.map(|it| it.address),
+        is_tls: client.is_some_and(|it| it.is_tls),
+    };
+    app.port.gateway.forward(Forwarded {
+        socket: far.into_std().map_err(|error| failed(&error))?.into(),
+        peer,
+    })?;
     let exchange = async {
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(near)).await?;
+        let (mut sender, connection) =
+            hyper::client::conn::http1::handshake(TokioIo::new(near)).await?;
         // Its errors also end the response or its body. It ends when they are dropped.
         tokio::spawn(connection);
         sender.send_request(request).await
     };
-    let response = tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await.map_err(|error| failed(&error))?;
+    let response = tokio::time::timeout(RESPONSE_TIMEOUT, exchange)
+        .await
+        .map_err(|error| failed(&error))?;
     let (head, body) = response.map_err(|error| failed(&error))?.into_parts();
 
-    let (mut response, mut headers) =
-        (Response::new(Body::new(body)), select(&head.headers, &RESPONSE_HEADERS));
-    headers.extend(
-        head.headers
-            .get(header::CONTENT_TYPE)
-            .map(|kind| (header::HeaderName::from_static("x-content-type"), kind.clone())),
+    let (mut response, mut headers) = (
+        Response::new(Body::new(body)),
+        select(&head.headers, &RESPONSE_HEADERS),
     );
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
-    headers.insert(header::CONTENT_DISPOSITION, HeaderValue::from_static("attachment"));
+    headers.extend(head.headers.get(header::CONTENT_TYPE).map(|kind| {
+        (
+            header::HeaderName::from_static("x-content-type"),
+            kind.clone(),
+        )
+    }));
+    headers.insert(
+        header::CONTENT_TYPE,
+        HeaderValue::from_static("application/octet-stream"),
+    );
+    headers.insert(
+        header::CONTENT_DISPOSITION,
+        HeaderValue::from_static("attachment"),
+    );
     headers.insert(
         header::CONTENT_SECURITY_POLICY,
         HeaderValue::from_static("sandbox allow-downloads; default-src 'none'"),

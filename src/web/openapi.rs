@@ -29,7 +29,10 @@ fn add_levels(route: &mut Value, row: &Row) {
         description.push_str(&format!(" Needs {higher}."));
         higher_levels.push(json!({ "level": higher.level, "if": higher.condition }));
     }
-    let highest = row.higher_levels.last().map_or(row.level, |higher| higher.level);
+    let highest = row
+        .higher_levels
+        .last()
+        .map_or(row.level, |higher| higher.level);
     if highest == Level::Local {
         description.push_str(&format!(" {LOCAL_NOTE}"));
     }
@@ -44,8 +47,8 @@ fn add_levels(route: &mut Value, row: &Row) {
 
 /// Returns the document.
 pub(super) fn document() -> Value {
-    let settings =
-        SchemaSettings::draft2020_12().with(|it| it.definitions_path = "/components/schemas".into());
+    let settings = SchemaSettings::draft2020_12()
+        .with(|it| it.definitions_path = "/components/schemas".into());
     let mut types = settings.into_generator();
     let error = json!({ "description": "The request was refused or has failed.", "content": content(types.subschema_for::<ErrorBody>()) });
     let route = |summary: &str, request: Option<Schema>, response: Option<Schema>| {
@@ -70,20 +73,39 @@ pub(super) fn document() -> Value {
         add_levels(&mut route, row);
         paths[api::path(row.name)] = json!({ "post": route });
     }
-    let (session, link) = (Some(types.subschema_for::<SessionReport>()), Some(types.subschema_for::<Link>()));
+    let (session, link) = (
+        Some(types.subschema_for::<SessionReport>()),
+        Some(types.subschema_for::<Link>()),
+    );
     let forwarded = route(
         "Forwards an S3 request for the parameters `bucket` and `key`, with all other parameters.",
         None,
         None,
     );
     let console = [
-        (SIGN_IN, "post", route("Begins a session.", Some(types.subschema_for::<SignIn>()), session.clone())),
+        (
+            SIGN_IN,
+            "post",
+            route(
+                "Begins a session.",
+                Some(types.subschema_for::<SignIn>()),
+                session.clone(),
+            ),
+        ),
         (SIGN_OUT, "post", route("Ends the session.", None, None)),
-        (SESSION, "get", route("Describes the session.", None, session)),
+        (
+            SESSION,
+            "get",
+            route("Describes the session.", None, session),
+        ),
         (
             SHARE,
             "post",
-            route("Presigns a download.", Some(types.subschema_for::<ShareRequest>()), link.clone()),
+            route(
+                "Presigns a download.",
+                Some(types.subschema_for::<ShareRequest>()),
+                link.clone(),
+            ),
         ),
         (
             DOWNLOAD,
@@ -94,9 +116,14 @@ pub(super) fn document() -> Value {
                 link,
             ),
         ),
-        (DOWNLOAD, "get", route("Downloads the object of a ticket.", None, None)),
+        (
+            DOWNLOAD,
+            "get",
+            route("Downloads the object of a ticket.", None, None),
+        ),
     ];
-    let s3 = ["get", "head", "put", "post", "delete"].map(|method| (FORWARD, method, forwarded.clone()));
+    let s3 =
+        ["get", "head", "put", "post", "delete"].map(|method| (FORWARD, method, forwarded.clone()));
     for (path, method, mut route) in console.into_iter().chain(s3) {
         route["tags"] = json!(["console"]);
         route["security"] = match (path, method) {

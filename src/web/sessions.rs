@@ -68,18 +68,29 @@ impl Sessions {
     fn open(&mut self, pair: Credentials) -> String {
         let is_own = |session: &Session| session.pair.access_key_id == pair.access_key_id;
         let has_many = self.0.iter().filter(|session| is_own(session)).count() >= SESSIONS_MAX.0;
-        if let Some(oldest) =
-            self.0.iter().position(|it| if has_many { is_own(it) } else { self.0.len() >= SESSIONS_MAX.1 })
-        {
+        if let Some(oldest) = self.0.iter().position(|it| {
+            if has_many {
+                is_own(it)
+            } else {
+                self.0.len() >= SESSIONS_MAX.1
+            }
+        }) {
             self.0.remove(oldest);
         }
         let token = new_token();
-        self.0.push(Session { token: hash(&token), pair, began: now(), tickets: Vec::new() });
+        self.0.push(Session {
+            token: hash(&token),
+            pair,
+            began: now(),
+            tickets: Vec::new(),
+        });
         token
     }
 
     fn current(&mut self) -> impl Iterator<Item = &mut Session> {
-        let expired = self.0.partition_point(|session| session.began.elapsed() > SESSION_LIFETIME);
+        let expired = self
+            .0
+            .partition_point(|session| session.began.elapsed() > SESSION_LIFETIME);
         self.0.drain(..expired);
         self.0.iter_mut()
     }
@@ -87,15 +98,24 @@ impl Sessions {
     /// Returns the credential of a session.
     pub(super) fn find(&mut self, token: &str) -> Option<Credentials> {
         let token = hash(token);
-        self.current().find(|session| session.token == token).map(|session| session.pair.clone())
+        self.current()
+            .find(|session| session.token == token)
+            .map(|session| session.pair.clone())
     }
 
     /// Returns a ticket with which a session downloads `target` once.
     pub(super) fn issue_ticket(&mut self, token: &str, target: String) -> Option<String> {
         let (token, ticket) = (hash(token), new_token());
-        let tickets = &mut self.current().find(|session| session.token == token)?.tickets;
+        let tickets = &mut self
+            .current()
+            .find(|session| session.token == token)?
+            .tickets;
         tickets.drain(..tickets.len().saturating_sub(TICKETS_MAX - 1));
-        tickets.push(Ticket { token: hash(&ticket), issued: now(), target });
+        tickets.push(Ticket {
+            token: hash(&ticket),
+            issued: now(),
+            target,
+        });
         Some(ticket)
     }
 
@@ -103,8 +123,11 @@ impl Sessions {
     pub(super) fn redeem(&mut self, ticket: &str) -> Option<(Credentials, String)> {
         let token = hash(ticket);
         self.current().find_map(|session| {
-            let ticket = session.tickets.remove(session.tickets.iter().position(|it| it.token == token)?);
-            (ticket.issued.elapsed() < TICKET_LIFETIME).then(|| (session.pair.clone(), ticket.target))
+            let ticket = session
+                .tickets
+                .remove(session.tickets.iter().position(|it| it.token == token)?);
+            (ticket.issued.elapsed() < TICKET_LIFETIME)
+                .then(|| (session.pair.clone(), ticket.target))
         })
     }
 }
@@ -136,10 +159,28 @@ pub(super) struct SessionReport {
     version: &'static str,
 }
 
-fn report(app: &App, Caller { name, level, buckets }: Caller, token: Option<String>) -> Response {
-    let (s3_port, s3_tls) =
-        (app.port.addresses.s3.first().map(|address| address.port()), app.port.s3_has_tls);
-    json(&SessionReport { token, name, level, buckets, s3_port, s3_tls, version: env!("CARGO_PKG_VERSION") })
+fn report(
+    app: &App,
+    Caller {
+        name,
+        level,
+        buckets,
+    }: Caller,
+    token: Option<String>,
+) -> Response {
+    let (s3_port, s3_tls) = (
+        app.port.addresses.s3.first().map(|address| address.port()),
+        app.port.s3_has_tls,
+    );
+    json(&SessionReport {
+        token,
+        name,
+        level,
+        buckets,
+        s3_port,
+        s3_tls,
+        version: env!("CARGO_PKG_VERSION"),
+    })
 }
 
 pub(super) async fn sign_in(State(app): State<Arc<App>>, request: Request) -> ApiResult<Response> {
@@ -150,12 +191,22 @@ pub(super) async fn sign_in(State(app): State<Arc<App>>, request: Request) -> Ap
         .get("content-type")
         .is_none_or(|kind| !kind.as_bytes().starts_with(b"application/json"))
     {
-        return Err(ApiError::invalid("its Content-Type must be application/json"));
+        return Err(ApiError::invalid(
+            "its Content-Type must be application/json",
+        ));
     }
-    let SignIn { access_key_id, secret_access_key } = serde_json::from_slice(&read_body(body).await?)
+    let SignIn {
+        access_key_id,
+        secret_access_key,
+    } = serde_json::from_slice(&read_body(body).await?)
         .map_err(|_| ApiError::invalid("give access_key_id and secret_access_key as strings"))?;
-    let pair = Credentials { access_key_id, secret_access_key: secret_access_key.into() };
-    let caller = app.throttled(&request, super::auth::check_secret(pair.clone())).await?;
+    let pair = Credentials {
+        access_key_id,
+        secret_access_key: secret_access_key.into(),
+    };
+    let caller = app
+        .throttled(&request, super::auth::check_secret(pair.clone()))
+        .await?;
     tracing::info!(target: AUDIT, key = caller.name, address = %app.address_of(&request), "console sign-in");
     let token = lock(&app.sessions).open(pair);
     Ok(report(&app, caller, Some(token)))
@@ -168,8 +219,12 @@ pub(super) async fn describe(State(app): State<Arc<App>>, request: Parts) -> Api
 pub(super) async fn sign_out(State(app): State<Arc<App>>, request: Parts) -> ApiResult<StatusCode> {
     // The key is not verified, so that a session can end without a quorum.
     let (token, sessions) = (bearer(&request).map(hash), &mut lock(&app.sessions).0);
-    sessions
-        .remove(sessions.iter().position(|it| Some(it.token) == token).ok_or_else(ApiError::session_ended)?);
+    sessions.remove(
+        sessions
+            .iter()
+            .position(|it| Some(it.token) == token)
+            .ok_or_else(ApiError::session_ended)?,
+    );
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -182,7 +237,9 @@ mod tests {
     fn many_sessions_of_one_key_displace_only_its_own() {
         let (mut sessions, greedy) = (Sessions::default(), random());
         let other = sessions.open(random());
-        let own: Vec<String> = (0..=SESSIONS_MAX.0).map(|_| sessions.open(greedy.clone())).collect();
+        let own: Vec<String> = (0..=SESSIONS_MAX.0)
+            .map(|_| sessions.open(greedy.clone()))
+            .collect();
         assert_eq!(
             [&other, &own[0], &own[1]].map(|token| sessions.find(token).is_some()),
             [true, false, true]
@@ -193,7 +250,9 @@ mod tests {
     fn a_ticket_works_once_and_is_no_session() {
         let mut sessions = Sessions::default();
         let token = sessions.open(random());
-        let ticket = sessions.issue_ticket(&token, "/bucket/key".to_owned()).unwrap();
+        let ticket = sessions
+            .issue_ticket(&token, "/bucket/key".to_owned())
+            .unwrap();
         assert!(sessions.find(&ticket).is_none() && sessions.redeem(&token).is_none());
         assert_eq!(sessions.redeem(&ticket).unwrap().1, "/bucket/key");
         assert!(sessions.redeem(&ticket).is_none());

@@ -7,13 +7,29 @@ use super::*;
 use crate::admin::api::TABLE;
 
 fn serve(registry: Arc<StatsRegistry>) -> SocketAddr {
-    let admin = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let admin = TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap();
     let (addresses, settings, gateway) = (
-        Addresses { s3: Vec::new(), listen: admin, admin, metrics: None },
+        Addresses {
+            s3: Vec::new(),
+            listen: admin,
+            admin,
+            metrics: None,
+        },
         Arc::default(),
         Gateway::default(),
     );
-    start(Port { addresses, tls: None, s3_has_tls: false, settings, registry, gateway }).unwrap();
+    start(Port {
+        addresses,
+        tls: None,
+        s3_has_tls: false,
+        settings,
+        registry,
+        gateway,
+    })
+    .unwrap();
     admin
 }
 
@@ -21,7 +37,10 @@ fn serve(registry: Arc<StatsRegistry>) -> SocketAddr {
 fn send(address: SocketAddr, line: &str, headers: &str) -> String {
     let (mut socket, mut reply) = (TcpStream::connect(address).unwrap(), Vec::new());
     // The server may respond and close before it has read all of a long head.
-    let _ = write!(socket, "{line} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n{headers}\r\n");
+    let _ = write!(
+        socket,
+        "{line} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n{headers}\r\n"
+    );
     let _ = socket.read_to_end(&mut reply);
     String::from_utf8(reply).unwrap()
 }
@@ -31,7 +50,10 @@ fn readiness_names_the_conditions_that_the_node_waits_for() {
     let registry = StatsRegistry::new(1);
     let address = serve(registry.clone());
     let reply = send(address, "GET /health/ready", "");
-    assert!(reply.starts_with("HTTP/1.1 503 ") && reply.ends_with("\r\n\r\nwaits for: start\n"), "{reply}");
+    assert!(
+        reply.starts_with("HTTP/1.1 503 ") && reply.ends_with("\r\n\r\nwaits for: start\n"),
+        "{reply}"
+    );
     registry.set_waits_for(vec![]);
     assert!(send(address, "GET /health/ready", "").starts_with("HTTP/1.1 200 OK\r\n"));
 }
@@ -40,14 +62,23 @@ fn readiness_names_the_conditions_that_the_node_waits_for() {
 fn metrics_are_served_and_head_has_the_length_without_the_body() {
     let address = serve(StatsRegistry::new(1));
     let reply = send(address, "GET /metrics?x", "");
-    assert!(reply.contains("version=0.0.4") && reply.contains("hamster_ready 0"), "{reply}");
+    assert!(
+        reply.contains("version=0.0.4") && reply.contains("hamster_ready 0"),
+        "{reply}"
+    );
     let reply = send(address, "HEAD /health/live", "");
-    assert!(reply.contains("content-length: 5\r\n") && reply.ends_with("\r\n\r\n"), "{reply}");
+    assert!(
+        reply.contains("content-length: 5\r\n") && reply.ends_with("\r\n\r\n"),
+        "{reply}"
+    );
 }
 
 #[test]
 fn other_methods_paths_and_heads_are_refused() {
-    let (address, long) = (serve(StatsRegistry::new(1)), format!("x: {}\r\n", "y".repeat(200_000)));
+    let (address, long) = (
+        serve(StatsRegistry::new(1)),
+        format!("x: {}\r\n", "y".repeat(200_000)),
+    );
     for (line, headers, status) in [
         ("POST /metrics", "", 405),
         ("GET /secret", "", 404),
@@ -56,7 +87,10 @@ fn other_methods_paths_and_heads_are_refused() {
         ("GET /", &long, 431),
     ] {
         let reply = send(address, line, headers);
-        assert!(reply.starts_with(&format!("HTTP/1.1 {status} ")), "{line}: {reply}");
+        assert!(
+            reply.starts_with(&format!("HTTP/1.1 {status} ")),
+            "{line}: {reply}"
+        );
     }
 }
 
@@ -68,8 +102,15 @@ fn every_route_but_sign_in_refuses_a_caller_without_credentials() {
     for (path, methods) in paths.iter().filter(|(path, _)| *path != sessions::SIGN_IN) {
         for method in methods.as_object().unwrap().keys() {
             for headers in ["", "Authorization: Bearer 00\r\n"] {
-                let reply = send(address, &format!("{} {path}", method.to_uppercase()), headers);
-                assert!(reply.starts_with("HTTP/1.1 401 "), "{method} {path}: {reply}");
+                let reply = send(
+                    address,
+                    &format!("{} {path}", method.to_uppercase()),
+                    headers,
+                );
+                assert!(
+                    reply.starts_with("HTTP/1.1 401 "),
+                    "{method} {path}: {reply}"
+                );
             }
         }
     }
@@ -78,8 +119,16 @@ fn every_route_but_sign_in_refuses_a_caller_without_credentials() {
 #[test]
 fn idle_connections_cannot_lock_a_client_out() {
     let address = serve(StatsRegistry::new(1));
-    let idle: Vec<_> = (0..200).map(|_| TcpStream::connect(address).unwrap()).collect();
+    let idle: Vec<_> = (0..200)
+        .map(|_| TcpStream::connect(address).unwrap())
+        .collect();
     assert!(send(address, "GET /health/live", "").starts_with("HTTP/1.1 200 "));
-    idle[0].set_read_timeout(Some(std::time::Duration::from_secs(5))).unwrap();
-    assert_eq!((&idle[0]).read(&mut [0]).unwrap(), 0, "the oldest was closed");
+    idle[0]
+        .set_read_timeout(Some(std::time::Duration::from_secs(5)))
+        .unwrap();
+    assert_eq!(
+        (&idle[0]).read(&mut [0]).unwrap(),
+        0,
+        "the oldest was closed"
+    );
 }

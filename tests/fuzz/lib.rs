@@ -20,7 +20,10 @@ pub fn bounded<T>(limit: usize, work: impl FnOnce() -> T) -> T {
     MEMORY.reset_peak_usage();
     let result = work();
     let peak = MEMORY.peak_usage().saturating_sub(before);
-    assert!(peak <= limit, "peak memory use of {peak} bytes exceeds the limit of {limit}");
+    assert!(
+        peak <= limit,
+        "peak memory use of {peak} bytes exceeds the limit of {limit}"
+    );
     result
 }
 
@@ -109,8 +112,9 @@ pub fn base64(bytes: &[u8]) -> String {
     const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let mut out = String::new();
     for piece in bytes.chunks(3) {
-        let bits =
-            [0, 1, 2].into_iter().fold(0, |bits, at| bits << 8 | usize::from(*piece.get(at).unwrap_or(&0)));
+        let bits = [0, 1, 2].into_iter().fold(0, |bits, at| {
+            bits << 8 | usize::from(*piece.get(at).unwrap_or(&0))
+        });
         for digit in 0..4 {
             let char = char::from(DIGITS[bits >> (18 - 6 * digit) & 63]);
             out.push(if digit <= piece.len() { char } else { '=' });

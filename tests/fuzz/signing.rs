@@ -41,7 +41,11 @@ pub fn scope() -> String {
 
 /// The signature of a canonical request.
 pub fn sign(canonical: &[u8], timestamp: &str) -> [u8; 32] {
-    let text = format!("AWS4-HMAC-SHA256\n{timestamp}\n{}\n{}", scope(), sha256(canonical));
+    let text = format!(
+        "AWS4-HMAC-SHA256\n{timestamp}\n{}\n{}",
+        scope(),
+        sha256(canonical)
+    );
     hmac(&signing_key(), text.as_bytes())
 }
 
@@ -60,11 +64,26 @@ pub struct Request<'a> {
 impl Request<'_> {
     /// The canonical request.
     pub fn canonical(&self) -> Vec<u8> {
-        let path = if self.path.is_empty() { "/".into() } else { recoded(self.path, false, b"/") };
+        let path = if self.path.is_empty() {
+            "/".into()
+        } else {
+            recoded(self.path, false, b"/")
+        };
         let signed = self.signed.to_ascii_lowercase();
-        let mut out = [self.method, b"\n", path.as_bytes(), b"\n", self.query().as_bytes(), b"\n"].concat();
+        let mut out = [
+            self.method,
+            b"\n",
+            path.as_bytes(),
+            b"\n",
+            self.query().as_bytes(),
+            b"\n",
+        ]
+        .concat();
         for name in signed.split(|byte| *byte == b';') {
-            let of_name = self.headers.iter().filter(|(n, _)| n.eq_ignore_ascii_case(name));
+            let of_name = self
+                .headers
+                .iter()
+                .filter(|(n, _)| n.eq_ignore_ascii_case(name));
             let values: Vec<Vec<u8>> = of_name.map(|(_, value)| one_space(value)).collect();
             out.extend([name, b":", &values.join(&b","[..]), b"\n"].concat());
         }
@@ -74,7 +93,11 @@ impl Request<'_> {
 
     fn query(&self) -> String {
         let mut sorted: BTreeMap<(String, String), usize> = BTreeMap::new();
-        for pair in self.query.split(|byte| *byte == b'&').filter(|pair| !pair.is_empty()) {
+        for pair in self
+            .query
+            .split(|byte| *byte == b'&')
+            .filter(|pair| !pair.is_empty())
+        {
             let mut halves = pair.splitn(2, |byte| *byte == b'=');
             let mut half = || recoded(halves.next().unwrap_or_default(), true, b"");
             let (name, value) = (half(), half());
@@ -82,8 +105,13 @@ impl Request<'_> {
                 *sorted.entry((name, value)).or_default() += 1;
             }
         }
-        let pairs = sorted.iter().flat_map(|(pair, count)| std::iter::repeat_n(pair, *count));
-        pairs.map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join("&")
+        let pairs = sorted
+            .iter()
+            .flat_map(|(pair, count)| std::iter::repeat_n(pair, *count));
+        pairs
+            .map(|(name, value)| format!("{name}={value}"))
+            .collect::<Vec<_>>()
+            .join("&")
     }
 }
 
@@ -96,7 +124,11 @@ fn recoded(raw: &[u8], plus_is_space: bool, keep: &[u8]) -> String {
         match escape.and_then(|piece| percent_decode(piece, false)) {
             Some(byte) => (bytes.extend(byte), at += 3).1,
             None => {
-                bytes.push(if raw[at] == b'+' && plus_is_space { b' ' } else { raw[at] });
+                bytes.push(if raw[at] == b'+' && plus_is_space {
+                    b' '
+                } else {
+                    raw[at]
+                });
                 at += 1;
             }
         }
@@ -116,8 +148,14 @@ fn one_space(value: &[u8]) -> Vec<u8> {
 }
 
 /// Names and values that a test request may carry besides what signing requires.
-const NAMES: [&str; 6] =
-    ["x-amz-meta-a", "X-Amz-Meta-B", "Content-Type", "x-amz-acl", "Range", "x-amz-meta-a"];
+const NAMES: [&str; 6] = [
+    "x-amz-meta-a",
+    "X-Amz-Meta-B",
+    "Content-Type",
+    "x-amz-acl",
+    "Range",
+    "x-amz-meta-a",
+];
 
 /// A generated request that owns its parts.
 #[derive(Clone, Default)]
@@ -134,7 +172,9 @@ impl GeneratedRequest {
     /// Generates method, path, query and headers from the plan.
     pub fn from_plan(plan: &mut crate::Source<'_>) -> GeneratedRequest {
         let text = |bytes: &[u8], not: &[u8]| -> String {
-            let good = bytes.iter().filter(|byte| (0x21..0x7f).contains(*byte) && !not.contains(byte));
+            let good = bytes
+                .iter()
+                .filter(|byte| (0x21..0x7f).contains(*byte) && !not.contains(byte));
             good.map(|byte| char::from(*byte)).collect()
         };
         let mut made = GeneratedRequest {
@@ -143,10 +183,15 @@ impl GeneratedRequest {
         };
         made.path = format!("/{}", text(plan.short(), b"?#"));
         made.query = text(plan.short(), b"#");
-        made.headers.push(("Host".into(), "bucket.s3.amazonaws.com".into()));
+        made.headers
+            .push(("Host".into(), "bucket.s3.amazonaws.com".into()));
         for _ in 0..plan.byte() % 5 {
             let name = NAMES[usize::from(plan.byte()) % NAMES.len()];
-            let value = plan.short().iter().map(|byte| char::from(byte % 0x5f + 0x20)).collect();
+            let value = plan
+                .short()
+                .iter()
+                .map(|byte| char::from(byte % 0x5f + 0x20))
+                .collect();
             made.headers.push((name.into(), value));
         }
         made
@@ -155,7 +200,10 @@ impl GeneratedRequest {
     /// Marks as signed the host, all `x-amz-*` headers, and the other headers selected by the bit mask `some`.
     pub fn choose_signed(&mut self, some: u8) {
         let must = |name: &str| name == "host" || name.starts_with("x-amz-");
-        let names = self.headers.iter().map(|(name, _)| name.to_ascii_lowercase());
+        let names = self
+            .headers
+            .iter()
+            .map(|(name, _)| name.to_ascii_lowercase());
         self.signed = names
             .enumerate()
             .filter(|(at, name)| must(name) || some >> (at % 8) & 1 == 1)
@@ -167,7 +215,11 @@ impl GeneratedRequest {
 
     /// The signature of the request as it is.
     pub fn signature(&self, payload: &str) -> String {
-        let headers = self.headers.iter().map(|(n, v)| (n.as_bytes(), v.as_bytes())).collect();
+        let headers = self
+            .headers
+            .iter()
+            .map(|(n, v)| (n.as_bytes(), v.as_bytes()))
+            .collect();
         let signed = self.signed.join(";");
         let request = Request {
             method: self.method.as_bytes(),

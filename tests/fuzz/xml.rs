@@ -14,7 +14,11 @@ impl<'p, 'a> Writer<'p, 'a> {
         let (mark, declaration) = (plan.flag(), plan.flag());
         let prefix = ["", "s3:", "x:"][usize::from(plan.byte() % 3)];
         let mut out = String::from(if mark { "\u{feff}" } else { "" });
-        out += if declaration { "<?xml version=\"1.0\" encoding=\"UTF-8\"?>" } else { "" };
+        out += if declaration {
+            "<?xml version=\"1.0\" encoding=\"UTF-8\"?>"
+        } else {
+            ""
+        };
         Writer { out, plan, prefix }
     }
 
@@ -35,7 +39,12 @@ impl<'p, 'a> Writer<'p, 'a> {
     }
 
     fn open(&mut self, name: &str) {
-        let attribute = ["", " xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"", " a='>'", "\n"];
+        let attribute = [
+            "",
+            " xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"",
+            " a='>'",
+            "\n",
+        ];
         let attribute = attribute[usize::from(self.plan.byte() % 4)];
         self.out += &format!("<{}{name}{attribute}>", self.prefix);
     }
@@ -88,7 +97,10 @@ impl<'p, 'a> Writer<'p, 'a> {
 /// Text that XML 1.0 can hold, made from the fuzzer's bytes.
 pub fn text(bytes: &[u8]) -> String {
     let holds = |c: &char| matches!(c, '\t' | '\n' | '\r' | ' '..='\u{d7ff}' | '\u{e000}'..='\u{fffd}' | '\u{10000}'..);
-    String::from_utf8_lossy(bytes).chars().filter(holds).collect()
+    String::from_utf8_lossy(bytes)
+        .chars()
+        .filter(holds)
+        .collect()
 }
 
 /// Escapes text for use as an element's content.

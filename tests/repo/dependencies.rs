@@ -99,7 +99,9 @@ fn packages(lock: &str) -> Vec<Package> {
                 Some(("checksum", value)) => package.checksum = Some(text(value)),
                 Some(_) => {}
                 None if line.starts_with(" \"") => {
-                    package.dependencies.push(line.trim_matches([' ', '"', ',']).to_owned());
+                    package
+                        .dependencies
+                        .push(line.trim_matches([' ', '"', ',']).to_owned());
                 }
                 None => {}
             }
@@ -114,7 +116,9 @@ fn untrusted_sources(packages: &[Package]) -> Vec<String> {
     let is_trusted = |package: &&Package| match (&package.source, &package.checksum) {
         (None, None) => package.name == "hamster" || package.name.starts_with("hamster-"),
         (Some(source), Some(checksum)) => {
-            source == CRATES_IO && checksum.len() == 64 && checksum.bytes().all(|b| b.is_ascii_hexdigit())
+            source == CRATES_IO
+                && checksum.len() == 64
+                && checksum.bytes().all(|b| b.is_ascii_hexdigit())
         }
         _ => false,
     };
@@ -130,12 +134,18 @@ fn untrusted_sources(packages: &[Package]) -> Vec<String> {
 fn duplicate_versions(packages: &[Package]) -> Vec<String> {
     let mut found = Vec::new();
     let versions_of = |name: &str| {
-        packages.iter().filter(|p| p.name == name).map(|p| p.version.as_str()).collect::<Vec<_>>()
+        packages
+            .iter()
+            .filter(|p| p.name == name)
+            .map(|p| p.version.as_str())
+            .collect::<Vec<_>>()
     };
     for name in SINGLE_VERSION {
         let versions = versions_of(name);
         if versions.len() != 1 {
-            found.push(format!("{name} exists as {versions:?}, expected one version"));
+            found.push(format!(
+                "{name} exists as {versions:?}, expected one version"
+            ));
         }
     }
     for (name, old, users) in OLD_VERSIONS {
@@ -143,14 +153,18 @@ fn duplicate_versions(packages: &[Package]) -> Vec<String> {
             let is_old = version.starts_with(&format!("{old}."));
             let exact = format!("{name} {version}");
             let used = packages.iter().filter(|p| p.dependencies.contains(&exact));
-            let unlisted: Vec<&str> =
-                used.map(|p| p.name.as_str()).filter(|user| is_old && !users.contains(user)).collect();
+            let unlisted: Vec<&str> = used
+                .map(|p| p.name.as_str())
+                .filter(|user| is_old && !users.contains(user))
+                .collect();
             if !unlisted.is_empty() {
                 found.push(format!("{exact} is also used by {unlisted:?}"));
             }
         }
-        let new =
-            versions_of(name).into_iter().filter(|version| !version.starts_with(&format!("{old}."))).count();
+        let new = versions_of(name)
+            .into_iter()
+            .filter(|version| !version.starts_with(&format!("{old}.")))
+            .count();
         if new > 1 {
             found.push(format!("{name} exists as {:?}", versions_of(name)));
         }
@@ -160,7 +174,10 @@ fn duplicate_versions(packages: &[Package]) -> Vec<String> {
 
 /// Whether the allowed licences satisfy an SPDX expression. Older manifests write OR as a slash.
 fn is_allowed(expression: &str) -> bool {
-    let spaced = expression.replace('/', " OR ").replace('(', " ( ").replace(')', " ) ");
+    let spaced = expression
+        .replace('/', " OR ")
+        .replace('(', " ( ")
+        .replace(')', " ) ");
     let words: Vec<&str> = spaced.split_whitespace().collect();
     let mut at = 0;
     let allowed = any(&words, &mut at);
@@ -189,7 +206,9 @@ fn all(words: &[&str], at: &mut usize) -> bool {
 
 /// A licence, with its exception, or an expression in parentheses.
 fn one(words: &[&str], at: &mut usize) -> bool {
-    let Some(&first) = words.get(*at) else { return false };
+    let Some(&first) = words.get(*at) else {
+        return false;
+    };
     *at += 1;
     if first == "(" {
         let allowed = any(words, at);
@@ -205,8 +224,9 @@ fn one(words: &[&str], at: &mut usize) -> bool {
 }
 
 fn lock() -> Vec<Package> {
-    let packages =
-        packages(&std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.lock")).unwrap());
+    let packages = packages(
+        &std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.lock")).unwrap(),
+    );
     assert!(packages.len() > 50, "cannot parse Cargo.lock");
     packages
 }
@@ -223,23 +243,44 @@ fn crates_that_touch_keys_or_untrusted_bytes_exist_once() {
 
 #[test]
 fn every_licence_is_allowed() {
-    let libc = if cfg!(target_env = "musl") { "musl" } else { "gnu" };
+    let libc = if cfg!(target_env = "musl") {
+        "musl"
+    } else {
+        "gnu"
+    };
     let platform = format!("{}-unknown-linux-{libc}", std::env::consts::ARCH);
     let output = Command::new(env!("CARGO"))
-        .args(["metadata", "--format-version", "1", "--locked", "--all-features"])
+        .args([
+            "metadata",
+            "--format-version",
+            "1",
+            "--locked",
+            "--all-features",
+        ])
         .args(["--filter-platform", &platform])
         .current_dir(env!("CARGO_MANIFEST_DIR"))
         .output()
         .unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     let metadata: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     let mut licences = BTreeMap::new();
     for package in metadata["packages"].as_array().unwrap() {
-        licences
-            .insert(package["name"].as_str().unwrap(), package["license"].as_str().unwrap_or("none given"));
+        licences.insert(
+            package["name"].as_str().unwrap(),
+            package["license"].as_str().unwrap_or("none given"),
+        );
     }
-    assert!(licences.len() > 50 && licences["hamster"] == "Apache-2.0", "{licences:?}");
-    licences.retain(|name, licence| !is_allowed(licence) && !ALLOWED_UNMODIFIED.contains(&(name, licence)));
+    assert!(
+        licences.len() > 50 && licences["hamster"] == "Apache-2.0",
+        "{licences:?}"
+    );
+    licences.retain(|name, licence| {
+        !is_allowed(licence) && !ALLOWED_UNMODIFIED.contains(&(name, licence))
+    });
     assert!(licences.is_empty(), "not allowed: {licences:?}");
 }
 
@@ -265,7 +306,12 @@ mod detectors {
             "version = 4\n\n[[package]]\nname = \"a\"\nversion = \"1.2.3\"\ndependencies = [\n \"b\",\n \"c 0.1.0\",\n]\n",
         );
         let dependencies = vec!["b".to_owned(), "c 0.1.0".to_owned()];
-        let want = Package { name: "a".into(), version: "1.2.3".into(), dependencies, ..Package::default() };
+        let want = Package {
+            name: "a".into(),
+            version: "1.2.3".into(),
+            dependencies,
+            ..Package::default()
+        };
         assert_eq!(found, [want]);
     }
 
@@ -274,13 +320,20 @@ mod detectors {
         let package = |name: &str, lines: &str| {
             format!("[[package]]\nname = \"{name}\"\nversion = \"1.0.0\"\n{lines}\n")
         };
-        assert_eq!(untrusted_sources(&lock(&package("hamster-s3", ""))).len(), 0);
-        let source = |source: &str, sum: &str| format!("source = \"{source}\"\nchecksum = \"{sum}\"\n");
+        assert_eq!(
+            untrusted_sources(&lock(&package("hamster-s3", ""))).len(),
+            0
+        );
+        let source =
+            |source: &str, sum: &str| format!("source = \"{source}\"\nchecksum = \"{sum}\"\n");
         for extra in [
             package("stranger", ""),
             package("a", &format!("source = \"{CRATES_IO}\"\n")),
             package("a", &source(CRATES_IO, "abc")),
-            package("a", &source("registry+https://example.com/index", &"a".repeat(64))),
+            package(
+                "a",
+                &source("registry+https://example.com/index", &"a".repeat(64)),
+            ),
             package("a", "source = \"git+https://example.com/a?rev=1#1\"\n"),
         ] {
             assert_eq!(untrusted_sources(&lock(&extra)).len(), 1, "{extra}");
@@ -295,19 +348,31 @@ mod detectors {
             )
         };
         assert_eq!(duplicate_versions(&lock("")), Vec::<String>::new());
-        assert_eq!(duplicate_versions(&lock(&package("rustls", "0.22.0", "x"))).len(), 1);
+        assert_eq!(
+            duplicate_versions(&lock(&package("rustls", "0.22.0", "x"))).len(),
+            1
+        );
         let old = package("sha2", "0.10.9", "digest 0.10.7");
         assert_eq!(
-            duplicate_versions(&lock(&format!("{old}{}", package("quorum-set", "1.0.0", "sha2 0.10.9"))))
-                .len(),
+            duplicate_versions(&lock(&format!(
+                "{old}{}",
+                package("quorum-set", "1.0.0", "sha2 0.10.9")
+            )))
+            .len(),
             0
         );
         assert_eq!(
-            duplicate_versions(&lock(&format!("{old}{}", package("hamster-s3", "1.0.0", "sha2 0.10.9"))))
-                .len(),
+            duplicate_versions(&lock(&format!(
+                "{old}{}",
+                package("hamster-s3", "1.0.0", "sha2 0.10.9")
+            )))
+            .len(),
             1
         );
-        assert_eq!(duplicate_versions(&lock(&package("sha2", "0.12.0", "x"))).len(), 1);
+        assert_eq!(
+            duplicate_versions(&lock(&package("sha2", "0.12.0", "x"))).len(),
+            1
+        );
         assert_eq!(
             duplicate_versions(&lock("")[1..]).len(),
             1,

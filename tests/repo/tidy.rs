@@ -37,7 +37,15 @@ const UNSAFE_ALLOWED: [&str; 6] = [
     "engine/hash",
     "engine/crypto",
 ];
-const STRAY: [&str; 7] = ["println!", "eprintln!", "print!", "eprint!", "dbg!", "todo!", "unimplemented!"];
+const STRAY: [&str; 7] = [
+    "println!",
+    "eprintln!",
+    "print!",
+    "eprint!",
+    "dbg!",
+    "todo!",
+    "unimplemented!",
+];
 
 /// One file: its path relative to the repository, its text, and the text with comments and literals blanked.
 struct Source {
@@ -48,7 +56,11 @@ struct Source {
 
 impl Source {
     fn new(path: &str, text: &str) -> Self {
-        Self { path: path.to_owned(), text: text.to_owned(), code: blank_comments_and_literals(text) }
+        Self {
+            path: path.to_owned(),
+            text: text.to_owned(),
+            code: blank_comments_and_literals(text),
+        }
     }
 }
 
@@ -58,7 +70,10 @@ fn root() -> PathBuf {
 
 /// Collects the files below `dir` in sorted order. Skips hidden files (except `.ci`) and build output.
 fn files_below(dir: &Path, found: &mut Vec<PathBuf>) {
-    let mut entries: Vec<PathBuf> = std::fs::read_dir(dir).unwrap().map(|e| e.unwrap().path()).collect();
+    let mut entries: Vec<PathBuf> = std::fs::read_dir(dir)
+        .unwrap()
+        .map(|e| e.unwrap().path())
+        .collect();
     entries.sort();
     for path in entries {
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
@@ -75,7 +90,10 @@ fn files_below(dir: &Path, found: &mut Vec<PathBuf>) {
 }
 
 fn relative(path: &Path) -> String {
-    path.strip_prefix(root()).unwrap().to_string_lossy().into_owned()
+    path.strip_prefix(root())
+        .unwrap()
+        .to_string_lossy()
+        .into_owned()
 }
 
 fn all_files() -> Vec<PathBuf> {
@@ -86,7 +104,8 @@ fn all_files() -> Vec<PathBuf> {
 
 fn rust_sources() -> Vec<Source> {
     let is_rust = |path: &PathBuf| path.extension().is_some_and(|e| e == "rs");
-    let read = |path: PathBuf| Source::new(&relative(&path), &std::fs::read_to_string(&path).unwrap());
+    let read =
+        |path: PathBuf| Source::new(&relative(&path), &std::fs::read_to_string(&path).unwrap());
     all_files().into_iter().filter(is_rust).map(read).collect()
 }
 
@@ -98,7 +117,11 @@ fn blank_comments_and_literals(text: &str) -> String {
     while at < bytes.len() {
         let end = literal_end(bytes, at).or_else(|| comment_end(bytes, at));
         if let Some(end) = end {
-            out.extend(bytes[at..end].iter().map(|&b| if b == b'\n' { b'\n' } else { b' ' }));
+            out.extend(
+                bytes[at..end]
+                    .iter()
+                    .map(|&b| if b == b'\n' { b'\n' } else { b' ' }),
+            );
             at = end;
         } else {
             out.push(bytes[at]);
@@ -110,7 +133,12 @@ fn blank_comments_and_literals(text: &str) -> String {
 
 fn comment_end(bytes: &[u8], at: usize) -> Option<usize> {
     if bytes[at..].starts_with(b"//") {
-        return Some(bytes[at..].iter().position(|&b| b == b'\n').map_or(bytes.len(), |n| at + n));
+        return Some(
+            bytes[at..]
+                .iter()
+                .position(|&b| b == b'\n')
+                .map_or(bytes.len(), |n| at + n),
+        );
     }
     if !bytes[at..].starts_with(b"/*") {
         return None;
@@ -151,10 +179,14 @@ fn literal_end(bytes: &[u8], at: usize) -> Option<usize> {
             if bytes.get(at + 1 + hashes) != Some(&b'"') {
                 return None;
             }
-            let close: Vec<u8> = std::iter::once(b'"').chain(std::iter::repeat_n(b'#', hashes)).collect();
+            let close: Vec<u8> = std::iter::once(b'"')
+                .chain(std::iter::repeat_n(b'#', hashes))
+                .collect();
             let body = at + 2 + hashes;
-            let length =
-                bytes[body..].windows(close.len()).position(|w| w == close).unwrap_or(bytes.len() - body);
+            let length = bytes[body..]
+                .windows(close.len())
+                .position(|w| w == close)
+                .unwrap_or(bytes.len() - body);
             Some((body + length + close.len()).min(bytes.len()))
         }
         _ => None,
@@ -184,7 +216,11 @@ fn words(code: &str, word: &str) -> Vec<usize> {
 }
 
 fn line_of(code: &str, at: usize) -> usize {
-    code.as_bytes()[..at].iter().filter(|&&b| b == b'\n').count() + 1
+    code.as_bytes()[..at]
+        .iter()
+        .filter(|&&b| b == b'\n')
+        .count()
+        + 1
 }
 
 fn long_file(source: &Source) -> Vec<String> {
@@ -198,7 +234,9 @@ fn long_functions(source: &Source) -> Vec<String> {
     let bytes = source.code.as_bytes();
     let mut found = Vec::new();
     for at in words(&source.code, "fn") {
-        let Some(open) = body_start(bytes, at) else { continue };
+        let Some(open) = body_start(bytes, at) else {
+            continue;
+        };
         let mut depth = 0_usize;
         for (offset, byte) in bytes[open..].iter().enumerate() {
             depth = match byte {
@@ -207,7 +245,10 @@ fn long_functions(source: &Source) -> Vec<String> {
                 _ => depth,
             };
             if depth == 0 {
-                let (first, last) = (line_of(&source.code, at), line_of(&source.code, open + offset));
+                let (first, last) = (
+                    line_of(&source.code, at),
+                    line_of(&source.code, open + offset),
+                );
                 let lines = last - first + 1;
                 if lines > FUNCTION_LINES_MAX {
                     found.push(format!(
@@ -252,7 +293,10 @@ fn segments_used(code: &str, name: &str) -> Vec<(usize, String)> {
         }
         let rest = &code[at + name.len() + 2..];
         let first = |text: &str| {
-            text.trim_start().chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect::<String>()
+            text.trim_start()
+                .chars()
+                .take_while(|c| c.is_alphanumeric() || *c == '_')
+                .collect::<String>()
         };
         if !rest.starts_with('{') {
             found.push((at, first(rest)));
@@ -302,14 +346,20 @@ fn wrong_imports(source: &Source) -> Vec<String> {
     if top_dir == "engine" && !source.path.starts_with("engine/io/uring") {
         for (at, _) in segments_used(&source.code, "io_uring") {
             let line = line_of(&source.code, at);
-            found.push(format!("{}:{line}: only engine/io/uring names io_uring", source.path));
+            found.push(format!(
+                "{}:{line}: only engine/io/uring names io_uring",
+                source.path
+            ));
         }
     }
     if top_dir == "raft" && !source.path.ends_with("tests.rs") {
         for (at, segment) in segments_used(&source.code, "engine") {
             if !ENGINE_FOR_RAFT.contains(&segment.as_str()) {
                 let line = line_of(&source.code, at);
-                found.push(format!("{}:{line}: raft may not use engine::{segment}", source.path));
+                found.push(format!(
+                    "{}:{line}: raft may not use engine::{segment}",
+                    source.path
+                ));
             }
         }
     }
@@ -321,11 +371,19 @@ fn stray_prints(source: &Source) -> Vec<String> {
     let mut found = Vec::new();
     for word in STRAY {
         let to_stderr = word.starts_with('e');
-        let lint = if to_stderr { "allow(clippy::print_stderr" } else { "allow(clippy::print_stdout" };
+        let lint = if to_stderr {
+            "allow(clippy::print_stderr"
+        } else {
+            "allow(clippy::print_stdout"
+        };
         let allowed_from = source.text.find(lint).filter(|_| word.contains("print"));
         for at in words(&source.code, word) {
             if allowed_from.is_none_or(|from| at < from) {
-                found.push(format!("{}:{}: stray {word}", source.path, line_of(&source.code, at)));
+                found.push(format!(
+                    "{}:{}: stray {word}",
+                    source.path,
+                    line_of(&source.code, at)
+                ));
             }
         }
     }
@@ -337,15 +395,26 @@ fn unsafe_out_of_place(source: &Source) -> Vec<String> {
     let mut found = Vec::new();
     for at in words(&source.code, "unsafe") {
         let line = line_of(&source.code, at);
-        if !UNSAFE_ALLOWED.iter().any(|place| source.path.starts_with(place)) {
-            found.push(format!("{}:{line}: unsafe outside {}", source.path, UNSAFE_ALLOWED.join(", ")));
+        if !UNSAFE_ALLOWED
+            .iter()
+            .any(|place| source.path.starts_with(place))
+        {
+            found.push(format!(
+                "{}:{line}: unsafe outside {}",
+                source.path,
+                UNSAFE_ALLOWED.join(", ")
+            ));
             continue;
         }
         let next = source.code[at + "unsafe".len()..].trim_start();
         let above = &lines[line.saturating_sub(1 + SAFETY_LINES_ABOVE)..line];
-        if (next.starts_with('{') || next.starts_with("impl")) && !above.iter().any(|l| l.contains("SAFETY"))
+        if (next.starts_with('{') || next.starts_with("impl"))
+            && !above.iter().any(|l| l.contains("SAFETY"))
         {
-            found.push(format!("{}:{line}: unsafe without a SAFETY line", source.path));
+            found.push(format!(
+                "{}:{line}: unsafe without a SAFETY line",
+                source.path
+            ));
         }
     }
     found
@@ -353,8 +422,12 @@ fn unsafe_out_of_place(source: &Source) -> Vec<String> {
 
 /// Reports machine-specific paths. The patterns are concatenated, so that this file does not match them.
 fn machine_paths(path: &str, text: &str) -> Vec<String> {
-    let marks =
-        [concat!("/wo", "rk/"), concat!("/tmp/", "wt"), concat!("/tmp/", "target"), concat!("/ro", "ot/")];
+    let marks = [
+        concat!("/wo", "rk/"),
+        concat!("/tmp/", "wt"),
+        concat!("/tmp/", "target"),
+        concat!("/ro", "ot/"),
+    ];
     let report = |(n, _): (usize, &str)| format!("{path}:{}: machine-specific path", n + 1);
     text.lines()
         .enumerate()
@@ -370,15 +443,25 @@ fn declared_files(source: &Source) -> Vec<String> {
     let is_root = matches!(stem, "lib" | "main" | "mod")
         || matches!(dir, "tests" | "benches")
         || dir.ends_with("/benches");
-    let children = if is_root { dir.to_owned() } else { format!("{dir}/{stem}") };
+    let children = if is_root {
+        dir.to_owned()
+    } else {
+        format!("{dir}/{stem}")
+    };
     let mut found = Vec::new();
     for at in words(&source.code, "mod") {
         let rest = source.code[at + 3..].trim_start();
-        let name: String = rest.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect();
+        let name: String = rest
+            .chars()
+            .take_while(|c| c.is_alphanumeric() || *c == '_')
+            .collect();
         if name.is_empty() || !rest[name.len()..].trim_start().starts_with(';') {
             continue;
         }
-        found.extend([format!("{children}/{name}.rs"), format!("{children}/{name}/mod.rs")]);
+        found.extend([
+            format!("{children}/{name}.rs"),
+            format!("{children}/{name}/mod.rs"),
+        ]);
     }
     found
 }
@@ -386,21 +469,34 @@ fn declared_files(source: &Source) -> Vec<String> {
 /// Whether Cargo compiles a file as a crate root. That includes each file directly in a tests or benches directory.
 fn is_crate_root(path: &str) -> bool {
     let (dir, file) = path.rsplit_once('/').unwrap_or(("", path));
-    let crates =
-        ["src/main.rs", "src/lib.rs", "engine/lib.rs", "raft/lib.rs", "s3/lib.rs", "tests/fuzz/lib.rs"];
+    let crates = [
+        "src/main.rs",
+        "src/lib.rs",
+        "engine/lib.rs",
+        "raft/lib.rs",
+        "s3/lib.rs",
+        "tests/fuzz/lib.rs",
+    ];
     crates.contains(&path)
         || path == "build.rs"
         || matches!(dir, "tests" | "benches" | "src/bin" | "examples")
         || dir.ends_with("/benches")
         || (dir.ends_with("/tests") && !dir.starts_with("src") && dir.matches('/').count() == 1)
         || dir.ends_with("/fuzz_targets")
-        || (["tests/", "s3/tests/", "perf/"].iter().any(|top| dir.starts_with(top)) && file == "main.rs")
+        || (["tests/", "s3/tests/", "perf/"]
+            .iter()
+            .any(|top| dir.starts_with(top))
+            && file == "main.rs")
 }
 
 fn unreachable_files(sources: &[Source]) -> Vec<String> {
     let declared: BTreeSet<String> = sources.iter().flat_map(declared_files).collect();
     let unused = |s: &&Source| !is_crate_root(&s.path) && !declared.contains(&s.path);
-    sources.iter().filter(unused).map(|s| format!("{}: no `mod` declares it", s.path)).collect()
+    sources
+        .iter()
+        .filter(unused)
+        .map(|s| format!("{}: no `mod` declares it", s.path))
+        .collect()
 }
 
 /// Reports directories whose last component, with a slash, is missing from the code map. The subdirectories for fuzz
@@ -414,17 +510,27 @@ fn unmapped_dirs(map: &str, dirs: &BTreeSet<String>) -> Vec<String> {
             || by_their_parent.iter().any(|parent| dir.starts_with(parent))
             || !words(map, &format!("{name}/")).is_empty()
     };
-    let report = |dir: &String| format!("{dir}/: the code map in docs/ARCHITECTURE.md does not name it");
+    let report =
+        |dir: &String| format!("{dir}/: the code map in docs/ARCHITECTURE.md does not name it");
     dirs.iter().filter(|f| !named(f)).map(report).collect()
 }
 
 fn assert_none(found: Vec<String>) {
-    assert!(found.is_empty(), "{} found:\n{}", found.len(), found.join("\n"));
+    assert!(
+        found.is_empty(),
+        "{} found:\n{}",
+        found.len(),
+        found.join("\n")
+    );
 }
 
 fn check_all(detector: fn(&Source) -> Vec<String>) {
     let sources = rust_sources();
-    assert!(sources.len() > 3, "the sources were not found below {}", root().display());
+    assert!(
+        sources.len() > 3,
+        "the sources were not found below {}",
+        root().display()
+    );
     assert_none(sources.iter().flat_map(detector).collect());
 }
 
@@ -460,9 +566,11 @@ fn every_file_is_used() {
 
 #[test]
 fn the_code_map_names_every_directory() {
-    let document =
-        std::fs::read_to_string(root().join("docs/ARCHITECTURE.md")).expect("the document is missing");
-    let (_, map) = document.split_once("## Code map").expect("the document has a code map");
+    let document = std::fs::read_to_string(root().join("docs/ARCHITECTURE.md"))
+        .expect("the document is missing");
+    let (_, map) = document
+        .split_once("## Code map")
+        .expect("the document has a code map");
     let dirs = all_files()
         .iter()
         .filter(|p| !p.ends_with("tests.rs"))
@@ -492,7 +600,8 @@ mod detectors {
 
     #[test]
     fn blank_comments_strings_and_characters_but_not_lifetimes() {
-        let text = "a /* b /* c */ d */ e // f\n\"g\\\"h\" 'i' '\\'' &'j k r#\"l\"m\"# b\"n\" 'é' o";
+        let text =
+            "a /* b /* c */ d */ e // f\n\"g\\\"h\" 'i' '\\'' &'j k r#\"l\"m\"# b\"n\" 'é' o";
         let code = blank_comments_and_literals(text);
         let left: Vec<&str> = code.split_whitespace().collect();
         assert_eq!(left, ["a", "e", "&'j", "k", "b", "o"]);
@@ -503,11 +612,22 @@ mod detectors {
     fn detect_long_files_and_functions() {
         assert_eq!(count(long_file, "a.rs", &"x\n".repeat(800)), 0);
         assert_eq!(count(long_file, "a.rs", &"x\n".repeat(801)), 1);
-        let function =
-            |lines: usize| format!("fn a(b: [u8; 4]) -> C {{\n{}}}\nfn d();\n", "x;\n".repeat(lines - 2));
+        let function = |lines: usize| {
+            format!(
+                "fn a(b: [u8; 4]) -> C {{\n{}}}\nfn d();\n",
+                "x;\n".repeat(lines - 2)
+            )
+        };
         assert_eq!(count(long_functions, "a.rs", &function(100)), 0);
         assert_eq!(count(long_functions, "a.rs", &function(101)), 1);
-        assert_eq!(count(long_functions, "a.rs", "struct A { f: fn(u8) -> u8 }\nfn b() { \"}\" }"), 0);
+        assert_eq!(
+            count(
+                long_functions,
+                "a.rs",
+                "struct A { f: fn(u8) -> u8 }\nfn b() { \"}\" }"
+            ),
+            0
+        );
     }
 
     #[test]
@@ -527,9 +647,18 @@ mod detectors {
         }
         for (path, text) in [
             ("engine/io/uring/ring.rs", "use io_uring::IoUring;"),
-            ("engine/a.rs", "// raft::x is not ours\nlet s = \"openraft\";"),
-            ("raft/a.rs", "use engine::{io::{File, Task}, ids};\nuse openraft::Raft;"),
-            ("s3/a.rs", "use engine::blob::write;\nuse raft::state::command;\nuse crate::raft::x;"),
+            (
+                "engine/a.rs",
+                "// raft::x is not ours\nlet s = \"openraft\";",
+            ),
+            (
+                "raft/a.rs",
+                "use engine::{io::{File, Task}, ids};\nuse openraft::Raft;",
+            ),
+            (
+                "s3/a.rs",
+                "use engine::blob::write;\nuse raft::state::command;\nuse crate::raft::x;",
+            ),
         ] {
             assert_eq!(count(wrong_imports, path, text), 0, "{path}: {text}");
         }
@@ -537,20 +666,62 @@ mod detectors {
 
     #[test]
     fn detect_stray_prints_and_unsafe() {
-        assert_eq!(count(stray_prints, "s3/a.rs", "fn f() { dbg!(1); println!(); eprint!(); }"), 3);
         assert_eq!(
-            count(stray_prints, "s3/a.rs", "#[allow(clippy::print_stderr)]\nfn f() { eprintln!() }"),
+            count(
+                stray_prints,
+                "s3/a.rs",
+                "fn f() { dbg!(1); println!(); eprint!(); }"
+            ),
+            3
+        );
+        assert_eq!(
+            count(
+                stray_prints,
+                "s3/a.rs",
+                "#[allow(clippy::print_stderr)]\nfn f() { eprintln!() }"
+            ),
             0
         );
         assert_eq!(
-            count(stray_prints, "s3/a.rs", "#[allow(clippy::print_stderr)]\nfn f() { println!() }"),
+            count(
+                stray_prints,
+                "s3/a.rs",
+                "#[allow(clippy::print_stderr)]\nfn f() { println!() }"
+            ),
             1
         );
-        assert_eq!(count(stray_prints, "s3/a.rs", "// dbg!\nwriteln!(out, \"todo!\")"), 0);
-        assert_eq!(count(unsafe_out_of_place, "s3/a.rs", "fn f() { unsafe { g() } }"), 1);
-        assert_eq!(count(unsafe_out_of_place, "s3/a.rs", "#![forbid(unsafe_code)] // unsafe"), 0);
-        assert_eq!(count(unsafe_out_of_place, "engine/buf/a.rs", "fn f() { unsafe { g() } }"), 1);
-        assert_eq!(count(unsafe_out_of_place, "engine/buf/a.rs", "// SAFETY: g is pure.\nunsafe { g() }"), 0);
+        assert_eq!(
+            count(stray_prints, "s3/a.rs", "// dbg!\nwriteln!(out, \"todo!\")"),
+            0
+        );
+        assert_eq!(
+            count(unsafe_out_of_place, "s3/a.rs", "fn f() { unsafe { g() } }"),
+            1
+        );
+        assert_eq!(
+            count(
+                unsafe_out_of_place,
+                "s3/a.rs",
+                "#![forbid(unsafe_code)] // unsafe"
+            ),
+            0
+        );
+        assert_eq!(
+            count(
+                unsafe_out_of_place,
+                "engine/buf/a.rs",
+                "fn f() { unsafe { g() } }"
+            ),
+            1
+        );
+        assert_eq!(
+            count(
+                unsafe_out_of_place,
+                "engine/buf/a.rs",
+                "// SAFETY: g is pure.\nunsafe { g() }"
+            ),
+            0
+        );
     }
 
     #[test]
@@ -576,9 +747,18 @@ mod detectors {
         let dirs = ["engine", "engine/io", "perf"].map(str::to_owned).into();
         assert_eq!(unmapped_dirs("`engine/` with `io/`; perf", &dirs).len(), 1);
         assert_eq!(unmapped_dirs("engine/ io/ and perf/run", &dirs).len(), 0);
-        assert_eq!(unmapped_dirs("", &["tests/fuzz/corpus/range".to_owned()].into()).len(), 0);
-        assert_eq!(unmapped_dirs("", &["tests/fuzz/corpus".to_owned()].into()).len(), 1);
-        assert_eq!(machine_paths("a.md", &format!("ok\nsee {}x", concat!("/wo", "rk/"))).len(), 1);
+        assert_eq!(
+            unmapped_dirs("", &["tests/fuzz/corpus/range".to_owned()].into()).len(),
+            0
+        );
+        assert_eq!(
+            unmapped_dirs("", &["tests/fuzz/corpus".to_owned()].into()).len(),
+            1
+        );
+        assert_eq!(
+            machine_paths("a.md", &format!("ok\nsee {}x", concat!("/wo", "rk/"))).len(),
+            1
+        );
         assert_eq!(machine_paths("a.md", "see target/ and ../work").len(), 0);
     }
 }

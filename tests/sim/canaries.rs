@@ -170,7 +170,10 @@ fn all() -> Vec<&'static str> {
 
 /// Parses the name of a planted bug.
 pub fn parse_canary(name: &str) -> Result<&'static str, String> {
-    all().into_iter().find(|canary| *canary == name).ok_or_else(|| format!("one of {}", all().join(", ")))
+    all()
+        .into_iter()
+        .find(|canary| *canary == name)
+        .ok_or_else(|| format!("one of {}", all().join(", ")))
 }
 
 /// Lines with the name of a planted bug, a space, and the seed that last found it or the unit test that finds it.
@@ -205,7 +208,10 @@ pub fn hunt_all(first: u64, flags: &Flags) -> ExitCode {
         let start = first % canaries.len() as u64;
         canaries.rotate_left(start as usize);
     }
-    for canary in canaries.into_iter().filter(|canary| flags.canary.is_none_or(|only| only == *canary)) {
+    for canary in canaries
+        .into_iter()
+        .filter(|canary| flags.canary.is_none_or(|only| only == *canary))
+    {
         match find(canary, first, flags, &timer) {
             Ok(how) => print_line(&format!("canary {canary}: {how}")),
             Err(why) => {
@@ -217,7 +223,10 @@ pub fn hunt_all(first: u64, flags: &Flags) -> ExitCode {
     if missed.is_empty() {
         return ExitCode::SUCCESS;
     }
-    print_line(&format!("FAILED: these planted bugs were not found: {}", missed.join(", ")));
+    print_line(&format!(
+        "FAILED: these planted bugs were not found: {}",
+        missed.join(", ")
+    ));
     ExitCode::FAILURE
 }
 
@@ -253,7 +262,9 @@ fn find(canary: &'static str, first: u64, flags: &Flags, timer: &Timer) -> Resul
 
 /// Whether a seed passes when no bug is planted. A seed that fails anyway has found nothing.
 fn passes_without_bugs(seed: u64, flags: &Flags) -> bool {
-    chunk(seed, 1, flags, None).output().is_ok_and(|output| output.status.success())
+    chunk(seed, 1, flags, None)
+        .output()
+        .is_ok_and(|output| output.status.success())
 }
 
 /// Looks for the first seed that finds a planted bug. Processes run few seeds at first, as most bugs are found soon.
@@ -280,7 +291,10 @@ fn hunt(canary: &'static str, first: u64, seeds: u64, flags: &Flags, timer: &Tim
                         command.arg(format!("--minutes={}", timer.left().as_secs_f64() / 60.0));
                     }
                     if let Some(seed) = first_failed(command.output()) {
-                        found.fetch_min(seed.unwrap_or(from).wrapping_sub(first) + 1, Ordering::Relaxed);
+                        found.fetch_min(
+                            seed.unwrap_or(from).wrapping_sub(first) + 1,
+                            Ordering::Relaxed,
+                        );
                     }
                 }
             });
@@ -297,6 +311,8 @@ fn hunt(canary: &'static str, first: u64, seeds: u64, flags: &Flags, timer: &Tim
 fn first_failed(output: io::Result<Output>) -> Option<Option<u64>> {
     let output = output.ok().filter(|output| !output.status.success())?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    let mut failed = text.lines().filter_map(|line| line.strip_prefix("seed ")?.split_once(" FAILED"));
+    let mut failed = text
+        .lines()
+        .filter_map(|line| line.strip_prefix("seed ")?.split_once(" FAILED"));
     Some(failed.next().and_then(|(seed, _)| seed.parse().ok()))
 }

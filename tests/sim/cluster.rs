@@ -25,7 +25,9 @@ use std::time::Duration;
 use engine::buf::Buf;
 use engine::io::sim::{Fault, FaultRates, Random, control};
 use engine::io::{Instant, JoinHandle, now, sleep, spawn, timeout, unix_ms};
-use engine::limits::{EXTENT_BYTES, EXTENT_SEGMENT_BYTES, KEPT_FREE_EXTENT_BYTES, LOG_SEGMENT_BYTES};
+use engine::limits::{
+    EXTENT_BYTES, EXTENT_SEGMENT_BYTES, KEPT_FREE_EXTENT_BYTES, LOG_SEGMENT_BYTES,
+};
 use engine::segment::Sizes;
 use engine::transport::link::{Link, Message};
 use raft::consensus::proposal::Proposal;
@@ -141,19 +143,34 @@ struct Cluster {
 /// Forwards a join proposal to the node `at`, as another member would.
 async fn propose(at: &Machine, join: Join) -> std::io::Result<()> {
     let link = Link::start(operator::connect(at, 2).await?, |_| ());
-    let proposal = Proposal::of(unix_ms(), vec![Command::new([0; 16], CommandKind::Join(join))]);
+    let proposal = Proposal::of(
+        unix_ms(),
+        vec![Command::new([0; 16], CommandKind::Join(join))],
+    );
     let mut bulk = Buf::with_capacity(proposal.bytes().len());
     bulk.extend_from_slice(proposal.bytes());
-    let response = link.call(Message { kind: 39, body: Vec::new(), bulk }).await;
+    let response = link
+        .call(Message {
+            kind: 39,
+            body: Vec::new(),
+            bulk,
+        })
+        .await;
     response.map(drop).map_err(std::io::Error::other)
 }
 
 impl Cluster {
     fn new(count: usize, random: &mut Random) -> Cluster {
-        let keys = KEYS.into_iter().take(1 + random.index(KEYS.len())).collect();
+        let keys = KEYS
+            .into_iter()
+            .take(1 + random.index(KEYS.len()))
+            .collect();
         // Shards of the largest blobs span several extents, which is slow to simulate.
-        let largest =
-            if random.one_in(16) { 6 << 20 } else { [4 << 10, 200 << 10, 700 << 10][random.index(3)] };
+        let largest = if random.one_in(16) {
+            6 << 20
+        } else {
+            [4 << 10, 200 << 10, 700 << 10][random.index(3)]
+        };
         let availability = Rc::new(Availability::default());
         let mut shared = Shared::new(Vec::new(), keys, largest);
         shared.availability = Some(availability.clone());
@@ -161,9 +178,17 @@ impl Cluster {
         Cluster {
             setup: choose(random),
             domains: (random.between(1, 4), [2, 3, 1000][random.index(3)]),
-            most_drives: if count == 1 { 3 } else { [0, 2, 3][random.index(3)] },
+            most_drives: if count == 1 {
+                3
+            } else {
+                [0, 2, 3][random.index(3)]
+            },
             repair_rate: [64 << 10, 512 << 10, FAST_REPAIR][random.index(3)],
-            generation: Cell::new(if random.one_in(2) { FIRST_GENERATION } else { GENERATION }),
+            generation: Cell::new(if random.one_in(2) {
+                FIRST_GENERATION
+            } else {
+                GENERATION
+            }),
             is_recovered: Cell::default(),
             nodes: RefCell::default(),
             last: Cell::default(),
@@ -187,11 +212,17 @@ impl Cluster {
     }
 
     fn machines(&self) -> Vec<Rc<Machine>> {
-        self.nodes.borrow().iter().map(|node| node.machine.clone()).collect()
+        self.nodes
+            .borrow()
+            .iter()
+            .map(|node| node.machine.clone())
+            .collect()
     }
 
     fn set_nodes(&self, nodes: Vec<Rc<Node>>) {
-        self.shared.addresses.replace(nodes.iter().map(|node| node.address()).collect());
+        self.shared
+            .addresses
+            .replace(nodes.iter().map(|node| node.address()).collect());
         self.nodes.replace(nodes);
         self.availability.excuse(RECOVERY);
     }
@@ -206,15 +237,19 @@ impl Cluster {
 
     /// Returns the node that proposed the newest applied entry.
     fn leader(&self) -> Option<u64> {
-        check::replicas::applied_state(&self.rows()).last.map(|entry| entry.leader_id.node_id)
+        check::replicas::applied_state(&self.rows())
+            .last
+            .map(|entry| entry.leader_id.node_id)
     }
 
     /// Draws a node, often the leader.
     fn victim(&self, random: &mut Random) -> Rc<Node> {
         let leader = self.leader();
         let nodes = self.nodes();
-        let leader =
-            nodes.iter().find(|node| Some(node.number.into()) == leader).filter(|_| random.one_in(3));
+        let leader = nodes
+            .iter()
+            .find(|node| Some(node.number.into()) == leader)
+            .filter(|_| random.one_in(3));
         leader.unwrap_or(&nodes[random.index(nodes.len())]).clone()
     }
 
@@ -230,11 +265,16 @@ impl Cluster {
     /// Checks the data ids in the rows of every node.
     fn check_data_ids(&self) -> Result<(), String> {
         let mut data_ids = self.data_ids.borrow_mut();
-        self.nodes().iter().try_for_each(|node| data_ids.observe(&node.kv()))
+        self.nodes()
+            .iter()
+            .try_for_each(|node| data_ids.observe(&node.kv()))
     }
 
     fn is_running(&self, number: u16) -> bool {
-        self.nodes.borrow().iter().any(|node| node.number == number && control::is_running(node.id))
+        self.nodes
+            .borrow()
+            .iter()
+            .any(|node| node.number == number && control::is_running(node.id))
     }
 
     /// Draws a zone, and a host in it.
@@ -255,7 +295,8 @@ impl Cluster {
             if began.elapsed() > CONVERGE_TIMEOUT || self.has_failed() {
                 return Err(format!("liveness: {what}"));
             }
-            sleep((began.elapsed() / 8).clamp(Duration::from_millis(1), Duration::from_secs(1))).await;
+            sleep((began.elapsed() / 8).clamp(Duration::from_millis(1), Duration::from_secs(1)))
+                .await;
         }
         Ok(())
     }
@@ -263,9 +304,11 @@ impl Cluster {
     /// Waits until every node serves.
     async fn wait_until_ready(&self) -> Result<(), String> {
         self.eventually(|| match self.nodes().iter().find(|node| !node.is_ready()) {
-            Some(node) => {
-                Err(format!("node {} does not serve: {:?}", node.number, control::exit_message(node.id)))
-            }
+            Some(node) => Err(format!(
+                "node {} does not serve: {:?}",
+                node.number,
+                control::exit_message(node.id)
+            )),
             None => Ok(()),
         })
         .await
@@ -276,14 +319,21 @@ impl Cluster {
         let (number, mut random) = (self.last.get() + 1, control::random());
         self.last.set(number);
         // A founder that may stay alone needs several drives for any redundancy.
-        let least_drives = if number == 1 && self.most_drives == 3 { 2 } else { 0 };
+        let least_drives = if number == 1 && self.most_drives == 3 {
+            2
+        } else {
+            0
+        };
         let drives = random.between(least_drives, self.most_drives + 1) as u16;
         let mut machine = Machine::with_drives(self.setup, number, drives);
         (machine.zone, machine.host) = self.draw_labels(&mut random);
         machine.capacity_bytes = random.between(1, 4) << 40;
         machine.repair_rate = Some(self.repair_rate);
         control::trace(|| {
-            format!("member {number} joins on machine {}, {}, {drives} drives", machine.id, machine.host)
+            format!(
+                "member {number} joins on machine {}, {}, {drives} drives",
+                machine.id, machine.host
+            )
         });
         let member = MemberRecord {
             node_id: Bytes16::from(u128::from(number).to_be_bytes()),
@@ -304,12 +354,23 @@ impl Cluster {
         let members = || raft::state::read::members(&self.rows().snapshot()).unwrap_or_default();
         while number > 1 && !members().iter().any(|member| member.number == number) {
             if now() > end {
-                return Err(format!("liveness: node {number} was not admitted to the cluster in time"));
+                return Err(format!(
+                    "liveness: node {number} was not admitted to the cluster in time"
+                ));
             }
-            let member = Some(MemberRecord { generation: self.generation.get(), ..member.clone() });
+            let member = Some(MemberRecord {
+                generation: self.generation.get(),
+                ..member.clone()
+            });
             let _ = timeout(
                 Duration::from_secs(5),
-                propose(&self.victim(&mut random), Join { member, ..join.clone() }),
+                propose(
+                    &self.victim(&mut random),
+                    Join {
+                        member,
+                        ..join.clone()
+                    },
+                ),
             )
             .await;
             sleep(Duration::from_millis(100)).await;
@@ -343,7 +404,9 @@ impl Cluster {
             applied: Cell::default(),
         });
         control::set_rates(node.id, node.usual_rates);
-        node.drives().iter().for_each(|drive| control::set_rates(drive.disk, node.usual_rates));
+        node.drives()
+            .iter()
+            .for_each(|drive| control::set_rates(drive.disk, node.usual_rates));
         node.start();
         self.set_nodes([self.nodes(), vec![node]].concat());
         self.wait_until_ready().await
@@ -400,7 +463,11 @@ pub async fn run(only: Option<Fault>, nodes: Option<usize>) -> Report {
         });
         form(&cluster, count, &faults, &mut random).await?;
         safety(&cluster, &faults, only.is_none(), encryption, &mut random).await?;
-        if cluster.has_failed() { Ok(()) } else { settle::run(&cluster, &mut random).await }
+        if cluster.has_failed() {
+            Ok(())
+        } else {
+            settle::run(&cluster, &mut random).await
+        }
     };
     cluster.shared.verify(phases.await);
     let mut report = Report {
@@ -416,8 +483,12 @@ pub async fn run(only: Option<Fault>, nodes: Option<usize>) -> Report {
     report.add(&history);
     // A run that ended early has operations in flight, which the histories lack.
     if report.violations.is_empty() {
-        report.violations.extend(check::responses::check_required(cluster.availability.required()).err());
-        report.violations.extend(check::modified::check(&history).err());
+        report
+            .violations
+            .extend(check::responses::check_required(cluster.availability.required()).err());
+        report
+            .violations
+            .extend(check::modified::check(&history).err());
         match check::linearizability::check(&history, &cluster.shared.values.borrow()) {
             Ok(undecided) => report.undecided = undecided,
             Err(violation) => report.violations.push(violation),
@@ -427,7 +498,12 @@ pub async fn run(only: Option<Fault>, nodes: Option<usize>) -> Report {
 }
 
 /// Lets the others join the founder. Objects that are written meanwhile have to be re-encoded later.
-async fn form(cluster: &Cluster, count: usize, faults: &[Fault], random: &mut Random) -> Result<(), String> {
+async fn form(
+    cluster: &Cluster,
+    count: usize,
+    faults: &[Fault],
+    random: &mut Random,
+) -> Result<(), String> {
     cluster.probes.create_bucket().await?;
     for _ in 1..count {
         if faults.contains(&Fault::Membership) && random.one_in(6) {
@@ -452,14 +528,25 @@ async fn safety(
 ) -> Result<(), String> {
     let shared = &cluster.shared;
     cluster.is_loaded.set(true);
-    shared.favourite.set(random.one_in(2).then(|| workload::Op::any(random)));
+    shared
+        .favourite
+        .set(random.one_in(2).then(|| workload::Op::any(random)));
     shared.half_closes.set(faults.contains(&Fault::HalfClose));
-    let (clients, bursts) = if random.one_in(12) { (20, 3) } else { (1 + random.index(5), 16) };
-    let mut tasks: Vec<_> = (1..=clients).map(|number| spawn(work(shared.clone(), number, bursts))).collect();
+    let (clients, bursts) = if random.one_in(12) {
+        (20, 3)
+    } else {
+        (1 + random.index(5), 16)
+    };
+    let mut tasks: Vec<_> = (1..=clients)
+        .map(|number| spawn(work(shared.clone(), number, bursts)))
+        .collect();
     tasks.push(spawn(cluster.probes.clone().run()));
     tasks.push(spawn(monitor::audit(cluster.clone())));
     if faults.contains(&Fault::Clock) || random.one_in(4) {
-        tasks.push(spawn(workload::test_retention(shared.clone(), cluster.availability.clone())));
+        tasks.push(spawn(workload::test_retention(
+            shared.clone(),
+            cluster.availability.clone(),
+        )));
     }
     if faults.contains(&Fault::Clock) || random.one_in(2) {
         tasks.push(spawn(upgrade::then_serve_tenants(cluster.clone())));
@@ -476,7 +563,9 @@ async fn safety(
         scenes::play(cluster, may_encrypt, random).await?;
     }
     for _ in 0..2 + random.index(8) {
-        let upgrade = random.one_in(3).then(|| spawn(upgrade::step(cluster.clone())));
+        let upgrade = random
+            .one_in(3)
+            .then(|| spawn(upgrade::step(cluster.clone())));
         faults::round(cluster, faults, random, upgrade).await?;
         if cluster.has_failed() {
             return Ok(());
@@ -487,7 +576,9 @@ async fn safety(
     // No more slow requests: an idle cluster takes long to simulate.
     shared.slow_one_in.set(0);
     for task in tasks {
-        timeout(CLIENT_TIMEOUT, task).await.map_err(|_| "liveness: a client operation timed out")?;
+        timeout(CLIENT_TIMEOUT, task)
+            .await
+            .map_err(|_| "liveness: a client operation timed out")?;
     }
     cluster.is_loaded.set(false);
     Ok(())
@@ -497,10 +588,16 @@ async fn safety(
 async fn work(shared: Rc<Shared>, number: usize, bursts: usize) {
     let mut random = control::random();
     for _ in 0..bursts {
-        Worker::new(shared.clone(), number, control::random()).work(1 + random.index(8)).await;
+        Worker::new(shared.clone(), number, control::random())
+            .work(1 + random.index(8))
+            .await;
         if shared.stop.get() {
             return;
         }
-        let _ = timeout(Duration::from_millis(random.below(12_000)), control::reached(FAULT_BOUNDARY)).await;
+        let _ = timeout(
+            Duration::from_millis(random.below(12_000)),
+            control::reached(FAULT_BOUNDARY),
+        )
+        .await;
     }
 }

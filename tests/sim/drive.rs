@@ -53,7 +53,11 @@ pub struct Drive {
 
 /// The directory of the drive with this id.
 pub fn path(id: DriveId) -> PathBuf {
-    if id.number() == 0 { DATA_DIR.into() } else { format!("/drive-{}", id.number()).into() }
+    if id.number() == 0 {
+        DATA_DIR.into()
+    } else {
+        format!("/drive-{}", id.number()).into()
+    }
 }
 
 impl Drive {
@@ -61,7 +65,11 @@ impl Drive {
     pub fn new(machine: NodeId, id: DriveId, disk_bytes: u64, stores: usize) -> Drive {
         Drive {
             id,
-            disk: if id.number() == 0 { machine } else { control::add_disk(machine, &path(id), disk_bytes) },
+            disk: if id.number() == 0 {
+                machine
+            } else {
+                control::add_disk(machine, &path(id), disk_bytes)
+            },
             stores: stores as u16,
             is_retired: Cell::default(),
             is_leaving: Cell::default(),
@@ -130,7 +138,11 @@ impl Drive {
     /// Describes it to a process that is about to start, whose data directory is on `system`.
     pub fn open(&self, system: &Arc<DiskSpace>) -> (DriveConfig, DriveRecord) {
         let (number, path) = (self.id.number(), path(self.id));
-        let disk = if self.is_system() { system.clone() } else { DiskSpace::new(&path) };
+        let disk = if self.is_system() {
+            system.clone()
+        } else {
+            DiskSpace::new(&path)
+        };
         if self.detached.get() > 0 {
             disk.set_missing("its directory is empty or absent".to_owned());
         } else if !self.is_system() {
@@ -139,11 +151,22 @@ impl Drive {
         let record = DriveRecord {
             number: number.into(),
             path: path.display().to_string(),
-            capacity_bytes: if self.detached.get() > 0 { 0 } else { u64::from(1 + number % 3) << 40 },
+            capacity_bytes: if self.detached.get() > 0 {
+                0
+            } else {
+                u64::from(1 + number % 3) << 40
+            },
             is_retired: self.is_retired.get(),
             ..DriveRecord::default()
         };
-        (DriveConfig { number, disk, stores: self.stores }, record)
+        (
+            DriveConfig {
+                number,
+                disk,
+                stores: self.stores,
+            },
+            record,
+        )
     }
 }
 
@@ -161,12 +184,20 @@ impl DriveSource for Mounts {
         found.is_ok_and(|found| found == [old.number as u8; ALIGNMENT])
     }
 
-    fn find_again(&self, old: &DriveConfig, _: &[u16], _: &[u32]) -> hamster::error::Result<FoundDrive> {
+    fn find_again(
+        &self,
+        old: &DriveConfig,
+        _: &[u16],
+        _: &[u32],
+    ) -> hamster::error::Result<FoundDrive> {
         let disk = DiskSpace::new(old.disk.path());
         disk.expect_marker(MARKER_FILE, vec![old.number as u8; ALIGNMENT]);
         if !self.is_mounted(old) {
             disk.set_missing("it was unmounted again".to_owned());
         }
-        Ok(FoundDrive { config: DriveConfig { disk, ..*old }, records: Vec::new() })
+        Ok(FoundDrive {
+            config: DriveConfig { disk, ..*old },
+            records: Vec::new(),
+        })
     }
 }

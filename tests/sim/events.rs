@@ -9,7 +9,8 @@ use tracing::{Event, Level, Metadata, Subscriber};
 
 /// Traces all events from now on; openraft's events only if `verbose`.
 pub fn trace(verbose: bool) {
-    tracing::subscriber::set_global_default(Tracer { verbose }).expect("no other subscriber is set");
+    tracing::subscriber::set_global_default(Tracer { verbose })
+        .expect("no other subscriber is set");
 }
 
 struct Tracer {

@@ -43,16 +43,27 @@ struct Stored {
 
 impl Headers {
     /// No headers.
-    pub const NONE: Headers = Headers { number: 0, class: None, has_algorithm: false };
+    pub const NONE: Headers = Headers {
+        number: 0,
+        class: None,
+        has_algorithm: false,
+    };
 
     /// Draws the headers of a new value.
     pub fn new(random: &mut Random) -> Headers {
-        Headers { number: 1 + random.below(1 << 30) as u32, class: None, has_algorithm: true }
+        Headers {
+            number: 1 + random.below(1 << 30) as u32,
+            class: None,
+            has_algorithm: true,
+        }
     }
 
     /// Returns the same headers with a random storage class.
     pub fn in_some_class(self, random: &mut Random) -> Headers {
-        Headers { class: CLASSES.get(random.index(4)).copied(), ..self }
+        Headers {
+            class: CLASSES.get(random.index(4)).copied(),
+            ..self
+        }
     }
 
     /// Draws the headers of a multipart upload, which chooses no checksum algorithm.
@@ -60,34 +71,53 @@ impl Headers {
         if random.one_in(2) {
             return Headers::NONE;
         }
-        Headers { has_algorithm: false, ..Headers::new(random).in_some_class(random) }
+        Headers {
+            has_algorithm: false,
+            ..Headers::new(random).in_some_class(random)
+        }
     }
 
     /// Returns the headers of a copy, which is in the standard class unless it requests another.
     pub fn copied(self) -> Headers {
-        Headers { class: None, ..self }
+        Headers {
+            class: None,
+            ..self
+        }
     }
 
     /// Returns the checksum algorithm that the client requests; `None` if any will do.
     pub fn algorithm(self) -> Option<ChecksumAlgorithm> {
         // Half of the clients choose CRC-32, as most SDKs do.
-        let drawn = ChecksumAlgorithm::ALL.get(self.number as usize % (2 * ChecksumAlgorithm::ALL.len()));
-        self.has_algorithm.then(|| drawn.copied().unwrap_or(ChecksumAlgorithm::Crc32))
+        let drawn =
+            ChecksumAlgorithm::ALL.get(self.number as usize % (2 * ChecksumAlgorithm::ALL.len()));
+        self.has_algorithm
+            .then(|| drawn.copied().unwrap_or(ChecksumAlgorithm::Crc32))
     }
 
     /// Returns the names and values to send in a request.
     pub fn sent(self) -> impl Iterator<Item = (String, String)> {
-        self.stored().into_iter().map(|stored| (stored.name, stored.sent))
+        self.stored()
+            .into_iter()
+            .map(|stored| (stored.name, stored.sent))
     }
 
     /// Whether a response has exactly these headers, apart from those that its request overrode.
     pub fn are_in(self, response: &Response) -> bool {
-        let is_stored =
-            |name: &str| OVERRIDABLE.contains(&name) || name.starts_with(USER_PREFIX) || name == CLASS;
-        let shown = response.headers.iter().map(|(name, value)| (name.to_lowercase(), value.clone()));
-        let mut shown: Vec<_> = shown.filter(|(name, value)| is_stored(name) && value != OVERRIDE).collect();
-        let mut wanted: Vec<_> =
-            self.stored().into_iter().map(|stored| (stored.name, stored.returned)).collect();
+        let is_stored = |name: &str| {
+            OVERRIDABLE.contains(&name) || name.starts_with(USER_PREFIX) || name == CLASS
+        };
+        let shown = response
+            .headers
+            .iter()
+            .map(|(name, value)| (name.to_lowercase(), value.clone()));
+        let mut shown: Vec<_> = shown
+            .filter(|(name, value)| is_stored(name) && value != OVERRIDE)
+            .collect();
+        let mut wanted: Vec<_> = self
+            .stored()
+            .into_iter()
+            .map(|stored| (stored.name, stored.returned))
+            .collect();
         if !wanted.iter().any(|(name, _)| name == "content-type") {
             wanted.push(("content-type".to_owned(), "binary/octet-stream".to_owned()));
         }
@@ -110,11 +140,18 @@ impl Headers {
             format!("de, x-{number}"),
             format!("in {number} seconds"),
         ];
-        let some = OVERRIDABLE.into_iter().zip(texts).filter(|_| random.one_in(3));
+        let some = OVERRIDABLE
+            .into_iter()
+            .zip(texts)
+            .filter(|_| random.one_in(3));
         let class = self.class.map(|class| (CLASS, class.to_owned()));
         let mut stored: Vec<Stored> = some
             .chain(class)
-            .map(|(name, text)| Stored { name: name.to_owned(), sent: text.clone(), returned: text })
+            .map(|(name, text)| Stored {
+                name: name.to_owned(),
+                sent: text.clone(),
+                returned: text,
+            })
             .collect();
         // At least one user header, to identify the value: a request can override the other headers.
         for at in 0..[1, 1, 2, 20][random.index(4)] {
@@ -129,7 +166,11 @@ impl Headers {
                 }
                 _ => (format!("{number}, at {at}"), format!("{number}, at {at}")),
             };
-            stored.push(Stored { name: format!("{USER_PREFIX}entry-{at}"), sent, returned: shown });
+            stored.push(Stored {
+                name: format!("{USER_PREFIX}entry-{at}"),
+                sent,
+                returned: shown,
+            });
         }
         stored
     }

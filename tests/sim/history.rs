@@ -53,7 +53,9 @@ impl Action {
             Action::HoldsOneOf(values) => before.is_some_and(|held| values.contains(&held)),
         };
         held.then_some(match self {
-            Action::Write(value) | Action::Create(value) | Action::Replace(_, value) => Some(*value),
+            Action::Write(value) | Action::Create(value) | Action::Replace(_, value) => {
+                Some(*value)
+            }
             Action::Delete | Action::Remove(_) => None,
             _ => before,
         })
@@ -156,8 +158,15 @@ impl History {
 
     /// Records the Last-Modified time returned by a read that began at `invoked`.
     pub fn add_modified(&mut self, key: &str, modified_s: i64, invoked: u64) {
-        let sight = Observation { modified_s, invoked, returned: self.tick() };
-        self.observations.entry(key.to_owned()).or_default().push(sight);
+        let sight = Observation {
+            modified_s,
+            invoked,
+            returned: self.tick(),
+        };
+        self.observations
+            .entry(key.to_owned())
+            .or_default()
+            .push(sight);
     }
 
     /// Records a violation.

@@ -70,12 +70,18 @@ pub struct Directory {
 impl Directory {
     /// Returns an emptied directory: only the node's identity is left.
     pub fn empty(setup: Setup) -> Directory {
-        Directory { disk: DiskImage::empty(setup.disk_bytes), kv: MemoryKv::new() }
+        Directory {
+            disk: DiskImage::empty(setup.disk_bytes),
+            kv: MemoryKv::new(),
+        }
     }
 
     /// Returns a file-level copy.
     pub fn copied(self) -> Directory {
-        Directory { disk: self.disk.copied(), ..self }
+        Directory {
+            disk: self.disk.copied(),
+            ..self
+        }
     }
 }
 
@@ -168,7 +174,9 @@ fn new_identity(number: u16) -> Identity {
         number: number.into(),
         ..NodeRecord::default()
     };
-    Ca::generate(record.cluster_id()).and_then(|ca| ca.enrol(record)).expect("keys")
+    Ca::generate(record.cluster_id())
+        .and_then(|ca| ca.enrol(record))
+        .expect("keys")
 }
 
 impl Machine {
@@ -184,10 +192,22 @@ impl Machine {
 
     /// Gives a stopped node the certificates and the lineage of the member that admits it, and the list of members.
     pub fn enrol(&self, issuer: &Machine, members: &[Member]) {
-        let Identity { record: issuer, ca, ca_certificate, .. } = issuer.identity();
+        let Identity {
+            record: issuer,
+            ca,
+            ca_certificate,
+            ..
+        } = issuer.identity();
         let (lineage, members) = (issuer.lineage, NodeRecord::roster(members));
-        let enrolled = ca.expect("a key").enrol(NodeRecord { lineage, members, ..self.identity().record });
-        self.set_identity(Identity { ca_certificate, ..enrolled.expect("keys") });
+        let enrolled = ca.expect("a key").enrol(NodeRecord {
+            lineage,
+            members,
+            ..self.identity().record
+        });
+        self.set_identity(Identity {
+            ca_certificate,
+            ..enrolled.expect("keys")
+        });
     }
 
     /// Its TLS configuration, through which a process changes the identity files.
@@ -220,8 +240,18 @@ impl Machine {
 
     /// Creates a machine with this many drives besides its data directory, which is a drive only if there is no other.
     pub fn with_drives(setup: Setup, number: u16, count: u16) -> Machine {
-        let (id, stores) = (control::add_node(setup.disk_bytes), setup.cores.div_ceil(count.max(1).into()));
-        let drive = |drive| Rc::new(Drive::new(id, DriveId::new(number, drive), setup.disk_bytes, stores));
+        let (id, stores) = (
+            control::add_node(setup.disk_bytes),
+            setup.cores.div_ceil(count.max(1).into()),
+        );
+        let drive = |drive| {
+            Rc::new(Drive::new(
+                id,
+                DriveId::new(number, drive),
+                setup.disk_bytes,
+                stores,
+            ))
+        };
         Machine {
             id,
             setup,
@@ -257,12 +287,22 @@ impl Machine {
     /// Updates [`Machine::known_blobs`] and the end of a resynchronisation. The rows of a process that has not served may lack some.
     fn note_known_blobs(&self) {
         let (kv, mut known) = (self.kv(), self.known_blobs.borrow_mut());
-        if self.running.borrow().as_ref().is_some_and(|running| running.ready.load(Ordering::Relaxed)) {
+        if self
+            .running
+            .borrow()
+            .as_ref()
+            .is_some_and(|running| running.ready.load(Ordering::Relaxed))
+        {
             known.clear();
             self.resyncs.set(false);
         }
         known.extend(placement::blobs(&kv).into_keys());
-        known.extend(blobs::released(&kv).into_iter().flatten().map(|blob| blob.data_id.to_bytes()));
+        known.extend(
+            blobs::released(&kv)
+                .into_iter()
+                .flatten()
+                .map(|blob| blob.data_id.to_bytes()),
+        );
     }
 
     /// The metadata store.
@@ -282,7 +322,10 @@ impl Machine {
 
     /// Takes a block-level snapshot of the data directory.
     pub fn directory(&self) -> Directory {
-        Directory { disk: DiskImage::of(self.id), kv: self.kv().fork() }
+        Directory {
+            disk: DiskImage::of(self.id),
+            kv: self.kv().fork(),
+        }
     }
 
     /// Replaces the data directory of a stopped node.
@@ -294,13 +337,21 @@ impl Machine {
 
     /// The drives that were not destroyed.
     pub fn drives(&self) -> Vec<Rc<Drive>> {
-        self.drives.borrow().iter().filter(|drive| !drive.is_destroyed.get()).cloned().collect()
+        self.drives
+            .borrow()
+            .iter()
+            .filter(|drive| !drive.is_destroyed.get())
+            .cloned()
+            .collect()
     }
 
     /// Adds an empty drive, which its next process uses.
     pub fn add_drive(&self, stores: usize) -> Rc<Drive> {
         let mut drives = self.drives.borrow_mut();
-        let id = DriveId::new(self.number, drives.last().map_or(1, |last| last.id.number() + 1));
+        let id = DriveId::new(
+            self.number,
+            drives.last().map_or(1, |last| last.id.number() + 1),
+        );
         let drive = Rc::new(Drive::new(self.id, id, self.setup.disk_bytes, stores));
         drives.push(drive.clone());
         drive
@@ -309,36 +360,61 @@ impl Machine {
     /// Why the running process does not use a drive.
     pub fn missing_cause(&self, drive: &Drive) -> Option<String> {
         let drives = self.running.borrow().as_ref()?.drives.clone();
-        let Some(opened) = drives.get(drive.id) else { return Some("it was not opened".to_owned()) };
+        let Some(opened) = drives.get(drive.id) else {
+            return Some("it was not opened".to_owned());
+        };
         opened.disk.missing_cause().map(str::to_owned)
     }
 
     /// Whether the running process has compared its drives with the index, and knows of no orphan to collect.
     pub fn has_collected_orphans(&self) -> bool {
         let running = self.running.borrow();
-        let Some(Running { drives, registry, .. }) = running.as_ref() else { return false };
-        let is_verified = |drive| drives.status(drive).is_verified || drives.status(drive).fault.is_some();
+        let Some(Running {
+            drives, registry, ..
+        }) = running.as_ref()
+        else {
+            return false;
+        };
+        let is_verified =
+            |drive| drives.status(drive).is_verified || drives.status(drive).fault.is_some();
         let collects = |name| matches!(name, "inventory" | "orphan-gc");
-        drives.all().all(is_verified) && !registry.jobs().iter().any(|job| job.is_busy && collects(job.name))
+        drives.all().all(is_verified)
+            && !registry
+                .jobs()
+                .iter()
+                .any(|job| job.is_busy && collects(job.name))
     }
 
     /// Describes the drives to a new process, except those that its metadata shows as removed.
     fn open_drives(&self, system: &Arc<DiskSpace>) -> (Arc<NodeDrives>, Vec<DriveRecord>) {
-        let own = placement::members(&self.kv()).into_iter().find(|member| member.number == self.number);
+        let own = placement::members(&self.kv())
+            .into_iter()
+            .find(|member| member.number == self.number);
         let mut removed = own.map_or(Vec::new(), |member| member.record.drives);
         removed.retain(|drive| drive.state() == DriveState::Removed);
         let drives = self.drives.borrow();
-        let kept =
-            drives.iter().filter(|drive| removed.iter().all(|it| it.number != u32::from(drive.id.number())));
+        let kept = drives.iter().filter(|drive| {
+            removed
+                .iter()
+                .all(|it| it.number != u32::from(drive.id.number()))
+        });
         let (configs, records) = kept.map(|drive| drive.open(system)).unzip();
-        (NodeDrives::new(self.number, self.cores.get(), system.clone(), configs), records)
+        (
+            NodeDrives::new(self.number, self.cores.get(), system.clone(), configs),
+            records,
+        )
     }
 
     /// The configuration of its Raft group.
     pub fn group(&self) -> GroupConfig {
         let disk = DiskSpace::new(DATA_DIR);
-        let mut group =
-            GroupConfig::new(self.number.into(), Machine::wal_dir(), disk, self.cores.get(), on_fatal());
+        let mut group = GroupConfig::new(
+            self.number.into(),
+            Machine::wal_dir(),
+            disk,
+            self.cores.get(),
+            on_fatal(),
+        );
         group.wal.segment_bytes = self.setup.wal_segment_bytes;
         group.wal.cache_bytes = 64 << 10;
         group.snapshot_every = self.setup.snapshot_every;
@@ -367,10 +443,20 @@ impl Machine {
         let shown = board.clone();
         let (opener, shutdown) = latch::latch();
         let (setup, id, number) = (self.setup, self.id, self.number);
-        let (zone, host, capacity_bytes) = (self.zone.clone(), self.host.clone(), self.capacity_bytes);
-        let record = NodeRecord { zone, host, capacity_bytes, ..self.identity().record };
-        let inner =
-            LocalNode { record, cluster_tls: self.keys(), public_key: Vec::new(), credentials: Vec::new() };
+        let (zone, host, capacity_bytes) =
+            (self.zone.clone(), self.host.clone(), self.capacity_bytes);
+        let record = NodeRecord {
+            zone,
+            host,
+            capacity_bytes,
+            ..self.identity().record
+        };
+        let inner = LocalNode {
+            record,
+            cluster_tls: self.keys(),
+            public_key: Vec::new(),
+            credentials: Vec::new(),
+        };
         let keys = operator::keys(self.lacks_old_key.get());
         let addresses = Addresses {
             s3: vec![self.address()],
@@ -393,7 +479,10 @@ impl Machine {
             connections_per_core: 1000,
             sizes: setup.sizes,
             core_memory: Default::default(),
-            credentials: Some(Credentials::single(sign::ACCESS_KEY, Secret::new(sign::SECRET_KEY))),
+            credentials: Some(Credentials::single(
+                sign::ACCESS_KEY,
+                Secret::new(sign::SECRET_KEY),
+            )),
             keys,
             identity: inner,
             s3_tls: None,
@@ -404,18 +493,32 @@ impl Machine {
             logger: None,
             addresses,
             shutdown,
-            buckets: (number == 1).then(|| BUCKET.to_owned()).into_iter().collect(),
+            buckets: (number == 1)
+                .then(|| BUCKET.to_owned())
+                .into_iter()
+                .collect(),
             drive_source: Arc::new(crate::drive::Mounts),
-            ready: Mutex::new(Some(Box::new(move |_: &Addresses| is_ready.store(true, Ordering::Relaxed)))),
+            ready: Mutex::new(Some(Box::new(move |_: &Addresses| {
+                is_ready.store(true, Ordering::Relaxed)
+            }))),
         };
         self.clean.set(false);
         let unknown_outcomes = control::reach_count(OUTCOME_UNKNOWN);
         let group = self.group();
         let (drives, records) = self.open_drives(&group.wal.disk);
-        let member = MemberRecord { drives: records, ..member };
-        let group = GroupConfig { member, founds: self.founds.take(), drives: drives.clone(), ..group };
+        let member = MemberRecord {
+            drives: records,
+            ..member
+        };
+        let group = GroupConfig {
+            member,
+            founds: self.founds.take(),
+            drives: drives.clone(),
+            ..group
+        };
         let cores = control::start(self.id, || {
-            let shared = NodeContext::assemble(plan, group, self.kv()).map_err(|error| error.to_string())?;
+            let shared =
+                NodeContext::assemble(plan, group, self.kv()).map_err(|error| error.to_string())?;
             run_executors(shared.cores, move |core| core::run(core, shared.clone()))
                 .map_err(|error| error.to_string())
         });
@@ -440,12 +543,19 @@ impl Machine {
     /// Whether the running process serves.
     pub fn is_ready(&self) -> bool {
         control::is_running(self.id)
-            && self.running.borrow().as_ref().is_some_and(|running| running.ready.load(Ordering::Relaxed))
+            && self
+                .running
+                .borrow()
+                .as_ref()
+                .is_some_and(|running| running.ready.load(Ordering::Relaxed))
     }
 
     /// Returns the stats registry of the running process.
     pub fn registry(&self) -> Option<Arc<StatsRegistry>> {
-        self.running.borrow().as_ref().map(|running| running.registry.clone())
+        self.running
+            .borrow()
+            .as_ref()
+            .map(|running| running.registry.clone())
     }
 
     /// Kills the process; the machine stays up.
@@ -463,7 +573,11 @@ impl Machine {
         control::power_off(self.id);
         self.running.take();
         let kv = self.kv();
-        let kept = if lost { random.index(kv.unpersisted() + 1) } else { kv.unpersisted() };
+        let kept = if lost {
+            random.index(kv.unpersisted() + 1)
+        } else {
+            kv.unpersisted()
+        };
         self.kv.replace(Arc::new(kv.crash(kept)));
     }
 
@@ -474,7 +588,12 @@ impl Machine {
         if let Some(running) = self.running.borrow_mut().as_mut() {
             running.shutdown = None;
         }
-        let runs = || self.running.borrow().as_ref().is_some_and(|running| running.cores.is_running());
+        let runs = || {
+            self.running
+                .borrow()
+                .as_ref()
+                .is_some_and(|running| running.cores.is_running())
+        };
         while control::is_running(self.id) && runs() {
             if engine::io::now() > end {
                 self.kill();
@@ -484,7 +603,10 @@ impl Machine {
         }
         let in_order = control::is_running(self.id);
         let is_certain = self.running.borrow().as_ref().is_some_and(|running| {
-            running.drives.all().all(|drive| drive.disk.orphan_events() == 0)
+            running
+                .drives
+                .all()
+                .all(|drive| drive.disk.orphan_events() == 0)
                 && running.unknown_outcomes == control::reach_count(OUTCOME_UNKNOWN)
         });
         self.clean.set(in_order && had_collected && is_certain);

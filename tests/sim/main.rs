@@ -54,6 +54,9 @@ fn main() -> ExitCode {
 #[cfg(not(sim))]
 fn main() -> ExitCode {
     use std::io::Write;
-    let _ = writeln!(std::io::stderr(), "hamster-sim: tests/sim/run builds it with `--cfg sim`");
+    let _ = writeln!(
+        std::io::stderr(),
+        "hamster-sim: tests/sim/run builds it with `--cfg sim`"
+    );
     ExitCode::FAILURE
 }

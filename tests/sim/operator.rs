@@ -10,7 +10,9 @@ use engine::io::sim::{Random, control};
 use engine::io::{Stream, now, sleep, timeout};
 use engine::transport::wire;
 use hamster::admin::api::{ChangeEncryption, EncryptionRequest, Operation};
-use hamster::cluster::{ErrorCode, Hello, PURPOSE_CONTROL, RpcError, RpcKind, RpcResult, encode, tls};
+use hamster::cluster::{
+    ErrorCode, Hello, PURPOSE_CONTROL, RpcError, RpcKind, RpcResult, encode, tls,
+};
 use prost::Message;
 
 use crate::check::encryption::{self, Rotation};
@@ -31,14 +33,18 @@ const NEW: [u8; KEY_BYTES] = [2; KEY_BYTES];
 /// The keys that a process is started with.
 pub fn keys(without_old: bool) -> Arc<KeyRing> {
     let all = [OLD, NEW].into_iter().skip(usize::from(without_old));
-    Arc::new(KeyRing::new(all.map(|key| WrappingKey::new(&key)).collect()))
+    Arc::new(KeyRing::new(
+        all.map(|key| WrappingKey::new(&key)).collect(),
+    ))
 }
 
 /// Connects to a node with the node's own identity, as CLI commands do.
 pub async fn connect(at: &Machine, purpose: u32) -> std::io::Result<Stream> {
     let (record, keys) = (at.identity().record, at.keys());
     let stream = Stream::connect(address(at.id, CLUSTER)).await?;
-    let mut stream = stream.connect_tls(keys.client(), tls::name(record.node_id())?).await?;
+    let mut stream = stream
+        .connect_tls(keys.client(), tls::name(record.node_id())?)
+        .await?;
     let hello = Hello {
         cluster: record.cluster,
         node: record.node,
@@ -56,7 +62,9 @@ pub async fn connect(at: &Machine, purpose: u32) -> std::io::Result<Stream> {
 pub async fn call<O: Operation>(at: &Machine, request: &O::Request) -> RpcResult<O::Response> {
     let exchange = async {
         let mut stream = connect(at, PURPOSE_CONTROL).await?;
-        stream.write_all(&wire::encode(O::KIND, |out| request.encode_raw(out))).await?;
+        stream
+            .write_all(&wire::encode(O::KIND, |out| request.encode_raw(out)))
+            .await?;
         wire::receive(&mut stream, RESPONSE_BYTES_MAX).await
     };
     let answer = match timeout(REQUEST_TIMEOUT, exchange).await {
@@ -65,7 +73,14 @@ pub async fn call<O: Operation>(at: &Machine, request: &O::Request) -> RpcResult
         Ok(Err(error)) => Err(ErrorCode::Unavailable.with(error.to_string())),
         Err(_) => Err(ErrorCode::Unavailable.with("no response")),
     };
-    control::trace(|| format!("ADMIN {} at member {}: {:?}", O::NAME, at.number, answer.as_ref().err()));
+    control::trace(|| {
+        format!(
+            "ADMIN {} at member {}: {:?}",
+            O::NAME,
+            at.number,
+            answer.as_ref().err()
+        )
+    });
     answer
 }
 
@@ -77,14 +92,20 @@ pub async fn encrypt_and_rotate(
     mut random: Random,
 ) {
     for rotate in [false, true] {
-        sleep(Duration::from_micros(random.below(300_000) * [0, 1, 10][random.index(3)])).await;
+        sleep(Duration::from_micros(
+            random.below(300_000) * [0, 1, 10][random.index(3)],
+        ))
+        .await;
         if rotate && control::nodes() > 1 && !random.one_in(3) {
             wait_for_repair(&shared, &mut random).await;
         }
         loop {
             let machines = machines();
             let at = &machines[random.index(machines.len())];
-            if call::<ChangeEncryption>(at, &EncryptionRequest { rotate }).await.is_ok() {
+            if call::<ChangeEncryption>(at, &EncryptionRequest { rotate })
+                .await
+                .is_ok()
+            {
                 break;
             }
             if shared.stop.get() {
@@ -115,7 +136,9 @@ pub async fn wait_for_rotation(machines: &[Rc<Machine>]) -> Result<bool, String>
         match encryption::rotation(&machines[0].kv())? {
             Rotation::None => return Ok(false),
             Rotation::Finished => return Ok(true),
-            Rotation::Running if now() > end => return Err("liveness: key rotation timed out".to_owned()),
+            Rotation::Running if now() > end => {
+                return Err("liveness: key rotation timed out".to_owned());
+            }
             Rotation::Running => sleep(Duration::from_millis(100)).await,
         }
     }

@@ -266,7 +266,10 @@ pub fn draw(random: &mut Random) -> &'static str {
         return OPERATION_STARTS[random.index(OPERATION_STARTS.len())];
     }
     let place = random.index(REACHED.len() + RARE.len());
-    REACHED.get(place).copied().unwrap_or_else(|| RARE[place - REACHED.len()])
+    REACHED
+        .get(place)
+        .copied()
+        .unwrap_or_else(|| RARE[place - REACHED.len()])
 }
 
 /// Adds the counts of one seed to the totals.

@@ -35,7 +35,11 @@ impl Report {
     /// Adds the counters and violations of the clients' history.
     pub fn add(&mut self, history: &History) {
         self.violations.extend(history.violations.iter().cloned());
-        self.responses = history.responses.iter().map(|(status, count)| (*status, *count)).collect();
+        self.responses = history
+            .responses
+            .iter()
+            .map(|(status, count)| (*status, *count))
+            .collect();
         self.refusals = history.refusals.clone();
         self.histories = history.keys.len();
         self.operations = history.keys.values().map(Vec::len).sum();

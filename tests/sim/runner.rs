@@ -21,7 +21,10 @@ use crate::{canaries, cluster, reach, shards};
 
 /// The command line.
 #[derive(Parser)]
-#[command(name = "tests/sim/run", about = "Runs whole nodes in a simulated world")]
+#[command(
+    name = "tests/sim/run",
+    about = "Runs whole nodes in a simulated world"
+)]
 pub struct Flags {
     /// The number of seeds to run
     #[arg(long, default_value_t = 100)]
@@ -137,12 +140,22 @@ fn run(seed: u64, flags: &Flags, planted: Option<&'static str>, trace: Trace) ->
     }));
     match ran {
         Ok((Ok(report), summary)) => Outcome { summary, report },
-        Ok((Err(why), summary)) => {
-            Outcome { summary, report: Report { violations: vec![why.to_owned()], ..Report::default() } }
-        }
+        Ok((Err(why), summary)) => Outcome {
+            summary,
+            report: Report {
+                violations: vec![why.to_owned()],
+                ..Report::default()
+            },
+        },
         Err(_) => {
             let violations = vec![PANIC.take()];
-            Outcome { summary: control::abandon(), report: Report { violations, ..Report::default() } }
+            Outcome {
+                summary: control::abandon(),
+                report: Report {
+                    violations,
+                    ..Report::default()
+                },
+            }
         }
     }
 }
@@ -176,10 +189,20 @@ pub fn print_line(line: &str) {
 
 /// Returns the command that replays a seed.
 fn replay(seed: u64, flags: &Flags) -> String {
-    let fault = flags.fault.map_or(String::new(), |fault| format!(" --fault {}", fault.name()));
-    let planted = flags.canary.map_or(String::new(), |canary| format!(" --canary {canary}"));
-    let clusters = if flags.clusters && flags.fault.is_some() { " --clusters" } else { "" };
-    let nodes = flags.nodes.map_or(String::new(), |nodes| format!(" --nodes {nodes}"));
+    let fault = flags
+        .fault
+        .map_or(String::new(), |fault| format!(" --fault {}", fault.name()));
+    let planted = flags
+        .canary
+        .map_or(String::new(), |canary| format!(" --canary {canary}"));
+    let clusters = if flags.clusters && flags.fault.is_some() {
+        " --clusters"
+    } else {
+        ""
+    };
+    let nodes = flags
+        .nodes
+        .map_or(String::new(), |nodes| format!(" --nodes {nodes}"));
     format!(
         "tests/sim/run --seed {seed}{nodes}{clusters}{fault}{planted}{}",
         if flags.long { " --long" } else { "" }
@@ -213,7 +236,10 @@ impl Total {
         reach::add(&mut self.reached, &summary.reached);
         if !report.violations.is_empty() {
             self.failed.push(seed);
-            print_line(&format!("seed {seed} FAILED; replay it with: {}", replay(seed, flags)));
+            print_line(&format!(
+                "seed {seed} FAILED; replay it with: {}",
+                replay(seed, flags)
+            ));
             for violation in report.violations.iter().take(3) {
                 print_line(&format!("  {}", violation.replace('\n', "\n  ")));
             }
@@ -227,16 +253,32 @@ impl Total {
         }
         print_line(&format!("nodes that joined a cluster: {}", self.joins));
         print_line(&format!("elections in clusters: {}", self.elections));
-        print_line(&format!("requests that a cluster had to serve: {}", self.required));
+        print_line(&format!(
+            "requests that a cluster had to serve: {}",
+            self.required
+        ));
         print_line(&format!("steps: {}", self.steps));
-        print_line(&format!("virtual hours: {:.4}", self.time.as_secs_f64() / 3600.0));
+        print_line(&format!(
+            "virtual hours: {:.4}",
+            self.time.as_secs_f64() / 3600.0
+        ));
         print_line(&format!("operations: {}", self.operations));
         print_line(&format!("histories: {}", self.histories));
         print_line(&format!("undecided histories: {}", self.undecided));
-        print_line(&format!("starts refused because of corruption: {}", self.refused_starts));
-        print_line(&format!("requests aborted under memory pressure: {}", self.evicted));
+        print_line(&format!(
+            "starts refused because of corruption: {}",
+            self.refused_starts
+        ));
+        print_line(&format!(
+            "requests aborted under memory pressure: {}",
+            self.evicted
+        ));
         for (status, count) in &self.responses {
-            let name = if *status == 0 { "none".to_owned() } else { status.to_string() };
+            let name = if *status == 0 {
+                "none".to_owned()
+            } else {
+                status.to_string()
+            };
             print_line(&format!("response {name}: {count}"));
         }
         for (refusal, count) in &self.refusals {
@@ -246,7 +288,10 @@ impl Total {
             print_line(&format!("fault {}: {count}", fault.name()));
         }
         for name in reach::REACHED.iter().chain(reach::RARE) {
-            print_line(&format!("reach {name}: {}", self.reached.get(*name).unwrap_or(&0)));
+            print_line(&format!(
+                "reach {name}: {}",
+                self.reached.get(*name).unwrap_or(&0)
+            ));
         }
         print_line(&format!("failed: {}", self.failed.len()));
     }
@@ -264,7 +309,11 @@ pub fn main() -> ExitCode {
     if flags.canaries {
         return canaries::hunt_all(first, &flags);
     }
-    if flags.here { run_in_process(first, &flags) } else { run_in_children(first, &flags) }
+    if flags.here {
+        run_in_process(first, &flags)
+    } else {
+        run_in_children(first, &flags)
+    }
 }
 
 /// Runs the seeds in this process, one after another.
@@ -275,7 +324,11 @@ fn run_in_process(first: u64, flags: &Flags) -> ExitCode {
     let mut total = Total::default();
     let seeds = (0..flags.seeds).map(|count| first.wrapping_add(count));
     for seed in seeds {
-        let is_skipped = if cluster::is_chosen(seed) { flags.no_clusters } else { flags.clusters };
+        let is_skipped = if cluster::is_chosen(seed) {
+            flags.no_clusters
+        } else {
+            flags.clusters
+        };
         if is_skipped {
             continue;
         }
@@ -285,7 +338,11 @@ fn run_in_process(first: u64, flags: &Flags) -> ExitCode {
         }
     }
     total.print();
-    if total.failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if total.failed.is_empty() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
 }
 
 /// Runs the seeds in child processes, a few in each. This frees the memory that killed nodes leak, and limits the
@@ -303,8 +360,11 @@ fn run_in_children(first: u64, flags: &Flags) -> ExitCode {
                         return;
                     }
                     let count = CHUNK.min(flags.seeds - from);
-                    let output = chunk(first.wrapping_add(from), count, flags, flags.canary).output();
-                    sums.lock().unwrap_or_else(PoisonError::into_inner).add(output);
+                    let output =
+                        chunk(first.wrapping_add(from), count, flags, flags.canary).output();
+                    sums.lock()
+                        .unwrap_or_else(PoisonError::into_inner)
+                        .add(output);
                 }
             });
         }
@@ -321,14 +381,29 @@ fn run_in_children(first: u64, flags: &Flags) -> ExitCode {
     {
         sums.check_reach();
     }
-    if sums.failed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+    if sums.failed {
+        ExitCode::FAILURE
+    } else {
+        ExitCode::SUCCESS
+    }
 }
 
 /// Returns the command that runs some seeds in a child process. With a planted bug, it stops at the first failure.
 pub fn chunk(from: u64, seeds: u64, flags: &Flags, planted: Option<&'static str>) -> Command {
     let mut command = Command::new("/proc/self/exe");
-    command.args(["--here", "--from", &from.to_string(), "--seeds", &seeds.to_string()]);
-    command.args(flags.fault.iter().flat_map(|fault| ["--fault", fault.name()]));
+    command.args([
+        "--here",
+        "--from",
+        &from.to_string(),
+        "--seeds",
+        &seeds.to_string(),
+    ]);
+    command.args(
+        flags
+            .fault
+            .iter()
+            .flat_map(|fault| ["--fault", fault.name()]),
+    );
     command.args(planted.iter().flat_map(|canary| ["--canary", *canary]));
     command.args(flags.nodes.map(|nodes| format!("--nodes={nodes}")));
     command.args(flags.long.then_some("--long"));
@@ -358,8 +433,9 @@ impl Sums {
             }
         };
         for line in String::from_utf8_lossy(&output.stdout).lines() {
-            let number =
-                line.split_once(": ").and_then(|(name, number)| Some((name, number.parse::<f64>().ok()?)));
+            let number = line
+                .split_once(": ")
+                .and_then(|(name, number)| Some((name, number.parse::<f64>().ok()?)));
             let Some((name, number)) = number else {
                 print_line(line);
                 continue;
@@ -371,12 +447,19 @@ impl Sums {
         }
         if !output.status.success() {
             self.failed = true;
-            print_line(&format!("{}{}", output.status, String::from_utf8_lossy(&output.stderr)));
+            print_line(&format!(
+                "{}{}",
+                output.status,
+                String::from_utf8_lossy(&output.stderr)
+            ));
         }
     }
 
     fn number(&self, name: &str) -> f64 {
-        self.numbers.iter().find(|(known, _)| known == name).map_or(0.0, |(_, sum)| *sum)
+        self.numbers
+            .iter()
+            .find(|(known, _)| known == name)
+            .map_or(0.0, |(_, sum)| *sum)
     }
 
     /// Fails the run if more than one history in a thousand could not be decided.
@@ -384,7 +467,9 @@ impl Sums {
         let (histories, undecided) = (self.number("histories"), self.number("undecided histories"));
         if histories >= 1000.0 && undecided * 1000.0 > histories {
             self.failed = true;
-            print_line(&format!("FAILED: {undecided} of {histories} histories could not be decided"));
+            print_line(&format!(
+                "FAILED: {undecided} of {histories} histories could not be decided"
+            ));
         }
     }
 
@@ -404,7 +489,10 @@ impl Sums {
     fn print_speed(&self, elapsed: Duration) {
         let rates = [
             ("steps a second", self.number("steps")),
-            ("virtual hours a minute", self.number("virtual hours") * 60.0),
+            (
+                "virtual hours a minute",
+                self.number("virtual hours") * 60.0,
+            ),
             ("operations a minute", self.number("operations") * 60.0),
             ("seeds a second", self.number("seeds")),
         ];
@@ -415,12 +503,13 @@ impl Sums {
 
     fn print(&mut self) {
         // Stable sort: lines of the same rank, such as response counts, keep their first-seen order.
-        self.numbers.sort_by_key(|(name, _)| match name.split_once(' ') {
-            Some(("fault", _)) => 1,
-            Some(("reach", _)) => 2,
-            _ if name == "failed" => 3,
-            _ => 0,
-        });
+        self.numbers
+            .sort_by_key(|(name, _)| match name.split_once(' ') {
+                Some(("fault", _)) => 1,
+                Some(("reach", _)) => 2,
+                _ if name == "failed" => 3,
+                _ => 0,
+            });
         for (name, sum) in &self.numbers {
             print_line(&format!("{name}: {}", (sum * 10.0).round() / 10.0));
         }
@@ -429,7 +518,11 @@ impl Sums {
 
 /// Runs one seed with its trace.
 fn run_traced(seed: u64, flags: &Flags) -> ExitCode {
-    let trace = if flags.hash { Trace::Hash } else { Trace::Readable };
+    let trace = if flags.hash {
+        Trace::Hash
+    } else {
+        Trace::Readable
+    };
     if trace == Trace::Readable {
         crate::events::trace(flags.verbose);
     }
@@ -445,13 +538,19 @@ fn run_traced(seed: u64, flags: &Flags) -> ExitCode {
     if let Some(why) = &outcome.report.start_error {
         print_line(&format!("refused: {why}"));
     }
-    if total.failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if total.failed.is_empty() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
 }
 
 /// Returns the real time, for the deadlines of the runner, which is outside all simulated worlds.
 #[allow(clippy::disallowed_methods)]
 fn wall_clock() -> Duration {
-    std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default()
+    std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .unwrap_or_default()
 }
 
 /// The real-time limit of a run.
@@ -463,13 +562,21 @@ pub struct Timer {
 impl Timer {
     /// Starts with the limit that the flags set.
     pub fn start(flags: &Flags) -> Timer {
-        let limit = flags.minutes.map_or(Duration::MAX, |minutes| Duration::from_secs_f64(minutes * 60.0));
-        Timer { started: wall_clock(), limit }
+        let limit = flags.minutes.map_or(Duration::MAX, |minutes| {
+            Duration::from_secs_f64(minutes * 60.0)
+        });
+        Timer {
+            started: wall_clock(),
+            limit,
+        }
     }
 
     /// Returns a timer for one of several jobs: a tenth of the limit, or the time left if that is less.
     pub fn for_job(&self) -> Timer {
-        Timer { started: wall_clock(), limit: self.left().min(self.limit / 10) }
+        Timer {
+            started: wall_clock(),
+            limit: self.left().min(self.limit / 10),
+        }
     }
 
     /// The time until the limit.

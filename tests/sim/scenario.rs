@@ -9,7 +9,9 @@ use std::time::Duration;
 use engine::io::sim::control::PartitionKind;
 use engine::io::sim::{Fault, FaultRates, NetworkRates, Random, control};
 use engine::io::{now, sleep, spawn};
-use engine::limits::{EXTENT_BYTES, EXTENT_SEGMENT_BYTES, KEPT_FREE_EXTENT_BYTES, LOG_SEGMENT_BYTES};
+use engine::limits::{
+    EXTENT_BYTES, EXTENT_SEGMENT_BYTES, KEPT_FREE_EXTENT_BYTES, LOG_SEGMENT_BYTES,
+};
 use engine::segment::Sizes;
 use hamster::node::core::DRAIN_TIMEOUT;
 
@@ -105,8 +107,10 @@ fn choose(random: &mut Random, only: Option<Fault>, long: bool) -> Params {
         row_cache_bytes: [2 << 10, 64 << 10, 1 << 20][random.index(3)],
     };
     let all = Fault::SINGLE_NODE;
-    let (any, telling) =
-        (all[random.index(all.len())], REVEALING_FAULTS[random.index(REVEALING_FAULTS.len())]);
+    let (any, telling) = (
+        all[random.index(all.len())],
+        REVEALING_FAULTS[random.index(REVEALING_FAULTS.len())],
+    );
     let faults = match (only, random.below(8)) {
         (Some(fault), _) => BTreeSet::from([fault]),
         (None, 0) => BTreeSet::new(),
@@ -140,7 +144,12 @@ fn choose(random: &mut Random, only: Option<Fault>, long: bool) -> Params {
         chosen.setup.cores = 1;
         chosen.largest = 700 << 10;
         if only.is_none() {
-            let fault = [None, Some(Fault::SyncError), Some(Fault::Crash), Some(Fault::SlowDisk)];
+            let fault = [
+                None,
+                Some(Fault::SyncError),
+                Some(Fault::Crash),
+                Some(Fault::SlowDisk),
+            ];
             chosen.faults.extend(fault[random.index(fault.len())]);
         }
         // Slow clients put the node under memory pressure.
@@ -163,18 +172,30 @@ pub async fn run(only: Option<Fault>, long: bool) -> Report {
     let mut random = control::random();
     let chosen = choose(&mut random, only, long);
     control::trace(|| {
-        let Params { setup, clients, favourite, faults, .. } = &chosen;
+        let Params {
+            setup,
+            clients,
+            favourite,
+            faults,
+            ..
+        } = &chosen;
         format!("{setup:?}, {clients} clients, favourite {favourite:?}, faults {faults:?}")
     });
     let machine = Rc::new(Machine::new(chosen.setup, 1));
     let keys = 1 + random.index(KEYS.len());
-    let keys: Vec<&'static str> = KEYS.into_iter().filter(|_| random.index(KEYS.len()) < keys).collect();
+    let keys: Vec<&'static str> = KEYS
+        .into_iter()
+        .filter(|_| random.index(KEYS.len()) < keys)
+        .collect();
     let keys = if keys.is_empty() { vec![KEYS[0]] } else { keys };
     let shared = Rc::new(Shared::new(vec![machine.address()], keys, chosen.largest));
     let mut report = Report::default();
     machine.start();
     if !wait_until_ready(&machine).await {
-        report.violations.push(format!("a new node does not start: {:?}", control::exit_message(machine.id)));
+        report.violations.push(format!(
+            "a new node does not start: {:?}",
+            control::exit_message(machine.id)
+        ));
         return report;
     }
     safety(&chosen, &machine, &shared, &mut random).await;
@@ -183,10 +204,14 @@ pub async fn run(only: Option<Fault>, long: bool) -> Report {
     }
     let history = shared.history.borrow();
     report.add(&history);
-    report.violations.extend(check::responses::check(&history).err());
+    report
+        .violations
+        .extend(check::responses::check(&history).err());
     // A node that loses the tail of its only Raft log cannot detect the loss.
     if !Machine::is_only_log_damaged() {
-        report.violations.extend(check::modified::check(&history).err());
+        report
+            .violations
+            .extend(check::modified::check(&history).err());
         match check::linearizability::check(&history, &shared.values.borrow()) {
             Ok(undecided) => report.undecided = undecided,
             Err(violation) => report.violations.push(violation),
@@ -197,8 +222,17 @@ pub async fn run(only: Option<Fault>, long: bool) -> Report {
 
 /// Runs the safety phase: clients work while faults are injected.
 async fn safety(chosen: &Params, machine: &Rc<Machine>, shared: &Rc<Shared>, random: &mut Random) {
-    let supervisor = spawn(supervise(machine.clone(), shared.clone(), control::random()));
-    let nemesis = spawn(inject_faults(chosen.clone(), machine.clone(), shared.clone(), control::random()));
+    let supervisor = spawn(supervise(
+        machine.clone(),
+        shared.clone(),
+        control::random(),
+    ));
+    let nemesis = spawn(inject_faults(
+        chosen.clone(),
+        machine.clone(),
+        shared.clone(),
+        control::random(),
+    ));
     if chosen.faults.contains(&Fault::Garbage) {
         for _ in 0..1 + random.index(3) {
             spawn(abuse(shared.clone(), control::random()));
@@ -206,12 +240,18 @@ async fn safety(chosen: &Params, machine: &Rc<Machine>, shared: &Rc<Shared>, ran
     }
     let operator = chosen.encrypts.then(|| {
         let machines = vec![machine.clone()];
-        spawn(operator::encrypt_and_rotate(move || machines.clone(), shared.clone(), control::random()))
+        spawn(operator::encrypt_and_rotate(
+            move || machines.clone(),
+            shared.clone(),
+            control::random(),
+        ))
     });
     shared.favourite.set(chosen.favourite);
     shared.slow_one_in.set(chosen.slow_one_in);
     shared.sabotage_one_in.set(chosen.sabotage_one_in);
-    shared.half_closes.set(chosen.faults.contains(&Fault::HalfClose));
+    shared
+        .half_closes
+        .set(chosen.faults.contains(&Fault::HalfClose));
     let mut workers = Vec::new();
     for number in 1..=chosen.clients {
         let worker = Worker::new(shared.clone(), number, control::random());
@@ -238,22 +278,42 @@ async fn safety(chosen: &Params, machine: &Rc<Machine>, shared: &Rc<Shared>, ran
 }
 
 fn rates(chosen: &Params, random: &mut Random) -> FaultRates {
-    let Params { faults, intensity: heat, sync_errors_in, .. } = chosen;
+    let Params {
+        faults,
+        intensity: heat,
+        sync_errors_in,
+        ..
+    } = chosen;
     let mut rate = |fault: Fault, usual: u32| {
         let spread = [1, 3, 10, 40][random.index(4)];
-        if faults.contains(&fault) { usual * spread * heat / 100 } else { 0 }
+        if faults.contains(&fault) {
+            usual * spread * heat / 100
+        } else {
+            0
+        }
     };
     FaultRates {
         read_error: rate(Fault::ReadError, 2000),
         write_error: rate(Fault::WriteError, 500),
-        sync_error: rate(Fault::SyncError, if *sync_errors_in == EXTENT_PREFIX { 4000 } else { 500 }),
+        sync_error: rate(
+            Fault::SyncError,
+            if *sync_errors_in == EXTENT_PREFIX {
+                4000
+            } else {
+                500
+            },
+        ),
         sync_errors_in,
         misdirected_write: rate(Fault::MisdirectedWrite, 300),
         bit_rot: rate(Fault::BitRot, 300),
         undamaged: None,
         slow: rate(Fault::SlowDisk, 2000),
         late: [10_000, 10_000, 250_000][random.index(3)],
-        sync_us: if *sync_errors_in == EXTENT_PREFIX { 20_000 } else { [0, 2000, 20_000][random.index(3)] },
+        sync_us: if *sync_errors_in == EXTENT_PREFIX {
+            20_000
+        } else {
+            [0, 2000, 20_000][random.index(3)]
+        },
         lag_us: [0, 0, 2000, 20_000][random.index(4)],
         torn: faults.contains(&Fault::TornWrite) || faults.contains(&Fault::Crash),
         lost: faults.contains(&Fault::LostWrite) || faults.contains(&Fault::Crash),
@@ -261,17 +321,46 @@ fn rates(chosen: &Params, random: &mut Random) -> FaultRates {
 }
 
 /// Injects faults until the clients stop, then clears them.
-async fn inject_faults(chosen: Params, machine: Rc<Machine>, shared: Rc<Shared>, mut random: Random) {
-    let Params { faults, intensity: heat, .. } = &chosen;
+async fn inject_faults(
+    chosen: Params,
+    machine: Rc<Machine>,
+    shared: Rc<Shared>,
+    mut random: Random,
+) {
+    let Params {
+        faults,
+        intensity: heat,
+        ..
+    } = &chosen;
     while !shared.stop.get() {
         let mut rates = rates(&chosen, &mut random);
         if random.one_in(3) {
             // A period without disk faults, so that clients make progress.
-            let FaultRates { late, sync_us, lag_us, torn, lost, .. } = rates;
-            rates = FaultRates { late, sync_us, lag_us, torn, lost, ..FaultRates::default() };
+            let FaultRates {
+                late,
+                sync_us,
+                lag_us,
+                torn,
+                lost,
+                ..
+            } = rates;
+            rates = FaultRates {
+                late,
+                sync_us,
+                lag_us,
+                torn,
+                lost,
+                ..FaultRates::default()
+            };
         }
         control::set_rates(machine.id, rates);
-        let network = |fault, usual: u32| if faults.contains(&fault) { usual * heat / 100 } else { 0 };
+        let network = |fault, usual: u32| {
+            if faults.contains(&fault) {
+                usual * heat / 100
+            } else {
+                0
+            }
+        };
         control::set_network_rates(NetworkRates {
             cut: network(Fault::Cut, 3000),
             stall: network(Fault::Stall, 3000),
@@ -295,8 +384,15 @@ pub async fn wait_to_inject(random: &mut Random) {
     if random.one_in(2) {
         return sleep(pause).await;
     }
-    let moment = if random.one_in(3) { reach::ACKNOWLEDGED } else { reach::draw(random) };
-    if engine::io::timeout(pause * 2, control::reached(moment)).await.is_ok() {
+    let moment = if random.one_in(3) {
+        reach::ACKNOWLEDGED
+    } else {
+        reach::draw(random)
+    };
+    if engine::io::timeout(pause * 2, control::reached(moment))
+        .await
+        .is_ok()
+    {
         sleep(Duration::from_micros(random.below(300) * random.below(2))).await;
     }
 }
@@ -304,7 +400,14 @@ pub async fn wait_to_inject(random: &mut Random) {
 /// Clears all faults.
 fn clear_faults(machine: &Machine) {
     control::slow_disk(machine.id, None);
-    control::set_rates(machine.id, FaultRates { torn: true, lost: true, ..FaultRates::default() });
+    control::set_rates(
+        machine.id,
+        FaultRates {
+            torn: true,
+            lost: true,
+            ..FaultRates::default()
+        },
+    );
     control::set_network_rates(NetworkRates::default());
     control::heal();
     control::fill_disk(machine.id, None);
@@ -318,7 +421,8 @@ async fn inject(fault: Fault, machine: &Rc<Machine>, random: &mut Random) {
             crash(machine, fault, random);
             if random.one_in(4) {
                 // The next process may rely on data that the crashed process wrote but did not sync.
-                let _ = engine::io::timeout(Duration::from_secs(1), control::reached(REOPENED)).await;
+                let _ =
+                    engine::io::timeout(Duration::from_secs(1), control::reached(REOPENED)).await;
                 sleep(Duration::from_micros(random.between(1, 50_000))).await;
                 crash(machine, Fault::Crash, random);
             }
@@ -335,12 +439,19 @@ async fn inject(fault: Fault, machine: &Rc<Machine>, random: &mut Random) {
         Fault::Pause if random.one_in(2) => {
             let longest = [10, 100, 1000, 8000][random.index(4)];
             let core = random.index(machine.cores.get());
-            control::stall_core(machine.id, core, Duration::from_millis(random.between(1, longest)));
+            control::stall_core(
+                machine.id,
+                core,
+                Duration::from_millis(random.between(1, longest)),
+            );
         }
         Fault::Pause => {
             let longest = [10, 100, 1000, 40_000][random.index(4)];
             if !control::is_paused(machine.id) {
-                control::pause(machine.id, Duration::from_millis(random.between(1, longest)));
+                control::pause(
+                    machine.id,
+                    Duration::from_millis(random.between(1, longest)),
+                );
             }
         }
         Fault::Clock => {
@@ -355,12 +466,18 @@ async fn inject(fault: Fault, machine: &Rc<Machine>, random: &mut Random) {
         }
         Fault::SlowDisk if random.one_in(3) => {
             let longest = [10, 300, 3000, 20_000][random.index(4)];
-            control::slow_disk(machine.id, Some(Duration::from_millis(random.between(1, longest))));
+            control::slow_disk(
+                machine.id,
+                Some(Duration::from_millis(random.between(1, longest))),
+            );
         }
         // Leave time for progress between partitions.
         Fault::Partition if !control::is_partitioned() && random.one_in(3) => {
-            let kind =
-                [PartitionKind::ToNodes, PartitionKind::ToClients, PartitionKind::BothWays][random.index(3)];
+            let kind = [
+                PartitionKind::ToNodes,
+                PartitionKind::ToClients,
+                PartitionKind::BothWays,
+            ][random.index(3)];
             let longest = [20, 200, 2000, 30_000][random.index(4)];
             control::partition(kind, Duration::from_millis(random.between(1, longest)));
         }
@@ -380,7 +497,11 @@ fn crash(machine: &Machine, fault: Fault, random: &mut Random) {
         machine.kill();
     } else {
         control::record_fault(
-            if fault == Fault::CrashInRecovery { fault } else { Fault::Crash },
+            if fault == Fault::CrashInRecovery {
+                fault
+            } else {
+                Fault::Crash
+            },
             "the power is lost",
         );
         machine.power_off(true, random);
@@ -434,7 +555,9 @@ async fn supervise(machine: Rc<Machine>, shared: Rc<Shared>, mut random: Random)
 
 /// Whether a disk fault may have left orphans behind, or may keep a check from reading the disk.
 pub fn had_disk_fault() -> bool {
-    DISK_FAULTS.iter().any(|fault| control::fault_count(*fault) > 0)
+    DISK_FAULTS
+        .iter()
+        .any(|fault| control::fault_count(*fault) > 0)
 }
 
 /// Checks the disk of a node that was shut down under load, before the next start collects orphans.
@@ -442,9 +565,16 @@ async fn check_after_shutdown(machine: &Machine) -> Result<(), String> {
     if control::is_running(machine.id) || had_disk_fault() {
         return Ok(());
     }
-    let left = StopState { settled: false, clean: machine.clean.get() };
+    let left = StopState {
+        settled: false,
+        clean: machine.clean.get(),
+    };
     let checked = check::stopped_node(machine, None, left).await;
-    if had_disk_fault() { Ok(()) } else { checked.map_err(|what| format!("after a shutdown: {what}")) }
+    if had_disk_fault() {
+        Ok(())
+    } else {
+        checked.map_err(|what| format!("after a shutdown: {what}"))
+    }
 }
 
 /// Waits until the node is ready. Returns false if it exits or times out.
@@ -491,13 +621,18 @@ pub async fn can_get(worker: &mut Worker, key: &'static str) -> bool {
 }
 
 /// Runs the liveness phase: without faults the node must serve, return every key, and leak nothing.
-async fn liveness(machine: &Rc<Machine>, shared: &Rc<Shared>, report: &mut Report) -> Result<(), String> {
+async fn liveness(
+    machine: &Rc<Machine>,
+    shared: &Rc<Shared>,
+    report: &mut Report,
+) -> Result<(), String> {
     clear_faults(machine);
     while control::is_paused(machine.id) {
         sleep(Duration::from_millis(10)).await;
     }
-    let damaged = control::fault_count(Fault::BitRot) + control::fault_count(Fault::MisdirectedWrite) > 0
-        || control::has_bad_pages(machine.id);
+    let damaged =
+        control::fault_count(Fault::BitRot) + control::fault_count(Fault::MisdirectedWrite) > 0
+            || control::has_bad_pages(machine.id);
     machine.drives()[0].note_loss(if damaged { Loss::Silent } else { Loss::None });
     if control::fault_count(Fault::ReadError) > 0 {
         // Data that was unreadable at one start may be readable at the next, so restart the node.
@@ -564,7 +699,15 @@ async fn liveness(machine: &Rc<Machine>, shared: &Rc<Shared>, report: &mut Repor
     if !machine.shut_down(Duration::from_secs(120)).await {
         return Err("liveness: the node does not shut down".to_owned());
     }
-    check::stopped_node(machine, stored, StopState { settled: true, clean: true }).await
+    check::stopped_node(
+        machine,
+        stored,
+        StopState {
+            settled: true,
+            clean: true,
+        },
+    )
+    .await
 }
 
 /// Lets the node settle, reads every key again, and then shuts the process down or kills it.
@@ -589,7 +732,15 @@ async fn settle_and_stop(machine: &Machine, shared: &Rc<Shared>) -> Result<(), S
         if !machine.shut_down(Duration::from_secs(120)).await {
             return Err("liveness: the settled node does not shut down".to_owned());
         }
-        check::stopped_node(machine, stored, StopState { settled: true, clean: machine.clean.get() }).await?;
+        check::stopped_node(
+            machine,
+            stored,
+            StopState {
+                settled: true,
+                clean: machine.clean.get(),
+            },
+        )
+        .await?;
     } else {
         // The start after a crash collects the orphans of writes with unknown outcome.
         machine.kill();

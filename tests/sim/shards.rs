@@ -86,9 +86,12 @@ impl Rig {
         let count = [2, 3, 4, 5, 6][random.index(5)];
         let profile = Profile::for_nodes(count);
         let machine = control::add_node(DISK_BYTES);
-        let disks = (0..=count).map(|disk| control::add_disk(machine, &disk_dir(disk), DISK_BYTES)).collect();
+        let disks = (0..=count)
+            .map(|disk| control::add_disk(machine, &disk_dir(disk), DISK_BYTES))
+            .collect();
         let first = random.index(count);
-        let weak = (0..usize::from(profile.m)).map(|next| ((first + next) % count, Cell::new(false)));
+        let weak =
+            (0..usize::from(profile.m)).map(|next| ((first + next) % count, Cell::new(false)));
         Rig {
             machine,
             profile,
@@ -114,11 +117,24 @@ impl Rig {
     /// Opens the store of each disk. If a failed disk is unreadable, the empty disk stands in for it and `all_opened`
     /// is false, which disables writes.
     async fn open(&self) -> Result<Stores> {
-        let config =
-            |disk| DriveConfig { number: disk as u16 + 1, disk: DiskSpace::new(disk_dir(disk)), stores: 1 };
-        let drives = NodeDrives::new(1, 1, DiskSpace::new("/"), (0..self.disks.len()).map(config).collect());
-        let configure = |config| Config { sizes: self.sizes, reserve_bytes: RESERVE_BYTES, ..config };
-        let bytes = ByteStore::open(mesh_inits(1).pop().ok_or(Error::Closed)?, drives, configure).await?;
+        let config = |disk| DriveConfig {
+            number: disk as u16 + 1,
+            disk: DiskSpace::new(disk_dir(disk)),
+            stores: 1,
+        };
+        let drives = NodeDrives::new(
+            1,
+            1,
+            DiskSpace::new("/"),
+            (0..self.disks.len()).map(config).collect(),
+        );
+        let configure = |config| Config {
+            sizes: self.sizes,
+            reserve_bytes: RESERVE_BYTES,
+            ..config
+        };
+        let bytes =
+            ByteStore::open(mesh_inits(1).pop().ok_or(Error::Closed)?, drives, configure).await?;
         let (mut by_disk, mut all_opened) = (Vec::from_iter(bytes.drives()), true);
         for disk in 0..by_disk.len() {
             if by_disk[disk].disk().missing_cause().is_some() {
@@ -128,13 +144,31 @@ impl Rig {
                 (by_disk[disk], all_opened) = (by_disk[self.disks.len() - 1].clone(), false);
             }
         }
-        Ok(Stores { bytes, by_disk, all_opened })
+        Ok(Stores {
+            bytes,
+            by_disk,
+            all_opened,
+        })
     }
 
     /// Returns the drives of a blob's shards by shard index, with the empty drive in place of the `missing` disks.
-    fn shards(&self, stores: &Stores, first: usize, count: usize, missing: &[usize]) -> Vec<LocalDrive> {
-        let of = |disk| if missing.contains(&disk) { self.disks.len() - 1 } else { disk };
-        (0..count).map(|shard| stores.by_disk[of(self.disk_of(first, shard))].clone()).collect()
+    fn shards(
+        &self,
+        stores: &Stores,
+        first: usize,
+        count: usize,
+        missing: &[usize],
+    ) -> Vec<LocalDrive> {
+        let of = |disk| {
+            if missing.contains(&disk) {
+                self.disks.len() - 1
+            } else {
+                disk
+            }
+        };
+        (0..count)
+            .map(|shard| stores.by_disk[of(self.disk_of(first, shard))].clone())
+            .collect()
     }
 
     fn disk_of(&self, first: usize, shard: usize) -> usize {
@@ -144,7 +178,11 @@ impl Rig {
     /// Draws the disks that a read must do without: at most m, counting failed and skipped disks. `None` if the failed
     /// and skipped disks alone exceed m.
     fn missing(&self, left_out: &[usize], random: &mut Random) -> Option<Vec<usize>> {
-        let failed = self.weak.iter().filter(|(_, failed)| failed.get()).map(|(disk, _)| *disk);
+        let failed = self
+            .weak
+            .iter()
+            .filter(|(_, failed)| failed.get())
+            .map(|(disk, _)| *disk);
         let mut missing: Vec<usize> = failed.filter(|disk| !left_out.contains(disk)).collect();
         missing.extend(left_out);
         if missing.len() > self.profile.m.into() {
@@ -162,7 +200,9 @@ impl Rig {
     }
 
     fn has_failed(&self, disk: usize) -> bool {
-        self.weak.iter().any(|(weak, failed)| *weak == disk && failed.get())
+        self.weak
+            .iter()
+            .any(|(weak, failed)| *weak == disk && failed.get())
     }
 
     fn fail_one(&self, random: &mut Random) -> usize {
@@ -175,8 +215,16 @@ impl Rig {
 /// Draws a blob length, mostly near a size boundary.
 fn length(profile: Profile, random: &mut Random) -> usize {
     let stripe = BLOCK_PAYLOAD_BYTES * usize::from(profile.k);
-    let near = [0, 4096, SMALL_BLOB_BYTES, stripe, 2 * stripe, 4 * stripe, 16 * stripe, 17 * stripe]
-        [random.index(8)];
+    let near = [
+        0,
+        4096,
+        SMALL_BLOB_BYTES,
+        stripe,
+        2 * stripe,
+        4 * stripe,
+        16 * stripe,
+        17 * stripe,
+    ][random.index(8)];
     match random.below(3) {
         0 => random.index(300_000),
         _ => (near + random.index(3)).saturating_sub(1),
@@ -197,8 +245,15 @@ async fn write(rig: &Rig, stores: &Stores, random: &mut Random) -> Result<()> {
     let known = random.one_in(2).then_some(contents.len() as u64);
     let placement = Placement::over(bytes, rig.profile, shards.iter().cloned().map(Drive::Local))?;
     let partition = random.below(PARTITIONS.into()) as u16;
-    let mut writer =
-        BlobWriter::new(bytes, placement, &bytes.budget().holder(), partition, id, known, Plan::default())?;
+    let mut writer = BlobWriter::new(
+        bytes,
+        placement,
+        &bytes.budget().holder(),
+        partition,
+        id,
+        known,
+        Plan::default(),
+    )?;
     let master = WrappingKey::new(&[1; KEY_BYTES]);
     let key = random.one_in(2).then(|| {
         let (encryptor, wrapped) = master.new_data_key(id);
@@ -218,10 +273,20 @@ async fn write(rig: &Rig, stores: &Stores, random: &mut Random) -> Result<()> {
     let mut durable = finished.store().await?;
     durable.keep();
     let blob = durable.blob();
-    let left_out = (0..).zip(durable.drives()).filter(|(_, drive)| **drive == DriveId::NONE);
-    let left_out = left_out.map(|(shard, _)| rig.disk_of(first, shard)).collect();
-    let written =
-        Written { blob, contents: contents.into(), first, skipped: left_out, key, deleted: Rc::default() };
+    let left_out = (0..)
+        .zip(durable.drives())
+        .filter(|(_, drive)| **drive == DriveId::NONE);
+    let left_out = left_out
+        .map(|(shard, _)| rig.disk_of(first, shard))
+        .collect();
+    let written = Written {
+        blob,
+        contents: contents.into(),
+        first,
+        skipped: left_out,
+        key,
+        deleted: Rc::default(),
+    };
     if let Some(key) = &written.key {
         check_ciphertext(rig, bytes, &holders(shards), blob, key).await;
     }
@@ -230,7 +295,10 @@ async fn write(rig: &Rig, stores: &Stores, random: &mut Random) -> Result<()> {
 }
 
 fn holders(drives: Vec<LocalDrive>) -> Vec<Holder> {
-    drives.into_iter().map(|drive| Drive::Local(drive).into()).collect()
+    drives
+        .into_iter()
+        .map(|drive| Drive::Local(drive).into())
+        .collect()
 }
 
 async fn read_all(mut reader: BlobReader) -> Result<Vec<u8>> {
@@ -243,9 +311,22 @@ async fn read_all(mut reader: BlobReader) -> Result<Vec<u8>> {
 
 /// Checks the ciphertext of an encrypted blob: equal blocks must differ, since no nonce is reused, and a block must
 /// decrypt only at its own index.
-async fn check_ciphertext(rig: &Rig, bytes: &ByteStore, shards: &[Holder], blob: BlobRef, key: &DataKey) {
+async fn check_ciphertext(
+    rig: &Rig,
+    bytes: &ByteStore,
+    shards: &[Holder],
+    blob: BlobRef,
+    key: &DataKey,
+) {
     let shards = &shards[..blob.profile.shards()];
-    let reader = BlobReader::new(bytes, shards, &bytes.budget().holder(), blob, None, 0..blob.size);
+    let reader = BlobReader::new(
+        bytes,
+        shards,
+        &bytes.budget().holder(),
+        blob,
+        None,
+        0..blob.size,
+    );
     let (mut reader, mut blocks) = (reader.as_stored(None), Vec::new());
     // Only the readable blocks are checked.
     while let Ok(Some((tag, block))) = reader.next_as_stored().await {
@@ -257,20 +338,37 @@ async fn check_ciphertext(rig: &Rig, bytes: &ByteStore, shards: &[Holder], blob:
             rig.violation(format!("two blocks of {blob:?} have the same ciphertext"));
         }
         if others().any(|other| key.decrypt(other as u64, &mut block.clone(), tag).is_ok()) {
-            rig.violation(format!("block {number} of {blob:?} decrypts at another index"));
+            rig.violation(format!(
+                "block {number} of {blob:?} decrypts at another index"
+            ));
         }
     }
 }
 
 /// Reads a range of a blob, or all of it, without some of the disks.
 async fn read(rig: &Rig, stores: &Stores, written: Written, whole: bool, random: &mut Random) {
-    let Written { blob, contents, first, skipped: left_out, key, deleted } = written;
+    let Written {
+        blob,
+        contents,
+        first,
+        skipped: left_out,
+        key,
+        deleted,
+    } = written;
     let enough = rig.missing(&left_out, random);
     let may_fail = enough.is_none();
     let missing = enough.unwrap_or_default();
     let shards = holders(rig.shards(stores, first, blob.profile.shards(), &missing));
-    let from = if whole { 0 } else { random.index(contents.len() + 1) };
-    let to = if whole { contents.len() } else { from + random.index(contents.len() - from + 1) };
+    let from = if whole {
+        0
+    } else {
+        random.index(contents.len() + 1)
+    };
+    let to = if whole {
+        contents.len()
+    } else {
+        from + random.index(contents.len() - from + 1)
+    };
     let here = &stores.bytes;
     let holder = here.budget().holder();
     let mut reader = BlobReader::new(here, &shards, &holder, blob, None, from as u64..to as u64);
@@ -300,7 +398,12 @@ async fn delete(rig: &Rig, stores: &Stores, random: &mut Random) {
         all.swap_remove(place)
     };
     written.deleted.set(true);
-    let BlobRef { partition, data_id, profile, .. } = written.blob;
+    let BlobRef {
+        partition,
+        data_id,
+        profile,
+        ..
+    } = written.blob;
     for store in rig.shards(stores, written.first, profile.shards(), &[]) {
         // Failures are ignored: in a node, orphan garbage collection removes the leftovers.
         let _ = store.delete(partition, vec![data_id]).await;
@@ -363,11 +466,19 @@ async fn work(rig: Rc<Rig>, mut random: Random) {
 fn set_rates(rig: &Rig, random: &mut Random) {
     let errors = [0, 0, 3000, 30_000][random.index(4)];
     for (number, disk) in rig.disks.iter().enumerate() {
-        let weak = rig.weak.iter().find(|(weak, _)| *weak == number).filter(|_| random.one_in(4));
+        let weak = rig
+            .weak
+            .iter()
+            .find(|(weak, _)| *weak == number)
+            .filter(|_| random.one_in(4));
         if let Some((_, failed)) = weak {
             failed.set(true);
         }
-        let rot = if weak.is_some() { [3000, 100_000, 1_000_000][random.index(3)] } else { 0 };
+        let rot = if weak.is_some() {
+            [3000, 100_000, 1_000_000][random.index(3)]
+        } else {
+            0
+        };
         control::set_rates(
             *disk,
             FaultRates {
@@ -419,5 +530,9 @@ pub async fn run() -> Report {
     }
     control::kill(rig.machine);
     let (operations, violations) = (rig.operations.get(), rig.violations.take());
-    Report { operations, violations, ..Report::default() }
+    Report {
+        operations,
+        violations,
+        ..Report::default()
+    }
 }

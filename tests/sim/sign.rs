@@ -7,7 +7,11 @@ use sha2::{Digest, Sha256};
 pub const ACCESS_KEY: &str = "simulated";
 pub const SECRET_KEY: &str = "simulated-secret";
 pub const REGION: &str = "us-east-1";
-const UNRESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const UNRESERVED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~');
 const PATH: &AsciiSet = &UNRESERVED.remove(b'/');
 
 /// An access key id and its secret.
@@ -20,7 +24,10 @@ pub struct Credential {
 impl Credential {
     /// The root credential.
     pub fn root() -> Credential {
-        Credential { id: ACCESS_KEY.to_owned(), secret: SECRET_KEY.to_owned() }
+        Credential {
+            id: ACCESS_KEY.to_owned(),
+            secret: SECRET_KEY.to_owned(),
+        }
     }
 }
 
@@ -46,10 +53,15 @@ pub fn payload_hash(bytes: &[u8]) -> String {
 
 /// Returns the canonical query string: encoded and sorted.
 pub fn encode_query(pairs: &[(String, String)]) -> String {
-    let mut pairs: Vec<(String, String)> =
-        pairs.iter().map(|(name, value)| (encode(name), encode(value))).collect();
+    let mut pairs: Vec<(String, String)> = pairs
+        .iter()
+        .map(|(name, value)| (encode(name), encode(value)))
+        .collect();
     pairs.sort();
-    let pairs: Vec<String> = pairs.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    let pairs: Vec<String> = pairs
+        .iter()
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect();
     pairs.join("&")
 }
 
@@ -73,7 +85,10 @@ pub fn parameters(
 ) -> [(String, String); 5] {
     [
         ("X-Amz-Algorithm", "AWS4-HMAC-SHA256".to_owned()),
-        ("X-Amz-Credential", format!("{}/{}", credential.id, scope(time))),
+        (
+            "X-Amz-Credential",
+            format!("{}/{}", credential.id, scope(time)),
+        ),
         ("X-Amz-Date", time.to_owned()),
         ("X-Amz-Expires", valid_s.to_string()),
         ("X-Amz-SignedHeaders", names(headers)),
@@ -82,7 +97,9 @@ pub fn parameters(
 }
 
 fn hmac(key: &[u8], text: &str) -> Vec<u8> {
-    let Ok(mut mac) = Hmac::<Sha256>::new_from_slice(key) else { return Vec::new() };
+    let Ok(mut mac) = Hmac::<Sha256>::new_from_slice(key) else {
+        return Vec::new();
+    };
     mac.update(text.as_bytes());
     mac.finalize().into_bytes().to_vec()
 }
@@ -109,7 +126,10 @@ pub fn sign(
     time: &str,
 ) -> Signed {
     let names = names(headers);
-    let lines: String = headers.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
+    let lines: String = headers
+        .iter()
+        .map(|(name, value)| format!("{name}:{value}\n"))
+        .collect();
     let canonical = format!("{method}\n{path}\n{query}\n{lines}\n{names}\n{payload}");
     let scope = scope(time);
     let text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", sha256(&canonical));
@@ -118,9 +138,16 @@ pub fn sign(
         key = hmac(&key, part);
     }
     let signature = hex::encode(hmac(&key, &text));
-    let authorization =
-        format!("AWS4-HMAC-SHA256 Credential={id}/{scope}, SignedHeaders={names}, Signature={signature}");
-    Signed { authorization, signature, key, scope, time: time.to_owned() }
+    let authorization = format!(
+        "AWS4-HMAC-SHA256 Credential={id}/{scope}, SignedHeaders={names}, Signature={signature}"
+    );
+    Signed {
+        authorization,
+        signature,
+        key,
+        scope,
+        time: time.to_owned(),
+    }
 }
 
 impl Signed {

@@ -135,16 +135,34 @@ impl Values {
     /// Adds the value of an object written by a single PUT.
     fn single(&mut self, contents: Contents, headers: Headers, varies: bool) -> ValueId {
         let (etag, upload, parts) = (contents.md5_hex(), String::new(), vec![(1, contents.len())]);
-        let value = Value { contents, etag, headers, varies, copy: ValueId::OPEN, upload, parts };
-        let flat = self.add(|flat| Value { headers: headers.copied(), copy: flat, ..value.clone() });
-        self.add(|_| Value { copy: flat, ..value })
+        let value = Value {
+            contents,
+            etag,
+            headers,
+            varies,
+            copy: ValueId::OPEN,
+            upload,
+            parts,
+        };
+        let flat = self.add(|flat| Value {
+            headers: headers.copied(),
+            copy: flat,
+            ..value.clone()
+        });
+        self.add(|_| Value {
+            copy: flat,
+            ..value
+        })
     }
 
     fn add(&mut self, value: impl FnOnce(ValueId) -> Value) -> ValueId {
         let id = ValueId(u32::try_from(self.all.len()).unwrap_or(u32::MAX));
         let value = value(id);
         let alike = self.by_etag.entry(value.etag.clone()).or_default();
-        if let Some(known) = alike.iter().find(|known| self.all[known.0 as usize].headers == value.headers) {
+        if let Some(known) = alike
+            .iter()
+            .find(|known| self.all[known.0 as usize].headers == value.headers)
+        {
             return *known;
         }
         alike.push(id);
@@ -160,19 +178,38 @@ impl Values {
         headers: Headers,
         parts: &[(usize, ValueId)],
     ) -> Option<ValueId> {
-        let bodies: Vec<Contents> = parts.iter().map(|(_, part)| self.get(*part).contents.clone()).collect();
+        let bodies: Vec<Contents> = parts
+            .iter()
+            .map(|(_, part)| self.get(*part).contents.clone())
+            .collect();
         let numbers = parts.iter().map(|(number, _)| *number);
         let parts: Vec<_> = numbers.zip(bodies.iter().map(Contents::len)).collect();
         let sums: Vec<u8> = bodies.iter().flat_map(Contents::md5).collect();
         let etag = format!("{}-{}", hex::encode(md5::Md5::digest(&sums)), parts.len());
         let other = |known: &Value| known.upload != upload || known.parts != parts;
-        if self.by_etag(&etag).is_some_and(|known| other(self.get(known))) {
+        if self
+            .by_etag(&etag)
+            .is_some_and(|known| other(self.get(known)))
+        {
             return None;
         }
-        let contents = Contents::of(bodies.iter().flat_map(|body| body.runs.iter().copied()).collect());
+        let contents = Contents::of(
+            bodies
+                .iter()
+                .flat_map(|body| body.runs.iter().copied())
+                .collect(),
+        );
         let flat = self.single(contents.clone(), headers.copied(), true);
         let upload = upload.to_owned();
-        let value = Value { contents, etag, headers, varies: false, copy: flat, upload, parts };
+        let value = Value {
+            contents,
+            etag,
+            headers,
+            varies: false,
+            copy: flat,
+            upload,
+            parts,
+        };
         Some(self.add(|_| value))
     }
 
@@ -191,7 +228,9 @@ impl Values {
 
     /// Returns all values that have the same ETag as `id`.
     pub fn same_etag(&self, id: ValueId) -> &[ValueId] {
-        self.by_etag.get(&self.get(id).etag).map_or(&[], Vec::as_slice)
+        self.by_etag
+            .get(&self.get(id).etag)
+            .map_or(&[], Vec::as_slice)
     }
 
     /// Whether an object with this value's ETag may be another value: the same bytes with other headers, perhaps from
@@ -203,13 +242,17 @@ impl Values {
     /// Returns all values of at most `length` bytes.
     pub fn up_to(&self, length: usize) -> Vec<ValueId> {
         let ids = (0..).map(ValueId).zip(&self.all);
-        ids.filter(|(_, value)| value.contents.len() <= length).map(|(id, _)| id).collect()
+        ids.filter(|(_, value)| value.contents.len() <= length)
+            .map(|(id, _)| id)
+            .collect()
     }
 
     /// Returns all values whose copies have this ETag.
     pub fn copied_as(&self, etag: &str) -> Vec<ValueId> {
         let ids = (0..).map(ValueId).zip(&self.all);
-        ids.filter(|(_, value)| self.get(value.copy).etag == etag).map(|(id, _)| id).collect()
+        ids.filter(|(_, value)| self.get(value.copy).etag == etag)
+            .map(|(id, _)| id)
+            .collect()
     }
 
     /// Returns the value with this id.
@@ -221,11 +264,19 @@ impl Values {
 impl Contents {
     /// Creates the contents of a new value or part.
     pub fn new(number: usize, length: usize, random: &mut Random) -> Contents {
-        Contents::of(vec![Run { number: number as u64, from: 0, length, seed: random.number() }])
+        Contents::of(vec![Run {
+            number: number as u64,
+            from: 0,
+            length,
+            seed: random.number(),
+        }])
     }
 
     fn of(runs: Vec<Run>) -> Contents {
-        Contents { runs, md5: OnceCell::new() }
+        Contents {
+            runs,
+            md5: OnceCell::new(),
+        }
     }
 
     fn slice(&self, range: Range<usize>) -> Contents {
@@ -234,7 +285,11 @@ impl Contents {
             let from = range.start.clamp(begins, begins + run.length) - begins;
             let to = range.end.clamp(begins, begins + run.length) - begins;
             begins += run.length;
-            Run { from: run.from + from, length: to - from, ..*run }
+            Run {
+                from: run.from + from,
+                length: to - from,
+                ..*run
+            }
         });
         Contents::of(cut.filter(|run| run.length > 0).collect())
     }
@@ -253,7 +308,11 @@ impl Contents {
             recent.truncate(RECENT - 1);
             let bytes = self.generate();
             let (runs, md5) = (self.runs.clone(), self.md5.clone());
-            recent.push_front(Generated { runs, bytes: bytes.clone(), md5 });
+            recent.push_front(Generated {
+                runs,
+                bytes: bytes.clone(),
+                md5,
+            });
             bytes
         })
     }

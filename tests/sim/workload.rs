@@ -66,12 +66,23 @@ pub const KEYS: [&str; 12] = [
 ];
 /// Units of storage: words of a log record, sectors, pages, blocks with and without their trailer, slices, the largest
 /// small blob, extents. Lengths and ends of ranges lie around multiples of them.
-const UNITS: [usize; 8] = [8, 512, 4096, 65_504, 64 << 10, 128 << 10, 262_016, 2_096_128];
+const UNITS: [usize; 8] = [
+    8,
+    512,
+    4096,
+    65_504,
+    64 << 10,
+    128 << 10,
+    262_016,
+    2_096_128,
+];
 
 /// Draws a length of at most `largest` within two bytes of a multiple of a unit.
 fn near_boundary(random: &mut Random, largest: usize) -> usize {
     let unit = UNITS[random.index(UNITS.len())];
-    (unit * random.index(5) + random.index(5)).saturating_sub(2).min(largest)
+    (unit * random.index(5) + random.index(5))
+        .saturating_sub(2)
+        .min(largest)
 }
 
 /// State shared by all clients of a run.
@@ -177,7 +188,11 @@ impl Shared {
     }
 
     fn has_room(&self, key: &str) -> bool {
-        self.history.borrow().keys.get(key).is_none_or(|entries| entries.len() < ENTRIES_MAX - 16)
+        self.history
+            .borrow()
+            .keys
+            .get(key)
+            .is_none_or(|entries| entries.len() < ENTRIES_MAX - 16)
     }
 }
 
@@ -185,12 +200,19 @@ impl Shared {
 pub async fn write_to_be_lost(shared: &Rc<Shared>, server: SocketAddr) {
     let mut worker = Worker::plain(shared, server);
     let bucket = Request::new("PUT", "/lost".to_owned());
-    while worker.call(&bucket, &[OK, (409, "BucketAlreadyOwnedByYou")]).await.0 != Outcome::Done {
+    while worker
+        .call(&bucket, &[OK, (409, "BucketAlreadyOwnedByYou")])
+        .await
+        .0
+        != Outcome::Done
+    {
         sleep(Duration::from_millis(200)).await;
     }
     for length in [100, 300 << 10, 5000] {
-        let request =
-            Request { body: vec![1; length].into(), ..Request::new("PUT", format!("/lost/{length}")) };
+        let request = Request {
+            body: vec![1; length].into(),
+            ..Request::new("PUT", format!("/lost/{length}"))
+        };
         worker.call(&request, &[OK]).await;
     }
 }
@@ -219,7 +241,14 @@ impl Worker {
     /// Creates a client that uses any node.
     pub fn new(shared: Rc<Shared>, number: usize, random: Random) -> Worker {
         let client = Client::new(shared.addresses.borrow().clone(), control::random());
-        Worker { shared, number, random, client, is_plain: false, unanswered_at: 0 }
+        Worker {
+            shared,
+            number,
+            random,
+            client,
+            is_plain: false,
+            unanswered_at: 0,
+        }
     }
 
     /// Creates a client of one node that is never slow and sabotages no request.
@@ -268,7 +297,11 @@ impl Worker {
             let _ = self.fetch(key).await;
             return;
         }
-        let favourite = self.shared.favourite.get().filter(|_| self.random.one_in(2));
+        let favourite = self
+            .shared
+            .favourite
+            .get()
+            .filter(|_| self.random.one_in(2));
         match favourite.unwrap_or_else(|| Op::draw(&mut self.random)) {
             Op::Pipeline => self.pipeline().await,
             Op::Put => self.put(key).await,
@@ -292,9 +325,10 @@ impl Worker {
     fn length(&mut self) -> usize {
         let mostly_large = self.shared.largest > 200 << 10 && self.random.one_in(2);
         let length = match self.random.below(20) {
-            _ if mostly_large => {
-                self.random.between(self.shared.largest as u64 / 4, self.shared.largest as u64) as usize
-            }
+            _ if mostly_large => self
+                .random
+                .between(self.shared.largest as u64 / 4, self.shared.largest as u64)
+                as usize,
             0..9 => self.random.index(5000),
             9..14 => near_boundary(&mut self.random, self.shared.largest),
             14..18 => self.random.index(200 << 10),
@@ -305,11 +339,19 @@ impl Worker {
 
     fn value(&mut self) -> ValueId {
         let length = self.length();
-        self.shared.values.borrow_mut().make(length, &mut self.random)
+        self.shared
+            .values
+            .borrow_mut()
+            .make(length, &mut self.random)
     }
 
     fn body_request(&mut self, method: &'static str, path: String, body: Rc<[u8]>) -> Request {
-        let payload = [Payload::Unsigned, Payload::Trailer, Payload::Signed, Payload::SignedChunks];
+        let payload = [
+            Payload::Unsigned,
+            Payload::Trailer,
+            Payload::Signed,
+            Payload::SignedChunks,
+        ];
         // Hashing large bodies would take half of the time.
         let signs = body.len() < 64 << 10 || self.random.one_in(4);
         let payload = payload[self.random.index(if signs { 4 } else { 2 })];
@@ -317,8 +359,18 @@ impl Worker {
         // Some requests use chunked transfer encoding instead of a Content-Length.
         let chunked = self.random.one_in(6);
         let chunk_bytes = chunked.then(|| 1 + body.len() / 100 + self.random.index(100 << 10));
-        let request = Request { body, payload, expect, chunk_bytes, ..Request::new(method, path) };
-        if payload == Payload::Unsigned && self.random.one_in(2) { request.with_md5() } else { request }
+        let request = Request {
+            body,
+            payload,
+            expect,
+            chunk_bytes,
+            ..Request::new(method, path)
+        };
+        if payload == Payload::Unsigned && self.random.one_in(2) {
+            request.with_md5()
+        } else {
+            request
+        }
     }
 
     /// Adds an operation to a key's history, unless it was not executed.
@@ -328,14 +380,25 @@ impl Worker {
             Outcome::Unknown => None,
             Outcome::NotDone => return,
         };
-        let failed = if returned.is_none() { self.over_at(invoked) } else { None };
-        let entry = Entry { action, invoked, returned, failed, client: self.number };
+        let failed = if returned.is_none() {
+            self.over_at(invoked)
+        } else {
+            None
+        };
+        let entry = Entry {
+            action,
+            invoked,
+            returned,
+            failed,
+            client: self.number,
+        };
         self.shared.history.borrow_mut().add(key, entry);
     }
 
     /// Returns the present time if all requests since `invoked` have been answered, and so are over.
     fn over_at(&self, invoked: u64) -> Option<u64> {
-        let is_over = self.unanswered_at < invoked && !self.shared.history.borrow().was_frozen_since(invoked);
+        let is_over =
+            self.unanswered_at < invoked && !self.shared.history.borrow().was_frozen_since(invoked);
         is_over.then(|| self.shared.tick())
     }
 
@@ -343,7 +406,10 @@ impl Worker {
     fn new_put(&mut self, key: &'static str) -> (ValueId, Request) {
         let length = self.length();
         let shared = self.shared.clone();
-        let id = shared.values.borrow_mut().make_with_headers(length, &mut self.random);
+        let id = shared
+            .values
+            .borrow_mut()
+            .make_with_headers(length, &mut self.random);
         let values = shared.values.borrow();
         let value = values.get(id);
         let mut request = self.body_request("PUT", object(key), value.contents.bytes());
@@ -369,20 +435,34 @@ impl Worker {
         self.check_etag(key, value, outcome, response.as_ref());
     }
 
-    fn check_etag(&self, key: &'static str, value: ValueId, outcome: Outcome, response: Option<&Response>) {
-        let Some(response) = response.filter(|_| outcome == Outcome::Done) else { return };
+    fn check_etag(
+        &self,
+        key: &'static str,
+        value: ValueId,
+        outcome: Outcome,
+        response: Option<&Response>,
+    ) {
+        let Some(response) = response.filter(|_| outcome == Outcome::Done) else {
+            return;
+        };
         self.shared.seen.borrow_mut().insert(key, value);
         let etag = self.shared.values.borrow().get(value).etag.clone();
-        self.shared.verify(durability::check_etag(key, &etag, response));
+        self.shared
+            .verify(durability::check_etag(key, &etag, response));
     }
 
     async fn create(&mut self, key: &'static str) {
         let value = self.value();
         let body = self.shared.values.borrow().get(value).contents.bytes();
-        let request = self.body_request("PUT", object(key), body).header("if-none-match", "*");
+        let request = self
+            .body_request("PUT", object(key), body)
+            .header("if-none-match", "*");
         let invoked = self.shared.tick();
         let (outcome, response) = self.call(&request, &[OK, FAILED_CONDITION]).await;
-        if response.as_ref().is_some_and(|response| response.status == 412) {
+        if response
+            .as_ref()
+            .is_some_and(|response| response.status == 412)
+        {
             return self.record(key, Action::Exists, invoked, outcome);
         }
         self.record(key, Action::Create(value), invoked, outcome);
@@ -390,12 +470,16 @@ impl Worker {
     }
 
     async fn replace(&mut self, key: &'static str) {
-        let Some(expected) = self.shared.seen.borrow().get(key).copied() else { return };
+        let Some(expected) = self.shared.seen.borrow().get(key).copied() else {
+            return;
+        };
         let (value, request) = self.new_put(key);
         let etag = quoted(&self.shared.values.borrow().get(expected).etag);
         let request = request.header("if-match", etag);
         let invoked = self.shared.tick();
-        let (outcome, response) = self.call(&request, &[OK, FAILED_CONDITION, NO_KEY, CONFLICT]).await;
+        let (outcome, response) = self
+            .call(&request, &[OK, FAILED_CONDITION, NO_KEY, CONFLICT])
+            .await;
         // Any other failure, such as a 503 after the proposal, leaves open whether the value was replaced.
         match response.as_ref().map(|response| response.status) {
             Some(409) => self.record(key, self.conflicted(Some(expected)), invoked, outcome),
@@ -404,7 +488,11 @@ impl Worker {
             _ => {
                 // Of values with the same ETag, any may have been replaced.
                 let varies = self.shared.values.borrow().varies(expected);
-                let action = if varies { Action::Write(value) } else { Action::Replace(expected, value) };
+                let action = if varies {
+                    Action::Write(value)
+                } else {
+                    Action::Replace(expected, value)
+                };
                 self.record(key, action, invoked, outcome);
                 self.check_etag(key, value, outcome, response.as_ref());
             }
@@ -414,8 +502,14 @@ impl Worker {
     /// Records the Last-Modified time in the response to a read that began at `invoked`.
     fn record_modified(&self, key: &str, response: &Response, invoked: u64) {
         match response.header("last-modified").and_then(http_date) {
-            Some(modified_s) => self.shared.history.borrow_mut().add_modified(key, modified_s, invoked),
-            None => self.shared.violation(format!("{key:?} was returned without a valid Last-Modified")),
+            Some(modified_s) => self
+                .shared
+                .history
+                .borrow_mut()
+                .add_modified(key, modified_s, invoked),
+            None => self.shared.violation(format!(
+                "{key:?} was returned without a valid Last-Modified"
+            )),
         }
     }
 
@@ -457,7 +551,11 @@ impl Worker {
         }
         self.record_modified(key, response, invoked);
         if request.method == "HEAD" {
-            return self.shared.verify(durability::check_head(&self.shared.values.borrow(), key, response));
+            return self.shared.verify(durability::check_head(
+                &self.shared.values.borrow(),
+                key,
+                response,
+            ));
         }
         self.verify_body(key, response, Span::All)
     }
@@ -465,7 +563,9 @@ impl Worker {
     /// Reads a key. Returns whether the response gave its value or showed it absent.
     pub async fn get(&mut self, key: &'static str) -> bool {
         let invoked = self.shared.tick();
-        let Some(found) = self.fetch(key).await else { return false };
+        let Some(found) = self.fetch(key).await else {
+            return false;
+        };
         self.record(key, Action::Read(found), invoked, Outcome::Done);
         true
     }
@@ -477,7 +577,11 @@ impl Worker {
         let (length, etag, parts) = known.map_or((5000, String::new(), Vec::new()), |known| {
             let values = self.shared.values.borrow();
             let value = values.get(known);
-            (value.contents.len(), quoted(&value.etag), value.parts.clone())
+            (
+                value.contents.len(),
+                quoted(&value.etag),
+                value.parts.clone(),
+            )
         });
         let from = if self.random.one_in(2) {
             near_boundary(&mut self.random, length)
@@ -488,15 +592,21 @@ impl Worker {
             *end += length;
             Some(*end)
         });
-        let later: Vec<usize> = ends.filter(|end| (from + 1..length).contains(end)).collect();
+        let later: Vec<usize> = ends
+            .filter(|end| (from + 1..length).contains(end))
+            .collect();
         let span = match self.random.below(5) {
             0 => Span::From(from),
             1 => Span::Last(from.max(1)),
             // The range ends just inside a later part.
-            2 if !later.is_empty() => {
-                Span::Between(from, later[self.random.index(later.len())] + 1 + self.random.index(9))
-            }
-            _ => Span::Between(from, from + 1 + self.random.index(length.saturating_sub(from) + 2)),
+            2 if !later.is_empty() => Span::Between(
+                from,
+                later[self.random.index(later.len())] + 1 + self.random.index(9),
+            ),
+            _ => Span::Between(
+                from,
+                from + 1 + self.random.index(length.saturating_sub(from) + 2),
+            ),
         };
         let mut request = Request::new("GET", object(key)).header("range", span.header());
         let resumed = known.filter(|_| self.random.one_in(2));
@@ -508,12 +618,22 @@ impl Worker {
             request = request.header("x-amz-checksum-mode", "ENABLED");
         }
         let invoked = self.shared.tick();
-        let misses = if span.unsatisfiable_up_to().is_some() { NO_RANGE } else { PARTIAL };
+        let misses = if span.unsatisfiable_up_to().is_some() {
+            NO_RANGE
+        } else {
+            PARTIAL
+        };
         let (outcome, response) = self.call(&request, &[OK, PARTIAL, NO_KEY, misses]).await;
-        let Some(response) = response.filter(|_| outcome == Outcome::Done) else { return };
+        let Some(response) = response.filter(|_| outcome == Outcome::Done) else {
+            return;
+        };
         if response.status == 416 {
             // The key holds a value that ends before the range begins.
-            let shorter = self.shared.values.borrow().up_to(span.unsatisfiable_up_to().unwrap_or_default());
+            let shorter = self
+                .shared
+                .values
+                .borrow()
+                .up_to(span.unsatisfiable_up_to().unwrap_or_default());
             return self.record(key, Action::HoldsOneOf(shorter), invoked, Outcome::Done);
         }
         if response.status != 404 {
@@ -524,20 +644,27 @@ impl Worker {
             200 => self.verify_body(key, &response, Span::All),
             _ => None,
         };
-        let length = found.map_or(0, |found| self.shared.values.borrow().get(found).contents.len());
+        let length = found.map_or(0, |found| {
+            self.shared.values.borrow().get(found).contents.len()
+        });
         if response.status == 200 && resumed.is_none() && !span.returns_whole(length) {
-            self.shared
-                .violation(format!("{span:?} of {key:?}, of {length} bytes, returned the whole object"));
+            self.shared.violation(format!(
+                "{span:?} of {key:?}, of {length} bytes, returned the whole object"
+            ));
         }
         let values = self.shared.values.borrow();
         if let Some(found) = found {
             // The checksum covers the whole object.
             let is_summed = is_summed && response.body.len() == length;
-            self.shared.verify(durability::check_checksum(&values, found, is_summed, &response));
+            self.shared.verify(durability::check_checksum(
+                &values, found, is_summed, &response,
+            ));
         }
         let is_other = |(found, resumed)| values.same_etag(found) != values.same_etag(resumed);
         if response.status == 206 && found.zip(resumed).is_some_and(is_other) {
-            self.shared.verify::<()>(Err(format!("a range of {key:?} was resumed from another object")));
+            self.shared.verify::<()>(Err(format!(
+                "a range of {key:?} was resumed from another object"
+            )));
         }
         self.record(key, Action::Read(found), invoked, Outcome::Done);
     }
@@ -546,7 +673,10 @@ impl Worker {
     pub async fn can_put_and_get(&mut self, key: &'static str) -> bool {
         let value = self.shared.values.borrow_mut().make(1000, &mut self.random);
         let body = self.shared.values.borrow().get(value).contents.bytes();
-        let request = Request { body, ..Request::new("PUT", object(key)) };
+        let request = Request {
+            body,
+            ..Request::new("PUT", object(key))
+        };
         let invoked = self.shared.tick();
         let (outcome, _) = self.call(&request, &[OK]).await;
         self.record(key, Action::Write(value), invoked, outcome);

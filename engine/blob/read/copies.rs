@@ -47,22 +47,26 @@ impl Copies {
             });
             or(async { (None, read.await) }, hedged).await
         };
-        self.overtaken.extend(winner.map(|winner| std::mem::replace(first, winner)));
+        self.overtaken
+            .extend(winner.map(|winner| std::mem::replace(first, winner)));
         read
     }
 
     /// Reads another copy whenever a read is slow or fails, and returns the first that succeeds. If all fail, it never
     /// returns, so the original read determines the result.
     async fn hedge(&mut self, blob: BlobRef, blocks: Range<u64>) -> (ShardReader, Run) {
-        let reader =
-            |(index, holder): &(u8, Holder)| ShardReader::new(holder, blob, *index, Hold::Extents, None);
+        let reader = |(index, holder): &(u8, Holder)| {
+            ShardReader::new(holder, blob, *index, Hold::Extents, None)
+        };
         let (mut reads, mut untried) = (Reads::default(), (0..self.untried.len()).rev());
         loop {
             if let Some(at) = untried.next() {
                 reads.start(at as u8, Rc::new(reader(&self.untried[at])), blocks.clone());
             }
             match reads.next().await {
-                Some((at, Event::Done(Ok(run)))) => return (reader(&self.untried.remove(at.into())), run),
+                Some((at, Event::Done(Ok(run)))) => {
+                    return (reader(&self.untried.remove(at.into())), run);
+                }
                 Some(_) => {}
                 None => return pending().await,
             }

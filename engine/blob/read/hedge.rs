@@ -46,7 +46,12 @@ impl Reads {
     pub(super) fn start(&mut self, index: u8, shard: Rc<ShardReader>, stripes: Range<u64>) {
         let (late_at, wanted) = (Some(now() + shard.hedge_delay()), stripes.clone());
         let blocks = Box::pin(async move { shard.read(wanted).await });
-        self.0.push(Read { index, stripes, late_at, blocks });
+        self.0.push(Read {
+            index,
+            stripes,
+            late_at,
+            blocks,
+        });
     }
 
     /// The next event and its shard index; `None` if no read is in flight.
@@ -54,8 +59,14 @@ impl Reads {
         if self.0.is_empty() {
             return None;
         }
-        let deadlines = self.0.iter().enumerate().filter_map(|(at, read)| Some((read.late_at?, at)));
-        let Some((late_at, at)) = deadlines.min() else { return Some(self.next_done().await) };
+        let deadlines = self
+            .0
+            .iter()
+            .enumerate()
+            .filter_map(|(at, read)| Some((read.late_at?, at)));
+        let Some((late_at, at)) = deadlines.min() else {
+            return Some(self.next_done().await);
+        };
         let done = timeout(late_at - now(), self.next_done()).await;
         Some(done.unwrap_or_else(|_| {
             self.0[at].late_at = None;
@@ -68,7 +79,11 @@ impl Reads {
             for at in 0..self.0.len() {
                 if let Poll::Ready(result) = self.0[at].blocks.as_mut().poll(cx) {
                     let Read { index, stripes, .. } = self.0.remove(at);
-                    let run = result.map(|(buf, start)| Run { stripes, buf, start });
+                    let run = result.map(|(buf, start)| Run {
+                        stripes,
+                        buf,
+                        start,
+                    });
                     return Poll::Ready((index, Event::Done(run)));
                 }
             }

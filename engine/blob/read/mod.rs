@@ -36,7 +36,9 @@ use crate::limits::{
     SMALL_BLOB_BYTES,
 };
 use crate::placement::Profile;
-use crate::shard::{BlobRef, ByteStore, Drive, Hold, Holder, LocalDrive, LocatedShard, ShardReader};
+use crate::shard::{
+    BlobRef, ByteStore, Drive, Hold, Holder, LocalDrive, LocatedShard, ShardReader,
+};
 
 /// Reads one range of one blob from front to back.
 pub struct BlobReader {
@@ -75,7 +77,12 @@ enum Encryption {
 impl Encryption {
     /// Verifies a block, and decrypts it if required. Returns the length of its payload, and its tag if it stays
     /// encrypted.
-    fn decode(&self, framed: &mut [u8], block: u64, place: BlockId) -> Result<(usize, Option<Tag>)> {
+    fn decode(
+        &self,
+        framed: &mut [u8],
+        block: u64,
+        place: BlockId,
+    ) -> Result<(usize, Option<Tag>)> {
         let corrupt = Error::Corrupt(Corrupt::Block(place.block));
         match self {
             Encryption::With(key) => {
@@ -126,19 +133,32 @@ impl BlobReader {
             [only] => Source::Whole(ShardReader::new(only, blob, 0, Hold::Extents, located)),
             [_, ..] if blob.size <= SMALL_BLOB_BYTES as u64 => {
                 copies.untried = (0..=u8::MAX).zip(shards.iter().cloned()).collect();
-                copies.untried.sort_by_key(|(_, copy)| Reverse(copy.read_rank()));
+                copies
+                    .untried
+                    .sort_by_key(|(_, copy)| Reverse(copy.read_rank()));
                 let (index, first) = copies.untried.remove(shards.len() - 1);
                 let is_local = |copy: &Holder| matches!(copy.drive, Drive::Local(_));
-                let located = located
-                    .filter(|_| is_local(&first) && !copies.untried.iter().any(|(_, copy)| is_local(copy)));
-                Source::Whole(ShardReader::new(&first, blob, index, Hold::Extents, located))
+                let located = located.filter(|_| {
+                    is_local(&first) && !copies.untried.iter().any(|(_, copy)| is_local(copy))
+                });
+                Source::Whole(ShardReader::new(
+                    &first,
+                    blob,
+                    index,
+                    Hold::Extents,
+                    located,
+                ))
             }
             _ => Source::Sharded(Rc::new(ShardedReader::new(shards, blob))),
         };
         BlobReader {
             bytes: bytes.clone(),
             holder: holder.clone(),
-            class: if length <= SMALL_BLOB_BYTES as u64 { MemoryClass::Small } else { MemoryClass::Large },
+            class: if length <= SMALL_BLOB_BYTES as u64 {
+                MemoryClass::Small
+            } else {
+                MemoryClass::Large
+            },
             blob,
             source,
             copies,
@@ -182,15 +202,20 @@ impl BlobReader {
 
     /// Returns the bytes that [`BlobReader::fill`] returned, and those that are verified after them: at most [`SEND_BLOCKS`] slices.
     pub fn slices(&self) -> impl Iterator<Item = &[u8]> {
-        self.piece
-            .iter()
-            .flat_map(|piece| self.verified.iter().map(|(buf, bytes)| &piece.bufs[*buf][bytes.clone()]))
+        self.piece.iter().flat_map(|piece| {
+            self.verified
+                .iter()
+                .map(|(buf, bytes)| &piece.bufs[*buf][bytes.clone()])
+        })
     }
 
     /// Whether memory is held for the next block, because it is loaded or being read ahead.
     pub fn holds_next(&self) -> bool {
         !self.ahead.is_empty()
-            || self.piece.as_ref().is_some_and(|piece| piece.blocks.contains(&self.blocks.start))
+            || self
+                .piece
+                .as_ref()
+                .is_some_and(|piece| piece.blocks.contains(&self.blocks.start))
     }
 
     /// Reports that the first `count` bytes of [`BlobReader::slices`] were consumed.
@@ -203,8 +228,11 @@ impl BlobReader {
         });
         debug_assert_eq!(left, 0, "more than was returned");
         self.range.start += count as u64;
-        self.blocks.start =
-            if self.range.is_empty() { self.blocks.end } else { block_of(self.range.start).0 };
+        self.blocks.start = if self.range.is_empty() {
+            self.blocks.end
+        } else {
+            block_of(self.range.start).0
+        };
     }
 
     /// Releases all memory. Unconsumed bytes are read again when needed, even if the blob is deleted meanwhile. A blob of one
@@ -219,7 +247,8 @@ impl BlobReader {
             return;
         }
         crate::reach!("read-buffer-released", !self.verified.is_empty());
-        (self.piece, self.ahead, self.verified, self.window) = (None, VecDeque::new(), SmallVec::new(), 1);
+        (self.piece, self.ahead, self.verified, self.window) =
+            (None, VecDeque::new(), SmallVec::new(), 1);
     }
 
     /// Frees the last buffer and returns its memory reservation.
@@ -233,7 +262,9 @@ impl BlobReader {
     /// As [`BlobReader::fill`].
     pub async fn next(&mut self) -> Result<Option<&[u8]>> {
         self.fill().await?;
-        let Some((buf, bytes)) = self.verified.first().cloned() else { return Ok(None) };
+        let Some((buf, bytes)) = self.verified.first().cloned() else {
+            return Ok(None);
+        };
         self.consume(bytes.len());
         Ok(self.piece.as_ref().map(|piece| &piece.bufs[buf][bytes]))
     }
@@ -253,7 +284,8 @@ impl BlobReader {
         loop {
             match self.try_load_verified().await {
                 Ok(()) => return Ok(()),
-                Err(error) if matches!(&self.source, Source::Whole(shard) if shard.should_retry(&error)) => {
+                Err(error) if matches!(&self.source, Source::Whole(shard) if shard.should_retry(&error)) =>
+                {
                     self.piece = None;
                 }
                 Err(error) => {
@@ -269,7 +301,11 @@ impl BlobReader {
 
     /// Switches to another drive's copy of a small blob, if there is one.
     fn fail_over(&mut self, error: Error) -> Result<()> {
-        let Copies { untried, overtaken, failed } = &mut self.copies;
+        let Copies {
+            untried,
+            overtaken,
+            failed,
+        } = &mut self.copies;
         let reader = |(index, copy)| ShardReader::new(&copy, self.blob, index, Hold::Extents, None);
         let next = untried.pop().map(reader).or_else(|| overtaken.pop());
         match error {
@@ -277,7 +313,9 @@ impl BlobReader {
             Error::NotFound => {}
             error => *failed = Some(error),
         }
-        let Some(next) = next else { return Err(failed.take().unwrap_or(Error::NotFound)) };
+        let Some(next) = next else {
+            return Err(failed.take().unwrap_or(Error::NotFound));
+        };
         crate::reach!("another-copy-read");
         self.source = Source::Whole(next);
         Ok(())
@@ -286,19 +324,32 @@ impl BlobReader {
     /// Loads the next block and verifies it, and the blocks after it that one write can send with it.
     async fn try_load_verified(&mut self) -> Result<()> {
         let block = self.blocks.start;
-        if self.piece.as_ref().is_none_or(|piece| !piece.blocks.contains(&block)) {
+        if self
+            .piece
+            .as_ref()
+            .is_none_or(|piece| !piece.blocks.contains(&block))
+        {
             self.piece = None;
             self.piece = Some(self.load().await?);
         }
         let mut verified = self.verify(block);
-        if let (Source::Sharded(sharded), Some(piece), Err(_)) = (&self.source, &mut self.piece, &verified) {
+        if let (Source::Sharded(sharded), Some(piece), Err(_)) =
+            (&self.source, &mut self.piece, &verified)
+        {
             let restored = Box::pin(sharded.restore(&self.bytes, piece, block)).await?;
-            piece.framed(block, restored.len()).ok_or(Corrupt::Short)?.copy_from_slice(&restored);
+            piece
+                .framed(block, restored.len())
+                .ok_or(Corrupt::Short)?
+                .copy_from_slice(&restored);
             verified = self.verify(block);
         }
         verified?;
         // Each block that stays encrypted is returned with its own tag.
-        let most = if matches!(self.encryption, Encryption::AsStored(_)) { 1 } else { SEND_BLOCKS };
+        let most = if matches!(self.encryption, Encryption::AsStored(_)) {
+            1
+        } else {
+            SEND_BLOCKS
+        };
         let end = self.piece.as_ref().map_or(block, |piece| piece.blocks.end);
         for later in (block..end).take(most).skip(1) {
             // A damaged block fails again when it is the next one, and is restored or reported then.
@@ -311,10 +362,18 @@ impl BlobReader {
 
     /// Verifies a block of the piece, and appends its part of the range to the verified bytes.
     fn verify(&mut self, block: u64) -> Result<()> {
-        let piece = self.piece.as_mut().unwrap_or_else(|| unreachable!("the block is loaded"));
-        let (Slot { buf, start }, expected) = (piece.slot(block), payload_of_block(self.blob.size, block));
-        let framed = piece.framed(block, block_len(expected)).ok_or(Corrupt::Short)?;
-        let (len, tag) = self.encryption.decode(framed, block, self.blob.place(block))?;
+        let piece = self
+            .piece
+            .as_mut()
+            .unwrap_or_else(|| unreachable!("the block is loaded"));
+        let (Slot { buf, start }, expected) =
+            (piece.slot(block), payload_of_block(self.blob.size, block));
+        let framed = piece
+            .framed(block, block_len(expected))
+            .ok_or(Corrupt::Short)?;
+        let (len, tag) = self
+            .encryption
+            .decode(framed, block, self.blob.place(block))?;
         if len != expected {
             return Err(Corrupt::Block(block as u32).into());
         }
@@ -324,7 +383,10 @@ impl BlobReader {
         }
         let first = block * BLOCK_PAYLOAD_BYTES as u64;
         let from = self.range.start.saturating_sub(first) as usize;
-        self.verified.push((buf, start + from..start + (self.range.end - first).min(len as u64) as usize));
+        self.verified.push((
+            buf,
+            start + from..start + (self.range.end - first).min(len as u64) as usize,
+        ));
         Ok(())
     }
 
@@ -343,8 +405,13 @@ impl BlobReader {
         self.window = (self.window * SLICE_BLOCKS).min(PIECE_BLOCKS);
         // The read-ahead grows as the client consumes it, so that a client that stalls early holds little.
         for _ in 0..if is_first { 1 } else { 3 } {
-            let from = self.ahead.back().map_or(piece.blocks.end, |(blocks, _)| blocks.end);
-            let Some(read) = self.read_ahead(piece.blocks.end, from) else { break };
+            let from = self
+                .ahead
+                .back()
+                .map_or(piece.blocks.end, |(blocks, _)| blocks.end);
+            let Some(read) = self.read_ahead(piece.blocks.end, from) else {
+                break;
+            };
             self.ahead.push_back(read);
         }
         Ok(piece)
@@ -354,14 +421,20 @@ impl BlobReader {
         let blocks = self.next_blocks(self.blocks.start)?;
         match &mut self.source {
             Source::Sharded(sharded) => {
-                let held = self.holder.acquire(self.class, sharded.buffer_bytes(&blocks)).await?;
+                let held = self
+                    .holder
+                    .acquire(self.class, sharded.buffer_bytes(&blocks))
+                    .await?;
                 let is_all = blocks.end == self.blocks.end;
                 Box::pin(sharded.read(&self.bytes, blocks, is_all, held)).await
             }
             Source::Whole(shard) => {
                 check_is_whole(&self.blob)?;
                 shard.locate().await?;
-                let held = self.holder.acquire(self.class, buffer_bytes(&self.blob, &blocks)).await?;
+                let held = self
+                    .holder
+                    .acquire(self.class, buffer_bytes(&self.blob, &blocks))
+                    .await?;
                 let read = self.copies.read(self.blob, shard, blocks.clone()).await?;
                 Ok(Piece::contiguous(blocks, read, held))
             }
@@ -384,15 +457,22 @@ impl BlobReader {
             return None;
         }
         let acquire = |bytes| {
-            self.bytes.budget().can_spare(bytes).then(|| self.holder.try_acquire(self.class, bytes))?
+            self.bytes
+                .budget()
+                .can_spare(bytes)
+                .then(|| self.holder.try_acquire(self.class, bytes))?
         };
         let wanted = blocks.clone();
         let read = match &self.source {
             Source::Whole(shard) => {
                 let (shard, held) = (shard.clone(), acquire(buffer_bytes(&self.blob, &blocks))?);
-                io::spawn(
-                    async move { Ok(Piece::contiguous(wanted.clone(), shard.read(wanted).await?, held)) },
-                )
+                io::spawn(async move {
+                    Ok(Piece::contiguous(
+                        wanted.clone(),
+                        shard.read(wanted).await?,
+                        held,
+                    ))
+                })
             }
             Source::Sharded(sharded) => {
                 let held = acquire(sharded.buffer_bytes(&blocks))?;
@@ -409,13 +489,26 @@ impl BlobReader {
         match &self.source {
             Source::Sharded(sharded) => {
                 // Each shard's part of a piece is one disk read and one message.
-                let is_wide =
-                    window == PIECE_BLOCKS && self.bytes.budget().can_spare(2 * PIECE_BLOCKS * BLOCK_BYTES);
-                let shards = if is_wide { usize::from(self.blob.profile.k).min(2) } else { 1 };
+                let is_wide = window == PIECE_BLOCKS
+                    && self
+                        .bytes
+                        .budget()
+                        .can_spare(2 * PIECE_BLOCKS * BLOCK_BYTES);
+                let shards = if is_wide {
+                    usize::from(self.blob.profile.k).min(2)
+                } else {
+                    1
+                };
                 sharded.piece(from..self.blocks.end, window * shards)
             }
-            Source::Whole(_) if self.blob.size <= SMALL_BLOB_BYTES as u64 => Ok(from..self.blocks.end),
-            Source::Whole(_) => Ok(from..self.blocks.end.min(from + window as u64).min(end_of_piece(from))),
+            Source::Whole(_) if self.blob.size <= SMALL_BLOB_BYTES as u64 => {
+                Ok(from..self.blocks.end)
+            }
+            Source::Whole(_) => Ok(from..self
+                .blocks
+                .end
+                .min(from + window as u64)
+                .min(end_of_piece(from))),
         }
     }
 }
@@ -423,7 +516,11 @@ impl BlobReader {
 /// Returns the bytes of memory needed to read these blocks of a blob's only shard. The record of a small blob may begin
 /// anywhere in a page.
 fn buffer_bytes(blob: &BlobRef, blocks: &Range<u64>) -> usize {
-    let within_a_page = if blob.size <= SMALL_BLOB_BYTES as u64 { ALIGNMENT } else { 0 };
+    let within_a_page = if blob.size <= SMALL_BLOB_BYTES as u64 {
+        ALIGNMENT
+    } else {
+        0
+    };
     blob.framed(0, blocks).next_multiple_of(ALIGNMENT) + within_a_page
 }
 
@@ -435,7 +532,9 @@ fn end_of_piece(from: u64) -> u64 {
 fn check_is_whole(blob: &BlobRef) -> Result<()> {
     let is_only = blob.profile == Profile { k: 1, m: 0 } || blob.size <= SMALL_BLOB_BYTES as u64;
     if !is_only || blob.profile.k != 1 || blob.codec != 0 {
-        return Err(Error::Invalid("an erasure-coded blob cannot be read from a single shard"));
+        return Err(Error::Invalid(
+            "an erasure-coded blob cannot be read from a single shard",
+        ));
     }
     Ok(())
 }
@@ -466,7 +565,14 @@ pub async fn read_to_vec(
     range: Range<u64>,
     limit: usize,
 ) -> Result<Vec<u8>> {
-    let mut reader = BlobReader::new(bytes, shards, &bytes.budget().holder(), blob, located, range);
+    let mut reader = BlobReader::new(
+        bytes,
+        shards,
+        &bytes.budget().holder(),
+        blob,
+        located,
+        range,
+    );
     let len = reader.range.end.saturating_sub(reader.range.start);
     if len > limit as u64 {
         return Err(Error::Invalid("the range is too long to read into memory"));

@@ -34,10 +34,24 @@ pub(super) struct Piece {
 
 impl Piece {
     /// Creates a piece from one read of a single shard, whose first block is at `start`.
-    pub(super) fn contiguous(blocks: Range<u64>, (buf, start): (Buf, usize), held: BudgetPermit) -> Piece {
-        let slot = |index| Slot { buf: 0, start: start + index as usize * BLOCK_BYTES };
+    pub(super) fn contiguous(
+        blocks: Range<u64>,
+        (buf, start): (Buf, usize),
+        held: BudgetPermit,
+    ) -> Piece {
+        let slot = |index| Slot {
+            buf: 0,
+            start: start + index as usize * BLOCK_BYTES,
+        };
         let slots = (0..blocks.end - blocks.start).map(slot).collect();
-        Piece { blocks, bufs: smallvec![buf], slots, held, delivered: 0, missing: 0 }
+        Piece {
+            blocks,
+            bufs: smallvec![buf],
+            slots,
+            held,
+            delivered: 0,
+            missing: 0,
+        }
     }
 
     /// Returns the position of one of the piece's blocks.

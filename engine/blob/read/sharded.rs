@@ -36,14 +36,22 @@ pub(super) struct ShardedReader {
 
 impl ShardedReader {
     pub(super) fn new(holders: &[Holder], blob: BlobRef) -> ShardedReader {
-        let reader = |(index, holder)| Rc::new(ShardReader::new(holder, blob, index, Hold::All, None));
+        let reader =
+            |(index, holder)| Rc::new(ShardReader::new(holder, blob, index, Hold::All, None));
         let shards = (0..=u8::MAX).zip(holders).map(reader).collect();
-        ShardedReader { blob, shards, is_pinned: Cell::new(false) }
+        ShardedReader {
+            blob,
+            shards,
+            is_pinned: Cell::new(false),
+        }
     }
 
     /// Returns the largest bandwidth-delay product among the data shards' links, bytes.
     pub(super) fn bandwidth_delay(&self) -> usize {
-        self.data_shards().map(|shard| shard.bandwidth_delay()).max().unwrap_or(0)
+        self.data_shards()
+            .map(|shard| shard.bandwidth_delay())
+            .max()
+            .unwrap_or(0)
     }
 
     /// Returns the memory needed to read `blocks`. Reconstruction needs the other shards' blocks besides its result.
@@ -62,8 +70,9 @@ impl ShardedReader {
         order.sort_by_key(|index| self.shard(*index).is_avoided());
         for index in order {
             let (shard, is_empty) = (self.shard(index), self.layout().shard_payload(index) == 0);
-            pinned +=
-                u8::from(is_empty || matches!(io::timeout(PIN_TIMEOUT, shard.hold()).await, Ok(Ok(()))));
+            pinned += u8::from(
+                is_empty || matches!(io::timeout(PIN_TIMEOUT, shard.hold()).await, Ok(Ok(()))),
+            );
             if pinned == self.blob.profile.k {
                 self.is_pinned.set(true);
                 break;
@@ -77,7 +86,10 @@ impl ShardedReader {
     }
 
     fn layout(&self) -> Layout {
-        Layout { profile: self.blob.profile, size: self.blob.size }
+        Layout {
+            profile: self.blob.profile,
+            size: self.blob.size,
+        }
     }
 
     fn indexes(&self) -> Range<u8> {
@@ -95,12 +107,18 @@ impl ShardedReader {
     /// [`Error::Invalid`] if the blob's record contradicts itself.
     pub(super) fn piece(&self, blocks: Range<u64>, window: usize) -> Result<Range<u64>> {
         if !self.blob.profile.is_valid() || self.blob.profile.shards() != self.shards.len() {
-            return Err(Error::Invalid("the blob's profile does not match its list of drives"));
+            return Err(Error::Invalid(
+                "the blob's profile does not match its list of drives",
+            ));
         }
         let k = u64::from(self.blob.profile.k);
         let end = blocks.start + (window as u64).max(if self.is_pinned.get() { 1 } else { k });
         let aligned = end - end % k;
-        let end = if end < blocks.end && aligned >= blocks.start + k { aligned } else { end };
+        let end = if end < blocks.end && aligned >= blocks.start + k {
+            aligned
+        } else {
+            end
+        };
         Ok(blocks.start..blocks.end.min(end).min(end_of_piece(blocks.start / k) * k))
     }
 
@@ -116,15 +134,25 @@ impl ShardedReader {
         is_all: bool,
         mut held: BudgetPermit,
     ) -> Result<Piece> {
-        self.shards.iter().for_each(|shard| shard.pin_on_read(!is_all));
+        self.shards
+            .iter()
+            .for_each(|shard| shard.pin_on_read(!is_all));
         let (runs, missing) = self.fetch(bytes, &blocks).await?;
         if !is_all && blocks.end - blocks.start >= self.blob.profile.k.into() {
             self.is_pinned.set(true);
         }
         let position = |block| Position::of_block(self.blob.profile, block);
-        let absent = blocks.clone().filter(|block| self.find(&runs, position(*block)).is_none()).count();
-        let mut restored = if absent == 0 { Buf::empty() } else { Buf::with_capacity(absent * BLOCK_BYTES) };
-        let mut slots: SmallVec<[Slot; 1]> = SmallVec::with_capacity((blocks.end - blocks.start) as usize);
+        let absent = blocks
+            .clone()
+            .filter(|block| self.find(&runs, position(*block)).is_none())
+            .count();
+        let mut restored = if absent == 0 {
+            Buf::empty()
+        } else {
+            Buf::with_capacity(absent * BLOCK_BYTES)
+        };
+        let mut slots: SmallVec<[Slot; 1]> =
+            SmallVec::with_capacity((blocks.end - blocks.start) as usize);
         for at in blocks.clone().map(position) {
             if let Some(slot) = self.slot(&runs, at) {
                 slots.push(slot);
@@ -132,7 +160,10 @@ impl ShardedReader {
             }
             let start = restored.len();
             restored.set_len(start + BLOCK_BYTES);
-            slots.push(Slot { buf: runs.len(), start });
+            slots.push(Slot {
+                buf: runs.len(),
+                start,
+            });
             if self.reconstruct(&runs, at, &mut restored[start..]).is_ok() {
                 crate::reach!("row-restored");
             } else {
@@ -143,11 +174,27 @@ impl ShardedReader {
         }
         let delivered = runs.iter().fold(0, |set, (index, _)| set | 1 << index);
         let if_used = |(at, (_, run)): (usize, (u8, Run))| {
-            if slots.iter().any(|slot| slot.buf == at) { run.buf } else { Buf::empty() }
+            if slots.iter().any(|slot| slot.buf == at) {
+                run.buf
+            } else {
+                Buf::empty()
+            }
         };
-        let bufs: SmallVec<_> = runs.into_iter().enumerate().map(if_used).chain([restored]).collect();
+        let bufs: SmallVec<_> = runs
+            .into_iter()
+            .enumerate()
+            .map(if_used)
+            .chain([restored])
+            .collect();
         held.shrink(held.bytes().min(bufs.iter().map(Buf::capacity).sum()));
-        Ok(Piece { blocks, bufs, slots, held, delivered, missing })
+        Ok(Piece {
+            blocks,
+            bufs,
+            slots,
+            held,
+            delivered,
+            missing,
+        })
     }
 
     /// Reads until the data shards have delivered `blocks`, or any k shards all the stripes that `blocks` touch. Also
@@ -155,12 +202,22 @@ impl ShardedReader {
     async fn fetch(&self, bytes: &ByteStore, blocks: &Range<u64>) -> Result<(Runs, ShardSet)> {
         let k = u64::from(self.blob.profile.k);
         let stripes = |index: u8| {
-            blocks.start / k..blocks.end.div_ceil(k).min(block_count(self.layout().shard_payload(index)))
+            blocks.start / k
+                ..blocks
+                    .end
+                    .div_ceil(k)
+                    .min(block_count(self.layout().shard_payload(index)))
         };
         let (mut reads, mut runs) = (Reads::default(), Runs::new());
         // `requested` and `complete` count only reads of all the stripes.
-        let [mut wanted, mut requested, mut complete, mut slow, mut failed, mut missing]: [ShardSet; 6] =
-            [0; 6];
+        let [
+            mut wanted,
+            mut requested,
+            mut complete,
+            mut slow,
+            mut failed,
+            mut missing,
+        ]: [ShardSet; 6] = [0; 6];
         for index in self.indexes() {
             let stripe_from = |block: u64| block.saturating_sub(index.into()).div_ceil(k);
             let own = stripe_from(blocks.start)..stripe_from(blocks.end);
@@ -175,11 +232,20 @@ impl ShardedReader {
                 reads.start(index, self.shard(index).clone(), own);
             }
         }
-        let (is_enough, mut unavailable) = (|set: ShardSet| u64::from(set.count_ones()) >= k, ShardSet::MIN);
+        let (is_enough, mut unavailable) = (
+            |set: ShardSet| u64::from(set.count_ones()) >= k,
+            ShardSet::MIN,
+        );
         while wanted != 0 && !is_enough(complete) {
-            while wanted & (slow | failed) != 0 && !is_enough(complete | (requested & !slow & !failed)) {
-                let unused = self.indexes().filter(|index| (requested | complete | failed) >> index & 1 == 0);
-                let Some(index) = unused.min_by_key(|index| slow >> index & 1) else { break };
+            while wanted & (slow | failed) != 0
+                && !is_enough(complete | (requested & !slow & !failed))
+            {
+                let unused = self
+                    .indexes()
+                    .filter(|index| (requested | complete | failed) >> index & 1 == 0);
+                let Some(index) = unused.min_by_key(|index| slow >> index & 1) else {
+                    break;
+                };
                 requested |= 1 << index;
                 reads.start(index, self.shard(index).clone(), stripes(index));
             }
@@ -193,11 +259,13 @@ impl ShardedReader {
                 }
                 Some((index, Event::Done(Err(error)))) => {
                     failed |= 1 << index;
-                    missing |= ShardSet::from(matches!(error, Error::NotFound | Error::Corrupt(_))) << index;
+                    missing |= ShardSet::from(matches!(error, Error::NotFound | Error::Corrupt(_)))
+                        << index;
                     bytes.note_failed_read(self.shard(index), &error);
                     if matches!(error, Error::Unreachable | Error::Busy(_)) {
                         unavailable |= 1 << index;
-                        if wanted & unavailable != 0 && unavailable.count_ones() > self.blob.profile.m.into()
+                        if wanted & unavailable != 0
+                            && unavailable.count_ones() > self.blob.profile.m.into()
                         {
                             return Err(error);
                         }
@@ -210,11 +278,13 @@ impl ShardedReader {
 
     /// The run that holds the whole block at a position, and the block's offset in it.
     fn slot(&self, runs: &Runs, at: Position) -> Option<Slot> {
-        let buf =
-            runs.iter().position(|(index, run)| *index == at.shard && run.stripes.contains(&at.stripe))?;
+        let buf = runs
+            .iter()
+            .position(|(index, run)| *index == at.shard && run.stripes.contains(&at.stripe))?;
         let run = &runs[buf].1;
         let start = run.start + (at.stripe - run.stripes.start) as usize * BLOCK_BYTES;
-        (start + block_len(self.layout().payload(at)) <= run.buf.len()).then_some(Slot { buf, start })
+        (start + block_len(self.layout().payload(at)) <= run.buf.len())
+            .then_some(Slot { buf, start })
     }
 
     /// The framed block at a position, if it was read.
@@ -227,17 +297,26 @@ impl ShardedReader {
     fn verified<'a>(&self, runs: &'a Runs, at: Position) -> Option<Content<'a>> {
         let len = self.layout().payload(at);
         if len == 0 {
-            return Some(Content { payload: &[], tag: None });
+            return Some(Content {
+                payload: &[],
+                tag: None,
+            });
         }
-        let place = BlockId { data_id: self.blob.data_id, shard: at.shard, block: at.stripe as u32 };
-        verify_block(self.find(runs, at)?, place).ok().filter(|content| content.payload.len() == len)
+        let place = BlockId {
+            data_id: self.blob.data_id,
+            shard: at.shard,
+            block: at.stripe as u32,
+        };
+        verify_block(self.find(runs, at)?, place)
+            .ok()
+            .filter(|content| content.payload.len() == len)
     }
 
     /// Reconstructs a framed block into `area` from k other blocks of its stripe. Returns its length.
     fn reconstruct(&self, runs: &Runs, lost: Position, area: &mut [u8]) -> Result<usize> {
         let others = self.indexes().filter(|shard| *shard != lost.shard);
-        let intact =
-            others.filter_map(|shard| Some((shard, self.verified(runs, Position { shard, ..lost })?)));
+        let intact = others
+            .filter_map(|shard| Some((shard, self.verified(runs, Position { shard, ..lost })?)));
         let known: SmallVec<[_; 4]> = intact.take(self.blob.profile.k.into()).collect();
         let len = restore_block(self.layout(), self.blob.data_id, lost, &known, area)?;
         crate::reach!("block-restored");
@@ -245,17 +324,32 @@ impl ShardedReader {
     }
 
     /// Restores an invalid block of a piece, framed, from the first k intact others of its stripe that arrive.
-    pub(super) async fn restore(&self, bytes: &ByteStore, piece: &Piece, block: u64) -> Result<Vec<u8>> {
+    pub(super) async fn restore(
+        &self,
+        bytes: &ByteStore,
+        piece: &Piece,
+        block: u64,
+    ) -> Result<Vec<u8>> {
         let lost = Position::of_block(self.blob.profile, block);
         if piece.delivered >> lost.shard & 1 == 1 {
-            bytes.note_failed_read(self.shard(lost.shard), &Corrupt::Block(lost.stripe as u32).into());
+            bytes.note_failed_read(
+                self.shard(lost.shard),
+                &Corrupt::Block(lost.stripe as u32).into(),
+            );
         }
         let has_responded = (piece.delivered | piece.missing) >> lost.shard & 1 == 1;
         let (mut reads, mut runs, mut failed) = (Reads::default(), Runs::new(), Error::NotFound);
         // The block's own shard may only have been late.
-        for shard in self.indexes().filter(|shard| *shard != lost.shard || !has_responded) {
+        for shard in self
+            .indexes()
+            .filter(|shard| *shard != lost.shard || !has_responded)
+        {
             if self.layout().payload(Position { shard, ..lost }) > 0 {
-                reads.start(shard, self.shard(shard).clone(), lost.stripe..lost.stripe + 1);
+                reads.start(
+                    shard,
+                    self.shard(shard).clone(),
+                    lost.stripe..lost.stripe + 1,
+                );
             }
         }
         let mut restored = vec![0; BLOCK_BYTES];
@@ -264,12 +358,28 @@ impl ShardedReader {
                 Event::Late => {}
                 Event::Done(Err(error)) => {
                     bytes.note_failed_read(self.shard(index), &error);
-                    failed = if error == Error::NotFound { failed } else { error };
+                    failed = if error == Error::NotFound {
+                        failed
+                    } else {
+                        error
+                    };
                 }
                 Event::Done(Ok(run)) => {
                     runs.push((index, run));
-                    if self.verified(&runs, Position { shard: index, ..lost }).is_none() {
-                        bytes.note_failed_read(self.shard(index), &Corrupt::Block(lost.stripe as u32).into());
+                    if self
+                        .verified(
+                            &runs,
+                            Position {
+                                shard: index,
+                                ..lost
+                            },
+                        )
+                        .is_none()
+                    {
+                        bytes.note_failed_read(
+                            self.shard(index),
+                            &Corrupt::Block(lost.stripe as u32).into(),
+                        );
                     }
                     if let Some(framed) = self.verified(&runs, lost).and(self.find(&runs, lost)) {
                         return Ok(framed.to_vec());

@@ -45,7 +45,10 @@ fn a_small_range_of_a_large_blob_reads_one_block() {
     on_one_core(|bytes| async move {
         let blob = stored(&bytes, 3, 1, &pattern(5 << 20)).await;
         let mut reader = reader(&bytes, blob, 1_000_000..1_004_096);
-        assert_eq!(reader.next().await.expect("read").map(<[u8]>::len), Some(4096));
+        assert_eq!(
+            reader.next().await.expect("read").map(<[u8]>::len),
+            Some(4096)
+        );
         let piece = reader.piece.as_ref().expect("a piece");
         assert_eq!(piece.bufs[0].len(), BLOCK_BYTES);
         assert!(reader.ahead.is_empty());
@@ -60,15 +63,33 @@ fn a_flipped_byte_is_found_in_its_block_and_in_no_other() {
             let payload = pattern(len);
             let id = (len % 251) as u8;
             let blob = stored(&bytes, 3, id, &payload).await;
-            let located =
-                bytes.first_drive().locate(3, DataId([id; 16]), 0, Hold::Extents).await.expect("located");
+            let located = bytes
+                .first_drive()
+                .locate(3, DataId([id; 16]), 0, Hold::Extents)
+                .await
+                .expect("located");
             flip(&bytes.first_drive(), 0, &located.locations[0], 65_536 + 10).await;
             drop(located);
-            let whole = read_to_vec(&bytes, &[bytes.clone().into()], blob, None, 0..len as u64, LIMIT).await;
+            let whole = read_to_vec(
+                &bytes,
+                &[bytes.clone().into()],
+                blob,
+                None,
+                0..len as u64,
+                LIMIT,
+            )
+            .await;
             assert_eq!(whole, Err(Error::Corrupt(Corrupt::Block(1))), "{len} bytes");
-            let first = read_to_vec(&bytes, &[bytes.clone().into()], blob, None, 0..65_504, LIMIT)
-                .await
-                .expect("intact");
+            let first = read_to_vec(
+                &bytes,
+                &[bytes.clone().into()],
+                blob,
+                None,
+                0..65_504,
+                LIMIT,
+            )
+            .await
+            .expect("intact");
             assert_eq!(first, payload[..65_504]);
         }
         // The piece that was being read ahead arrives first.
@@ -86,13 +107,36 @@ fn a_small_record_that_moved_is_located_again() {
         // As if the location known to the caller held other bytes by now.
         let other = pattern(10_000);
         stored(&bytes, 3, 2, &other).await;
-        let stale = bytes.first_drive().locate(3, DataId([2; 16]), 0, Hold::Extents).await.expect("located");
-        let back = read_to_vec(&bytes, &[bytes.clone().into()], blob, Some(stale), 0..u64::MAX, LIMIT)
+        let stale = bytes
+            .first_drive()
+            .locate(3, DataId([2; 16]), 0, Hold::Extents)
             .await
-            .expect("read");
+            .expect("located");
+        let back = read_to_vec(
+            &bytes,
+            &[bytes.clone().into()],
+            blob,
+            Some(stale),
+            0..u64::MAX,
+            LIMIT,
+        )
+        .await
+        .expect("read");
         assert_eq!(back, payload);
-        bytes.first_drive().delete(3, vec![DataId([1; 16])]).await.expect("deleted");
-        let gone = read_to_vec(&bytes, &[bytes.clone().into()], blob, None, 0..u64::MAX, LIMIT).await;
+        bytes
+            .first_drive()
+            .delete(3, vec![DataId([1; 16])])
+            .await
+            .expect("deleted");
+        let gone = read_to_vec(
+            &bytes,
+            &[bytes.clone().into()],
+            blob,
+            None,
+            0..u64::MAX,
+            LIMIT,
+        )
+        .await;
         assert_eq!(gone, Err(Error::NotFound));
     });
 }
@@ -108,8 +152,11 @@ fn a_small_record_that_moves_again_is_located_again() {
         let mut back = Vec::new();
         for other in [2, 3] {
             stored(&bytes, 3, other, &pattern(100_000)).await;
-            let stale =
-                bytes.first_drive().locate(3, DataId([other; 16]), 0, Hold::Extents).await.expect("located");
+            let stale = bytes
+                .first_drive()
+                .locate(3, DataId([other; 16]), 0, Hold::Extents)
+                .await
+                .expect("located");
             if let Source::Whole(ShardReader::Local(shard)) = &reader.source {
                 shard.set_location(stale);
             }
@@ -128,7 +175,11 @@ fn a_blob_deleted_while_it_is_read_can_be_read_to_its_end() {
         let blob = stored(&bytes, 3, 1, &payload).await;
         let mut reader = reader(&bytes, blob, 0..u64::MAX);
         let mut back = reader.next().await.expect("read").expect("bytes").to_vec();
-        bytes.first_drive().delete(3, vec![blob.data_id]).await.expect("deleted");
+        bytes
+            .first_drive()
+            .delete(3, vec![blob.data_id])
+            .await
+            .expect("deleted");
         // If its space were free, the next blob would take it.
         stored(&bytes, 3, 2, &vec![0; 6 << 20]).await;
         while let Some(piece) = reader.next().await.expect("read") {
@@ -137,7 +188,11 @@ fn a_blob_deleted_while_it_is_read_can_be_read_to_its_end() {
         assert!(back == payload);
         drop(reader);
         bytes.home().release_leases();
-        bytes.first_drive().delete(3, vec![DataId([2; 16])]).await.expect("deleted");
+        bytes
+            .first_drive()
+            .delete(3, vec![DataId([2; 16])])
+            .await
+            .expect("deleted");
         assert_eq!(bytes.home().segments().stats().extent_live_bytes, 0);
     });
 }
@@ -153,7 +208,11 @@ async fn delete_and_write_over(bytes: &ByteStore) {
         for other in others.collect::<Vec<_>>() {
             other.await.expect("stored");
         }
-        bytes.first_drive().delete(3, (0..=200).map(|id| DataId([id; 16])).collect()).await.expect("deleted");
+        bytes
+            .first_drive()
+            .delete(3, (0..=200).map(|id| DataId([id; 16])).collect())
+            .await
+            .expect("deleted");
         while bytes.home().segments().reclaim().await.expect("reclaimed") {}
     }
 }
@@ -168,7 +227,11 @@ fn a_small_blob_deleted_while_it_is_read_can_be_read_to_its_end() {
             let mut reader = reader(&bytes, blob, 0..u64::MAX);
             let mut back = reader.next().await.expect("read").expect("bytes").to_vec();
             if deleted_before {
-                bytes.first_drive().delete(3, vec![blob.data_id]).await.expect("deleted");
+                bytes
+                    .first_drive()
+                    .delete(3, vec![blob.data_id])
+                    .await
+                    .expect("deleted");
             }
             reader.release().await;
             assert_eq!(reader.holds_next(), deleted_before);
@@ -187,10 +250,21 @@ fn a_held_small_blob_can_be_read_after_its_segment_was_emptied() {
         on_one_core(|bytes| async move {
             let payload = pattern(100_000);
             let blob = stored(&bytes, 3, 0, &payload).await;
-            let located = bytes.first_drive().locate(3, blob.data_id, 0, hold).await.expect("located");
+            let located = bytes
+                .first_drive()
+                .locate(3, blob.data_id, 0, hold)
+                .await
+                .expect("located");
             delete_and_write_over(&bytes).await;
-            let read =
-                read_to_vec(&bytes, &[bytes.clone().into()], blob, Some(located), 0..u64::MAX, LIMIT).await;
+            let read = read_to_vec(
+                &bytes,
+                &[bytes.clone().into()],
+                blob,
+                Some(located),
+                0..u64::MAX,
+                LIMIT,
+            )
+            .await;
             match hold {
                 Hold::All => assert!(read.expect("held") == payload),
                 Hold::Extents => assert_eq!(read, Err(Error::NotFound)),
@@ -203,11 +277,15 @@ fn a_held_small_blob_can_be_read_after_its_segment_was_emptied() {
 fn blobs_of_other_cores_are_written_and_read_through_local_handles() {
     let directory = directory();
     let drives = NodeDrives::single(1, 2, io::DiskSpace::new(directory.path()));
-    let inits = Arc::new(Mutex::new(mesh_inits(2).into_iter().map(Some).collect::<Vec<_>>()));
+    let inits = Arc::new(Mutex::new(
+        mesh_inits(2).into_iter().map(Some).collect::<Vec<_>>(),
+    ));
     let done = Arc::new(AtomicUsize::new(0));
     let counted = done.clone();
     let executors = run_executors(2, move |core| {
-        let init = inits.lock().expect("not poisoned")[core].take().expect("once");
+        let init = inits.lock().expect("not poisoned")[core]
+            .take()
+            .expect("once");
         let (drives, done) = (drives.clone(), counted.clone());
         async move {
             let bytes = open(init, drives).await;
@@ -222,12 +300,22 @@ fn blobs_of_other_cores_are_written_and_read_through_local_handles() {
                         .await
                         .expect("located");
                     assert_eq!(located.store, usize::from(partition));
-                    let back =
-                        read_to_vec(&bytes, &[bytes.clone().into()], blob, Some(located), 0..u64::MAX, LIMIT)
-                            .await;
+                    let back = read_to_vec(
+                        &bytes,
+                        &[bytes.clone().into()],
+                        blob,
+                        Some(located),
+                        0..u64::MAX,
+                        LIMIT,
+                    )
+                    .await;
                     assert!(back.expect("read") == payload);
                     if step % 2 == 1 {
-                        bytes.first_drive().delete(partition, vec![blob.data_id]).await.expect("deleted");
+                        bytes
+                            .first_drive()
+                            .delete(partition, vec![blob.data_id])
+                            .await
+                            .expect("deleted");
                     }
                 }
             }

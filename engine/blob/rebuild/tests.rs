@@ -31,10 +31,32 @@ pub(crate) async fn rebuild(
     drive: &LocalDrive,
 ) -> Result<(Holder, u64)> {
     let (stored_as, read) = (new_id(), Rc::new(Cell::new(0)));
-    let (target, counter) = (Target { index, drive: Drive::Local(drive.clone()), stored_as }, read.clone());
+    let (target, counter) = (
+        Target {
+            index,
+            drive: Drive::Local(drive.clone()),
+            stored_as,
+        },
+        read.clone(),
+    );
     let on_read = Rc::new(move |bytes| counter.set(counter.get() + bytes as u64));
-    rebuild_shard(bytes, shards, blob, target, &RateLimiter::new(u64::MAX), on_read).await?.keep();
-    Ok((Holder { stored_as: Some(stored_as), ..Drive::Local(drive.clone()).into() }, read.get()))
+    rebuild_shard(
+        bytes,
+        shards,
+        blob,
+        target,
+        &RateLimiter::new(u64::MAX),
+        on_read,
+    )
+    .await?
+    .keep();
+    Ok((
+        Holder {
+            stored_as: Some(stored_as),
+            ..Drive::Local(drive.clone()).into()
+        },
+        read.get(),
+    ))
 }
 
 /// A blob on the first drives of a node. The last drive is spare.
@@ -49,14 +71,20 @@ struct Stored {
 fn on_drives(count: u16, test: impl AsyncFnOnce(ByteStore)) {
     let directory = directory();
     io::block_on(async {
-        let bytes = open(mesh_inits(1).pop().expect("one"), drives_in(directory.path(), count, 1, 1)).await;
+        let bytes = open(
+            mesh_inits(1).pop().expect("one"),
+            drives_in(directory.path(), count, 1, 1),
+        )
+        .await;
         test(bytes.clone()).await;
         let released = async {
             while bytes.budget_free() < BODY_BUDGET_BYTES {
                 io::sleep(std::time::Duration::from_millis(1)).await;
             }
         };
-        io::timeout(std::time::Duration::from_secs(60), released).await.expect("all memory is released");
+        io::timeout(std::time::Duration::from_secs(60), released)
+            .await
+            .expect("all memory is released");
         bytes.close().await;
     })
     .expect("executor");
@@ -66,20 +94,40 @@ impl Stored {
     async fn write(bytes: &ByteStore, (k, m): (u8, u8), len: usize, is_encrypted: bool) -> Stored {
         let (profile, id, payload) = (Profile { k, m }, new_id(), pattern(len));
         let drives = || bytes.drives().map(Drive::Local);
-        let placement = Placement::over(bytes, profile, drives().take(profile.shards())).expect("placed");
+        let placement =
+            Placement::over(bytes, profile, drives().take(profile.shards())).expect("placed");
         let (holder, size) = (bytes.budget().holder(), Some(len as u64));
-        let mut writer =
-            BlobWriter::new(bytes, placement, &holder, PARTITION, id, size, Plan::default()).expect("writer");
+        let mut writer = BlobWriter::new(
+            bytes,
+            placement,
+            &holder,
+            PARTITION,
+            id,
+            size,
+            Plan::default(),
+        )
+        .expect("writer");
         let key = is_encrypted.then(|| {
             let master = WrappingKey::new(&[9; 32]);
             let (encryptor, wrapped) = master.new_data_key(id);
             writer.encrypt(encryptor);
             master.unwrap(id, &wrapped).expect("its key")
         });
-        fill(&mut writer, &payload, usize::MAX).await.expect("written");
+        fill(&mut writer, &payload, usize::MAX)
+            .await
+            .expect("written");
         let blob = keep(writer.finish().await.expect("finished").0).await;
-        let shards = drives().take(blob.profile.shards()).map(Holder::from).collect();
-        Stored { bytes: bytes.clone(), blob, shards, payload, key }
+        let shards = drives()
+            .take(blob.profile.shards())
+            .map(Holder::from)
+            .collect();
+        Stored {
+            bytes: bytes.clone(),
+            blob,
+            shards,
+            payload,
+            key,
+        }
     }
 
     fn spare(&self) -> LocalDrive {
@@ -92,37 +140,79 @@ impl Stored {
 
     /// Corrupts one block of a shard that has not moved.
     async fn corrupt(&self, index: usize, stripe: usize) {
-        let (drive, shard) =
-            (self.bytes.drives().nth(index).expect("a drive"), self.blob.shard_at(index as u8));
-        let located = drive.locate(PARTITION, self.blob.data_id, shard, Hold::All).await.expect("stored");
-        flip(&drive, located.store, &located.locations[0], (stripe * BLOCK_BYTES) as u64).await;
+        let (drive, shard) = (
+            self.bytes.drives().nth(index).expect("a drive"),
+            self.blob.shard_at(index as u8),
+        );
+        let located = drive
+            .locate(PARTITION, self.blob.data_id, shard, Hold::All)
+            .await
+            .expect("stored");
+        flip(
+            &drive,
+            located.store,
+            &located.locations[0],
+            (stripe * BLOCK_BYTES) as u64,
+        )
+        .await;
     }
 
     /// Replaces a shard by a new instance on the spare drive. Returns the number of bytes that were read.
     async fn rebuild(&mut self, index: usize) -> Result<u64> {
-        let (new, read) = rebuild(&self.bytes, &self.shards, self.blob, index as u8, &self.spare()).await?;
+        let (new, read) = rebuild(
+            &self.bytes,
+            &self.shards,
+            self.blob,
+            index as u8,
+            &self.spare(),
+        )
+        .await?;
         self.shards[index] = new;
-        assert_eq!(self.verify(index).await, Ok(Verdict::Intact(self.framed(index))), "shard {index}");
+        assert_eq!(
+            self.verify(index).await,
+            Ok(Verdict::Intact(self.framed(index))),
+            "shard {index}"
+        );
         Ok(read)
     }
 
     async fn verify(&self, index: usize) -> Result<Verdict> {
-        verify_shard(&self.bytes, &self.shards[index], self.blob, index as u8, None).await
+        verify_shard(
+            &self.bytes,
+            &self.shards[index],
+            self.blob,
+            index as u8,
+            None,
+        )
+        .await
     }
 
     fn framed(&self, index: usize) -> u64 {
-        let layout = Layout { profile: self.blob.profile, size: self.blob.size };
+        let layout = Layout {
+            profile: self.blob.profile,
+            size: self.blob.size,
+        };
         framed_len(layout.shard_payload(self.blob.shard_at(index as u8)))
     }
 
     async fn assert_readable(&self) {
         let holder = self.bytes.budget().holder();
-        let mut reader = BlobReader::new(&self.bytes, &self.shards, &holder, self.blob, None, 0..u64::MAX);
+        let mut reader = BlobReader::new(
+            &self.bytes,
+            &self.shards,
+            &holder,
+            self.blob,
+            None,
+            0..u64::MAX,
+        );
         if let Some(key) = &self.key {
             reader = reader.decrypt(key.clone());
         }
         let mut found = Vec::new();
-        while let Some(piece) = reader.next().await.unwrap_or_else(|error| panic!("{:?}: {error}", self.blob))
+        while let Some(piece) = reader
+            .next()
+            .await
+            .unwrap_or_else(|error| panic!("{:?}: {error}", self.blob))
         {
             found.extend_from_slice(piece);
         }
@@ -154,9 +244,13 @@ fn a_shard_that_is_intact_is_copied_without_reading_any_other() {
 #[test]
 fn every_shard_can_be_lost_and_rebuilt_in_turn_at_any_size_and_without_the_key() {
     on_drives(7, async |bytes| {
-        let blocks =
-            [3, 4, 5].into_iter().flat_map(|count| [0, 1].map(|more| count * BLOCK_PAYLOAD_BYTES + more));
-        for len in [1, SMALL_BLOB_BYTES, SMALL_BLOB_BYTES + 1].into_iter().chain(blocks) {
+        let blocks = [3, 4, 5]
+            .into_iter()
+            .flat_map(|count| [0, 1].map(|more| count * BLOCK_PAYLOAD_BYTES + more));
+        for len in [1, SMALL_BLOB_BYTES, SMALL_BLOB_BYTES + 1]
+            .into_iter()
+            .chain(blocks)
+        {
             for (profile, is_encrypted) in [((4, 2), false), ((4, 2), true), ((1, 1), true)] {
                 let mut stored = Stored::write(&bytes, profile, len, is_encrypted).await;
                 for index in 0..stored.shards.len() {
@@ -199,7 +293,8 @@ fn wide_profiles_are_written_read_and_rebuilt() {
 fn bad_blocks_in_all_shards_are_repaired_if_each_stripe_has_enough_good_ones() {
     on_drives(7, async |bytes| {
         for is_known in [false, true] {
-            let mut stored = Stored::write(&bytes, (4, 2), 80 * BLOCK_PAYLOAD_BYTES, is_known).await;
+            let mut stored =
+                Stored::write(&bytes, (4, 2), 80 * BLOCK_PAYLOAD_BYTES, is_known).await;
             for index in 0..6 {
                 // Two bad blocks in each of six stripes, three of them in the second step.
                 for stripe in [index / 2, 17 + index % 3] {
@@ -209,7 +304,10 @@ fn bad_blocks_in_all_shards_are_repaired_if_each_stripe_has_enough_good_ones() {
             }
             stored.assert_readable().await;
             for index in 0..6 {
-                assert!(matches!(stored.verify(index).await, Ok(Verdict::Damaged(Error::Corrupt(_)))));
+                assert!(matches!(
+                    stored.verify(index).await,
+                    Ok(Verdict::Damaged(Error::Corrupt(_)))
+                ));
                 stored.rebuild(index).await.expect("rebuilt");
             }
             stored.assert_readable().await;
@@ -217,7 +315,10 @@ fn bad_blocks_in_all_shards_are_repaired_if_each_stripe_has_enough_good_ones() {
         let mut small = Stored::write(&bytes, (1, 1), 100_000, false).await;
         small.corrupt(0, 0).await;
         small.corrupt(1, 1).await;
-        small.rebuild(0).await.expect("each block is intact in one copy");
+        small
+            .rebuild(0)
+            .await
+            .expect("each block is intact in one copy");
         small.lose(1);
         small.assert_readable().await;
     });
@@ -229,15 +330,24 @@ fn a_stripe_with_too_few_good_blocks_fails_the_rebuild_and_leaves_nothing() {
         let mut stored = Stored::write(&bytes, (2, 1), 80 * BLOCK_PAYLOAD_BYTES, false).await;
         stored.lose(0);
         stored.corrupt(2, 35).await;
-        assert!(matches!(stored.rebuild(0).await, Err(Error::Corrupt(_) | Error::NotFound)));
-        let reported: Vec<_> = bytes.take_suspects().iter().map(|shard| shard.drive.number()).collect();
+        assert!(matches!(
+            stored.rebuild(0).await,
+            Err(Error::Corrupt(_) | Error::NotFound)
+        ));
+        let reported: Vec<_> = bytes
+            .take_suspects()
+            .iter()
+            .map(|shard| shard.drive.number())
+            .collect();
         assert_eq!(reported, [1, 3], "the lost shard and the corrupt one");
         stored.spare().unmark().await.expect("unmarked");
         assert_eq!(stored.spare().unmarked().await, Ok(Vec::new()));
         let (all, blob) = (&stored.shards[..], stored.blob);
-        for (shards, blob, index) in
-            [(all, blob, 3), (&all[1..], blob, 0), (all, BlobRef { size: 0, ..blob }, 0)]
-        {
+        for (shards, blob, index) in [
+            (all, blob, 3),
+            (&all[1..], blob, 0),
+            (all, BlobRef { size: 0, ..blob }, 0),
+        ] {
             assert!(matches!(
                 rebuild(&bytes, shards, blob, index, &stored.spare()).await,
                 Err(Error::Invalid(_))
@@ -253,9 +363,14 @@ fn a_shard_rebuilt_on_its_own_drive_outlives_the_delete_of_the_old_one() {
             let mut stored = Stored::write(&bytes, (2, 1), len, false).await;
             stored.corrupt(0, 0).await;
             let drive = bytes.first_drive();
-            stored.shards[0] =
-                rebuild(&bytes, &stored.shards, stored.blob, 0, &drive).await.expect("rebuilt").0;
-            drive.delete(PARTITION, vec![stored.blob.data_id]).await.expect("deleted");
+            stored.shards[0] = rebuild(&bytes, &stored.shards, stored.blob, 0, &drive)
+                .await
+                .expect("rebuilt")
+                .0;
+            drive
+                .delete(PARTITION, vec![stored.blob.data_id])
+                .await
+                .expect("deleted");
             stored.lose(1);
             stored.assert_readable().await;
         }
@@ -267,13 +382,38 @@ fn a_new_shard_that_is_not_kept_is_deleted_and_the_old_one_is_not() {
     on_drives(2, async |bytes| {
         let stored = Stored::write(&bytes, (1, 1), 1_000_000, false).await;
         let (drive, stored_as) = (bytes.first_drive(), new_id());
-        let (target, limiter) =
-            (Target { index: 0, drive: Drive::Local(drive.clone()), stored_as }, RateLimiter::new(u64::MAX));
-        let new = rebuild_shard(&bytes, &stored.shards, stored.blob, target, &limiter, Rc::new(drop)).await;
-        assert!(drive.locate(PARTITION, stored_as, 0, Hold::All).await.is_ok());
+        let (target, limiter) = (
+            Target {
+                index: 0,
+                drive: Drive::Local(drive.clone()),
+                stored_as,
+            },
+            RateLimiter::new(u64::MAX),
+        );
+        let new = rebuild_shard(
+            &bytes,
+            &stored.shards,
+            stored.blob,
+            target,
+            &limiter,
+            Rc::new(drop),
+        )
+        .await;
+        assert!(
+            drive
+                .locate(PARTITION, stored_as, 0, Hold::All)
+                .await
+                .is_ok()
+        );
         new.expect("copied").discard().await;
-        assert_eq!(drive.locate(PARTITION, stored_as, 0, Hold::All).await.err(), Some(Error::NotFound));
-        assert_eq!(stored.verify(0).await, Ok(Verdict::Intact(stored.framed(0))));
+        assert_eq!(
+            drive.locate(PARTITION, stored_as, 0, Hold::All).await.err(),
+            Some(Error::NotFound)
+        );
+        assert_eq!(
+            stored.verify(0).await,
+            Ok(Verdict::Intact(stored.framed(0)))
+        );
     });
 }
 
@@ -282,7 +422,10 @@ fn verification_finds_any_bad_block_and_blames_no_shard_for_the_fault_of_its_dri
     on_drives(4, async |bytes| {
         let mut stored = Stored::write(&bytes, (2, 1), 70 * BLOCK_PAYLOAD_BYTES + 5, true).await;
         for (index, stripe) in [(0, 0), (0, 35), (1, 16), (1, 34), (2, 15), (2, 35)] {
-            assert_eq!(stored.verify(index).await, Ok(Verdict::Intact(stored.framed(index))));
+            assert_eq!(
+                stored.verify(index).await,
+                Ok(Verdict::Intact(stored.framed(index)))
+            );
             stored.corrupt(index, stripe).await;
             assert_eq!(
                 stored.verify(index).await,
@@ -293,12 +436,24 @@ fn verification_finds_any_bad_block_and_blames_no_shard_for_the_fault_of_its_dri
         // An intact shard of another blob.
         let other = Stored::write(&bytes, (2, 1), stored.payload.len(), true).await;
         stored.shards[1].stored_as = Some(other.blob.data_id);
-        assert!(matches!(stored.verify(1).await, Ok(Verdict::Damaged(Error::Corrupt(_)))));
+        assert!(matches!(
+            stored.verify(1).await,
+            Ok(Verdict::Damaged(Error::Corrupt(_)))
+        ));
         stored.lose(0);
-        assert_eq!(stored.verify(0).await, Ok(Verdict::Damaged(Error::NotFound)));
-        bytes.first_drive().disk().set_fault(Some(DiskFault::Failing));
+        assert_eq!(
+            stored.verify(0).await,
+            Ok(Verdict::Damaged(Error::NotFound))
+        );
+        bytes
+            .first_drive()
+            .disk()
+            .set_fault(Some(DiskFault::Failing));
         assert!(matches!(stored.verify(0).await, Err(Error::Busy(_))));
-        bytes.first_drive().disk().set_missing("unmounted".to_owned());
+        bytes
+            .first_drive()
+            .disk()
+            .set_missing("unmounted".to_owned());
         assert!(matches!(stored.verify(0).await, Err(Error::Busy(_))));
     });
 }

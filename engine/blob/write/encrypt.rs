@@ -30,7 +30,11 @@ impl BlobWriter {
                 None => tag_of(area),
             };
             let Position { shard, stripe: row } = Position::of_block(profile, block);
-            let place = BlockId { data_id: self.blob.data_id, shard, block: row as u32 };
+            let place = BlockId {
+                data_id: self.blob.data_id,
+                shard,
+                block: row as u32,
+            };
             close_block(area, payload, tag, place);
             io::yield_if_needed().await;
         }

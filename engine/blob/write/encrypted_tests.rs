@@ -20,25 +20,46 @@ fn writer(
     let master = WrappingKey::new(&[9; 32]);
     let (encryptor, wrapped) = master.new_data_key(id);
     let placement = place(profile, stores).expect("one node per shard");
-    let (plan, holder) = (Plan { md5: true, ..Plan::default() }, stores[0].budget().holder());
+    let (plan, holder) = (
+        Plan {
+            md5: true,
+            ..Plan::default()
+        },
+        stores[0].budget().holder(),
+    );
     let mut writer =
         BlobWriter::new(&stores[0], placement, &holder, PARTITION, id, size, plan).expect("writer");
     writer.encrypt(encryptor);
     (writer, master.unwrap(id, &wrapped).expect("its key"))
 }
 
-async fn write(profile: Profile, stores: &[ByteStore], id: u8, payload: &[u8]) -> (BlobRef, DataKey) {
+async fn write(
+    profile: Profile,
+    stores: &[ByteStore],
+    id: u8,
+    payload: &[u8],
+) -> (BlobRef, DataKey) {
     let size = id.is_multiple_of(2).then_some(payload.len() as u64);
     let (mut writer, key) = writer(profile, stores, DataId([id; 16]), size);
     fill(&mut writer, payload, 50_000).await.expect("written");
     let (finished, digests) = writer.finish().await.expect("finished");
-    assert_eq!(digests.md5, Some(<[u8; 16]>::from(<md5::Md5 as md5::Digest>::digest(payload))));
+    assert_eq!(
+        digests.md5,
+        Some(<[u8; 16]>::from(<md5::Md5 as md5::Digest>::digest(payload)))
+    );
     (keep(finished).await, key)
 }
 
 fn reader(stores: &[ByteStore], blob: BlobRef) -> BlobReader {
     let nodes = holders(stores);
-    BlobReader::new(&stores[0], &nodes, &stores[0].budget().holder(), blob, None, 0..u64::MAX)
+    BlobReader::new(
+        &stores[0],
+        &nodes,
+        &stores[0].budget().holder(),
+        blob,
+        None,
+        0..u64::MAX,
+    )
 }
 
 async fn read(mut reader: BlobReader) -> Result<Vec<u8>> {
@@ -54,25 +75,47 @@ fn an_encrypted_blob_is_read_with_its_key_alone_whichever_shards_are_lost() {
     for nodes in [1, 2, 3, 6] {
         on_nodes(nodes, async |profile, stores, empty| {
             let other = WrappingKey::new(&[9; 32]).new_data_key(DataId([1; 16])).1;
-            let other = WrappingKey::new(&[9; 32]).unwrap(DataId([1; 16]), &other).expect("a key");
+            let other = WrappingKey::new(&[9; 32])
+                .unwrap(DataId([1; 16]), &other)
+                .expect("a key");
             for (id, length) in (1..).zip([1, 70_000, SMALL_BLOB_BYTES + 1, 1_500_000]) {
                 let payload = pattern(length);
                 let (blob, key) = write(profile, &stores, id, &payload).await;
                 let stores = &stores[..blob.profile.shards()];
-                for lost in
-                    (0..1_u32 << stores.len()).filter(|lost| lost.count_ones() <= blob.profile.m.into())
+                for lost in (0..1_u32 << stores.len())
+                    .filter(|lost| lost.count_ones() <= blob.profile.m.into())
                 {
                     let is_lost = |shard: usize| lost >> shard & 1 == 1;
                     let left: Vec<_> = (0..stores.len())
-                        .map(|shard| if is_lost(shard) { &empty } else { &stores[shard] }.clone())
+                        .map(|shard| {
+                            if is_lost(shard) {
+                                &empty
+                            } else {
+                                &stores[shard]
+                            }
+                            .clone()
+                        })
                         .collect();
-                    let found = read(reader(&left, blob).decrypt(key.clone())).await.expect("read");
-                    assert!(found == payload, "{length} bytes at {nodes} nodes without {lost:b}");
+                    let found = read(reader(&left, blob).decrypt(key.clone()))
+                        .await
+                        .expect("read");
+                    assert!(
+                        found == payload,
+                        "{length} bytes at {nodes} nodes without {lost:b}"
+                    );
                 }
                 assert!(read(reader(stores, blob)).await.is_err());
-                assert!(read(reader(stores, blob).decrypt(other.clone())).await.is_err());
+                assert!(
+                    read(reader(stores, blob).decrypt(other.clone()))
+                        .await
+                        .is_err()
+                );
                 let mut stored = reader(stores, blob).as_stored(Some(key));
-                let (tag, block) = stored.next_as_stored().await.expect("read").expect("a block");
+                let (tag, block) = stored
+                    .next_as_stored()
+                    .await
+                    .expect("read")
+                    .expect("a block");
                 assert!(tag.is_some() && block != &payload[..block.len()]);
             }
         });
@@ -84,10 +127,16 @@ fn decrypted_blocks_are_joined_and_a_release_among_them_loses_no_byte() {
     on_nodes(1, async |profile, stores, _| {
         let payload = pattern(2_000_003);
         let (blob, key) = write(profile, &stores, 1, &payload).await;
-        for range in [0..payload.len(), 70_001..1_900_001, 1..9 * BLOCK_PAYLOAD_BYTES] {
+        for range in [
+            0..payload.len(),
+            70_001..1_900_001,
+            1..9 * BLOCK_PAYLOAD_BYTES,
+        ] {
             for step in [50_000, BLOCK_PAYLOAD_BYTES, 150_000] {
-                let reader = harness::reader(&stores[0], blob, range.start as u64..range.end as u64);
-                let (mut reader, mut found, mut longest) = (reader.decrypt(key.clone()), Vec::new(), 0);
+                let reader =
+                    harness::reader(&stores[0], blob, range.start as u64..range.end as u64);
+                let (mut reader, mut found, mut longest) =
+                    (reader.decrypt(key.clone()), Vec::new(), 0);
                 for turn in 1.. {
                     reader.fill().await.expect("read");
                     let run = reader.slices().collect::<Vec<_>>().concat();
@@ -102,8 +151,14 @@ fn decrypted_blocks_are_joined_and_a_release_among_them_loses_no_byte() {
                         reader.release().await;
                     }
                 }
-                assert!(found == payload[range.clone()], "{range:?} in steps of {step}");
-                assert!(longest > 3 * BLOCK_PAYLOAD_BYTES, "{range:?} in runs of {longest}");
+                assert!(
+                    found == payload[range.clone()],
+                    "{range:?} in steps of {step}"
+                );
+                assert!(
+                    longest > 3 * BLOCK_PAYLOAD_BYTES,
+                    "{range:?} in runs of {longest}"
+                );
             }
         }
     });
@@ -115,22 +170,41 @@ fn a_damaged_encrypted_block_spoils_none_before_it_and_is_restored_if_there_is_p
         on_nodes(nodes, async |profile, stores, _| {
             let payload = pattern(1_000_000);
             // The payload, then the length, tag and flags in the trailer.
-            let offsets = [10, BLOCK_PAYLOAD_BYTES + 4, BLOCK_PAYLOAD_BYTES + 8, BLOCK_PAYLOAD_BYTES + 25];
-            for (id, (block, offset)) in (1..).zip((0..4).flat_map(|block| offsets.map(|at| (block, at)))) {
+            let offsets = [
+                10,
+                BLOCK_PAYLOAD_BYTES + 4,
+                BLOCK_PAYLOAD_BYTES + 8,
+                BLOCK_PAYLOAD_BYTES + 25,
+            ];
+            for (id, (block, offset)) in
+                (1..).zip((0..4).flat_map(|block| offsets.map(|at| (block, at))))
+            {
                 let (blob, key) = write(profile, &stores, id, &payload).await;
                 let shard = stores[0]
                     .first_drive()
                     .locate(PARTITION, blob.data_id, 0, Hold::Extents)
                     .await
                     .expect("located");
-                flip(&stores[0].first_drive(), 0, &shard.locations[0], (block * BLOCK_BYTES + offset) as u64)
-                    .await;
+                flip(
+                    &stores[0].first_drive(),
+                    0,
+                    &shard.locations[0],
+                    (block * BLOCK_BYTES + offset) as u64,
+                )
+                .await;
                 let (mut reader, mut found) = (reader(&stores, blob).decrypt(key), Vec::new());
                 while let Ok(Some(run)) = reader.next().await {
                     found.extend_from_slice(run);
                 }
-                let sound = if profile.m > 0 { payload.len() } else { block * BLOCK_PAYLOAD_BYTES };
-                assert!(found == payload[..sound], "byte {offset} of block {block} with {profile:?}");
+                let sound = if profile.m > 0 {
+                    payload.len()
+                } else {
+                    block * BLOCK_PAYLOAD_BYTES
+                };
+                assert!(
+                    found == payload[..sound],
+                    "byte {offset} of block {block} with {profile:?}"
+                );
                 assert_eq!(reader.next().await.is_ok(), profile.m > 0);
             }
         });
@@ -144,8 +218,14 @@ fn a_plain_blob_does_not_pass_for_an_encrypted_one() {
         let (finished, _) = harness::write(&bytes, PARTITION, 1, &pattern(300_000), true).await;
         let blob = keep(finished).await;
         let key = WrappingKey::new(&[9; 32]);
-        let key = key.unwrap(blob.data_id, &key.new_data_key(blob.data_id).1).expect("a key");
-        assert!(read(reader(std::slice::from_ref(&bytes), blob).decrypt(key)).await.is_err());
+        let key = key
+            .unwrap(blob.data_id, &key.new_data_key(blob.data_id).1)
+            .expect("a key");
+        assert!(
+            read(reader(std::slice::from_ref(&bytes), blob).decrypt(key))
+                .await
+                .is_err()
+        );
     });
 }
 
@@ -156,7 +236,9 @@ fn a_copy_with_wrong_bytes_and_the_right_checksum_is_not_copied() {
         let (blob, key) = write(profile, &stores, 1, &pattern(100_000)).await;
         let alone = std::slice::from_ref(&empty);
         let (mut forger, _) = writer(Profile { k: 1, m: 0 }, alone, blob.data_id, None);
-        fill(&mut forger, &[7; 100_000], usize::MAX).await.expect("written");
+        fill(&mut forger, &[7; 100_000], usize::MAX)
+            .await
+            .expect("written");
         keep(forger.finish().await.expect("finished").0).await;
         let stored = async |nodes: &[ByteStore], key: Option<DataKey>| {
             let (mut reader, mut all) = (reader(nodes, blob).as_stored(key), Vec::new());
@@ -166,8 +248,14 @@ fn a_copy_with_wrong_bytes_and_the_right_checksum_is_not_copied() {
             all
         };
         let right = stored(&stores[..1], None).await;
-        assert!(stored(alone, None).await != right, "the checksum alone does not detect the forgery");
-        for nodes in [[&empty, &stores[1], &stores[2]], [&stores[0], &empty, &stores[2]]] {
+        assert!(
+            stored(alone, None).await != right,
+            "the checksum alone does not detect the forgery"
+        );
+        for nodes in [
+            [&empty, &stores[1], &stores[2]],
+            [&stores[0], &empty, &stores[2]],
+        ] {
             assert!(stored(&nodes.map(Clone::clone), Some(key.clone())).await == right);
         }
     });
@@ -182,26 +270,43 @@ fn an_encrypted_blob_is_rebuilt_and_reencoded_without_its_key() {
             let mut nodes = stores[..blob.profile.shards()].to_vec();
             nodes[1] = empty.clone();
             let mut shards = holders(&nodes);
-            shards[1] = rebuild(&empty, &shards, blob, 1, &empty.first_drive()).await.expect("rebuilt").0;
+            shards[1] = rebuild(&empty, &shards, blob, 1, &empty.first_drive())
+                .await
+                .expect("rebuilt")
+                .0;
             // Now the rebuilt shard is needed.
             (shards[0], shards[2]) = (empty.clone().into(), empty.clone().into());
-            let rebuilt = BlobReader::new(&empty, &shards, &empty.budget().holder(), blob, None, 0..u64::MAX);
+            let rebuilt = BlobReader::new(
+                &empty,
+                &shards,
+                &empty.budget().holder(),
+                blob,
+                None,
+                0..u64::MAX,
+            );
             let found = read(rebuilt.decrypt(key.clone())).await.expect("read");
             assert!(found == payload, "{length} bytes rebuilt");
 
             let (fewer, new_id) = (Profile::for_nodes(3), DataId([id + 10; 16]));
             let placement = place(fewer, &stores[..3]).expect("one node per shard");
-            let (size, plan, holder) = (Some(blob.size), Plan::default(), stores[0].budget().holder());
-            let mut writer = BlobWriter::new(&stores[0], placement, &holder, PARTITION, new_id, size, plan)
-                .expect("writer");
+            let (size, plan, holder) = (
+                Some(blob.size),
+                Plan::default(),
+                stores[0].budget().holder(),
+            );
+            let mut writer = BlobWriter::new(
+                &stores[0], placement, &holder, PARTITION, new_id, size, plan,
+            )
+            .expect("writer");
             let mut stored = reader(&stores[..blob.profile.shards()], blob).as_stored(None);
             while let Some((tag, block)) = stored.next_as_stored().await.expect("read") {
                 writer.set_tag(tag);
                 fill(&mut writer, block, usize::MAX).await.expect("written");
             }
             let blob = keep(writer.finish().await.expect("finished").0).await;
-            let found =
-                read(reader(&stores[..blob.profile.shards()], blob).decrypt(key)).await.expect("read");
+            let found = read(reader(&stores[..blob.profile.shards()], blob).decrypt(key))
+                .await
+                .expect("read");
             assert!(found == payload, "{length} bytes re-encoded");
         }
     });
@@ -258,16 +363,31 @@ fn a_parked_blob_of_several_shards_keeps_at_most_a_stripe() {
             ];
             for (id, (len, step)) in (0..).zip(cases.repeat(2)) {
                 let payload = pattern(len);
-                let (mut writer, key) =
-                    writer(profile, &stores, DataId([id; 16]), (id < 3).then_some(len as u64));
+                let (mut writer, key) = writer(
+                    profile,
+                    &stores,
+                    DataId([id; 16]),
+                    (id < 3).then_some(len as u64),
+                );
                 for chunk in payload.chunks(step) {
                     fill(&mut writer, chunk, usize::MAX).await.expect("written");
                     writer.park().await.expect("parked");
-                    let kept = writer.filling.as_ref().map_or(0, |filling| filling.buf.capacity());
-                    assert!(kept <= usize::from(profile.k) * crate::limits::BLOCK_BYTES, "{kept} bytes");
+                    let kept = writer
+                        .filling
+                        .as_ref()
+                        .map_or(0, |filling| filling.buf.capacity());
+                    assert!(
+                        kept <= usize::from(profile.k) * crate::limits::BLOCK_BYTES,
+                        "{kept} bytes"
+                    );
                 }
                 let blob = keep(writer.finish().await.expect("finished").0).await;
-                assert!(read(reader(&stores, blob).decrypt(key)).await.expect("read") == payload);
+                assert!(
+                    read(reader(&stores, blob).decrypt(key))
+                        .await
+                        .expect("read")
+                        == payload
+                );
                 assert!(stores[0].take_suspects().is_empty());
             }
         });

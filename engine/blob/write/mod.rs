@@ -40,8 +40,8 @@ use crate::hash::{BodyHash, Digests, Plan, Ranges};
 use crate::ids::DataId;
 use crate::io::{self, ALIGNMENT, oneshot};
 use crate::limits::{
-    BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, EXTENT_BYTES, MAX_CHUNK_ENDS, MAX_EXTENTS, PIECE_BLOCKS, SLICE_BLOCKS,
-    SMALL_BLOB_BYTES,
+    BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, EXTENT_BYTES, MAX_CHUNK_ENDS, MAX_EXTENTS, PIECE_BLOCKS,
+    SLICE_BLOCKS, SMALL_BLOB_BYTES,
 };
 use crate::placement::ack::write_quorum;
 use crate::placement::{DriveIds, Partition, Profile};
@@ -133,7 +133,9 @@ impl Finished {
     pub fn claim(&self) -> Option<Claim> {
         match self {
             Finished::Small { blob, .. } if blob.framed.is_empty() => None,
-            Finished::Small { blob, placement, .. } => Some(Claim::new(placement, blob.blob_ref())),
+            Finished::Small {
+                blob, placement, ..
+            } => Some(Claim::new(placement, blob.blob_ref())),
             Finished::Stored(durable) => Some(durable.claim()),
         }
     }
@@ -144,7 +146,11 @@ impl Finished {
     /// Those of [`Placement::store`].
     pub async fn store(self) -> Result<Durable> {
         match self {
-            Finished::Small { blob, placement, held: _held } => placement.store(blob).await,
+            Finished::Small {
+                blob,
+                placement,
+                held: _held,
+            } => placement.store(blob).await,
             Finished::Stored(durable) => Ok(durable),
         }
     }
@@ -204,7 +210,8 @@ impl BlobWriter {
             created_ms: io::unix_ms(),
             ..BlobHeader::default()
         };
-        let total = |shard| size.map(|size| framed_len(Layout { profile, size }.shard_payload(shard)));
+        let total =
+            |shard| size.map(|size| framed_len(Layout { profile, size }.shard_payload(shard)));
         let shards = (0..)
             .zip(placement.drives())
             .map(|(shard, drive)| ShardWriter::new(drive, partition, shard, total(shard)));
@@ -249,15 +256,21 @@ impl BlobWriter {
         if !self.has_buffer() {
             self.open_buffer(left).await?;
         }
-        let filling = self.filling.as_mut().unwrap_or_else(|| unreachable!("opened above"));
-        let room = (BLOCK_PAYLOAD_BYTES - filling.fill).min(usize::try_from(left).unwrap_or(usize::MAX));
+        let filling = self
+            .filling
+            .as_mut()
+            .unwrap_or_else(|| unreachable!("opened above"));
+        let room =
+            (BLOCK_PAYLOAD_BYTES - filling.fill).min(usize::try_from(left).unwrap_or(usize::MAX));
         let from = filling.start + filling.fill;
         Ok(&mut filling.buf[from..from + room])
     }
 
     fn check_intact(&self) -> Result<()> {
         if self.handing_off {
-            return Err(Error::Invalid("cannot continue a blob after a failed or cancelled write"));
+            return Err(Error::Invalid(
+                "cannot continue a blob after a failed or cancelled write",
+            ));
         }
         Ok(())
     }
@@ -281,7 +294,10 @@ impl BlobWriter {
                 self.skip_shard(index, error)?;
             }
         }
-        let (start, fill) = self.filling.as_ref().map_or((0, 0), |parked| (parked.start, parked.fill));
+        let (start, fill) = self
+            .filling
+            .as_ref()
+            .map_or((0, 0), |parked| (parked.start, parked.fill));
         let blocks = match self.size {
             // The blob may turn out small: then it must fit the first buffer.
             None if self.closed_blocks as usize * BLOCK_BYTES == start => SLICE_BLOCKS,
@@ -296,14 +312,22 @@ impl BlobWriter {
                 (MemoryClass::Small, usize::MAX, framed_len(size) as usize)
             }
             Some(_) => {
-                let framed_left = usize::try_from(framed_len(fill as u64 + left)).unwrap_or(usize::MAX);
-                (MemoryClass::Large, limit, limit.min(framed_left.saturating_add(start)))
+                let framed_left =
+                    usize::try_from(framed_len(fill as u64 + left)).unwrap_or(usize::MAX);
+                (
+                    MemoryClass::Large,
+                    limit,
+                    limit.min(framed_left.saturating_add(start)),
+                )
             }
             None => (MemoryClass::Large, limit, limit),
         };
         let wanted = wanted.max(ALIGNMENT).next_power_of_two();
         // Also reserve memory for the parity blocks.
-        let held = self.holder.acquire(class, wanted * self.shards.len() / k).await?;
+        let held = self
+            .holder
+            .acquire(class, wanted * self.shards.len() / k)
+            .await?;
         let mut buf = Buf::with_capacity(wanted);
         buf.set_len(buf.capacity());
         let spilled = self.filling.take().and_then(|parked| {
@@ -312,14 +336,24 @@ impl BlobWriter {
             parked.spilled
         });
         let unhashed = Ranges::new();
-        self.filling = Some(Filling { buf, held, parked: false, start, fill, spilled, unhashed, limit });
+        self.filling = Some(Filling {
+            buf,
+            held,
+            parked: false,
+            start,
+            fill,
+            spilled,
+            unhashed,
+            limit,
+        });
         Ok(())
     }
 
     /// Returns the length for a new extent. All shards use the same, so that the blocks of a stripe lie in extents with
     /// the same index.
     fn extent_bytes(&self) -> u64 {
-        self.holder.extent_bytes(self.received / u64::from(self.blob.k))
+        self.holder
+            .extent_bytes(self.received / u64::from(self.blob.k))
     }
 
     /// Reports that the first `count` bytes of [`BlobWriter::space`] now hold payload.
@@ -333,7 +367,9 @@ impl BlobWriter {
             return Ok(());
         }
         let left = self.size.map_or(u64::MAX, |size| size - self.received);
-        let Some(filling) = &mut self.filling else { return Err(Error::Invalid("advance without a buffer")) };
+        let Some(filling) = &mut self.filling else {
+            return Err(Error::Invalid("advance without a buffer"));
+        };
         if count > BLOCK_PAYLOAD_BYTES - filling.fill || count as u64 > left {
             return Err(Error::Invalid("the blob exceeds its declared size"));
         }
@@ -353,12 +389,24 @@ impl BlobWriter {
     /// Ends the current block, hashes the blocks that are due, and flushes a full buffer.
     async fn close_block(&mut self) -> Result<()> {
         self.unspill().await?;
-        let Position { shard, stripe: row } = Position::of_block(self.profile(), self.closed_blocks);
-        let Some(filling) = &mut self.filling else { return Ok(()) };
-        let place = BlockId { data_id: self.blob.data_id, shard, block: row as u32 };
+        let Position { shard, stripe: row } =
+            Position::of_block(self.profile(), self.closed_blocks);
+        let Some(filling) = &mut self.filling else {
+            return Ok(());
+        };
+        let place = BlockId {
+            data_id: self.blob.data_id,
+            shard,
+            block: row as u32,
+        };
         filling.start += match self.encryptor {
             Some(_) => block_len(filling.fill),
-            None => close_block(&mut filling.buf[filling.start..], filling.fill, self.tag.take(), place),
+            None => close_block(
+                &mut filling.buf[filling.start..],
+                filling.fill,
+                self.tag.take(),
+                place,
+            ),
         };
         filling.fill = 0;
         self.closed_blocks += 1;
@@ -387,8 +435,10 @@ impl BlobWriter {
     /// Notes that a signed chunk ends after the bytes received.
     pub async fn end_chunk(&mut self) {
         let Some(hash) = &mut self.hash else { return };
-        let unhashed =
-            self.filling.as_ref().map_or(0, |filling| filling.unhashed.iter().map(Range::len).sum());
+        let unhashed = self
+            .filling
+            .as_ref()
+            .map_or(0, |filling| filling.unhashed.iter().map(Range::len).sum());
         hash.end_chunk(unhashed);
         self.chunk_ends += 1;
         if self.chunk_ends >= MAX_CHUNK_ENDS {
@@ -404,26 +454,39 @@ impl BlobWriter {
     /// Hashes the bytes received so far.
     async fn hash(&mut self) {
         let Some(hash) = &mut self.hash else { return };
-        let Some(mut filling) = self.filling.take() else { return };
+        let Some(mut filling) = self.filling.take() else {
+            return;
+        };
         self.handing_off = true;
-        filling.buf = hash.update(filling.buf, take(&mut filling.unhashed), false).await;
+        filling.buf = hash
+            .update(filling.buf, take(&mut filling.unhashed), false)
+            .await;
         self.handing_off = false;
         self.chunk_ends = 0;
         self.filling = Some(filling);
     }
 
     async fn flush(&mut self) -> Result<()> {
-        let Some(filling) = self.filling.take() else { return Ok(()) };
+        let Some(filling) = self.filling.take() else {
+            return Ok(());
+        };
         if filling.start == 0 {
             return Ok(());
         }
-        let Filling { mut buf, mut held, start, mut unhashed, .. } = filling;
+        let Filling {
+            mut buf,
+            mut held,
+            start,
+            mut unhashed,
+            ..
+        } = filling;
         if self.encryptor.is_some() {
             debug_assert!(
                 unhashed.is_empty() || self.hash.is_none(),
                 "blocks are hashed before they are encrypted"
             );
-            self.finalise_blocks(&mut buf[..start], self.profile()).await;
+            self.finalise_blocks(&mut buf[..start], self.profile())
+                .await;
         }
         if self.hash.is_none() {
             unhashed.clear();
@@ -431,20 +494,43 @@ impl BlobWriter {
         let extent_bytes = self.extent_bytes();
         if let [shard] = &mut self.shards[..] {
             return shard
-                .append(&self.holder, extent_bytes, Blocks { buf, held: Some(held), unhashed }, start)
+                .append(
+                    &self.holder,
+                    extent_bytes,
+                    Blocks {
+                        buf,
+                        held: Some(held),
+                        unhashed,
+                    },
+                    start,
+                )
                 .await;
         }
-        let layout = Layout { profile: self.profile(), size: self.received };
-        let first = (self.closed_blocks - start.div_ceil(BLOCK_BYTES) as u64) / u64::from(self.blob.k);
+        let layout = Layout {
+            profile: self.profile(),
+            size: self.received,
+        };
+        let first =
+            (self.closed_blocks - start.div_ceil(BLOCK_BYTES) as u64) / u64::from(self.blob.k);
         let pieces = encode_stripes(layout, self.blob.data_id, first, &buf[..start])?;
         drop(buf);
         let share = held.bytes() / pieces.len();
-        for (index, (buf, len)) in pieces.into_iter().enumerate().filter(|(_, (_, len))| *len > 0) {
+        for (index, (buf, len)) in pieces
+            .into_iter()
+            .enumerate()
+            .filter(|(_, (_, len))| *len > 0)
+        {
             if self.lost & 1 << index != 0 {
                 continue;
             }
-            let blocks = Blocks { buf, held: Some(held.split(share)), unhashed: Ranges::new() };
-            let appended = self.shards[index].append(&self.holder, extent_bytes, blocks, len).await;
+            let blocks = Blocks {
+                buf,
+                held: Some(held.split(share)),
+                unhashed: Ranges::new(),
+            };
+            let appended = self.shards[index]
+                .append(&self.holder, extent_bytes, blocks, len)
+                .await;
             if let Err(error) = appended {
                 self.skip_shard(index, error)?;
             }
@@ -455,7 +541,8 @@ impl BlobWriter {
     /// Skips a shard that cannot be written, if enough other shards remain.
     fn skip_shard(&mut self, shard: usize, error: Error) -> Result<()> {
         log_failed_shard(&error);
-        self.placement.note_failure(self.placement.drives()[shard].id(), &error);
+        self.placement
+            .note_failure(self.placement.drives()[shard].id(), &error);
         let lost = self.lost | 1 << shard;
         if self.shards.len() - (lost.count_ones() as usize) < write_quorum(self.profile()) {
             return Err(failure_of_shard(error, self.shards.len()));
@@ -478,7 +565,11 @@ impl BlobWriter {
         if self.size.is_some_and(|size| size != self.received) {
             return Err(Error::Invalid("the blob is shorter than its declared size"));
         }
-        if self.filling.as_ref().is_none_or(|filling| filling.fill == 0) {
+        if self
+            .filling
+            .as_ref()
+            .is_none_or(|filling| filling.fill == 0)
+        {
             return Ok(());
         }
         if !self.has_buffer() && !self.stays_together() {
@@ -501,10 +592,16 @@ impl BlobWriter {
             self.hash().await;
             let digests = self.hash.take().map(BodyHash::finish).unwrap_or_default();
             let (framed, held) = match self.filling.take() {
-                Some(Filling { mut buf, mut held, start, .. }) => {
+                Some(Filling {
+                    mut buf,
+                    mut held,
+                    start,
+                    ..
+                }) => {
                     if self.blob.k > 1 || self.encryptor.is_some() {
                         // The trailers are missing or name different shards, but each copy holds all blocks.
-                        self.finalise_blocks(&mut buf[..start], self.profile().for_small()).await;
+                        self.finalise_blocks(&mut buf[..start], self.profile().for_small())
+                            .await;
                     }
                     buf.set_len(start);
                     // Shrink a buffer that was allocated for a blob of unknown length.
@@ -516,7 +613,9 @@ impl BlobWriter {
                 }
                 None => (Buf::empty(), None),
             };
-            let placement = self.placement.for_small(self.blob.partition, self.received)?;
+            let placement = self
+                .placement
+                .for_small(self.blob.partition, self.received)?;
             let profile = placement.profile().for_small();
             let header = BlobHeader {
                 k: profile.k,
@@ -527,7 +626,14 @@ impl BlobWriter {
                 ..self.blob
             };
             let blob = SmallBlob { header, framed };
-            return Ok((Finished::Small { blob, placement, held }, digests));
+            return Ok((
+                Finished::Small {
+                    blob,
+                    placement,
+                    held,
+                },
+                digests,
+            ));
         }
         let (sender, finished) = oneshot();
         io::spawn(async move {
@@ -545,8 +651,19 @@ impl BlobWriter {
     }
 
     fn blob_ref(&self) -> BlobRef {
-        let BlobHeader { data_id, partition, codec, .. } = self.blob;
-        BlobRef { data_id, partition, profile: self.profile(), codec, size: self.received }
+        let BlobHeader {
+            data_id,
+            partition,
+            codec,
+            ..
+        } = self.blob;
+        BlobRef {
+            data_id,
+            partition,
+            profile: self.profile(),
+            codec,
+            size: self.received,
+        }
     }
 
     /// Flushes and publishes the shards. Returns the missing shards (bit i is shard i) and the digests.
@@ -560,7 +677,11 @@ impl BlobWriter {
         let (mut written, mut unhashed) = (SmallVec::<[Result<ShardWriter>; 1]>::new(), None);
         for (index, mut shard) in take(&mut self.shards).into_iter().enumerate() {
             let is_lost = self.lost & 1 << index != 0;
-            let result = if is_lost { Err(Error::Unreachable) } else { shard.flush().await };
+            let result = if is_lost {
+                Err(Error::Unreachable)
+            } else {
+                shard.flush().await
+            };
             written.push(result.map(|last| {
                 unhashed = last;
                 shard
@@ -569,8 +690,15 @@ impl BlobWriter {
         let hash = self.hash.take();
         let hurry = hash.as_ref().map(BodyHash::flush_handle);
         let hashed = async {
-            let Some(mut hash) = hash else { return Digests::default() };
-            if let Some(Blocks { buf, unhashed, held }) = unhashed {
+            let Some(mut hash) = hash else {
+                return Digests::default();
+            };
+            if let Some(Blocks {
+                buf,
+                unhashed,
+                held,
+            }) = unhashed
+            {
                 drop(hash.update(buf, unhashed, true).await);
                 drop(held);
             }
@@ -582,8 +710,12 @@ impl BlobWriter {
                 let blob = self.blob;
                 io::spawn(async move { shard?.finish(blob).await })
             };
-            let durable =
-                all_durable(&self.placement, profile, written.into_iter().map(finish).collect()).await;
+            let durable = all_durable(
+                &self.placement,
+                profile,
+                written.into_iter().map(finish).collect(),
+            )
+            .await;
             if let Some(hurry) = hurry {
                 hurry.flush();
             }

@@ -30,16 +30,25 @@ pub(super) struct Spilled {
 
 impl Spilled {
     fn empty() -> Spilled {
-        Spilled { bytes: 0, crc: Crc32c::new(), encryptor: None, encrypted: Vec::new() }
+        Spilled {
+            bytes: 0,
+            crc: Crc32c::new(),
+            encryptor: None,
+            encrypted: Vec::new(),
+        }
     }
 
     fn encrypt(&mut self, blob: DataId, pages: &mut [u8]) {
-        let encryptor = self.encryptor.get_or_insert_with(|| Encryptor::ephemeral(blob));
+        let encryptor = self
+            .encryptor
+            .get_or_insert_with(|| Encryptor::ephemeral(blob));
         self.encrypted.push((pages.len(), encryptor.encrypt(pages)));
     }
 
     fn decrypt(&self, mut pages: &mut [u8]) -> Result<()> {
-        let Some(encryptor) = &self.encryptor else { return Ok(()) };
+        let Some(encryptor) = &self.encryptor else {
+            return Ok(());
+        };
         for (number, (len, tag)) in (0..).zip(&self.encrypted) {
             let (these, rest) = pages.split_at_mut(*len);
             encryptor.key().decrypt(number, these, tag)?;
@@ -54,7 +63,11 @@ impl BlobWriter {
     pub(super) fn next_blocks(&self) -> usize {
         let free = self.bytes.budget().free();
         let piece_bytes = PIECE_BLOCKS * BLOCK_BYTES * self.shards.len() / usize::from(self.blob.k);
-        let most = if piece_bytes <= free / 3 * 2 { PIECE_BLOCKS } else { SLICE_BLOCKS };
+        let most = if piece_bytes <= free / 3 * 2 {
+            PIECE_BLOCKS
+        } else {
+            SLICE_BLOCKS
+        };
         piece_blocks(self.bytes.budget()).min(self.window).min(most)
     }
 
@@ -71,10 +84,16 @@ impl BlobWriter {
         // A stripe is written as a whole, and pages on another node cannot be read back.
         let can_spill = self.blob.k == 1 && self.shards[0].as_local().is_some();
         if self.has_buffer() && !self.stays_together() {
-            if can_spill { self.spill().await? } else { self.flush_stripes().await? }
+            if can_spill {
+                self.spill().await?
+            } else {
+                self.flush_stripes().await?
+            }
         }
         self.shards.iter_mut().for_each(ShardWriter::park);
-        let Some(filling) = self.filling.as_mut().filter(|filling| !filling.parked) else { return Ok(()) };
+        let Some(filling) = self.filling.as_mut().filter(|filling| !filling.parked) else {
+            return Ok(());
+        };
         let kept = filling.start + filling.fill;
         if kept == 0 {
             self.filling = None;
@@ -97,7 +116,9 @@ impl BlobWriter {
 
     /// Writes the whole stripes, and parks the remainder.
     async fn flush_stripes(&mut self) -> Result<()> {
-        let Some(filling) = &mut self.filling else { return Ok(()) };
+        let Some(filling) = &mut self.filling else {
+            return Ok(());
+        };
         let start = filling.start % (usize::from(self.blob.k) * BLOCK_BYTES);
         if start == filling.start {
             return Ok(());
@@ -115,15 +136,25 @@ impl BlobWriter {
         self.flush().await?;
         self.handing_off = false;
         self.closed_blocks += kept_blocks;
-        let rest =
-            Filling { buf, held, parked: true, start, fill, spilled: None, unhashed: Ranges::new(), limit };
+        let rest = Filling {
+            buf,
+            held,
+            parked: true,
+            start,
+            fill,
+            spilled: None,
+            unhashed: Ranges::new(),
+            limit,
+        };
         self.filling = (start + fill > 0).then_some(rest);
         Ok(())
     }
 
     /// Writes the whole blocks, and the whole pages of the current one.
     async fn spill(&mut self) -> Result<()> {
-        let Some(filling) = &mut self.filling else { return Ok(()) };
+        let Some(filling) = &mut self.filling else {
+            return Ok(());
+        };
         let (start, fill, limit) = (filling.start, filling.fill, filling.limit);
         let mut spilled = filling.spilled.take().unwrap_or_else(Spilled::empty);
         let (from, to) = (spilled.bytes, align_down(fill as u64) as usize);
@@ -167,16 +198,24 @@ impl BlobWriter {
 
     /// Reads back the spilled part of the current block.
     pub(super) async fn unspill(&mut self) -> Result<()> {
-        let Some(filling) = &mut self.filling else { return Ok(()) };
-        let Some(spilled) = filling.spilled.take().filter(|spilled| spilled.bytes > 0) else { return Ok(()) };
+        let Some(filling) = &mut self.filling else {
+            return Ok(());
+        };
+        let Some(spilled) = filling.spilled.take().filter(|spilled| spilled.bytes > 0) else {
+            return Ok(());
+        };
         self.handing_off = true;
-        let Some(shard) = self.shards[0].as_local() else { return Ok(()) };
+        let Some(shard) = self.shards[0].as_local() else {
+            return Ok(());
+        };
         let mut pages = shard.read_spilled(spilled.bytes).await?;
         let mut crc = Spilled::empty().crc;
         crc.update(&pages);
         if crc.finish() != spilled.crc.finish() {
             // A failed sync loses earlier writes. The client still has the whole body and can retry.
-            return Err(Error::Busy("the spilled part of the upload was lost on disk"));
+            return Err(Error::Busy(
+                "the spilled part of the upload was lost on disk",
+            ));
         }
         spilled.decrypt(&mut pages)?;
         filling.buf[..spilled.bytes].copy_from_slice(&pages);

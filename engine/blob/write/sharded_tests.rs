@@ -29,7 +29,12 @@ pub(super) fn on_nodes<F: Future<Output = ()>>(
             stores.push(start(node, directory.path()).await);
         }
         let profile = Profile::for_nodes(nodes);
-        test(profile, stores[..profile.shards()].to_vec(), stores[nodes].clone()).await;
+        test(
+            profile,
+            stores[..profile.shards()].to_vec(),
+            stores[nodes].clone(),
+        )
+        .await;
         for store in stores {
             store.home().segments().shutdown().await;
         }
@@ -37,17 +42,37 @@ pub(super) fn on_nodes<F: Future<Output = ()>>(
     .expect("executor");
 }
 
-async fn write(profile: Profile, stores: &[ByteStore], id: u8, payload: &[u8], known: bool) -> BlobRef {
+async fn write(
+    profile: Profile,
+    stores: &[ByteStore],
+    id: u8,
+    payload: &[u8],
+    known: bool,
+) -> BlobRef {
     let bytes = &stores[0];
     let size = known.then_some(payload.len() as u64);
-    let plan = Plan { md5: true, ..Plan::default() };
+    let plan = Plan {
+        md5: true,
+        ..Plan::default()
+    };
     let holder = bytes.budget().holder();
     let placement = place(profile, stores).expect("one node per shard");
-    let mut writer =
-        BlobWriter::new(bytes, placement, &holder, PARTITION, DataId([id; 16]), size, plan).expect("writer");
+    let mut writer = BlobWriter::new(
+        bytes,
+        placement,
+        &holder,
+        PARTITION,
+        DataId([id; 16]),
+        size,
+        plan,
+    )
+    .expect("writer");
     fill(&mut writer, payload, 50_000).await.expect("written");
     let (finished, digests) = writer.finish().await.expect("finished");
-    assert_eq!(digests.md5, Some(<[u8; 16]>::from(<md5::Md5 as md5::Digest>::digest(payload))));
+    assert_eq!(
+        digests.md5,
+        Some(<[u8; 16]>::from(<md5::Md5 as md5::Digest>::digest(payload)))
+    );
     keep(finished).await
 }
 
@@ -66,7 +91,13 @@ fn a_blob_is_read_back_whichever_shards_are_lost() {
 #[test]
 #[ignore = "slow: tests/run long runs it optimised"]
 fn a_large_blob_is_read_back_whichever_shards_are_lost() {
-    read_back_whichever_shards_are_lost(&[1 << 20, (5 << 20) - 1, 8 << 20, (64 << 20) - 1, (64 << 20) + 1]);
+    read_back_whichever_shards_are_lost(&[
+        1 << 20,
+        (5 << 20) - 1,
+        8 << 20,
+        (64 << 20) - 1,
+        (64 << 20) + 1,
+    ]);
 }
 
 fn read_back_whichever_shards_are_lost(lengths: &[usize]) {
@@ -85,11 +116,18 @@ fn read_back_whichever_shards_are_lost(lengths: &[usize]) {
                     // Read the whole blob if no shard or the maximum is lost; otherwise a different range each time.
                     let whole = lost == 0 || lost.count_ones() == blob.profile.m.into();
                     let begin = length * lost as usize * 7 / 700 % length.max(1);
-                    let range = if whole { 0..length } else { begin..length.min(begin + 200_000) };
+                    let range = if whole {
+                        0..length
+                    } else {
+                        begin..length.min(begin + 200_000)
+                    };
                     let found = read(&left, blob, range.start as u64..range.end as u64).await;
-                    let found =
-                        found.unwrap_or_else(|error| panic!("{length} bytes without {lost:b}: {error}"));
-                    assert!(found == payload[range.clone()], "{range:?} of {length} bytes without {lost:b}");
+                    let found = found
+                        .unwrap_or_else(|error| panic!("{length} bytes without {lost:b}: {error}"));
+                    assert!(
+                        found == payload[range.clone()],
+                        "{range:?} of {length} bytes without {lost:b}"
+                    );
                 }
             }
         });
@@ -114,9 +152,23 @@ fn a_blob_that_one_node_cannot_store_is_deleted_at_the_others() {
             let placement = place(profile, &stores).expect("one node per shard");
             let (bytes, id, size) = (&stores[0], DataId([id; 16]), Some(size as u64));
             let holder = bytes.budget().holder();
-            let writer = BlobWriter::new(bytes, placement, &holder, PARTITION, id, size, Plan::default());
+            let writer = BlobWriter::new(
+                bytes,
+                placement,
+                &holder,
+                PARTITION,
+                id,
+                size,
+                Plan::default(),
+            );
             let mut writer = writer.expect("writer");
-            fill(&mut writer, &payload[..size.unwrap_or(0) as usize], usize::MAX).await.expect("written");
+            fill(
+                &mut writer,
+                &payload[..size.unwrap_or(0) as usize],
+                usize::MAX,
+            )
+            .await
+            .expect("written");
             writer
         };
         let large = writer(1, payload.len()).await;
@@ -148,21 +200,37 @@ fn a_corrupt_block_is_restored_and_its_shard_reported() {
             assert!(read(nodes, blob, 0..u64::MAX).await.expect("read") == payload);
             assert!(stores[0].take_suspects().is_empty(), "{length} bytes");
             for index in corrupt {
-                let shard = if length > SMALL_BLOB_BYTES { index as u8 } else { 0 };
-                let located =
-                    nodes[index].first_drive().locate(PARTITION, blob.data_id, shard, Hold::All).await;
-                flip(&nodes[index].first_drive(), 0, &located.expect("there").locations[0], 70_000).await;
+                let shard = if length > SMALL_BLOB_BYTES {
+                    index as u8
+                } else {
+                    0
+                };
+                let located = nodes[index]
+                    .first_drive()
+                    .locate(PARTITION, blob.data_id, shard, Hold::All)
+                    .await;
+                flip(
+                    &nodes[index].first_drive(),
+                    0,
+                    &located.expect("there").locations[0],
+                    70_000,
+                )
+                .await;
             }
             assert!(read(nodes, blob, 0..u64::MAX).await.expect("read") == payload);
             let suspects = stores[0].take_suspects();
             assert!(
-                suspects.iter().any(|suspect| suspect.drive == nodes[corrupt[0]].first_drive().id()),
+                suspects
+                    .iter()
+                    .any(|suspect| suspect.drive == nodes[corrupt[0]].first_drive().id()),
                 "{length} bytes"
             );
             for suspect in suspects {
                 assert_eq!(suspect.data_id, blob.data_id);
                 assert!(
-                    corrupt.iter().any(|index| nodes[*index].first_drive().id() == suspect.drive),
+                    corrupt
+                        .iter()
+                        .any(|index| nodes[*index].first_drive().id() == suspect.drive),
                     "{suspect:?}"
                 );
             }
@@ -181,13 +249,25 @@ fn lost_blocks_are_not_reconstructed_from_corrupt_ones() {
                 .locate(PARTITION, blob.data_id, corrupt as u8, Hold::All)
                 .await
                 .expect("there");
-            flip(&stores[corrupt].first_drive(), 0, &located.locations[0], 70_000).await;
+            flip(
+                &stores[corrupt].first_drive(),
+                0,
+                &located.locations[0],
+                70_000,
+            )
+            .await;
             let left = [std::slice::from_ref(&empty), &stores[1..]].concat();
             assert!(
                 read(&left, blob, 0..u64::MAX).await.expect("read") == payload,
                 "shard {corrupt} is corrupt"
             );
-            flip(&stores[corrupt].first_drive(), 0, &located.locations[0], 70_000).await;
+            flip(
+                &stores[corrupt].first_drive(),
+                0,
+                &located.locations[0],
+                70_000,
+            )
+            .await;
         }
     });
 }
@@ -199,14 +279,28 @@ fn a_shard_is_rebuilt_from_intact_blocks_only() {
             let payload = pattern(length);
             let blob = write(profile, &stores, id, &payload, true).await;
             let mut nodes = stores[..blob.profile.shards()].to_vec();
-            let shard = if length > SMALL_BLOB_BYTES { corrupt as u8 } else { 0 };
-            let located =
-                nodes[corrupt].first_drive().locate(PARTITION, blob.data_id, shard, Hold::All).await;
-            flip(&nodes[corrupt].first_drive(), 0, &located.expect("there").locations[0], 70_000).await;
+            let shard = if length > SMALL_BLOB_BYTES {
+                corrupt as u8
+            } else {
+                0
+            };
+            let located = nodes[corrupt]
+                .first_drive()
+                .locate(PARTITION, blob.data_id, shard, Hold::All)
+                .await;
+            flip(
+                &nodes[corrupt].first_drive(),
+                0,
+                &located.expect("there").locations[0],
+                70_000,
+            )
+            .await;
             nodes[lost] = empty.clone();
             let mut shards = holders(&nodes);
-            shards[lost] =
-                rebuild(&empty, &shards, blob, lost as u8, &empty.first_drive()).await.expect("rebuilt").0;
+            shards[lost] = rebuild(&empty, &shards, blob, lost as u8, &empty.first_drive())
+                .await
+                .expect("rebuilt")
+                .0;
             // The new shard is needed: as many others as possible are missing.
             let needed = usize::from(blob.profile.k);
             let sound = (0..nodes.len()).filter(|place| ![lost, corrupt].contains(place));
@@ -232,7 +326,10 @@ fn a_piece_ends_with_its_extent() {
             for middle in [2 << 20, 6 << 20, 2 * EXTENT_BYTES] {
                 let range = middle - 1_900_000..middle + 2_500_000;
                 let found = read(&stores, blob, range.clone()).await.expect("read");
-                assert!(found == payload[range.start as usize..range.end as usize], "{range:?}");
+                assert!(
+                    found == payload[range.start as usize..range.end as usize],
+                    "{range:?}"
+                );
             }
         }
     });

@@ -19,36 +19,64 @@ pub(super) type Piece = (Buf, usize);
 
 /// Returns each shard's blocks for a run of stripes. `framed` holds the data blocks from stripe `first` on, in payload
 /// order; the size in `layout` is the number of bytes received so far.
-pub(super) fn encode_stripes(layout: Layout, id: DataId, first: u64, framed: &[u8]) -> Result<Vec<Piece>> {
+pub(super) fn encode_stripes(
+    layout: Layout,
+    id: DataId,
+    first: u64,
+    framed: &[u8],
+) -> Result<Vec<Piece>> {
     let Profile { k, m } = layout.profile;
     let stripes = framed.len().div_ceil(BLOCK_BYTES * usize::from(k));
-    let mut pieces: Vec<Piece> = (0..k + m).map(|_| (Buf::with_capacity(stripes * BLOCK_BYTES), 0)).collect();
+    let mut pieces: Vec<Piece> = (0..k + m)
+        .map(|_| (Buf::with_capacity(stripes * BLOCK_BYTES), 0))
+        .collect();
     for (buf, _) in &mut pieces {
         buf.set_len(buf.capacity());
     }
     for (stripe, blocks) in (first..).zip(framed.chunks(BLOCK_BYTES * usize::from(k))) {
         let start = (stripe - first) as usize * BLOCK_BYTES;
         let (data, parity) = pieces.split_at_mut(k.into());
-        let mut payloads: SmallVec<[&[u8]; STRIPE_MAX]> = SmallVec::from_elem(&framed[..0], k.into());
+        let mut payloads: SmallVec<[&[u8]; STRIPE_MAX]> =
+            SmallVec::from_elem(&framed[..0], k.into());
         let mut tags: SmallVec<[_; STRIPE_MAX]> = (0..k).map(|shard| (shard, None)).collect();
         for (shard, block) in blocks.chunks(BLOCK_BYTES).enumerate() {
             let (buf, len) = &mut data[shard];
             buf[start..start + block.len()].copy_from_slice(block);
             *len += block.len();
             tags[shard].1 = tag_of(block);
-            payloads[shard] = &block[..layout.payload(Position { shard: shard as u8, stripe })];
+            payloads[shard] = &block[..layout.payload(Position {
+                shard: shard as u8,
+                stripe,
+            })];
         }
         let payload = layout.payload(Position { shard: k, stripe });
         if k == 1 {
-            parity.iter_mut().for_each(|(buf, _)| buf[start..start + payload].copy_from_slice(payloads[0]));
+            parity
+                .iter_mut()
+                .for_each(|(buf, _)| buf[start..start + payload].copy_from_slice(payloads[0]));
         } else {
-            let areas = parity.iter_mut().map(|(buf, _)| &mut buf[start..start + payload]);
-            encode(layout.profile, &payloads, &mut areas.collect::<SmallVec<[_; STRIPE_MAX]>>())?;
+            let areas = parity
+                .iter_mut()
+                .map(|(buf, _)| &mut buf[start..start + payload]);
+            encode(
+                layout.profile,
+                &payloads,
+                &mut areas.collect::<SmallVec<[_; STRIPE_MAX]>>(),
+            )?;
         }
         for (shard, (buf, len)) in (k..).zip(parity) {
-            let place = BlockId { data_id: id, shard, block: stripe as u32 };
+            let place = BlockId {
+                data_id: id,
+                shard,
+                block: stripe as u32,
+            };
             let tag = restore_tag(layout.profile, &tags, shard)?;
-            *len += close_block(&mut buf[start..start + block_len(payload)], payload, tag, place);
+            *len += close_block(
+                &mut buf[start..start + block_len(payload)],
+                payload,
+                tag,
+                place,
+            );
         }
     }
     Ok(pieces)

@@ -29,27 +29,46 @@ fn writer(bytes: &ByteStore, id: u8, size: Option<u64>, plan: Plan) -> Box<BlobW
 #[test]
 fn small_blobs_are_returned_framed_and_are_stored_with_their_commit() {
     on_one_core(|bytes| async move {
-        for (id, len) in [0, 1, 4096, 65_504, 65_505, SMALL_BLOB_BYTES].into_iter().enumerate() {
+        for (id, len) in [0, 1, 4096, 65_504, 65_505, SMALL_BLOB_BYTES]
+            .into_iter()
+            .enumerate()
+        {
             for known in [false, true] {
                 let id = (2 * id + usize::from(known)) as u8 + 1;
                 let payload = pattern(len);
                 let (finished, digests) = write(&bytes, 7, id, &payload, known).await;
-                assert_eq!(digests.md5, Some(<::md5::Md5 as ::md5::Digest>::digest(&payload).into()));
+                assert_eq!(
+                    digests.md5,
+                    Some(<::md5::Md5 as ::md5::Digest>::digest(&payload).into())
+                );
                 let blob = finished.blob_ref();
-                let Finished::Small { blob: small, held, .. } = finished else {
+                let Finished::Small {
+                    blob: small, held, ..
+                } = finished
+                else {
                     panic!("{len} bytes are small")
                 };
                 assert_eq!(small.framed[..], frame(&payload, DataId([id; 16]), 0));
-                assert_eq!((small.header.partition, small.header.payload_bytes), (7, len as u64));
+                assert_eq!(
+                    (small.header.partition, small.header.payload_bytes),
+                    (7, len as u64)
+                );
                 let memory = small.framed.capacity();
                 bytes.first_drive().store(small).await.expect("stored");
                 // Regression: the memory left the budget before the blob was stored, so a slow disk made it unbounded.
                 assert_eq!(BODY_BUDGET_BYTES - bytes.budget_free(), memory);
                 drop(held);
                 assert_eq!(bytes.budget_free(), BODY_BUDGET_BYTES);
-                let back = read_to_vec(&bytes, &[bytes.clone().into()], blob, None, 0..u64::MAX, LIMIT)
-                    .await
-                    .expect("read");
+                let back = read_to_vec(
+                    &bytes,
+                    &[bytes.clone().into()],
+                    blob,
+                    None,
+                    0..u64::MAX,
+                    LIMIT,
+                )
+                .await
+                .expect("read");
                 assert_eq!(back, payload);
             }
         }
@@ -60,7 +79,14 @@ fn small_blobs_are_returned_framed_and_are_stored_with_their_commit() {
 fn large_blobs_are_published_and_read_back() {
     on_one_core(|bytes| async move {
         let one_extent = EXTENT_BLOCKS * BLOCK_PAYLOAD_BYTES;
-        let lens = [SMALL_BLOB_BYTES + 1, 262_016, 262_017, 5 << 20, one_extent, one_extent + 70_000];
+        let lens = [
+            SMALL_BLOB_BYTES + 1,
+            262_016,
+            262_017,
+            5 << 20,
+            one_extent,
+            one_extent + 70_000,
+        ];
         for (id, len) in lens.into_iter().enumerate() {
             for known in [false, true] {
                 if len >= one_extent && known == (len == one_extent) {
@@ -69,13 +95,26 @@ fn large_blobs_are_published_and_read_back() {
                 let id = (2 * id + usize::from(known)) as u8 + 1;
                 let payload = pattern(len);
                 let (finished, digests) = write(&bytes, 7, id, &payload, known).await;
-                assert_eq!(digests.md5, Some(<::md5::Md5 as ::md5::Digest>::digest(&payload).into()));
-                assert!(matches!(finished, Finished::Stored(_)), "{len} bytes are large");
+                assert_eq!(
+                    digests.md5,
+                    Some(<::md5::Md5 as ::md5::Digest>::digest(&payload).into())
+                );
+                assert!(
+                    matches!(finished, Finished::Stored(_)),
+                    "{len} bytes are large"
+                );
                 let blob = keep(finished).await;
                 assert_eq!(blob.size, len as u64);
-                let back = read_to_vec(&bytes, &[bytes.clone().into()], blob, None, 0..u64::MAX, LIMIT)
-                    .await
-                    .expect("read");
+                let back = read_to_vec(
+                    &bytes,
+                    &[bytes.clone().into()],
+                    blob,
+                    None,
+                    0..u64::MAX,
+                    LIMIT,
+                )
+                .await
+                .expect("read");
                 assert!(back == payload, "{len} bytes differ");
             }
         }
@@ -96,13 +135,18 @@ fn a_body_reserves_an_extent_with_its_first_block_and_gives_back_what_it_has_wri
         }
         assert_eq!(seen[0], 0, "nothing is written yet");
         let most = *seen.iter().max().expect("some");
-        assert!((EXTENT_BYTES - (1 << 20)..EXTENT_BYTES).contains(&most), "{most}");
+        assert!(
+            (EXTENT_BYTES - (1 << 20)..EXTENT_BYTES).contains(&most),
+            "{most}"
+        );
         assert!(*seen.last().expect("some") <= EXTENT_BYTES - (18 << 20));
         drop(blob);
         assert_eq!(reserved(), 0);
         let other = bytes.budget().holder();
         let mut blob = writer(&bytes, 2, Some(1 << 20), Plan::default());
-        let all = other.try_acquire(MemoryClass::Space, SPACE_BUDGET_BYTES).expect("space");
+        let all = other
+            .try_acquire(MemoryClass::Space, SPACE_BUDGET_BYTES)
+            .expect("space");
         let open = |id| {
             let holder = bytes.budget().holder();
             let size = Some(SMALL_BLOB_BYTES as u64 + id);
@@ -116,7 +160,10 @@ fn a_body_reserves_an_extent_with_its_first_block_and_gives_back_what_it_has_wri
                 Plan::default(),
             )
         };
-        assert!(matches!(open(1), Err(Error::Busy(_))), "it is refused before it is received");
+        assert!(
+            matches!(open(1), Err(Error::Busy(_))),
+            "it is refused before it is received"
+        );
         assert!(open(0).is_ok(), "a small blob reserves nothing");
         let refused = loop {
             let count = blob.space().await.expect("space").len();
@@ -137,7 +184,9 @@ fn extents_are_no_longer_than_what_came_before_while_much_space_is_reserved() {
     on_one_core(|bytes| async move {
         let reserved = || bytes.budget().held(MemoryClass::Space);
         let other = bytes.budget().holder();
-        let others = other.try_acquire(MemoryClass::Space, SPACE_BUDGET_BYTES / 4).expect("space");
+        let others = other
+            .try_acquire(MemoryClass::Space, SPACE_BUDGET_BYTES / 4)
+            .expect("space");
         let mut blob = writer(&bytes, 1, Some(100 << 20), Plan::default());
         let mut most = 0;
         while blob.received() < 3 << 20 {
@@ -150,14 +199,24 @@ fn extents_are_no_longer_than_what_came_before_while_much_space_is_reserved() {
         let payload = pattern(11_000_000);
         let (finished, _) = write(&bytes, 7, 2, &payload, false).await;
         let blob = keep(finished).await;
-        let located = bytes.first_drive().locate(7, blob.data_id, 0, Hold::All).await.expect("there");
-        let lengths: Vec<u32> = located.locations.iter().map(|location| location.length >> 20).collect();
+        let located = bytes
+            .first_drive()
+            .locate(7, blob.data_id, 0, Hold::All)
+            .await
+            .expect("there");
+        let lengths: Vec<u32> = located
+            .locations
+            .iter()
+            .map(|location| location.length >> 20)
+            .collect();
         assert_eq!(lengths, [1, 2, 4, 3]);
         for from in (0..payload.len()).step_by(700_000) {
             let range = from..payload.len().min(from + 1_500_000);
             let wanted = range.start as u64..range.end as u64;
             let stores = &[bytes.clone().into()];
-            let found = read_to_vec(&bytes, stores, blob, None, wanted, LIMIT).await.expect("read");
+            let found = read_to_vec(&bytes, stores, blob, None, wanted, LIMIT)
+                .await
+                .expect("read");
             assert!(found == payload[range.clone()], "{range:?}");
         }
     });
@@ -167,8 +226,11 @@ fn extents_are_no_longer_than_what_came_before_while_much_space_is_reserved() {
 fn a_blob_of_unknown_size_takes_no_more_space_than_one_of_known_size() {
     on_one_core(|bytes| async move {
         let _finished = write(&bytes, 7, 1, &pattern(300_000), false).await;
-        let located =
-            bytes.first_drive().locate(7, DataId([1; 16]), 0, Hold::Extents).await.expect("located");
+        let located = bytes
+            .first_drive()
+            .locate(7, DataId([1; 16]), 0, Hold::Extents)
+            .await
+            .expect("located");
         assert_eq!(u64::from(located.locations[0].length), framed_len(300_000));
         let taken = bytes.home().segments().stats().extent_live_bytes;
         assert_eq!(taken, io::align_up(framed_len(300_000)));
@@ -203,7 +265,9 @@ fn an_abandoned_blob_releases_everything() {
             // The last write may complete before the blob is abandoned. That proves nothing, so the test retries.
             let abandoned_in_time = async || {
                 let mut writer = writer(&bytes, 1, size, Plan::default());
-                fill(&mut writer, &payload, usize::MAX).await.expect("written");
+                fill(&mut writer, &payload, usize::MAX)
+                    .await
+                    .expect("written");
                 assert!(bytes.home().segments().stats().extent_live_bytes > 0);
                 drop(writer);
                 let writes = bytes.budget_free() < BODY_BUDGET_BYTES;
@@ -214,7 +278,10 @@ fn an_abandoned_blob_releases_everything() {
                     "another blob must not get the space while writes to it are in flight"
                 );
                 assert_eq!(settled(&bytes).await, 0);
-                let located = bytes.first_drive().locate(7, DataId([1; 16]), 0, Hold::Extents).await;
+                let located = bytes
+                    .first_drive()
+                    .locate(7, DataId([1; 16]), 0, Hold::Extents)
+                    .await;
                 assert_eq!(located.unwrap_err(), Error::NotFound);
                 writes
             };
@@ -231,7 +298,9 @@ fn an_abandoned_blob_releases_everything() {
 fn a_blob_whose_writer_is_dropped_while_it_finishes_is_deleted_again() {
     on_one_core(|bytes| async move {
         let mut writer = writer(&bytes, 1, None, Plan::default());
-        fill(&mut writer, &pattern(3 << 20), usize::MAX).await.expect("written");
+        fill(&mut writer, &pattern(3 << 20), usize::MAX)
+            .await
+            .expect("written");
         let mut finish = Box::pin(writer.finish());
         std::future::poll_fn(|cx| {
             assert!(finish.as_mut().poll(cx).is_pending());
@@ -246,7 +315,11 @@ fn a_blob_whose_writer_is_dropped_while_it_finishes_is_deleted_again() {
             assert!(waited < 2000, "the blob is still there");
         }
         assert_eq!(
-            bytes.first_drive().locate(7, DataId([1; 16]), 0, Hold::Extents).await.unwrap_err(),
+            bytes
+                .first_drive()
+                .locate(7, DataId([1; 16]), 0, Hold::Extents)
+                .await
+                .unwrap_err(),
             Error::NotFound
         );
     });
@@ -260,7 +333,9 @@ fn a_stored_blob_that_is_not_kept_is_deleted_again() {
         let before = settled(&bytes).await;
         assert!(before > 0);
         let (finished, _) = write(&bytes, 7, 2, &pattern(300_000), true).await;
-        let Finished::Stored(stored) = finished else { panic!("the blob is large") };
+        let Finished::Stored(stored) = finished else {
+            panic!("the blob is large")
+        };
         stored.discard().await;
         assert_eq!(settled(&bytes).await, before);
         drop(write(&bytes, 7, 3, &pattern(300_000), true).await);
@@ -279,11 +354,18 @@ fn a_stored_blob_that_is_not_kept_is_deleted_again() {
 fn a_blob_whose_writer_leaves_without_taking_the_result_is_deleted_again() {
     on_one_core(|bytes| async move {
         let mut writer = writer(&bytes, 1, None, Plan::default());
-        fill(&mut writer, &pattern(3 << 20), usize::MAX).await.expect("written");
+        fill(&mut writer, &pattern(3 << 20), usize::MAX)
+            .await
+            .expect("written");
         let mut finish = Box::pin(writer.finish());
         let woken = Arc::new(Woken::default());
         let waker = woken.clone().into();
-        assert!(finish.as_mut().poll(&mut std::task::Context::from_waker(&waker)).is_pending());
+        assert!(
+            finish
+                .as_mut()
+                .poll(&mut std::task::Context::from_waker(&waker))
+                .is_pending()
+        );
         while !woken.0.load(Ordering::Relaxed) {
             io::sleep(std::time::Duration::from_millis(1)).await;
         }
@@ -310,14 +392,20 @@ fn more_or_fewer_bytes_than_announced_are_refused() {
         let mut writer = open();
         fill(&mut writer, &[1; 10], 3).await.expect("written");
         assert_eq!(writer.space().await.expect("space").len(), 0);
-        assert_eq!(writer.finish().await.expect("finished").0.blob_ref().size, 10);
+        assert_eq!(
+            writer.finish().await.expect("finished").0.blob_ref().size,
+            10
+        );
     });
 }
 
 #[test]
 fn a_writer_that_was_interrupted_takes_no_more_bytes() {
     on_one_core(|bytes| async move {
-        let plan = Plan { md5: true, ..Plan::default() };
+        let plan = Plan {
+            md5: true,
+            ..Plan::default()
+        };
         // Another request is in flight, so that the hash waits for others.
         let _both = (io::begin_request(), io::begin_request());
         let mut writer = writer(&bytes, 1, None, plan);
@@ -337,7 +425,8 @@ fn a_writer_that_was_interrupted_takes_no_more_bytes() {
 #[test]
 fn a_profile_needs_as_many_nodes_as_it_has_shards() {
     on_one_core(|bytes| async move {
-        let fits = |k, m, nodes: usize| place(Profile { k, m }, &vec![bytes.clone(); nodes]).is_ok();
+        let fits =
+            |k, m, nodes: usize| place(Profile { k, m }, &vec![bytes.clone(); nodes]).is_ok();
         assert!(fits(2, 1, 3) && fits(1, 0, 1));
         assert!(!fits(2, 1, 2) && !fits(2, 1, 4) && !fits(0, 1, 1));
     });
@@ -374,7 +463,11 @@ fn many_slow_writers_and_readers_share_the_budget_and_all_finish() {
         for task in tasks {
             task.await.expect("ran").expect("written and read");
         }
-        assert!(least.get() < BODY_BUDGET_BYTES / 3, "the budget was tight: {} free", least.get());
+        assert!(
+            least.get() < BODY_BUDGET_BYTES / 3,
+            "the budget was tight: {} free",
+            least.get()
+        );
         assert_eq!(bytes.budget_free(), BODY_BUDGET_BYTES);
     });
 }
@@ -401,10 +494,20 @@ fn a_long_body_begins_with_one_block_while_memory_is_not_ample() {
 fn a_stalled_body_holds_less_than_a_page_or_what_has_arrived_if_it_is_small() {
     on_one_core(|bytes| async move {
         let payload = pattern(5 << 20);
-        for (size, kept) in [(Some(5 << 20), ALIGNMENT), (Some(100_000), 40 << 10), (None, ALIGNMENT)] {
+        for (size, kept) in [
+            (Some(5 << 20), ALIGNMENT),
+            (Some(100_000), 40 << 10),
+            (None, ALIGNMENT),
+        ] {
             let mut writer = writer(&bytes, 1, size, Plan::default());
-            let arrived = if size == Some(100_000) { 40_000 } else { 700_000 };
-            fill(&mut writer, &payload[..arrived], 50_000).await.expect("written");
+            let arrived = if size == Some(100_000) {
+                40_000
+            } else {
+                700_000
+            };
+            fill(&mut writer, &payload[..arrived], 50_000)
+                .await
+                .expect("written");
             writer.park().await.expect("parked");
             assert!(!writer.has_buffer());
             // The memory of writes in flight is released when they complete.
@@ -456,18 +559,34 @@ proptest::proptest! {
 fn a_body_that_was_parked_at_its_end_has_room_for_its_trailer() {
     on_one_core(|bytes| async move {
         let payload = pattern(3 * BLOCK_PAYLOAD_BYTES);
-        let lengths =
-            [1, ALIGNMENT, 2 * ALIGNMENT - BLOCK_TRAILER_BYTES + 1, 3 * ALIGNMENT - 1, 3 * ALIGNMENT + 1];
-        let lengths = lengths.into_iter().flat_map(|len| [len, len + 2 * BLOCK_PAYLOAD_BYTES]);
+        let lengths = [
+            1,
+            ALIGNMENT,
+            2 * ALIGNMENT - BLOCK_TRAILER_BYTES + 1,
+            3 * ALIGNMENT - 1,
+            3 * ALIGNMENT + 1,
+        ];
+        let lengths = lengths
+            .into_iter()
+            .flat_map(|len| [len, len + 2 * BLOCK_PAYLOAD_BYTES]);
         for (id, len) in (1..).zip(lengths) {
             let mut writer = writer(&bytes, id, None, Plan::default());
-            fill(&mut writer, &payload[..len], usize::MAX).await.expect("written");
+            fill(&mut writer, &payload[..len], usize::MAX)
+                .await
+                .expect("written");
             writer.park().await.expect("parked");
             let (finished, _) = writer.finish().await.expect("finished");
             let blob = keep(finished).await;
-            let back = read_to_vec(&bytes, &[bytes.clone().into()], blob, None, 0..u64::MAX, LIMIT)
-                .await
-                .expect("read");
+            let back = read_to_vec(
+                &bytes,
+                &[bytes.clone().into()],
+                blob,
+                None,
+                0..u64::MAX,
+                LIMIT,
+            )
+            .await
+            .expect("read");
             assert!(back == payload[..len], "{len} bytes differ");
         }
     });
@@ -479,7 +598,9 @@ fn a_body_whose_spilled_bytes_are_lost_is_refused() {
         let payload = pattern(300_000);
         for corrupt in [false, true] {
             let mut writer = writer(&bytes, 1, Some(300_000), Plan::default());
-            fill(&mut writer, &payload[..230_000], usize::MAX).await.expect("written");
+            fill(&mut writer, &payload[..230_000], usize::MAX)
+                .await
+                .expect("written");
             writer.park().await.expect("parked");
             if corrupt {
                 let mut page = Buf::with_capacity(ALIGNMENT);
@@ -487,7 +608,10 @@ fn a_body_whose_spilled_bytes_are_lost_is_refused() {
                 page.set_len(ALIGNMENT);
                 let holder = bytes.budget().holder();
                 let shard = writer.shards[0].as_local().expect("on this node");
-                shard.spill(&holder, EXTENT_BYTES, 0, page).await.expect("written");
+                shard
+                    .spill(&holder, EXTENT_BYTES, 0, page)
+                    .await
+                    .expect("written");
             }
             let written = fill(&mut writer, &payload[230_000..], usize::MAX).await;
             assert_eq!(matches!(written, Err(Error::Busy(_))), corrupt);
@@ -503,14 +627,19 @@ fn blobs_that_end_together_share_their_syncs() {
         for id in 1..=BLOBS {
             let size = Some(300_000);
             let mut writer = writer(&bytes, id, size, Plan::default());
-            fill(&mut writer, &pattern(300_000), usize::MAX).await.expect("written");
+            fill(&mut writer, &pattern(300_000), usize::MAX)
+                .await
+                .expect("written");
             writers.push(io::spawn(async move { writer.finish().await }));
         }
         for writer in writers {
             writer.await.expect("ran").expect("stored");
         }
         let syncs = bytes.home().segments().stats().extent_syncs;
-        assert!(syncs <= u64::from(BLOBS) / 2, "{syncs} syncs for {BLOBS} blobs");
+        assert!(
+            syncs <= u64::from(BLOBS) / 2,
+            "{syncs} syncs for {BLOBS} blobs"
+        );
     });
 }
 
@@ -521,18 +650,27 @@ fn a_failed_sync_fails_every_unsynced_blob_and_no_other() {
     on_one_core(|bytes| async move {
         // With this many requests in flight, the end of a body waits for its sync before it is hashed.
         let _requests: Vec<_> = (0..5).map(|_| io::begin_request()).collect();
-        let plan = Plan { md5: true, ..Plan::default() };
+        let plan = Plan {
+            md5: true,
+            ..Plan::default()
+        };
         let payload = pattern(3 << 20);
         let _finished = write(&bytes, 7, 1, &payload, true).await;
         let segment = |located: &LocatedShard| located.locations[0].segment;
         let poisoned = segment(
-            &bytes.first_drive().locate(7, DataId([1; 16]), 0, Hold::Extents).await.expect("published"),
+            &bytes
+                .first_drive()
+                .locate(7, DataId([1; 16]), 0, Hold::Extents)
+                .await
+                .expect("published"),
         );
         let mut writers = Vec::new();
         for id in 2..=4 {
             let size = Some(payload.len() as u64);
             let mut writer = writer(&bytes, id, size, plan);
-            fill(&mut writer, &payload, usize::MAX).await.expect("written");
+            fill(&mut writer, &payload, usize::MAX)
+                .await
+                .expect("written");
             writers.push(writer);
         }
         bytes.home().segments().fail_next_extent_sync();
@@ -545,15 +683,21 @@ fn a_failed_sync_fails_every_unsynced_blob_and_no_other() {
         }
         // Their publish records may have been written all the same: then they are deleted again.
         for id in 2..=4 {
-            let found = bytes.first_drive().locate(7, DataId([id; 16]), 0, Hold::Extents).await;
+            let found = bytes
+                .first_drive()
+                .locate(7, DataId([id; 16]), 0, Hold::Extents)
+                .await;
             assert_eq!(found.err(), Some(Error::NotFound));
         }
         assert_eq!(bytes.first_drive().disk().orphan_events(), 0);
         // Published blobs stay, and new blobs go to another segment.
         let _finished = write(&bytes, 7, 5, &payload, true).await;
         for id in [1, 5] {
-            let located =
-                bytes.first_drive().locate(7, DataId([id; 16]), 0, Hold::Extents).await.expect("published");
+            let located = bytes
+                .first_drive()
+                .locate(7, DataId([id; 16]), 0, Hold::Extents)
+                .await
+                .expect("published");
             assert_eq!(segment(&located) == poisoned, id == 1);
         }
         assert_eq!(

@@ -5,9 +5,18 @@ use super::*;
 use crate::limits::SMALL_BLOB_BYTES;
 use crate::limits::{BODY_BUDGET_BYTES, INPUT_BUDGET_BYTES};
 
-const A: Account = Account { credential: 1, address: 1 };
-const B: Account = Account { credential: 1, address: 2 };
-const C: Account = Account { credential: 2, address: 1 };
+const A: Account = Account {
+    credential: 1,
+    address: 1,
+};
+const B: Account = Account {
+    credential: 1,
+    address: 2,
+};
+const C: Account = Account {
+    credential: 2,
+    address: 1,
+};
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -17,7 +26,12 @@ enum Step {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let class = prop_oneof![Just(Class::Small), Just(Class::Large), Just(Class::Input), Just(Class::Space)];
+    let class = prop_oneof![
+        Just(Class::Small),
+        Just(Class::Large),
+        Just(Class::Input),
+        Just(Class::Space)
+    ];
     let want = (0usize..6, class, 1usize..=16).prop_map(|(account, class, bytes)| {
         let unit = match class {
             Class::Input => 8 << 10,
@@ -31,7 +45,10 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 fn account(number: usize) -> Account {
-    Account { credential: number as u64 / 3, address: number as u64 % 3 }
+    Account {
+        credential: number as u64 / 3,
+        address: number as u64 % 3,
+    }
 }
 
 proptest! {
@@ -128,9 +145,14 @@ fn the_credential_and_then_the_address_that_holds_least_is_served_next() {
 fn accounts_that_hold_nothing_are_forgotten() {
     let mut ledger = Ledger::default();
     for address in 0..100_000 {
-        let account = Account { credential: address, address };
+        let account = Account {
+            credential: address,
+            address,
+        };
         assert!(ledger.try_take(Class::Small, account, 1));
         ledger.release(Class::Small, account, 1);
     }
-    assert!(ledger.accounts.len() <= IDLE_ACCOUNTS + 1 && ledger.credentials.len() <= IDLE_ACCOUNTS + 1);
+    assert!(
+        ledger.accounts.len() <= IDLE_ACCOUNTS + 1 && ledger.credentials.len() <= IDLE_ACCOUNTS + 1
+    );
 }

@@ -47,7 +47,9 @@ struct Core {
 
 /// Whether this thread has an executor.
 pub fn is_running() -> bool {
-    CURRENT.try_with(|current| current.borrow().is_some()).unwrap_or(false)
+    CURRENT
+        .try_with(|current| current.borrow().is_some())
+        .unwrap_or(false)
 }
 
 fn current() -> Rc<Core> {
@@ -61,8 +63,12 @@ impl Core {
     async fn shut_down(&self) {
         self.ending.set(true);
         while !self.tasks.borrow().is_empty() {
-            let wakers: Vec<Waker> =
-                self.tasks.borrow().iter().filter_map(|(_, waker)| waker.clone()).collect();
+            let wakers: Vec<Waker> = self
+                .tasks
+                .borrow()
+                .iter()
+                .filter_map(|(_, waker)| waker.clone())
+                .collect();
             wakers.into_iter().for_each(Waker::wake);
             yield_now().await;
         }
@@ -122,11 +128,17 @@ pub fn spawn<T: 'static>(future: impl Future<Output = T> + 'static) -> JoinHandl
     };
     // `spawn_local` would run the task at once, inside the caller, which may hold a borrow that the task needs.
     let queued = glommio::spawn_local_into(task, glommio::executor().current_task_queue());
-    JoinHandle(queued.unwrap_or_else(|error| unreachable!("the current task queue exists: {error}")).detach())
+    JoinHandle(
+        queued
+            .unwrap_or_else(|error| unreachable!("the current task queue exists: {error}"))
+            .detach(),
+    )
 }
 
 /// Runs a file operation to completion, even if the task stops waiting for it.
-pub async fn operate<T: 'static>(operation: impl Future<Output = io::Result<T>> + 'static) -> io::Result<T> {
+pub async fn operate<T: 'static>(
+    operation: impl Future<Output = io::Result<T>> + 'static,
+) -> io::Result<T> {
     struct InFlight(Rc<Core>);
     impl Drop for InFlight {
         fn drop(&mut self) {
@@ -206,7 +218,10 @@ impl Heartbeat for Remote {
         if let Some(waker) = waker {
             waker.wake();
         }
-        (self.beats.load(Ordering::Relaxed), self.ended.load(Ordering::Relaxed))
+        (
+            self.beats.load(Ordering::Relaxed),
+            self.ended.load(Ordering::Relaxed),
+        )
     }
 }
 
@@ -228,7 +243,10 @@ impl Executor for Remote {
             }
         };
         let core = Rc::new(Core::default());
-        assert!(CURRENT.replace(Some(core.clone())).is_none(), "this thread already has an executor");
+        assert!(
+            CURRENT.replace(Some(core.clone())).is_none(),
+            "this thread already has an executor"
+        );
         let _guard = ExitGuard(self.clone());
         started(Ok(()));
         Some(executor.run(async move {
@@ -260,7 +278,9 @@ fn set_up() -> io::Result<LocalExecutor> {
             .preempt_timer(PREEMPT_TIMER)
             .make();
         match made.map_err(io::Error::from) {
-            Err(error) if error.kind() == io::ErrorKind::OutOfMemory && attempt < SETUP_ATTEMPTS => {
+            Err(error)
+                if error.kind() == io::ErrorKind::OutOfMemory && attempt < SETUP_ATTEMPTS =>
+            {
                 attempt += 1;
                 std::thread::sleep(Duration::from_millis(20 << attempt));
             }

@@ -28,7 +28,10 @@ fn os_error(error: glommio::GlommioError<()>) -> io::Error {
 
 /// Makes sure that the first file that this executor opens on a device is not empty. `path` itself may be that file.
 async fn prime(path: &Path, truncates: bool) -> io::Result<()> {
-    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let directory = path
+        .parent()
+        .filter(|parent| !parent.as_os_str().is_empty())
+        .unwrap_or(Path::new("."));
     let device = rustix::fs::stat(directory)?.st_dev;
     if is_primed(device) {
         return Ok(());
@@ -49,7 +52,11 @@ async fn prime(path: &Path, truncates: bool) -> io::Result<()> {
 async fn anonymous_file(directory: &Path) -> io::Result<std::fs::File> {
     change(directory, |directory| {
         let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
-        let mut file = std::fs::File::from(rustix::fs::open(&directory, flags, Mode::RUSR | Mode::WUSR)?);
+        let mut file = std::fs::File::from(rustix::fs::open(
+            &directory,
+            flags,
+            Mode::RUSR | Mode::WUSR,
+        )?);
         file.write_all(&[1; ALIGNMENT])?;
         Ok(file)
     })
@@ -61,8 +68,15 @@ impl File {
         prime(path, truncates).await?;
         let mut options = OpenOptions::new();
         options.create(truncates).truncate(truncates).mode(0o600);
-        let inner = options.read(true).write(true).dma_open(path).await.map_err(os_error)?;
-        Ok(File { inner: Rc::new(inner) })
+        let inner = options
+            .read(true)
+            .write(true)
+            .dma_open(path)
+            .await
+            .map_err(os_error)?;
+        Ok(File {
+            inner: Rc::new(inner),
+        })
     }
 
     /// Opens an existing file for reading and writing.
@@ -98,7 +112,8 @@ impl File {
         let mut copy = self.inner.alloc_dma_buffer(len);
         copy.as_bytes_mut().copy_from_slice(&buf);
         let file = self.inner.clone();
-        let written = operate(async move { file.write_at(copy, pos).await.map_err(os_error) }).await?;
+        let written =
+            operate(async move { file.write_at(copy, pos).await.map_err(os_error) }).await?;
         if written != len {
             return Err(io::Error::new(io::ErrorKind::WriteZero, "short write"));
         }
@@ -118,8 +133,14 @@ impl File {
         operate(async move {
             let path = PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
             let allocated = change(&path, move |path| {
-                let opened = rustix::fs::open(&path, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
-                Ok(rustix::fs::fallocate(&opened, FallocateFlags::empty(), pos, len)?)
+                let opened =
+                    rustix::fs::open(&path, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
+                Ok(rustix::fs::fallocate(
+                    &opened,
+                    FallocateFlags::empty(),
+                    pos,
+                    len,
+                )?)
             });
             let allocated = allocated.await;
             // The descriptor must stay open until here.

@@ -19,7 +19,9 @@ pub struct Listener {
 impl Listener {
     /// Listens on `address`, shared with the other cores.
     pub fn bind(address: SocketAddr) -> io::Result<Listener> {
-        Ok(Listener { inner: TcpListener::bind(address)? })
+        Ok(Listener {
+            inner: TcpListener::bind(address)?,
+        })
     }
 
     /// Returns the local address, including the port that the system chose.
@@ -45,7 +47,10 @@ pub struct Accepted(Option<AcceptedTcpStream>);
 impl Accepted {
     /// Binds the connection to this core.
     pub fn into_stream(mut self) -> Stream {
-        let accepted = self.0.take().unwrap_or_else(|| unreachable!("the socket is taken only once"));
+        let accepted = self
+            .0
+            .take()
+            .unwrap_or_else(|| unreachable!("the socket is taken only once"));
         let socket = accepted.bind_to_executor();
         // A connection that has already ended refuses the option, and the first read reports the error.
         let _ = socket.set_nodelay(true);

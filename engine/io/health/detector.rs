@@ -93,14 +93,19 @@ impl Detector {
             self.errors.record_success();
             self.sources[IoSource::Segments as usize].failed_ticks = 0;
         }
-        let keeps_failing = |source: IoSource| self.sources[source as usize].failed_ticks >= FAILING_TICKS;
+        let keeps_failing =
+            |source: IoSource| self.sources[source as usize].failed_ticks >= FAILING_TICKS;
         let has_proven_fault = keeps_failing(IoSource::Probe) || keeps_failing(IoSource::RaftLog);
         if keeps_failing(IoSource::Segments) {
             self.errors.record_failure(self.now);
         }
         let is_failing = has_proven_fault || self.errors.state() != BreakerState::Closed;
         Verdict {
-            fault: if is_hung { Some(DiskFault::Hung) } else { is_failing.then_some(DiskFault::Failing) },
+            fault: if is_hung {
+                Some(DiskFault::Hung)
+            } else {
+                is_failing.then_some(DiskFault::Failing)
+            },
             is_unstable: self.errors.keeps_failing(self.now) || self.hangs.keeps_failing(self.now),
             has_slow_writes: self.has_slow_writes(&samples[IoSource::Segments as usize]),
             begins_trial: !is_hung && !has_proven_fault && self.errors.begin_probe(self.now),
@@ -109,7 +114,11 @@ impl Detector {
 
     /// Returns the ticks for which the source that has stalled longest has made no progress.
     pub(super) fn stalled_ticks(&self) -> u32 {
-        self.sources.iter().map(|history| history.stalled_ticks).max().unwrap_or(0)
+        self.sources
+            .iter()
+            .map(|history| history.stalled_ticks)
+            .max()
+            .unwrap_or(0)
     }
 
     fn update_histories(&mut self, samples: &[Sample; SOURCES]) {
@@ -125,7 +134,11 @@ impl Detector {
                 history.stalled_ticks = 0;
                 history.overtaken = 0;
             }
-            history.ticks_since_error = if sample.failed > 0 { 0 } else { history.ticks_since_error + 1 };
+            history.ticks_since_error = if sample.failed > 0 {
+                0
+            } else {
+                history.ticks_since_error + 1
+            };
             // The segments are many files, of which some may work.
             let has_recovered = sample.succeeded > 0 && source != IoSource::Segments as usize;
             if has_recovered || history.ticks_since_error >= ERROR_MEMORY_TICKS {
@@ -144,7 +157,11 @@ impl Detector {
     }
 
     fn has_slow_writes(&mut self, writes: &Sample) -> bool {
-        self.ticks_since_write = if writes.completed() > 0 { 0 } else { self.ticks_since_write + 1 };
+        self.ticks_since_write = if writes.completed() > 0 {
+            0
+        } else {
+            self.ticks_since_write + 1
+        };
         if writes.slow < writes.completed() || self.ticks_since_write >= SLOW_MEMORY_TICKS {
             self.slow_write_ticks = 0;
         } else if writes.completed() > 0 {
@@ -166,8 +183,9 @@ mod tests {
         let mut trial = None;
         let verdict = |tick| {
             let samples = sources.map(|source| {
-                let is =
-                    |letters: &[u8]| u64::from(letters.contains(&source.as_bytes()[tick % source.len()]));
+                let is = |letters: &[u8]| {
+                    u64::from(letters.contains(&source.as_bytes()[tick % source.len()]))
+                };
                 Sample {
                     in_flight: is(b"w"),
                     succeeded: is(b"oms"),
@@ -200,7 +218,10 @@ mod tests {
     #[test]
     fn a_disk_with_a_long_queue_is_not_hung() {
         assert_eq!(verdicts(["wwwwo", "w", "w"]), "..............");
-        assert_eq!(verdicts(["o", "wwwwwwwwwo", "wwo.wwwwwwww"]), "..............");
+        assert_eq!(
+            verdicts(["o", "wwwwwwwwwo", "wwo.wwwwwwww"]),
+            ".............."
+        );
     }
 
     #[test]
@@ -210,27 +231,40 @@ mod tests {
 
     #[test]
     fn a_stuck_metadata_store_counts_and_a_working_one_hides_no_hang() {
-        assert_eq!(verdicts(["o", "o", ".o", "wwwwwwwwoooooo"]), ".....hhh......");
+        assert_eq!(
+            verdicts(["o", "o", ".o", "wwwwwwwwoooooo"]),
+            ".....hhh......"
+        );
         assert_eq!(verdicts([".", "w", "w", "o"]), ".....hhhhhhhhh");
     }
 
     #[test]
     fn a_stuck_read_counts_although_writes_complete() {
-        assert_eq!(verdicts(["o", "o", ".o", ".", "wwwwwwwwoooooo"]), ".....hhh......");
+        assert_eq!(
+            verdicts(["o", "o", ".o", ".", "wwwwwwwwoooooo"]),
+            ".....hhh......"
+        );
     }
 
     #[test]
     fn only_persistent_errors_of_writes_are_a_fault() {
         assert_eq!(verdicts(["eeoooooooooooo", "o", "e.o."]), "..............");
         assert_eq!(verdicts([".", ".", "e.e.e.e.o.o.o."]), "....ffff......");
-        assert_eq!(verdicts(["o", "o", ".o", ".", "e"]), "..............", "bad sectors are repaired");
+        assert_eq!(
+            verdicts(["o", "o", ".o", ".", "e"]),
+            "..............",
+            "bad sectors are repaired"
+        );
     }
 
     /// Regression: the fault expired after ten ticks, and each success hid the errors beside it.
     #[test]
     fn segments_that_fail_while_the_probe_works_are_a_fault_until_a_trial_passes() {
         let failed_once = format!("mmm{}", ".".repeat(297));
-        assert_eq!(run(&[&failed_once, "o", ".o"], 300, false), format!("..{}", "f".repeat(298)));
+        assert_eq!(
+            run(&[&failed_once, "o", ".o"], 300, false),
+            format!("..{}", "f".repeat(298))
+        );
         assert_eq!(run(&[&failed_once, "o", ".o"], 8, true), "..ff....");
     }
 

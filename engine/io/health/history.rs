@@ -112,7 +112,10 @@ mod tests {
         history.end_scrub(false);
         assert_eq!(history.integrity(), Integrity::Scarred);
         history.end_scrub(true);
-        assert_eq!((history.integrity(), history.corrupt_shards), (Integrity::Sound, 1009));
+        assert_eq!(
+            (history.integrity(), history.corrupt_shards),
+            (Integrity::Sound, 1009)
+        );
     }
 
     #[test]

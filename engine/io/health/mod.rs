@@ -195,8 +195,13 @@ impl Counters {
             micros: self.micros.swap(0, Relaxed),
         };
         if let Some(mean) = sample.micros.checked_div(sample.completed()) {
-            let before = Some(self.latency_micros.load(Relaxed)).filter(|micros| *micros > 0).unwrap_or(mean);
-            self.latency_micros.store((before * (LATENCY_SMOOTHING - 1) + mean) / LATENCY_SMOOTHING, Relaxed);
+            let before = Some(self.latency_micros.load(Relaxed))
+                .filter(|micros| *micros > 0)
+                .unwrap_or(mean);
+            self.latency_micros.store(
+                (before * (LATENCY_SMOOTHING - 1) + mean) / LATENCY_SMOOTHING,
+                Relaxed,
+            );
         }
         sample
     }
@@ -218,7 +223,9 @@ impl Drop for InFlight<'_> {
     fn drop(&mut self) {
         if let Some(count) = self.result {
             let took = self.began.elapsed();
-            self.counters.micros.fetch_add(took.as_micros() as u64, Relaxed);
+            self.counters
+                .micros
+                .fetch_add(took.as_micros() as u64, Relaxed);
             if took >= SLOW_OPERATION {
                 self.counters.slow.fetch_add(1, Relaxed);
             }
@@ -254,7 +261,9 @@ impl DiskSpace {
 
     /// Returns the mean duration of a source's recent operations; `None` before the first.
     pub fn latency(&self, source: IoSource) -> Option<Duration> {
-        let micros = self.health.sources[source as usize].latency_micros.load(Relaxed);
+        let micros = self.health.sources[source as usize]
+            .latency_micros
+            .load(Relaxed);
         (micros > 0).then(|| Duration::from_micros(micros))
     }
 
@@ -269,7 +278,9 @@ impl DiskSpace {
         let before = history.integrity();
         change(&mut history);
         let after = history.integrity();
-        self.health.is_corrupting.store(after == Integrity::Corrupting, Relaxed);
+        self.health
+            .is_corrupting
+            .store(after == Integrity::Corrupting, Relaxed);
         drop(history);
         let path = self.path().display();
         match after {
@@ -314,7 +325,9 @@ impl DiskSpace {
     /// Takes the result of a trial that has ended.
     fn take_trial_result(&self) -> Option<bool> {
         let mut trial = lock(&self.health.trial);
-        let Trial::Ended { has_passed } = *trial else { return None };
+        let Trial::Ended { has_passed } = *trial else {
+            return None;
+        };
         *trial = Trial::None;
         Some(has_passed)
     }
@@ -322,7 +335,11 @@ impl DiskSpace {
     /// Records the duration of a probe. `streak` counts the probes in a row that contradict the earlier ones.
     fn note_probe(&self, took: Duration, streak: &mut u32) {
         let was_slow = self.health.has_slow_probes.load(Relaxed);
-        *streak = if (took >= SLOW_PROBE) == was_slow { 0 } else { *streak + 1 };
+        *streak = if (took >= SLOW_PROBE) == was_slow {
+            0
+        } else {
+            *streak + 1
+        };
         if *streak < SLOW_PROBES {
             return;
         }
@@ -356,7 +373,9 @@ impl DiskSpace {
 
     /// Makes the monitor check that the file with this name still has these contents, of at most a page.
     pub fn expect_marker(&self, name: &str, contents: Vec<u8>) {
-        self.health.marker.get_or_init(|| (self.path().join(name), contents));
+        self.health
+            .marker
+            .get_or_init(|| (self.path().join(name), contents));
     }
 
     /// Makes the monitor check that these directories still exist. Writes to open files succeed even if they do not.
@@ -384,12 +403,17 @@ impl DiskSpace {
 
     /// Marks the drive as missing if its marker is gone or has changed.
     async fn check_marker(&self) -> io::Result<()> {
-        let Some((path, expected)) = self.health.marker.get() else { return Ok(()) };
+        let Some((path, expected)) = self.health.marker.get() else {
+            return Ok(());
+        };
         // A single bad read proves nothing.
         for _ in 0..MARKER_READS {
             match File::open(path).await {
                 Err(error)
-                    if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) =>
+                    if matches!(
+                        error.kind(),
+                        io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
+                    ) =>
                 {
                     self.set_missing(format!(
                         "{} is gone, so the drive was unmounted or emptied",
@@ -406,7 +430,10 @@ impl DiskSpace {
                 }
             }
         }
-        self.set_missing(format!("{} has changed, so the drive was swapped or overwritten", path.display()));
+        self.set_missing(format!(
+            "{} has changed, so the drive was swapped or overwritten",
+            path.display()
+        ));
         Ok(())
     }
 
@@ -421,8 +448,14 @@ impl DiskSpace {
     ) -> io::Result<T> {
         let mut in_flight = self.begin(source);
         let result = write.await;
-        let Counters { succeeded, failed, .. } = in_flight.counters;
-        in_flight.result = Some(if result.as_ref().is_err_and(is_fault) { failed } else { succeeded });
+        let Counters {
+            succeeded, failed, ..
+        } = in_flight.counters;
+        in_flight.result = Some(if result.as_ref().is_err_and(is_fault) {
+            failed
+        } else {
+            succeeded
+        });
         result
     }
 
@@ -436,7 +469,11 @@ impl DiskSpace {
     fn begin(&self, source: IoSource) -> InFlight<'_> {
         let counters = &self.health.sources[source as usize];
         counters.in_flight.fetch_add(1, Relaxed);
-        InFlight { counters, result: None, began: now() }
+        InFlight {
+            counters,
+            result: None,
+            began: now(),
+        }
     }
 
     /// Keeps [`DiskSpace::fault`] and the free space current for as long as this core runs. Call it on one core. `system` is the disk of
@@ -484,7 +521,8 @@ impl DiskSpace {
                 && self.health.marker.get().is_some()
             {
                 self.set_missing(
-                    "another file system is at its path, so the drive was unmounted or swapped".to_owned(),
+                    "another file system is at its path, so the drive was unmounted or swapped"
+                        .to_owned(),
                 );
             }
             sleep(TICK).await;
@@ -506,7 +544,11 @@ impl DiskSpace {
             if !self.health.is_unstable.swap(verdict.is_unstable, Relaxed) && verdict.is_unstable {
                 tracing::warn!(%path, "the disk hangs or fails again and again; requests prefer other drives");
             }
-            if !self.health.has_slow_writes.swap(verdict.has_slow_writes, Relaxed) && verdict.has_slow_writes
+            if !self
+                .health
+                .has_slow_writes
+                .swap(verdict.has_slow_writes, Relaxed)
+                && verdict.has_slow_writes
             {
                 tracing::warn!(%path, "the disk is slow: each write takes {SLOW_OPERATION:?} or more");
             }
@@ -525,7 +567,8 @@ impl DiskSpace {
         self.update_history(|history| {
             history.read_errors += reads.failed;
             history.write_errors += writes.iter().map(|sample| sample.failed).sum::<u64>();
-            history.slow_operations += reads.slow + writes.iter().map(|sample| sample.slow).sum::<u64>();
+            history.slow_operations +=
+                reads.slow + writes.iter().map(|sample| sample.slow).sum::<u64>();
             history.hangs += u64::from(begins_to_hang);
         });
     }
@@ -548,7 +591,11 @@ impl DiskSpace {
         match File::open(path).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 self.check_marker().await?;
-                if self.missing_cause().is_some() { Err(error) } else { File::create(path).await }
+                if self.missing_cause().is_some() {
+                    Err(error)
+                } else {
+                    File::create(path).await
+                }
             }
             file => file,
         }
@@ -573,7 +620,8 @@ impl DiskSpace {
                     Some(file) => file,
                     None => self.open_probe_file(&path).await?,
                 };
-                let count = system.health.probe_count.load(Relaxed) + u64::from(Arc::ptr_eq(&self, &system));
+                let count = system.health.probe_count.load(Relaxed)
+                    + u64::from(Arc::ptr_eq(&self, &system));
                 file.write_at(probe_page(count), 0).await?;
                 file.sync_data().await?;
                 self.set_probe_count(count);
@@ -596,7 +644,10 @@ impl DiskSpace {
 }
 
 fn is_fault(error: &io::Error) -> bool {
-    !matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+    !matches!(
+        error.kind(),
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+    )
 }
 
 #[cfg(test)]
@@ -624,15 +675,31 @@ mod tests {
         ];
         for (contents, cause) in found {
             let directory = crate::shard::harness::directory();
-            let (disk, marker) = (DiskSpace::new(directory.path()), directory.path().join("drive"));
+            let (disk, marker) = (
+                DiskSpace::new(directory.path()),
+                directory.path().join("drive"),
+            );
             disk.expect_marker("drive", b"drive 1".to_vec());
             contents.inspect(|contents| std::fs::write(&marker, contents).expect("written"));
-            crate::io::block_on(disk.check_marker()).expect("executor").expect("checked");
-            assert!(disk.missing_cause().unwrap_or("").contains(cause.unwrap_or("")), "{contents:?}");
+            crate::io::block_on(disk.check_marker())
+                .expect("executor")
+                .expect("checked");
+            assert!(
+                disk.missing_cause()
+                    .unwrap_or("")
+                    .contains(cause.unwrap_or("")),
+                "{contents:?}"
+            );
             std::fs::write(&marker, b"drive 1").expect("written");
-            crate::io::block_on(disk.check_marker()).expect("executor").expect("checked");
+            crate::io::block_on(disk.check_marker())
+                .expect("executor")
+                .expect("checked");
             disk.set_fault(None);
-            assert_eq!(disk.fault(), cause.map(|_| DiskFault::Missing), "{contents:?}");
+            assert_eq!(
+                disk.fault(),
+                cause.map(|_| DiskFault::Missing),
+                "{contents:?}"
+            );
         }
     }
 }

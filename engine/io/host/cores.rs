@@ -58,18 +58,26 @@ impl Executors {
             let (sender, started) = mpsc::channel();
             let body = move || {
                 if let Err(error) = pin_to_cpu(core) {
-                    Fallback::NoPinning
-                        .enable(&format!("sched_setaffinity failed: {error}; allow it in the sandbox"));
+                    Fallback::NoPinning.enable(&format!(
+                        "sched_setaffinity failed: {error}; allow it in the sandbox"
+                    ));
                 }
                 let report = move |result| drop(sender.send(result));
                 executor.run(async move { main(core).await }, report);
             };
-            threads.push(std::thread::Builder::new().name(format!("core-{core}")).spawn(body)?);
-            started
-                .recv()
-                .unwrap_or_else(|_| Err(io::Error::other("a core's thread exited during start-up")))?;
+            threads.push(
+                std::thread::Builder::new()
+                    .name(format!("core-{core}"))
+                    .spawn(body)?,
+            );
+            started.recv().unwrap_or_else(|_| {
+                Err(io::Error::other("a core's thread exited during start-up"))
+            })?;
         }
-        Ok(Executors { threads, _watchdog: Watchdog::start(executors)? })
+        Ok(Executors {
+            threads,
+            _watchdog: Watchdog::start(executors)?,
+        })
     }
 }
 
@@ -87,7 +95,9 @@ pub fn block_on<E: Executor, T>(future: impl Future<Output = T>) -> io::Result<T
 fn pin_to_cpu(core: usize) -> io::Result<()> {
     use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
     let allowed = sched_getaffinity(None)?;
-    let cpus: Vec<usize> = (0..CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu)).collect();
+    let cpus: Vec<usize> = (0..CpuSet::MAX_CPU)
+        .filter(|cpu| allowed.is_set(*cpu))
+        .collect();
     if std::thread::available_parallelism()?.get() < cpus.len() {
         return Ok(());
     }

@@ -28,7 +28,9 @@ pub async fn list_or_create_dir(path: &Path) -> io::Result<Vec<PathBuf>> {
     // On a frozen file system, even an attempt to create an existing directory blocks.
     match query(path, |path| read_dir(&path)).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            change(path, std::fs::create_dir_all).await.map(|()| Vec::new())
+            change(path, std::fs::create_dir_all)
+                .await
+                .map(|()| Vec::new())
         }
         listed => listed,
     }
@@ -36,8 +38,10 @@ pub async fn list_or_create_dir(path: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Returns the size and the free space of the file system of `path`.
 pub async fn measure_file_system(path: &Path) -> io::Result<FileSystemSize> {
-    let (stat, device) =
-        query(path, |path| Ok((rustix::fs::statvfs(&path)?, rustix::fs::stat(&path)?.st_dev))).await?;
+    let (stat, device) = query(path, |path| {
+        Ok((rustix::fs::statvfs(&path)?, rustix::fs::stat(&path)?.st_dev))
+    })
+    .await?;
     Ok(FileSystemSize {
         total_bytes: stat.f_blocks * stat.f_frsize,
         free_bytes: stat.f_bavail * stat.f_frsize,
@@ -52,8 +56,9 @@ pub fn create_dir_all(path: &Path) -> io::Result<()> {
 
 /// Returns the entries of a directory, sorted by name. Blocking; use it only at start-up.
 pub fn read_dir(path: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut entries =
-        std::fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+    let mut entries = std::fs::read_dir(path)?
+        .map(|entry| Ok(entry?.path()))
+        .collect::<io::Result<Vec<_>>>()?;
     entries.sort();
     Ok(entries)
 }
@@ -67,14 +72,20 @@ pub fn file_exists(path: &Path) -> bool {
 /// birth time where the file system records it. Blocking; use it only at start-up.
 pub fn file_identity(path: &Path) -> io::Result<u128> {
     let metadata = std::fs::metadata(path)?;
-    let birth = metadata.created().ok().and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
+    let birth = metadata
+        .created()
+        .ok()
+        .and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
     Ok(birth.unwrap_or_default().as_nanos() << 64 | u128::from(metadata.ino()))
 }
 
 /// Reads a whole small file of at most `limit` bytes. Blocking; use it only at start-up.
 pub fn read_small_file(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     if std::fs::metadata(path)?.len() > limit {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "the file is larger than its limit"));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "the file is larger than its limit",
+        ));
     }
     std::fs::read(path)
 }

@@ -12,7 +12,10 @@ static ISOLATED: RwLock<Vec<(PathBuf, Weak<Workers>)>> = RwLock::new(Vec::new())
 static SHARED: LazyLock<Arc<Workers>> = LazyLock::new(Workers::new);
 
 /// The threads of one drive. A frozen file system blocks changes and still serves reads, so each kind of call has its own.
-#[cfg_attr(feature = "glommio", expect(dead_code, reason = "glommio reads and writes files itself"))]
+#[cfg_attr(
+    feature = "glommio",
+    expect(dead_code, reason = "glommio reads and writes files itself")
+)]
 pub struct Workers {
     /// For reading, opening, closing and querying files.
     pub reads: ThreadPool,
@@ -59,7 +62,9 @@ pub fn isolate(directory: &Path) -> Isolation {
 /// Returns the threads that serve a path.
 pub fn workers_of(path: &Path) -> Arc<Workers> {
     let isolated = ISOLATED.read().unwrap_or_else(PoisonError::into_inner);
-    let enclosing = isolated.iter().filter(|(directory, _)| path.starts_with(directory));
+    let enclosing = isolated
+        .iter()
+        .filter(|(directory, _)| path.starts_with(directory));
     let alive = enclosing.filter_map(|(directory, workers)| Some((directory, workers.upgrade()?)));
     match alive.max_by_key(|(directory, _)| directory.as_os_str().len()) {
         Some((_, workers)) => workers,

@@ -22,14 +22,14 @@ pub mod watchdog;
 
 pub use cores::Executors;
 pub use directory::{
-    create_dir_all, file_exists, file_identity, free_bytes, list_or_create_dir, measure_file_system,
-    read_dir, read_small_file, remove_file, rename, sync_dir,
+    create_dir_all, file_exists, file_identity, free_bytes, list_or_create_dir,
+    measure_file_system, read_dir, read_small_file, remove_file, rename, sync_dir,
 };
 pub use isolation::{Isolation, isolate};
 pub use load::{RequestInFlight, begin_request, requests_in_flight};
 pub use os::{
-    busy_share, close_sockets, end_process, fill_random, log_line, now, preemption_point, spawn_thread,
-    spawn_worker, unix_ms,
+    busy_share, close_sockets, end_process, fill_random, log_line, now, preemption_point,
+    spawn_thread, spawn_worker, unix_ms,
 };
 pub use resolver::resolve;
 pub use spool::Spool;

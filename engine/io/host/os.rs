@@ -23,7 +23,9 @@ pub fn now() -> Instant {
 pub fn unix_ms() -> u64 {
     std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
-        .map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+        .map_or(0, |since| {
+            u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+        })
 }
 
 /// Returns the CPU time that this core's thread has used, and the time since the process began.
@@ -43,18 +45,23 @@ pub fn spawn_thread(
     name: &str,
     body: impl FnOnce() + Send + 'static,
 ) -> io::Result<std::thread::JoinHandle<()>> {
-    std::thread::Builder::new().name(name.to_owned()).spawn(move || {
-        if let Err(error) = unpin() {
-            tracing::debug!(%error, "cannot set the CPU affinity of a thread");
-        }
-        body();
-    })
+    std::thread::Builder::new()
+        .name(name.to_owned())
+        .spawn(move || {
+            if let Err(error) = unpin() {
+                tracing::debug!(%error, "cannot set the CPU affinity of a thread");
+            }
+            body();
+        })
 }
 
 /// Gives this thread the CPU affinity of the main thread, which is never pinned.
 fn unpin() -> io::Result<()> {
     use rustix::thread::{sched_getaffinity, sched_setaffinity};
-    Ok(sched_setaffinity(None, &sched_getaffinity(Some(rustix::process::getpid()))?)?)
+    Ok(sched_setaffinity(
+        None,
+        &sched_getaffinity(Some(rustix::process::getpid()))?,
+    )?)
 }
 
 /// Starts a plain OS thread that runs one future to completion. Wakers of that future may be called from any core.
@@ -82,8 +89,12 @@ pub fn log_line(line: &str) {
 #[allow(unsafe_code)]
 pub fn close_sockets() {
     use rustix::net::{AddressFamily, Shutdown, getsockname, shutdown};
-    let Ok(entries) = std::fs::read_dir("/proc/self/fd") else { return };
-    let numbers = entries.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    let Ok(entries) = std::fs::read_dir("/proc/self/fd") else {
+        return;
+    };
+    let numbers = entries
+        .flatten()
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     for number in numbers.filter(|number| *number > libc::STDERR_FILENO) {
         // SAFETY: if another thread closes or reuses the descriptor meanwhile, the calls fail or end another socket.
         let descriptor = unsafe { std::os::fd::BorrowedFd::borrow_raw(number) };

@@ -37,12 +37,21 @@ pub async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
         callers.retain(|caller| !caller.is_disconnected());
         callers.push(caller);
     }
-    result.recv_async().await.map_err(io::Error::other)?.map_err(io::Error::other)
+    result
+        .recv_async()
+        .await
+        .map_err(io::Error::other)?
+        .map_err(io::Error::other)
 }
 
 fn look_up(address: &str) {
-    let result = address.to_socket_addrs().map(Vec::from_iter).map_err(|error| error.to_string());
+    let result = address
+        .to_socket_addrs()
+        .map(Vec::from_iter)
+        .map_err(|error| error.to_string());
     let callers = lookups().remove(address).unwrap_or_default();
     // A send fails only if the caller has timed out.
-    callers.iter().for_each(|caller| drop(caller.send(result.clone())));
+    callers
+        .iter()
+        .for_each(|caller| drop(caller.send(result.clone())));
 }

@@ -31,7 +31,9 @@ impl Deref for Unlinked {
     type Target = File;
 
     fn deref(&self) -> &File {
-        self.file.as_ref().unwrap_or_else(|| unreachable!("the file is taken only on drop"))
+        self.file
+            .as_ref()
+            .unwrap_or_else(|| unreachable!("the file is taken only on drop"))
     }
 }
 
@@ -48,7 +50,10 @@ impl Spool {
         change(directory, move |directory| {
             let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
             let file = rustix::fs::open(directory, flags, Mode::RUSR | Mode::WUSR)?;
-            Ok(Spool(Arc::new(Unlinked { file: Some(File::from(file)), workers })))
+            Ok(Spool(Arc::new(Unlinked {
+                file: Some(File::from(file)),
+                workers,
+            })))
         })
         .await
     }
@@ -56,7 +61,11 @@ impl Spool {
     /// Returns the length in bytes.
     pub async fn len(&self) -> io::Result<u64> {
         let file = self.0.clone();
-        self.0.workers.reads.run(move || Ok(file.metadata()?.len())).await
+        self.0
+            .workers
+            .reads
+            .run(move || Ok(file.metadata()?.len()))
+            .await
     }
 
     /// Reads up to `len` bytes from `offset` on; fewer only at the end.
@@ -80,7 +89,11 @@ impl Spool {
     /// Writes `bytes` at `offset`.
     pub async fn write_at(&self, offset: u64, bytes: Vec<u8>) -> io::Result<()> {
         let file = self.0.clone();
-        self.0.workers.changes.run(move || file.write_all_at(&bytes, offset)).await
+        self.0
+            .workers
+            .changes
+            .run(move || file.write_all_at(&bytes, offset))
+            .await
     }
 }
 

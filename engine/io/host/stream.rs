@@ -55,7 +55,11 @@ const FIRST_BYTES: usize = (12 << 10) + 64;
 /// (glibc bug 30994). After a shorter first piece, no later piece is page-aligned.
 fn first_part(bytes: &[u8]) -> &[u8] {
     let is_slow = bytes.len() > FIRST_BYTES && bytes.as_ptr().addr().is_multiple_of(ALIGNMENT);
-    if is_slow { &bytes[..FIRST_BYTES] } else { bytes }
+    if is_slow {
+        &bytes[..FIRST_BYTES]
+    } else {
+        bytes
+    }
 }
 
 thread_local! {
@@ -79,7 +83,11 @@ impl<S: Socket> Buffered<S> {
             self.buffer = vec![0; READ_AHEAD_BYTES].into();
         }
         let polled = Pin::new(&mut self.socket).poll_read(cx, &mut self.buffer);
-        self.unread = 0..if let Poll::Ready(Ok(count)) = polled { count } else { 0 };
+        self.unread = 0..if let Poll::Ready(Ok(count)) = polled {
+            count
+        } else {
+            0
+        };
         self.release_if_empty();
         polled.map_ok(drop)
     }
@@ -97,7 +105,11 @@ impl<S: Socket> Buffered<S> {
 }
 
 impl<S: Socket> AsyncRead for Buffered<S> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut [u8]) -> Poll<io::Result<usize>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
         if self.unread.is_empty() {
             if !self.reads_ahead {
                 return Pin::new(&mut self.socket).poll_read(cx, buf);
@@ -113,7 +125,11 @@ impl<S: Socket> AsyncRead for Buffered<S> {
 }
 
 impl<S: Socket> AsyncWrite for Buffered<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.socket).poll_write(cx, bytes)
     }
 
@@ -171,23 +187,39 @@ impl<S: Socket> Stream<S> {
 
     /// Creates an unencrypted stream.
     pub(in crate::io) fn plain(socket: S) -> Stream<S> {
-        let buffered = Buffered { socket, buffer: Box::default(), unread: 0..0, reads_ahead: false };
+        let buffered = Buffered {
+            socket,
+            buffer: Box::default(),
+            unread: 0..0,
+            reads_ahead: false,
+        };
         Stream::new(Transport::Plain(buffered))
     }
 
     fn new(inner: Transport<S>) -> Stream<S> {
-        Stream { inner, late_error: None }
+        Stream {
+            inner,
+            late_error: None,
+        }
     }
 
     /// Performs the server side of a TLS handshake on a new connection of the S3 port.
     pub async fn accept_tls(self, config: Arc<rustls::ServerConfig>) -> io::Result<Stream<S>> {
-        let buffered = Buffered { reads_ahead: true, ..self.into_plain()? };
-        Ok(Stream::new(Transport::Tls(Box::new(TlsAcceptor::from(config).accept(buffered).await?))))
+        let buffered = Buffered {
+            reads_ahead: true,
+            ..self.into_plain()?
+        };
+        Ok(Stream::new(Transport::Tls(Box::new(
+            TlsAcceptor::from(config).accept(buffered).await?,
+        ))))
     }
 
     /// Performs the server side of a TLS 1.3 handshake on a new connection of the cluster port. `config` must enable secret
     /// extraction.
-    pub async fn accept_cluster_tls(self, config: Arc<rustls::ServerConfig>) -> io::Result<Stream<S>> {
+    pub async fn accept_cluster_tls(
+        self,
+        config: Arc<rustls::ServerConfig>,
+    ) -> io::Result<Stream<S>> {
         let mut socket = self.into_plain()?.socket;
         let session = Box::pin(handshake::accept(&mut socket, config)).await?;
         Ok(Stream::new(Transport::Cluster(socket, Box::new(session))))
@@ -207,7 +239,10 @@ impl<S: Socket> Stream<S> {
     fn into_plain(self) -> io::Result<Buffered<S>> {
         match self.inner {
             Transport::Plain(buffered) => Ok(buffered),
-            _ => Err(io::Error::new(io::ErrorKind::InvalidInput, "already encrypted")),
+            _ => Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "already encrypted",
+            )),
         }
     }
 
@@ -219,18 +254,25 @@ impl<S: Socket> Stream<S> {
         let Transport::Cluster(socket, session) = self.inner else {
             return Err(io::ErrorKind::InvalidInput.into());
         };
-        Ok(Parked { fd: socket.park()?, session })
+        Ok(Parked {
+            fd: socket.park()?,
+            session,
+        })
     }
 
     /// Returns the certificate with which a peer of the cluster port authenticated.
     pub fn peer_certificate(&self) -> Option<&CertificateDer<'static>> {
-        let Transport::Cluster(_, session) = &self.inner else { return None };
+        let Transport::Cluster(_, session) = &self.inner else {
+            return None;
+        };
         session.peer_certificate.as_ref()
     }
 
     /// Returns the protocol negotiated in the TLS handshake (ALPN) of the cluster port.
     pub fn protocol(&self) -> Option<&[u8]> {
-        let Transport::Cluster(_, session) = &self.inner else { return None };
+        let Transport::Cluster(_, session) = &self.inner else {
+            return None;
+        };
         session.protocol.as_deref()
     }
 
@@ -277,7 +319,11 @@ impl<S: Socket> Stream<S> {
             }
             Transport::Cluster(_, session) => session.has_input(),
         };
-        if has_input { Poll::Ready(()) } else { self.socket().poll_readable(cx) }
+        if has_input {
+            Poll::Ready(())
+        } else {
+            self.socket().poll_readable(cx)
+        }
     }
 
     /// Polls whether a write may succeed without blocking. Only a hint.
@@ -332,7 +378,9 @@ impl<S: Socket> Stream<S> {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         match (&mut self.inner, slices) {
-            (Transport::Plain(socket), [_, _, ..]) => Pin::new(socket).poll_write_vectored(cx, slices),
+            (Transport::Plain(socket), [_, _, ..]) => {
+                Pin::new(socket).poll_write_vectored(cx, slices)
+            }
             _ => self.poll_write(cx, slices.first().map_or(&[], |first| first)),
         }
     }
@@ -362,7 +410,9 @@ impl<S: Socket> Stream<S> {
         match &mut self.inner {
             Transport::Plain(socket) => socket.close().await,
             Transport::Tls(stream) => stream.close().await,
-            Transport::Cluster(socket, session) => poll_fn(|cx| session.poll_close(socket, cx)).await,
+            Transport::Cluster(socket, session) => {
+                poll_fn(|cx| session.poll_close(socket, cx)).await
+            }
         }
     }
 }

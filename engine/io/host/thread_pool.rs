@@ -34,7 +34,12 @@ struct State {
 impl ThreadPool {
     /// Creates a pool that has no threads yet.
     pub fn new(name: &'static str, threads_max: usize) -> ThreadPool {
-        ThreadPool(Arc::new(Shared { name, threads_max, state: Mutex::default(), queued: Condvar::new() }))
+        ThreadPool(Arc::new(Shared {
+            name,
+            threads_max,
+            state: Mutex::default(),
+            queued: Condvar::new(),
+        }))
     }
 
     /// Runs `call` on one of the threads and waits for its result. Once polled, it runs even if the future is dropped.
@@ -50,7 +55,10 @@ impl ThreadPool {
             // The caller may have stopped waiting.
             let _ = sender.send(call());
         }))?;
-        result.recv_async().await.map_err(|_| io::Error::other("a blocking call panicked"))?
+        result
+            .recv_async()
+            .await
+            .map_err(|_| io::Error::other("a blocking call panicked"))?
     }
 
     /// Drops `value` on one of the threads.
@@ -88,7 +96,9 @@ impl Shared {
     fn work(&self) {
         let mut state = self.lock();
         loop {
-            let waited = self.queued.wait_timeout_while(state, IDLE_TIMEOUT, |state| state.calls.is_empty());
+            let waited = self
+                .queued
+                .wait_timeout_while(state, IDLE_TIMEOUT, |state| state.calls.is_empty());
             state = waited.unwrap_or_else(PoisonError::into_inner).0;
             state.idle -= 1;
             let Some(call) = state.calls.pop_front() else {
@@ -118,12 +128,17 @@ mod tests {
         let cores = run_executors(1, move |_| {
             let sender = sender.clone();
             async move {
-                let allowed = ThreadPool::new("test", 1).run(|| Ok(sched_getaffinity(None)?.count())).await;
+                let allowed = ThreadPool::new("test", 1)
+                    .run(|| Ok(sched_getaffinity(None)?.count()))
+                    .await;
                 sender.send(allowed.expect("called")).expect("waited for");
             }
         });
         cores.expect("started").join().expect("ended");
-        assert_eq!(cpus.iter().collect::<Vec<_>>(), [sched_getaffinity(None).expect("known").count()]);
+        assert_eq!(
+            cpus.iter().collect::<Vec<_>>(),
+            [sched_getaffinity(None).expect("known").count()]
+        );
     }
 
     #[test]
@@ -140,7 +155,11 @@ mod tests {
             };
             pool.submit(Box::new(call)).expect("queued");
         }
-        let wait_for_one = || begun.recv_timeout(Duration::from_secs(60)).expect("a call begins");
+        let wait_for_one = || {
+            begun
+                .recv_timeout(Duration::from_secs(60))
+                .expect("a call begins")
+        };
         (0..3).for_each(|_| wait_for_one());
         assert_eq!(pool.0.lock().calls.len(), 7);
         assert_eq!(pool.0.lock().threads, 3);

@@ -40,8 +40,13 @@ impl Watchdog {
     pub fn start<P: Heartbeat>(cores: Vec<Arc<P>>) -> io::Result<Watchdog> {
         let stop = Arc::new(AtomicBool::new(false));
         let seen = stop.clone();
-        let thread = Builder::new().name("watchdog".to_owned()).spawn(move || watch(&cores, &seen))?;
-        Ok(Watchdog { thread: Some(thread), stop })
+        let thread = Builder::new()
+            .name("watchdog".to_owned())
+            .spawn(move || watch(&cores, &seen))?;
+        Ok(Watchdog {
+            thread: Some(thread),
+            stop,
+        })
     }
 }
 
@@ -65,7 +70,10 @@ struct Progress {
 impl Progress {
     fn update(&mut self, (rounds, is_asleep): (u64, bool), interval: Duration) {
         if is_asleep || rounds != self.rounds {
-            *self = Progress { rounds, stalled: Duration::ZERO };
+            *self = Progress {
+                rounds,
+                stalled: Duration::ZERO,
+            };
         } else {
             self.stalled += interval;
         }
@@ -83,7 +91,10 @@ fn watch<P: Heartbeat>(cores: &[Arc<P>], stop: &AtomicBool) {
                 report_and_abort(number);
             }
         }
-        let blocked = progress.iter().filter(|core| core.stalled >= BLOCKED_AFTER).count();
+        let blocked = progress
+            .iter()
+            .filter(|core| core.stalled >= BLOCKED_AFTER)
+            .count();
         BLOCKED_CORES.fetch_add(blocked, Ordering::Relaxed);
         BLOCKED_CORES.fetch_sub(reported, Ordering::Relaxed);
         reported = blocked;
@@ -103,9 +114,8 @@ fn report_and_abort(core: usize) -> ! {
 
 #[cfg(test)]
 mod tests {
-    use crate::io::{block_on, is_core_blocked, sleep};
-
     use super::*;
+    use crate::io::{block_on, is_core_blocked, sleep};
 
     #[test]
     fn a_blocked_core_is_reported_until_it_goes_on() {

@@ -41,7 +41,10 @@ pub struct Sleep {
 
 /// Waits for `duration`.
 pub fn sleep(duration: Duration) -> Sleep {
-    Sleep { at: now() + duration, event: None }
+    Sleep {
+        at: now() + duration,
+        event: None,
+    }
 }
 
 impl Future for Sleep {

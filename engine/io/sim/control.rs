@@ -73,7 +73,9 @@ fn summary(world: &World) -> Summary {
 
 /// Leaks the world after a panic, because its contents may not be safe to drop. Returns the summary of the run.
 pub fn abandon() -> Summary {
-    let Some(world) = world::replace(None) else { return summary(&World::new(0)) };
+    let Some(world) = world::replace(None) else {
+        return summary(&World::new(0));
+    };
     let summary = summary(&world);
     std::mem::forget(world);
     summary
@@ -133,22 +135,31 @@ pub fn attach(disk: NodeId, attachment: Attachment) {
 /// # Errors
 /// The disk is full.
 pub fn write_file(disk: NodeId, path: &Path, pages: &[u8]) -> std::io::Result<()> {
-    with(|World { nodes, random, now, .. }| {
-        let (disk, directory) = (&mut nodes[disk].disk, path.parent().unwrap_or(path));
-        disk.make_directory(directory);
-        let file = disk.open(path, disk.find(path).is_none(), *now)?;
-        let write = disk.begin_write(file, 0, pages.into())?;
-        disk.end_write(write, false, random);
-        disk.sync(file, disk.writes());
-        disk.close(file);
-        disk.sync_directory(directory, usize::MAX)
-    })
+    with(
+        |World {
+             nodes, random, now, ..
+         }| {
+            let (disk, directory) = (&mut nodes[disk].disk, path.parent().unwrap_or(path));
+            disk.make_directory(directory);
+            let file = disk.open(path, disk.find(path).is_none(), *now)?;
+            let write = disk.begin_write(file, 0, pages.into())?;
+            disk.end_write(write, false, random);
+            disk.sync(file, disk.writes());
+            disk.close(file);
+            disk.sync_directory(directory, usize::MAX)
+        },
+    )
 }
 
 /// Durably removes the files whose paths match `filter`. Files that are open go on working.
 pub fn remove_files(disk: NodeId, mut filter: impl FnMut(&Path) -> bool) {
     with(|world| {
-        for (path, _) in world.nodes[disk].disk.files().into_iter().filter(|(path, _)| filter(path)) {
+        for (path, _) in world.nodes[disk]
+            .disk
+            .files()
+            .into_iter()
+            .filter(|(path, _)| filter(path))
+        {
             world.trace(|| format!("disk {disk} loses {}", path.display()));
             let (disk, directory) = (&mut world.nodes[disk].disk, path.parent().unwrap_or(&path));
             disk.remove(&path)
@@ -203,7 +214,10 @@ impl DiskImage {
 /// Starts a process on a machine. `body` runs as its first core.
 pub fn start<T>(node: NodeId, body: impl FnOnce() -> T) -> T {
     let process = with(|world| {
-        assert!(world.nodes[node].process.is_none(), "node {node} already runs a process");
+        assert!(
+            world.nodes[node].process.is_none(),
+            "node {node} already runs a process"
+        );
         world.processes += 1;
         let process = world.processes;
         world.nodes[node].process = Some(process);
@@ -273,7 +287,9 @@ pub fn stall_core(node: NodeId, core: usize, duration: Duration) {
     with(|world| {
         let until = world.now + u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         world.nodes[node].stalled = (core, until);
-        world.fault(Fault::Pause, || format!("core {core} of node {node} for {duration:?}"));
+        world.fault(Fault::Pause, || {
+            format!("core {core} of node {node} for {duration:?}")
+        });
     });
 }
 
@@ -295,16 +311,27 @@ pub fn freeze(node: NodeId, duration: Duration) {
     with(|world| {
         let machine = &mut world.nodes[node];
         let earlier = machine.frozen.lag(world.now);
-        machine.frozen = FrozenTime { earlier, from: world.now, until: machine.paused_until };
-        world.fault(Fault::FrozenClock, || format!("node {node} for {duration:?}"));
+        machine.frozen = FrozenTime {
+            earlier,
+            from: world.now,
+            until: machine.paused_until,
+        };
+        world.fault(Fault::FrozenClock, || {
+            format!("node {node} for {duration:?}")
+        });
     });
 }
 
 /// Gives the links between a machine and all others a defect for `duration`.
 pub fn damage_links(node: NodeId, defect: LinkDefect, duration: Duration) {
     with(|world| {
-        world.network.defects.insert(node, (defect, world.now + duration.as_nanos() as u64));
-        world.fault(Fault::BadLink, || format!("node {node} for {duration:?}: {defect:?}"));
+        world
+            .network
+            .defects
+            .insert(node, (defect, world.now + duration.as_nanos() as u64));
+        world.fault(Fault::BadLink, || {
+            format!("node {node} for {duration:?}: {defect:?}")
+        });
     });
 }
 
@@ -316,7 +343,9 @@ pub fn is_paused(node: NodeId) -> bool {
 /// Makes the disk of a machine, and the threads that use it, slow for a time; `None` makes it fast again.
 pub fn slow_disk(node: NodeId, duration: Option<Duration>) {
     with(|world| {
-        let nanos = duration.map_or(0, |duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX));
+        let nanos = duration.map_or(0, |duration| {
+            u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
+        });
         world.nodes[node].slow_until = world.now + nanos;
         if let Some(duration) = duration {
             world.fault(Fault::SlowDisk, || format!("node {node} for {duration:?}"));
@@ -338,7 +367,9 @@ pub fn make_read_only(node: NodeId, duration: Duration, writable: Option<&'stati
     with(|world| {
         let until = world.now + duration.as_nanos() as u64;
         world.nodes[node].read_only = (until.max(world.nodes[node].read_only.0), writable);
-        world.fault(Fault::ReadOnlyDisk, || format!("node {node} for {duration:?}, except {writable:?}"));
+        world.fault(Fault::ReadOnlyDisk, || {
+            format!("node {node} for {duration:?}, except {writable:?}")
+        });
     });
 }
 
@@ -374,7 +405,9 @@ pub fn fill_disk(node: NodeId, left_bytes: Option<u64>) {
         disk.pages_taken = 0;
         if let Some(bytes) = left_bytes {
             disk.pages_taken = disk.free_bytes().saturating_sub(bytes) / super::disk::PAGE;
-            world.fault(Fault::NoSpace, || format!("node {node} has {bytes} bytes left"));
+            world.fault(Fault::NoSpace, || {
+                format!("node {node} has {bytes} bytes left")
+            });
         }
     });
 }
@@ -387,9 +420,19 @@ pub fn free_bytes(node: NodeId) -> u64 {
 /// Returns the minimum of the free bytes now and of those that the machine observed during the last `ago`.
 pub fn least_free_bytes(node: NodeId, ago: Duration) -> u64 {
     with(|world| {
-        let (disk, since) = (&world.nodes[node].disk, world.now.saturating_sub(ago.as_nanos() as u64));
-        let seen = disk.free_seen.iter().rev().take_while(|(at, _)| *at >= since);
-        seen.map(|(_, free)| *free).min().unwrap_or(u64::MAX).min(disk.free_bytes())
+        let (disk, since) = (
+            &world.nodes[node].disk,
+            world.now.saturating_sub(ago.as_nanos() as u64),
+        );
+        let seen = disk
+            .free_seen
+            .iter()
+            .rev()
+            .take_while(|(at, _)| *at >= since);
+        seen.map(|(_, free)| *free)
+            .min()
+            .unwrap_or(u64::MAX)
+            .min(disk.free_bytes())
     })
 }
 
@@ -433,7 +476,9 @@ pub fn partition(kind: PartitionKind, duration: Duration) {
 pub fn partition_one_way(from: NodeId, to: NodeId, duration: Duration) {
     with(|world| {
         world.partition_one_way(Some(from), Some(to), duration);
-        world.fault(Fault::Partition, || format!("from node {from} to node {to} for {duration:?}"));
+        world.fault(Fault::Partition, || {
+            format!("from node {from} to node {to} for {duration:?}")
+        });
     });
 }
 
@@ -441,8 +486,13 @@ pub fn partition_one_way(from: NodeId, to: NodeId, duration: Duration) {
 pub fn delay(from: NodeId, to: NodeId, latency: Duration, duration: Duration) {
     with(|world| {
         let until = world.now + duration.as_nanos() as u64;
-        world.network.delays.insert((Some(from), Some(to)), (latency, until));
-        world.fault(Fault::Delay, || format!("{latency:?} from node {from} to node {to} for {duration:?}"));
+        world
+            .network
+            .delays
+            .insert((Some(from), Some(to)), (latency, until));
+        world.fault(Fault::Delay, || {
+            format!("{latency:?} from node {from} to node {to} for {duration:?}")
+        });
     });
 }
 
@@ -485,7 +535,12 @@ pub fn fault_count(fault: Fault) -> u64 {
 
 /// Returns the time since a fault last happened.
 pub fn time_since(fault: Fault) -> Option<Duration> {
-    with(|world| world.last.get(&fault).map(|at| Duration::from_nanos(world.now - at)))
+    with(|world| {
+        world
+            .last
+            .get(&fault)
+            .map(|at| Duration::from_nanos(world.now - at))
+    })
 }
 
 /// Counts a request that the memory budget evicted.
@@ -503,7 +558,10 @@ pub fn reach(name: &'static str) {
     world::try_with(|world| {
         *world.reached.entry(name).or_default() += 1;
         world.trace(|| format!("reached {name}"));
-        for (_, waiter) in world.awaited.extract_if(.., |(awaited, _)| *awaited == name) {
+        for (_, waiter) in world
+            .awaited
+            .extract_if(.., |(awaited, _)| *awaited == name)
+        {
             waiter.send(());
         }
     });
@@ -550,10 +608,17 @@ pub fn flip_bit(node: NodeId, filter: impl Fn(&Path) -> bool) -> bool {
 }
 
 /// Returns the file and the offset of the byte.
-fn flip_any_bit(node: NodeId, filter: impl Fn(&Path) -> bool) -> Option<(super::disk::FileId, u64)> {
+fn flip_any_bit(
+    node: NodeId,
+    filter: impl Fn(&Path) -> bool,
+) -> Option<(super::disk::FileId, u64)> {
     with(|world| {
-        let files: Vec<_> =
-            world.nodes[node].disk.files().into_iter().filter(|(path, _)| filter(path)).collect();
+        let files: Vec<_> = world.nodes[node]
+            .disk
+            .files()
+            .into_iter()
+            .filter(|(path, _)| filter(path))
+            .collect();
         let World { nodes, random, .. } = &mut *world;
         let index = random.index(files.len().max(1));
         let (path, file) = files.get(index)?;

@@ -93,7 +93,10 @@ pub struct Losses {
 }
 
 fn not_found(path: &Path) -> io::Error {
-    io::Error::new(io::ErrorKind::NotFound, format!("{}: no such file", path.display()))
+    io::Error::new(
+        io::ErrorKind::NotFound,
+        format!("{}: no such file", path.display()),
+    )
 }
 
 /// Returns `ENOSPC`.
@@ -103,7 +106,10 @@ pub fn no_space() -> io::Error {
 
 fn split(path: &Path) -> (PathBuf, OsString) {
     let parent = path.parent().map(Path::to_owned).unwrap_or_default();
-    (parent, path.file_name().map(OsString::from).unwrap_or_default())
+    (
+        parent,
+        path.file_name().map(OsString::from).unwrap_or_default(),
+    )
 }
 
 fn page_bytes(bytes: &[u8]) -> Bytes {
@@ -135,7 +141,10 @@ impl Inode {
     }
 
     fn write_page(&mut self, page: u64, number: u64, bytes: Bytes, random: &mut Random) {
-        let versions = self.pages.entry(page).or_insert_with(|| Page(vec![(0, None)]));
+        let versions = self
+            .pages
+            .entry(page)
+            .or_insert_with(|| Page(vec![(0, None)]));
         versions.write(number, bytes, random);
         self.dirty.insert(page);
     }
@@ -144,12 +153,21 @@ impl Inode {
     fn sync(&mut self, upto: u64) {
         let pages = &mut self.pages;
         self.dirty.retain(|page| {
-            let Some(Page(versions)) = pages.get_mut(page) else { return false };
-            let last = versions.iter().rposition(|(number, _)| *number <= upto).unwrap_or(0);
+            let Some(Page(versions)) = pages.get_mut(page) else {
+                return false;
+            };
+            let last = versions
+                .iter()
+                .rposition(|(number, _)| *number <= upto)
+                .unwrap_or(0);
             versions.drain(..last);
             versions.len() > 1
         });
-        let last = self.lengths.iter().rposition(|(number, _)| *number <= upto).unwrap_or(0);
+        let last = self
+            .lengths
+            .iter()
+            .rposition(|(number, _)| *number <= upto)
+            .unwrap_or(0);
         self.lengths.drain(..last);
     }
 
@@ -162,7 +180,9 @@ impl Inode {
         mut choose: impl FnMut(&mut Random, usize) -> usize,
     ) {
         for page in std::mem::take(&mut self.dirty) {
-            let Some(Page(versions)) = self.pages.get_mut(&page) else { continue };
+            let Some(Page(versions)) = self.pages.get_mut(&page) else {
+                continue;
+            };
             let chosen = choose(random, versions.len());
             losses.lost += u64::from(chosen + 1 < versions.len());
             let mut bytes = versions[chosen].1.clone();
@@ -186,7 +206,10 @@ impl Inode {
 
 /// Builds a torn page: each sector comes from `a` or `b` at random.
 fn tear(a: &Bytes, b: &Bytes, random: &mut Random) -> Bytes {
-    let (a, b) = (a.as_deref().unwrap_or(&ZEROS), b.as_deref().unwrap_or(&ZEROS));
+    let (a, b) = (
+        a.as_deref().unwrap_or(&ZEROS),
+        b.as_deref().unwrap_or(&ZEROS),
+    );
     let mut mixed = a.to_vec();
     for (to, from) in mixed.chunks_mut(SECTOR).zip(b.chunks(SECTOR)) {
         if random.one_in(2) {
@@ -222,7 +245,8 @@ impl Disk {
     }
 
     fn pages_free(&self) -> u64 {
-        self.pages_total.saturating_sub(self.pages_used + self.pages_taken)
+        self.pages_total
+            .saturating_sub(self.pages_used + self.pages_taken)
     }
 
     /// Returns the sequence number of the last write.
@@ -250,7 +274,11 @@ impl Disk {
     pub fn entries(&self, path: &Path) -> io::Result<Vec<PathBuf>> {
         let directory = self.directories.get(path).ok_or_else(|| not_found(path))?;
         let files = directory.current.keys().map(|name| path.join(name));
-        let below = self.directories.keys().filter(|other| other.parent() == Some(path)).cloned();
+        let below = self
+            .directories
+            .keys()
+            .filter(|other| other.parent() == Some(path))
+            .cloned();
         let mut all: Vec<PathBuf> = files.chain(below).collect();
         all.sort();
         Ok(all)
@@ -289,12 +317,22 @@ impl Disk {
 
     fn create(&mut self, path: &Path, born: u64) -> io::Result<FileId> {
         let (parent, name) = split(path);
-        let directory = self.directories.get_mut(&parent).ok_or_else(|| not_found(&parent))?;
+        let directory = self
+            .directories
+            .get_mut(&parent)
+            .ok_or_else(|| not_found(&parent))?;
         self.last_id += 1;
         let file = self.last_id;
         directory.current.insert(name.clone(), file);
         directory.pending.push(Change::Add(name, file));
-        self.inodes.insert(file, Inode { born, lengths: vec![(0, 0)], ..Inode::default() });
+        self.inodes.insert(
+            file,
+            Inode {
+                born,
+                lengths: vec![(0, 0)],
+                ..Inode::default()
+            },
+        );
         Ok(file)
     }
 
@@ -309,8 +347,13 @@ impl Disk {
     fn delete_unreferenced(&mut self, files: &[FileId]) {
         for file in files {
             let held = |directory: &Directory| {
-                let adds = |change: &Change| matches!(change, Change::Add(_, added) if added == file);
-                directory.current.values().chain(directory.durable.values()).any(|named| named == file)
+                let adds =
+                    |change: &Change| matches!(change, Change::Add(_, added) if added == file);
+                directory
+                    .current
+                    .values()
+                    .chain(directory.durable.values())
+                    .any(|named| named == file)
                     || directory.pending.iter().any(adds)
             };
             let open = self.inodes.get(file).is_some_and(|inode| inode.handles > 0);
@@ -349,7 +392,10 @@ impl Disk {
 
     fn link(&mut self, path: &Path, file: FileId) -> io::Result<()> {
         let (parent, name) = split(path);
-        let directory = self.directories.get_mut(&parent).ok_or_else(|| not_found(&parent))?;
+        let directory = self
+            .directories
+            .get_mut(&parent)
+            .ok_or_else(|| not_found(&parent))?;
         directory.current.insert(name.clone(), file);
         directory.pending.push(Change::Add(name, file));
         Ok(())
@@ -357,12 +403,17 @@ impl Disk {
 
     /// Number of unsynced changes of a directory.
     pub fn pending_changes(&self, path: &Path) -> usize {
-        self.directories.get(path).map_or(0, |directory| directory.pending.len())
+        self.directories
+            .get(path)
+            .map_or(0, |directory| directory.pending.len())
     }
 
     /// Makes the first `changes` changes of a directory durable.
     pub fn sync_directory(&mut self, path: &Path, changes: usize) -> io::Result<()> {
-        let directory = self.directories.get_mut(path).ok_or_else(|| not_found(path))?;
+        let directory = self
+            .directories
+            .get_mut(path)
+            .ok_or_else(|| not_found(path))?;
         let mut files: Vec<FileId> = directory.durable.values().copied().collect();
         let changes = changes.min(directory.pending.len());
         for change in directory.pending.drain(..changes) {
@@ -383,10 +434,15 @@ impl Disk {
 
     /// Calls `visit` with the bytes of a file from `at` on, at most `length`, page by page.
     pub fn read(&self, file: FileId, at: u64, length: usize, mut visit: impl FnMut(&[u8])) {
-        let Some(inode) = self.inodes.get(&file) else { return };
+        let Some(inode) = self.inodes.get(&file) else {
+            return;
+        };
         let end = inode.length().min(at.saturating_add(length as u64));
         for offset in (at..end).step_by(PAGE as usize) {
-            let page = inode.pages.get(&(offset / PAGE)).and_then(|page| page.current().as_deref());
+            let page = inode
+                .pages
+                .get(&(offset / PAGE))
+                .and_then(|page| page.current().as_deref());
             visit(&page.unwrap_or(&ZEROS)[..PAGE.min(end - offset) as usize]);
         }
     }
@@ -394,7 +450,9 @@ impl Disk {
     /// Whether a range has a page that can't be read.
     pub fn is_bad(&self, file: FileId, at: u64, length: usize) -> bool {
         let pages = at / PAGE..(at + length as u64).div_ceil(PAGE);
-        self.inodes.get(&file).is_some_and(|inode| inode.bad_pages.range(pages).next().is_some())
+        self.inodes
+            .get(&file)
+            .is_some_and(|inode| inode.bad_pages.range(pages).next().is_some())
     }
 
     /// Allocates space for a range of pages that is written or reserved.
@@ -433,7 +491,9 @@ impl Disk {
 
     /// Completes a write, so that readers see it. If `part` is set, only some of its pages are written.
     pub fn end_write(&mut self, number: u64, part: bool, random: &mut Random) {
-        let Some(Write { file, at, bytes }) = self.in_flight.remove(&number) else { return };
+        let Some(Write { file, at, bytes }) = self.in_flight.remove(&number) else {
+            return;
+        };
         let mut length = 0;
         let number = self.next_write();
         for (page, chunk) in bytes.chunks(PAGE as usize).enumerate() {
@@ -451,9 +511,16 @@ impl Disk {
 
     /// Completes a write at a random offset in its file. Returns that offset.
     pub fn misdirect_write(&mut self, number: u64, random: &mut Random) -> u64 {
-        let Some(write) = self.in_flight.get_mut(&number) else { return 0 };
+        let Some(write) = self.in_flight.get_mut(&number) else {
+            return 0;
+        };
         let (file, length) = (write.file, write.bytes.len() as u64);
-        let pages = self.inodes.get(&file).map_or(0, Inode::length).saturating_sub(length) / PAGE;
+        let pages = self
+            .inodes
+            .get(&file)
+            .map_or(0, Inode::length)
+            .saturating_sub(length)
+            / PAGE;
         let at = random.below(pages + 1) * PAGE;
         if let Some(write) = self.in_flight.get_mut(&number) {
             write.at = at;
@@ -470,7 +537,10 @@ impl Disk {
     /// Fails a sync: each dirty page becomes a random one of its versions, for readers too.
     pub fn fail_sync(&mut self, file: FileId, random: &mut Random) {
         let mut losses = Losses::default();
-        self.inode(file).settle(false, &mut losses, random, |random, versions| random.index(versions));
+        self.inode(file)
+            .settle(false, &mut losses, random, |random, versions| {
+                random.index(versions)
+            });
     }
 
     /// Reserves space for `length` bytes from `at` on, and extends the file if necessary.
@@ -537,7 +607,11 @@ impl Disk {
         self.kill(random);
         let mut losses = Losses::default();
         for directory in self.directories.values_mut() {
-            let kept = if lost { random.index(directory.pending.len() + 1) } else { directory.pending.len() };
+            let kept = if lost {
+                random.index(directory.pending.len() + 1)
+            } else {
+                directory.pending.len()
+            };
             losses.lost += (directory.pending.len() - kept) as u64;
             for change in directory.pending.drain(..).take(kept) {
                 match change {
@@ -548,14 +622,13 @@ impl Disk {
             directory.current = directory.durable.clone();
         }
         for inode in self.inodes.values_mut() {
-            inode.settle(
-                torn,
-                &mut losses,
-                random,
-                |random, versions| {
-                    if lost { random.index(versions) } else { versions - 1 }
-                },
-            );
+            inode.settle(torn, &mut losses, random, |random, versions| {
+                if lost {
+                    random.index(versions)
+                } else {
+                    versions - 1
+                }
+            });
         }
         let files: Vec<FileId> = self.inodes.keys().copied().collect();
         self.delete_unreferenced(&files);
@@ -564,7 +637,13 @@ impl Disk {
 
     /// Flips one bit in a non-zero page within a byte range of a file. Returns the byte's offset, or `None` if there is
     /// no such page.
-    pub fn flip_bit(&mut self, file: FileId, at: u64, length: u64, random: &mut Random) -> Option<u64> {
+    pub fn flip_bit(
+        &mut self,
+        file: FileId,
+        at: u64,
+        length: u64,
+        random: &mut Random,
+    ) -> Option<u64> {
         let inode = self.inodes.get_mut(&file)?;
         let pages = at / PAGE..(at + length).div_ceil(PAGE);
         let full: Vec<u64> = inode
@@ -590,13 +669,19 @@ impl Disk {
 
     /// Whether there are pages that can't be read.
     pub fn has_bad_pages(&self) -> bool {
-        self.inodes.values().any(|inode| !inode.bad_pages.is_empty())
+        self.inodes
+            .values()
+            .any(|inode| !inode.bad_pages.is_empty())
     }
 
     /// Returns the paths and ids of all files.
     pub fn files(&self) -> Vec<(PathBuf, FileId)> {
         let named = |(path, directory): (&PathBuf, &Directory)| {
-            directory.current.iter().map(|(name, file)| (path.join(name), *file)).collect::<Vec<_>>()
+            directory
+                .current
+                .iter()
+                .map(|(name, file)| (path.join(name), *file))
+                .collect::<Vec<_>>()
         };
         self.directories.iter().flat_map(named).collect()
     }

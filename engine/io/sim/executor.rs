@@ -94,7 +94,15 @@ impl World {
         let waker = Waker::from(Arc::new(TaskWaker(id)));
         waker.wake_by_ref();
         let is_sluggish = self.random.one_in(SLUGGISH_ONE_IN);
-        let task = Task { body: Some(body), waker, process, core, is_thread, is_sluggish, queued: false };
+        let task = Task {
+            body: Some(body),
+            waker,
+            process,
+            core,
+            is_thread,
+            is_sluggish,
+            queued: false,
+        };
         self.tasks.all.insert(id, task);
     }
 
@@ -102,11 +110,14 @@ impl World {
     fn take_woken(&mut self) {
         let woken = WOKEN.with(|woken| std::mem::take(&mut *woken.borrow_mut()));
         for id in woken {
-            let Some(task) = self.tasks.all.get_mut(&id) else { continue };
+            let Some(task) = self.tasks.all.get_mut(&id) else {
+                continue;
+            };
             if std::mem::replace(&mut task.queued, true) {
                 continue;
             }
-            let (process, is_thread, is_sluggish) = (task.process, task.is_thread, task.is_sluggish);
+            let (process, is_thread, is_sluggish) =
+                (task.process, task.is_thread, task.is_sluggish);
             let longest = match self.node_of(process).filter(|_| is_sluggish) {
                 _ if is_thread => THREAD_LAG[usize::from(self.random.one_in(32))],
                 Some(node) => Duration::from_micros(self.nodes[node].rates.lag_us.into()),
@@ -117,7 +128,10 @@ impl World {
                 continue;
             }
             let lag = self.delay(Duration::ZERO, longest);
-            self.after(lag, Event::Run(Box::new(move |world| world.tasks.ready.push(id))));
+            self.after(
+                lag,
+                Event::Run(Box::new(move |world| world.tasks.ready.push(id))),
+            );
         }
     }
 
@@ -138,14 +152,23 @@ impl World {
         while !self.tasks.ready.is_empty() {
             let index = self.random.index(self.tasks.ready.len());
             let id = self.tasks.ready.swap_remove(index);
-            let Some(task) = self.tasks.all.get(&id) else { continue };
+            let Some(task) = self.tasks.all.get(&id) else {
+                continue;
+            };
             let (process, core) = (task.process, task.core);
-            let until = self.node_of(process).map_or(0, |node| self.nodes[node].paused_until(core));
+            let until = self
+                .node_of(process)
+                .map_or(0, |node| self.nodes[node].paused_until(core));
             if until > self.now {
-                self.at(until, Event::Run(Box::new(move |world| world.tasks.ready.push(id))));
+                self.at(
+                    until,
+                    Event::Run(Box::new(move |world| world.tasks.ready.push(id))),
+                );
                 continue;
             }
-            let Some(task) = self.tasks.all.get_mut(&id) else { continue };
+            let Some(task) = self.tasks.all.get_mut(&id) else {
+                continue;
+            };
             task.queued = false;
             let (waker, body) = (task.waker.clone(), task.body.take());
             if let Some(body) = body {
@@ -158,7 +181,9 @@ impl World {
     /// Removes all tasks of a process and returns them.
     pub fn take_tasks(&mut self, process: ProcessId) -> Vec<(usize, Body)> {
         let is_owned = |_: &u64, task: &mut Task| task.process == process;
-        self.tasks.requests_in_flight.retain(|(owner, _), _| *owner != process);
+        self.tasks
+            .requests_in_flight
+            .retain(|(owner, _), _| *owner != process);
         self.tasks
             .all
             .extract_if(.., is_owned)
@@ -184,9 +209,13 @@ pub fn step() -> bool {
             world.now = world.events.first_key_value()?.0.0.max(world.now);
         }
     });
-    let Some((id, process, core, mut body, waker)) = picked else { return false };
+    let Some((id, process, core, mut body, waker)) = picked else {
+        return false;
+    };
     let polled = run_as(process, core, || {
-        catch_unwind(AssertUnwindSafe(|| body.as_mut().poll(&mut Context::from_waker(&waker))))
+        catch_unwind(AssertUnwindSafe(|| {
+            body.as_mut().poll(&mut Context::from_waker(&waker))
+        }))
     });
     match polled {
         Ok(Poll::Pending) => put_back(id, process, core, body),
@@ -268,13 +297,20 @@ pub fn spawn_worker<F: Future<Output = ()> + 'static>(
 pub async fn preemption_point() {
     let pause = with(|world| {
         // The thread may use the disk next, so a slow disk delays it too.
-        let slow = world.node_of(current().0).and_then(|node| world.slow_delay(node));
+        let slow = world
+            .node_of(current().0)
+            .and_then(|node| world.slow_delay(node));
         let longest = match world.random.below(12) {
             0 => PREEMPTED,
             1..3 => THREAD_LAG[1],
             _ => THREAD_LAG[0],
         };
-        slow.or_else(|| world.random.one_in(4).then(|| world.delay(Duration::ZERO, longest)))
+        slow.or_else(|| {
+            world
+                .random
+                .one_in(4)
+                .then(|| world.delay(Duration::ZERO, longest))
+        })
     });
     if let Some(pause) = pause {
         super::sleep(pause).await;
@@ -300,7 +336,9 @@ impl Executors {
     pub fn join(self) -> io::Result<()> {
         while self.0.get() > 0 {
             if !step() {
-                return Err(io::Error::other("deadlock: the cores wait, but no event is scheduled"));
+                return Err(io::Error::other(
+                    "deadlock: the cores wait, but no event is scheduled",
+                ));
             }
         }
         Ok(())
@@ -347,13 +385,16 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> io::Result<T> {
     let mut future = Box::pin(future);
     let value = loop {
         if main.0.swap(false, Ordering::Relaxed)
-            && let Poll::Ready(value) =
-                run_as(process, 0, || future.as_mut().poll(&mut Context::from_waker(&waker)))
+            && let Poll::Ready(value) = run_as(process, 0, || {
+                future.as_mut().poll(&mut Context::from_waker(&waker))
+            })
         {
             break Ok(value);
         }
         if !step() {
-            break Err(io::Error::other("deadlock: the future waits, but no event is scheduled"));
+            break Err(io::Error::other(
+                "deadlock: the future waits, but no event is scheduled",
+            ));
         }
     };
     run_as(process, 0, || drop(future));
@@ -391,7 +432,14 @@ pub async fn yield_if_needed() {
 pub struct RequestInFlight(Rc<Cell<usize>>);
 
 fn requests() -> Rc<Cell<usize>> {
-    with(|world| world.tasks.requests_in_flight.entry(current()).or_default().clone())
+    with(|world| {
+        world
+            .tasks
+            .requests_in_flight
+            .entry(current())
+            .or_default()
+            .clone()
+    })
 }
 
 /// Counts a request as in flight until the returned guard is dropped.

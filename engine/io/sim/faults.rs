@@ -173,6 +173,7 @@ pub struct FaultRates {
 impl FaultRates {
     /// Whether faults may permanently damage the file at `path`.
     pub(super) fn may_damage(&self, path: &Path) -> bool {
-        self.undamaged.is_none_or(|directory| !path.starts_with(directory))
+        self.undamaged
+            .is_none_or(|directory| !path.starts_with(directory))
     }
 }

@@ -33,7 +33,9 @@ pub struct File {
 
 /// Returns the id of the disk that holds `path` for the current process.
 fn disk_id(world: &World, path: &Path) -> io::Result<NodeId> {
-    let node = world.node_of(current().0).ok_or_else(|| io::Error::other("the process has stopped"))?;
+    let node = world
+        .node_of(current().0)
+        .ok_or_else(|| io::Error::other("the process has stopped"))?;
     Ok(world.disk_at(node, path))
 }
 
@@ -71,13 +73,16 @@ async fn operate_for<T: 'static>(
     with(|world| {
         let process = current().0;
         let mut latency = world.delay(LATENCY[0], LATENCY[1]);
-        latency += latency.mul_f64(bytes as f64 / BYTES_PER_LATENCY as f64) + extra_latency(world, node);
+        latency +=
+            latency.mul_f64(bytes as f64 / BYTES_PER_LATENCY as f64) + extra_latency(world, node);
         if world.random.chance(world.nodes[node].rates.late) {
             latency += world.delay(LATE[0], LATE[1]);
         }
         if world.random.chance(world.nodes[node].rates.slow) {
             latency = world.delay(SLOW[0], SLOW[1]);
-            world.fault(Fault::SlowDisk, || format!("an operation takes {latency:?}"));
+            world.fault(Fault::SlowDisk, || {
+                format!("an operation takes {latency:?}")
+            });
         }
         latency = world.slow_delay(node).unwrap_or(latency);
         latency += Duration::from_nanos(world.nodes[node].hung_until.saturating_sub(world.now));
@@ -102,10 +107,18 @@ impl File {
                 may_fail_to_write(world, node, &opened)?;
             }
             world.trace(|| format!("open {} create={create}", opened.display()));
-            Ok((node, world.nodes[node].disk.open(&opened, create, world.now)?))
+            Ok((
+                node,
+                world.nodes[node].disk.open(&opened, create, world.now)?,
+            ))
         })
         .await?;
-        Ok(File { node, process, file, path })
+        Ok(File {
+            node,
+            process,
+            file,
+            path,
+        })
     }
 
     /// The disk on which the file was opened, even if that has been unmounted since.
@@ -129,13 +142,19 @@ impl File {
         let (file, path) = (self.file, self.path.clone());
         let retries = |world: &mut World, node: NodeId| {
             let node = &world.nodes[node];
-            if node.disk.is_bad(file, pos, len) { node.retry_time } else { Duration::ZERO }
+            if node.disk.is_bad(file, pos, len) {
+                node.retry_time
+            } else {
+                Duration::ZERO
+            }
         };
         operate_for(self.disk()?, retries, len, move |world, node| {
             may_flip_bit(world, node, file, &path, pos, len);
             may_fail_to_read(world, node, file, &path, pos, len)?;
             let mut buf = Buf::with_capacity(len);
-            world.nodes[node].disk.read(file, pos, len, |page| buf.extend_from_slice(page));
+            world.nodes[node]
+                .disk
+                .read(file, pos, len, |page| buf.extend_from_slice(page));
             world.hash_bytes(&buf);
             Ok(buf)
         })
@@ -152,10 +171,13 @@ impl File {
         let number = with(|world| {
             world.hash_bytes(&bytes);
             world.trace(|| format!("write {} at {pos}, {length} bytes", path.display()));
-            world.nodes[node].disk.begin_write(file, pos, bytes).inspect_err(|_| {
-                let path = path.clone();
-                world.fault(Fault::NoSpace, || format!("write of {}", path.display()));
-            })
+            world.nodes[node]
+                .disk
+                .begin_write(file, pos, bytes)
+                .inspect_err(|_| {
+                    let path = path.clone();
+                    world.fault(Fault::NoSpace, || format!("write of {}", path.display()));
+                })
         })?;
         operate(self.disk()?, length, move |world, node| {
             if let Err(error) = may_fail_to_write(world, node, &path) {
@@ -164,7 +186,8 @@ impl File {
                 return Err(error);
             }
             let rates = world.nodes[node].rates;
-            let misdirected = world.random.chance(rates.misdirected_write) && rates.may_damage(&path);
+            let misdirected =
+                world.random.chance(rates.misdirected_write) && rates.may_damage(&path);
             let World { nodes, random, .. } = world;
             if misdirected {
                 let at = nodes[node].disk.misdirect_write(number, random);
@@ -184,7 +207,9 @@ impl File {
     /// Makes everything written durable (data and the size needed to read it back).
     pub async fn sync_data(&self) -> io::Result<()> {
         let (file, path) = (self.file, self.path.clone());
-        let upto = self.disk().map(|node| with(|world| world.nodes[node].disk.writes()))?;
+        let upto = self
+            .disk()
+            .map(|node| with(|world| world.nodes[node].disk.writes()))?;
         let extra = |world: &mut World, node: NodeId| {
             let longest = world.nodes[node].rates.sync_us;
             world.delay(Duration::ZERO, Duration::from_micros(longest.into()))
@@ -208,7 +233,9 @@ impl File {
             may_fail_to_write(world, node, &path)?;
             let reserved = world.nodes[node].disk.allocate(file, pos, len);
             if reserved.is_err() {
-                world.fault(Fault::NoSpace, || format!("reserving for {}", path.display()));
+                world.fault(Fault::NoSpace, || {
+                    format!("reserving for {}", path.display())
+                });
             }
             reserved
         })
@@ -241,7 +268,8 @@ impl File {
 
     /// Returns the length in bytes.
     pub async fn len(&self) -> io::Result<u64> {
-        self.disk().map(|node| with(|world| world.nodes[node].disk.length(self.file)))
+        self.disk()
+            .map(|node| with(|world| world.nodes[node].disk.length(self.file)))
     }
 
     /// Closes the file. Dropping it closes it too, but reports no errors.
@@ -263,7 +291,9 @@ impl Drop for File {
 }
 
 fn may_flip_bit(world: &mut World, node: NodeId, file: FileId, path: &Path, pos: u64, len: usize) {
-    if world.random.chance(world.nodes[node].rates.bit_rot) && world.nodes[node].rates.may_damage(path) {
+    if world.random.chance(world.nodes[node].rates.bit_rot)
+        && world.nodes[node].rates.may_damage(path)
+    {
         let World { nodes, random, .. } = world;
         if let Some(at) = nodes[node].disk.flip_bit(file, pos, len as u64, random) {
             world.damaged.insert(path.to_owned());
@@ -300,7 +330,9 @@ fn may_fail_to_write(world: &mut World, node: NodeId, path: &Path) -> io::Result
     }
     let (until, writable) = world.nodes[node].read_only;
     if until > world.now && writable.is_none_or(|directory| !path.starts_with(directory)) {
-        world.fault(Fault::ReadOnlyDisk, || format!("node {node}: {}", path.display()));
+        world.fault(Fault::ReadOnlyDisk, || {
+            format!("node {node}: {}", path.display())
+        });
         return Err(io::Error::from_raw_os_error(EROFS));
     }
     if world.random.chance(world.nodes[node].rates.write_error) {
@@ -311,8 +343,15 @@ fn may_fail_to_write(world: &mut World, node: NodeId, path: &Path) -> io::Result
 }
 
 fn may_fail_to_sync(world: &mut World, node: NodeId, path: &Path) -> io::Result<()> {
-    let FaultRates { sync_error, sync_errors_in, .. } = world.nodes[node].rates;
-    let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+    let FaultRates {
+        sync_error,
+        sync_errors_in,
+        ..
+    } = world.nodes[node].rates;
+    let name = path
+        .file_name()
+        .and_then(|name| name.to_str())
+        .unwrap_or_default();
     if world.nodes[node].is_dead {
         return Err(eio());
     }
@@ -383,13 +422,20 @@ pub fn file_identity(path: &Path) -> io::Result<u128> {
 pub fn read_small_file(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     with(|world| {
         let disk = disk(world, path)?;
-        let file = disk.find(path).ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
+        let file = disk
+            .find(path)
+            .ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
         let length = disk.length(file);
         if length > limit {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "the file is larger than its limit"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the file is larger than its limit",
+            ));
         }
         let mut bytes = Vec::with_capacity(length as usize);
-        disk.read(file, 0, length as usize, |page| bytes.extend_from_slice(page));
+        disk.read(file, 0, length as usize, |page| {
+            bytes.extend_from_slice(page)
+        });
         Ok(bytes)
     })
 }
@@ -418,7 +464,11 @@ pub async fn measure_file_system(path: &Path) -> io::Result<FileSystemSize> {
     let total_bytes = with(|world| disk(world, path).map(|disk| disk.total_bytes()))?;
     let free_bytes = free_bytes(path)?;
     crate::io::yield_now().await;
-    Ok(FileSystemSize { total_bytes, free_bytes, device: 0 })
+    Ok(FileSystemSize {
+        total_bytes,
+        free_bytes,
+        device: 0,
+    })
 }
 
 /// Stands for the threads of a directory. Simulated disks share nothing.

@@ -23,13 +23,14 @@ pub use clock::{Sleep, busy_share, fill_random, is_planted, now, sleep, unix_ms}
 pub use executor::spawn as spawn_urgent;
 pub use executor::{
     Executors, JoinHandle, RequestInFlight, begin_request, block_on, close_sockets, end_process,
-    is_core_blocked, log_line, preemption_point, requests_in_flight, run_executors, spawn, spawn_thread,
-    spawn_worker, yield_if_needed,
+    is_core_blocked, log_line, preemption_point, requests_in_flight, run_executors, spawn,
+    spawn_thread, spawn_worker, yield_if_needed,
 };
 pub use faults::{Fault, FaultRates};
 pub use file::{
-    File, Isolation, create_dir_all, file_exists, file_identity, free_bytes, isolate, list_or_create_dir,
-    measure_file_system, read_dir, read_small_file, remove_file, rename, sync_dir,
+    File, Isolation, create_dir_all, file_exists, file_identity, free_bytes, isolate,
+    list_or_create_dir, measure_file_system, read_dir, read_small_file, remove_file, rename,
+    sync_dir,
 };
 pub use net::{Accepted, Listener, NetworkRates, Parked, Stream, resolve};
 pub use random::Random;

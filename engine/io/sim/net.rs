@@ -110,7 +110,11 @@ fn reset() -> io::Error {
 impl Connection {
     fn wake_all(&mut self) {
         for pipe in &mut self.pipes {
-            pipe.reader.take().into_iter().chain(pipe.writer.take()).for_each(Waker::wake);
+            pipe.reader
+                .take()
+                .into_iter()
+                .chain(pipe.writer.take())
+                .for_each(Waker::wake);
         }
     }
 }
@@ -134,7 +138,11 @@ fn host_of(address: SocketAddr) -> Host {
 impl World {
     /// Returns the earliest time at which data from one host can reach another.
     fn reachable_from(&self, from: Host, to: Host) -> u64 {
-        self.network.blocked_until.get(&(from, to)).copied().unwrap_or_default()
+        self.network
+            .blocked_until
+            .get(&(from, to))
+            .copied()
+            .unwrap_or_default()
     }
 
     fn connect(&mut self, address: SocketAddr) -> io::Result<ConnectionId> {
@@ -142,18 +150,23 @@ impl World {
             .network
             .listeners
             .iter()
-            .filter(|(_, listening)| listening.address == address && listening.backlog.len() < BACKLOG)
+            .filter(|(_, listening)| {
+                listening.address == address && listening.backlog.len() < BACKLOG
+            })
             .map(|(id, _)| *id)
             .collect();
         // The system distributes connections among the listeners of one address.
         let index = self.random.index(listeners.len());
-        let listener =
-            *listeners.get(index).ok_or_else(|| io::Error::from(io::ErrorKind::ConnectionRefused))?;
+        let listener = *listeners
+            .get(index)
+            .ok_or_else(|| io::Error::from(io::ErrorKind::ConnectionRefused))?;
         self.network.last_id += 1;
         let id = self.network.last_id;
         let port = FIRST_PORT + (id % 16_384) as u16;
         let here = self.node_of(current().0);
-        let Some(listening) = self.network.listeners.get_mut(&listener) else { return Err(reset()) };
+        let Some(listening) = self.network.listeners.get_mut(&listener) else {
+            return Err(reset());
+        };
         let connection = Connection {
             pipes: Default::default(),
             processes: [current().0, listening.process],
@@ -193,7 +206,11 @@ impl World {
             return Poll::Pending;
         }
         // Usually return all available bytes; sometimes fewer, as with real packets.
-        let taken = if self.random.one_in(4) { 1 + self.random.index(available) } else { available };
+        let taken = if self.random.one_in(4) {
+            1 + self.random.index(available)
+        } else {
+            available
+        };
         let (front, back) = pipe.arrived.as_slices();
         let of_front = taken.min(front.len());
         buf[..of_front].copy_from_slice(&front[..of_front]);
@@ -204,8 +221,16 @@ impl World {
     }
 
     /// Ready if a read or write would make progress; otherwise keeps the waker.
-    fn poll_ready(&mut self, id: ConnectionId, pipe: Side, to_write: bool, waker: &Waker) -> Poll<()> {
-        let Some(connection) = self.network.connections.get_mut(&id) else { return Poll::Ready(()) };
+    fn poll_ready(
+        &mut self,
+        id: ConnectionId,
+        pipe: Side,
+        to_write: bool,
+        waker: &Waker,
+    ) -> Poll<()> {
+        let Some(connection) = self.network.connections.get_mut(&id) else {
+            return Poll::Ready(());
+        };
         let over = connection.reset || to_write && connection.closed[pipe];
         let pipe = &mut connection.pipes[pipe];
         let ready = match to_write {
@@ -215,7 +240,11 @@ impl World {
         if over || ready {
             return Poll::Ready(());
         }
-        let slot = if to_write { &mut pipe.writer } else { &mut pipe.reader };
+        let slot = if to_write {
+            &mut pipe.writer
+        } else {
+            &mut pipe.reader
+        };
         *slot = Some(waker.clone());
         Poll::Pending
     }
@@ -263,35 +292,58 @@ impl World {
             self.fault(Fault::Stall, || format!("connection {id}, {latency:?}"));
         }
         // Data sent into a partition is retransmitted until it arrives.
-        let hosts = self.network.connections.get(&id).map(|connection| connection.hosts);
+        let hosts = self
+            .network
+            .connections
+            .get(&id)
+            .map(|connection| connection.hosts);
         let mut defect = None;
-        if let Some(route @ (Some(sender), Some(receiver))) = hosts.map(|places| (places[1 - to], places[to]))
+        if let Some(route @ (Some(sender), Some(receiver))) =
+            hosts.map(|places| (places[1 - to], places[to]))
         {
-            self.nodes[sender].awaits_send.drain(..).for_each(|waiter| waiter.send(()));
-            let delay = self.network.delays.get(&route).filter(|(_, until)| *until > self.now);
+            self.nodes[sender]
+                .awaits_send
+                .drain(..)
+                .for_each(|waiter| waiter.send(()));
+            let delay = self
+                .network
+                .delays
+                .get(&route)
+                .filter(|(_, until)| *until > self.now);
             latency += delay.map_or(Duration::ZERO, |(delay, _)| *delay);
-            let mut defects =
-                [sender, receiver].into_iter().filter_map(|node| self.network.defects.get(&node));
+            let mut defects = [sender, receiver]
+                .into_iter()
+                .filter_map(|node| self.network.defects.get(&node));
             defect = defects.find(|(_, until)| *until > self.now).copied();
         }
-        let reachable =
-            hosts.map_or(0, |places| self.reachable_from(places[1 - to], places[to])).max(self.now);
+        let reachable = hosts
+            .map_or(0, |places| self.reachable_from(places[1 - to], places[to]))
+            .max(self.now);
         let earliest = reachable + u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);
-        let Some(connection) = self.network.connections.get_mut(&id) else { return };
+        let Some(connection) = self.network.connections.get_mut(&id) else {
+            return;
+        };
         let pipe = &mut connection.pipes[to];
         let mut at = earliest.max(pipe.not_before);
         match defect {
-            Some((LinkDefect::LosesLargePackets, until)) if piece.len() > 1400 => at = at.max(until),
+            Some((LinkDefect::LosesLargePackets, until)) if piece.len() > 1400 => {
+                at = at.max(until)
+            }
             Some((LinkDefect::Slow(rate), _)) => at += piece.len() as u64 * 1_000_000_000 / rate,
             _ => {}
         }
         pipe.not_before = at;
-        self.at(at, Event::Run(Box::new(move |world| world.arrive(id, to, &piece))));
+        self.at(
+            at,
+            Event::Run(Box::new(move |world| world.arrive(id, to, &piece))),
+        );
     }
 
     fn arrive(&mut self, id: ConnectionId, to: Side, piece: &[u8]) {
         self.hash_bytes(piece);
-        let Some(connection) = self.network.connections.get_mut(&id) else { return };
+        let Some(connection) = self.network.connections.get_mut(&id) else {
+            return;
+        };
         let pipe = &mut connection.pipes[to];
         pipe.pieces = pipe.pieces.saturating_sub(1);
         pipe.in_flight -= piece.len();
@@ -301,7 +353,9 @@ impl World {
 
     /// Shuts down the sending direction of a side.
     fn shutdown(&mut self, id: ConnectionId, side: Side) {
-        let Some(connection) = self.network.connections.get_mut(&id) else { return };
+        let Some(connection) = self.network.connections.get_mut(&id) else {
+            return;
+        };
         let pipe = &mut connection.pipes[1 - side];
         if !std::mem::replace(&mut pipe.ended, true) {
             pipe.pieces += 1;
@@ -318,7 +372,10 @@ impl World {
 
     /// Whether any partition is in effect.
     pub fn is_partitioned(&self) -> bool {
-        self.network.blocked_until.values().any(|until| *until > self.now)
+        self.network
+            .blocked_until
+            .values()
+            .any(|until| *until > self.now)
     }
 
     /// Ends all partitions.
@@ -335,14 +392,20 @@ impl World {
 
     fn close(&mut self, id: ConnectionId, side: Side) {
         self.shutdown(id, side);
-        let Some(connection) = self.network.connections.get_mut(&id) else { return };
+        let Some(connection) = self.network.connections.get_mut(&id) else {
+            return;
+        };
         connection.closed[side] = true;
         // Closing with bytes unread resets the connection.
         connection.reset |= !connection.pipes[side].arrived.is_empty();
         if connection.reset {
             connection.wake_all();
         }
-        connection.pipes[side].writer.take().into_iter().for_each(Waker::wake);
+        connection.pipes[side]
+            .writer
+            .take()
+            .into_iter()
+            .for_each(Waker::wake);
         if connection.closed == [true; 2] {
             self.network.connections.remove(&id);
         }
@@ -350,7 +413,9 @@ impl World {
 
     /// Resets the connections of a stopped process: immediately, or after a delay if its machine lost power.
     pub fn hang_up(&mut self, process: ProcessId, silently: bool) {
-        self.network.listeners.retain(|_, listening| listening.process != process);
+        self.network
+            .listeners
+            .retain(|_, listening| listening.process != process);
         let mut gone = Vec::new();
         for (id, connection) in &mut self.network.connections {
             for side in 0..2 {
@@ -368,7 +433,9 @@ impl World {
                 self.cut(id);
             }
         }
-        self.network.connections.retain(|_, connection| connection.closed != [true; 2]);
+        self.network
+            .connections
+            .retain(|_, connection| connection.closed != [true; 2]);
     }
 }
 
@@ -389,7 +456,12 @@ impl Listener {
                 address.set_port(FIRST_PORT - 1 - (id % 16_384) as u16);
             }
             let process = current().0;
-            let listening = Listening { process, address, backlog: VecDeque::new(), waker: None };
+            let listening = Listening {
+                process,
+                address,
+                backlog: VecDeque::new(),
+                waker: None,
+            };
             world.network.listeners.insert(id, listening);
             Ok(Listener { id, address })
         })
@@ -420,7 +492,12 @@ impl Listener {
             })
         })
         .await?;
-        Ok(Accepted(Stream { connection, side: 1, unread: Vec::new(), peer_certificate: None }))
+        Ok(Accepted(Stream {
+            connection,
+            side: 1,
+            unread: Vec::new(),
+            peer_certificate: None,
+        }))
     }
 }
 
@@ -448,7 +525,10 @@ impl Drop for Listener {
     fn drop(&mut self) {
         try_with(|world| {
             if let Some(listening) = world.network.listeners.remove(&self.id) {
-                listening.backlog.iter().for_each(|connection| world.close(*connection, 1));
+                listening
+                    .backlog
+                    .iter()
+                    .for_each(|connection| world.close(*connection, 1));
             }
         });
     }
@@ -478,14 +558,25 @@ impl Stream {
         while let Some(wait) = with(|world| {
             let here = world.node_of(current().0);
             let off = here.is_some() && remote.is_some_and(|node| world.nodes[node].is_off);
-            let until = world.reachable_from(here, remote).max(world.reachable_from(remote, here));
-            if off { Some(OFF_CHECK_NANOS) } else { until.checked_sub(world.now) }
+            let until = world
+                .reachable_from(here, remote)
+                .max(world.reachable_from(remote, here));
+            if off {
+                Some(OFF_CHECK_NANOS)
+            } else {
+                until.checked_sub(world.now)
+            }
         }) && wait > 0
         {
             super::sleep(Duration::from_nanos(wait)).await;
         }
         let connection = with(|world| world.connect(address))?;
-        Ok(Stream { connection, side: 0, unread: Vec::new(), peer_certificate: None })
+        Ok(Stream {
+            connection,
+            side: 0,
+            unread: Vec::new(),
+            peer_certificate: None,
+        })
     }
 
     /// Waits for the client's first bytes, and takes its certificate. The bytes stay unencrypted: session keys would not
@@ -494,8 +585,14 @@ impl Stream {
         let mut first = [0];
         let count = self.read(&mut first).await?;
         self.unread(&first[..count]);
-        self.peer_certificate =
-            with(|world| world.network.connections.get(&self.connection)?.client_certificate.clone());
+        self.peer_certificate = with(|world| {
+            world
+                .network
+                .connections
+                .get(&self.connection)?
+                .client_certificate
+                .clone()
+        });
         Ok(self)
     }
 
@@ -505,9 +602,15 @@ impl Stream {
         config: Arc<rustls::ClientConfig>,
         _name: ServerName<'static>,
     ) -> io::Result<Stream> {
-        let own = config.client_auth_cert_resolver.resolve(&[], &[rustls::SignatureScheme::ED25519]);
+        let own = config
+            .client_auth_cert_resolver
+            .resolve(&[], &[rustls::SignatureScheme::ED25519]);
         with(|world| {
-            let connection = world.network.connections.get_mut(&self.connection).ok_or_else(reset)?;
+            let connection = world
+                .network
+                .connections
+                .get_mut(&self.connection)
+                .ok_or_else(reset)?;
             connection.client_certificate = own.and_then(|own| own.cert.first().cloned());
             io::Result::Ok(())
         })?;
@@ -537,7 +640,11 @@ impl Stream {
     /// Returns the peer's address.
     pub fn peer_addr(&self) -> io::Result<SocketAddr> {
         with(|world| {
-            let connection = world.network.connections.get(&self.connection).ok_or_else(reset)?;
+            let connection = world
+                .network
+                .connections
+                .get(&self.connection)
+                .ok_or_else(reset)?;
             Ok(connection.addresses[1 - self.side])
         })
     }

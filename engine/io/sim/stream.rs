@@ -25,7 +25,12 @@ impl Stream {
         } else {
             Poll::Pending
         };
-        Poll::Ready(Ok(count + if let Poll::Ready(more) = more { more } else { 0 }))
+        Poll::Ready(Ok(count
+            + if let Poll::Ready(more) = more {
+                more
+            } else {
+                0
+            }))
     }
 
     /// Writes some bytes of consecutive slices, none of which is empty; returns how many.

@@ -129,7 +129,11 @@ impl Node {
     /// Returns the time before which a core's tasks do not run.
     pub fn paused_until(&self, core: usize) -> u64 {
         let (stalled, until) = self.stalled;
-        if core == stalled { until.max(self.paused_until) } else { self.paused_until }
+        if core == stalled {
+            until.max(self.paused_until)
+        } else {
+            self.paused_until
+        }
     }
 }
 
@@ -173,7 +177,10 @@ thread_local! {
 
 /// Calls `body` with this thread's world, if it has one that is not in use.
 pub fn try_with<R>(body: impl FnOnce(&mut World) -> R) -> Option<R> {
-    WORLD.try_with(|world| world.try_borrow_mut().ok()?.as_mut().map(body)).ok().flatten()
+    WORLD
+        .try_with(|world| world.try_borrow_mut().ok()?.as_mut().map(body))
+        .ok()
+        .flatten()
 }
 
 /// Calls `body` with this thread's world.
@@ -181,7 +188,8 @@ pub fn try_with<R>(body: impl FnOnce(&mut World) -> R) -> Option<R> {
 /// # Panics
 /// If this thread has no world.
 pub fn with<R>(body: impl FnOnce(&mut World) -> R) -> R {
-    try_with(body).unwrap_or_else(|| panic!("this thread has no simulation world, or it is already borrowed"))
+    try_with(body)
+        .unwrap_or_else(|| panic!("this thread has no simulation world, or it is already borrowed"))
 }
 
 /// Makes `world` this thread's world and returns the previous one.
@@ -234,7 +242,11 @@ impl World {
 
     /// Schedules an event after `delay` and returns its key.
     pub fn after(&mut self, delay: Duration, event: Event) -> (u64, u64) {
-        self.at(self.now.saturating_add(u64::try_from(delay.as_nanos()).unwrap_or(u64::MAX)), event)
+        self.at(
+            self.now
+                .saturating_add(u64::try_from(delay.as_nanos()).unwrap_or(u64::MAX)),
+            event,
+        )
     }
 
     /// Schedules an event at a time and returns its key.
@@ -259,28 +271,44 @@ impl World {
 
     /// Returns the node that a process runs on.
     pub fn node_of(&self, process: ProcessId) -> Option<NodeId> {
-        self.nodes.iter().position(|node| process != 0 && node.process == Some(process))
+        self.nodes
+            .iter()
+            .position(|node| process != 0 && node.process == Some(process))
     }
 
     /// Returns the disk that holds `path` on a machine.
     pub fn disk_at(&self, node: NodeId, path: &Path) -> NodeId {
-        let mounted = self.nodes[node].mounts.iter().find(|(mount, _)| path.starts_with(mount));
-        mounted.map(|(_, disk)| *disk).filter(|disk| !self.nodes[*disk].is_unmounted).unwrap_or(node)
+        let mounted = self.nodes[node]
+            .mounts
+            .iter()
+            .find(|(mount, _)| path.starts_with(mount));
+        mounted
+            .map(|(_, disk)| *disk)
+            .filter(|disk| !self.nodes[*disk].is_unmounted)
+            .unwrap_or(node)
     }
 
     /// Returns all disks of a machine, the root disk first.
     pub fn disks_of(&self, node: NodeId) -> Vec<NodeId> {
-        std::iter::once(node).chain(self.nodes[node].mounts.iter().map(|(_, disk)| *disk)).collect()
+        std::iter::once(node)
+            .chain(self.nodes[node].mounts.iter().map(|(_, disk)| *disk))
+            .collect()
     }
 
     /// Returns the monotonic time of the current process, nanoseconds.
     pub fn monotonic(&self) -> u64 {
-        self.now - self.node_of(current().0).map_or(0, |node| self.nodes[node].frozen.lag(self.now))
+        self.now
+            - self
+                .node_of(current().0)
+                .map_or(0, |node| self.nodes[node].frozen.lag(self.now))
     }
 
     /// Returns the Unix time in milliseconds by the wall clock of a process.
     pub fn unix_ms(&self, process: ProcessId) -> u64 {
-        self.node_of(process).map_or(EPOCH_MS + self.now / 1_000_000, |node| self.wall_clock(node))
+        self.node_of(process)
+            .map_or(EPOCH_MS + self.now / 1_000_000, |node| {
+                self.wall_clock(node)
+            })
     }
 
     /// Returns the Unix time in milliseconds by the wall clock of a machine.
@@ -313,8 +341,14 @@ impl World {
         if self.traced == Trace::Readable {
             use std::io::Write;
             let (seconds, micros) = (self.now / 1_000_000_000, self.now / 1000 % 1_000_000);
-            let node = self.node_of(CURRENT.get().0).map_or_else(|| "-".to_owned(), |node| node.to_string());
-            let _ = writeln!(std::io::stderr(), "{seconds:5}.{micros:06} {node} {}", line());
+            let node = self
+                .node_of(CURRENT.get().0)
+                .map_or_else(|| "-".to_owned(), |node| node.to_string());
+            let _ = writeln!(
+                std::io::stderr(),
+                "{seconds:5}.{micros:06} {node} {}",
+                line()
+            );
         }
     }
 

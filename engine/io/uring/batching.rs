@@ -43,7 +43,11 @@ impl EventBatcher {
     /// Records how many events a batch wait yielded, and adjusts the back-off.
     pub fn record(&self, events: usize) {
         self.skipped.set(0);
-        self.skip.set(if events > 1 { 0 } else { (2 * self.skip.get() + 1).min(MAX_SKIPPED) });
+        self.skip.set(if events > 1 {
+            0
+        } else {
+            (2 * self.skip.get() + 1).min(MAX_SKIPPED)
+        });
     }
 }
 

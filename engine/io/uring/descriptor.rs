@@ -21,12 +21,20 @@ pub struct Descriptor {
 impl Descriptor {
     /// Takes ownership of a descriptor.
     pub fn new(fd: OwnedFd, workers: Arc<Workers>) -> Descriptor {
-        Descriptor { fd: Some(fd), reopened: None, workers }
+        Descriptor {
+            fd: Some(fd),
+            reopened: None,
+            workers,
+        }
     }
 
     /// Takes ownership of a descriptor that is open only for reading.
     pub fn read_only(fd: OwnedFd, workers: Arc<Workers>) -> Descriptor {
-        Descriptor { fd: Some(fd), reopened: Some(OnceLock::new()), workers }
+        Descriptor {
+            fd: Some(fd),
+            reopened: Some(OnceLock::new()),
+            workers,
+        }
     }
 
     /// Returns a descriptor of the same file that can be written. It may block.
@@ -34,7 +42,9 @@ impl Descriptor {
     /// # Errors
     /// The file system is still read-only.
     pub fn writable(&self) -> rustix::io::Result<&OwnedFd> {
-        let Some(reopened) = &self.reopened else { return Ok(self.get()) };
+        let Some(reopened) = &self.reopened else {
+            return Ok(self.get());
+        };
         if let Some(fd) = reopened.get() {
             return Ok(fd);
         }
@@ -47,7 +57,9 @@ impl Descriptor {
 
     /// Returns the underlying descriptor.
     pub fn get(&self) -> &OwnedFd {
-        self.fd.as_ref().unwrap_or_else(|| unreachable!("the descriptor is taken only on drop"))
+        self.fd
+            .as_ref()
+            .unwrap_or_else(|| unreachable!("the descriptor is taken only on drop"))
     }
 
     /// Returns the descriptor as io_uring submissions need it.
@@ -59,6 +71,8 @@ impl Descriptor {
 impl Drop for Descriptor {
     fn drop(&mut self) {
         // The same threads open files, so descriptors cannot pile up while they are stuck.
-        self.workers.reads.drop_in_background((self.fd.take(), self.reopened.take()));
+        self.workers
+            .reads
+            .drop_in_background((self.fd.take(), self.reopened.take()));
     }
 }

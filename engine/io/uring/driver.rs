@@ -22,7 +22,8 @@ pub enum Driver {
 
 /// Whether the process uses epoll instead of io_uring. Unit tests select it with `HAMSTER_IO=epoll`.
 fn uses_epoll() -> bool {
-    Fallback::Epoll.is_enabled() || cfg!(test) && std::env::var("HAMSTER_IO").is_ok_and(|io| io == "epoll")
+    Fallback::Epoll.is_enabled()
+        || cfg!(test) && std::env::var("HAMSTER_IO").is_ok_and(|io| io == "epoll")
 }
 
 impl Driver {
@@ -37,7 +38,9 @@ impl Driver {
         let mut attempt = 0;
         loop {
             match Ring::new(doorbell.as_raw_fd()) {
-                Err(error) if error.kind() == io::ErrorKind::OutOfMemory && attempt < SETUP_ATTEMPTS => {
+                Err(error)
+                    if error.kind() == io::ErrorKind::OutOfMemory && attempt < SETUP_ATTEMPTS =>
+                {
                     attempt += 1;
                     std::thread::sleep(Duration::from_millis(20 << attempt));
                 }

@@ -27,9 +27,13 @@ const PRECISE_BELOW: Duration = Duration::from_millis(2);
 /// The longest single wait: longer timeouts need `epoll_pwait2`, which old kernels and sandboxes lack.
 const WAIT_MAX: Duration = Duration::from_secs(3600);
 
-const HUNG_UP: EventFlags = EventFlags::RDHUP.union(EventFlags::HUP).union(EventFlags::ERR);
+const HUNG_UP: EventFlags = EventFlags::RDHUP
+    .union(EventFlags::HUP)
+    .union(EventFlags::ERR);
 const READABLE: EventFlags = EventFlags::IN.union(HUNG_UP);
-const WRITABLE: EventFlags = EventFlags::OUT.union(EventFlags::HUP).union(EventFlags::ERR);
+const WRITABLE: EventFlags = EventFlags::OUT
+    .union(EventFlags::HUP)
+    .union(EventFlags::ERR);
 
 /// An epoll instance that belongs to the thread that made it.
 pub struct Epoll {
@@ -46,8 +50,17 @@ impl Epoll {
     /// The process has no free descriptor.
     pub fn new(doorbell: &OwnedFd) -> io::Result<Epoll> {
         let fd = epoll::create(CreateFlags::CLOEXEC)?;
-        epoll::add(&fd, doorbell, EventData::new_u64(DOORBELL), EventFlags::IN | EventFlags::ET)?;
-        Ok(Epoll { fd, sockets: Slab::new(), events: Vec::with_capacity(EVENTS) })
+        epoll::add(
+            &fd,
+            doorbell,
+            EventData::new_u64(DOORBELL),
+            EventFlags::IN | EventFlags::ET,
+        )?;
+        Ok(Epoll {
+            fd,
+            sockets: Slab::new(),
+            events: Vec::with_capacity(EVENTS),
+        })
     }
 
     /// Registers the task to be woken when the socket is readable.
@@ -92,7 +105,9 @@ impl Epoll {
 
     /// Stops watching a socket that is about to be closed. A duplicate of its descriptor would keep it registered.
     pub fn deregister(&mut self, socket: &OwnedFd, readiness: &Readiness) {
-        let Some(key) = readiness.reads.take() else { return };
+        let Some(key) = readiness.reads.take() else {
+            return;
+        };
         self.sockets.remove(key);
         if let Err(error) = epoll::delete(&self.fd, socket) {
             tracing::error!("cannot stop watching a connection: {error}");
@@ -110,10 +125,14 @@ impl Epoll {
         }
         for Event { flags, data, .. } in self.events.drain(..) {
             let key = usize::try_from(data.u64()).unwrap_or(usize::MAX);
-            let Some(readiness) = self.sockets.get(key) else { continue };
+            let Some(readiness) = self.sockets.get(key) else {
+                continue;
+            };
             if flags.intersects(READABLE) {
                 readiness.readable.set(true);
-                readiness.hung_up.set(readiness.hung_up.get() || flags.intersects(HUNG_UP));
+                readiness
+                    .hung_up
+                    .set(readiness.hung_up.get() || flags.intersects(HUNG_UP));
                 wakers.extend(readiness.reader.take());
             }
             if flags.intersects(WRITABLE) {
@@ -127,7 +146,11 @@ impl Epoll {
     fn fetch(&mut self, timeout: Duration) -> rustix::io::Result<()> {
         let mut limit = Timespec::try_from(timeout).map_err(|_| Errno::INVAL)?;
         if !timeout.is_zero() && timeout < PRECISE_BELOW {
-            if poll(&mut [PollFd::from_borrowed_fd(self.fd.as_fd(), PollFlags::IN)], Some(&limit))? == 0 {
+            if poll(
+                &mut [PollFd::from_borrowed_fd(self.fd.as_fd(), PollFlags::IN)],
+                Some(&limit),
+            )? == 0
+            {
                 return Ok(());
             }
             limit = Timespec::default();

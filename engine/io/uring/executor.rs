@@ -73,7 +73,10 @@ impl Remote {
             if let Some(core) = current.borrow().as_ref()
                 && Arc::ptr_eq(&core.remote, self)
             {
-                runnable.take().into_iter().for_each(|runnable| core.enqueue(runnable));
+                runnable
+                    .take()
+                    .into_iter()
+                    .for_each(|runnable| core.enqueue(runnable));
             }
         });
         if let Some(runnable) = runnable {
@@ -87,7 +90,10 @@ impl Heartbeat for Remote {
     const INTERVAL: Duration = Duration::from_secs(1);
 
     fn heartbeat(&self) -> (u64, bool) {
-        (self.rounds.load(Ordering::Relaxed), self.asleep.load(Ordering::Relaxed))
+        (
+            self.rounds.load(Ordering::Relaxed),
+            self.asleep.load(Ordering::Relaxed),
+        )
     }
 }
 
@@ -114,7 +120,10 @@ impl Executor for Remote {
                 return None;
             }
         };
-        assert!(CURRENT.replace(Some(core.clone())).is_none(), "this thread already has an executor");
+        assert!(
+            CURRENT.replace(Some(core.clone())).is_none(),
+            "this thread already has an executor"
+        );
         let _guard = ExitGuard(core.clone());
         started(Ok(()));
         Some(core.run(future))
@@ -140,7 +149,10 @@ pub struct Core {
 
 /// Calls `body` with this thread's executor, if it has one.
 pub fn try_with<R>(body: impl FnOnce(&Core) -> R) -> Option<R> {
-    CURRENT.try_with(|current| current.borrow().as_ref().map(|core| body(core))).ok().flatten()
+    CURRENT
+        .try_with(|current| current.borrow().as_ref().map(|core| body(core)))
+        .ok()
+        .flatten()
 }
 
 /// Calls `body` with this thread's executor.
@@ -148,7 +160,8 @@ pub fn try_with<R>(body: impl FnOnce(&Core) -> R) -> Option<R> {
 /// # Panics
 /// If this thread has no executor.
 pub fn with<R>(body: impl FnOnce(&Core) -> R) -> R {
-    try_with(body).unwrap_or_else(|| panic!("tasks, timers and I/O need an executor on this thread"))
+    try_with(body)
+        .unwrap_or_else(|| panic!("tasks, timers and I/O need an executor on this thread"))
 }
 
 /// The waker of the main future that an executor runs to completion.
@@ -187,7 +200,10 @@ impl Core {
 
     fn run<T>(&self, future: impl Future<Output = T>) -> T {
         let mut future = pin!(future);
-        let main = Arc::new(MainWaker { remote: self.remote.clone(), woken: AtomicBool::new(true) });
+        let main = Arc::new(MainWaker {
+            remote: self.remote.clone(),
+            woken: AtomicBool::new(true),
+        });
         let waker = Waker::from(main.clone());
         loop {
             self.remote.rounds.fetch_add(1, Ordering::Relaxed);
@@ -214,7 +230,8 @@ impl Core {
         while let Some(runnable) = self.next_ready() {
             runnable.run();
             polls += 1;
-            if self.was_preempted.get() || polls.is_multiple_of(POLLS_PER_CLOCK_READ) && self.slice_is_over()
+            if self.was_preempted.get()
+                || polls.is_multiple_of(POLLS_PER_CLOCK_READ) && self.slice_is_over()
             {
                 return;
             }
@@ -222,7 +239,10 @@ impl Core {
     }
 
     fn next_ready(&self) -> Option<Runnable> {
-        self.ready.borrow_mut().iter_mut().find_map(VecDeque::pop_front)
+        self.ready
+            .borrow_mut()
+            .iter_mut()
+            .find_map(VecDeque::pop_front)
     }
 
     fn enqueue(&self, runnable: Runnable) {
@@ -271,7 +291,12 @@ impl Core {
     /// Cancels every task, dropping its future on the thread that owns it.
     fn cancel_tasks(&self) {
         while !self.tasks.borrow().is_empty() {
-            let wakers: Vec<Waker> = self.tasks.borrow().iter().map(|(_, waker)| waker.clone()).collect();
+            let wakers: Vec<Waker> = self
+                .tasks
+                .borrow()
+                .iter()
+                .map(|(_, waker)| waker.clone())
+                .collect();
             wakers.into_iter().for_each(Waker::wake);
             while let Some(runnable) = self.next_ready().or_else(|| self.remote.woken.pop()) {
                 drop(runnable);
@@ -291,12 +316,16 @@ impl Core {
             let _entry = entry;
             future.await
         };
-        let (remote, builder) = (self.remote.clone(), async_task::Builder::new().metadata(is_urgent));
+        let (remote, builder) = (
+            self.remote.clone(),
+            async_task::Builder::new().metadata(is_urgent),
+        );
         // SAFETY: the future is made, run and dropped on this thread only: a runnable is run by the executor of the
         // thread that spawned it, or dropped there by `cancel_tasks`, which leaves no unfinished task; future and
         // output are 'static; the schedule function is Send, Sync and 'static.
-        let (runnable, task) =
-            unsafe { builder.spawn_unchecked(move |_| future, move |runnable| remote.schedule(runnable)) };
+        let (runnable, task) = unsafe {
+            builder.spawn_unchecked(move |_| future, move |runnable| remote.schedule(runnable))
+        };
         slot.insert(runnable.waker());
         drop(tasks);
         runnable.schedule();
@@ -379,7 +408,10 @@ pub fn spawn_urgent<T: 'static>(future: impl Future<Output = T> + 'static) -> Jo
     spawn_task(future, true)
 }
 
-fn spawn_task<T: 'static>(future: impl Future<Output = T> + 'static, is_urgent: bool) -> JoinHandle<T> {
+fn spawn_task<T: 'static>(
+    future: impl Future<Output = T> + 'static,
+    is_urgent: bool,
+) -> JoinHandle<T> {
     let task = if size_of_val(&future) > UNBOXED_BYTES_MAX {
         let future = Box::pin(future);
         with(|core| core.spawn(future, is_urgent))

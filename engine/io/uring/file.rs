@@ -55,7 +55,10 @@ impl FileOperations {
     fn read_slots_of(&self, workers: &Arc<Workers>) -> Semaphore {
         let mut all = self.read_slots.borrow_mut();
         all.retain(|(workers, _)| workers.strong_count() > 0);
-        if let Some((_, slots)) = all.iter().find(|(known, _)| known.as_ptr() == Arc::as_ptr(workers)) {
+        if let Some((_, slots)) = all
+            .iter()
+            .find(|(known, _)| known.as_ptr() == Arc::as_ptr(workers))
+        {
             return slots.clone();
         }
         let slots = Semaphore::new(READS_PER_DRIVE);
@@ -75,11 +78,19 @@ impl Drop for FileOperations {
 
 /// Opens a file, with direct I/O if the file system has it. Blocking.
 fn open(path: &Path, flags: OFlags) -> rustix::io::Result<OwnedFd> {
-    let open = |direct| rustix::fs::open(path, flags | direct | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR);
+    let open = |direct| {
+        rustix::fs::open(
+            path,
+            flags | direct | OFlags::CLOEXEC,
+            Mode::RUSR | Mode::WUSR,
+        )
+    };
     match open(OFlags::DIRECT) {
         Err(Errno::INVAL) => {
             let buffered = open(OFlags::empty())?;
-            Fallback::BufferedIo.enable(&format!("the file system has no direct I/O: {USE_A_LOCAL_DISK}"));
+            Fallback::BufferedIo.enable(&format!(
+                "the file system has no direct I/O: {USE_A_LOCAL_DISK}"
+            ));
             Ok(buffered)
         }
         opened => opened,
@@ -115,7 +126,9 @@ struct Operation(Option<usize>);
 impl Future for Operation {
     type Output = (i32, Resources);
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<(i32, Resources)> {
-        let Some(key) = self.0 else { unreachable!("polled after completion") };
+        let Some(key) = self.0 else {
+            unreachable!("polled after completion")
+        };
         let polled = with_ring(|ring| ring.poll_operation(key, cx)).unwrap_or(Poll::Pending);
         if polled.is_ready() {
             self.0 = None;
@@ -127,7 +140,12 @@ impl Future for Operation {
 impl Drop for Operation {
     fn drop(&mut self) {
         if let Some(key) = self.0 {
-            executor::try_with(|core| core.driver.borrow_mut().ring().map(|ring| ring.abandon(key)));
+            executor::try_with(|core| {
+                core.driver
+                    .borrow_mut()
+                    .ring()
+                    .map(|ring| ring.abandon(key))
+            });
         }
     }
 }
@@ -145,8 +163,15 @@ impl File {
             }
             opened => Ok(Descriptor::new(opened?, owner)),
         };
-        let pool = if creates { &workers.changes } else { &workers.reads };
-        Ok(File { descriptor: Arc::new(pool.run(call).await?), read_slots })
+        let pool = if creates {
+            &workers.changes
+        } else {
+            &workers.reads
+        };
+        Ok(File {
+            descriptor: Arc::new(pool.run(call).await?),
+            read_slots,
+        })
     }
 
     fn workers(&self) -> &Workers {
@@ -166,9 +191,14 @@ impl File {
     /// Fills `buf` through the ring, retrying if that was interrupted. Returns the number of bytes read, and the buffer.
     async fn read_on_ring(&self, pos: u64, buf: Buf, slot: Permit) -> io::Result<(usize, Buf)> {
         let len = length_of(buf.len())?;
-        let mut resources = Resources { file: self.descriptor.clone(), buf, slot };
+        let mut resources = Resources {
+            file: self.descriptor.clone(),
+            buf,
+            slot,
+        };
         loop {
-            let read = opcode::Read::new(self.descriptor.raw(), resources.buf.as_raw_ptr(), len).offset(pos);
+            let read = opcode::Read::new(self.descriptor.raw(), resources.buf.as_raw_ptr(), len)
+                .offset(pos);
             let entry = read.build().flags(squeue::Flags::ASYNC);
             let (result, back) = Operation(with_ring(|ring| ring.begin(entry, resources))).await;
             if let Ok(count) = usize::try_from(result) {
@@ -186,10 +216,12 @@ impl File {
         let descriptor = self.descriptor.clone();
         let read = executor::spawn(async move {
             let _slot = slot;
-            let read = move |file: &Descriptor, buf: &mut [u8]| rustix::io::pread(file.get(), buf, pos);
+            let read =
+                move |file: &Descriptor, buf: &mut [u8]| rustix::io::pread(file.get(), buf, pos);
             call_on(&descriptor.workers.reads, &descriptor, buf, read).await
         });
-        read.await.unwrap_or_else(|| Err(io::Error::other("the core is stopping")))
+        read.await
+            .unwrap_or_else(|| Err(io::Error::other("the core is stopping")))
     }
 
     /// Makes a system call that needs no buffer.
@@ -198,7 +230,10 @@ impl File {
         pool: &ThreadPool,
         call: impl Fn(&Descriptor) -> rustix::io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let (result, _) = call_on(pool, &self.descriptor, Buf::empty(), move |file, _| call(file)).await?;
+        let (result, _) = call_on(pool, &self.descriptor, Buf::empty(), move |file, _| {
+            call(file)
+        })
+        .await?;
         Ok(result)
     }
 
@@ -221,9 +256,18 @@ impl File {
     /// Writes the whole of `buf`, whose length is a multiple of the alignment, at `pos`, and returns it.
     pub async fn write_at(&self, buf: Buf, pos: u64) -> io::Result<Buf> {
         debug_assert!(pos.is_multiple_of(ALIGNMENT as u64) && buf.len().is_multiple_of(ALIGNMENT));
-        let Workers { commits, bulk_writes, .. } = self.workers();
-        let pool = if buf.len() <= SMALL_WRITE_BYTES { commits } else { bulk_writes };
-        let write = move |file: &Descriptor, buf: &mut [u8]| rustix::io::pwrite(file.writable()?, buf, pos);
+        let Workers {
+            commits,
+            bulk_writes,
+            ..
+        } = self.workers();
+        let pool = if buf.len() <= SMALL_WRITE_BYTES {
+            commits
+        } else {
+            bulk_writes
+        };
+        let write =
+            move |file: &Descriptor, buf: &mut [u8]| rustix::io::pwrite(file.writable()?, buf, pos);
         let (count, buf) = call_on(pool, &self.descriptor, buf, write).await?;
         if count != buf.len() {
             return Err(io::Error::new(io::ErrorKind::WriteZero, "short write"));
@@ -233,7 +277,10 @@ impl File {
 
     /// Makes everything written durable (data and the size needed to read it back).
     pub async fn sync_data(&self) -> io::Result<()> {
-        self.call(&self.workers().commits, |file| rustix::fs::fdatasync(file.writable()?)).await
+        self.call(&self.workers().commits, |file| {
+            rustix::fs::fdatasync(file.writable()?)
+        })
+        .await
     }
 
     /// Calls `fallocate`. Returns false, and enables `fallback`, if the file system lacks this mode.
@@ -251,7 +298,9 @@ impl File {
             .await
         {
             Err(error) if matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::ENOSYS)) => {
-                fallback.enable(&format!("the file system does not support it: {USE_A_LOCAL_DISK}"));
+                fallback.enable(&format!(
+                    "the file system does not support it: {USE_A_LOCAL_DISK}"
+                ));
                 Ok(false)
             }
             result => result.map(|()| true),
@@ -261,7 +310,10 @@ impl File {
     /// Reserves space for `len` bytes from `pos` on, both multiples of the alignment, and extends the file if necessary. The
     /// range must hold no data: without `fallocate`, it is filled with zeros.
     pub async fn allocate(&self, pos: u64, len: u64) -> io::Result<()> {
-        if self.fallocate(FallocateFlags::empty(), pos, len, Fallback::NoPreallocation).await? {
+        if self
+            .fallocate(FallocateFlags::empty(), pos, len, Fallback::NoPreallocation)
+            .await?
+        {
             return Ok(());
         }
         let mut zeros = Buf::with_capacity(ZERO_FILL_BYTES);
@@ -270,10 +322,13 @@ impl File {
         for at in (pos..pos + len).step_by(ZERO_FILL_BYTES) {
             zeros.set_len(ZERO_FILL_BYTES.min((pos + len - at) as usize));
             // A short write means that the disk has filled up.
-            zeros = self.write_at(zeros, at).await.map_err(|error| match error.kind() {
-                io::ErrorKind::WriteZero => io::ErrorKind::StorageFull.into(),
-                _ => error,
-            })?;
+            zeros = self
+                .write_at(zeros, at)
+                .await
+                .map_err(|error| match error.kind() {
+                    io::ErrorKind::WriteZero => io::ErrorKind::StorageFull.into(),
+                    _ => error,
+                })?;
         }
         Ok(())
     }
@@ -282,17 +337,24 @@ impl File {
     /// [`Fallback::NoHolePunching`].
     pub async fn punch_hole(&self, pos: u64, len: u64) -> io::Result<()> {
         let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        self.fallocate(mode, pos, len, Fallback::NoHolePunching).await.map(drop)
+        self.fallocate(mode, pos, len, Fallback::NoHolePunching)
+            .await
+            .map(drop)
     }
 
     /// Truncates or extends the file to `len` bytes.
     pub async fn truncate(&self, len: u64) -> io::Result<()> {
-        self.call(&self.workers().changes, move |file| rustix::fs::ftruncate(file.writable()?, len)).await
+        self.call(&self.workers().changes, move |file| {
+            rustix::fs::ftruncate(file.writable()?, len)
+        })
+        .await
     }
 
     /// Returns the length in bytes.
     pub async fn len(&self) -> io::Result<u64> {
-        let stat = self.call(&self.workers().reads, |file| rustix::fs::fstat(file.get())).await?;
+        let stat = self
+            .call(&self.workers().reads, |file| rustix::fs::fstat(file.get()))
+            .await?;
         u64::try_from(stat.st_size).map_err(io::Error::other)
     }
 
@@ -305,6 +367,9 @@ impl File {
 
 fn length_of(len: usize) -> io::Result<u32> {
     u32::try_from(len).map_err(|_| {
-        io::Error::new(io::ErrorKind::InvalidInput, "a file operation must be smaller than 4 GiB")
+        io::Error::new(
+            io::ErrorKind::InvalidInput,
+            "a file operation must be smaller than 4 GiB",
+        )
     })
 }

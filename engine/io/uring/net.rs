@@ -17,9 +17,9 @@ use futures_lite::{AsyncRead, AsyncWrite};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::{
-    AddressFamily, RecvAncillaryBuffer, RecvFlags, SendAncillaryBuffer, SendFlags, Shutdown, SocketFlags,
-    SocketType, accept_with, bind, connect, getpeername, getsockname, listen, recv, recvmsg, send, sendmsg,
-    shutdown, socket_with, sockopt,
+    AddressFamily, RecvAncillaryBuffer, RecvFlags, SendAncillaryBuffer, SendFlags, Shutdown,
+    SocketFlags, SocketType, accept_with, bind, connect, getpeername, getsockname, listen, recv,
+    recvmsg, send, sendmsg, shutdown, socket_with, sockopt,
 };
 
 use super::executor;
@@ -49,7 +49,10 @@ static BULK_SOCKETS: AtomicUsize = AtomicUsize::new(0);
 impl BulkPermit {
     fn new() -> Option<BulkPermit> {
         let more = |count| Some(count + 1).filter(|count| *count <= BULK_SOCKETS_MAX);
-        BULK_SOCKETS.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).ok().map(|_| BulkPermit)
+        BULK_SOCKETS
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, more)
+            .ok()
+            .map(|_| BulkPermit)
     }
 }
 
@@ -70,12 +73,26 @@ pub struct Socket {
 
 impl Socket {
     fn new(fd: OwnedFd) -> Socket {
-        Socket { fd, readiness: Rc::default(), sent: Cell::new(0), bulk: Cell::new(None) }
+        Socket {
+            fd,
+            readiness: Rc::default(),
+            sent: Cell::new(0),
+            bulk: Cell::new(None),
+        }
     }
 
     fn open(address: SocketAddr) -> io::Result<Socket> {
-        let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
-        Ok(Socket::new(socket_with(family, SocketType::STREAM, FLAGS, None)?))
+        let family = if address.is_ipv4() {
+            AddressFamily::INET
+        } else {
+            AddressFamily::INET6
+        };
+        Ok(Socket::new(socket_with(
+            family,
+            SocketType::STREAM,
+            FLAGS,
+            None,
+        )?))
     }
 
     /// Runs `attempt` when there may be something to read.
@@ -86,7 +103,11 @@ impl Socket {
     ) -> Poll<io::Result<T>> {
         loop {
             if !self.readiness.readable.get() {
-                executor::with(|core| core.driver.borrow_mut().watch_reads(&self.fd, &self.readiness, cx));
+                executor::with(|core| {
+                    core.driver
+                        .borrow_mut()
+                        .watch_reads(&self.fd, &self.readiness, cx)
+                });
                 return Poll::Pending;
             }
             match attempt(&self.fd) {
@@ -117,7 +138,11 @@ impl Socket {
     }
 
     fn watch_writes(&self, cx: &Context<'_>) {
-        executor::with(|core| core.driver.borrow_mut().watch_writes(&self.fd, &self.readiness, cx));
+        executor::with(|core| {
+            core.driver
+                .borrow_mut()
+                .watch_writes(&self.fd, &self.readiness, cx)
+        });
     }
 
     /// Runs `attempt` to send something, and again when there is room for it.
@@ -172,7 +197,11 @@ impl stream::Socket for Socket {
         if self.readiness.readable.get() {
             return Poll::Ready(());
         }
-        executor::with(|core| core.driver.borrow_mut().watch_reads(&self.fd, &self.readiness, cx));
+        executor::with(|core| {
+            core.driver
+                .borrow_mut()
+                .watch_reads(&self.fd, &self.readiness, cx)
+        });
         Poll::Pending
     }
 
@@ -191,13 +220,23 @@ impl stream::Socket for Socket {
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        executor::try_with(|core| core.driver.borrow_mut().deregister(&self.fd, &self.readiness));
+        executor::try_with(|core| {
+            core.driver
+                .borrow_mut()
+                .deregister(&self.fd, &self.readiness)
+        });
     }
 }
 
 impl AsyncRead for Socket {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut [u8]) -> Poll<io::Result<usize>> {
-        self.poll_recv(cx, buf.len(), |fd| recv(fd, &mut *buf, RecvFlags::DONTWAIT).map(|(count, _)| count))
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_recv(cx, buf.len(), |fd| {
+            recv(fd, &mut *buf, RecvFlags::DONTWAIT).map(|(count, _)| count)
+        })
     }
 
     fn poll_read_vectored(
@@ -206,14 +245,23 @@ impl AsyncRead for Socket {
         bufs: &mut [IoSliceMut<'_>],
     ) -> Poll<io::Result<usize>> {
         self.poll_recv(cx, bufs.iter().map(|buf| buf.len()).sum(), |fd| {
-            recvmsg(fd, bufs, &mut RecvAncillaryBuffer::default(), RecvFlags::DONTWAIT)
-                .map(|message| message.bytes)
+            recvmsg(
+                fd,
+                bufs,
+                &mut RecvAncillaryBuffer::default(),
+                RecvFlags::DONTWAIT,
+            )
+            .map(|message| message.bytes)
         })
     }
 }
 
 impl AsyncWrite for Socket {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.poll_send(cx, |fd, flags| send(fd, bytes, flags))
     }
 
@@ -222,7 +270,9 @@ impl AsyncWrite for Socket {
         cx: &mut Context<'_>,
         pieces: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.poll_send(cx, |fd, flags| sendmsg(fd, pieces, &mut SendAncillaryBuffer::default(), flags))
+        self.poll_send(cx, |fd, flags| {
+            sendmsg(fd, pieces, &mut SendAncillaryBuffer::default(), flags)
+        })
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -239,9 +289,20 @@ fn limit_unsent(fd: &OwnedFd, value: libc::c_int) -> io::Result<()> {
     let length = size_of_val(&value) as libc::socklen_t;
     let (level, option) = (libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT);
     // SAFETY: the descriptor is open, and `value` has `length` bytes.
-    let result =
-        unsafe { libc::setsockopt(fd.as_raw_fd(), level, option, (&raw const value).cast(), length) };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    let result = unsafe {
+        libc::setsockopt(
+            fd.as_raw_fd(),
+            level,
+            option,
+            (&raw const value).cast(),
+            length,
+        )
+    };
+    if result == 0 {
+        Ok(())
+    } else {
+        Err(io::Error::last_os_error())
+    }
 }
 
 /// A listening socket. Several cores may listen on one address; the kernel distributes the connections among them.
@@ -328,7 +389,12 @@ mod tests {
     fn a_client_that_reads_nothing_leaves_little_in_the_kernel() {
         block_on(async {
             let listener = Listener::bind("127.0.0.1:0".parse().expect("address")).expect("listen");
-            let client = socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None);
+            let client = socket_with(
+                AddressFamily::INET,
+                SocketType::STREAM,
+                SocketFlags::CLOEXEC,
+                None,
+            );
             let client = client.expect("socket");
             sockopt::set_socket_recv_buffer_size(&client, 4096).expect("a small receive buffer");
             connect(&client, &listener.local_addr().expect("address")).expect("connected");
@@ -345,7 +411,10 @@ mod tests {
                     Poll::Pending => blocked = true,
                 }
             }
-            assert!(sent < 2 * UNSENT_BYTES as usize, "the kernel took {sent} bytes");
+            assert!(
+                sent < 2 * UNSENT_BYTES as usize,
+                "the kernel took {sent} bytes"
+            );
         })
         .expect("executor");
     }

@@ -33,7 +33,10 @@ impl Readiness {
 /// Stores the waker of the polling task.
 pub fn keep_waker(slot: &RefCell<Option<Waker>>, cx: &Context<'_>) {
     let mut slot = slot.borrow_mut();
-    if !slot.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
+    if !slot
+        .as_ref()
+        .is_some_and(|waker| waker.will_wake(cx.waker()))
+    {
         *slot = Some(cx.waker().clone());
     }
 }

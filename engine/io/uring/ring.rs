@@ -42,7 +42,10 @@ pub struct Resources {
     #[expect(dead_code, reason = "it keeps the file open")]
     pub file: Arc<Descriptor>,
     pub buf: Buf,
-    #[expect(dead_code, reason = "it counts the operation against its drive's share")]
+    #[expect(
+        dead_code,
+        reason = "it counts the operation against its drive's share"
+    )]
     pub slot: Permit,
 }
 
@@ -86,10 +89,15 @@ impl Ring {
     /// The kernel forbids io_uring, is too old, or lets the user lock too little memory.
     pub fn new(doorbell: RawFd) -> io::Result<Ring> {
         let mut modern = IoUring::builder();
-        modern.setup_single_issuer().setup_defer_taskrun().setup_taskrun_flag();
+        modern
+            .setup_single_issuer()
+            .setup_defer_taskrun()
+            .setup_taskrun_flag();
         let ring = match build(&mut modern) {
             // Before Linux 6.1.
-            Err(error) if error.kind() == io::ErrorKind::InvalidInput => build(&mut IoUring::builder())?,
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+                build(&mut IoUring::builder())?
+            }
             ring => ring?,
         };
         let params = ring.params();
@@ -97,7 +105,10 @@ impl Ring {
             return Err(io::ErrorKind::Unsupported.into());
         }
         let min_wait = params.is_feature_min_timeout();
-        if let Err(error) = ring.submitter().register_iowq_max_workers(&mut [KERNEL_WORKERS_MAX, 0]) {
+        if let Err(error) = ring
+            .submitter()
+            .register_iowq_max_workers(&mut [KERNEL_WORKERS_MAX, 0])
+        {
             // Before Linux 5.15.
             tracing::warn!(%error, "cannot raise the number of io_uring's workers, so a hung drive can hold up the reads of others; use --io epoll");
         }
@@ -145,7 +156,9 @@ impl Ring {
 
     /// Queues an operation that uses `resources`, and returns its key.
     pub fn begin(&mut self, entry: squeue::Entry, resources: Resources) -> usize {
-        let key = self.entries.insert(InFlight::Operation(resources, State::Waiting(None)));
+        let key = self
+            .entries
+            .insert(InFlight::Operation(resources, State::Waiting(None)));
         self.in_flight += 1;
         self.push(&entry.user_data(key as u64));
         key
@@ -178,7 +191,9 @@ impl Ring {
         if readiness.reads.get().is_none() {
             let key = self.entries.insert(InFlight::Reads(readiness.clone()));
             readiness.reads.set(Some(key));
-            let poll = opcode::PollAdd::new(types::Fd(fd), READABLE).multi(true).build();
+            let poll = opcode::PollAdd::new(types::Fd(fd), READABLE)
+                .multi(true)
+                .build();
             self.push(&poll.user_data(key as u64));
         }
     }
@@ -197,8 +212,15 @@ impl Ring {
     /// Cancels the polls of a socket that is about to be closed, because they would keep it open. Removing them does
     /// not work: the kernel refuses to remove a poll with an unreported event.
     pub fn deregister(&mut self, readiness: &Readiness) {
-        for key in [readiness.reads.get(), readiness.writes.get()].into_iter().flatten() {
-            self.push(&opcode::AsyncCancel::new(key as u64).build().user_data(IGNORED));
+        for key in [readiness.reads.get(), readiness.writes.get()]
+            .into_iter()
+            .flatten()
+        {
+            self.push(
+                &opcode::AsyncCancel::new(key as u64)
+                    .build()
+                    .user_data(IGNORED),
+            );
         }
     }
 
@@ -226,7 +248,9 @@ impl Ring {
     ) -> io::Result<()> {
         if !self.doorbell_polled {
             self.doorbell_polled = true;
-            let poll = opcode::PollAdd::new(types::Fd(self.doorbell), READABLE).multi(true).build();
+            let poll = opcode::PollAdd::new(types::Fd(self.doorbell), READABLE)
+                .multi(true)
+                .build();
             self.push(&poll.user_data(DOORBELL));
         }
         if !self.fetched.is_empty() {
@@ -248,7 +272,13 @@ impl Ring {
     }
 
     fn reap(&mut self, wakers: &mut Vec<Waker>) {
-        let Ring { ring, entries, in_flight, doorbell_polled, .. } = self;
+        let Ring {
+            ring,
+            entries,
+            in_flight,
+            doorbell_polled,
+            ..
+        } = self;
         for completion in ring.completion() {
             let more = cqueue::more(completion.flags());
             match completion.user_data() {
@@ -271,7 +301,9 @@ fn complete(
     more: bool,
     wakers: &mut Vec<Waker>,
 ) {
-    let Some(entry) = entries.get_mut(key) else { return };
+    let Some(entry) = entries.get_mut(key) else {
+        return;
+    };
     match entry {
         InFlight::Operation(_, state) => {
             *in_flight -= 1;
@@ -312,7 +344,11 @@ fn ignore_transient(result: io::Result<usize>) -> io::Result<()> {
 }
 
 fn build(builder: &mut io_uring::Builder) -> io::Result<IoUring> {
-    builder.setup_submit_all().setup_cqsize(4 * ENTRIES).dontfork().build(ENTRIES)
+    builder
+        .setup_submit_all()
+        .setup_cqsize(4 * ENTRIES)
+        .dontfork()
+        .build(ENTRIES)
 }
 
 impl Drop for Ring {
@@ -359,7 +395,10 @@ mod tests {
         let waker = Waker::from(woken.clone());
         let cx = &mut Context::from_waker(&waker);
         let resources = || Resources {
-            file: Arc::new(Descriptor::new(doorbell.try_clone().expect("clone"), workers_of("".as_ref()))),
+            file: Arc::new(Descriptor::new(
+                doorbell.try_clone().expect("clone"),
+                workers_of("".as_ref()),
+            )),
             buf: Buf::empty(),
             slot: Semaphore::new(1).try_acquire(1).expect("free"),
         };
@@ -370,9 +409,13 @@ mod tests {
         for _ in 0..=ENTRIES {
             ring.push(&nop().user_data(IGNORED));
         }
-        assert!(!woken.0.load(Ordering::Relaxed), "tasks must not be woken during a submission");
+        assert!(
+            !woken.0.load(Ordering::Relaxed),
+            "tasks must not be woken during a submission"
+        );
         let mut wakers = Vec::new();
-        ring.wait(None, None, &mut wakers).expect("the ring does not sleep");
+        ring.wait(None, None, &mut wakers)
+            .expect("the ring does not sleep");
         wakers.drain(..).for_each(Waker::wake);
         assert!(woken.0.load(Ordering::Relaxed));
         assert!(matches!(ring.poll_operation(key, cx), Poll::Ready((0, _))));

@@ -17,7 +17,10 @@ pub struct Sleep {
 
 /// Waits for `duration`.
 pub fn sleep(duration: Duration) -> Sleep {
-    Sleep { at: now() + duration, id: None }
+    Sleep {
+        at: now() + duration,
+        id: None,
+    }
 }
 
 impl Future for Sleep {

@@ -17,14 +17,25 @@ fn imbalance(drives: Vec<LayoutDrive>, profile: Profile) -> f64 {
     for drive in (0..PARTITIONS).flat_map(|partition| choose(&layout, partition, profile)) {
         shards[layout.position(drive).expect("chosen from the layout")] += 1.0;
     }
-    let total: f64 = layout.drives().iter().map(|drive| drive.weight as f64).sum();
+    let total: f64 = layout
+        .drives()
+        .iter()
+        .map(|drive| drive.weight as f64)
+        .sum();
     let share = |drive: &LayoutDrive| shards.iter().sum::<f64>() * drive.weight as f64 / total;
-    let misses = layout.drives().iter().zip(&shards).map(|(drive, count)| (count / share(drive) - 1.0).abs());
+    let misses = layout
+        .drives()
+        .iter()
+        .zip(&shards)
+        .map(|(drive, count)| (count / share(drive) - 1.0).abs());
     100.0 * misses.fold(0.0, f64::max)
 }
 
 fn weighted(mut drives: Vec<LayoutDrive>, weights: &[u64]) -> Vec<LayoutDrive> {
-    drives.iter_mut().zip(weights.iter().cycle()).for_each(|(drive, weight)| drive.weight = weight << 40);
+    drives
+        .iter_mut()
+        .zip(weights.iter().cycle())
+        .for_each(|(drive, weight)| drive.weight = weight << 40);
     drives
 }
 
@@ -39,25 +50,80 @@ fn zoned(mut drives: Vec<LayoutDrive>, zones: &str) -> Vec<LayoutDrive> {
 #[test]
 fn shards_follow_the_weights() {
     let cases = [
-        ("three unequal nodes", weighted(nodes(&[1; 3]), &[1, 2, 3]), profile(1, 0)),
+        (
+            "three unequal nodes",
+            weighted(nodes(&[1; 3]), &[1, 2, 3]),
+            profile(1, 0),
+        ),
         ("seven equal nodes", nodes(&[1; 7]), profile(4, 2)),
         ("eight equal drives", nodes(&[8]), profile(4, 2)),
-        ("unequal drives in equal nodes", weighted(nodes(&[2; 3]), &[1, 2]), profile(2, 1)),
+        (
+            "unequal drives in equal nodes",
+            weighted(nodes(&[2; 3]), &[1, 2]),
+            profile(2, 1),
+        ),
         ("six nodes with four drives", nodes(&[4; 6]), profile(4, 2)),
-        ("twelve unequal nodes", weighted(nodes(&[1; 12]), &[1, 2]), profile(4, 2)),
-        ("twelve unequal drives", weighted(nodes(&[12]), &[1, 2]), profile(4, 2)),
-        ("four unequal nodes", weighted(nodes(&[1; 4]), &[2, 3]), profile(2, 1)),
-        ("thirty unequal nodes", weighted(nodes(&[1; 30]), &[2, 3]), profile(4, 2)),
-        ("two copies on four unequal nodes", weighted(nodes(&[1; 4]), &[2, 2, 2, 3]), profile(1, 1)),
-        ("three copies on seven unequal nodes", weighted(nodes(&[1; 7]), &[1, 2]), profile(1, 2)),
-        ("three copies on twelve unequal drives", weighted(nodes(&[12]), &[1, 3]), profile(1, 2)),
-        ("two shards on each of four unequal nodes", nodes(&[4, 4, 4, 5]), profile(4, 2)),
-        ("the same with two drives each", weighted(nodes(&[2; 4]), &[3, 3, 3, 3, 3, 3, 4, 4]), profile(4, 2)),
-        ("unequal drives in three nodes", weighted(nodes(&[4; 3]), &[1, 2]), profile(4, 2)),
-        ("one zone label", zoned(nodes(&[2; 9]), "aaaaaaaab"), profile(4, 2)),
+        (
+            "twelve unequal nodes",
+            weighted(nodes(&[1; 12]), &[1, 2]),
+            profile(4, 2),
+        ),
+        (
+            "twelve unequal drives",
+            weighted(nodes(&[12]), &[1, 2]),
+            profile(4, 2),
+        ),
+        (
+            "four unequal nodes",
+            weighted(nodes(&[1; 4]), &[2, 3]),
+            profile(2, 1),
+        ),
+        (
+            "thirty unequal nodes",
+            weighted(nodes(&[1; 30]), &[2, 3]),
+            profile(4, 2),
+        ),
+        (
+            "two copies on four unequal nodes",
+            weighted(nodes(&[1; 4]), &[2, 2, 2, 3]),
+            profile(1, 1),
+        ),
+        (
+            "three copies on seven unequal nodes",
+            weighted(nodes(&[1; 7]), &[1, 2]),
+            profile(1, 2),
+        ),
+        (
+            "three copies on twelve unequal drives",
+            weighted(nodes(&[12]), &[1, 3]),
+            profile(1, 2),
+        ),
+        (
+            "two shards on each of four unequal nodes",
+            nodes(&[4, 4, 4, 5]),
+            profile(4, 2),
+        ),
+        (
+            "the same with two drives each",
+            weighted(nodes(&[2; 4]), &[3, 3, 3, 3, 3, 3, 4, 4]),
+            profile(4, 2),
+        ),
+        (
+            "unequal drives in three nodes",
+            weighted(nodes(&[4; 3]), &[1, 2]),
+            profile(4, 2),
+        ),
+        (
+            "one zone label",
+            zoned(nodes(&[2; 9]), "aaaaaaaab"),
+            profile(4, 2),
+        ),
     ];
     let misses = cases.map(|(name, drives, profile)| (name, imbalance(drives, profile)));
-    assert!(misses.iter().all(|(_, percent)| *percent < 10.0), "{misses:?}");
+    assert!(
+        misses.iter().all(|(_, percent)| *percent < 10.0),
+        "{misses:?}"
+    );
     // A shard of every blob would be 117 % too much for the small zone.
     let percent = imbalance(zoned(nodes(&[1; 13]), "aaaabbbbccccd"), profile(4, 2));
     assert!(percent < 15.0, "{percent}");
@@ -69,7 +135,11 @@ fn a_joining_node_displaces_at_most_one_other() {
     for partition in 0..500 {
         let [before, after] = [&six, &seven].map(|layout| choose(layout, partition, profile(3, 1)));
         let kept = before.iter().filter(|drive| after.contains(drive)).count();
-        assert_eq!(kept, if after.contains(&DriveId(7)) { 3 } else { 4 }, "{before:?} and {after:?}");
+        assert_eq!(
+            kept,
+            if after.contains(&DriveId(7)) { 3 } else { 4 },
+            "{before:?} and {after:?}"
+        );
     }
 }
 
@@ -78,9 +148,14 @@ fn an_unusable_drive_is_skipped() {
     let layout = layout(nodes(&[1; 6]));
     for partition in 0..500 {
         let all = choose(&layout, partition, profile(3, 2));
-        let others = layout.choose(partition, profile(3, 1), |at| layout.drives()[at].id != all[1]);
+        let others = layout.choose(partition, profile(3, 1), |at| {
+            layout.drives()[at].id != all[1]
+        });
         assert_eq!(others[..], [&all[..1], &all[2..]].concat()[..]);
-        assert_eq!(layout.choose(partition, profile(3, 2), |at| at < 2).len(), 2);
+        assert_eq!(
+            layout.choose(partition, profile(3, 2), |at| at < 2).len(),
+            2
+        );
     }
 }
 
@@ -88,11 +163,20 @@ fn an_unusable_drive_is_skipped() {
 fn the_profile_follows_the_nodes_that_stay_or_the_drives_of_a_single_node() {
     let of = |drives| layout(drives).profile();
     assert_eq!(of(Vec::new()), profile(1, 0));
-    assert_eq!([1, 2, 4, 5, 24].map(|drives| of(nodes(&[drives]))), [1, 2, 4, 5, 6].map(Profile::for_nodes));
+    assert_eq!(
+        [1, 2, 4, 5, 24].map(|drives| of(nodes(&[drives]))),
+        [1, 2, 4, 5, 6].map(Profile::for_nodes)
+    );
     assert_eq!(of(nodes(&[24, 1])), profile(1, 1));
     assert_eq!(of(with_role(nodes(&[1; 6]), 2, Role::Out)), profile(4, 2));
-    assert_eq!(of(with_role(nodes(&[1; 6]), 2, Role::Draining)), profile(3, 2));
-    assert_eq!(of(with_role(nodes(&[4, 1]), 2, Role::Draining)), profile(2, 1));
+    assert_eq!(
+        of(with_role(nodes(&[1; 6]), 2, Role::Draining)),
+        profile(3, 2)
+    );
+    assert_eq!(
+        of(with_role(nodes(&[4, 1]), 2, Role::Draining)),
+        profile(2, 1)
+    );
 }
 
 #[test]
@@ -120,9 +204,21 @@ fn growth_keeps_the_earlier_profile_if_the_default_would_tolerate_less() {
         layout(after).must_keep(before.profile(), &before)
     };
     assert!(keeps(nodes(&[6]), nodes(&[6, 1])), "4+2 would become 1+1");
-    assert!(keeps(nodes(&[2, 2]), nodes(&[2, 2, 1])), "2+2 would become 2+1");
-    assert!(keeps(zoned(nodes(&[1; 4]), "abca"), zoned(nodes(&[1; 5]), "abcaa")), "3+2 tolerates no zone");
-    assert!(!keeps(zoned(nodes(&[1; 4]), "abca"), zoned(nodes(&[1; 5]), "abcab")));
+    assert!(
+        keeps(nodes(&[2, 2]), nodes(&[2, 2, 1])),
+        "2+2 would become 2+1"
+    );
+    assert!(
+        keeps(
+            zoned(nodes(&[1; 4]), "abca"),
+            zoned(nodes(&[1; 5]), "abcaa")
+        ),
+        "3+2 tolerates no zone"
+    );
+    assert!(!keeps(
+        zoned(nodes(&[1; 4]), "abca"),
+        zoned(nodes(&[1; 5]), "abcab")
+    ));
     assert!(
         !keeps(zoned(nodes(&[1; 2]), "ab"), zoned(nodes(&[1; 3]), "abb")),
         "two zones have no quorum to keep"
@@ -135,18 +231,28 @@ fn growth_keeps_the_earlier_profile_if_the_default_would_tolerate_less() {
             );
         }
     }
-    let kept = Policy { kept: Some(profile(4, 2)), ..Policy::default() };
-    assert_eq!(Layout::new(nodes(&[6, 1, 1]), kept).profile(), profile(2, 2));
+    let kept = Policy {
+        kept: Some(profile(4, 2)),
+        ..Policy::default()
+    };
+    assert_eq!(
+        Layout::new(nodes(&[6, 1, 1]), kept).profile(),
+        profile(2, 2)
+    );
 }
 
 /// Regression: a pinned 8+4 became 2+1 as soon as one drive was gone.
 #[test]
 fn a_profile_that_does_not_fit_keeps_its_parity() {
-    assert_eq!(pinned(nodes(&[4, 4, 3]), profile(8, 4)).profile(), profile(7, 4));
+    assert_eq!(
+        pinned(nodes(&[4, 4, 3]), profile(8, 4)).profile(),
+        profile(7, 4)
+    );
     let full = pinned(nodes(&[4; 3]), profile(8, 4));
     let placed = |working: [u16; 3]| {
         let works = |id: DriveId| id.number() < working[usize::from(id.node()) - 1];
-        full.place(7, full.profile(), works).map(|(profile, _)| profile)
+        full.place(7, full.profile(), works)
+            .map(|(profile, _)| profile)
     };
     assert_eq!(placed([4, 4, 3]), Some(profile(7, 4)));
     assert_eq!(placed([4, 4, 0]), Some(profile(4, 4)));
@@ -176,7 +282,10 @@ fn one_zone_label_costs_no_tolerance() {
 /// Nodes of two versions must choose the same drives. The values are those of version 0.2.
 #[test]
 fn the_legacy_placement_never_changes() {
-    let legacy = Policy { is_legacy: true, ..Policy::default() };
+    let legacy = Policy {
+        is_legacy: true,
+        ..Policy::default()
+    };
     let cases = [
         zoned(weighted(nodes(&[2; 5]), &[1, 2, 3]), "aaaab"),
         weighted(nodes(&[2, 1, 3, 2]), &[3, 1]),
@@ -188,8 +297,9 @@ fn the_legacy_placement_never_changes() {
         let mut digest = 0;
         for partition in 0..PARTITIONS {
             for profile in [layout.profile(), layout.profile().for_small()] {
-                for drive in layout.choose(partition, profile, |at| layout.drives()[at].role == Role::Active)
-                {
+                for drive in layout.choose(partition, profile, |at| {
+                    layout.drives()[at].role == Role::Active
+                }) {
                     digest = crate::ids::mix64(digest ^ u64::from(drive.0));
                 }
             }
@@ -198,7 +308,12 @@ fn the_legacy_placement_never_changes() {
     });
     assert_eq!(
         digests,
-        [14318609001911873955, 9784968395878975056, 1151141107133725875, 14087966329205641812]
+        [
+            14318609001911873955,
+            9784968395878975056,
+            1151141107133725875,
+            14087966329205641812
+        ]
     );
 }
 
@@ -210,11 +325,17 @@ fn a_pinned_profile_applies_only_if_it_fits_and_survives_the_loss_of_a_node() {
         layout.allows(profile(k, m))
     };
     assert!(
-        applies(&[2, 2, 2], 4, 2) && applies(&[12], 8, 4) && applies(&[4], 1, 0) && applies(&[8; 3], 16, 8)
+        applies(&[2, 2, 2], 4, 2)
+            && applies(&[12], 8, 4)
+            && applies(&[4], 1, 0)
+            && applies(&[8; 3], 16, 8)
     );
     assert!(!applies(&[4, 1, 1], 4, 2) && !applies(&[9, 9], 4, 2) && !applies(&[11], 8, 4));
     assert!(
-        !applies(&[1, 1], 1, 0) && !applies(&[4], 2, 0) && !applies(&[30], 17, 1) && !applies(&[4], 0, 1)
+        !applies(&[1, 1], 1, 0)
+            && !applies(&[4], 2, 0)
+            && !applies(&[30], 17, 1)
+            && !applies(&[4], 0, 1)
     );
 }
 
@@ -236,7 +357,10 @@ fn a_write_is_narrowed_before_it_uses_a_draining_drive_and_never_lands_on_one_no
 /// Regression: three nodes on one machine tolerated the loss of a host, because their zones differed.
 #[test]
 fn hosts_of_the_same_name_are_one_machine_in_every_zone() {
-    let on_host = |node, zone| LayoutDrive { host: "same".to_owned(), ..drive(node, 0, zone) };
+    let on_host = |node, zone| LayoutDrive {
+        host: "same".to_owned(),
+        ..drive(node, 0, zone)
+    };
     let layout = layout(vec![on_host(1, "a"), on_host(2, "b"), on_host(3, "c")]);
     assert_eq!([0, 1, 2].map(|at| layout.domains(at)[HOST]), [0; 3]);
 }
@@ -250,7 +374,9 @@ fn tolerated(shards: &[&[String; LEVELS]], parity: u8) -> [usize; LEVELS] {
         }
         let mut sizes: Vec<u8> = sizes.into_values().collect();
         sizes.sort_by(|a, b| b.cmp(a));
-        (1..=sizes.len()).take_while(|count| sizes[..*count].iter().sum::<u8>() <= parity).count()
+        (1..=sizes.len())
+            .take_while(|count| sizes[..*count].iter().sum::<u8>() <= parity)
+            .count()
     })
 }
 
@@ -322,15 +448,26 @@ proptest! {
 #[test]
 fn the_directories_of_a_single_node_on_one_of_its_file_systems_count_as_one_drive() {
     let mut drives = nodes(&[3]);
-    drives[..2].iter_mut().for_each(|drive| drive.file_system = Some(1));
+    drives[..2]
+        .iter_mut()
+        .for_each(|drive| drive.file_system = Some(1));
     let two_disks = layout(drives.clone());
     assert_eq!(two_disks.profile(), profile(1, 1));
     assert!(!two_disks.allows(profile(2, 1)));
-    assert_eq!(two_disks.place(0, profile(1, 1), |id| id != drives[2].id), None, "both copies on one disk");
+    assert_eq!(
+        two_disks.place(0, profile(1, 1), |id| id != drives[2].id),
+        None,
+        "both copies on one disk"
+    );
     drives[2].file_system = Some(1);
     assert_eq!(layout(drives).profile(), profile(2, 1));
     let mut seven = nodes(&[7]);
-    seven[..6].iter_mut().for_each(|drive| drive.file_system = Some(1));
+    seven[..6]
+        .iter_mut()
+        .for_each(|drive| drive.file_system = Some(1));
     let one_disk = layout(seven[..6].to_vec());
-    assert!(!layout(seven).must_keep(one_disk.profile(), &one_disk), "4+2 would become 1+2");
+    assert!(
+        !layout(seven).must_keep(one_disk.profile(), &one_disk),
+        "4+2 would become 1+2"
+    );
 }

@@ -2,8 +2,8 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::placement::generate::{
-    drive, group, group_seeds, healthy, layout, layouts, layouts_of, nodes, profile, spread, topologies,
-    with_role,
+    drive, group, group_seeds, healthy, layout, layouts, layouts_of, nodes, profile, spread,
+    topologies, with_role,
 };
 use crate::placement::layout::Policy;
 use crate::placement::redundancy::{State, Tolerance};
@@ -16,14 +16,25 @@ fn after(group: &Group, action: &Action) -> Group {
             (next.drives[*shard], next.damaged) = (*to, next.damaged & !(1 << shard))
         }
         Action::Reencode { profile, to } => {
-            next = Group { profile: *profile, drives: to.clone(), damaged: 0, is_provisional: false, ..next };
+            next = Group {
+                profile: *profile,
+                drives: to.clone(),
+                damaged: 0,
+                is_provisional: false,
+                ..next
+            };
         }
     }
     next
 }
 
 fn tolerance(topology: &Topology, group: &Group) -> Tolerance {
-    Topology { unverified: Vec::new(), ..topology.clone() }.assess(topology, group).tolerance
+    Topology {
+        unverified: Vec::new(),
+        ..topology.clone()
+    }
+    .assess(topology, group)
+    .tolerance
 }
 
 fn check_move(topology: &Topology, group: &Group, step: &Step, shard: usize) {
@@ -31,16 +42,34 @@ fn check_move(topology: &Topology, group: &Group, step: &Step, shard: usize) {
     let (old, new) = (tolerance(topology, group), tolerance(topology, &next));
     assert!(next.margin(|drive| topology.is_available(drive)) >= step.margin);
     let on_node = next.intact().filter(|drive| drive.node() == step.node());
-    let staying = on_node.filter(|id| layout.drive(*id).is_some_and(|drive| drive.role != Role::Out));
+    let staying = on_node.filter(|id| {
+        layout
+            .drive(*id)
+            .is_some_and(|drive| drive.role != Role::Out)
+    });
     assert!(!layout.has_several_nodes() || staying.count() <= group.profile.m.max(1).into());
     if group.is_damaged(shard) || !topology.is_available(group.drives[shard]) {
         assert!(new.zones >= old.zones && new.hosts >= old.hosts && new.nodes >= old.nodes);
     }
     if step.reason > Reason::Drain {
-        assert_eq!(step.margin, i32::from(group.profile.m), "an optional step waits for repair");
+        assert_eq!(
+            step.margin,
+            i32::from(group.profile.m),
+            "an optional step waits for repair"
+        );
         // A shard may join another on a node to leave a crowded zone or host, but one node can still be lost.
-        assert!(new.nodes >= old.nodes.min(layout.has_several_nodes().into()), "{old:?} to {new:?}");
-        let is_flat = spread(layout, &layout.drives().iter().map(|drive| drive.id).collect::<Vec<_>>());
+        assert!(
+            new.nodes >= old.nodes.min(layout.has_several_nodes().into()),
+            "{old:?} to {new:?}"
+        );
+        let is_flat = spread(
+            layout,
+            &layout
+                .drives()
+                .iter()
+                .map(|drive| drive.id)
+                .collect::<Vec<_>>(),
+        );
         if is_flat[0].len() == 1 && is_flat[1] == is_flat[2] {
             assert!(new.nodes >= old.nodes, "{old:?} to {new:?}");
         }
@@ -58,17 +87,30 @@ fn check_move(topology: &Topology, group: &Group, step: &Step, shard: usize) {
 fn follow(topology: &Topology, mut group: Group) -> Group {
     let layout = &topology.layout;
     for _ in 0..100 {
-        let Some(step) = topology.plan(&group) else { return group };
+        let Some(step) = topology.plan(&group) else {
+            return group;
+        };
         let next = after(&group, &step.action);
-        let written: Vec<DriveId> = next.drives.iter().copied().filter(|id| *id != DriveId::NONE).collect();
-        assert!((1..written.len()).all(|at| !written[..at].contains(&written[at])), "{next:?}");
+        let written: Vec<DriveId> = next
+            .drives
+            .iter()
+            .copied()
+            .filter(|id| *id != DriveId::NONE)
+            .collect();
+        assert!(
+            (1..written.len()).all(|at| !written[..at].contains(&written[at])),
+            "{next:?}"
+        );
         let targets = match &step.action {
             Action::Move { shard, to } => {
                 check_move(topology, &group, &step, *shard);
                 std::slice::from_ref(to)
             }
             Action::Reencode { profile, to } => {
-                assert_eq!((*profile, to.len()), (group.wanted(layout.profile()), profile.shards()));
+                assert_eq!(
+                    (*profile, to.len()),
+                    (group.wanted(layout.profile()), profile.shards())
+                );
                 let is_forced = !layout.may_keep(group.profile, *profile);
                 assert!(
                     layout.required_parity() > group.profile.m
@@ -86,7 +128,10 @@ fn follow(topology: &Topology, mut group: Group) -> Group {
                 Condition::Corrupting => assert!(is_in_place, "{step:?}"),
                 condition => assert_eq!(condition, Condition::Up),
             }
-            assert_eq!(layout.drive(*target).map(|drive| drive.role), Some(Role::Active));
+            assert_eq!(
+                layout.drive(*target).map(|drive| drive.role),
+                Some(Role::Active)
+            );
         }
         group = next;
     }
@@ -147,26 +192,74 @@ fn reason(topology: &Topology, group: &Group) -> Option<Reason> {
 #[test]
 fn a_shard_on_a_node_that_is_down_waits_until_the_node_is_out() {
     let group = group(2, 1, &[1, 2, 3]);
-    assert_eq!(healthy(nodes(&[1; 4])).with(2, Condition::Down).plan(&group), None);
-    let step = healthy(with_role(nodes(&[1; 4]), 2, Role::Out)).plan(&group).expect("a step");
-    let action = Action::Move { shard: 1, to: DriveId(4) };
-    assert_eq!((step.node(), step), (4, Step { reason: Reason::Repair, margin: 0, action }));
-    assert_eq!(healthy(with_role(nodes(&[4; 3]), 2, Role::Out)).plan(&group), None, "no node may hold two");
+    assert_eq!(
+        healthy(nodes(&[1; 4]))
+            .with(2, Condition::Down)
+            .plan(&group),
+        None
+    );
+    let step = healthy(with_role(nodes(&[1; 4]), 2, Role::Out))
+        .plan(&group)
+        .expect("a step");
+    let action = Action::Move {
+        shard: 1,
+        to: DriveId(4),
+    };
+    assert_eq!(
+        (step.node(), step),
+        (
+            4,
+            Step {
+                reason: Reason::Repair,
+                margin: 0,
+                action
+            }
+        )
+    );
+    assert_eq!(
+        healthy(with_role(nodes(&[4; 3]), 2, Role::Out)).plan(&group),
+        None,
+        "no node may hold two"
+    );
 }
 
 #[test]
 fn a_damaged_shard_is_rebuilt_in_place_if_no_other_drive_is_free() {
-    let (topology, group) = (healthy(nodes(&[1; 3])), Group { damaged: 0b10, ..group(2, 1, &[1, 2, 3]) });
-    assert_eq!(topology.plan(&group).expect("a step").action, Action::Move { shard: 1, to: DriveId(2) });
+    let (topology, group) = (
+        healthy(nodes(&[1; 3])),
+        Group {
+            damaged: 0b10,
+            ..group(2, 1, &[1, 2, 3])
+        },
+    );
+    assert_eq!(
+        topology.plan(&group).expect("a step").action,
+        Action::Move {
+            shard: 1,
+            to: DriveId(2)
+        }
+    );
     assert_eq!(topology.clone().with(2, Condition::Full).plan(&group), None);
-    assert_eq!(topology.with(3, Condition::Down).plan(&group), None, "too few sources");
+    assert_eq!(
+        topology.with(3, Condition::Down).plan(&group),
+        None,
+        "too few sources"
+    );
 }
 
 #[test]
 fn draining_a_dead_node_is_a_repair_and_comes_first() {
-    let (topology, group) = (healthy(with_role(nodes(&[1; 4]), 2, Role::Draining)), group(2, 1, &[1, 2, 3]));
-    let [alive, dead] = [Condition::Up, Condition::Down]
-        .map(|condition| topology.clone().with(2, condition).plan(&group).expect("a step"));
+    let (topology, group) = (
+        healthy(with_role(nodes(&[1; 4]), 2, Role::Draining)),
+        group(2, 1, &[1, 2, 3]),
+    );
+    let [alive, dead] = [Condition::Up, Condition::Down].map(|condition| {
+        topology
+            .clone()
+            .with(2, condition)
+            .plan(&group)
+            .expect("a step")
+    });
     assert_eq!((alive.reason, dead.reason), (Reason::Drain, Reason::Repair));
     assert!(dead.priority() < alive.priority() && dead.action == alive.action);
 }
@@ -182,27 +275,80 @@ fn reencoding_is_automatic_only_if_it_adds_parity_or_undoes_a_degraded_write() {
     let (three, pair) = (healthy(nodes(&[1; 3])), group(1, 1, &[1, 2]));
     assert_eq!(reencodes(&three, &group(1, 0, &[1])), Some(Reason::Repair));
     assert_eq!(reencodes(&three, &pair), None);
-    assert_eq!(reencodes(&three, &Group { is_provisional: true, ..pair.clone() }), Some(Reason::Repair));
+    assert_eq!(
+        reencodes(
+            &three,
+            &Group {
+                is_provisional: true,
+                ..pair.clone()
+            }
+        ),
+        Some(Reason::Repair)
+    );
     let optimizing = |to| {
-        let policy = Policy { optimize_to: Some(to), ..Policy::default() };
+        let policy = Policy {
+            optimize_to: Some(to),
+            ..Policy::default()
+        };
         Topology::healthy(Rc::new(Layout::new(nodes(&[1; 3]), policy)))
     };
-    assert_eq!(reencodes(&optimizing(profile(2, 1)), &pair), Some(Reason::Optimize));
-    assert_eq!(reencodes(&optimizing(profile(2, 1)), &Group { is_small: true, ..pair.clone() }), None);
-    assert_eq!(reencodes(&optimizing(profile(4, 2)), &pair), None, "it was asked for another profile");
+    assert_eq!(
+        reencodes(&optimizing(profile(2, 1)), &pair),
+        Some(Reason::Optimize)
+    );
+    assert_eq!(
+        reencodes(
+            &optimizing(profile(2, 1)),
+            &Group {
+                is_small: true,
+                ..pair.clone()
+            }
+        ),
+        None
+    );
+    assert_eq!(
+        reencodes(&optimizing(profile(4, 2)), &pair),
+        None,
+        "it was asked for another profile"
+    );
     let wide = group(2, 1, &[1, 2, 3]);
-    assert_eq!(reencodes(&healthy(nodes(&[2; 3])), &wide), None, "the parity of 4+2 is optional");
-    assert_eq!(reencodes(&healthy(with_role(nodes(&[1; 3]), 3, Role::Out)), &wide), None);
-    assert_eq!(reencodes(&healthy(with_role(nodes(&[1; 3]), 3, Role::Draining)), &wide), Some(Reason::Drain));
+    assert_eq!(
+        reencodes(&healthy(nodes(&[2; 3])), &wide),
+        None,
+        "the parity of 4+2 is optional"
+    );
+    assert_eq!(
+        reencodes(&healthy(with_role(nodes(&[1; 3]), 3, Role::Out)), &wide),
+        None
+    );
+    assert_eq!(
+        reencodes(
+            &healthy(with_role(nodes(&[1; 3]), 3, Role::Draining)),
+            &wide
+        ),
+        Some(Reason::Drain)
+    );
 }
 
 #[test]
 fn repair_chooses_the_zone_that_lacks_a_shard_and_spread_restores_it_later() {
-    let drives: Vec<_> = (1..).zip(["a", "a", "b", "c"]).map(|(node, zone)| drive(node, 0, zone)).collect();
+    let drives: Vec<_> = (1..)
+        .zip(["a", "a", "b", "c"])
+        .map(|(node, zone)| drive(node, 0, zone))
+        .collect();
     for partition in 0..50 {
-        let holed = Group { partition, ..group(2, 1, &[1, 3, 0]) };
+        let holed = Group {
+            partition,
+            ..group(2, 1, &[1, 3, 0])
+        };
         let topology = healthy(drives.clone());
-        assert_eq!(topology.plan(&holed).expect("a step").action, Action::Move { shard: 2, to: DriveId(4) });
+        assert_eq!(
+            topology.plan(&holed).expect("a step").action,
+            Action::Move {
+                shard: 2,
+                to: DriveId(4)
+            }
+        );
         let crowded = follow(&topology.clone().with(4, Condition::Down), holed);
         assert_eq!(sorted(&crowded.drives), [1, 2, 3].map(DriveId));
         assert_eq!(reason(&topology, &crowded), Some(Reason::Spread));
@@ -217,14 +363,22 @@ fn a_drain_reencodes_a_blob_that_would_tolerate_fewer_failures_than_a_new_one() 
     let topology = healthy(with_role(nodes(&[2; 6]), 6, Role::Draining));
     assert_eq!(reason(&topology, &group), Some(Reason::Drain));
     let end = follow(&topology, group);
-    assert_eq!((end.profile, tolerance(&topology, &end).nodes), (profile(3, 2), 2));
+    assert_eq!(
+        (end.profile, tolerance(&topology, &end).nodes),
+        (profile(3, 2), 2)
+    );
     // On three nodes, both profiles tolerate one failure.
-    assert!(healthy(nodes(&[2; 3])).layout.may_keep(profile(4, 2), profile(2, 1)));
+    assert!(
+        healthy(nodes(&[2; 3]))
+            .layout
+            .may_keep(profile(4, 2), profile(2, 1))
+    );
 }
 
 /// Regression: a third zone had 4+2 blobs rewritten with less parity, and nodes of two versions left a repair to each other.
 #[test]
-fn a_profile_that_fits_is_kept_if_the_new_one_is_worse_in_any_respect_or_an_old_version_plans_too() {
+fn a_profile_that_fits_is_kept_if_the_new_one_is_worse_in_any_respect_or_an_old_version_plans_too()
+{
     let mut drives = nodes(&[2; 4]);
     for drive in &mut drives {
         drive.zone = ["a", "a", "b", "c"][usize::from(drive.id.node()) - 1].to_owned();
@@ -232,20 +386,36 @@ fn a_profile_that_fits_is_kept_if_the_new_one_is_worse_in_any_respect_or_an_old_
     drives.pop();
     assert!(layout(drives).may_keep(profile(4, 2), profile(2, 1)));
     assert!(!layout(nodes(&[2; 5])).may_keep(profile(4, 2), profile(3, 2)));
-    let legacy = Policy { is_legacy: true, ..Policy::default() };
+    let legacy = Policy {
+        is_legacy: true,
+        ..Policy::default()
+    };
     assert!(Layout::new(nodes(&[2; 5]), legacy).may_keep(profile(4, 2), profile(3, 2)));
 }
 
 /// Regression: the new shards shared a zone, because the only drive of the third zone was full.
 #[test]
 fn optimize_waits_for_a_drive_without_which_it_would_lower_the_tolerance() {
-    let drives = (1..).zip(["a", "a", "b", "c"]).map(|(node, zone)| drive(node, 0, zone)).collect();
+    let drives = (1..)
+        .zip(["a", "a", "b", "c"])
+        .map(|(node, zone)| drive(node, 0, zone))
+        .collect();
     let wanted = Some(profile(2, 1));
-    let layout = Layout::new(drives, Policy { pinned: wanted, optimize_to: wanted, ..Policy::default() });
+    let layout = Layout::new(
+        drives,
+        Policy {
+            pinned: wanted,
+            optimize_to: wanted,
+            ..Policy::default()
+        },
+    );
     let topology = Topology::healthy(Rc::new(layout));
     let pair = group(1, 1, &[1, 3]);
     assert_eq!(reason(&topology, &pair), Some(Reason::Optimize));
-    assert_ne!(reason(&topology.with(4, Condition::Full), &pair), Some(Reason::Optimize));
+    assert_ne!(
+        reason(&topology.with(4, Condition::Full), &pair),
+        Some(Reason::Optimize)
+    );
 }
 
 /// Regression: while other nodes were full or down, a drain put two of three copies on one node.
@@ -253,13 +423,23 @@ fn optimize_waits_for_a_drive_without_which_it_would_lower_the_tolerance() {
 fn a_drain_waits_for_a_drive_without_which_it_would_lower_the_tolerance() {
     let topology = healthy(with_role(nodes(&[1, 2, 1, 1]), 3, Role::Draining));
     let copies = group(1, 2, &[1, 2, 3]);
-    assert_eq!(tolerance(&topology, &follow(&topology, copies.clone())).nodes, 2);
+    assert_eq!(
+        tolerance(&topology, &follow(&topology, copies.clone())).nodes,
+        2
+    );
     for condition in [Condition::Full, Condition::Down] {
         let hindered = topology.clone().with(4, condition);
         assert_eq!(hindered.plan(&copies), None);
-        assert_eq!(hindered.clone().with(1, Condition::Down).plan(&copies), None);
+        assert_eq!(
+            hindered.clone().with(1, Condition::Down).plan(&copies),
+            None
+        );
         let lost = hindered.with(3, Condition::Down);
-        assert_eq!(reason(&lost, &copies), Some(Reason::Repair), "a missing copy does not wait");
+        assert_eq!(
+            reason(&lost, &copies),
+            Some(Reason::Repair),
+            "a missing copy does not wait"
+        );
     }
 }
 

@@ -1,7 +1,9 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::placement::generate::{domain, drive, group, group_seeds, healthy, nodes, topologies, with_role};
+use crate::placement::generate::{
+    domain, drive, group, group_seeds, healthy, nodes, topologies, with_role,
+};
 use crate::placement::plan::Condition;
 
 fn assess(topology: &Topology, group: &Group) -> Assessment {
@@ -12,20 +14,38 @@ fn assess(topology: &Topology, group: &Group) -> Assessment {
 fn brute_force(topology: &Topology, group: &Group, level: usize) -> u32 {
     let counts = |(shard, drive): &(usize, &DriveId)| {
         group.damaged >> shard & 1 == 0
-            && [Condition::Up, Condition::Full, Condition::AlmostFull, Condition::Corrupting]
-                .contains(&topology.condition(**drive))
+            && [
+                Condition::Up,
+                Condition::Full,
+                Condition::AlmostFull,
+                Condition::Corrupting,
+            ]
+            .contains(&topology.condition(**drive))
             && !topology.unverified.contains(drive)
     };
     let shards = group.drives.iter().enumerate().filter(counts);
-    let shards: Vec<String> = shards.map(|(_, drive)| domain(&topology.layout, *drive, level)).collect();
+    let shards: Vec<String> = shards
+        .map(|(_, drive)| domain(&topology.layout, *drive, level))
+        .collect();
     // A domain is numbered by its first shard.
-    let domains: Vec<usize> =
-        shards.iter().filter_map(|own| shards.iter().position(|other| other == own)).collect();
+    let domains: Vec<usize> = shards
+        .iter()
+        .filter_map(|own| shards.iter().position(|other| other == own))
+        .collect();
     let is_fatal = |failed: &u32| {
-        domains.iter().filter(|domain| failed >> **domain & 1 == 0).count() < group.profile.k.into()
+        domains
+            .iter()
+            .filter(|domain| failed >> **domain & 1 == 0)
+            .count()
+            < group.profile.k.into()
     };
-    let smallest = (0..1 << shards.len()).filter(is_fatal).map(u32::count_ones).min();
-    smallest.expect("losing everything is fatal").saturating_sub(1)
+    let smallest = (0..1 << shards.len())
+        .filter(is_fatal)
+        .map(u32::count_ones)
+        .min();
+    smallest
+        .expect("losing everything is fatal")
+        .saturating_sub(1)
 }
 
 proptest! {
@@ -50,17 +70,45 @@ proptest! {
 #[test]
 fn the_table_of_states() {
     let (five, wide) = (healthy(nodes(&[1; 5])), group(3, 2, &[1, 2, 3, 4, 5]));
-    let down = |nodes: &[u16]| nodes.iter().fold(five.clone(), |all, node| all.with(*node, Condition::Down));
-    let damaged = |damaged| Group { damaged, ..wide.clone() };
-    let zones = healthy((1..).zip(["a", "a", "b", "c"]).map(|(node, zone)| drive(node, 0, zone)).collect());
+    let down = |nodes: &[u16]| {
+        nodes
+            .iter()
+            .fold(five.clone(), |all, node| all.with(*node, Condition::Down))
+    };
+    let damaged = |damaged| Group {
+        damaged,
+        ..wide.clone()
+    };
+    let zones = healthy(
+        (1..)
+            .zip(["a", "a", "b", "c"])
+            .map(|(node, zone)| drive(node, 0, zone))
+            .collect(),
+    );
     let table = [
         (five.clone(), wide.clone(), State::Healthy),
-        (five.clone().with(1, Condition::Full), wide.clone(), State::Healthy),
+        (
+            five.clone().with(1, Condition::Full),
+            wide.clone(),
+            State::Healthy,
+        ),
         (healthy(nodes(&[1; 9])), wide.clone(), State::Healthy),
-        (healthy(with_role(nodes(&[1; 6]), 1, Role::Draining)), wide.clone(), State::Misplaced),
+        (
+            healthy(with_role(nodes(&[1; 6]), 1, Role::Draining)),
+            wide.clone(),
+            State::Misplaced,
+        ),
         (zones.clone(), group(2, 1, &[1, 2, 3]), State::Misplaced),
-        (zones.with(4, Condition::Down), group(2, 1, &[1, 2, 3]), State::Misplaced),
-        (five.clone().with(1, Condition::Faulty), wide.clone(), State::Degraded),
+        (
+            zones.with(4, Condition::Down),
+            group(2, 1, &[1, 2, 3]),
+            State::Misplaced,
+        ),
+        (
+            five.clone().with(1, Condition::Faulty),
+            wide.clone(),
+            State::Degraded,
+        ),
         (five.clone(), damaged(0b1), State::Degraded),
         (five.clone(), group(3, 2, &[1, 2, 0, 4, 5]), State::Degraded),
         (five.clone(), group(2, 1, &[1, 2, 3]), State::Degraded),
@@ -82,7 +130,11 @@ fn the_table_of_states() {
 #[test]
 fn a_rebuild_is_awaited_only_if_a_drive_can_take_the_shard() {
     let awaits = |counts: &[u16]| {
-        assess(&healthy(nodes(counts)).with(2, Condition::Down), &group(2, 1, &[1, 2, 3])).awaits_out_delay
+        assess(
+            &healthy(nodes(counts)).with(2, Condition::Down),
+            &group(2, 1, &[1, 2, 3]),
+        )
+        .awaits_out_delay
     };
     assert!(awaits(&[1; 4]));
     assert!(!awaits(&[1; 3]));
@@ -91,20 +143,56 @@ fn a_rebuild_is_awaited_only_if_a_drive_can_take_the_shard() {
 
 #[test]
 fn the_sum_has_the_lowest_tolerance_of_each_kind_and_the_shards_of_each_drive() {
-    let topology =
-        healthy((1..).zip(["a", "a", "a", "b", "b"]).map(|(node, zone)| drive(node, 0, zone)).collect());
+    let topology = healthy(
+        (1..)
+            .zip(["a", "a", "a", "b", "b"])
+            .map(|(node, zone)| drive(node, 0, zone))
+            .collect(),
+    );
     let (wide, holed) = (group(3, 2, &[1, 2, 3, 4, 5]), group(1, 2, &[1, 0, 4]));
     let mut sum = Redundancy::default();
-    for (group, count) in [(&wide, BlobCount { blobs: 2, bytes: 3000 }), (&holed, BlobCount::one(50))] {
+    for (group, count) in [
+        (
+            &wide,
+            BlobCount {
+                blobs: 2,
+                bytes: 3000,
+            },
+        ),
+        (&holed, BlobCount::one(50)),
+    ] {
         sum.add(group, count, assess(&topology, group));
     }
-    assert_eq!(sum.tolerance, Some(Tolerance { drives: 1, nodes: 1, hosts: 1, zones: 0 }));
-    assert_eq!((sum.count(State::Healthy).blobs, sum.count(State::Degraded)), (2, BlobCount::one(50)));
+    assert_eq!(
+        sum.tolerance,
+        Some(Tolerance {
+            drives: 1,
+            nodes: 1,
+            hosts: 1,
+            zones: 0
+        })
+    );
+    assert_eq!(
+        (sum.count(State::Healthy).blobs, sum.count(State::Degraded)),
+        (2, BlobCount::one(50))
+    );
     assert_eq!(
         (sum.work[Reason::Repair as usize], sum.other_profile),
         (BlobCount::one(50), BlobCount::one(50))
     );
-    let drives: Vec<_> =
-        sum.drives.iter().map(|(drive, count)| (drive.0, count.blobs, count.bytes)).collect();
-    assert_eq!(drives, [(1, 3, 1050), (2, 2, 1000), (3, 2, 1000), (4, 3, 1050), (5, 2, 1000)]);
+    let drives: Vec<_> = sum
+        .drives
+        .iter()
+        .map(|(drive, count)| (drive.0, count.blobs, count.bytes))
+        .collect();
+    assert_eq!(
+        drives,
+        [
+            (1, 3, 1050),
+            (2, 2, 1000),
+            (3, 2, 1000),
+            (4, 3, 1050),
+            (5, 2, 1000)
+        ]
+    );
 }

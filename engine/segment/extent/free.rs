@@ -22,7 +22,10 @@ impl FreeRanges {
         if length == 0 {
             return;
         }
-        if let Some((&(_, before), &len)) = self.by_address.range((segment, 0)..(segment, offset)).next_back()
+        if let Some((&(_, before), &len)) = self
+            .by_address
+            .range((segment, 0)..(segment, offset))
+            .next_back()
         {
             assert!(before + len <= offset, "free ranges must not overlap");
             if before + len == offset {
@@ -49,7 +52,12 @@ impl FreeRanges {
         let length = found.min(most);
         self.remove(segment, offset);
         self.add(segment, offset + length, found - length);
-        Some(Reservation { segment, offset, length, number: 0 })
+        Some(Reservation {
+            segment,
+            offset,
+            length,
+            number: 0,
+        })
     }
 
     /// Takes at most `most` bytes from the end of the last range.
@@ -58,14 +66,24 @@ impl FreeRanges {
         let length = found.min(most);
         self.remove(segment, offset);
         self.add(segment, offset, found - length);
-        Some(Reservation { segment, offset: offset + found - length, length, number: 0 })
+        Some(Reservation {
+            segment,
+            offset: offset + found - length,
+            length,
+            number: 0,
+        })
     }
 
     /// Takes all ranges of a segment.
     pub(super) fn take_segment(&mut self, segment: u32) -> Vec<Reservation> {
         let ranges = self.by_address.range((segment, 0)..=(segment, u64::MAX));
         let ranges: Vec<_> = ranges
-            .map(|(&(_, offset), &length)| Reservation { segment, offset, length, number: 0 })
+            .map(|(&(_, offset), &length)| Reservation {
+                segment,
+                offset,
+                length,
+                number: 0,
+            })
             .collect();
         for range in &ranges {
             self.remove(segment, range.offset);

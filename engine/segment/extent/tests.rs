@@ -6,7 +6,11 @@ use crate::ids::DataId;
 const PAGE: u64 = 4096;
 
 fn key(n: u8) -> Key {
-    Key { data_id: DataId([n; 16]), shard: 0, extent: 0 }
+    Key {
+        data_id: DataId([n; 16]),
+        shard: 0,
+        extent: 0,
+    }
 }
 
 fn grown(pages: u64) -> Extents {
@@ -19,7 +23,9 @@ fn grown(pages: u64) -> Extents {
 #[test]
 fn free_ranges_join() {
     let mut extents = grown(10);
-    let places: Vec<_> = (0..5).map(|_| extents.reserve(2 * PAGE).expect("room")).collect();
+    let places: Vec<_> = (0..5)
+        .map(|_| extents.reserve(2 * PAGE).expect("room"))
+        .collect();
     assert_eq!(extents.reserve(1), None);
     for index in [1, 3, 2] {
         assert!(extents.release(places[index]));
@@ -67,16 +73,27 @@ fn after_recovery_every_unclaimed_range_is_free_and_sparse() {
     extents.add_segment(1, 10 * PAGE, false);
     assert!(extents.replay(1, 2 * PAGE, 3000, key(1), 5).is_empty());
     assert!(extents.replay(1, 4 * PAGE, 3 * PAGE, key(2), 5).is_empty());
-    assert_eq!(extents.replay(1, 5 * PAGE, PAGE, key(3), 6), [(key(2), 5)], "overlapped by a later extent");
+    assert_eq!(
+        extents.replay(1, 5 * PAGE, PAGE, key(3), 6),
+        [(key(2), 5)],
+        "overlapped by a later extent"
+    );
     assert_eq!(extents.replay_delete(1, 2 * PAGE), Some(5));
     extents.finish_recovery(false);
     assert_eq!(extents.totals(), (1, PAGE, 9 * PAGE));
     assert_eq!(extents.reserve(PAGE), None, "nothing is known to be backed");
     let at = extents.take_sparse(PAGE, 3 * PAGE).expect("sparse");
     assert_eq!((at.offset, at.length), (6 * PAGE, 3 * PAGE));
-    assert_eq!(extents.take_sparse(6 * PAGE, 9 * PAGE), None, "no sparse range is that long");
+    assert_eq!(
+        extents.take_sparse(6 * PAGE, 9 * PAGE),
+        None,
+        "no sparse range is that long"
+    );
     extents.add_backed(at);
-    assert_eq!(extents.reserve(3 * PAGE).map(|at| at.offset), Some(6 * PAGE));
+    assert_eq!(
+        extents.reserve(3 * PAGE).map(|at| at.offset),
+        Some(6 * PAGE)
+    );
     assert_eq!(extents.totals(), (1, 4 * PAGE, 6 * PAGE));
     assert_eq!(extents.take_for_punching(0, true).len(), 2);
     assert!(extents.take_for_punching(0, true).is_empty(), "only once");
@@ -89,11 +106,21 @@ fn a_sealed_segment_takes_no_reservations_and_its_free_space_is_punched_out() {
     extents.published(1, kept.offset, 2 * PAGE, key(1), 7);
     extents.seal(1);
     assert!(extents.release(released));
-    assert_eq!((extents.reserve(PAGE), extents.growable(PAGE, 1 << 30)), (None, None));
+    assert_eq!(
+        (extents.reserve(PAGE), extents.growable(PAGE, 1 << 30)),
+        (None, None)
+    );
     assert_eq!(extents.backed_bytes(), 0);
-    let punched: u64 = extents.take_for_punching(u64::MAX, false).iter().map(|at| at.length).sum();
+    let punched: u64 = extents
+        .take_for_punching(u64::MAX, false)
+        .iter()
+        .map(|at| at.length)
+        .sum();
     assert_eq!(punched, 8 * PAGE);
-    assert!(extents.pin(1, kept.offset), "a published extent stays readable");
+    assert!(
+        extents.pin(1, kept.offset),
+        "a published extent stays readable"
+    );
 }
 
 #[test]

@@ -10,11 +10,21 @@ fn id(n: u64) -> DataId {
 }
 
 fn slot(n: u32) -> IndexSlot {
-    IndexSlot { segment: n, offset: n.wrapping_mul(3), length: n, in_extent: n % 2 == 1, last: n % 3 == 1 }
+    IndexSlot {
+        segment: n,
+        offset: n.wrapping_mul(3),
+        length: n,
+        in_extent: n % 2 == 1,
+        last: n % 3 == 1,
+    }
 }
 
 fn key(n: u64, shard: u8, extent: u16) -> Key {
-    Key { data_id: id(n), shard, extent }
+    Key {
+        data_id: id(n),
+        shard,
+        extent,
+    }
 }
 
 #[test]
@@ -23,12 +33,22 @@ fn an_entry_costs_at_most_48_bytes_at_any_size_while_growing_and_while_shrinking
     for n in 0..120_000u64 {
         index.insert(key(n, 0, 0), slot(1));
         if n >= 10_000 {
-            assert!(index.bytes() <= 48 * index.len(), "{} bytes for {}", index.bytes(), index.len());
+            assert!(
+                index.bytes() <= 48 * index.len(),
+                "{} bytes for {}",
+                index.bytes(),
+                index.len()
+            );
         }
     }
     for n in 0..110_000u64 {
         assert!(index.remove(&key(n, 0, 0)).is_some());
-        assert!(index.bytes() <= 48 * index.len().max(1), "{} bytes for {}", index.bytes(), index.len());
+        assert!(
+            index.bytes() <= 48 * index.len().max(1),
+            "{} bytes for {}",
+            index.bytes(),
+            index.len()
+        );
     }
 }
 
@@ -44,10 +64,9 @@ fn the_extents_of_a_blob_are_found_in_order_and_removed_together() {
     index.insert(key(1000, 3, 0), slot(1));
     let extents = index.shard(id(1000), 2);
     assert!(
-        extents
-            .iter()
-            .enumerate()
-            .all(|(at, (extent, found))| { usize::from(*extent) == at && *found == slot(at as u32) })
+        extents.iter().enumerate().all(|(at, (extent, found))| {
+            usize::from(*extent) == at && *found == slot(at as u32)
+        })
     );
     assert_eq!(extents.len(), 100);
     assert_eq!(index.remove_blob(id(1000)).len(), 101);
@@ -68,14 +87,21 @@ fn unmarked_blobs_from_before_the_start_are_found() {
     for n in (0..1000).step_by(2) {
         assert!(index.mark(id(n)));
     }
-    for (n, why) in [(3000, "the first extent is missing"), (4000, "the last one is"), (5000, "all are")] {
+    for (n, why) in [
+        (3000, "the first extent is missing"),
+        (4000, "the last one is"),
+        (5000, "all are"),
+    ] {
         assert!(!index.mark(id(n)), "{why}");
     }
     // A moved entry keeps its mark or lack of one, and a new entry is marked.
     index.relocate(&key(0, 0, 0), slot(2));
     index.relocate(&key(1, 0, 0), slot(2));
     index.insert(key(2000, 0, 0), slot(2));
-    assert_eq!(unmarked(&index), (1..1000).step_by(2).map(id).collect::<Vec<_>>());
+    assert_eq!(
+        unmarked(&index),
+        (1..1000).step_by(2).map(id).collect::<Vec<_>>()
+    );
 }
 
 /// Regression: orphan garbage collection deleted a shard that had been rebuilt over the remains of an abandoned write.
@@ -92,7 +118,9 @@ fn a_blob_that_is_stored_again_is_marked_despite_stale_entries() {
 }
 
 fn unmarked(index: &Index) -> Vec<DataId> {
-    let mut ids: Vec<DataId> = (0..index.tables()).flat_map(|table| index.unmarked(table)).collect();
+    let mut ids: Vec<DataId> = (0..index.tables())
+        .flat_map(|table| index.unmarked(table))
+        .collect();
     ids.sort_unstable();
     ids
 }

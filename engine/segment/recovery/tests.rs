@@ -7,7 +7,10 @@ use super::*;
 use crate::format::BlobHeader;
 use crate::io::Semaphore;
 
-const SALT: Salt = Salt { segment: 4, generation: 2 };
+const SALT: Salt = Salt {
+    segment: 4,
+    generation: 2,
+};
 
 fn id(n: u8) -> DataId {
     DataId([n; 16])
@@ -18,8 +21,16 @@ fn batch_of(number: u32, ids: &[u8], length: usize) -> Vec<u8> {
     let room = Semaphore::new(1 << 20);
     for &n in ids {
         let body = vec![n; length];
-        let blob = BlobHeader { data_id: id(n), last: true, ..BlobHeader::default() };
-        let record = NewRecord { kind: RecordKind::Blob, blob, body: &[&body] };
+        let blob = BlobHeader {
+            data_id: id(n),
+            last: true,
+            ..BlobHeader::default()
+        };
+        let record = NewRecord {
+            kind: RecordKind::Blob,
+            blob,
+            body: &[&body],
+        };
         let permit = room.try_acquire(1).expect("free");
         let fresh = |record| SegmentEntry {
             data_id: id(n),
@@ -31,7 +42,8 @@ fn batch_of(number: u32, ids: &[u8], length: usize) -> Vec<u8> {
         };
         assert!(
             queue
-                .push(&record, Some(permit), |at, pending| pending.push(PendingEntry::new(fresh(at))))
+                .push(&record, Some(permit), |at, pending| pending
+                    .push(PendingEntry::new(fresh(at))))
                 .is_ok()
         );
     }
@@ -48,23 +60,46 @@ fn ids(entries: &[SegmentEntry]) -> Vec<DataId> {
 fn a_whole_batch_with_a_higher_number_is_replayed_and_an_older_one_is_the_end() {
     let bytes = batch_of(3, &[1, 2], 1000);
     let read = || read_batch(&bytes, 4096, SALT).expect("readable");
-    let BatchAction::Replay { number, entries, bad, next } = decide(read(), 4096, 4, 2, None) else {
+    let BatchAction::Replay {
+        number,
+        entries,
+        bad,
+        next,
+    } = decide(read(), 4096, 4, 2, None)
+    else {
         panic!("not replayed")
     };
-    assert_eq!((number, ids(&entries), bad.len(), next), (3, vec![id(1), id(2)], 0, 4096 + 4096));
-    assert_eq!(decide(read(), 4096, 4, 3, None), BatchAction::End { torn: false });
+    assert_eq!(
+        (number, ids(&entries), bad.len(), next),
+        (3, vec![id(1), id(2)], 0, 4096 + 4096)
+    );
+    assert_eq!(
+        decide(read(), 4096, 4, 3, None),
+        BatchAction::End { torn: false }
+    );
     assert!(matches!(
         decide(read(), 4096, 4, 3, Some(8192)),
-        BatchAction::Replay { number: 3, next: 8192, .. }
+        BatchAction::Replay {
+            number: 3,
+            next: 8192,
+            ..
+        }
     ));
 }
 
 /// B2: the end. B3: a lost header.
 #[test]
 fn a_missing_header_is_the_end_unless_a_later_batch_follows() {
-    assert_eq!(decide(ParsedBatch::Nothing, 4096, 4, 2, None), BatchAction::End { torn: false });
-    let BatchAction::Replay { number: 2, entries, bad, next: 16384 } =
-        decide(ParsedBatch::Nothing, 4096, 4, 2, Some(16384))
+    assert_eq!(
+        decide(ParsedBatch::Nothing, 4096, 4, 2, None),
+        BatchAction::End { torn: false }
+    );
+    let BatchAction::Replay {
+        number: 2,
+        entries,
+        bad,
+        next: 16384,
+    } = decide(ParsedBatch::Nothing, 4096, 4, 2, Some(16384))
     else {
         panic!("not damage")
     };
@@ -77,7 +112,10 @@ fn a_partial_batch_is_a_torn_tail_unless_a_later_batch_follows() {
     let mut bytes = batch_of(3, &[1, 2, 3], 3000);
     bytes[3500] ^= 1;
     let read = || read_batch(&bytes, 4096, SALT).expect("readable");
-    assert_eq!(decide(read(), 4096, 4, 2, None), BatchAction::End { torn: true });
+    assert_eq!(
+        decide(read(), 4096, 4, 2, None),
+        BatchAction::End { torn: true }
+    );
     let BatchAction::Replay { entries, bad, .. } = decide(read(), 4096, 4, 2, Some(65536)) else {
         panic!("not damage")
     };
@@ -91,13 +129,19 @@ fn a_later_batch_is_found_by_number_and_salt() {
     bytes.extend(batch_of(7, &[1], 100));
     assert_eq!(later_batch(&bytes, 4096, SALT, 6), Some(12288));
     assert_eq!(later_batch(&bytes, 4096, SALT, 7), None);
-    assert_eq!(later_batch(&bytes, 4096, Salt { segment: 5, ..SALT }, 0), None);
+    assert_eq!(
+        later_batch(&bytes, 4096, Salt { segment: 5, ..SALT }, 0),
+        None
+    );
 }
 
 #[test]
 fn a_batch_cut_by_the_end_of_the_file_is_partial() {
     let bytes = batch_of(1, &[1, 2], 3000);
-    assert!(matches!(read_batch(&bytes[..4096], 0, SALT), Ok(ParsedBatch::Partial { .. })));
+    assert!(matches!(
+        read_batch(&bytes[..4096], 0, SALT),
+        Ok(ParsedBatch::Partial { .. })
+    ));
 }
 
 proptest! {

@@ -16,7 +16,11 @@ fn published() -> (State, [SegmentEntry; 2]) {
         extent,
         last: extent == 1,
         record: 4096,
-        kind: EntryKind::Publish(Publish { segment: 9, offset: u64::from(extent) * 8192, length: 8192 }),
+        kind: EntryKind::Publish(Publish {
+            segment: 9,
+            offset: u64::from(extent) * 8192,
+            length: 8192,
+        }),
     });
     entries.iter().for_each(|entry| state.replay(entry, 1));
     (state, entries)
@@ -25,7 +29,11 @@ fn published() -> (State, [SegmentEntry; 2]) {
 /// Queues a compaction's copy of a record in log segment 1.
 fn copy(state: &mut State, entry: SegmentEntry) -> PendingEntry {
     state.copy_queued(entry.data_id);
-    PendingEntry { entry, moved: Some(Moved::Publish(1)), frees: Vec::new() }
+    PendingEntry {
+        entry,
+        moved: Some(Moved::Publish(1)),
+        frees: Vec::new(),
+    }
 }
 
 /// The state used to forget a blob's queued copies once its first extent's copy was durable. A delete then wrote a
@@ -37,9 +45,17 @@ fn a_blob_counts_as_moving_until_its_last_extent_has_moved() {
     let copies = [first, second].map(|entry| copy(&mut state, entry));
     state.apply_durable(&copies[0], 2);
     let deletion = state.delete(BLOB);
-    assert_eq!(deletion.range, Some((1, u32::MAX)), "the second copy may land anywhere");
+    assert_eq!(
+        deletion.range,
+        Some((1, u32::MAX)),
+        "the second copy may land anywhere"
+    );
     state.apply_durable(&copies[1], 3);
-    assert_eq!(state.index.get(&key_of(&second)), None, "a copy does not bring a deleted blob back");
+    assert_eq!(
+        state.index.get(&key_of(&second)),
+        None,
+        "a copy does not bring a deleted blob back"
+    );
     assert!(state.queued_copies.is_empty());
 }
 
@@ -69,6 +85,13 @@ fn a_small_blob_that_was_deleted_while_it_was_copied_stays_deleted() {
     let from = state.index.get(&key).expect("the blob is stored");
     state.copy_queued(entry.data_id);
     state.delete(entry.data_id);
-    state.apply_durable(&PendingEntry { entry, moved: Some(Moved::Blob(from)), frees: Vec::new() }, 2);
+    state.apply_durable(
+        &PendingEntry {
+            entry,
+            moved: Some(Moved::Blob(from)),
+            frees: Vec::new(),
+        },
+        2,
+    );
     assert_eq!(state.index.get(&key), None);
 }

@@ -36,7 +36,11 @@ fn a_torn_last_batch_is_discarded_and_overwritten() {
         assert_eq!(get(&store, 4).await, None);
         expect_all(&store, 0..4).await;
         fill(&store, 10..11).await;
-        assert_eq!(record(&store, 10), (segment, at), "continues where it was cut off");
+        assert_eq!(
+            record(&store, 10),
+            (segment, at),
+            "continues where it was cut off"
+        );
         let store = reopen(store, data).await;
         assert_eq!((store.report().torn_tails, store.report().damaged), (0, 0));
         expect_all(&store, (0..4).chain(10..11)).await;
@@ -76,11 +80,18 @@ fn a_corrupt_record_is_reported_and_later_records_are_kept() {
                 let store = open(data).await;
                 let report = store.report();
                 assert_eq!((report.damaged, report.torn_tails), (1, 0));
-                assert_eq!((report.damage[0].segment, report.damage[0].offset), (segment, at));
+                assert_eq!(
+                    (report.damage[0].segment, report.damage[0].offset),
+                    (segment, at)
+                );
                 assert_eq!(report.damage[0].cause, what);
                 assert_eq!(get(&store, 2).await, None);
                 expect_all(&store, (0..2).chain(3..6)).await;
-                assert_eq!(stage(&store, segment), Some(Stage::Damaged), "left for repair at each start");
+                assert_eq!(
+                    stage(&store, segment),
+                    Some(Stage::Damaged),
+                    "left for repair at each start"
+                );
                 store.shutdown().await;
             }
         });
@@ -123,16 +134,31 @@ fn a_record_of_a_later_version_refuses_the_start() {
         let store = open(data).await;
         fill(&store, 0..3).await;
         let (segment, at) = record(&store, 1);
-        let generation = store.shared().state.borrow().logs.get(segment).expect("known").generation;
+        let generation = store
+            .shared()
+            .state
+            .borrow()
+            .logs
+            .get(segment)
+            .expect("known")
+            .generation;
         store.shutdown().await;
-        let file = File::open(&segment_path(data, 3, Class::Log, segment)).await.expect("open");
+        let file = File::open(&segment_path(data, 3, Class::Log, segment))
+            .await
+            .expect("open");
         let page = file.read_at(at, PAGE_BYTES).await.expect("read");
         let mut header = page[..HEADER_BYTES].to_vec();
         header[4] = 2;
-        let salt = crate::format::Salt { segment, generation };
+        let salt = crate::format::Salt {
+            segment,
+            generation,
+        };
         crate::format::RecordHeader::put_in_batch(&mut header, salt, 2, PAGE_BYTES as u32);
         overwrite(data, Class::Log, segment, at, &header).await;
-        assert!(matches!(Store::open(config(data)).await, Err(Error::Unsupported(_))));
+        assert!(matches!(
+            Store::open(config(data)).await,
+            Err(Error::Unsupported(_))
+        ));
     });
 }
 
@@ -164,9 +190,17 @@ async fn sealed(data: &Path) -> (u32, u64) {
     reclaim_all(&store).await;
     let (segment, _) = record(&store, 0);
     store.shutdown().await;
-    let file = File::open(&segment_path(data, 3, Class::Log, segment)).await.expect("open");
-    let page = file.read_at(config(data).sizes.log_segment_bytes - 4096, 4096).await.expect("read");
-    (segment, u64::from_le_bytes(page[24..32].try_into().expect("eight")))
+    let file = File::open(&segment_path(data, 3, Class::Log, segment))
+        .await
+        .expect("open");
+    let page = file
+        .read_at(config(data).sizes.log_segment_bytes - 4096, 4096)
+        .await
+        .expect("read");
+    (
+        segment,
+        u64::from_le_bytes(page[24..32].try_into().expect("eight")),
+    )
 }
 
 /// A crash while a segment was being sealed used to leave it damaged forever: it was never compacted, and its space was
@@ -196,8 +230,16 @@ fn a_segment_is_loaded_from_its_footer_and_one_with_a_torn_footer_is_sealed_agai
             for torn in [torn, 0] {
                 let store = open(data).await;
                 let report = store.report();
-                assert_eq!((report.damaged, report.torn_footers), (0, torn), "{row}: {report:?}");
-                assert_eq!((report.from_footer, report.scanned >= 1), (1 - torn, true), "{row}");
+                assert_eq!(
+                    (report.damaged, report.torn_footers),
+                    (0, torn),
+                    "{row}: {report:?}"
+                );
+                assert_eq!(
+                    (report.from_footer, report.scanned >= 1),
+                    (1 - torn, true),
+                    "{row}"
+                );
                 until(|| stage(&store, segment) == Some(Stage::Sealed)).await;
                 expect_all(&store, (0..1).chain(2..80)).await;
                 assert_eq!(get(&store, 1).await, None, "{row}");
@@ -217,7 +259,11 @@ fn a_footer_that_shows_lost_batches_is_damage() {
         for _ in 0..2 {
             let store = open(data).await;
             let report = store.report();
-            assert_eq!((report.damaged, report.torn_footers, report.from_footer), (1, 0, 0), "{report:?}");
+            assert_eq!(
+                (report.damaged, report.torn_footers, report.from_footer),
+                (1, 0, 0),
+                "{report:?}"
+            );
             assert_eq!(stage(&store, segment), Some(Stage::Damaged));
             expect_all(&store, (0..1).chain(2..30)).await;
             store.shutdown().await;
@@ -237,7 +283,11 @@ fn nothing_is_appended_to_a_segment_older_than_a_non_empty_segment() {
         let bytes = body(9, 100);
         assert!(store.append_blob(blob(9), &[&bytes]).await.is_err());
         fill(&store, 10..80).await;
-        let (abandoned, after, last) = (record(&store, 0).0, record(&store, 10).0, record(&store, 79).0);
+        let (abandoned, after, last) = (
+            record(&store, 0).0,
+            record(&store, 10).0,
+            record(&store, 79).0,
+        );
         assert!(abandoned < after && after < last);
         until(|| stage(&store, after) == Some(Stage::Sealed)).await;
         store.shutdown().await;
@@ -258,7 +308,12 @@ fn nothing_is_appended_to_a_segment_older_than_a_non_empty_segment() {
 
 fn files(data: &Path) -> Vec<String> {
     let found = io::read_dir(&core_dir(data, 3)).expect("lists");
-    let name = |path: &std::path::PathBuf| path.file_name().expect("named").to_string_lossy().into_owned();
+    let name = |path: &std::path::PathBuf| {
+        path.file_name()
+            .expect("named")
+            .to_string_lossy()
+            .into_owned()
+    };
     let mut names: Vec<String> = found.iter().map(name).collect();
     names.sort();
     names
@@ -287,7 +342,10 @@ fn a_segment_abandoned_before_its_first_batch_is_reused_under_a_new_id() {
         assert!(store.append_blob(blob(9), &[&bytes]).await.is_err());
         fill(&store, 0..3).await;
         let store = reopen(store, data).await;
-        assert_eq!((store.stats().free_log_segments, store.report().damaged), (1, 0));
+        assert_eq!(
+            (store.stats().free_log_segments, store.report().damaged),
+            (1, 0)
+        );
         expect_all(&store, 0..3).await;
         store.shutdown().await;
     });
@@ -299,21 +357,40 @@ fn a_free_file_with_the_header_of_its_next_use_is_reused_under_another_generatio
     run(async |data| {
         let store = open(data).await;
         fill(&store, 0..90).await;
-        store.delete(&(0..90).map(id).collect::<Vec<_>>()).await.expect("delete");
+        store
+            .delete(&(0..90).map(id).collect::<Vec<_>>())
+            .await
+            .expect("delete");
         reclaim_all(&store).await;
         store.shutdown().await;
-        let free = files(data).into_iter().find(|name| name.starts_with("free-")).expect("one");
-        let file = File::open(&core_dir(data, 3).join(&free)).await.expect("open");
-        let header =
-            SegmentHeader { segment: 0x99, generation: 7, core: 3, length: 256 << 10, created_ms: 0 };
+        let free = files(data)
+            .into_iter()
+            .find(|name| name.starts_with("free-"))
+            .expect("one");
+        let file = File::open(&core_dir(data, 3).join(&free))
+            .await
+            .expect("open");
+        let header = SegmentHeader {
+            segment: 0x99,
+            generation: 7,
+            core: 3,
+            length: 256 << 10,
+            created_ms: 0,
+        };
         let mut page = Buf::with_capacity(PAGE_BYTES);
         page.extend_from_slice(&header.encode());
         page.pad_to(PAGE_BYTES);
         file.write_at(page, 0).await.expect("write");
         let store = open(data).await;
         fill(&store, 100..330).await;
-        let generations: Vec<u32> =
-            store.shared().state.borrow().logs.iter().map(|(_, segment)| segment.generation).collect();
+        let generations: Vec<u32> = store
+            .shared()
+            .state
+            .borrow()
+            .logs
+            .iter()
+            .map(|(_, segment)| segment.generation)
+            .collect();
         assert!(!files(data).contains(&free), "the file is in use");
         assert!(!generations.contains(&7), "{generations:?}");
         let store = reopen(store, data).await;
@@ -325,26 +402,44 @@ fn a_free_file_with_the_header_of_its_next_use_is_reused_under_another_generatio
 
 #[test]
 fn a_short_or_missing_log_segment_loses_only_its_own_blobs() {
-    for (row, missing) in [("S7: shorter than its header says", false), ("S18: missing", true)] {
+    for (row, missing) in [
+        ("S7: shorter than its header says", false),
+        ("S18: missing", true),
+    ] {
         run(async |data| {
             let store = open(data).await;
             fill(&store, 0..130).await;
             let (segment, _) = record(&store, 70);
-            let lost: Vec<u64> = (0..130).filter(|n| record(&store, *n).0 == segment).collect();
+            let lost: Vec<u64> = (0..130)
+                .filter(|n| record(&store, *n).0 == segment)
+                .collect();
             store.shutdown().await;
             let path = segment_path(data, 3, Class::Log, segment);
             match missing {
                 true => io::remove_file(&path).await.expect("removes"),
-                false => File::open(&path).await.expect("open").truncate(128 << 10).await.expect("truncates"),
+                false => File::open(&path)
+                    .await
+                    .expect("open")
+                    .truncate(128 << 10)
+                    .await
+                    .expect("truncates"),
             }
             let store = open(data).await;
             let report = store.report();
             if !missing {
-                assert_eq!(report.damage[0].cause, Corrupt::Field("segment length"), "{row}");
+                assert_eq!(
+                    report.damage[0].cause,
+                    Corrupt::Field("segment length"),
+                    "{row}"
+                );
                 assert_eq!(stage(&store, segment), Some(Stage::Damaged), "{row}");
             }
             for n in 0..130 {
-                assert_eq!(get(&store, n).await.is_none(), lost.contains(&n), "{row}: blob {n}");
+                assert_eq!(
+                    get(&store, n).await.is_none(),
+                    lost.contains(&n),
+                    "{row}: blob {n}"
+                );
             }
             fill(&store, 200..210).await;
             store.shutdown().await;
@@ -384,9 +479,11 @@ fn half_filled_files_are_removed_and_free_ones_are_kept_if_their_length_is_right
         fill(&store, 0..3).await;
         store.shutdown().await;
         let dir = core_dir(data, 3);
-        for (name, length) in
-            [("new-00000100.seg", 8192), ("free-00000101.seg", 8192), ("free-00000102.seg", 256 << 10)]
-        {
+        for (name, length) in [
+            ("new-00000100.seg", 8192),
+            ("free-00000101.seg", 8192),
+            ("free-00000102.seg", 256 << 10),
+        ] {
             let file = File::create(&dir.join(name)).await.expect("create");
             file.truncate(length).await.expect("truncate");
         }
@@ -406,13 +503,23 @@ fn bytes_of_an_earlier_use_of_a_file_are_not_taken_for_records() {
     run(async |data| {
         let store = open(data).await;
         fill(&store, 0..90).await;
-        store.delete(&(0..90).map(id).collect::<Vec<_>>()).await.expect("delete");
+        store
+            .delete(&(0..90).map(id).collect::<Vec<_>>())
+            .await
+            .expect("delete");
         reclaim_all(&store).await;
-        let free =
-            |data| files(data).into_iter().filter(|name| name.starts_with("free-")).collect::<Vec<_>>();
+        let free = |data| {
+            files(data)
+                .into_iter()
+                .filter(|name| name.starts_with("free-"))
+                .collect::<Vec<_>>()
+        };
         let emptied = free(data);
         fill(&store, 100..330).await;
-        assert!(emptied.iter().any(|name| !free(data).contains(name)), "a file is reused");
+        assert!(
+            emptied.iter().any(|name| !free(data).contains(name)),
+            "a file is reused"
+        );
         let store = reopen(store, data).await;
         assert_eq!(store.report().damaged, 0);
         assert_eq!(store.stats().index_entries, 230);
@@ -433,12 +540,21 @@ fn an_unreadable_page_affects_only_its_own_records() {
         until(|| stage(&store, first) == Some(Stage::Sealed)).await;
         let kept = [0, 60, 70];
         let dead = (1..100).filter(|n| record(&store, *n).0 == first && !kept.contains(n));
-        store.delete(&dead.map(id).collect::<Vec<_>>()).await.expect("delete");
+        store
+            .delete(&dead.map(id).collect::<Vec<_>>())
+            .await
+            .expect("delete");
         open::UNREADABLE.set(Some(lost));
         reclaim_all(&store).await;
         open::UNREADABLE.set(None);
-        assert_eq!(kept.map(|n| record(&store, n).0 == first), [false, true, false]);
-        assert_eq!((stage(&store, first), store.report().damaged), (Some(Stage::Damaged), 1));
+        assert_eq!(
+            kept.map(|n| record(&store, n).0 == first),
+            [false, true, false]
+        );
+        assert_eq!(
+            (stage(&store, first), store.report().damaged),
+            (Some(Stage::Damaged), 1)
+        );
         expect_all(&store, kept.into_iter()).await;
         store.shutdown().await;
     });
@@ -457,7 +573,10 @@ fn a_crash_between_copying_and_freeing_brings_no_deleted_blob_back() {
         std::fs::copy(&path, &kept).expect("copy");
         // Delete all blobs of the first segment except blob 0, so that it is compacted and freed. Then simulate the
         // crash by restoring the old segment file.
-        let in_first: Vec<DataId> = (1..100).filter(|n| record(&store, *n).0 == first).map(id).collect();
+        let in_first: Vec<DataId> = (1..100)
+            .filter(|n| record(&store, *n).0 == first)
+            .map(id)
+            .collect();
         store.delete(&in_first).await.expect("delete");
         reclaim_all(&store).await;
         assert_ne!(record(&store, 0).0, first);
@@ -489,7 +608,13 @@ fn a_segment_of_another_core_or_name_is_not_taken() {
         fill(&store, 0..3).await;
         let (segment, _) = record(&store, 0);
         store.shutdown().await;
-        let header = SegmentHeader { segment, generation: 1, core: 2, length: 256 << 10, created_ms: 0 };
+        let header = SegmentHeader {
+            segment,
+            generation: 1,
+            core: 2,
+            length: 256 << 10,
+            created_ms: 0,
+        };
         overwrite(data, Class::Log, segment, 0, &header.encode()).await;
         let store = open(data).await;
         assert_eq!(store.report().damage[0].cause, Corrupt::Field("segment id"));

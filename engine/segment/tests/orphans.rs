@@ -17,9 +17,16 @@ fn orphan_gc_deletes_unmarked_blobs_from_before_the_start() {
         for n in (0..20).step_by(3) {
             assert!(store.mark(id(n)));
         }
-        store.delete_orphans(&store.unmarked().await).await.expect("deletes");
+        store
+            .delete_orphans(&store.unmarked().await)
+            .await
+            .expect("deletes");
         for n in 0..30 {
-            assert_eq!(get(&store, n).await.is_some(), n % 3 == 0 || n >= 20, "blob {n}");
+            assert_eq!(
+                get(&store, n).await.is_some(),
+                n % 3 == 0 || n >= 20,
+                "blob {n}"
+            );
         }
         store.shutdown().await;
     });
@@ -40,8 +47,15 @@ fn a_copied_tombstone_does_not_delete_a_blob_that_is_being_stored_again() {
         for n in 41..50 {
             put(&store, n, 60_000).await;
         }
-        store.delete(&(40..50).map(id).collect::<Vec<_>>()).await.expect("delete");
-        let full_queue = store.shared().room.acquire(crate::limits::MAX_QUEUED_BYTES).await;
+        store
+            .delete(&(40..50).map(id).collect::<Vec<_>>())
+            .await
+            .expect("delete");
+        let full_queue = store
+            .shared()
+            .room
+            .acquire(crate::limits::MAX_QUEUED_BYTES)
+            .await;
         let (writer, compactor) = (store.clone(), store.clone());
         let stored = io::spawn(async move { put(&writer, 0, 5000).await });
         let compacted = io::spawn(async move { reclaim_all(&compactor).await });

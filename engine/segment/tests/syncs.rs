@@ -15,9 +15,18 @@ fn a_failed_sync_of_a_file_that_grew_seals_its_segment() {
         let failed = store.reserve(1 << 20).await;
         assert!(matches!(failed, Err(Error::Io { .. })), "{failed:?}");
 
-        let published = store.publish(&[PublishItem { blob: blob(2), at: written, length: 70_000 }]).await;
+        let published = store
+            .publish(&[PublishItem {
+                blob: blob(2),
+                at: written,
+                length: 70_000,
+            }])
+            .await;
         assert!(matches!(published, Err(Error::Busy(_))), "{published:?}");
-        let elsewhere = store.reserve(1 << 20).await.expect("reserve in a new segment");
+        let elsewhere = store
+            .reserve(1 << 20)
+            .await
+            .expect("reserve in a new segment");
         assert_ne!(elsewhere.segment, written.segment);
         put_large(&store, 3, 2, 70_000).await;
         let store = reopen(store, data).await;
@@ -36,7 +45,12 @@ fn a_file_whose_growth_could_not_be_synced_gives_its_space_back() {
         let store = open(data).await;
         store.fail_next_extent_sync();
         assert!(store.reserve(1 << 20).await.is_err());
-        let given_back = store.shared().state.borrow_mut().extents.take_for_punching(u64::MAX, false);
+        let given_back = store
+            .shared()
+            .state
+            .borrow_mut()
+            .extents
+            .take_for_punching(u64::MAX, false);
         assert!(given_back.iter().map(|at| at.length).sum::<u64>() >= 1 << 20);
         store.shutdown().await;
     });
@@ -51,7 +65,11 @@ fn a_failed_sync_also_fails_the_waiters_of_the_next_round() {
         write_extent(&store, at, &body(1, 70_000)).await;
         store.fail_next_extent_sync();
         let first = store.shared().start_sync(at.segment).await.expect("starts");
-        let next = store.shared().start_sync(at.segment).await.expect("not sealed yet");
+        let next = store
+            .shared()
+            .start_sync(at.segment)
+            .await
+            .expect("not sealed yet");
         assert!(matches!(first.get().await, Err(Error::Io { .. })));
         assert!(matches!(next.get().await, Err(Error::Busy(_))));
         store.shutdown().await;

@@ -15,7 +15,11 @@ const PROFILE: Profile = Profile { k: 2, m: 1 };
 const PARTITIONS: u16 = 6;
 
 /// Starts a node, and runs a test on its last core.
-fn on_node(drives: Arc<NodeDrives>, cores: usize, test: impl AsyncFn(ByteStore) + Send + Sync + 'static) {
+fn on_node(
+    drives: Arc<NodeDrives>,
+    cores: usize,
+    test: impl AsyncFn(ByteStore) + Send + Sync + 'static,
+) {
     let inits = Mutex::new(mesh_inits(cores).into_iter().map(Some).collect::<Vec<_>>());
     let shared = Arc::new((inits, test, AtomicUsize::new(0), AtomicUsize::new(0)));
     let of_cores = shared.clone();
@@ -23,7 +27,9 @@ fn on_node(drives: Arc<NodeDrives>, cores: usize, test: impl AsyncFn(ByteStore) 
         let (shared, drives) = (of_cores.clone(), drives.clone());
         async move {
             let (inits, test, done, passed) = &*shared;
-            let init = inits.lock().expect("not poisoned")[core].take().expect("once");
+            let init = inits.lock().expect("not poisoned")[core]
+                .take()
+                .expect("once");
             let bytes = open(init, drives).await;
             if core == cores - 1 {
                 let _ends = Ends(done);
@@ -59,22 +65,52 @@ fn blobs() -> impl Iterator<Item = BlobRef> {
 }
 
 async fn write_all(bytes: ByteStore) {
-    for BlobRef { data_id, partition, size, .. } in blobs() {
-        let placement = Placement::over(&bytes, PROFILE, bytes.drives().map(Drive::Local)).expect("placed");
+    for BlobRef {
+        data_id,
+        partition,
+        size,
+        ..
+    } in blobs()
+    {
+        let placement =
+            Placement::over(&bytes, PROFILE, bytes.drives().map(Drive::Local)).expect("placed");
         let (holder, plan) = (bytes.budget().holder(), Plan::default());
-        let mut writer = BlobWriter::new(&bytes, placement, &holder, partition, data_id, Some(size), plan)
-            .expect("writer");
-        fill(&mut writer, &pattern(size as usize), usize::MAX).await.expect("written");
+        let mut writer = BlobWriter::new(
+            &bytes,
+            placement,
+            &holder,
+            partition,
+            data_id,
+            Some(size),
+            plan,
+        )
+        .expect("writer");
+        fill(&mut writer, &pattern(size as usize), usize::MAX)
+            .await
+            .expect("written");
         keep(writer.finish().await.expect("finished").0).await;
     }
 }
 
 async fn read_all(bytes: &ByteStore) {
-    let shards: Vec<Holder> = bytes.drives().map(|drive| Drive::Local(drive).into()).collect();
+    let shards: Vec<Holder> = bytes
+        .drives()
+        .map(|drive| Drive::Local(drive).into())
+        .collect();
     for blob in blobs() {
-        let found =
-            read_to_vec(bytes, &shards[..blob.profile.shards()], blob, None, 0..blob.size, usize::MAX).await;
-        assert!(found.expect("read") == pattern(blob.size as usize), "{blob:?}");
+        let found = read_to_vec(
+            bytes,
+            &shards[..blob.profile.shards()],
+            blob,
+            None,
+            0..blob.size,
+            usize::MAX,
+        )
+        .await;
+        assert!(
+            found.expect("read") == pattern(blob.size as usize),
+            "{blob:?}"
+        );
     }
     assert_eq!(bytes.take_suspects(), []);
 }
@@ -84,16 +120,24 @@ fn the_shards_on_all_drives_are_found_with_any_number_of_cores() {
     let directory = directory();
     on_node(drives_in(directory.path(), 3, 2, 2), 2, write_all);
     for cores in [1, 2] {
-        on_node(drives_in(directory.path(), 3, 2, cores), cores, async move |bytes| {
-            assert_eq!(bytes.homes().count(), 6 / cores);
-            read_all(&bytes).await;
-            let (drive, unknown) = (bytes.drives().nth(1).expect("a drive"), DataId([99; 16]));
-            let mut named: Vec<_> = blobs().map(|blob| (blob.partition, blob.data_id)).collect();
-            let orphan = named.swap_remove(9);
-            drive.unmark().await.expect("unmarked");
-            assert_eq!(drive.mark(named.into_iter().chain([(1, unknown)])).await, Ok(vec![unknown]));
-            assert_eq!(drive.unmarked().await, Ok(vec![(orphan.0 % 2, orphan.1)]));
-        });
+        on_node(
+            drives_in(directory.path(), 3, 2, cores),
+            cores,
+            async move |bytes| {
+                assert_eq!(bytes.homes().count(), 6 / cores);
+                read_all(&bytes).await;
+                let (drive, unknown) = (bytes.drives().nth(1).expect("a drive"), DataId([99; 16]));
+                let mut named: Vec<_> =
+                    blobs().map(|blob| (blob.partition, blob.data_id)).collect();
+                let orphan = named.swap_remove(9);
+                drive.unmark().await.expect("unmarked");
+                assert_eq!(
+                    drive.mark(named.into_iter().chain([(1, unknown)])).await,
+                    Ok(vec![unknown])
+                );
+                assert_eq!(drive.unmarked().await, Ok(vec![(orphan.0 % 2, orphan.1)]));
+            },
+        );
     }
 }
 
@@ -113,9 +157,15 @@ fn a_drive_that_is_missing_or_cannot_be_opened_is_skipped_and_left_alone() {
             read_all(&bytes).await;
             let drive = bytes.first_drive();
             assert_eq!(drive.reserve(0, 4096).await.err(), Some(DRIVE_MISSING));
-            assert_eq!(drive.delete(0, vec![DataId([1; 16])]).await, Err(DRIVE_MISSING));
+            assert_eq!(
+                drive.delete(0, vec![DataId([1; 16])]).await,
+                Err(DRIVE_MISSING)
+            );
             assert_eq!(drive.mark([(0, DataId([1; 16]))]).await, Err(DRIVE_MISSING));
         });
-        assert_eq!((disk.fault(), disk.path().is_dir()), (Some(crate::io::DiskFault::Missing), false));
+        assert_eq!(
+            (disk.fault(), disk.path().is_dir()),
+            (Some(crate::io::DiskFault::Missing), false)
+        );
     }
 }

@@ -27,7 +27,9 @@ async fn peer(serve: impl Fn(Channel) + 'static) -> (Drive, Link, Link) {
     let links = Links::none();
     links.adopt(
         DRIVE.node(),
-        Stream::connect(listener.local_addr().expect("address")).await.expect("connected"),
+        Stream::connect(listener.local_addr().expect("address"))
+            .await
+            .expect("connected"),
     );
     let there = Link::start(listener.accept().await.expect("accepted"), serve);
     let here = links.link(DRIVE.node()).expect("linked");
@@ -40,9 +42,21 @@ async fn write_blob(
     id: u8,
     payload: &[u8],
 ) -> Result<crate::blob::write::Finished> {
-    let placement = Placement::over(bytes, Profile::for_nodes(nodes.len()), nodes.iter().cloned())?;
+    let placement = Placement::over(
+        bytes,
+        Profile::for_nodes(nodes.len()),
+        nodes.iter().cloned(),
+    )?;
     let (holder, size) = (bytes.budget().holder(), Some(payload.len() as u64));
-    let mut writer = BlobWriter::new(bytes, placement, &holder, 7, DataId([id; 16]), size, Plan::default())?;
+    let mut writer = BlobWriter::new(
+        bytes,
+        placement,
+        &holder,
+        7,
+        DataId([id; 16]),
+        size,
+        Plan::default(),
+    )?;
     fill(&mut writer, payload, usize::MAX).await?;
     Ok(writer.finish().await?.0)
 }
@@ -54,14 +68,32 @@ impl Fuzzer {
     fn below(&self, bound: u64) -> u64 {
         // Knuth's MMIX generator.
         self.0.set(
-            self.0.get().wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407),
+            self.0
+                .get()
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1_442_695_040_888_963_407),
         );
         (self.0.get() >> 33) % bound
     }
 
     fn near(&self, valid: u64) -> u64 {
-        let edges = [0, 1, 255, 256, 65_536, 1 << 47, u64::MAX, valid + 1, valid.wrapping_sub(1), valid * 2];
-        if self.below(12) == 0 { edges[self.below(10) as usize] } else { valid }
+        let edges = [
+            0,
+            1,
+            255,
+            256,
+            65_536,
+            1 << 47,
+            u64::MAX,
+            valid + 1,
+            valid.wrapping_sub(1),
+            valid * 2,
+        ];
+        if self.below(12) == 0 {
+            edges[self.below(10) as usize]
+        } else {
+            valid
+        }
     }
 
     fn message(&self, kind: ShardOp, body: &impl prost::Message, bulk_bytes: u64) -> Message {
@@ -100,7 +132,13 @@ impl Fuzzer {
         let size = self.below(SMALL_BLOB_BYTES as u64) * self.below(8).min(1);
         let only = match self.below(9) {
             0 => self.message(ShardOp::Store, &header(1, size), framed_len(size)),
-            1 => self.message(ShardOp::Pin, &Shards { shards: vec![named; self.below(3) as usize] }, 0),
+            1 => self.message(
+                ShardOp::Pin,
+                &Shards {
+                    shards: vec![named; self.below(3) as usize],
+                },
+                0,
+            ),
             2 => self.message(ShardOp::Delete, &named, 0),
             3 => self.message(ShardOp::InFlight, &named, 0),
             8 => self.message(ShardOp::Verify, &named, 0),
@@ -108,19 +146,35 @@ impl Fuzzer {
                 let start = self.near(self.below(2));
                 self.message(
                     ShardOp::Read,
-                    &ReadBlocks { shard: Some(named), start, bytes: self.near(size) },
+                    &ReadBlocks {
+                        shard: Some(named),
+                        start,
+                        bytes: self.near(size),
+                    },
                     0,
                 )
             }
             _ => {
                 let (k, size) = (1 + self.below(4), 2 * size + SMALL_BLOB_BYTES as u64);
-                let layout = Layout { profile: Profile { k: k as u8, m: 1 }, size };
+                let layout = Layout {
+                    profile: Profile { k: k as u8, m: 1 },
+                    size,
+                };
                 let len = framed_len(layout.shard_payload(shard as u8));
                 let total = (self.below(8) > 0).then(|| self.near(len));
-                let write =
-                    Write { partition: named.partition, shard: named.shard, total, drive: named.drive };
-                let blocks =
-                    |at| self.message(ShardOp::Blocks, &(), u64::min(len - at, 2 * BLOCK_BYTES as u64));
+                let write = Write {
+                    partition: named.partition,
+                    shard: named.shard,
+                    total,
+                    drive: named.drive,
+                };
+                let blocks = |at| {
+                    self.message(
+                        ShardOp::Blocks,
+                        &(),
+                        u64::min(len - at, 2 * BLOCK_BYTES as u64),
+                    )
+                };
                 let mut messages = vec![self.message(ShardOp::Write, &write, 0)];
                 messages.extend((0..len).step_by(2 * BLOCK_BYTES).map(blocks));
                 messages.push(self.message(ShardOp::Finish, &header(k, size), 0));
@@ -143,7 +197,11 @@ async fn exchange(link: Link, mut messages: Vec<Message>) -> Option<(u16, Channe
             break;
         }
     }
-    if is_open { None } else { Some((channel.receive().await.expect("an answer").kind, channel)) }
+    if is_open {
+        None
+    } else {
+        Some((channel.receive().await.expect("an answer").kind, channel))
+    }
 }
 
 /// Regression: a shard header with k = 0 crashed the node with a division by zero.
@@ -153,12 +211,20 @@ fn no_requests_make_the_handlers_panic_leak_or_damage_the_store() {
     let open = || start(1, directory.path());
     crate::io::block_on(async {
         let (bytes, payload) = (open().await, pattern(300_000));
-        let blob =
-            keep(write_blob(&bytes, &[bytes.clone().into()], 9, &payload).await.expect("written")).await;
+        let blob = keep(
+            write_blob(&bytes, &[bytes.clone().into()], 9, &payload)
+                .await
+                .expect("written"),
+        )
+        .await;
         let handlers: Rc<RefCell<Vec<JoinHandle<()>>>> = Rc::default();
         let (store, started) = (bytes.clone(), handlers.clone());
-        let (_node, link, _there) =
-            peer(move |channel| started.borrow_mut().push(spawn(serve(store.clone(), channel)))).await;
+        let (_node, link, _there) = peer(move |channel| {
+            started
+                .borrow_mut()
+                .push(spawn(serve(store.clone(), channel)))
+        })
+        .await;
         let (fuzzer, mut answers, mut kept) = (Fuzzer(Cell::new(1)), BTreeMap::new(), Vec::new());
         for round in 0..600 {
             for task in [(); 6].map(|()| spawn(exchange(link.clone(), fuzzer.request()))) {
@@ -180,7 +246,10 @@ fn no_requests_make_the_handlers_panic_leak_or_damage_the_store() {
             handler.await.expect("the handler did not panic");
         }
         assert!(bytes.0.pins.0.borrow().is_empty());
-        until(|| bytes.budget().held(Class::Space) == 0 && bytes.budget().free() == BODY_BUDGET_BYTES).await;
+        until(|| {
+            bytes.budget().held(Class::Space) == 0 && bytes.budget().free() == BODY_BUDGET_BYTES
+        })
+        .await;
         bytes.home().release_leases();
         bytes.home().close().await;
         let bytes = open().await;
@@ -197,11 +266,17 @@ async fn until(condition: impl Fn() -> bool) {
             sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(PEER_TIMEOUT, met).await.expect("the condition is met");
+    timeout(PEER_TIMEOUT, met)
+        .await
+        .expect("the condition is met");
 }
 
 async fn read(bytes: &ByteStore, nodes: &[Drive], blob: BlobRef) -> Result<Vec<u8>> {
-    let shards: Vec<Holder> = nodes[..blob.profile.shards()].iter().cloned().map(Holder::from).collect();
+    let shards: Vec<Holder> = nodes[..blob.profile.shards()]
+        .iter()
+        .cloned()
+        .map(Holder::from)
+        .collect();
     read_to_vec(bytes, &shards, blob, None, 0..blob.size, usize::MAX).await
 }
 
@@ -213,7 +288,10 @@ fn invalid_responses_never_make_a_reader_panic_or_return_bytes() {
             let request = channel.receive().await?;
             let response = match decode::<ReadBlocks>(&request.body) {
                 _ if fuzzer.below(8) == 0 => {
-                    let failed = Failed { reason: fuzzer.below(8) as i32, message: "\n".repeat(999) };
+                    let failed = Failed {
+                        reason: fuzzer.below(8) as i32,
+                        message: "\n".repeat(999),
+                    };
                     fuzzer.message(ShardOp::Failed, &failed, 0)
                 }
                 Ok(rows) => fuzzer.message(ShardOp::Blocks, &(), rows.bytes),
@@ -221,13 +299,21 @@ fn invalid_responses_never_make_a_reader_panic_or_return_bytes() {
             };
             channel.finish(response).await
         };
-        let (node, _here, _there) = peer(move |channel| drop(spawn(lie(fuzzer.clone(), channel)))).await;
+        let (node, _here, _there) =
+            peer(move |channel| drop(spawn(lie(fuzzer.clone(), channel)))).await;
         for round in 1..200 {
             let size = round * 2000;
             let profile = Profile::for_nodes(round as usize % 7).for_size(size);
-            let blob = BlobRef { data_id: DataId([1; 16]), partition: 7, profile, codec: 0, size };
-            let error =
-                read(&bytes, &vec![node.clone(); 6], blob).await.expect_err("no valid block was sent");
+            let blob = BlobRef {
+                data_id: DataId([1; 16]),
+                partition: 7,
+                profile,
+                codec: 0,
+                size,
+            };
+            let error = read(&bytes, &vec![node.clone(); 6], blob)
+                .await
+                .expect_err("no valid block was sent");
             assert!(!error.to_string().contains('\n'));
         }
     });
@@ -237,9 +323,15 @@ fn invalid_responses_never_make_a_reader_panic_or_return_bytes() {
 fn a_peer_cannot_overwrite_a_shard() {
     on_one_core(async |bytes| {
         let store = bytes.clone();
-        let (node, link, _there) = peer(move |channel| drop(spawn(serve(store.clone(), channel)))).await;
+        let (node, link, _there) =
+            peer(move |channel| drop(spawn(serve(store.clone(), channel)))).await;
         let nodes = [node];
-        let blob = keep(write_blob(&bytes, &nodes, 1, b"first").await.expect("written")).await;
+        let blob = keep(
+            write_blob(&bytes, &nodes, 1, b"first")
+                .await
+                .expect("written"),
+        )
+        .await;
         let mut framed = Buf::with_capacity(1);
         framed.extend_from_slice(&frame(b"other", blob.data_id, 0));
         let header = Blob {
@@ -251,9 +343,17 @@ fn a_peer_cannot_overwrite_a_shard() {
             drive: DRIVE.0,
             ..Blob::default()
         };
-        let response = link.call(message(ShardOp::Store, &header, framed)).await.expect("an answer");
+        let response = link
+            .call(message(ShardOp::Store, &header, framed))
+            .await
+            .expect("an answer");
         assert_eq!(response.kind, ShardOp::Failed as u16);
-        assert!(decode::<Failed>(&response.body).expect("an error").message.contains("stored already"));
+        assert!(
+            decode::<Failed>(&response.body)
+                .expect("an error")
+                .message
+                .contains("stored already")
+        );
         assert_eq!(read(&bytes, &nodes, blob).await.expect("read"), b"first");
     });
 }
@@ -262,12 +362,17 @@ fn a_peer_cannot_overwrite_a_shard() {
 #[test]
 fn a_read_waits_for_a_late_shard_only_if_it_needs_it() {
     on_one_core(async |bytes| {
-        let (store, asked, kept) = (bytes.clone(), Rc::new(Cell::new(0)), RefCell::new(Vec::new()));
+        let (store, asked, kept) = (
+            bytes.clone(),
+            Rc::new(Cell::new(0)),
+            RefCell::new(Vec::new()),
+        );
         let hesitate = async |store, channel| {
             sleep(Duration::from_millis(150)).await;
             serve(store, channel).await
         };
-        let (late, _here, _there) = peer(move |channel| drop(spawn(hesitate(store.clone(), channel)))).await;
+        let (late, _here, _there) =
+            peer(move |channel| drop(spawn(hesitate(store.clone(), channel)))).await;
         let count = asked.clone();
         let (silent, link, there) = peer(move |channel| {
             count.set(count.get() + 1);
@@ -285,7 +390,12 @@ fn a_read_waits_for_a_late_shard_only_if_it_needs_it() {
                 let mut nodes = vec![late.clone(); 3];
                 nodes[index] = absent.clone();
                 let found = timeout(PEER_TIMEOUT / 2, read(&bytes, &nodes, *blob)).await;
-                assert!(found.expect("it did not wait for the absent node").expect("read") == *payload);
+                assert!(
+                    found
+                        .expect("it did not wait for the absent node")
+                        .expect("read")
+                        == *payload
+                );
             }
         };
         read_without(&down).await;
@@ -295,11 +405,17 @@ fn a_read_waits_for_a_late_shard_only_if_it_needs_it() {
         disk.set_fault(Some(DiskFault::Hung));
         there.report_drives(&crate::drives::NodeDrives::single(DRIVE.node(), 1, disk));
         until(|| link.disk_fault() == Some(DiskFault::Hung)).await;
-        let (nodes, before) = ([silent, bytes.clone().into(), bytes.clone().into()], asked.get());
+        let (nodes, before) = (
+            [silent, bytes.clone().into(), bytes.clone().into()],
+            asked.get(),
+        );
         read(&bytes, &nodes, blobs[1].0).await.expect("read");
         assert_eq!(asked.get(), before, "a hung disk is avoided");
         let written = timeout(PEER_TIMEOUT / 2, write_blob(&bytes, &nodes, 3, &blobs[1].1)).await;
-        assert!(matches!(written, Ok(Err(Error::Busy(_)))), "a write gives up on a hung disk");
+        assert!(
+            matches!(written, Ok(Err(Error::Busy(_)))),
+            "a write gives up on a hung disk"
+        );
     });
 }
 
@@ -308,20 +424,43 @@ fn a_read_waits_for_a_late_shard_only_if_it_needs_it() {
 fn the_digests_cover_all_blocks_of_a_blob_whose_only_shard_goes_to_a_peer() {
     on_one_core(async |bytes| {
         let store = bytes.clone();
-        let (remote, _here, _there) = peer(move |channel| drop(spawn(serve(store.clone(), channel)))).await;
-        let (payload, _load) = (pattern(200_000), [(); 2].map(|()| crate::io::begin_request()));
+        let (remote, _here, _there) =
+            peer(move |channel| drop(spawn(serve(store.clone(), channel)))).await;
+        let (payload, _load) = (
+            pattern(200_000),
+            [(); 2].map(|()| crate::io::begin_request()),
+        );
         let digests_on = async |drive: Drive, id: u8| {
-            let placement = Placement::over(&bytes, Profile::for_nodes(1), [drive]).expect("placed");
-            let (holder, plan) = (bytes.budget().holder(), Plan { md5: true, ..Plan::default() });
-            let writer =
-                BlobWriter::new(&bytes, placement, &holder, 7, DataId([id; 16]), Some(200_000), plan);
+            let placement =
+                Placement::over(&bytes, Profile::for_nodes(1), [drive]).expect("placed");
+            let (holder, plan) = (
+                bytes.budget().holder(),
+                Plan {
+                    md5: true,
+                    ..Plan::default()
+                },
+            );
+            let writer = BlobWriter::new(
+                &bytes,
+                placement,
+                &holder,
+                7,
+                DataId([id; 16]),
+                Some(200_000),
+                plan,
+            );
             let mut writer = writer.expect("begun");
-            fill(&mut writer, &payload, usize::MAX).await.expect("filled");
+            fill(&mut writer, &payload, usize::MAX)
+                .await
+                .expect("filled");
             let (finished, digests) = writer.finish().await.expect("finished");
             keep(finished).await;
             digests
         };
-        assert_eq!(digests_on(remote, 1).await, digests_on(bytes.clone().into(), 2).await);
+        assert_eq!(
+            digests_on(remote, 1).await,
+            digests_on(bytes.clone().into(), 2).await
+        );
     });
 }
 
@@ -330,31 +469,52 @@ fn the_digests_cover_all_blocks_of_a_blob_whose_only_shard_goes_to_a_peer() {
 fn a_shard_on_a_missing_drive_of_a_peer_is_unavailable_and_not_lost() {
     on_one_core(async |bytes| {
         let store = bytes.clone();
-        let (remote, _here, _there) = peer(move |channel| drop(spawn(serve(store.clone(), channel)))).await;
+        let (remote, _here, _there) =
+            peer(move |channel| drop(spawn(serve(store.clone(), channel)))).await;
         let drives = [remote];
-        let blob = keep(write_blob(&bytes, &drives, 1, &pattern(200_000)).await.expect("written")).await;
-        bytes.drive(DRIVE).expect("its drive").disk().set_missing("unmounted".to_owned());
-        assert!(matches!(read(&bytes, &drives, blob).await, Err(Error::Busy(_))));
+        let blob = keep(
+            write_blob(&bytes, &drives, 1, &pattern(200_000))
+                .await
+                .expect("written"),
+        )
+        .await;
+        bytes
+            .drive(DRIVE)
+            .expect("its drive")
+            .disk()
+            .set_missing("unmounted".to_owned());
+        assert!(matches!(
+            read(&bytes, &drives, blob).await,
+            Err(Error::Busy(_))
+        ));
     });
 }
 
 /// A range of one piece is read without pins. They are taken only if its buffers must be released.
 #[test]
 fn a_remote_blob_that_is_deleted_during_a_download_is_read_to_its_end() {
-    for (size, releases, deletes_first) in
-        [(300_000, true, false), (300_000, true, true), (5 << 20, false, false)]
-    {
+    for (size, releases, deletes_first) in [
+        (300_000, true, false),
+        (300_000, true, true),
+        (5 << 20, false, false),
+    ] {
         let directories = [(); 2].map(|()| directory());
         block_on(async {
-            let (here, there) =
-                (start(2, directories[0].path()).await, start(1, directories[1].path()).await);
+            let (here, there) = (
+                start(2, directories[0].path()).await,
+                start(1, directories[1].path()).await,
+            );
             let served = there.clone();
-            let (remote, _near, far) = peer(move |channel| drop(spawn(serve(served.clone(), channel)))).await;
+            let (remote, _near, far) =
+                peer(move |channel| drop(spawn(serve(served.clone(), channel)))).await;
             far.report_drives(there.node_drives());
             let (drives, payload) = ([remote, Drive::Local(here.first_drive())], pattern(size));
-            let blob =
-                crate::shard::harness::keep(write_blob(&here, &drives, 1, &payload).await.expect("written"))
-                    .await;
+            let blob = crate::shard::harness::keep(
+                write_blob(&here, &drives, 1, &payload)
+                    .await
+                    .expect("written"),
+            )
+            .await;
             let delete = async || {
                 for drive in &drives {
                     drive.delete(7, vec![blob.data_id]).await.expect("deleted");

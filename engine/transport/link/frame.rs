@@ -92,7 +92,9 @@ pub enum Fault {
 impl fmt::Display for Fault {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str(match self {
-            Fault::Type(number) => return write!(out, "the peer sent a frame of unknown type {number}"),
+            Fault::Type(number) => {
+                return write!(out, "the peer sent a frame of unknown type {number}");
+            }
             Fault::TooLong => "the peer sent a message above the size limit",
             Fault::Checksum => "checksum mismatch in a received frame",
             Fault::Order => "the peer sent a frame out of sequence",
@@ -113,7 +115,9 @@ impl From<Fault> for io::Error {
 
 /// Returns the greeting, which each end sends first.
 pub fn greeting() -> Vec<u8> {
-    wire::encode(GREETING, |body| body.extend((LINK_WINDOW_MAX_BYTES as u32).to_le_bytes()))
+    wire::encode(GREETING, |body| {
+        body.extend((LINK_WINDOW_MAX_BYTES as u32).to_le_bytes())
+    })
 }
 
 /// Returns the length of the greeting at the start of `bytes`, and the largest window that it allows; `None` while it is incomplete.
@@ -121,15 +125,24 @@ pub fn greeting() -> Vec<u8> {
 /// # Errors
 /// The other end speaks another protocol or version.
 pub fn decode_greeting(bytes: &[u8]) -> Result<Option<(usize, usize)>, wire::Fault> {
-    let Some(head) = bytes.first_chunk() else { return Ok(None) };
+    let Some(head) = bytes.first_chunk() else {
+        return Ok(None);
+    };
     let head = wire::Head::decode(*head, GREETING_BYTES_MAX)?;
     if head.kind != GREETING {
         return Err(wire::Fault::Kind(head.kind));
     }
-    let Some(body) = bytes[wire::HEAD_BYTES..].get(..head.length) else { return Ok(None) };
+    let Some(body) = bytes[wire::HEAD_BYTES..].get(..head.length) else {
+        return Ok(None);
+    };
     head.check(body)?;
-    let window = body.first_chunk().map_or(0, |window| u32::from_le_bytes(*window) as usize);
-    Ok(Some((wire::HEAD_BYTES + body.len(), window.clamp(LINK_WINDOW_BYTES, LINK_WINDOW_MAX_BYTES))))
+    let window = body
+        .first_chunk()
+        .map_or(0, |window| u32::from_le_bytes(*window) as usize);
+    Ok(Some((
+        wire::HEAD_BYTES + body.len(),
+        window.clamp(LINK_WINDOW_BYTES, LINK_WINDOW_MAX_BYTES),
+    )))
 }
 
 fn checksum(head: &[u8], body: &[u8]) -> [u8; 4] {
@@ -160,12 +173,18 @@ pub fn encode(head: &Head, body: &[u8], out: &mut Vec<u8>) {
 /// # Errors
 /// The [`Fault`] that makes the frame invalid.
 pub fn decode(bytes: &[u8]) -> Result<Option<(Head, &[u8])>, Fault> {
-    let Some((head, rest)) = bytes.split_first_chunk::<HEAD_BYTES>() else { return Ok(None) };
-    let word = |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]) as usize;
+    let Some((head, rest)) = bytes.split_first_chunk::<HEAD_BYTES>() else {
+        return Ok(None);
+    };
+    let word = |at: usize| {
+        u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]) as usize
+    };
     if word(4) > LINK_BODY_BYTES {
         return Err(Fault::TooLong);
     }
-    let Some(body) = rest.get(..word(4)) else { return Ok(None) };
+    let Some(body) = rest.get(..word(4)) else {
+        return Ok(None);
+    };
     if head[24..] != checksum(&head[..24], body) {
         return Err(Fault::Checksum);
     }
@@ -211,7 +230,10 @@ mod tests {
         encode(&head, b"hi", &mut bytes);
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         // The checksum was computed bit by bit from the definition of CRC-32C.
-        assert_eq!(hex, "010302010200000003000000000000000500000004000000bb4e677c6869");
+        assert_eq!(
+            hex,
+            "010302010200000003000000000000000500000004000000bb4e677c6869"
+        );
     }
 
     #[test]
@@ -220,13 +242,22 @@ mod tests {
         let length = bytes.len();
         assert_eq!(decode_greeting(&bytes[..length - 1]), Ok(None));
         bytes.push(1);
-        assert_eq!(decode_greeting(&bytes), Ok(Some((length, LINK_WINDOW_MAX_BYTES))));
+        assert_eq!(
+            decode_greeting(&bytes),
+            Ok(Some((length, LINK_WINDOW_MAX_BYTES)))
+        );
         assert_eq!(
             decode_greeting(&wire::encode(GREETING, |_| ())),
             Ok(Some((wire::HEAD_BYTES, LINK_WINDOW_BYTES)))
         );
-        assert_eq!(decode_greeting(&wire::encode(32, |_| ())), Err(wire::Fault::Kind(32)));
-        assert_eq!(decode_greeting(b"GET / HTTP/1.1\r\n"), Err(wire::Fault::Magic));
+        assert_eq!(
+            decode_greeting(&wire::encode(32, |_| ())),
+            Err(wire::Fault::Kind(32))
+        );
+        assert_eq!(
+            decode_greeting(b"GET / HTTP/1.1\r\n"),
+            Err(wire::Fault::Magic)
+        );
     }
 
     fn heads() -> impl Strategy<Value = Head> {
@@ -238,8 +269,11 @@ mod tests {
             FrameType::Ping,
             FrameType::Pong,
         ];
-        (prop::sample::select(types.to_vec()), any::<(bool, bool, u16, u64, u32, u32)>()).prop_map(
-            |(frame, (opens, last, kind, channel, bulk, part))| Head {
+        (
+            prop::sample::select(types.to_vec()),
+            any::<(bool, bool, u16, u64, u32, u32)>(),
+        )
+            .prop_map(|(frame, (opens, last, kind, channel, bulk, part))| Head {
                 frame,
                 opens,
                 last,
@@ -247,8 +281,7 @@ mod tests {
                 channel,
                 bulk: bulk as usize,
                 part: part as usize,
-            },
-        )
+            })
     }
 
     proptest! {

@@ -191,7 +191,12 @@ impl Link {
     }
 
     async fn begin_call(&self, request: Message) -> Result<Channel, End> {
-        let slot = self.0.calls.acquire_within(1, QUEUE_TIMEOUT).await.ok_or(End::Busy)?;
+        let slot = self
+            .0
+            .calls
+            .acquire_within(1, QUEUE_TIMEOUT)
+            .await
+            .ok_or(End::Busy)?;
         self.begin(slot, request, true).await
     }
 
@@ -200,7 +205,10 @@ impl Link {
             return Err(End::Broken);
         }
         let id = self.0.table.borrow_mut().open(slot, !last);
-        let channel = Channel { link: self.clone(), id };
+        let channel = Channel {
+            link: self.clone(),
+            id,
+        };
         channel.push(first, true, last).await?;
         Ok(channel)
     }
@@ -259,7 +267,9 @@ impl Link {
 
     /// Ends the connection and all of its channels.
     pub fn close(&self) {
-        self.0.reason.get_or_init(|| Rc::new(io::ErrorKind::ConnectionAborted.into()));
+        self.0
+            .reason
+            .get_or_init(|| Rc::new(io::ErrorKind::ConnectionAborted.into()));
         let task = self.0.table.borrow_mut().task.take();
         task.into_iter().for_each(std::task::Waker::wake);
     }
@@ -271,7 +281,10 @@ impl Link {
 
     /// Whether the connection has ended other than by [`Link::close`].
     pub fn has_failed(&self) -> bool {
-        self.0.reason.get().is_some_and(|reason| reason.kind() != io::ErrorKind::ConnectionAborted)
+        self.0
+            .reason
+            .get()
+            .is_some_and(|reason| reason.kind() != io::ErrorKind::ConnectionAborted)
     }
 
     /// Waits until the connection has ended, and returns the reason: a socket error, [`io::ErrorKind::TimedOut`] if the
@@ -339,9 +352,18 @@ impl Channel {
 
     async fn push(&self, message: Message, opens: bool, last: bool) -> Result<(), End> {
         let (body, bulk) = (message.body.len(), message.bulk.len());
-        assert!(body <= LINK_BODY_BYTES && bulk <= LINK_BULK_BYTES, "message of {body} and {bulk} bytes");
+        assert!(
+            body <= LINK_BODY_BYTES && bulk <= LINK_BULK_BYTES,
+            "message of {body} and {bulk} bytes"
+        );
         self.wait_for_window(table::cost(body, bulk)).await?;
-        self.link.0.table.borrow_mut().send(Outgoing { channel: self.id, message, opens, last, sent: 0 });
+        self.link.0.table.borrow_mut().send(Outgoing {
+            channel: self.id,
+            message,
+            opens,
+            last,
+            sent: 0,
+        });
         Ok(())
     }
 

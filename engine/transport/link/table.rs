@@ -16,8 +16,9 @@ use crate::FixedState;
 use crate::buf::Buf;
 use crate::io::{ALIGNMENT, Permit, Semaphore};
 use crate::limits::{
-    LINK_BULK_BYTES, LINK_CALLS, LINK_FRAME_BYTES, LINK_POOL_BYTES, LINK_QUEUE_BYTES, LINK_SHARE_BYTES,
-    LINK_STREAM_SHARE_BYTES, LINK_STREAMS, LINK_WINDOW_BYTES, LINK_WINDOW_MAX_BYTES,
+    LINK_BULK_BYTES, LINK_CALLS, LINK_FRAME_BYTES, LINK_POOL_BYTES, LINK_QUEUE_BYTES,
+    LINK_SHARE_BYTES, LINK_STREAM_SHARE_BYTES, LINK_STREAMS, LINK_WINDOW_BYTES,
+    LINK_WINDOW_MAX_BYTES,
 };
 
 /// Messages up to this size are copied into one queue and written together, which is cheaper than a write for each.
@@ -30,7 +31,11 @@ pub const STREAM: u64 = 1 << 63;
 
 /// Returns the part of a channel's window that is reserved for it and not drawn from the shared pool, in bytes.
 fn share(channel: u64) -> usize {
-    if channel & STREAM == 0 { LINK_SHARE_BYTES } else { LINK_STREAM_SHARE_BYTES }
+    if channel & STREAM == 0 {
+        LINK_SHARE_BYTES
+    } else {
+        LINK_STREAM_SHARE_BYTES
+    }
 }
 
 /// Returns the bytes of window that a message uses: at least the memory that it needs at the receiver.
@@ -60,7 +65,11 @@ impl Outgoing {
         let part = (bulk.len() - start).min(LINK_FRAME_BYTES);
         self.sent += part;
         let head = Head {
-            frame: if start == 0 { FrameType::Message } else { FrameType::Continuation },
+            frame: if start == 0 {
+                FrameType::Message
+            } else {
+                FrameType::Continuation
+            },
             opens: self.opens && start == 0,
             last: self.last && self.sent == bulk.len(),
             kind: *kind,
@@ -120,7 +129,10 @@ struct Entry {
 
 impl Entry {
     fn new(slot: Permit) -> Entry {
-        Entry { slot: Some(slot), ..Entry::default() }
+        Entry {
+            slot: Some(slot),
+            ..Entry::default()
+        }
     }
 
     fn is_closed(&self) -> bool {
@@ -156,7 +168,11 @@ impl Entry {
             bulk = Buf::with_capacity(head.bulk);
             bulk.set_len(head.bulk);
         }
-        let message = Message { kind: head.kind, body: body.to_vec(), bulk };
+        let message = Message {
+            kind: head.kind,
+            body: body.to_vec(),
+            bulk,
+        };
         self.arriving = Some(Arriving { message, filled: 0 });
         Ok(())
     }
@@ -176,14 +192,20 @@ impl Pool {
     fn has_room(&self, channel: u64, bytes: usize, more: usize) -> bool {
         let pooled = |bytes: usize| bytes.saturating_sub(share(channel));
         let extra = pooled(bytes + more) - pooled(bytes);
-        let window = if self.used > LINK_POOL_BYTES / 2 { self.crowded_window } else { self.window };
-        (more == 0 || bytes + more <= window) && (extra == 0 || self.used + extra <= LINK_POOL_BYTES)
+        let window = if self.used > LINK_POOL_BYTES / 2 {
+            self.crowded_window
+        } else {
+            self.window
+        };
+        (more == 0 || bytes + more <= window)
+            && (extra == 0 || self.used + extra <= LINK_POOL_BYTES)
     }
 
     /// Updates a channel's bytes in flight, and the pool with them.
     fn change(&mut self, channel: u64, bytes: &mut usize, change: impl FnOnce(usize) -> usize) {
         let to = change(*bytes);
-        self.used = self.used + to.saturating_sub(share(channel)) - bytes.saturating_sub(share(channel));
+        self.used =
+            self.used + to.saturating_sub(share(channel)) - bytes.saturating_sub(share(channel));
         *bytes = to;
     }
 }
@@ -197,7 +219,9 @@ fn wake(waker: &mut Option<Waker>) {
 type Entries = HashMap<u64, Entry, FixedState>;
 
 fn entry_of(entries: &mut Entries, channel: u64) -> &mut Entry {
-    entries.get_mut(&channel).unwrap_or_else(|| unreachable!("an entry outlives its channel"))
+    entries
+        .get_mut(&channel)
+        .unwrap_or_else(|| unreachable!("an entry outlives its channel"))
 }
 
 /// The channels of one end.
@@ -231,8 +255,16 @@ impl Table {
             opened: 1,
             calls: Semaphore::new(LINK_CALLS),
             streams: Semaphore::new(LINK_STREAMS),
-            outgoing: Pool { used: 0, window: LINK_WINDOW_BYTES, crowded_window: LINK_WINDOW_BYTES },
-            incoming: Pool { used: 0, window: LINK_WINDOW_MAX_BYTES, crowded_window: LINK_WINDOW_MAX_BYTES },
+            outgoing: Pool {
+                used: 0,
+                window: LINK_WINDOW_BYTES,
+                crowded_window: LINK_WINDOW_BYTES,
+            },
+            incoming: Pool {
+                used: 0,
+                window: LINK_WINDOW_MAX_BYTES,
+                crowded_window: LINK_WINDOW_MAX_BYTES,
+            },
             blocked: BTreeSet::new(),
             queue: Vec::new(),
             long_messages: VecDeque::new(),
@@ -246,21 +278,38 @@ impl Table {
 
     /// Sizes the window for sending by the bandwidth-delay product, up to the peer's limit `most`; both are bytes.
     pub fn set_window(&mut self, bandwidth_delay: usize, most: usize) {
-        self.outgoing.window =
-            LINK_WINDOW_BYTES.saturating_add(bandwidth_delay).min(most).max(LINK_WINDOW_BYTES);
+        self.outgoing.window = LINK_WINDOW_BYTES
+            .saturating_add(bandwidth_delay)
+            .min(most)
+            .max(LINK_WINDOW_BYTES);
         self.wake_blocked();
     }
 
     /// Opens a channel and returns its id.
     pub fn open(&mut self, slot: Permit, is_stream: bool) -> u64 {
         self.opened += 2;
-        let channel = if is_stream { self.opened | STREAM } else { self.opened };
-        self.entries.insert(channel, Entry { unannounced: true, ..Entry::new(slot) });
+        let channel = if is_stream {
+            self.opened | STREAM
+        } else {
+            self.opened
+        };
+        self.entries.insert(
+            channel,
+            Entry {
+                unannounced: true,
+                ..Entry::new(slot)
+            },
+        );
         channel
     }
 
     /// Waits until the previous message is sent and the window has room for `bytes`.
-    pub fn poll_room(&mut self, channel: u64, bytes: usize, cx: &Context<'_>) -> Poll<Result<(), End>> {
+    pub fn poll_room(
+        &mut self,
+        channel: u64,
+        bytes: usize,
+        cx: &Context<'_>,
+    ) -> Poll<Result<(), End>> {
         let entry = self.entry(channel);
         if let Some(end) = entry.remote_end.filter(|_| entry.send_refused) {
             return Poll::Ready(Err(end));
@@ -280,7 +329,10 @@ impl Table {
     pub fn send(&mut self, mut outgoing: Outgoing) {
         let (body, bulk) = (outgoing.message.body.len(), outgoing.message.bulk.len());
         let entry = entry_of(&mut self.entries, outgoing.channel);
-        self.outgoing.change(outgoing.channel, &mut entry.in_flight, |bytes| bytes + cost(body, bulk));
+        self.outgoing
+            .change(outgoing.channel, &mut entry.in_flight, |bytes| {
+                bytes + cost(body, bulk)
+            });
         entry.sending = true;
         if body + bulk <= SMALL_BYTES && self.queue.len() < LINK_QUEUE_BYTES {
             entry.unannounced = false;
@@ -294,7 +346,15 @@ impl Table {
 
     /// Queues a control frame, which carries no message.
     pub fn send_control(&mut self, frame: FrameType, channel: u64, bytes: usize) {
-        let head = Head { frame, opens: false, last: false, kind: 0, channel, bulk: bytes, part: 0 };
+        let head = Head {
+            frame,
+            opens: false,
+            last: false,
+            kind: 0,
+            channel,
+            bulk: bytes,
+            part: 0,
+        };
         frame::encode(&head, &[], &mut self.queue);
         wake(&mut self.task);
     }
@@ -371,7 +431,8 @@ impl Table {
         };
         if entry.consumed >= share(channel) / 2 && entry.remote_end.is_none() {
             let finished = std::mem::take(&mut entry.consumed);
-            self.incoming.change(channel, &mut entry.held, |held| held - finished);
+            self.incoming
+                .change(channel, &mut entry.held, |held| held - finished);
             self.send_control(FrameType::WindowUpdate, channel, finished);
         }
         received
@@ -394,7 +455,11 @@ impl Table {
     }
 
     fn release_if_closed(&mut self, channel: u64) {
-        if let Some(entry) = self.entries.get_mut(&channel).filter(|entry| entry.is_closed()) {
+        if let Some(entry) = self
+            .entries
+            .get_mut(&channel)
+            .filter(|entry| entry.is_closed())
+        {
             entry.slot = None;
             self.incoming.change(channel, &mut entry.held, |_| 0);
             self.outgoing.change(channel, &mut entry.in_flight, |_| 0);
@@ -422,7 +487,11 @@ impl Table {
         match (head.frame, self.entries.get_mut(&head.channel)) {
             // The id must be one of the other end's.
             (FrameType::Message, None) if head.opens && head.channel.is_multiple_of(2) => {
-                let slots = if head.channel & STREAM == 0 { &self.calls } else { &self.streams };
+                let slots = if head.channel & STREAM == 0 {
+                    &self.calls
+                } else {
+                    &self.streams
+                };
                 let mut entry = Entry::new(slots.try_acquire(1).ok_or(Fault::Channels)?);
                 entry.begin(head, body, &mut self.incoming)?;
                 self.entries.insert(head.channel, entry);
@@ -437,7 +506,9 @@ impl Table {
             },
             (FrameType::WindowUpdate, Some(entry)) => {
                 self.outgoing
-                    .change(head.channel, &mut entry.in_flight, |bytes| bytes.saturating_sub(head.bulk));
+                    .change(head.channel, &mut entry.in_flight, |bytes| {
+                        bytes.saturating_sub(head.bulk)
+                    });
                 wake(&mut entry.sender);
                 self.wake_blocked();
             }
@@ -447,7 +518,9 @@ impl Table {
                 }
                 entry.end(End::Dropped);
                 // The opener may be waiting for a slow client, and must not keep its part of the pool until then.
-                if !head.channel.is_multiple_of(2) && !std::mem::replace(&mut entry.local_closed, true) {
+                if !head.channel.is_multiple_of(2)
+                    && !std::mem::replace(&mut entry.local_closed, true)
+                {
                     self.send_control(FrameType::Dropped, head.channel, 0);
                 }
                 self.release_if_closed(head.channel);
@@ -466,8 +539,13 @@ impl Table {
 
     /// Records that a frame, including its part of the bulk, has been received completely.
     pub fn complete(&mut self, head: &Head) {
-        let Some(entry) = self.entries.get_mut(&head.channel) else { return };
-        if let Some(whole) = entry.arriving.take_if(|it| it.filled == it.message.bulk.len()) {
+        let Some(entry) = self.entries.get_mut(&head.channel) else {
+            return;
+        };
+        if let Some(whole) = entry
+            .arriving
+            .take_if(|it| it.filled == it.message.bulk.len())
+        {
             entry.arrived.push_back(whole.message);
             wake(&mut entry.receiver);
         }

@@ -101,9 +101,9 @@ impl<S: Fn(Channel)> Task<S> {
             return Poll::Ready(Err(Fault::Unread.into()));
         }
         let arriving = match &mut self.frame {
-            Some((head, missing)) if *missing >= DIRECT_BYTES => {
-                table.arriving(head.channel).map(|arriving| (arriving, missing))
-            }
+            Some((head, missing)) if *missing >= DIRECT_BYTES => table
+                .arriving(head.channel)
+                .map(|arriving| (arriving, missing)),
             _ => None,
         };
         let count = if let Some((arriving, missing)) = arriving {
@@ -126,7 +126,10 @@ impl<S: Fn(Channel)> Task<S> {
         if count == 0 {
             return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
         }
-        self.count(Traffic { sent: 0, received: count as u64 });
+        self.count(Traffic {
+            sent: 0,
+            received: count as u64,
+        });
         Poll::Ready(self.parse_input())
     }
 
@@ -150,23 +153,29 @@ impl<S: Fn(Channel)> Task<S> {
                 self.expects_more = table.arriving(head.channel).is_some();
                 drop(table);
                 if head.opens {
-                    (self.serve)(Channel { link: Link(self.link.clone()), id: head.channel });
+                    (self.serve)(Channel {
+                        link: Link(self.link.clone()),
+                        id: head.channel,
+                    });
                 }
                 self.frame = None;
             } else if self.window_max.is_none() {
-                let Some((length, window)) = frame::decode_greeting(bytes)? else { return Ok(()) };
+                let Some((length, window)) = frame::decode_greeting(bytes)? else {
+                    return Ok(());
+                };
                 self.read.start += length;
                 self.window_max = Some(window);
             } else {
-                let Some((mut head, body)) = frame::decode(bytes)? else { return Ok(()) };
+                let Some((mut head, body)) = frame::decode(bytes)? else {
+                    return Ok(());
+                };
                 // The lowest bit means "opened by this end", so it flips between sender and receiver.
                 head.channel ^= 1;
                 self.read.start += HEAD_BYTES + body.len();
                 match head.frame {
                     FrameType::Ping => match self.link.drives.get() {
-                        Some(drives) => {
-                            table.send_pong(DiskFault::encode(drives.system.fault()), &drives.report())
-                        }
+                        Some(drives) => table
+                            .send_pong(DiskFault::encode(drives.system.fault()), &drives.report()),
                         None => table.send_pong(0, &[]),
                     },
                     FrameType::Pong => {
@@ -174,8 +183,10 @@ impl<S: Fn(Channel)> Task<S> {
                         self.link.peer_fault.set(DiskFault::decode(head.bulk as u8));
                         if let Some((at, _)) = self.pinged.take() {
                             self.link.record_round_trip(at.elapsed());
-                            table
-                                .set_window(self.link.bandwidth_delay(), self.window_max.unwrap_or_default());
+                            table.set_window(
+                                self.link.bandwidth_delay(),
+                                self.window_max.unwrap_or_default(),
+                            );
                         }
                     }
                     _ => {
@@ -210,16 +221,25 @@ impl<S: Fn(Channel)> Task<S> {
         if self.written < self.output.len() {
             let count = ready!(self.stream.poll_write(cx, &self.output[self.written..]))?;
             self.written += count;
-            self.count(Traffic { sent: count as u64, received: 0 });
+            self.count(Traffic {
+                sent: count as u64,
+                received: 0,
+            });
         } else if let Some((outgoing, rest)) = &mut self.bulk {
-            let count = ready!(self.stream.poll_write(cx, &outgoing.message.bulk[rest.clone()]))?;
+            let count = ready!(
+                self.stream
+                    .poll_write(cx, &outgoing.message.bulk[rest.clone()])
+            )?;
             rest.start += count;
             if rest.start == rest.end
                 && let Some((outgoing, _)) = self.bulk.take()
             {
                 self.link.table.borrow_mut().frame_sent(outgoing);
             }
-            self.count(Traffic { sent: count as u64, received: 0 });
+            self.count(Traffic {
+                sent: count as u64,
+                received: 0,
+            });
         }
         self.is_full = false;
         Poll::Ready(Ok(()))
@@ -242,11 +262,16 @@ impl<S: Fn(Channel)> Task<S> {
             Some((_, LINK_TIMEOUT_INTERVALS)) => return Err(io::ErrorKind::TimedOut.into()),
             Some((_, ticks)) => {
                 *ticks += 1;
-                self.link.late_intervals.update(|count| count.saturating_add(1));
+                self.link
+                    .late_intervals
+                    .update(|count| count.saturating_add(1));
             }
             None => {
                 self.pinged = Some((now, 1));
-                self.link.table.borrow_mut().send_control(FrameType::Ping, 0, 0);
+                self.link
+                    .table
+                    .borrow_mut()
+                    .send_control(FrameType::Ping, 0, 0);
             }
         }
         self.next_tick = now + LINK_PING_INTERVAL;

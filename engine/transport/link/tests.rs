@@ -22,8 +22,13 @@ fn message(kind: u16, length: usize) -> Message {
     let mut bulk = Buf::with_capacity(length);
     bulk.set_len(length);
     let pattern: Vec<u8> = (0..251).map(|at| at ^ length as u8).collect();
-    bulk.chunks_mut(251).for_each(|chunk| chunk.copy_from_slice(&pattern[..chunk.len()]));
-    Message { kind, body: length.to_le_bytes().to_vec(), bulk }
+    bulk.chunks_mut(251)
+        .for_each(|chunk| chunk.copy_from_slice(&pattern[..chunk.len()]));
+    Message {
+        kind,
+        body: length.to_le_bytes().to_vec(),
+        bulk,
+    }
 }
 
 fn assert_intact(message: &Message) {
@@ -54,7 +59,13 @@ async fn respond(mut channel: Channel, kept: Kept) -> Result<(), End> {
                 bytes += next.bulk.len();
                 if next.bulk.is_empty() {
                     let body = bytes.to_le_bytes().to_vec();
-                    let _ = channel.finish(Message { kind: COUNT, body, bulk: Buf::empty() }).await;
+                    let _ = channel
+                        .finish(Message {
+                            kind: COUNT,
+                            body,
+                            bulk: Buf::empty(),
+                        })
+                        .await;
                     return Ok(());
                 }
             }
@@ -72,7 +83,9 @@ fn start(connection: Stream) -> (Link, Kept) {
 async fn connection() -> (Stream, Stream) {
     let address: SocketAddr = "127.0.0.1:0".parse().expect("address");
     let listener = Listener::bind(address).expect("listen");
-    let dialled = Stream::connect(listener.local_addr().expect("address")).await.expect("connected");
+    let dialled = Stream::connect(listener.local_addr().expect("address"))
+        .await
+        .expect("connected");
     (dialled, listener.accept().await.expect("accepted"))
 }
 
@@ -85,17 +98,33 @@ async fn link() -> (Link, Link, Kept) {
 
 /// Runs a test as a task, so that it can also run in a simulated world.
 fn run(test: impl Future<Output = ()> + 'static) {
-    block_on(async { spawn(test).await }).expect("executor").expect("it ended");
+    block_on(async { spawn(test).await })
+        .expect("executor")
+        .expect("it ended");
 }
 
 async fn send_many(link: Link) {
-    let mut channel = link.open(message(COUNT, LINK_BULK_BYTES)).await.expect("open");
+    let mut channel = link
+        .open(message(COUNT, LINK_BULK_BYTES))
+        .await
+        .expect("open");
     let mut bytes = LINK_BULK_BYTES;
-    for length in [LINK_BULK_BYTES, 1, 5000, LINK_BULK_BYTES - 1, LINK_FRAME_BYTES + 1, LINK_BULK_BYTES, 0] {
+    for length in [
+        LINK_BULK_BYTES,
+        1,
+        5000,
+        LINK_BULK_BYTES - 1,
+        LINK_FRAME_BYTES + 1,
+        LINK_BULK_BYTES,
+        0,
+    ] {
         channel.send(message(COUNT, length)).await.expect("sent");
         bytes += length;
     }
-    assert_eq!(channel.receive().await.expect("the count").body, bytes.to_le_bytes());
+    assert_eq!(
+        channel.receive().await.expect("the count").body,
+        bytes.to_le_bytes()
+    );
     assert_eq!(channel.receive().await.err(), Some(End::Finished));
 }
 
@@ -144,7 +173,9 @@ fn an_unread_channel_blocks_no_other_channel() {
             let mut result = poll_once(&mut send).await;
             for _ in 0..20 {
                 if result.is_none() {
-                    link.call(message(ECHO, LINK_FRAME_BYTES)).await.expect("reply");
+                    link.call(message(ECHO, LINK_FRAME_BYTES))
+                        .await
+                        .expect("reply");
                     result = poll_once(&mut send).await;
                 }
             }
@@ -157,7 +188,10 @@ fn an_unread_channel_blocks_no_other_channel() {
         assert_eq!(sent, 2);
         let mut other = kept.borrow_mut().pop().expect("the other end has it");
         assert_intact(&other.receive().await.expect("a message"));
-        assert!(poll_once(&mut waiting).await.is_none(), "the message may still be in use");
+        assert!(
+            poll_once(&mut waiting).await.is_none(),
+            "the message may still be in use"
+        );
         assert_intact(&other.receive().await.expect("the next one"));
         (&mut waiting).await.0.expect("there is room again");
     });
@@ -171,13 +205,18 @@ fn all_channels_together_hold_a_bounded_amount_and_small_messages_still_pass() {
         let waiting = loop {
             let mut channel = link.open(message(KEEP, 0)).await.expect("open");
             let mut send = Box::pin(async move {
-                channel.send(message(KEEP, LINK_BULK_BYTES)).await.expect("sent");
+                channel
+                    .send(message(KEEP, LINK_BULK_BYTES))
+                    .await
+                    .expect("sent");
                 channel
             });
             let mut sent = poll_once(&mut send).await;
             for _ in 0..20 {
                 if sent.is_none() {
-                    link.call(message(ECHO, SMALL_BLOB_BYTES)).await.expect("reply");
+                    link.call(message(ECHO, SMALL_BLOB_BYTES))
+                        .await
+                        .expect("reply");
                     sent = poll_once(&mut send).await;
                 }
             }
@@ -186,7 +225,10 @@ fn all_channels_together_hold_a_bounded_amount_and_small_messages_still_pass() {
                 None => break send,
             }
         };
-        assert_eq!(stalled.len(), LINK_POOL_BYTES / (LINK_BULK_BYTES - LINK_STREAM_SHARE_BYTES));
+        assert_eq!(
+            stalled.len(),
+            LINK_POOL_BYTES / (LINK_BULK_BYTES - LINK_STREAM_SHARE_BYTES)
+        );
         drop((stalled.remove(0), kept.borrow_mut().remove(0)));
         waiting.await;
     });
@@ -199,12 +241,20 @@ fn calls_pass_while_all_streams_are_open_and_one_more_stream_is_refused() {
         let (link, _there, _kept) = link().await;
         let mut streams = Vec::new();
         for _ in 0..LINK_STREAMS {
-            let first = Message { kind: KEEP, body: Vec::new(), bulk: Buf::empty() };
+            let first = Message {
+                kind: KEEP,
+                body: Vec::new(),
+                bulk: Buf::empty(),
+            };
             streams.push(link.open(first).await.expect("open"));
         }
         assert_eq!(link.open(message(KEEP, 0)).await.err(), Some(End::Busy));
         let call = |link: Link| spawn(async move { link.call(message(ECHO, 9)).await });
-        for call in vec![link; LINK_CALLS + 1].into_iter().map(call).collect::<Vec<_>>() {
+        for call in vec![link; LINK_CALLS + 1]
+            .into_iter()
+            .map(call)
+            .collect::<Vec<_>>()
+        {
             assert_intact(&call.await.expect("ran").expect("reply"));
         }
     });
@@ -234,10 +284,15 @@ fn each_end_learns_that_the_other_has_dropped_a_channel() {
             while kept.borrow().is_empty() {
                 yield_now().await;
             }
-            (channel, kept.borrow_mut().pop().expect("the other end has it"))
+            (
+                channel,
+                kept.borrow_mut().pop().expect("the other end has it"),
+            )
         };
         let (mut here, there) = open().await;
-        here.send(message(KEEP, LINK_BULK_BYTES)).await.expect("sent");
+        here.send(message(KEEP, LINK_BULK_BYTES))
+            .await
+            .expect("sent");
         drop(there);
         assert_eq!(here.receive().await.err(), Some(End::Dropped));
         assert_eq!(here.send(message(KEEP, 1)).await, Err(End::Dropped));
@@ -248,10 +303,17 @@ fn each_end_learns_that_the_other_has_dropped_a_channel() {
         while there.send(message(KEEP, 1)).await.is_ok() {
             yield_now().await;
         }
-        assert_eq!(there.receive().await.err(), Some(End::Dropped), "queued messages are discarded");
+        assert_eq!(
+            there.receive().await.err(),
+            Some(End::Dropped),
+            "queued messages are discarded"
+        );
 
         let (mut here, there) = open().await;
-        there.finish(message(KEEP, LINK_BULK_BYTES)).await.expect("sent");
+        there
+            .finish(message(KEEP, LINK_BULK_BYTES))
+            .await
+            .expect("sent");
         while here.send(message(KEEP, 1)).await.is_ok() {
             yield_now().await;
         }
@@ -283,7 +345,11 @@ fn unsent_calls_release_their_slots() {
     run(async {
         let (link, _there, _) = link().await;
         for _ in 0..=LINK_CALLS {
-            assert!(poll_once(link.call(message(ECHO, SMALL_BLOB_BYTES))).await.is_none());
+            assert!(
+                poll_once(link.call(message(ECHO, SMALL_BLOB_BYTES)))
+                    .await
+                    .is_none()
+            );
         }
         link.call(message(ECHO, 0)).await.expect("reply");
     });
@@ -292,7 +358,15 @@ fn unsent_calls_release_their_slots() {
 /// Encodes a frame as sent by the end that opens the channel.
 fn raw_frame(frame: FrameType, opens: bool, channel: u64, [bulk, part]: [usize; 2]) -> Vec<u8> {
     let mut bytes = Vec::new();
-    let head = Head { frame, opens, last: false, kind: KEEP, channel, bulk, part };
+    let head = Head {
+        frame,
+        opens,
+        last: false,
+        kind: KEEP,
+        channel,
+        bulk,
+        part,
+    };
     frame::encode(&head, &[], &mut bytes);
     bytes
 }
@@ -308,17 +382,31 @@ fn a_node_that_breaks_a_rule_is_disconnected() {
         (Fault::Checksum, damaged),
         (Fault::TooLong, long),
         (Fault::Order, message(false, 1, [0, 0])),
-        (Fault::Order, [message(true, 1, [0, 0]), message(true, 1, [0, 0])].concat()),
-        (Fault::Order, [message(true, 1, [9, 0]), message(false, 1, [0, 0])].concat()),
+        (
+            Fault::Order,
+            [message(true, 1, [0, 0]), message(true, 1, [0, 0])].concat(),
+        ),
+        (
+            Fault::Order,
+            [message(true, 1, [9, 0]), message(false, 1, [0, 0])].concat(),
+        ),
         (Fault::Order, message(true, 1, [1, 2])),
         (Fault::Order, message(true, 2, [0, 0])),
         (
             Fault::Order,
-            [message(true, 1, [9, 0]), raw_frame(FrameType::Continuation, true, 1, [9, 0])].concat(),
+            [
+                message(true, 1, [9, 0]),
+                raw_frame(FrameType::Continuation, true, 1, [9, 0]),
+            ]
+            .concat(),
         ),
         (
             Fault::Order,
-            [message(true, 1, [9, 0]), raw_frame(FrameType::Continuation, false, 1, [9, 10])].concat(),
+            [
+                message(true, 1, [9, 0]),
+                raw_frame(FrameType::Continuation, false, 1, [9, 10]),
+            ]
+            .concat(),
         ),
         (Fault::Window, message(true, 1, [LINK_WINDOW_BYTES, 0])),
         (Fault::Window, message(true, 1, [LINK_BULK_BYTES + 1, 0])),
@@ -329,7 +417,12 @@ fn a_node_that_breaks_a_rule_is_disconnected() {
                 .collect(),
         ),
         (Fault::Window, message(true, 1, [u32::MAX as usize, 0])),
-        (Fault::Channels, (0..=LINK_CALLS as u64).flat_map(|id| message(true, 1 + 2 * id, [0, 0])).collect()),
+        (
+            Fault::Channels,
+            (0..=LINK_CALLS as u64)
+                .flat_map(|id| message(true, 1 + 2 * id, [0, 0]))
+                .collect(),
+        ),
     ];
     for (fault, bytes) in cases {
         run(async move {
@@ -338,9 +431,14 @@ fn a_node_that_breaks_a_rule_is_disconnected() {
             peer.write_all(&frame::greeting()).await.expect("written");
             peer.write_all(&bytes).await.expect("written");
             let reason = link.broken().await;
-            let found = reason.get_ref().and_then(|reason| reason.downcast_ref::<Fault>());
+            let found = reason
+                .get_ref()
+                .and_then(|reason| reason.downcast_ref::<Fault>());
             assert_eq!(found, Some(&fault), "{reason}");
-            assert_eq!(link.call(self::message(ECHO, 0)).await.err(), Some(End::Broken));
+            assert_eq!(
+                link.call(self::message(ECHO, 0)).await.err(),
+                Some(End::Broken)
+            );
             // Drain the connection until it closes.
             while peer.read(&mut [0; 100]).await.is_ok_and(|count| count > 0) {}
         });
@@ -396,10 +494,15 @@ fn a_node_that_does_not_read_what_it_asks_for_is_disconnected() {
         let (link, _) = start(connection);
         peer.write_all(&frame::greeting()).await.expect("written");
         // It even answers pings without having read them.
-        let frames = [FrameType::Ping, FrameType::Pong].map(|frame| raw_frame(frame, false, 0, [0, 0]));
+        let frames =
+            [FrameType::Ping, FrameType::Pong].map(|frame| raw_frame(frame, false, 0, [0, 0]));
         while peer.write_all(&frames.concat().repeat(1000)).await.is_ok() {}
         let reason = link.broken().await;
-        assert_eq!(reason.get_ref().and_then(|it| it.downcast_ref()), Some(&Fault::Unread), "{reason}");
+        assert_eq!(
+            reason.get_ref().and_then(|it| it.downcast_ref()),
+            Some(&Fault::Unread),
+            "{reason}"
+        );
     });
 }
 
@@ -421,7 +524,10 @@ fn a_link_breaks_when_the_other_end_falls_silent() {
         for call in calls {
             assert_eq!(call.await, Some(Some(End::Broken)));
         }
-        assert!((Duration::from_secs(1)..Duration::from_secs(10)).contains(&waited), "{waited:?}");
+        assert!(
+            (Duration::from_secs(1)..Duration::from_secs(10)).contains(&waited),
+            "{waited:?}"
+        );
     });
 }
 
@@ -433,7 +539,9 @@ fn a_link_lives_without_pongs_while_messages_arrive() {
         let (link, _kept) = start(connection);
         peer.write_all(&frame::greeting()).await.expect("written");
         for number in 0..20 {
-            peer.write_all(&raw_frame(FrameType::Message, number == 0, 1, [0, 0])).await.expect("written");
+            peer.write_all(&raw_frame(FrameType::Message, number == 0, 1, [0, 0]))
+                .await
+                .expect("written");
             sleep(Duration::from_millis(100)).await;
         }
         assert!(!link.is_broken());
@@ -447,7 +555,10 @@ fn an_idle_link_lives_and_knows_its_round_trip() {
         let (link, there, _) = link().await;
         sleep(Duration::from_millis(1500)).await;
         assert!(!link.is_broken() && !there.is_broken());
-        assert!(link.round_trip().is_some_and(|time| time < Duration::from_secs(1)));
+        assert!(
+            link.round_trip()
+                .is_some_and(|time| time < Duration::from_secs(1))
+        );
     });
 }
 
@@ -473,7 +584,13 @@ fn small_messages_go_first_and_long_ones_round_robin() {
     let slots = Semaphore::new(9);
     let send = |table: &mut Table, length| {
         let channel = table.open(slots.try_acquire(1).expect("a slot"), false);
-        table.send(Outgoing { channel, message: message(KEEP, length), opens: true, last: false, sent: 0 });
+        table.send(Outgoing {
+            channel,
+            message: message(KEEP, length),
+            opens: true,
+            last: false,
+            sent: 0,
+        });
         channel
     };
     let long = [3 * LINK_FRAME_BYTES, 2 * LINK_FRAME_BYTES].map(|length| send(&mut table, length));
@@ -482,8 +599,18 @@ fn small_messages_go_first_and_long_ones_round_robin() {
     for round in 0..5 {
         let small = send(&mut table, 0);
         let (turn, rest) = table.next(&mut out).expect("a long one");
-        assert!(rest.len() == LINK_FRAME_BYTES && rest.end == turn.sent, "round {round}");
-        assert_eq!(frame::decode(&out).expect("a frame").expect("whole").0.channel, small);
+        assert!(
+            rest.len() == LINK_FRAME_BYTES && rest.end == turn.sent,
+            "round {round}"
+        );
+        assert_eq!(
+            frame::decode(&out)
+                .expect("a frame")
+                .expect("whole")
+                .0
+                .channel,
+            small
+        );
         order.push(turn.channel);
         table.frame_sent(turn);
     }
@@ -505,8 +632,16 @@ fn requests_that_are_sent_in_turn_arrive_in_that_order() {
             });
         };
         let (here, _there) = (start(here).0, Link::start(there, note));
-        let (lengths, mut channels) =
-            ([LINK_BULK_BYTES, 1, 3 * LINK_FRAME_BYTES, LINK_FRAME_BYTES, 0], Vec::new());
+        let (lengths, mut channels) = (
+            [
+                LINK_BULK_BYTES,
+                1,
+                3 * LINK_FRAME_BYTES,
+                LINK_FRAME_BYTES,
+                0,
+            ],
+            Vec::new(),
+        );
         for length in lengths {
             channels.push(here.send(message(ECHO, length)).await.expect("sent"));
         }
@@ -520,13 +655,25 @@ fn requests_that_are_sent_in_turn_arrive_in_that_order() {
 #[test]
 fn the_window_grows_with_the_delay_but_not_beyond_the_peers_limit() {
     let most = crate::limits::LINK_WINDOW_MAX_BYTES;
-    for (bandwidth_delay, limit, messages) in
-        [(0, most, 2), (6_250_000, most, 7), (1 << 40, most, 10), (1 << 40, LINK_WINDOW_BYTES, 2)]
-    {
-        let (mut table, cx) = (Table::new(), std::task::Context::from_waker(std::task::Waker::noop()));
+    for (bandwidth_delay, limit, messages) in [
+        (0, most, 2),
+        (6_250_000, most, 7),
+        (1 << 40, most, 10),
+        (1 << 40, LINK_WINDOW_BYTES, 2),
+    ] {
+        let (mut table, cx) = (
+            Table::new(),
+            std::task::Context::from_waker(std::task::Waker::noop()),
+        );
         table.set_window(bandwidth_delay, limit);
-        let (channel, mut sent) = (table.open(Semaphore::new(1).try_acquire(1).expect("a slot"), true), 0);
-        while table.poll_room(channel, table::cost(8, LINK_BULK_BYTES), &cx).is_ready() {
+        let (channel, mut sent) = (
+            table.open(Semaphore::new(1).try_acquire(1).expect("a slot"), true),
+            0,
+        );
+        while table
+            .poll_room(channel, table::cost(8, LINK_BULK_BYTES), &cx)
+            .is_ready()
+        {
             table.send(Outgoing {
                 channel,
                 message: message(COUNT, LINK_BULK_BYTES),

@@ -12,11 +12,15 @@ fn on_cores<F: Future<Output = ()> + 'static>(
     capacity: usize,
     main: fn(MeshInit<u64, u64>, Arc<AtomicU64>) -> F,
 ) -> u64 {
-    let inits: Inits = Arc::new(Mutex::new(mesh(cores, capacity).into_iter().map(Some).collect()));
+    let inits: Inits = Arc::new(Mutex::new(
+        mesh(cores, capacity).into_iter().map(Some).collect(),
+    ));
     let count = Arc::new(AtomicU64::new(0));
     let counted = count.clone();
     let executors = run_executors(cores, move |core| {
-        let init = inits.lock().expect("not poisoned")[core].take().expect("once per core");
+        let init = inits.lock().expect("not poisoned")[core]
+            .take()
+            .expect("once per core");
         main(init, counted.clone())
     });
     executors.expect("executors").join().expect("join");
@@ -36,7 +40,10 @@ fn every_core_gets_replies_from_every_core() {
         let core = init.core() as u64;
         let mesh = init.start(move |request, replier| replier.send(request * 10 + core));
         for target in 0..3 {
-            assert_eq!(mesh.call(target, Lane::Write, 7).await, Ok(70 + target as u64));
+            assert_eq!(
+                mesh.call(target, Lane::Write, 7).await,
+                Ok(70 + target as u64)
+            );
             count.fetch_add(1, Ordering::SeqCst);
         }
         until(&count, 9).await;
@@ -65,7 +72,10 @@ fn two_cores_that_flood_each_other_make_progress() {
             io::spawn(async move {
                 for call in 0..CALLS {
                     let request = caller * CALLS + call;
-                    assert_eq!(mesh.call(other, Lane::Write, request).await, Ok(request + 1));
+                    assert_eq!(
+                        mesh.call(other, Lane::Write, request).await,
+                        Ok(request + 1)
+                    );
                     count.fetch_add(1, Ordering::SeqCst);
                 }
             });
@@ -99,28 +109,34 @@ fn a_cancelled_call_releases_its_permit() {
 
 #[test]
 fn reads_do_not_wait_for_writes() {
-    let done =
-        on_cores(2, 1, |init, count| async move {
-            let other = 1 - init.core();
-            let waiting: Rc<RefCell<Vec<Replier<u64>>>> = Rc::default();
-            let held = waiting.clone();
-            let mesh = init.start(move |request, replier| {
-                if request == 0 { held.borrow_mut().push(replier) } else { replier.send(request) }
-            });
-            let write = mesh.clone();
-            let write = io::spawn(async move { write.call(other, Lane::Write, 0).await });
-            while waiting.borrow().is_empty() {
-                io::yield_now().await;
+    let done = on_cores(2, 1, |init, count| async move {
+        let other = 1 - init.core();
+        let waiting: Rc<RefCell<Vec<Replier<u64>>>> = Rc::default();
+        let held = waiting.clone();
+        let mesh = init.start(move |request, replier| {
+            if request == 0 {
+                held.borrow_mut().push(replier)
+            } else {
+                replier.send(request)
             }
-            assert_eq!(mesh.call(other, Lane::Read, 1).await, Ok(1));
-            assert_eq!(mesh.depths().open[other], 1);
-            count.fetch_add(1, Ordering::SeqCst);
-            until(&count, 2).await;
-            waiting.borrow_mut().drain(..).for_each(|replier| replier.send(2));
-            assert_eq!(write.await, Some(Ok(2)));
-            count.fetch_add(1, Ordering::SeqCst);
-            until(&count, 4).await;
         });
+        let write = mesh.clone();
+        let write = io::spawn(async move { write.call(other, Lane::Write, 0).await });
+        while waiting.borrow().is_empty() {
+            io::yield_now().await;
+        }
+        assert_eq!(mesh.call(other, Lane::Read, 1).await, Ok(1));
+        assert_eq!(mesh.depths().open[other], 1);
+        count.fetch_add(1, Ordering::SeqCst);
+        until(&count, 2).await;
+        waiting
+            .borrow_mut()
+            .drain(..)
+            .for_each(|replier| replier.send(2));
+        assert_eq!(write.await, Some(Ok(2)));
+        count.fetch_add(1, Ordering::SeqCst);
+        until(&count, 4).await;
+    });
     assert_eq!(done, 4);
 }
 
@@ -144,8 +160,11 @@ fn a_handler_may_call_its_own_core() {
         let mesh = init.start(move |request, replier| {
             let mesh = inner.borrow().clone().expect("set");
             io::spawn(async move {
-                let deeper =
-                    if request == 0 { Ok(0) } else { mesh.call(mesh.core(), Lane::Write, request - 1).await };
+                let deeper = if request == 0 {
+                    Ok(0)
+                } else {
+                    mesh.call(mesh.core(), Lane::Write, request - 1).await
+                };
                 replier.send(deeper.expect("replied") + 1);
             });
         });

@@ -50,7 +50,10 @@ impl Kv for Observed {
     fn persist(&self) -> crate::Result<()> {
         self.kv.persist()?;
         let mut batch = Batch::default();
-        batch.put(APPLIED, self.written_meanwhile.clone().unwrap_or_default().to_row());
+        batch.put(
+            APPLIED,
+            self.written_meanwhile.clone().unwrap_or_default().to_row(),
+        );
         self.kv.write(batch)
     }
 
@@ -65,13 +68,28 @@ impl Kv for Observed {
 /// The log is purged up to the applied state that `persist` returns.
 #[test]
 fn a_write_during_a_sync_does_not_count_as_durable() {
-    let applied_at = |index| AppliedState { last: Some(log_id(1, 1, index)), ..AppliedState::default() };
+    let applied_at = |index| AppliedState {
+        last: Some(log_id(1, 1, index)),
+        ..AppliedState::default()
+    };
     let (progress, written_meanwhile) = (Arc::new(Progress::new(1)), Some(applied_at(9)));
-    let thread = thread(Observed { kv: MemoryKv::new(), progress, written_meanwhile }, applied_at(7));
+    let thread = thread(
+        Observed {
+            kv: MemoryKv::new(),
+            progress,
+            written_meanwhile,
+        },
+        applied_at(7),
+    );
     let (reply, response) = oneshot::channel();
     let on_fatal: OnFatal = Arc::new(|why| panic!("{why}"));
     assert!(thread.persist(reply, &on_fatal).is_none());
-    assert_eq!(futures_lite::future::block_on(response).expect("replies").expect("persists"), applied_at(7));
+    assert_eq!(
+        futures_lite::future::block_on(response)
+            .expect("replies")
+            .expect("persists"),
+        applied_at(7)
+    );
 }
 
 /// Otherwise a listing could show a change that a later read of the same key does not.
@@ -79,9 +97,17 @@ fn a_write_during_a_sync_does_not_count_as_durable() {
 fn changes_are_announced_before_the_store_shows_them() {
     let progress = Arc::new(Progress::new(1));
     let (kv, shared) = (MemoryKv::new(), progress.clone());
-    let kv = Arc::new(Observed { kv, progress: shared, written_meanwhile: None });
+    let kv = Arc::new(Observed {
+        kv,
+        progress: shared,
+        written_meanwhile: None,
+    });
     let (feed, mut updates) = mailbox(1);
-    let (applier, applied, stats) = (apply::Applier::new(), AppliedState::default(), Arc::default());
+    let (applier, applied, stats) = (
+        apply::Applier::new(),
+        AppliedState::default(),
+        Arc::default(),
+    );
     let drives = NodeDrives::single(1, 1, DiskSpace::new(""));
     let mut thread = ApplyThread {
         drives,
@@ -93,28 +119,46 @@ fn changes_are_announced_before_the_store_shows_them() {
         stats,
         generation: GenerationGuard::default(),
     };
-    let create =
-        CreateBucket { name: "bucket".to_owned(), owner: "owner".to_owned(), ..CreateBucket::default() };
+    let create = CreateBucket {
+        name: "bucket".to_owned(),
+        owner: "owner".to_owned(),
+        ..CreateBucket::default()
+    };
     let command = Command::new([1; 16], CommandKind::CreateBucket(create));
     let payload = Payload::Normal(Proposal::of(1, vec![command]));
-    let entries = [Entry { log_id: log_id(1, 1, 7), payload }];
+    let entries = [Entry {
+        log_id: log_id(1, 1, 7),
+        payload,
+    }];
     let applied = std::pin::pin!(thread.apply(&entries));
     let applied = applied.poll(&mut Context::from_waker(Waker::noop()));
     assert!(matches!(applied, Poll::Ready(Ok(()))) && updates.try_recv().is_some());
-    assert!(AppliedState::read(&kv.snapshot()).expect("reads").last.is_some());
+    assert!(
+        AppliedState::read(&kv.snapshot())
+            .expect("reads")
+            .last
+            .is_some()
+    );
 }
 
 /// openraft takes the applied state from the snapshot's metadata, the store takes it from the rows. If the two
 /// differed, entries would be applied twice or never.
 #[test]
 fn a_snapshot_with_a_mismatched_applied_state_is_refused() {
-    let applied_at = |index| AppliedState { last: Some(log_id(1, 1, index)), ..AppliedState::default() };
+    let applied_at = |index| AppliedState {
+        last: Some(log_id(1, 1, index)),
+        ..AppliedState::default()
+    };
     let from = MemoryKv::new();
     let mut batch = Batch::default();
     batch.put(APPLIED, applied_at(9).to_row());
     from.write(batch).expect("writes");
     let file = tempfile::tempfile().expect("a file");
-    snapshot::export(&from.snapshot(), Box::new(file.try_clone().expect("a handle"))).expect("exports");
+    snapshot::export(
+        &from.snapshot(),
+        Box::new(file.try_clone().expect("a handle")),
+    )
+    .expect("exports");
     let mut thread = thread(MemoryKv::new(), AppliedState::default());
     let to = thread.kv.clone();
     for (index, accepted) in [(8, false), (9, true)] {
@@ -123,27 +167,49 @@ fn a_snapshot_with_a_mismatched_applied_state_is_refused() {
         let installed = std::pin::pin!(thread.install(source, &state));
         let installed = installed.poll(&mut Context::from_waker(Waker::noop()));
         assert!(matches!(installed, Poll::Ready(result) if result.is_ok() == accepted));
-        assert_eq!(AppliedState::read(&to.snapshot()).expect("reads").last.is_some(), accepted);
+        assert_eq!(
+            AppliedState::read(&to.snapshot())
+                .expect("reads")
+                .last
+                .is_some(),
+            accepted
+        );
     }
 }
 
 #[test]
 fn the_bytes_of_the_applied_state_are_frozen() {
-    let nodes = BTreeMap::from([(1, openraft::BasicNode { addr: "a:1".to_owned() })]);
-    let members = Membership::new(vec![BTreeSet::from([1])], nodes).expect("a voter that is a node");
+    let nodes = BTreeMap::from([(
+        1,
+        openraft::BasicNode {
+            addr: "a:1".to_owned(),
+        },
+    )]);
+    let members =
+        Membership::new(vec![BTreeSet::from([1])], nodes).expect("a voter that is a node");
     let state = AppliedState {
         last: Some(log_id(3, 1, 9)),
         membership: StoredMembership::new(Some(log_id(1, 1, 0)), members),
     };
     assert_eq!(hex::encode(state.to_row()), GOLDEN);
-    assert_eq!(AppliedState::from_row(&state.to_row()).expect("decodes"), state);
+    assert_eq!(
+        AppliedState::from_row(&state.to_row()).expect("decodes"),
+        state
+    );
     let empty = AppliedState::default();
-    assert_eq!(AppliedState::from_row(&empty.to_row()).expect("decodes"), empty);
+    assert_eq!(
+        AppliedState::from_row(&empty.to_row()).expect("decodes"),
+        empty
+    );
 }
 
 #[test]
 fn a_truncated_or_later_version_applied_state_is_refused() {
-    let row = AppliedState { last: Some(log_id(3, 1, 9)), ..AppliedState::default() }.to_row();
+    let row = AppliedState {
+        last: Some(log_id(3, 1, 9)),
+        ..AppliedState::default()
+    }
+    .to_row();
     for len in 0..row.len() {
         assert!(AppliedState::from_row(&row[..len]).is_err(), "cut at {len}");
     }
@@ -156,9 +222,15 @@ fn a_truncated_or_later_version_applied_state_is_refused() {
 fn a_store_of_an_earlier_layout_is_refused_with_advice() {
     for version in [1, 2] {
         let (kv, mut batch) = (MemoryKv::new(), Batch::default());
-        batch.put(APPLIED, [&[version], &hex::decode(GOLDEN).expect("hex")[1..]].concat());
+        batch.put(
+            APPLIED,
+            [&[version], &hex::decode(GOLDEN).expect("hex")[1..]].concat(),
+        );
         kv.write(batch).expect("writes");
-        assert_eq!(AppliedState::read(&kv.snapshot()), Err(crate::Error::Refused(OLD_LAYOUT.to_owned())));
+        assert_eq!(
+            AppliedState::read(&kv.snapshot()),
+            Err(crate::Error::Refused(OLD_LAYOUT.to_owned()))
+        );
     }
 }
 

@@ -42,31 +42,53 @@ impl Clocks {
 
     /// Returns the clocks of the `voters` whose readings are at most `age` old, earliest first.
     fn sorted(&self, voters: &BTreeSet<u64>, age: Duration, now: Instant) -> SmallVec<[u64; 5]> {
-        let readings = voters.iter().filter_map(|voter| self.0.get(voter)).filter(|(_, at)| now - *at <= age);
-        let mut clocks: SmallVec<_> =
-            readings.map(|(unix_ms, at)| unix_ms.saturating_add((now - *at).as_millis() as u64)).collect();
+        let readings = voters
+            .iter()
+            .filter_map(|voter| self.0.get(voter))
+            .filter(|(_, at)| now - *at <= age);
+        let mut clocks: SmallVec<_> = readings
+            .map(|(unix_ms, at)| unix_ms.saturating_add((now - *at).as_millis() as u64))
+            .collect();
         clocks.sort_unstable();
         clocks
     }
 
     /// Returns the cluster time at member `own`, whose clock shows `own_ms`. `voters` has two sets during joint
     /// consensus.
-    pub fn time(&mut self, own: u64, own_ms: u64, voters: &[BTreeSet<u64>], now: Instant) -> ClusterTime {
+    pub fn time(
+        &mut self,
+        own: u64,
+        own_ms: u64,
+        voters: &[BTreeSet<u64>],
+        now: Instant,
+    ) -> ClusterTime {
         self.record(own, own_ms, now);
         let passed = |voters: &BTreeSet<u64>| {
-            self.sorted(voters, READING_TTL, now).into_iter().nth_back(voters.len() / 2).unwrap_or(0)
+            self.sorted(voters, READING_TTL, now)
+                .into_iter()
+                .nth_back(voters.len() / 2)
+                .unwrap_or(0)
         };
         // The last reading of a voter that is down still breaks a tie between the others.
-        let clocks = voters.last().map(|voters| self.sorted(voters, Duration::MAX, now)).unwrap_or_default();
+        let clocks = voters
+            .last()
+            .map(|voters| self.sorted(voters, Duration::MAX, now))
+            .unwrap_or_default();
         let (early, late) = match clocks.len() {
             0 => (own_ms, own_ms),
             count => (clocks[(count - 1) / 2], clocks[count / 2]),
         };
         ClusterTime {
-            at_ms: if own_ms.saturating_sub(late) < TRANSIT_MS { late.max(own_ms) } else { late },
+            at_ms: if own_ms.saturating_sub(late) < TRANSIT_MS {
+                late.max(own_ms)
+            } else {
+                late
+            },
             passed_ms: voters.iter().map(passed).min().unwrap_or(0),
             skew_ms: own_ms.wrapping_sub(own_ms.clamp(early, late)).cast_signed(),
-            possible_skew_ms: own_ms.wrapping_sub(if own_ms <= early { late } else { early }).cast_signed(),
+            possible_skew_ms: own_ms
+                .wrapping_sub(if own_ms <= early { late } else { early })
+                .cast_signed(),
         }
     }
 }
@@ -83,7 +105,11 @@ mod tests {
     fn time(voters: u64, own_ms: u64, readings: &[(u64, u64)]) -> (u64, u64, i64) {
         let (mut clocks, now) = (Clocks::default(), Instant(0) + Duration::from_secs(100));
         for (member, (unix_ms, age)) in (2..).zip(readings) {
-            clocks.record(member, unix_ms - 1000 * age, now - Duration::from_secs(*age));
+            clocks.record(
+                member,
+                unix_ms - 1000 * age,
+                now - Duration::from_secs(*age),
+            );
         }
         let time = clocks.time(1, own_ms, &[(1..=voters).collect()], now);
         (time.at_ms, time.passed_ms, time.skew_ms)
@@ -91,11 +117,29 @@ mod tests {
 
     #[test]
     fn a_minority_of_clocks_has_no_effect() {
-        assert_eq!(time(3, AHEAD, &[(RIGHT, 0), (RIGHT, 1)]), (RIGHT, RIGHT, 8_000_000));
-        assert_eq!(time(3, 0, &[(RIGHT, 0), (RIGHT, 1)]), (RIGHT, RIGHT, -1_000_000));
-        assert_eq!(time(3, RIGHT, &[(AHEAD, 0), (RIGHT, 0), (AHEAD, 0)]), (RIGHT, RIGHT, 0), "and a learner");
-        assert_eq!(time(3, AHEAD, &[(RIGHT, 0), (RIGHT, 50)]), (RIGHT, RIGHT, 8_000_000), "a voter is down");
-        assert_eq!(time(5, AHEAD, &[(AHEAD, 0), (RIGHT, 0)]).1, RIGHT, "a majority of the live voters only");
+        assert_eq!(
+            time(3, AHEAD, &[(RIGHT, 0), (RIGHT, 1)]),
+            (RIGHT, RIGHT, 8_000_000)
+        );
+        assert_eq!(
+            time(3, 0, &[(RIGHT, 0), (RIGHT, 1)]),
+            (RIGHT, RIGHT, -1_000_000)
+        );
+        assert_eq!(
+            time(3, RIGHT, &[(AHEAD, 0), (RIGHT, 0), (AHEAD, 0)]),
+            (RIGHT, RIGHT, 0),
+            "and a learner"
+        );
+        assert_eq!(
+            time(3, AHEAD, &[(RIGHT, 0), (RIGHT, 50)]),
+            (RIGHT, RIGHT, 8_000_000),
+            "a voter is down"
+        );
+        assert_eq!(
+            time(5, AHEAD, &[(AHEAD, 0), (RIGHT, 0)]).1,
+            RIGHT,
+            "a majority of the live voters only"
+        );
     }
 
     #[test]
@@ -103,7 +147,12 @@ mod tests {
         for (own, other, skew) in [(AHEAD, RIGHT, 8_000_000), (RIGHT, AHEAD, -8_000_000)] {
             let (mut clocks, now) = (Clocks::default(), Instant(0));
             clocks.record(2, other, now);
-            assert_eq!(clocks.time(1, own, &[(1..=3).collect()], now).possible_skew_ms, skew);
+            assert_eq!(
+                clocks
+                    .time(1, own, &[(1..=3).collect()], now)
+                    .possible_skew_ms,
+                skew
+            );
         }
     }
 

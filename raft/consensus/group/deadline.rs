@@ -53,10 +53,21 @@ impl Deadlines {
     }
 
     /// Records the reading in a member's response to a request that was sent at `sent`.
-    pub fn record_response(&mut self, member: u64, reading: ClockReading, sent: SteadyTime, now: Instant) {
+    pub fn record_response(
+        &mut self,
+        member: u64,
+        reading: ClockReading,
+        sent: SteadyTime,
+        now: Instant,
+    ) {
         self.detect_pause(member, reading, now);
         let checked = self.steady(now);
-        let new = Bound { process: reading.process, reading: Instant(reading.nanos), at: sent, checked };
+        let new = Bound {
+            process: reading.process,
+            reading: Instant(reading.nanos),
+            at: sent,
+            checked,
+        };
         let bound = self.bounds.entry(member).or_insert(new);
         // A slow response gives a loose bound, so the tighter one is kept.
         if bound.process != new.process || new.reading_at(checked) < bound.reading_at(checked) {
@@ -81,7 +92,9 @@ impl Deadlines {
         if bound.process != deadline.process || self.steady(now).0 - bound.checked.0 > READING_TTL {
             return None;
         }
-        Some(SteadyTime(bound.at.0 + (Instant(deadline.nanos) - bound.reading)))
+        Some(SteadyTime(
+            bound.at.0 + (Instant(deadline.nanos) - bound.reading),
+        ))
     }
 
     /// Records that an entry is about to be appended. Returns false, and records nothing, if its deadline has passed.
@@ -105,7 +118,9 @@ impl Deadlines {
 
     /// Whether an entry is unresolved after its deadline. Its client may have an answer, so a read must not pass it.
     pub fn has_overdue(&self, now: Instant) -> bool {
-        self.appended.first_key_value().is_some_and(|(deadline, _)| *deadline <= self.steady(now))
+        self.appended
+            .first_key_value()
+            .is_some_and(|(deadline, _)| *deadline <= self.steady(now))
     }
 }
 
@@ -124,7 +139,10 @@ mod tests {
     }
 
     fn reading(ms: u64) -> ClockReading {
-        ClockReading { process: 7, nanos: ms * 1_000_000 }
+        ClockReading {
+            process: 7,
+            nanos: ms * 1_000_000,
+        }
     }
 
     /// Records that a member's clock showed `shown` in a response to a request of the time `sent`.
@@ -143,7 +161,10 @@ mod tests {
         let mut deadlines = Deadlines::default();
         record(&mut deadlines, 2, 50_000, 100, 400);
         assert!(admits(&mut deadlines, reading(55_000), 5099));
-        assert!(!admits(&mut deadlines, reading(55_000), 5100), "the reading may be as old as the request");
+        assert!(
+            !admits(&mut deadlines, reading(55_000), 5100),
+            "the reading may be as old as the request"
+        );
     }
 
     #[test]
@@ -159,8 +180,21 @@ mod tests {
         let mut deadlines = Deadlines::default();
         assert!(!admits(&mut deadlines, reading(99_000), 0), "no reading");
         record(&mut deadlines, 2, 50_000, 100, 101);
-        assert!(!admits(&mut deadlines, ClockReading { process: 8, ..reading(99_000) }, 200), "a restart");
-        assert!(!admits(&mut deadlines, reading(99_000), 10_102), "an old reading");
+        assert!(
+            !admits(
+                &mut deadlines,
+                ClockReading {
+                    process: 8,
+                    ..reading(99_000)
+                },
+                200
+            ),
+            "a restart"
+        );
+        assert!(
+            !admits(&mut deadlines, reading(99_000), 10_102),
+            "an old reading"
+        );
     }
 
     #[test]

@@ -56,7 +56,9 @@ pub struct Fence {
 }
 
 fn disk_failed(error: &io::Error) -> Error {
-    Error::Store(format!("cannot access the incarnation history in the Raft directory: {error}"))
+    Error::Store(format!(
+        "cannot access the incarnation history in the Raft directory: {error}"
+    ))
 }
 
 impl Fence {
@@ -127,13 +129,17 @@ impl Fence {
 
     /// Whether the node may follow, or vote for, the leader or candidate in `vote`.
     pub fn allows_vote(&self, vote: &Vote) -> bool {
-        self.floor.get().is_some_and(|floor| Some(vote.leader_id) >= floor.vote)
+        self.floor
+            .get()
+            .is_some_and(|floor| Some(vote.leader_id) >= floor.vote)
     }
 
     /// Whether the node may campaign for `vote`. The floor's own vote is excluded: the node may already have led under
     /// it.
     pub fn allows_campaign(&self, vote: &Vote) -> bool {
-        self.floor.get().is_some_and(|floor| Some(vote.leader_id) > floor.vote)
+        self.floor
+            .get()
+            .is_some_and(|floor| Some(vote.leader_id) > floor.vote)
     }
 
     /// Whether the node may help to elect a candidate, itself included, whose log ends with `last`.
@@ -143,8 +149,15 @@ impl Fence {
 
     /// Returns the cause if `last_seen` proves the directory stale. `log_index` is the end of this node's log.
     pub fn staleness(&self, last_seen: &LastSeen, log_index: u64) -> Option<String> {
-        let LastSeen { incarnation, nonce, acknowledged, .. } = *last_seen;
-        if (self.knows_starts || self.is_confirmed()) && self.history.borrow().lacks(nonce, incarnation) {
+        let LastSeen {
+            incarnation,
+            nonce,
+            acknowledged,
+            ..
+        } = *last_seen;
+        if (self.knows_starts || self.is_confirmed())
+            && self.history.borrow().lacks(nonce, incarnation)
+        {
             return Some(incarnation::ran_elsewhere(incarnation));
         }
         // An incarnation that has applied its own start has every entry committed before it, and loses none.
@@ -179,7 +192,9 @@ impl Fence {
         self.floor.set(None);
         cause.clone_into(&mut self.history.borrow_mut().stale);
         let saved = timeout(RECORD_TIMEOUT, self.save()).await;
-        if let Err(error) = saved.unwrap_or_else(|_| Err(disk_failed(&io::ErrorKind::TimedOut.into()))) {
+        if let Err(error) =
+            saved.unwrap_or_else(|_| Err(disk_failed(&io::ErrorKind::TimedOut.into())))
+        {
             tracing::error!("cannot record that the data directory is stale: {error}");
         }
         Error::stale(cause)
@@ -203,7 +218,10 @@ impl Fence {
     async fn save(&self) -> Result<()> {
         let _permit = self.writing.acquire(1).await;
         let history = self.history.borrow().clone();
-        history.write(&self.dir).await.map_err(|error| disk_failed(&error))
+        history
+            .write(&self.dir)
+            .await
+            .map_err(|error| disk_failed(&error))
     }
 }
 
@@ -211,19 +229,31 @@ impl Fence {
 /// quorum, have responded.
 fn floor(states: &BTreeMap<u64, PeerState>) -> Option<Floor> {
     // A node that resynchronises knows nothing of what it has forgotten.
-    let states: BTreeMap<&u64, &PeerState> =
-        states.iter().filter(|(_, state)| !state.is_catching_up).collect();
-    let latest = states.values().max_by_key(|state| state.last.map(LogId::from))?;
+    let states: BTreeMap<&u64, &PeerState> = states
+        .iter()
+        .filter(|(_, state)| !state.is_catching_up)
+        .collect();
+    let latest = states
+        .values()
+        .max_by_key(|state| state.last.map(LogId::from))?;
     let has_responded = |Voters { members }: &Voters| {
         let responses = || members.iter().filter_map(|voter| states.get(voter));
         let confirmed = responses().filter(|state| state.confirmed).count();
         confirmed >= members.len().div_ceil(2) || responses().count() == members.len()
     };
     // An entry that only learners hold was never committed, and it is possible that no candidate has it.
-    let voters = || latest.voters.iter().flat_map(|set| &set.members).filter_map(|voter| states.get(voter));
+    let voters = || {
+        latest
+            .voters
+            .iter()
+            .flat_map(|set| &set.members)
+            .filter_map(|voter| states.get(voter))
+    };
     (!latest.voters.is_empty() && latest.voters.iter().all(has_responded)).then(|| Floor {
         vote: voters().map(|state| Vote::from(state.vote).leader_id).max(),
-        log: voters().filter_map(|state| state.last.map(LogId::from)).max(),
+        log: voters()
+            .filter_map(|state| state.last.map(LogId::from))
+            .max(),
     })
 }
 
@@ -236,7 +266,9 @@ mod tests {
     fn floor_of(members: &[(u64, u64, bool)]) -> Option<u64> {
         let state = |&(index, voters, confirmed): &(u64, u64, bool)| PeerState {
             last: Some(log_id(1, 1, index).into()),
-            voters: vec![Voters { members: (1..=voters).collect() }],
+            voters: vec![Voters {
+                members: (1..=voters).collect(),
+            }],
             confirmed,
             ..PeerState::default()
         };
@@ -246,26 +278,56 @@ mod tests {
     #[test]
     fn a_copy_waits_for_voters_that_intersect_every_quorum() {
         assert_eq!(floor_of(&[(5, 1, false)]), Some(5), "a single node");
-        assert_eq!(floor_of(&[(5, 3, false), (5, 3, true)]), None, "the third may have more");
-        assert_eq!(floor_of(&[(5, 3, false), (5, 3, true), (9, 3, true)]), Some(9));
-        assert_eq!(floor_of(&[(5, 3, false), (6, 3, false), (5, 3, false)]), Some(6), "all were copied");
-        assert_eq!(floor_of(&[(5, 3, false), (5, 3, true), (9, 5, true)]), None, "the cluster has grown");
-        assert_eq!(floor_of(&[(5, 5, false), (5, 5, true), (9, 5, true), (7, 5, true)]), Some(9));
-        assert_eq!(floor_of(&[(5, 5, false), (5, 5, false), (9, 5, true), (7, 5, true)]), None);
+        assert_eq!(
+            floor_of(&[(5, 3, false), (5, 3, true)]),
+            None,
+            "the third may have more"
+        );
+        assert_eq!(
+            floor_of(&[(5, 3, false), (5, 3, true), (9, 3, true)]),
+            Some(9)
+        );
+        assert_eq!(
+            floor_of(&[(5, 3, false), (6, 3, false), (5, 3, false)]),
+            Some(6),
+            "all were copied"
+        );
+        assert_eq!(
+            floor_of(&[(5, 3, false), (5, 3, true), (9, 5, true)]),
+            None,
+            "the cluster has grown"
+        );
+        assert_eq!(
+            floor_of(&[(5, 5, false), (5, 5, true), (9, 5, true), (7, 5, true)]),
+            Some(9)
+        );
+        assert_eq!(
+            floor_of(&[(5, 5, false), (5, 5, false), (9, 5, true), (7, 5, true)]),
+            None
+        );
     }
 
     #[test]
     fn a_node_that_resynchronises_trusts_neither_its_own_log_nor_another_such_node() {
         let state = |voters, is_catching_up: bool| PeerState {
             last: Some(log_id(1, 1, voters).into()),
-            voters: vec![Voters { members: (1..=voters).collect() }],
+            voters: vec![Voters {
+                members: (1..=voters).collect(),
+            }],
             confirmed: !is_catching_up,
             is_catching_up,
             ..PeerState::default()
         };
-        let opens = |states: &[PeerState]| floor(&(1..).zip(states.iter().cloned()).collect()).is_some();
-        assert!(!opens(&[state(1, true)]), "the founder has replayed only the time when it was alone");
-        assert!(!opens(&[state(3, true), state(3, true), state(3, false)]), "those two were a quorum");
+        let opens =
+            |states: &[PeerState]| floor(&(1..).zip(states.iter().cloned()).collect()).is_some();
+        assert!(
+            !opens(&[state(1, true)]),
+            "the founder has replayed only the time when it was alone"
+        );
+        assert!(
+            !opens(&[state(3, true), state(3, true), state(3, false)]),
+            "those two were a quorum"
+        );
         assert!(opens(&[state(1, true), state(3, false), state(3, false)]));
     }
 }

@@ -20,8 +20,8 @@ use openraft::raft::{
 use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
 
 use super::message::{
-    Append, AppendReply, LastSeen, Probe, ProposeReply, ReadIndex, ReadRequest, RequestVote, RpcKind,
-    SnapshotAck, SnapshotChunk, TransferLeader, VoteReply,
+    Append, AppendReply, LastSeen, Probe, ProposeReply, ReadIndex, ReadRequest, RequestVote,
+    RpcKind, SnapshotAck, SnapshotChunk, TransferLeader, VoteReply,
 };
 use super::network::{RPC_TIMEOUT, SNAPSHOT_TIMEOUT, decode, message};
 use super::pipeline::last_of;
@@ -75,7 +75,12 @@ struct Leader {
 
 impl RpcHandler {
     /// Creates the handler. Call it at start-up: the vote delay counts from here.
-    pub(crate) fn new(raft: RaftHandle, monitor: Rc<Monitor>, readers: Readers, dir: PathBuf) -> RpcHandler {
+    pub(crate) fn new(
+        raft: RaftHandle,
+        monitor: Rc<Monitor>,
+        readers: Readers,
+        dir: PathBuf,
+    ) -> RpcHandler {
         RpcHandler(Rc::new(Inner {
             raft,
             monitor,
@@ -117,12 +122,23 @@ impl RpcHandler {
     pub async fn check_last_seen(&self, last_seen: &LastSeen, is_member: bool) -> io::Result<()> {
         let Inner { raft, monitor, .. } = &*self.0;
         let fence = &raft.shared.fence;
-        let log_index = monitor.last_log().map_or(0, |id| id.index).max(raft.shared.progress.applied());
-        let membership = raft.group.metrics().borrow_watched().membership_config.log_id().map(|id| id.index);
+        let log_index = monitor
+            .last_log()
+            .map_or(0, |id| id.index)
+            .max(raft.shared.progress.applied());
+        let membership = raft
+            .group
+            .metrics()
+            .borrow_watched()
+            .membership_config
+            .log_id()
+            .map(|id| id.index);
         // No membership is committed without the only voter.
         let has_grown = raft.is_only_voter() && membership < Some(last_seen.membership);
         let outgrown = || has_grown.then(|| "it is a copy from before the cluster grew".to_owned());
-        let Some(cause) = fence.staleness(last_seen, log_index).or_else(outgrown) else { return Ok(()) };
+        let Some(cause) = fence.staleness(last_seen, log_index).or_else(outgrown) else {
+            return Ok(());
+        };
         // The peer may have joined after a backup from which all members were restored. If the peer is right, known
         // members will make the same claim.
         let may_hear_members = fence.is_open() || self.0.started.elapsed() < MEMBERS_WAIT;
@@ -156,10 +172,17 @@ impl RpcHandler {
     pub async fn handle(&self, from: u16, request: Message) -> io::Result<Message> {
         let kind = wire::kind(request.kind)?;
         self.0.raft.shared.alone.store(false, Ordering::Release);
-        let limit = if kind == RpcKind::Snapshot { SNAPSHOT_TIMEOUT } else { RPC_TIMEOUT };
+        let limit = if kind == RpcKind::Snapshot {
+            SNAPSHOT_TIMEOUT
+        } else {
+            RPC_TIMEOUT
+        };
         let response = timeout(limit, self.dispatch(from.into(), kind, request)).await;
         let response = response.map_err(|_| io::ErrorKind::TimedOut)?;
-        let cause = response.as_ref().err().and_then(|error| error.get_ref()?.downcast_ref());
+        let cause = response
+            .as_ref()
+            .err()
+            .and_then(|error| error.get_ref()?.downcast_ref());
         // Only a leader's log says which generation the cluster has reached.
         if let (RpcKind::Append | RpcKind::Snapshot, Some(error @ crate::Error::TooOld { .. })) =
             (kind, cause)
@@ -176,42 +199,74 @@ impl RpcHandler {
         Ok(match kind {
             RpcKind::Append => message(
                 RpcKind::AppendReply,
-                &self.append(from, decode::<Append>(body)?.decode_with(bulk)?).await?,
+                &self
+                    .append(from, decode::<Append>(body)?.decode_with(bulk)?)
+                    .await?,
                 &[],
             ),
             RpcKind::Vote | RpcKind::PreVote => message(
                 RpcKind::VoteReply,
-                &self.vote(from, kind, decode::<RequestVote>(body)?.into()).await?,
+                &self
+                    .vote(from, kind, decode::<RequestVote>(body)?.into())
+                    .await?,
                 &[],
             ),
             RpcKind::Snapshot => {
                 let chunk = decode(body)?;
                 let handler = self.clone();
                 // A chunk that is written, or a snapshot that is installed, must also be recorded as such.
-                let task = spawn(async move { handler.receive_chunk(from, chunk, &request.bulk).await });
+                let task =
+                    spawn(async move { handler.receive_chunk(from, chunk, &request.bulk).await });
                 let ack = task.await.ok_or(io::ErrorKind::WouldBlock)??;
                 message(RpcKind::SnapshotAck, &ack, &[])
             }
             RpcKind::Propose => {
                 let proposal = Proposal::of(0, validate::forwarded(from, bulk)?);
                 let result = raft.append_forwarded(from, &proposal, decode(body)?).await;
-                message(RpcKind::ProposeReply, &ProposeReply { result: result.into() }, &[])
+                message(
+                    RpcKind::ProposeReply,
+                    &ProposeReply {
+                        result: result.into(),
+                    },
+                    &[],
+                )
             }
             RpcKind::Read => {
                 let request: ReadRequest = decode(body)?;
                 if let Some(reading) = request.monotonic {
-                    raft.shared.deadlines.borrow_mut().detect_pause(from, reading, now());
+                    raft.shared
+                        .deadlines
+                        .borrow_mut()
+                        .detect_pause(from, reading, now());
                 }
                 let vote = request.vote.map(Vote::from);
-                let witness = vote.map(|vote| Witness { member: from, leader: vote.leader_id });
-                message(RpcKind::ReadIndex, &ReadIndex { index: raft.local_read_index(witness).await }, &[])
+                let witness = vote.map(|vote| Witness {
+                    member: from,
+                    leader: vote.leader_id,
+                });
+                message(
+                    RpcKind::ReadIndex,
+                    &ReadIndex {
+                        index: raft.local_read_index(witness).await,
+                    },
+                    &[],
+                )
             }
             RpcKind::Transfer => {
-                let request: TransferLeaderRequest<TypeConfig> = decode::<TransferLeader>(body)?.into();
-                validate::sender(from, true, request.from_leader(), request.last_log_id().copied())?;
+                let request: TransferLeaderRequest<TypeConfig> =
+                    decode::<TransferLeader>(body)?.into();
+                validate::sender(
+                    from,
+                    true,
+                    request.from_leader(),
+                    request.last_log_id().copied(),
+                )?;
                 self.check_leader(request.from_leader(), []).await?;
-                let result =
-                    raft.group.handle_transfer_leader(request).await.map_err(|error| raft_stopped(&error))?;
+                let result = raft
+                    .group
+                    .handle_transfer_leader(request)
+                    .await
+                    .map_err(|error| raft_stopped(&error))?;
                 result.map_err(|error| io::Error::other(error.to_string()))?;
                 message(RpcKind::TransferReply, &(), &[])
             }
@@ -225,9 +280,16 @@ impl RpcHandler {
 
     /// Checks that this node may follow a leader whose log holds `ids`. Ends the process if the leader is current and its log
     /// contradicts an entry that this node knows as committed.
-    async fn check_leader(&self, vote: &Vote, ids: impl IntoIterator<Item = LogId>) -> io::Result<()> {
+    async fn check_leader(
+        &self,
+        vote: &Vote,
+        ids: impl IntoIterator<Item = LogId>,
+    ) -> io::Result<()> {
         let RaftHandle { id, shared, .. } = &self.0.raft;
-        validate::require(vote.leader_id.node_id != *id, "the sender claims to be this node")?;
+        validate::require(
+            vote.leader_id.node_id != *id,
+            "the sender claims to be this node",
+        )?;
         if !shared.fence.allows_vote(vote) {
             return Err(io::ErrorKind::WouldBlock.into());
         }
@@ -241,20 +303,35 @@ impl RpcHandler {
             monitor.committed_before(vote, None),
             monitor.committed_before(vote, self.0.leader.borrow().committed),
         ];
-        match ids.into_iter().find(|id| committed.iter().any(|it| !validate::can_share_log(Some(*id), *it))) {
-            Some(id) => Err(Box::pin(shared.fence.stop_as_stale(&digest::diverged(id.index))).await),
+        match ids.into_iter().find(|id| {
+            committed
+                .iter()
+                .any(|it| !validate::can_share_log(Some(*id), *it))
+        }) {
+            Some(id) => {
+                Err(Box::pin(shared.fence.stop_as_stale(&digest::diverged(id.index))).await)
+            }
             None => Ok(()),
         }
     }
 
-    async fn append(&self, from: u64, request: AppendEntriesRequest<TypeConfig>) -> io::Result<AppendReply> {
+    async fn append(
+        &self,
+        from: u64,
+        request: AppendEntriesRequest<TypeConfig>,
+    ) -> io::Result<AppendReply> {
         validate::append(from, &request)?;
         let vote = request.vote;
         self.check_leader(&vote, validate::ids(&request)).await?;
         self.record_append(&request)?;
         let last = last_of(&request);
-        let response =
-            self.0.raft.group.append_entries(request).await.map_err(|error| raft_stopped(&error))?;
+        let response = self
+            .0
+            .raft
+            .group
+            .append_entries(request)
+            .await
+            .map_err(|error| raft_stopped(&error))?;
         let mut leader = self.0.leader.borrow_mut();
         if response.is_success() && leader.vote == Some(vote) {
             leader.claims.accepted(last);
@@ -281,7 +358,9 @@ impl RpcHandler {
             leader.vote = vote;
             leader.claims = claims;
         }
-        leader.committed = leader.committed.max(last_of(request).min(request.leader_commit));
+        leader.committed = leader
+            .committed
+            .max(last_of(request).min(request.leader_commit));
         Ok(())
     }
 
@@ -291,7 +370,9 @@ impl RpcHandler {
         kind: RpcKind,
         request: VoteRequest<TypeConfig>,
     ) -> io::Result<VoteReply> {
-        let RaftHandle { id, group, shared, .. } = &self.0.raft;
+        let RaftHandle {
+            id, group, shared, ..
+        } = &self.0.raft;
         validate::require(from != *id, "the sender claims to be this node")?;
         validate::sender(from, false, &request.vote, request.last_log_id)?;
         let is_early = !request.leadership_transfer && self.0.started.elapsed() < VOTE_DELAY;
@@ -306,22 +387,36 @@ impl RpcHandler {
             RpcKind::PreVote => group.pre_vote(request).await,
             _ => group.vote(request).await,
         };
-        response.map(VoteReply::from).map_err(|error| raft_stopped(&error))
+        response
+            .map(VoteReply::from)
+            .map_err(|error| raft_stopped(&error))
     }
 
     /// Adds a chunk to the incoming snapshot, and installs the snapshot once it is complete.
-    async fn receive_chunk(&self, from: u64, chunk: SnapshotChunk, bytes: &[u8]) -> io::Result<SnapshotAck> {
+    async fn receive_chunk(
+        &self,
+        from: u64,
+        chunk: SnapshotChunk,
+        bytes: &[u8],
+    ) -> io::Result<SnapshotAck> {
         let vote = Vote::from(chunk.vote);
         validate::sender(from, true, &vote, None)?;
         self.check_leader(&vote, []).await?;
         let _turn = self.0.spooling.acquire(1).await;
-        if let Some((.., ack)) =
-            self.0.installed.get().filter(|last| (last.0, last.1) == (chunk.number, vote))
+        if let Some((.., ack)) = self
+            .0
+            .installed
+            .get()
+            .filter(|last| (last.0, last.1) == (chunk.number, vote))
         {
             engine::reach!("snapshot-acknowledged-again");
             // The leader counts the response towards its lease, so Raft must still accept that leader.
-            let heartbeat =
-                AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+            let heartbeat = AppendEntriesRequest {
+                vote,
+                prev_log_id: None,
+                entries: Vec::new(),
+                leader_commit: None,
+            };
             return match self
                 .0
                 .raft
@@ -330,13 +425,18 @@ impl RpcHandler {
                 .await
                 .map_err(|error| raft_stopped(&error))?
             {
-                AppendEntriesResponse::HigherVote(higher) => {
-                    Ok(SnapshotAck { vote: Some(higher.into()), ..ack })
-                }
+                AppendEntriesResponse::HigherVote(higher) => Ok(SnapshotAck {
+                    vote: Some(higher.into()),
+                    ..ack
+                }),
                 _ => Ok(ack),
             };
         }
-        let known = self.0.incoming.take().filter(|incoming| incoming.matches(&chunk));
+        let known = self
+            .0
+            .incoming
+            .take()
+            .filter(|incoming| incoming.matches(&chunk));
         let mut incoming = match known {
             Some(incoming) => incoming,
             None => Incoming::begin(&chunk, &self.0.dir).await?,
@@ -358,15 +458,27 @@ impl RpcHandler {
         )?;
         self.check_leader(&vote, state.last).await?;
         engine::reach!("snapshot-received");
-        tracing::info!("installing a metadata snapshot of {} bytes from member {from}", ack.bytes);
-        let meta =
-            SnapshotMetaOf::<TypeConfig> { last_log_id: state.last, last_membership: state.membership };
-        let snapshot =
-            SnapshotOf::<TypeConfig, SnapshotData> { meta, snapshot: SnapshotData::received(Box::new(rows)) };
+        tracing::info!(
+            "installing a metadata snapshot of {} bytes from member {from}",
+            ack.bytes
+        );
+        let meta = SnapshotMetaOf::<TypeConfig> {
+            last_log_id: state.last,
+            last_membership: state.membership,
+        };
+        let snapshot = SnapshotOf::<TypeConfig, SnapshotData> {
+            meta,
+            snapshot: SnapshotData::received(Box::new(rows)),
+        };
         let group = &self.0.raft.group;
-        let installed =
-            group.install_full_snapshot(vote, snapshot).await.map_err(|error| raft_stopped(&error))?;
-        let ack = SnapshotAck { vote: Some(installed.vote.into()), ..ack };
+        let installed = group
+            .install_full_snapshot(vote, snapshot)
+            .await
+            .map_err(|error| raft_stopped(&error))?;
+        let ack = SnapshotAck {
+            vote: Some(installed.vote.into()),
+            ..ack
+        };
         self.0.installed.set(Some((chunk.number, vote, ack)));
         Ok(ack)
     }
@@ -376,8 +488,13 @@ impl RpcHandler {
 /// node.
 async fn verify(mut rows: snapshot::Source) -> io::Result<AppliedState> {
     let (reply, result) = tokio::sync::oneshot::channel();
-    spawn_worker("verify", async move || drop(reply.send(snapshot::verify(&mut rows))))?;
-    result.await.map_err(io::Error::other)?.map_err(io::Error::other)
+    spawn_worker("verify", async move || {
+        drop(reply.send(snapshot::verify(&mut rows)))
+    })?;
+    result
+        .await
+        .map_err(io::Error::other)?
+        .map_err(io::Error::other)
 }
 
 fn raft_stopped(error: &dyn std::fmt::Display) -> io::Error {

@@ -41,7 +41,11 @@ pub async fn maintain_membership(raft: RaftHandle, readers: Readers) {
             continue;
         }
         // In a new term, the saved totals apply: another leader may have reached the members in between.
-        if std::mem::replace(&mut term, raft.group.metrics().borrow_watched().current_term) != term {
+        if std::mem::replace(
+            &mut term,
+            raft.group.metrics().borrow_watched().current_term,
+        ) != term
+        {
             outages.clear();
         }
         let round = timeout(ROUND_TIMEOUT, reconcile(&raft, &readers, &mut outages)).await;
@@ -58,10 +62,13 @@ async fn reconcile(
     outages: &mut BTreeMap<u16, OutageClock>,
 ) -> Result<()> {
     // A new leader's rows may lack members that vote already. The monitor reports a lost quorum.
-    let Some(index) = raft.local_read_index(None).await else { return Ok(()) };
+    let Some(index) = raft.local_read_index(None).await else {
+        return Ok(());
+    };
     raft.shared.progress.wait_for(index).await;
-    let (_, (members, settings)) =
-        readers.read(|view| Ok((read::members(view)?, read::settings(view)?))).await?;
+    let (_, (members, settings)) = readers
+        .read(|view| Ok((read::members(view)?, read::settings(view)?)))
+        .await?;
     let metrics = raft.group.metrics().borrow_watched().clone();
     let (Some(replication), Some(heartbeats)) = (&metrics.replication, &metrics.heartbeat) else {
         return Ok(());
@@ -69,14 +76,20 @@ async fn reconcile(
     let is_up = |member: u64| {
         let last = heartbeats.get(&member).copied().flatten();
         member == raft.id
-            || last.is_some_and(|last| <runtime::Instant as openraft_rt::Instant>::now() - *last < UP_WITHIN)
+            || last.is_some_and(|last| {
+                <runtime::Instant as openraft_rt::Instant>::now() - *last < UP_WITHIN
+            })
     };
     let caught_up = |member: u64| {
         let matched = replication.get(&member).copied().flatten();
         is_up(member) && matched.is_some_and(|matched| matched.index + MAX_LAG_ENTRIES >= index)
     };
     let membership = metrics.membership_config.membership();
-    let may_vote = |member: u16| membership.voter_ids().any(|voter| voter == u64::from(member));
+    let may_vote = |member: u16| {
+        membership
+            .voter_ids()
+            .any(|voter| voter == u64::from(member))
+    };
     let mut commands = Vec::new();
     for member in &members {
         let clock = outages
@@ -91,24 +104,44 @@ async fn reconcile(
         ));
     }
     // A change of a state comes before the saving of a time.
-    if let Some(kind) = commands.into_iter().min_by_key(|kind| matches!(kind, CommandKind::ChangeTopology(_)))
+    if let Some(kind) = commands
+        .into_iter()
+        .min_by_key(|kind| matches!(kind, CommandKind::ChangeTopology(_)))
     {
-        let result = raft.propose(Proposal::of(unix_ms(), vec![Command::new([0; 16], kind)])).await;
-        return if result == ProposalResult::Committed { Ok(()) } else { Err(Error::OutcomeUnknown) };
+        let result = raft
+            .propose(Proposal::of(unix_ms(), vec![Command::new([0; 16], kind)]))
+            .await;
+        return if result == ProposalResult::Committed {
+            Ok(())
+        } else {
+            Err(Error::OutcomeUnknown)
+        };
     }
     let stays = |member: &&Member| member.record.is_counted();
-    if !members.iter().filter(stays).any(|member| u64::from(member.number) == raft.id)
-        && let Some(next) =
-            members.iter().filter(stays).find(|it| may_vote(it.number) && caught_up(it.number.into()))
+    if !members
+        .iter()
+        .filter(stays)
+        .any(|member| u64::from(member.number) == raft.id)
+        && let Some(next) = members
+            .iter()
+            .filter(stays)
+            .find(|it| may_vote(it.number) && caught_up(it.number.into()))
     {
         engine::reach!("leaving-leader-hands-over");
-        let handed_over = raft.group.trigger().transfer_leader(next.number.into()).await;
+        let handed_over = raft
+            .group
+            .trigger()
+            .transfer_leader(next.number.into())
+            .await;
         return handed_over.map_err(|error| Error::Refused(error.to_string()));
     }
     let change = next_change(&members, membership, raft.id, caught_up);
     if let Some((change, keeps_voters_as_learners)) = change {
         engine::reach!("membership-changed");
-        let changed = raft.group.change_membership(change, keeps_voters_as_learners).await;
+        let changed = raft
+            .group
+            .change_membership(change, keeps_voters_as_learners)
+            .await;
         changed.map_err(|error| Error::Refused(error.to_string()))?;
     }
     Ok(())
@@ -145,7 +178,11 @@ fn change_of(
         _ => return None,
     };
     engine::reach!("member-out-or-back");
-    let change = ChangeMember { number: member.number.into(), from: member.record.state, to: to.into() };
+    let change = ChangeMember {
+        number: member.number.into(),
+        from: member.record.state,
+        to: to.into(),
+    };
     Some(CommandKind::ChangeMember(change))
 }
 
@@ -157,19 +194,36 @@ fn next_change(
     leader: u64,
     caught_up: impl Fn(u64) -> bool,
 ) -> Option<(Change, bool)> {
-    let known: BTreeMap<u64, &BasicNode> = membership.nodes().map(|(number, node)| (*number, node)).collect();
+    let known: BTreeMap<u64, &BasicNode> = membership
+        .nodes()
+        .map(|(number, node)| (*number, node))
+        .collect();
     let voting: BTreeSet<u64> = membership.voter_ids().collect();
-    let remaining: Vec<&Member> =
-        members.iter().filter(|member| member.record.state() != MemberState::Removed).collect();
-    let node =
-        |member: &&Member| (u64::from(member.number), BasicNode { addr: member.record.address.clone() });
-    let joined: BTreeMap<u64, BasicNode> =
-        remaining.iter().map(node).filter(|(number, _)| !known.contains_key(number)).collect();
+    let remaining: Vec<&Member> = members
+        .iter()
+        .filter(|member| member.record.state() != MemberState::Removed)
+        .collect();
+    let node = |member: &&Member| {
+        (
+            u64::from(member.number),
+            BasicNode {
+                addr: member.record.address.clone(),
+            },
+        )
+    };
+    let joined: BTreeMap<u64, BasicNode> = remaining
+        .iter()
+        .map(node)
+        .filter(|(number, _)| !known.contains_key(number))
+        .collect();
     if !joined.is_empty() {
         return Some((Change::AddNodes(joined), true));
     }
-    let moved: BTreeMap<u64, BasicNode> =
-        remaining.iter().map(node).filter(|(number, node)| known.get(number) != Some(&node)).collect();
+    let moved: BTreeMap<u64, BasicNode> = remaining
+        .iter()
+        .map(node)
+        .filter(|(number, node)| known.get(number) != Some(&node))
+        .collect();
     if !moved.is_empty() {
         return Some((Change::SetNodes(moved), true));
     }
@@ -183,18 +237,28 @@ fn next_change(
             host: &member.record.host,
             is_voter: voting.contains(&member.number.into()),
             caught_up: caught_up(member.number.into()),
-            is_out: matches!(member.record.state(), MemberState::Out | MemberState::Draining),
+            is_out: matches!(
+                member.record.state(),
+                MemberState::Out | MemberState::Draining
+            ),
         })
         .collect();
     let chosen = voters(&candidates, leader);
     if membership.get_joint_config().len() > 1 || chosen != voting {
         // A change to voters without a live quorum could never be committed or undone.
-        let live = chosen.iter().filter(|voter| **voter == leader || caught_up(**voter)).count();
+        let live = chosen
+            .iter()
+            .filter(|voter| **voter == leader || caught_up(**voter))
+            .count();
         return (live > chosen.len() / 2).then_some((Change::ReplaceAllVoters(chosen), true));
     }
     let removed: BTreeSet<u64> = known
         .into_keys()
-        .filter(|number| !remaining.iter().any(|member| u64::from(member.number) == *number))
+        .filter(|number| {
+            !remaining
+                .iter()
+                .any(|member| u64::from(member.number) == *number)
+        })
         .collect();
     (!removed.is_empty()).then_some((Change::RemoveNodes(removed), false))
 }
@@ -208,13 +272,28 @@ mod tests {
         let (name, address) = (number.to_string(), address.to_owned());
         Member {
             number,
-            record: MemberRecord { name, address, state: state.into(), ..MemberRecord::default() },
+            record: MemberRecord {
+                name,
+                address,
+                state: state.into(),
+                ..MemberRecord::default()
+            },
         }
     }
 
     fn membership(voters: &[&[u64]], nodes: &[(u64, &str)]) -> Membership {
-        let nodes = nodes.iter().map(|(number, addr)| (*number, BasicNode { addr: (*addr).to_owned() }));
-        let voters = voters.iter().map(|set| set.iter().copied().collect()).collect();
+        let nodes = nodes.iter().map(|(number, addr)| {
+            (
+                *number,
+                BasicNode {
+                    addr: (*addr).to_owned(),
+                },
+            )
+        });
+        let voters = voters
+            .iter()
+            .map(|set| set.iter().copied().collect())
+            .collect();
         Membership::new(voters, nodes.collect::<BTreeMap<_, _>>()).expect("voters are nodes")
     }
 
@@ -225,31 +304,61 @@ mod tests {
         let change = |members: &[Member], now: &Membership, caught_up: bool| {
             next_change(members, now, 1, |_| caught_up).map(|(change, _)| change)
         };
-        let b = || BTreeMap::from([(2, BasicNode { addr: "b".to_owned() })]);
+        let b = || {
+            BTreeMap::from([(
+                2,
+                BasicNode {
+                    addr: "b".to_owned(),
+                },
+            )])
+        };
         let alone = membership(&[&[1]], &[(1, "a")]);
         assert_eq!(change(&two, &alone, false), Some(Change::AddNodes(b())));
         let learns = membership(&[&[1]], &[(1, "a"), (2, "b")]);
         assert_eq!(change(&two, &learns, false), None);
-        assert_eq!(change(&two, &learns, true), Some(Change::ReplaceAllVoters(BTreeSet::from([1, 2]))));
+        assert_eq!(
+            change(&two, &learns, true),
+            Some(Change::ReplaceAllVoters(BTreeSet::from([1, 2])))
+        );
         let joining = [member(1, "a", Active), member(2, "b", MemberState::Joining)];
         assert_eq!(change(&joining, &learns, true), None);
         let both = membership(&[&[1, 2]], &[(1, "a"), (2, "b")]);
         assert_eq!(change(&two, &both, true), None);
 
         let one = [member(1, "a", Active), member(2, "b", Removed)];
-        assert_eq!(change(&one, &both, true), Some(Change::ReplaceAllVoters(BTreeSet::from([1]))));
-        assert_eq!(change(&one, &learns, true), Some(Change::RemoveNodes(BTreeSet::from([2]))));
+        assert_eq!(
+            change(&one, &both, true),
+            Some(Change::ReplaceAllVoters(BTreeSet::from([1])))
+        );
+        assert_eq!(
+            change(&one, &learns, true),
+            Some(Change::RemoveNodes(BTreeSet::from([2])))
+        );
         assert_eq!(change(&one, &alone, true), None);
     }
 
     #[test]
     fn a_new_address_is_passed_on_and_a_half_done_change_is_finished() {
-        let two = [member(1, "a", MemberState::Active), member(2, "c", MemberState::Active)];
+        let two = [
+            member(1, "a", MemberState::Active),
+            member(2, "c", MemberState::Active),
+        ];
         let now = membership(&[&[1, 2]], &[(1, "a"), (2, "b")]);
-        let moved = BTreeMap::from([(2, BasicNode { addr: "c".to_owned() })]);
-        assert_eq!(next_change(&two, &now, 1, |_| true), Some((Change::SetNodes(moved), true)));
+        let moved = BTreeMap::from([(
+            2,
+            BasicNode {
+                addr: "c".to_owned(),
+            },
+        )]);
+        assert_eq!(
+            next_change(&two, &now, 1, |_| true),
+            Some((Change::SetNodes(moved), true))
+        );
         let joint = membership(&[&[1], &[1, 2]], &[(1, "a"), (2, "c")]);
         let both = BTreeSet::from([1, 2]);
-        assert_eq!(next_change(&two, &joint, 1, |_| true), Some((Change::ReplaceAllVoters(both), true)));
+        assert_eq!(
+            next_change(&two, &joint, 1, |_| true),
+            Some((Change::ReplaceAllVoters(both), true))
+        );
     }
 }

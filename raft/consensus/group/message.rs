@@ -64,7 +64,11 @@ pub struct LogIdMessage {
 
 impl From<LogId> for LogIdMessage {
     fn from(id: LogId) -> LogIdMessage {
-        LogIdMessage { term: id.leader_id.term, node: id.leader_id.node_id, index: id.index }
+        LogIdMessage {
+            term: id.leader_id.term,
+            node: id.leader_id.node_id,
+            index: id.index,
+        }
     }
 }
 
@@ -86,14 +90,35 @@ pub struct VoteMessage {
 }
 
 impl From<Vote> for VoteMessage {
-    fn from(Vote { leader_id, committed }: Vote) -> VoteMessage {
-        VoteMessage { term: leader_id.term, node: leader_id.node_id, committed }
+    fn from(
+        Vote {
+            leader_id,
+            committed,
+        }: Vote,
+    ) -> VoteMessage {
+        VoteMessage {
+            term: leader_id.term,
+            node: leader_id.node_id,
+            committed,
+        }
     }
 }
 
 impl From<VoteMessage> for Vote {
-    fn from(VoteMessage { term, node, committed }: VoteMessage) -> Vote {
-        Vote { leader_id: LeaderId { term, node_id: node }, committed }
+    fn from(
+        VoteMessage {
+            term,
+            node,
+            committed,
+        }: VoteMessage,
+    ) -> Vote {
+        Vote {
+            leader_id: LeaderId {
+                term,
+                node_id: node,
+            },
+            committed,
+        }
     }
 }
 
@@ -151,13 +176,19 @@ impl Append {
             let entry;
             (entry, bytes) = bytes.split_at_checked(length as usize).ok_or(Fault::Body)?;
             let mut cursor = Cursor(entry);
-            take_entry(&mut cursor).filter(|_| cursor.0.is_empty()).ok_or(Fault::Body)
+            take_entry(&mut cursor)
+                .filter(|_| cursor.0.is_empty())
+                .ok_or(Fault::Body)
         };
         Ok(AppendEntriesRequest {
             vote: self.vote.into(),
             prev_log_id: self.previous.map(LogId::from),
             leader_commit: self.committed.map(LogId::from),
-            entries: self.lengths.into_iter().map(decode).collect::<Result<_, _>>()?,
+            entries: self
+                .lengths
+                .into_iter()
+                .map(decode)
+                .collect::<Result<_, _>>()?,
         })
     }
 }
@@ -201,9 +232,17 @@ impl From<AppendEntriesResponse<TypeConfig>> for AppendReply {
                 (AppendStatus::Partial, last.map(LogIdMessage::from), None)
             }
             AppendEntriesResponse::Conflict => (AppendStatus::Conflict, None, None),
-            AppendEntriesResponse::HigherVote(vote) => (AppendStatus::HigherVote, None, Some(vote.into())),
+            AppendEntriesResponse::HigherVote(vote) => {
+                (AppendStatus::HigherVote, None, Some(vote.into()))
+            }
         };
-        AppendReply { status: status.into(), position, vote, unix_ms: Some(unix_ms()), monotonic: None }
+        AppendReply {
+            status: status.into(),
+            position,
+            vote,
+            unix_ms: Some(unix_ms()),
+            monotonic: None,
+        }
     }
 }
 
@@ -211,14 +250,18 @@ impl TryFrom<AppendReply> for AppendEntriesResponse<TypeConfig> {
     type Error = Fault;
 
     fn try_from(reply: AppendReply) -> Result<Self, Fault> {
-        Ok(match AppendStatus::try_from(reply.status).map_err(|_| Fault::Body)? {
-            AppendStatus::Success => AppendEntriesResponse::Success,
-            AppendStatus::Partial => AppendEntriesResponse::PartialSuccess(reply.position.map(LogId::from)),
-            AppendStatus::Conflict => AppendEntriesResponse::Conflict,
-            AppendStatus::HigherVote => {
-                AppendEntriesResponse::HigherVote(reply.vote.ok_or(Fault::Body)?.into())
-            }
-        })
+        Ok(
+            match AppendStatus::try_from(reply.status).map_err(|_| Fault::Body)? {
+                AppendStatus::Success => AppendEntriesResponse::Success,
+                AppendStatus::Partial => {
+                    AppendEntriesResponse::PartialSuccess(reply.position.map(LogId::from))
+                }
+                AppendStatus::Conflict => AppendEntriesResponse::Conflict,
+                AppendStatus::HigherVote => {
+                    AppendEntriesResponse::HigherVote(reply.vote.ok_or(Fault::Body)?.into())
+                }
+            },
+        )
     }
 }
 
@@ -236,7 +279,11 @@ pub struct RequestVote {
 
 impl From<VoteRequest<TypeConfig>> for RequestVote {
     fn from(request: VoteRequest<TypeConfig>) -> RequestVote {
-        let VoteRequest { vote, last_log_id, leadership_transfer } = request;
+        let VoteRequest {
+            vote,
+            last_log_id,
+            leadership_transfer,
+        } = request;
         RequestVote {
             vote: vote.into(),
             last: last_log_id.map(LogIdMessage::from),
@@ -246,8 +293,18 @@ impl From<VoteRequest<TypeConfig>> for RequestVote {
 }
 
 impl From<RequestVote> for VoteRequest<TypeConfig> {
-    fn from(RequestVote { vote, last, transfer }: RequestVote) -> Self {
-        VoteRequest { vote: vote.into(), last_log_id: last.map(LogId::from), leadership_transfer: transfer }
+    fn from(
+        RequestVote {
+            vote,
+            last,
+            transfer,
+        }: RequestVote,
+    ) -> Self {
+        VoteRequest {
+            vote: vote.into(),
+            last_log_id: last.map(LogId::from),
+            leadership_transfer: transfer,
+        }
     }
 }
 
@@ -266,7 +323,13 @@ pub struct VoteReply {
 }
 
 impl From<VoteResponse<TypeConfig>> for VoteReply {
-    fn from(VoteResponse { vote, vote_granted, last_log_id }: VoteResponse<TypeConfig>) -> VoteReply {
+    fn from(
+        VoteResponse {
+            vote,
+            vote_granted,
+            last_log_id,
+        }: VoteResponse<TypeConfig>,
+    ) -> VoteReply {
         VoteReply {
             vote: vote.into(),
             granted: vote_granted,
@@ -277,8 +340,19 @@ impl From<VoteResponse<TypeConfig>> for VoteReply {
 }
 
 impl From<VoteReply> for VoteResponse<TypeConfig> {
-    fn from(VoteReply { vote, granted, last, .. }: VoteReply) -> Self {
-        VoteResponse { vote: vote.into(), vote_granted: granted, last_log_id: last.map(LogId::from) }
+    fn from(
+        VoteReply {
+            vote,
+            granted,
+            last,
+            ..
+        }: VoteReply,
+    ) -> Self {
+        VoteResponse {
+            vote: vote.into(),
+            vote_granted: granted,
+            last_log_id: last.map(LogId::from),
+        }
     }
 }
 

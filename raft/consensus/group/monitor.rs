@@ -100,10 +100,15 @@ impl Monitor {
             None
         } else if !self.raft.shared.fence.is_open() {
             Some(Unavailable::Unconfirmed)
-        } else if self.quorum_at.get().is_none_or(|at| at.elapsed() > QUORUM_TIMEOUT) {
+        } else if self
+            .quorum_at
+            .get()
+            .is_none_or(|at| at.elapsed() > QUORUM_TIMEOUT)
+        {
             Some(Unavailable::NoQuorum)
         } else {
-            let is_behind = self.raft.shared.progress.applied() < index && since.elapsed() > APPLY_TIMEOUT;
+            let is_behind =
+                self.raft.shared.progress.applied() < index && since.elapsed() > APPLY_TIMEOUT;
             is_behind.then_some(Unavailable::Behind)
         }
     }
@@ -112,7 +117,8 @@ impl Monitor {
     fn waits_for_a_commit(&self) -> bool {
         let (awaited, _) = self.awaited.get();
         let committed = self.raft.group.metrics().borrow_watched().local_committed;
-        self.unavailable() == Some(Unavailable::Behind) && committed.is_none_or(|id| id.index < awaited)
+        self.unavailable() == Some(Unavailable::Behind)
+            && committed.is_none_or(|id| id.index < awaited)
     }
 
     /// Requests a read index from the leader, and records the result for [`Monitor::unavailable`].
@@ -148,7 +154,9 @@ impl Monitor {
             }
             match fence.invalidate_copies().await {
                 Ok(()) => recorded = state,
-                Err(error) => tracing::warn!("cannot renew the data directory's copy detection: {error}"),
+                Err(error) => {
+                    tracing::warn!("cannot renew the data directory's copy detection: {error}")
+                }
             }
             sleep(COPY_INTERVAL).await;
         }
@@ -161,7 +169,10 @@ impl Monitor {
 
     /// Returns the last entry of this node's log or snapshot.
     pub fn last_log(&self) -> Option<LogId> {
-        self.raft.wal.last().max(self.raft.group.metrics().borrow_watched().last_applied)
+        self.raft
+            .wal
+            .last()
+            .max(self.raft.group.metrics().borrow_watched().last_applied)
     }
 
     /// Returns the id of the entry at `index` in this node's log.
@@ -175,21 +186,40 @@ impl Monitor {
         let metrics = self.raft.group.metrics();
         let metrics = metrics.borrow_watched();
         // A membership change proves that the previous membership is committed.
-        let membership = metrics.committed_membership_config.log_id().filter(|id| id.index > 0);
-        let committed = self.raft.wal.committed().max(metrics.last_applied).max(membership).max(accepted);
+        let membership = metrics
+            .committed_membership_config
+            .log_id()
+            .filter(|id| id.index > 0);
+        let committed = self
+            .raft
+            .wal
+            .committed()
+            .max(metrics.last_applied)
+            .max(membership)
+            .max(accepted);
         committed.filter(|_| Some(*vote) >= self.raft.wal.vote())
     }
 
     /// Returns the last committed index that a member is known to have acknowledged.
     pub fn acknowledged(&self, member: u64) -> u64 {
         self.note_acknowledged(&self.state());
-        self.acknowledged.borrow().get(&member).copied().unwrap_or(0)
+        self.acknowledged
+            .borrow()
+            .get(&member)
+            .copied()
+            .unwrap_or(0)
     }
 
     fn note_acknowledged(&self, state: &PeerState) {
-        let (mut known, last) = (self.acknowledged.borrow_mut(), self.last_log().map_or(0, |id| id.index));
+        let (mut known, last) = (
+            self.acknowledged.borrow_mut(),
+            self.last_log().map_or(0, |id| id.index),
+        );
         // An index beyond this node's log can't be checked, and is not passed on.
-        let plausible = state.acknowledged.range(..=u64::from(u16::MAX)).filter(|(_, index)| **index <= last);
+        let plausible = state
+            .acknowledged
+            .range(..=u64::from(u16::MAX))
+            .filter(|(_, index)| **index <= last);
         for (member, index) in plausible {
             let known = known.entry(*member).or_default();
             *known = (*known).max(*index);
@@ -198,7 +228,11 @@ impl Monitor {
 
     /// Returns this node's response to a brief probe.
     pub(super) fn brief_state(&self) -> PeerState {
-        let vote = self.raft.wal.vote().unwrap_or_else(|| self.raft.group.metrics().borrow_watched().vote);
+        let vote = self
+            .raft
+            .wal
+            .vote()
+            .unwrap_or_else(|| self.raft.group.metrics().borrow_watched().vote);
         PeerState {
             unix_ms: unix_ms(),
             vote: vote.into(),
@@ -214,18 +248,31 @@ impl Monitor {
         let (can_lead, last) = (self.fault().is_none(), self.last_log());
         let metrics = self.raft.group.metrics();
         let metrics = metrics.borrow_watched();
-        let voters = metrics.membership_config.membership().get_joint_config().iter();
+        let voters = metrics
+            .membership_config
+            .membership()
+            .get_joint_config()
+            .iter();
         let acknowledged = |(member, matched): (&u64, &Option<LogId>)| {
             Some((*member, (*matched).min(metrics.local_committed)?.index))
         };
         PeerState {
             last: last.map(Into::into),
-            voters: voters.map(|set| Voters { members: set.iter().copied().collect() }).collect(),
+            voters: voters
+                .map(|set| Voters {
+                    members: set.iter().copied().collect(),
+                })
+                .collect(),
             confirmed: self.raft.shared.fence.is_confirmed(),
             can_lead,
             faulty_links: self.raft.shared.peers.faulty_links(),
             is_catching_up: self.raft.shared.fence.is_catching_up(),
-            acknowledged: metrics.replication.iter().flatten().filter_map(acknowledged).collect(),
+            acknowledged: metrics
+                .replication
+                .iter()
+                .flatten()
+                .filter_map(acknowledged)
+                .collect(),
             ..brief
         }
     }
@@ -247,23 +294,35 @@ impl Monitor {
         let fence = &self.raft.shared.fence;
         while self.raft.is_running() {
             let states = self.probe_all().await;
-            self.offsets.borrow_mut().retain(|member, _| states.contains_key(member));
+            self.offsets
+                .borrow_mut()
+                .retain(|member, _| states.contains_key(member));
             self.transfer_leadership_if_faulty(&states).await;
-            states.values().for_each(|state| self.note_acknowledged(state));
+            states
+                .values()
+                .for_each(|state| self.note_acknowledged(state));
             fence.try_open(&states);
             // openraft takes the voters from an entry before that entry is applied.
             if fence.note_log(self.raft.group.metrics().borrow_watched().last_applied) {
                 engine::reach!("resynchronised");
                 self.raft.group.runtime_config().elect(true);
             }
-            sleep(if fence.is_open() { PROBE_INTERVAL } else { CONFIRMATION_INTERVAL }).await;
+            sleep(if fence.is_open() {
+                PROBE_INTERVAL
+            } else {
+                CONFIRMATION_INTERVAL
+            })
+            .await;
         }
     }
 
     /// Returns the states of the members that answer, and of this node.
     async fn probe_all(self: &Rc<Self>) -> BTreeMap<u64, PeerState> {
         let members = self.raft.shared.peers.connected();
-        let probes: Vec<_> = members.iter().map(|member| spawn_urgent(self.clone().probe(*member))).collect();
+        let probes: Vec<_> = members
+            .iter()
+            .map(|member| spawn_urgent(self.clone().probe(*member)))
+            .collect();
         let mut states = BTreeMap::new();
         for (member, probe) in members.into_iter().zip(probes) {
             states.extend(probe.await.flatten().map(|state| (member, state)));
@@ -273,8 +332,14 @@ impl Monitor {
     }
 
     async fn probe(self: Rc<Self>, member: u64) -> Option<PeerState> {
-        let state = self.raft.shared.probe(member, Probe::default(), PROBE_TIMEOUT).await?;
-        self.offsets.borrow_mut().insert(member, state.unix_ms.wrapping_sub(unix_ms()).cast_signed());
+        let state = self
+            .raft
+            .shared
+            .probe(member, Probe::default(), PROBE_TIMEOUT)
+            .await?;
+        self.offsets
+            .borrow_mut()
+            .insert(member, state.unix_ms.wrapping_sub(unix_ms()).cast_signed());
         Some(state)
     }
 
@@ -284,7 +349,9 @@ impl Monitor {
         self.is_stopping.set(true);
         let id = self.raft.id;
         if self.raft.leader() != Some(id)
-            || !self.transfer_leadership_if_faulty(&self.probe_all().await).await
+            || !self
+                .transfer_leadership_if_faulty(&self.probe_all().await)
+                .await
         {
             return;
         }
@@ -322,14 +389,18 @@ impl Monitor {
         }
         // A new leader may still be behind through the fault of its predecessor.
         let is_stalled = leads_since.elapsed() > APPLY_TIMEOUT && self.waits_for_a_commit();
-        let Some(successor) = succession::successor(*id, is_stalled, &voters, states) else { return false };
+        let Some(successor) = succession::successor(*id, is_stalled, &voters, states) else {
+            return false;
+        };
         if self.is_stopping.get() {
             tracing::info!("this node hands leadership to member {successor}: {fault}");
         } else {
             tracing::warn!("this node hands leadership to member {successor}: {fault}");
         }
-        let has_begun =
-            matches!(timeout(PROBE_TIMEOUT, group.trigger().transfer_leader(successor)).await, Ok(Ok(())));
+        let has_begun = matches!(
+            timeout(PROBE_TIMEOUT, group.trigger().transfer_leader(successor)).await,
+            Ok(Ok(()))
+        );
         if !has_begun {
             tracing::warn!(
                 "cannot transfer leadership, because Raft does not respond; the other voters will elect a leader"

@@ -20,7 +20,9 @@ use futures_lite::StreamExt;
 use futures_lite::future::{self, BoxedLocal};
 use openraft::async_runtime::WatchReceiver;
 use openraft::base::{BoxFuture, BoxStream};
-use openraft::errors::{ClientWriteError, RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::errors::{
+    ClientWriteError, RPCError, ReplicationClosed, StreamingError, Unreachable,
+};
 use openraft::network::RPCOption;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
@@ -32,8 +34,8 @@ use openraft::{BasicNode, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use super::clock::{Clocks, ClusterTime};
 use super::deadline::{Deadlines, SteadyTime};
 use super::message::{
-    ClockReading, PeerState, Probe, ProposalResult, Propose, ProposeReply, RequestVote, RpcKind, SnapshotAck,
-    TransferLeader, VoteReply,
+    ClockReading, PeerState, Probe, ProposalResult, Propose, ProposeReply, RequestVote, RpcKind,
+    SnapshotAck, TransferLeader, VoteReply,
 };
 use super::pipeline::{AppendResult, last_of, pipeline, send_append, split_append};
 use super::read_index::Confirmations;
@@ -128,12 +130,18 @@ impl Shared {
     }
 
     /// Requests a member's state, and records its clock. Returns `None` if it does not answer within `limit`.
-    pub(super) async fn probe(&self, member: u64, probe: Probe, limit: Duration) -> Option<PeerState> {
+    pub(super) async fn probe(
+        &self,
+        member: u64,
+        probe: Probe,
+        limit: Duration,
+    ) -> Option<PeerState> {
         let request = message(RpcKind::Probe, &probe, &[]);
         let sent = self.steady_now();
         let state = call(&*self.peers, member, request, RpcKind::PeerState, limit).await;
-        let state: PeerState =
-            state.inspect_err(|error| tracing::debug!("cannot probe member {member}: {error}")).ok()?;
+        let state: PeerState = state
+            .inspect_err(|error| tracing::debug!("cannot probe member {member}: {error}"))
+            .ok()?;
         self.record_clock(member, Some(state.unix_ms));
         self.record_monotonic(member, state.monotonic, sent);
         Some(state)
@@ -141,7 +149,10 @@ impl Shared {
 
     /// Returns a time of this process's monotonic clock as a message.
     pub(super) fn reading(&self, time: Instant) -> ClockReading {
-        ClockReading { process: self.process, nanos: time.as_nanos() }
+        ClockReading {
+            process: self.process,
+            nanos: time.as_nanos(),
+        }
     }
 
     /// Returns the time by which this node judges deadlines.
@@ -150,9 +161,16 @@ impl Shared {
     }
 
     /// Records the monotonic clock in a member's response to a request that was sent at `sent`.
-    pub(super) fn record_monotonic(&self, member: u64, reading: Option<ClockReading>, sent: SteadyTime) {
+    pub(super) fn record_monotonic(
+        &self,
+        member: u64,
+        reading: Option<ClockReading>,
+        sent: SteadyTime,
+    ) {
         if let Some(reading) = reading {
-            self.deadlines.borrow_mut().record_response(member, reading, sent, now());
+            self.deadlines
+                .borrow_mut()
+                .record_response(member, reading, sent, now());
         }
     }
 
@@ -165,9 +183,17 @@ impl Shared {
 }
 
 pub(super) fn message(kind: RpcKind, body: &impl prost::Message, bytes: &[u8]) -> Message {
-    let mut bulk = if bytes.is_empty() { Buf::empty() } else { Buf::with_capacity(bytes.len()) };
+    let mut bulk = if bytes.is_empty() {
+        Buf::empty()
+    } else {
+        Buf::with_capacity(bytes.len())
+    };
     bulk.extend_from_slice(bytes);
-    Message { kind: kind as u16, body: body.encode_to_vec(), bulk }
+    Message {
+        kind: kind as u16,
+        body: body.encode_to_vec(),
+        bulk,
+    }
 }
 
 pub(super) async fn call<A: prost::Message + Default>(
@@ -177,8 +203,9 @@ pub(super) async fn call<A: prost::Message + Default>(
     expected: RpcKind,
     limit: Duration,
 ) -> io::Result<A> {
-    let response =
-        timeout(limit, peers.call(member, request)).await.map_err(|_| io::ErrorKind::TimedOut)??;
+    let response = timeout(limit, peers.call(member, request))
+        .await
+        .map_err(|_| io::ErrorKind::TimedOut)??;
     decode_response(&response, expected)
 }
 
@@ -191,17 +218,23 @@ pub(super) async fn send<A: prost::Message + Default + 'static>(
     limit: Duration,
 ) -> io::Result<BoxedLocal<io::Result<A>>> {
     let deadline = now() + limit;
-    let response =
-        timeout(limit, peers.send(member, request)).await.map_err(|_| io::ErrorKind::TimedOut)??;
+    let response = timeout(limit, peers.send(member, request))
+        .await
+        .map_err(|_| io::ErrorKind::TimedOut)??;
     Ok(Box::pin(async move {
         decode_response(
-            &timeout(deadline - now(), response).await.map_err(|_| io::ErrorKind::TimedOut)??,
+            &timeout(deadline - now(), response)
+                .await
+                .map_err(|_| io::ErrorKind::TimedOut)??,
             expected,
         )
     }))
 }
 
-fn decode_response<A: prost::Message + Default>(response: &Message, expected: RpcKind) -> io::Result<A> {
+fn decode_response<A: prost::Message + Default>(
+    response: &Message,
+    expected: RpcKind,
+) -> io::Result<A> {
     if response.kind != expected as u16 {
         return Err(Fault::Kind(response.kind).into());
     }
@@ -225,7 +258,11 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 
     async fn new_client(&mut self, target: u64, _: &BasicNode) -> PeerClient {
         self.shared.alone.store(false, Ordering::Release);
-        PeerClient { number: target, shared: self.shared.clone(), outbox: self.outbox.clone() }
+        PeerClient {
+            number: target,
+            shared: self.shared.clone(),
+            outbox: self.outbox.clone(),
+        }
     }
 }
 
@@ -242,7 +279,14 @@ impl PeerClient {
         request: Message,
         expected: RpcKind,
     ) -> Result<A, RPCError<TypeConfig>> {
-        let response = call(&*self.shared.peers, self.number, request, expected, RPC_TIMEOUT).await;
+        let response = call(
+            &*self.shared.peers,
+            self.number,
+            request,
+            expected,
+            RPC_TIMEOUT,
+        )
+        .await;
         response.map_err(|error| unreachable(&error))
     }
 
@@ -256,10 +300,16 @@ impl PeerClient {
         if !fence.allows_log(request.last_log_id)
             || kind == RpcKind::Vote && !fence.allows_campaign(&request.vote)
         {
-            return Err(unreachable(&io::Error::other("this node's data directory is not confirmed yet")));
+            return Err(unreachable(&io::Error::other(
+                "this node's data directory is not confirmed yet",
+            )));
         }
-        let reply: VoteReply =
-            self.call(message(kind, &RequestVote::from(request), &[]), RpcKind::VoteReply).await?;
+        let reply: VoteReply = self
+            .call(
+                message(kind, &RequestVote::from(request), &[]),
+                RpcKind::VoteReply,
+            )
+            .await?;
         self.shared.record_clock(self.number, reply.unix_ms);
         let response = VoteResponse::from(reply);
         validate::term(&response.vote).map_err(|error| unreachable(&error))?;
@@ -278,8 +328,13 @@ impl PeerClient {
         }
         let _transfer = self.outbox.keep_log(self.number, last);
         let snapshot = self.outbox.snapshot(last).await?;
-        if snapshot.last().is_some_and(|last| last.leader_id > vote.leader_id) {
-            return Err(io::Error::other("cannot send a snapshot that contains entries of a later leader"));
+        if snapshot
+            .last()
+            .is_some_and(|last| last.leader_id > vote.leader_id)
+        {
+            return Err(io::Error::other(
+                "cannot send a snapshot that contains entries of a later leader",
+            ));
         }
         // Counted from the first error, because the installation alone may take longer than the timeout.
         let mut failing_since = None;
@@ -344,7 +399,9 @@ impl PeerClient {
                 .ok_or_else(|| io::Error::other("the member did not install the snapshot"))?;
             ack = response.await?;
             if ack.bytes != end && ack.vote.is_none() {
-                return Err(io::Error::other("the member expects another chunk of the snapshot"));
+                return Err(io::Error::other(
+                    "the member expects another chunk of the snapshot",
+                ));
             }
             *failing_since = None;
         }
@@ -364,9 +421,15 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         let (is_whole, last) = (split_append(&mut request).is_none(), last_of(&request));
-        let response = async { send_append(self.shared.clone(), self.number, request).await?.await };
+        let response = async {
+            send_append(self.shared.clone(), self.number, request)
+                .await?
+                .await
+        };
         Ok(match response.await.map_err(|error| unreachable(&error))? {
-            AppendEntriesResponse::Success if !is_whole => AppendEntriesResponse::PartialSuccess(last),
+            AppendEntriesResponse::Success if !is_whole => {
+                AppendEntriesResponse::PartialSuccess(last)
+            }
             response => response,
         })
     }
@@ -377,7 +440,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         _option: RPCOption,
     ) -> BoxFuture<'s, Result<BoxStream<'s, AppendResult>, RPCError<TypeConfig>>>
     where
-        S: futures_lite::Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
+        S: futures_lite::Stream<Item = AppendEntriesRequest<TypeConfig>>
+            + OptionalSend
+            + Unpin
+            + 'static,
     {
         let results: BoxStream<'s, _> = Box::pin(pipeline(self.shared.clone(), self.number, input));
         Box::pin(async { Ok(results) })
@@ -420,7 +486,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         _option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
         let () = self
-            .call(message(RpcKind::Transfer, &TransferLeader::from(request), &[]), RpcKind::TransferReply)
+            .call(
+                message(RpcKind::Transfer, &TransferLeader::from(request), &[]),
+                RpcKind::TransferReply,
+            )
             .await?;
         Ok(Ok(()))
     }
@@ -450,7 +519,10 @@ impl RaftHandle {
         let metrics = self.group.metrics();
         let metrics = metrics.borrow_watched();
         let voters = metrics.membership_config.membership().get_joint_config();
-        self.shared.clocks.borrow_mut().time(self.id, unix_ms(), voters, now())
+        self.shared
+            .clocks
+            .borrow_mut()
+            .time(self.id, unix_ms(), voters, now())
     }
 
     /// Sends `leader` a request. Aborts when the leader changes, because a leader whose disk hangs keeps its
@@ -475,15 +547,27 @@ impl RaftHandle {
     }
 
     /// Forwards a proposal to the leader.
-    async fn forward(self, leader: u64, proposal: Proposal, deadline: Option<Instant>) -> ProposalResult {
+    async fn forward(
+        self,
+        leader: u64,
+        proposal: Proposal,
+        deadline: Option<Instant>,
+    ) -> ProposalResult {
         engine::reach!("commands-forwarded");
-        let header = Propose { deadline: deadline.map(|deadline| self.shared.reading(deadline)) };
+        let header = Propose {
+            deadline: deadline.map(|deadline| self.shared.reading(deadline)),
+        };
         let request = message(RpcKind::Propose, &header, proposal.bytes());
-        match self.call_leader(leader, request, RpcKind::ProposeReply).await {
+        match self
+            .call_leader(leader, request, RpcKind::ProposeReply)
+            .await
+        {
             Ok(ProposeReply { result: outcome }) => {
                 ProposalResult::try_from(outcome).unwrap_or(ProposalResult::Unknown)
             }
-            Err(error) if error.kind() == io::ErrorKind::NotConnected => ProposalResult::NotAccepted,
+            Err(error) if error.kind() == io::ErrorKind::NotConnected => {
+                ProposalResult::NotAccepted
+            }
             Err(_) => ProposalResult::Unknown,
         }
     }
@@ -512,10 +596,14 @@ impl RaftHandle {
         deadline: Option<Instant>,
     ) -> BoxedLocal<ProposalResult> {
         match self.leader() {
-            Some(leader) if leader != self.id => Box::pin(self.clone().forward(leader, proposal, deadline)),
+            Some(leader) if leader != self.id => {
+                Box::pin(self.clone().forward(leader, proposal, deadline))
+            }
             _ => {
-                let deadline = deadline.map(|deadline| self.shared.deadlines.borrow().steady(deadline));
-                self.begin_local_proposal(self.id, &proposal, deadline).await
+                let deadline =
+                    deadline.map(|deadline| self.shared.deadlines.borrow().steady(deadline));
+                self.begin_local_proposal(self.id, &proposal, deadline)
+                    .await
             }
         }
     }
@@ -529,13 +617,19 @@ impl RaftHandle {
     ) -> ProposalResult {
         let mut deadline = None;
         if let Some(reading) = header.deadline {
-            deadline = self.shared.deadlines.borrow().convert(proposer, reading, now());
+            deadline = self
+                .shared
+                .deadlines
+                .borrow()
+                .convert(proposer, reading, now());
             if deadline.is_none() {
                 // The next heartbeat brings a reading of the proposer's clock.
                 return ProposalResult::NotAccepted;
             }
         }
-        self.begin_local_proposal(proposer, proposal, deadline).await.await
+        self.begin_local_proposal(proposer, proposal, deadline)
+            .await
+            .await
     }
 
     /// Stamps the commands of member `proposer`, and appends them to the log if this node leads and the deadline has not
@@ -556,20 +650,30 @@ impl RaftHandle {
                 engine::reach!("entry-arrived-after-its-deadline");
                 return Box::pin(async { ProposalResult::NotAccepted });
             }
-            admitted = Some(Admitted { shared: self.shared.clone(), deadline });
+            admitted = Some(Admitted {
+                shared: self.shared.clone(),
+                deadline,
+            });
         }
-        let ClusterTime { at_ms, passed_ms, .. } = self.time();
+        let ClusterTime {
+            at_ms, passed_ms, ..
+        } = self.time();
         let stamp = Stamp {
             at_ms,
             passed_ms,
             proposer: proposer as u32,
             digest: self.shared.progress.digests.latest(),
         };
-        let results = self.group.client_write_many([proposal.stamped(stamp)]).await;
+        let results = self
+            .group
+            .client_write_many([proposal.stamped(stamp)])
+            .await;
         // The entry stays in the log if the caller stops waiting, so a task follows it to its end.
         let result = spawn(async move {
             let _admitted = admitted;
-            let Ok(mut results) = results else { return ProposalResult::Unknown };
+            let Ok(mut results) = results else {
+                return ProposalResult::Unknown;
+            };
             match results.next().await {
                 Some(Ok(Ok(_))) => ProposalResult::Committed,
                 Some(Ok(Err(ClientWriteError::ForwardToLeader(_)))) => ProposalResult::NotAccepted,

@@ -31,7 +31,11 @@ pub(super) type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<T
 
 /// Returns the last entry that a member has if it accepts the request.
 pub(super) fn last_of(request: &Request) -> Option<LogId> {
-    request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)
+    request
+        .entries
+        .last()
+        .map(|entry| entry.log_id)
+        .or(request.prev_log_id)
 }
 
 /// Shortens a request to the entries that fit one message, and returns a request for the others.
@@ -41,7 +45,12 @@ pub(super) fn split_append(request: &mut Request) -> Option<Request> {
         bytes += entry_bytes(entry);
         bytes <= LINK_BULK_BYTES
     };
-    let fitting = request.entries.iter().take(APPEND_ENTRIES_MAX).take_while(fits).count();
+    let fitting = request
+        .entries
+        .iter()
+        .take(APPEND_ENTRIES_MAX)
+        .take_while(fits)
+        .count();
     let entries = Some(request.entries.split_off(fitting)).filter(|rest| !rest.is_empty())?;
     Some(Request {
         entries,
@@ -52,12 +61,22 @@ pub(super) fn split_append(request: &mut Request) -> Option<Request> {
 }
 
 /// Sends a request that fits one message. Returns the future of its validated response.
-pub(super) async fn send_append(shared: Rc<Shared>, member: u64, request: Request) -> io::Result<Response> {
+pub(super) async fn send_append(
+    shared: Rc<Shared>,
+    member: u64,
+    request: Request,
+) -> io::Result<Response> {
     let (append, entries) = Append::encode(&request);
     let append = message(RpcKind::Append, &append, &entries);
     let sent = shared.steady_now();
-    let reply =
-        send::<AppendReply>(&*shared.peers, member, append, RpcKind::AppendReply, RPC_TIMEOUT).await?;
+    let reply = send::<AppendReply>(
+        &*shared.peers,
+        member,
+        append,
+        RpcKind::AppendReply,
+        RPC_TIMEOUT,
+    )
+    .await?;
     Ok(Box::pin(async move {
         let reply = reply.await?;
         let response = AppendEntriesResponse::try_from(reply)?;
@@ -74,8 +93,13 @@ pub(super) fn pipeline(
     member: u64,
     input: impl Stream<Item = Request> + Unpin,
 ) -> impl Stream<Item = AppendResult> {
-    let mut pipeline =
-        Pipeline { shared, member, input: Some(input), rest: None, in_flight: VecDeque::new() };
+    let mut pipeline = Pipeline {
+        shared,
+        member,
+        input: Some(input),
+        rest: None,
+        in_flight: VecDeque::new(),
+    };
     stream::poll_fn(move |cx| pipeline.poll_result(cx))
 }
 
@@ -105,9 +129,11 @@ impl<S: Stream<Item = Request> + Unpin> Pipeline<S> {
     fn poll_result(&mut self, cx: &mut Context<'_>) -> Poll<Option<AppendResult>> {
         while self.poll_send(cx).is_ready() {}
         let (previous, last, response) = match self.in_flight.front_mut() {
-            Some(InFlight { previous, last, stage: Stage::Sent(response) }) => {
-                (*previous, *last, ready!(response.poll(cx)))
-            }
+            Some(InFlight {
+                previous,
+                last,
+                stage: Stage::Sent(response),
+            }) => (*previous, *last, ready!(response.poll(cx))),
             None if self.input.is_none() => return Poll::Ready(None),
             _ => return Poll::Pending,
         };
@@ -140,8 +166,8 @@ impl<S: Stream<Item = Request> + Unpin> Pipeline<S> {
                 }
             });
         }
-        let depth =
-            1 + self.shared.peers.round_trip(self.member).as_micros() / ROUND_TRIP_PER_APPEND.as_micros();
+        let depth = 1 + self.shared.peers.round_trip(self.member).as_micros()
+            / ROUND_TRIP_PER_APPEND.as_micros();
         if self.in_flight.len() >= APPENDS_IN_FLIGHT.min(depth as usize) {
             return Poll::Pending;
         }
@@ -156,8 +182,16 @@ impl<S: Stream<Item = Request> + Unpin> Pipeline<S> {
         engine::reach!("appends-pipelined", !self.in_flight.is_empty());
         self.rest = split_append(&mut request);
         let (previous, last) = (request.prev_log_id, last_of(&request));
-        let stage = Stage::Sending(Box::pin(send_append(self.shared.clone(), self.member, request)));
-        self.in_flight.push_back(InFlight { previous, last, stage });
+        let stage = Stage::Sending(Box::pin(send_append(
+            self.shared.clone(),
+            self.member,
+            request,
+        )));
+        self.in_flight.push_back(InFlight {
+            previous,
+            last,
+            stage,
+        });
         Poll::Ready(())
     }
 }

@@ -79,13 +79,18 @@ impl RaftHandle {
             monotonic: Some(self.shared.reading(now())),
         };
         let request = message(RpcKind::Read, &request, &[]);
-        let response: ReadIndex = self.call_leader(leader, request, RpcKind::ReadIndex).await.ok()?;
+        let response: ReadIndex = self
+            .call_leader(leader, request, RpcKind::ReadIndex)
+            .await
+            .ok()?;
         response.index
     }
 
     /// Returns this node's latest vote; `None` if it has none, or may have forgotten a later one.
     pub(super) fn trusted_vote(&self) -> Option<Vote> {
-        self.wal.vote().filter(|vote| self.shared.fence.allows_vote(vote))
+        self.wal
+            .vote()
+            .filter(|vote| self.shared.fence.allows_vote(vote))
     }
 
     /// Returns the read index if this node is the leader, and a quorum confirms it. `witness` must have been stated after
@@ -98,7 +103,11 @@ impl RaftHandle {
         // Checked before the commit index is read: an overdue entry that is resolved by then is covered by that index.
         let has_overdue = self.shared.deadlines.borrow().has_overdue(now());
         // This is the leader's own confirmation. It costs no message while openraft's lease is valid.
-        let (read, _) = self.group.get_read_log_id(LinearizerOption::new(None, true)).await.ok()?;
+        let (read, _) = self
+            .group
+            .get_read_log_id(LinearizerOption::new(None, true))
+            .await
+            .ok()?;
         if *read.committed_leader_id() != leader {
             return None;
         }
@@ -107,7 +116,11 @@ impl RaftHandle {
         }
         // A client was told that the outcome of its write is unknown. The write must not appear after this read.
         engine::reach!("read-waits-for-an-overdue-entry");
-        let last = self.group.with_raft_state(|state| state.log_ids.last().copied()).await.ok()??;
+        let last = self
+            .group
+            .with_raft_state(|state| state.log_ids.last().copied())
+            .await
+            .ok()??;
         (last.leader_id == leader).then_some(last.index)
     }
 
@@ -118,7 +131,9 @@ impl RaftHandle {
         let round = confirmations.latest_round.get();
         loop {
             let answered = confirmations.answered.notified();
-            let Some(unanswered) = self.missing_confirmations(leader, round, witness) else { return true };
+            let Some(unanswered) = self.missing_confirmations(leader, round, witness) else {
+                return true;
+            };
             if unanswered.is_empty() {
                 return false;
             }
@@ -147,8 +162,10 @@ impl RaftHandle {
             for &voter in voters {
                 let answer = answers.get(&voter).copied().unwrap_or_default();
                 let has_confirmed = voter == self.id
-                    || witness.is_some_and(|witness| witness.member == voter && witness.leader <= leader)
-                    || (answer.round >= round && answer.leader.is_some_and(|voted| voted <= leader));
+                    || witness
+                        .is_some_and(|witness| witness.member == voter && witness.leader <= leader)
+                    || (answer.round >= round
+                        && answer.leader.is_some_and(|voted| voted <= leader));
                 confirmed += usize::from(has_confirmed);
             }
             has_quorum &= confirmed > voters.len() / 2;
@@ -156,8 +173,16 @@ impl RaftHandle {
         if has_quorum {
             return None;
         }
-        let others = sets.iter().flatten().copied().filter(|voter| *voter != self.id);
-        Some(others.filter(|voter| answers.get(voter).is_none_or(|answer| answer.round < round)).collect())
+        let others = sets
+            .iter()
+            .flatten()
+            .copied()
+            .filter(|voter| *voter != self.id);
+        Some(
+            others
+                .filter(|voter| answers.get(voter).is_none_or(|answer| answer.round < round))
+                .collect(),
+        )
     }
 
     /// Probes a voter, unless a probe of it is in flight.
@@ -171,12 +196,22 @@ impl RaftHandle {
         spawn_urgent(async move {
             let confirmations = &raft.shared.confirmations;
             let round = confirmations.latest_round.get();
-            let state = raft.shared.probe(voter, Probe { is_brief: true }, READ_INDEX_TIMEOUT).await;
+            let state = raft
+                .shared
+                .probe(voter, Probe { is_brief: true }, READ_INDEX_TIMEOUT)
+                .await;
             let leader = match state {
                 Some(state) if !state.is_fenced => Some(Vote::from(state.vote).leader_id),
                 _ => None,
             };
-            confirmations.voters.borrow_mut().insert(voter, Answer { round, leader, is_probed_again: false });
+            confirmations.voters.borrow_mut().insert(
+                voter,
+                Answer {
+                    round,
+                    leader,
+                    is_probed_again: false,
+                },
+            );
             confirmations.answered.notify_waiters();
         });
     }

@@ -42,14 +42,27 @@ impl Outgoing {
 
     /// Returns the header and bytes of the chunk at `offset`. `None` gives an empty chunk, which queries the member's
     /// offset.
-    pub async fn chunk(&self, vote: Vote, offset: Option<u64>) -> io::Result<(SnapshotChunk, Vec<u8>)> {
+    pub async fn chunk(
+        &self,
+        vote: Vote,
+        offset: Option<u64>,
+    ) -> io::Result<(SnapshotChunk, Vec<u8>)> {
         let bytes = match offset {
             Some(offset) => self.rows.read_at(offset, SNAPSHOT_CHUNK_BYTES).await?,
             None => Vec::new(),
         };
         let (number, length, applied) = (self.number, self.length, self.applied.to_row());
         let offset = offset.unwrap_or_default();
-        Ok((SnapshotChunk { vote: vote.into(), number, applied, length, offset }, bytes))
+        Ok((
+            SnapshotChunk {
+                vote: vote.into(),
+                number,
+                applied,
+                length,
+                offset,
+            },
+            bytes,
+        ))
     }
 
     /// Returns the snapshot's total length, bytes.
@@ -81,30 +94,47 @@ impl Outbox {
     /// Keeps the entries after `last` for a member: until the result is dropped, and then while the member catches up.
     pub fn keep_log(&self, member: u64, last: Option<LogId>) -> Rc<()> {
         let (index, transfer) = (last.map_or(0, |last| last.index), Rc::new(()));
-        self.receivers
-            .borrow_mut()
-            .insert(member, Receiver { index, advanced: now(), transfer: transfer.clone() });
+        self.receivers.borrow_mut().insert(
+            member,
+            Receiver {
+                index,
+                advanced: now(),
+                transfer: transfer.clone(),
+            },
+        );
         transfer
     }
 
     /// Returns the index after which some member needs the log. `snapshot` is the index of the latest snapshot, and `matched`
     /// returns the end of a member's log.
-    pub fn needed_after(&self, snapshot: u64, matched: impl Fn(u64) -> Option<LogId>) -> Option<u64> {
+    pub fn needed_after(
+        &self,
+        snapshot: u64,
+        matched: impl Fn(u64) -> Option<LogId>,
+    ) -> Option<u64> {
         let mut receivers = self.receivers.borrow_mut();
         receivers.retain(|member, receiver| {
-            let (matched, is_sending) =
-                (matched(*member).map_or(0, |id| id.index), Rc::strong_count(&receiver.transfer) > 1);
+            let (matched, is_sending) = (
+                matched(*member).map_or(0, |id| id.index),
+                Rc::strong_count(&receiver.transfer) > 1,
+            );
             if is_sending || matched > receiver.index {
                 (receiver.index, receiver.advanced) = (receiver.index.max(matched), now());
             }
-            is_sending || receiver.index < snapshot && receiver.advanced.elapsed() < TRANSFER_STALL_TIMEOUT
+            is_sending
+                || receiver.index < snapshot && receiver.advanced.elapsed() < TRANSFER_STALL_TIMEOUT
         });
         receivers.values().map(|receiver| receiver.index).min()
     }
 
     /// Creates an outbox whose temporary files are on the file system of `dir`.
     pub fn new(applier: ApplierHandle, dir: PathBuf) -> Outbox {
-        Outbox { applier, dir, latest: Rc::default(), receivers: Rc::default() }
+        Outbox {
+            applier,
+            dir,
+            latest: Rc::default(),
+            receivers: Rc::default(),
+        }
     }
 
     /// Returns a snapshot that covers at least the entries up to `last`, exporting one if necessary.
@@ -116,7 +146,12 @@ impl Outbox {
         let rows = Spool::create(&self.dir).await?;
         let applied = self.applier.export(Box::new(rows.clone()), None).await?;
         let length = rows.len().await?;
-        let outgoing = Rc::new(Outgoing { applied, number: random_u64(), length, rows });
+        let outgoing = Rc::new(Outgoing {
+            applied,
+            number: random_u64(),
+            length,
+            rows,
+        });
         *self.latest.borrow_mut() = Some(outgoing.clone());
         spawn(release(self.latest.clone(), outgoing.number));
         Ok(outgoing)
@@ -128,7 +163,9 @@ async fn release(latest: Rc<RefCell<Option<Rc<Outgoing>>>>, number: u64) {
     loop {
         sleep(CHECK_INTERVAL).await;
         let mut latest = latest.borrow_mut();
-        let Some(rows) = latest.as_ref().filter(|rows| rows.number == number) else { return };
+        let Some(rows) = latest.as_ref().filter(|rows| rows.number == number) else {
+            return;
+        };
         if Rc::strong_count(rows) == 1 {
             *latest = None;
             return;
@@ -155,9 +192,16 @@ impl Incoming {
         if chunk.length > LENGTH_MAX {
             return Err(invalid("the snapshot's length exceeds the limit of 1 TiB"));
         }
-        let applied = AppliedState::from_row(&chunk.applied).map_err(|error| invalid(&error.to_string()))?;
+        let applied =
+            AppliedState::from_row(&chunk.applied).map_err(|error| invalid(&error.to_string()))?;
         let rows = Spool::create(dir).await?;
-        Ok(Incoming { number: chunk.number, applied, length: chunk.length, received: 0, rows })
+        Ok(Incoming {
+            number: chunk.number,
+            applied,
+            length: chunk.length,
+            received: 0,
+            rows,
+        })
     }
 
     /// Returns whether `chunk` belongs to this snapshot.
@@ -166,13 +210,21 @@ impl Incoming {
     }
 
     /// Writes a chunk if it is the next in order. Returns the number of bytes received so far.
-    pub async fn write_chunk(&mut self, chunk: &SnapshotChunk, bytes: &[u8]) -> io::Result<SnapshotAck> {
+    pub async fn write_chunk(
+        &mut self,
+        chunk: &SnapshotChunk,
+        bytes: &[u8],
+    ) -> io::Result<SnapshotAck> {
         let len = bytes.len() as u64;
         if len > 0 && chunk.offset == self.received && len <= self.length - self.received {
             self.rows.write_at(self.received, bytes.to_vec()).await?;
             self.received += len;
         }
-        Ok(SnapshotAck { bytes: self.received, vote: None, window: SNAPSHOT_CHUNKS_IN_FLIGHT as u32 })
+        Ok(SnapshotAck {
+            bytes: self.received,
+            vote: None,
+            window: SNAPSHOT_CHUNKS_IN_FLIGHT as u32,
+        })
     }
 
     /// Returns the applied state and the rows, once all chunks have arrived.

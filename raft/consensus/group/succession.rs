@@ -6,14 +6,21 @@ use super::message::PeerState;
 use crate::consensus::types::LogId;
 
 /// Returns whether a member and the voters to which it has sound links are a quorum. A link is faulty if either end says so.
-pub fn has_sound_quorum(member: u64, voters: &BTreeSet<u64>, states: &BTreeMap<u64, PeerState>) -> bool {
-    let faulty =
-        voters.iter().filter(|voter| blames(states, member, **voter) || blames(states, **voter, member));
+pub fn has_sound_quorum(
+    member: u64,
+    voters: &BTreeSet<u64>,
+    states: &BTreeMap<u64, PeerState>,
+) -> bool {
+    let faulty = voters
+        .iter()
+        .filter(|voter| blames(states, member, **voter) || blames(states, **voter, member));
     voters.len() - faulty.count() > voters.len() / 2
 }
 
 fn blames(states: &BTreeMap<u64, PeerState>, reporter: u64, other: u64) -> bool {
-    states.get(&reporter).is_some_and(|state| state.faulty_links.contains(&other))
+    states
+        .get(&reporter)
+        .is_some_and(|state| state.faulty_links.contains(&other))
 }
 
 /// Returns the healthy voter with the longest log, other than `leader`, among those with sound links to a quorum.
@@ -26,10 +33,16 @@ pub fn successor(
     voters: &BTreeSet<u64>,
     states: &BTreeMap<u64, PeerState>,
 ) -> Option<u64> {
-    let others = states.iter().filter(|(member, _)| **member != leader && voters.contains(member));
+    let others = states
+        .iter()
+        .filter(|(member, _)| **member != leader && voters.contains(member));
     let healthy = others.filter(|(_, state)| state.can_lead && state.confirmed);
     let ranked = healthy.map(|(member, state)| {
-        (has_sound_quorum(*member, voters, states), state.last.map(LogId::from), *member)
+        (
+            has_sound_quorum(*member, voters, states),
+            state.last.map(LogId::from),
+            *member,
+        )
     });
     let (is_sound, _, member) = ranked.max()?;
     (is_sound || is_stalled).then_some(member)
@@ -48,7 +61,13 @@ mod tests {
             let faulty_links = faulty.to_vec();
             states.insert(
                 member,
-                PeerState { last, faulty_links, can_lead: true, confirmed: true, ..PeerState::default() },
+                PeerState {
+                    last,
+                    faulty_links,
+                    can_lead: true,
+                    confirmed: true,
+                    ..PeerState::default()
+                },
             );
         }
         states
@@ -75,7 +94,10 @@ mod tests {
     #[test]
     fn a_leader_that_cannot_commit_is_replaced_even_if_all_links_are_faulty() {
         let voters = BTreeSet::from([1, 2, 3]);
-        assert_eq!(successor(1, true, &voters, &states(&[&[2, 3], &[3], &[]])), Some(3));
+        assert_eq!(
+            successor(1, true, &voters, &states(&[&[2, 3], &[3], &[]])),
+            Some(3)
+        );
         assert_eq!(
             successor(1, true, &voters, &states(&[&[3], &[], &[1, 2]])),
             Some(2),
@@ -85,9 +107,22 @@ mod tests {
 
     #[test]
     fn nobody_succeeds_if_the_whole_network_is_faulty() {
-        assert_eq!(successor(1, false, &BTreeSet::from([1, 2, 3]), &states(&[&[2, 3], &[3], &[]])), None);
         assert_eq!(
-            successor(1, false, &BTreeSet::from([1, 2]), &states(&[&[2], &[], &[]])),
+            successor(
+                1,
+                false,
+                &BTreeSet::from([1, 2, 3]),
+                &states(&[&[2, 3], &[3], &[]])
+            ),
+            None
+        );
+        assert_eq!(
+            successor(
+                1,
+                false,
+                &BTreeSet::from([1, 2]),
+                &states(&[&[2], &[], &[]])
+            ),
             None,
             "nor a learner"
         );

@@ -20,19 +20,29 @@ const CLAIMED_LEADERS_MAX: usize = 256;
 
 /// Returns an error with the message `violation` unless `holds`.
 pub fn require(holds: bool, violation: &str) -> io::Result<()> {
-    if holds { Ok(()) } else { Err(io::Error::new(io::ErrorKind::InvalidData, violation)) }
+    if holds {
+        Ok(())
+    } else {
+        Err(io::Error::new(io::ErrorKind::InvalidData, violation))
+    }
 }
 
 /// Checks a vote in a response.
 pub fn term(vote: &Vote) -> io::Result<()> {
-    require(vote.leader_id.term < COUNTER_MAX, "the term is out of range")
+    require(
+        vote.leader_id.term < COUNTER_MAX,
+        "the term is out of range",
+    )
 }
 
 /// Checks the vote in a request from member `from` (a leader if `is_leader`, else a candidate), and a log id in that
 /// request.
 pub fn sender(from: u64, is_leader: bool, vote: &Vote, id: Option<LogId>) -> io::Result<()> {
     term(vote)?;
-    require(vote.leader_id.node_id == from && vote.committed == is_leader, "the vote is not the sender's")?;
+    require(
+        vote.leader_id.node_id == from && vote.committed == is_leader,
+        "the vote is not the sender's",
+    )?;
     let fits = |id: LogId| id.leader_id <= vote.leader_id && id.index < COUNTER_MAX;
     require(id.is_none_or(fits), "a log id is out of range")
 }
@@ -40,7 +50,10 @@ pub fn sender(from: u64, is_leader: bool, vote: &Vote, id: Option<LogId>) -> io:
 /// Checks that a membership can form a quorum.
 pub fn membership(membership: &Membership) -> io::Result<()> {
     let sets = membership.get_joint_config();
-    require(!sets.is_empty() && sets.iter().all(|voters| !voters.is_empty()), "a membership has no voters")
+    require(
+        !sets.is_empty() && sets.iter().all(|voters| !voters.is_empty()),
+        "a membership has no voters",
+    )
 }
 
 /// Checks the entries that member `from` replicates.
@@ -49,7 +62,10 @@ pub fn append(from: u64, request: &AppendEntriesRequest<TypeConfig>) -> io::Resu
     sender(from, true, &request.vote, last)?;
     for entry in &request.entries {
         let is_next = entry.log_id.index == last.map_or(0, |last| last.index + 1);
-        require(is_next && Some(entry.log_id) > last, "the entries are not consecutive")?;
+        require(
+            is_next && Some(entry.log_id) > last,
+            "the entries are not consecutive",
+        )?;
         last = Some(entry.log_id);
         match &entry.payload {
             Payload::Blank => {}
@@ -57,13 +73,21 @@ pub fn append(from: u64, request: &AppendEntriesRequest<TypeConfig>) -> io::Resu
             Payload::Membership(new) => membership(new)?,
         }
     }
-    require(can_share_log(last, request.leader_commit), "the commit index contradicts the entries")?;
+    require(
+        can_share_log(last, request.leader_commit),
+        "the commit index contradicts the entries",
+    )?;
     sender(from, true, &request.vote, last.max(request.leader_commit))
 }
 
 /// Returns all log ids in a request.
 pub fn ids(request: &AppendEntriesRequest<TypeConfig>) -> impl Iterator<Item = LogId> {
-    request.entries.iter().map(|entry| entry.log_id).chain(request.prev_log_id).chain(request.leader_commit)
+    request
+        .entries
+        .iter()
+        .map(|entry| entry.log_id)
+        .chain(request.prev_log_id)
+        .chain(request.leader_commit)
 }
 
 /// What one leader's requests have said about its log.
@@ -98,7 +122,10 @@ impl Claims {
         }
         for id in ids(request).chain(self.commit) {
             let is_shared = shared.is_some_and(|shared| id.index <= shared.index);
-            require(!is_shared || own(id.index).is_none_or(|own| own == id), CONTRADICTION)?;
+            require(
+                !is_shared || own(id.index).is_none_or(|own| own == id),
+                CONTRADICTION,
+            )?;
             require(self.insert(id), CONTRADICTION)?;
         }
         self.shared = shared;
@@ -114,7 +141,11 @@ impl Claims {
                 indexes.insert(*leader, *claimed.start()..=commit.index.min(*claimed.end()));
             }
         }
-        Claims { indexes, shared: None, commit: self.commit }
+        Claims {
+            indexes,
+            shared: None,
+            commit: self.commit,
+        }
     }
 
     /// Records that Raft has accepted the leader's entries up to `last`.
@@ -125,13 +156,19 @@ impl Claims {
     /// Adds an id. Returns false if it cannot be in one log with the earlier ids.
     fn insert(&mut self, id: LogId) -> bool {
         let earlier = self.indexes.range(..id.leader_id).next_back();
-        let later = self.indexes.range((Excluded(id.leader_id), Unbounded)).next();
+        let later = self
+            .indexes
+            .range((Excluded(id.leader_id), Unbounded))
+            .next();
         if earlier.is_some_and(|(_, indexes)| *indexes.end() >= id.index)
             || later.is_some_and(|(_, indexes)| *indexes.start() <= id.index)
         {
             return false;
         }
-        let indexes = self.indexes.entry(id.leader_id).or_insert(id.index..=id.index);
+        let indexes = self
+            .indexes
+            .entry(id.leader_id)
+            .or_insert(id.index..=id.index);
         *indexes = id.index.min(*indexes.start())..=id.index.max(*indexes.end());
         if self.indexes.len() > CLAIMED_LEADERS_MAX {
             self.indexes.pop_first();
@@ -142,7 +179,8 @@ impl Claims {
 
 /// Returns whether two ids can be in the same log, where ids ascend with their indexes.
 pub fn can_share_log(one: Option<LogId>, other: Option<LogId>) -> bool {
-    one.zip(other).is_none_or(|(one, other)| one.cmp(&other) == one.index.cmp(&other.index))
+    one.zip(other)
+        .is_none_or(|(one, other)| one.cmp(&other) == one.index.cmp(&other.index))
 }
 
 /// Checks a follower's response to `request`.
@@ -156,12 +194,18 @@ pub fn append_reply(
         AppendEntriesResponse::Conflict => request.prev_log_id.is_some(),
         AppendEntriesResponse::HigherVote(vote) => term(vote).is_ok() && *vote > request.vote,
     };
-    require(is_possible, "the response is not valid for the append request")
+    require(
+        is_possible,
+        "the response is not valid for the append request",
+    )
 }
 
 /// Decodes and checks the commands that member `from` forwards to the leader.
 pub fn forwarded(from: u64, entry: &[u8]) -> io::Result<Vec<Command>> {
-    let commands = Proposal::from_bytes(entry.to_vec()).take_commands().map_err(io::Error::other)?.commands;
+    let commands = Proposal::from_bytes(entry.to_vec())
+        .take_commands()
+        .map_err(io::Error::other)?
+        .commands;
     let mut bytes = FRAME_BYTES;
     for command in &commands {
         require(command.is_known(), "a command is of an unknown kind")?;
@@ -171,10 +215,16 @@ pub fn forwarded(from: u64, entry: &[u8]) -> io::Result<Vec<Command>> {
             "a forwarded command originates from another node",
         )?;
         if let Some(CommandKind::StartIncarnation(start)) = &command.kind {
-            require(u64::from(start.node) == from, "a forwarded command starts another node")?;
+            require(
+                u64::from(start.node) == from,
+                "a forwarded command starts another node",
+            )?;
         }
         bytes += Proposal::bytes_of(command).map_err(io::Error::other)?;
     }
-    require(bytes <= MAX_ENTRY_BYTES, "the forwarded commands exceed the entry size limit")?;
+    require(
+        bytes <= MAX_ENTRY_BYTES,
+        "the forwarded commands exceed the entry size limit",
+    )?;
     Ok(commands)
 }

@@ -37,13 +37,17 @@ const fn voter_count(members: usize) -> usize {
 /// replace it. A new voter must be caught up, since commits will soon wait for it. `members` excludes joining and
 /// removed members.
 pub fn voters(members: &[Candidate<'_>], leader: u64) -> BTreeSet<u64> {
-    let eligible = |member: &&Candidate<'_>| member.is_voter || member.caught_up || member.number == leader;
+    let eligible =
+        |member: &&Candidate<'_>| member.is_voter || member.caught_up || member.number == leader;
     let mut remaining: Vec<&Candidate<'_>> = members.iter().filter(eligible).collect();
     let mut chosen: Vec<&Candidate<'_>> = Vec::new();
     while chosen.len() < voter_count(members.len()) {
         let order = |member: &Candidate<'_>| {
             let in_zone = chosen.iter().filter(|other| other.zone == member.zone);
-            let on_host = in_zone.clone().filter(|other| other.host == member.host).count();
+            let on_host = in_zone
+                .clone()
+                .filter(|other| other.host == member.host)
+                .count();
             (
                 member.number != leader,
                 member.is_out,
@@ -54,7 +58,9 @@ pub fn voters(members: &[Candidate<'_>], leader: u64) -> BTreeSet<u64> {
                 member.number,
             )
         };
-        let Some(at) = (0..remaining.len()).min_by_key(|at| order(remaining[*at])) else { break };
+        let Some(at) = (0..remaining.len()).min_by_key(|at| order(remaining[*at])) else {
+            break;
+        };
         chosen.push(remaining.swap_remove(at));
     }
     chosen.iter().map(|member| member.number).collect()
@@ -64,8 +70,14 @@ pub fn voters(members: &[Candidate<'_>], leader: u64) -> BTreeSet<u64> {
 mod tests {
     use super::*;
 
-    const PLAIN: Candidate<'static> =
-        Candidate { number: 0, zone: "a", host: "", is_voter: false, caught_up: true, is_out: false };
+    const PLAIN: Candidate<'static> = Candidate {
+        number: 0,
+        zone: "a",
+        host: "",
+        is_voter: false,
+        caught_up: true,
+        is_out: false,
+    };
 
     /// Creates up to nine members, numbered from 1, in these zones. Those in `voting` are voters.
     fn members<'a>(zones: &[&'a str], voting: &[u64]) -> Vec<Candidate<'a>> {
@@ -89,14 +101,21 @@ mod tests {
     #[test]
     fn the_number_of_voters_follows_that_of_members() {
         for (count, seats) in [(1, 1), (2, 2), (3, 3), (4, 3), (5, 5), (6, 5), (9, 5)] {
-            assert_eq!(voters(&members(&["a"; 9][..count], &[]), 1).len(), seats, "of {count}");
+            assert_eq!(
+                voters(&members(&["a"; 9][..count], &[]), 1).len(),
+                seats,
+                "of {count}"
+            );
         }
     }
 
     #[test]
     fn voters_are_spread_over_zones_and_the_leader_is_one() {
         let three_zones = ["a", "a", "a", "a", "b", "c"];
-        assert_eq!(chosen(&members(&three_zones, &[1, 2, 3]), 2), [1, 2, 3, 5, 6]);
+        assert_eq!(
+            chosen(&members(&three_zones, &[1, 2, 3]), 2),
+            [1, 2, 3, 5, 6]
+        );
         assert_eq!(chosen(&members(&three_zones[2..], &[1]), 2), [2, 3, 4]);
     }
 

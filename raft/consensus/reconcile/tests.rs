@@ -18,18 +18,31 @@ use crate::state::key::APPLIED;
 use crate::state::kv::{Batch, Kv, MemoryKv};
 
 fn members(ids: &[u64]) -> Membership {
-    let nodes: BTreeMap<u64, BasicNode> = ids.iter().map(|id| (*id, BasicNode::default())).collect();
-    Membership::new(vec![BTreeSet::from_iter(ids.iter().copied())], nodes).expect("voters that are nodes")
+    let nodes: BTreeMap<u64, BasicNode> =
+        ids.iter().map(|id| (*id, BasicNode::default())).collect();
+    Membership::new(vec![BTreeSet::from_iter(ids.iter().copied())], nodes)
+        .expect("voters that are nodes")
 }
 
 fn log(purged: Option<u64>, last: Option<u64>, at_applied: Option<LogId>) -> LogContents {
     let id = |index| log_id(1, 1, index);
-    LogContents { voted: true, purged: purged.map(id), last: last.map(id), at_applied }
+    LogContents {
+        voted: true,
+        purged: purged.map(id),
+        last: last.map(id),
+        at_applied,
+    }
 }
 
 fn applied_at(index: u64) -> StoreContents {
     let membership = StoredMembership::new(Some(log_id(0, 1, 0)), members(&[1]));
-    StoreContents { applied: AppliedState { last: Some(log_id(1, 1, index)), membership }, stray_rows: false }
+    StoreContents {
+        applied: AppliedState {
+            last: Some(log_id(1, 1, index)),
+            membership,
+        },
+        stray_rows: false,
+    }
 }
 
 fn one_of_three(index: u64) -> StoreContents {
@@ -44,15 +57,46 @@ type Decision = std::result::Result<StartAction, &'static [&'static str]>;
 #[test]
 fn each_row_is_decided_as_the_table_says() {
     let (missing, empty) = (LogContents::default(), StoreContents::default());
-    let stray_rows = StoreContents { stray_rows: true, ..StoreContents::default() };
-    let founded = LogContents { last: Some(log_id(0, 1, 0)), ..LogContents::default() };
+    let stray_rows = StoreContents {
+        stray_rows: true,
+        ..StoreContents::default()
+    };
+    let founded = LogContents {
+        last: Some(log_id(0, 1, 0)),
+        ..LogContents::default()
+    };
     let nine = Some(log_id(1, 1, 9));
     let cases: Vec<(&str, LogContents, StoreContents, Decision)> = vec![
-        ("T1: empty, empty", missing.clone(), empty.clone(), Ok(StartAction::New)),
-        ("T2: empty, applied", missing.clone(), applied_at(9), Err(&["entry 9", "the log is missing"])),
-        ("T3: empty, stray rows", missing, stray_rows.clone(), Err(&["has rows", "the log is missing"])),
-        ("T4: only the founding entry, empty", founded, empty.clone(), Ok(StartAction::Apply)),
-        ("T5: from entry 0, empty", log(None, Some(20), None), empty.clone(), Ok(StartAction::Apply)),
+        (
+            "T1: empty, empty",
+            missing.clone(),
+            empty.clone(),
+            Ok(StartAction::New),
+        ),
+        (
+            "T2: empty, applied",
+            missing.clone(),
+            applied_at(9),
+            Err(&["entry 9", "the log is missing"]),
+        ),
+        (
+            "T3: empty, stray rows",
+            missing,
+            stray_rows.clone(),
+            Err(&["has rows", "the log is missing"]),
+        ),
+        (
+            "T4: only the founding entry, empty",
+            founded,
+            empty.clone(),
+            Ok(StartAction::Apply),
+        ),
+        (
+            "T5: from entry 0, empty",
+            log(None, Some(20), None),
+            empty.clone(),
+            Ok(StartAction::Apply),
+        ),
         (
             "T6: from entry 0, stray rows",
             log(None, Some(20), None),
@@ -65,17 +109,42 @@ fn each_row_is_decided_as_the_table_says() {
             stray_rows.clone(),
             Ok(StartAction::ClearStore),
         ),
-        ("T8: purged, empty", log(Some(0), Some(20), None), empty, Err(&["empty", "after entry 0"])),
-        ("T9: purged, stray rows", log(Some(5), Some(20), None), stray_rows, Err(&["half", "after entry 5"])),
+        (
+            "T8: purged, empty",
+            log(Some(0), Some(20), None),
+            empty,
+            Err(&["empty", "after entry 0"]),
+        ),
+        (
+            "T9: purged, stray rows",
+            log(Some(5), Some(20), None),
+            stray_rows,
+            Err(&["half", "after entry 5"]),
+        ),
         (
             "T10: purged beyond applied",
             log(Some(12), Some(20), None),
             applied_at(9),
             Err(&["entry 9", "after entry 12"]),
         ),
-        ("T11: purged up to applied", log(Some(9), Some(20), nine), applied_at(9), Ok(StartAction::Apply)),
-        ("T12: starts before applied", log(Some(5), Some(20), nine), applied_at(9), Ok(StartAction::Apply)),
-        ("T13: ends at applied", log(None, Some(9), nine), applied_at(9), Ok(StartAction::Apply)),
+        (
+            "T11: purged up to applied",
+            log(Some(9), Some(20), nine),
+            applied_at(9),
+            Ok(StartAction::Apply),
+        ),
+        (
+            "T12: starts before applied",
+            log(Some(5), Some(20), nine),
+            applied_at(9),
+            Ok(StartAction::Apply),
+        ),
+        (
+            "T13: ends at applied",
+            log(None, Some(9), nine),
+            applied_at(9),
+            Ok(StartAction::Apply),
+        ),
         (
             "T14: a different entry at applied",
             log(Some(5), Some(20), Some(log_id(2, 1, 9))),
@@ -100,7 +169,10 @@ fn each_row_is_decided_as_the_table_says() {
             (Ok(start), Ok(wanted)) => assert_eq!(start, wanted, "{row}"),
             (Err(error), Err(words)) => {
                 let line = error.to_string();
-                let complete = words.iter().chain(&["hamster recover"]).all(|word| line.contains(word));
+                let complete = words
+                    .iter()
+                    .chain(&["hamster recover"])
+                    .all(|word| line.contains(word));
                 assert!(complete && !line.contains('\n'), "{row}: {line}");
             }
             (other, _) => panic!("{row}: {other:?}"),
@@ -112,11 +184,23 @@ fn each_row_is_decided_as_the_table_says() {
 #[test]
 fn a_corrupt_applied_state_is_refused_with_advice() {
     let kv = MemoryKv::new();
-    let refusal = || StoreContents::of(&kv.snapshot()).expect_err("refused").to_string();
+    let refusal = || {
+        StoreContents::of(&kv.snapshot())
+            .expect_err("refused")
+            .to_string()
+    };
     put(&kv, APPLIED, b"\x03junk");
-    assert!(refusal().contains("applied state") && refusal().contains("hamster recover"), "{}", refusal());
+    assert!(
+        refusal().contains("applied state") && refusal().contains("hamster recover"),
+        "{}",
+        refusal()
+    );
     put(&kv, APPLIED, b"\x01junk");
-    assert!(refusal().contains("written by an earlier version"), "{}", refusal());
+    assert!(
+        refusal().contains("written by an earlier version"),
+        "{}",
+        refusal()
+    );
 }
 
 fn put(kv: &MemoryKv, key: &[u8], value: &[u8]) {
@@ -148,7 +232,9 @@ fn start(dir: &Path, kv: &Arc<MemoryKv>, create: u8, may_found: bool) -> Result<
         async move {
             let (node, metadata) = inits.lock().expect("lock").take().expect("one core");
             let mesh = engine::shard::mesh_inits(1).remove(0);
-            let bytes = ByteStore::open(mesh, drives, |config| config).await.expect("store");
+            let bytes = ByteStore::open(mesh, drives, |config| config)
+                .await
+                .expect("store");
             let metadata = metadata.start(&bytes);
             let refusal = Error::Refused("blobs are there".to_owned());
             let may_found = async move { if may_found { Ok(()) } else { Err(refusal) } };
@@ -156,7 +242,10 @@ fn start(dir: &Path, kv: &Arc<MemoryKv>, create: u8, may_found: bool) -> Result<
                 Err(error) => Err(error),
                 Ok(node) => {
                     for number in 0..create {
-                        metadata.commit(create_bucket(number)).await.expect("commits");
+                        metadata
+                            .commit(create_bucket(number))
+                            .await
+                            .expect("commits");
                     }
                     let mut buckets = Vec::new();
                     for number in 0..20 {
@@ -191,10 +280,24 @@ fn a_half_replaced_store_is_rebuilt_from_the_log() {
             .get(&crate::state::key::bucket("b0").expect("name"))
             .expect("reads")
             .expect("is there");
-        put(&half, &crate::state::key::bucket(&format!("b{number}")).expect("name"), &record);
+        put(
+            &half,
+            &crate::state::key::bucket(&format!("b{number}")).expect("name"),
+            &record,
+        );
     }
-    assert_eq!(start(dir.path(), &half, 0, true), Ok(vec![0, 1, 2]), "no stray row is left");
-    assert!(StoreContents::of(&half.snapshot()).expect("reads").applied.last.is_some());
+    assert_eq!(
+        start(dir.path(), &half, 0, true),
+        Ok(vec![0, 1, 2]),
+        "no stray row is left"
+    );
+    assert!(
+        StoreContents::of(&half.snapshot())
+            .expect("reads")
+            .applied
+            .last
+            .is_some()
+    );
 }
 
 #[test]
@@ -203,7 +306,9 @@ fn a_lost_log_or_store_is_refused_every_time_without_a_write() {
     start(dir.path(), &kv, 2, true).expect("starts");
     std::fs::rename(dir.path().join("raft"), dir.path().join("kept")).expect("renames");
     for _ in 0..2 {
-        let line = start(dir.path(), &kv, 0, true).expect_err("refused").to_string();
+        let line = start(dir.path(), &kv, 0, true)
+            .expect_err("refused")
+            .to_string();
         assert!(line.contains("the log is missing"), "{line}");
     }
     std::fs::remove_dir_all(dir.path().join("raft")).expect("removes");
@@ -217,7 +322,9 @@ fn a_lost_log_or_store_is_refused_every_time_without_a_write() {
 fn a_group_is_not_founded_without_permission() {
     let (dir, kv) = (temp_dir(), Arc::new(MemoryKv::new()));
     for _ in 0..2 {
-        let line = start(dir.path(), &kv, 0, false).expect_err("refused").to_string();
+        let line = start(dir.path(), &kv, 0, false)
+            .expect_err("refused")
+            .to_string();
         assert!(line.contains("blobs are there"), "{line}");
     }
     assert_eq!(start(dir.path(), &kv, 1, true), Ok(vec![0]));
@@ -227,11 +334,18 @@ fn a_group_is_not_founded_without_permission() {
 fn a_group_with_only_its_founding_entry_durable_gets_a_leader() {
     let (dir, kv) = (temp_dir(), Arc::new(MemoryKv::new()));
     block_on(async {
-        let mut config =
-            crate::consensus::wal::WalConfig::new(dir.path().join("raft"), DiskSpace::new(dir.path()));
+        let mut config = crate::consensus::wal::WalConfig::new(
+            dir.path().join("raft"),
+            DiskSpace::new(dir.path()),
+        );
         config.segment_bytes = 256 << 10;
-        let wal = Wal::open(config, |why| panic!("{why}")).await.expect("opens");
-        let founding = Entry { log_id: log_id(0, 1, 0), payload: Payload::Membership(members(&[1])) };
+        let wal = Wal::open(config, |why| panic!("{why}"))
+            .await
+            .expect("opens");
+        let founding = Entry {
+            log_id: log_id(0, 1, 0),
+            payload: Payload::Membership(members(&[1])),
+        };
         wal.append([founding], IOFlushed::noop()).expect("appends");
         wal.close().await.expect("closes");
     })

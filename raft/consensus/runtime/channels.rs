@@ -46,7 +46,10 @@ impl Mpsc for Mailboxes {
 
 impl<T: OptionalSend> MpscSender<Mailboxes, T> for Sender<T> {
     async fn send(&self, message: T) -> Result<(), SendError<T>> {
-        self.0.send(message).await.map_err(|error| SendError(error.0))
+        self.0
+            .send(message)
+            .await
+            .map_err(|error| SendError(error.0))
     }
 
     fn downgrade(&self) -> WeakSender<T> {
@@ -154,7 +157,11 @@ impl<T: OptionalSend + OptionalSync> WatchSender<Watches, T> for WatchTx<T> {
 
 impl<T: OptionalSend + OptionalSync> WatchReceiver<Watches, T> for WatchRx<T> {
     async fn changed(&mut self) -> Result<(), RecvError> {
-        if self.0.changed().await { Ok(()) } else { Err(RecvError(())) }
+        if self.0.changed().await {
+            Ok(())
+        } else {
+            Err(RecvError(()))
+        }
     }
 
     fn borrow_watched(&self) -> WatchRef<'_, T> {

@@ -36,7 +36,9 @@ pub struct JoinHandle<T>(io::JoinHandle<T>);
 impl<T> Future for JoinHandle<T> {
     type Output = Result<T, JoinError>;
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.0).poll(cx).map(|result| result.ok_or(JoinError))
+        Pin::new(&mut self.0)
+            .poll(cx)
+            .map(|result| result.ok_or(JoinError))
     }
 }
 
@@ -95,7 +97,9 @@ impl<F: Future> Future for Timeout<F> {
         if let Poll::Ready(value) = self.future.as_mut().poll(cx) {
             return Poll::Ready(Ok(value));
         }
-        Pin::new(&mut self.sleep).poll(cx).map(|()| Err(io::Elapsed))
+        Pin::new(&mut self.sleep)
+            .poll(cx)
+            .map(|()| Err(io::Elapsed))
     }
 }
 
@@ -155,11 +159,20 @@ impl AsyncRuntime for Runtime {
         io::sleep(until(deadline))
     }
 
-    fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Timeout<F> {
-        Timeout { future: Box::pin(future), sleep: io::sleep(duration) }
+    fn timeout<R, F: Future<Output = R> + OptionalSend>(
+        duration: Duration,
+        future: F,
+    ) -> Timeout<F> {
+        Timeout {
+            future: Box::pin(future),
+            sleep: io::sleep(duration),
+        }
     }
 
-    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Instant, future: F) -> Timeout<F> {
+    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(
+        deadline: Instant,
+        future: F,
+    ) -> Timeout<F> {
         Self::timeout(until(deadline), future)
     }
 

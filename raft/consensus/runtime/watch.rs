@@ -78,7 +78,10 @@ impl<T> Sender<T> {
     /// Creates a receiver for which the current value counts as seen.
     pub fn subscribe(&self) -> Receiver<T> {
         self.0.receivers.set(self.0.receivers.get() + 1);
-        Receiver { shared: self.0.clone(), seen: self.0.version.get() }
+        Receiver {
+            shared: self.0.clone(),
+            seen: self.0.version.get(),
+        }
     }
 }
 
@@ -134,7 +137,10 @@ impl<T> Receiver<T> {
 impl<T> Clone for Receiver<T> {
     fn clone(&self) -> Self {
         self.shared.receivers.set(self.shared.receivers.get() + 1);
-        Receiver { shared: self.shared.clone(), seen: self.seen }
+        Receiver {
+            shared: self.shared.clone(),
+            seen: self.seen,
+        }
     }
 }
 

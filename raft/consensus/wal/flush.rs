@@ -70,13 +70,17 @@ impl Wal {
     }
 
     fn take_batch(&self) -> Option<Batch> {
-        let limit = BATCH_BYTES.min(usize::try_from(self.0.config.segment_bytes / 4).unwrap_or(BATCH_BYTES));
+        let limit = BATCH_BYTES
+            .min(usize::try_from(self.0.config.segment_bytes / 4).unwrap_or(BATCH_BYTES));
         let state = &mut *self.0.state.borrow_mut();
         if state.pending.is_empty() || state.failed.is_some() {
             return None;
         }
-        let mut batch =
-            Batch { records: Vec::with_capacity(state.pending.len()), bytes: 0, waiters: Vec::new() };
+        let mut batch = Batch {
+            records: Vec::with_capacity(state.pending.len()),
+            bytes: 0,
+            waiters: Vec::new(),
+        };
         if std::mem::take(&mut state.committed_dirty) {
             batch.push(LogRecord::Committed(state.index.committed));
         }
@@ -103,15 +107,20 @@ impl Wal {
             let Some(active) = state.segments.back() else {
                 return Err(io::Error::other("no log segment is active"));
             };
-            let header = Header { first_sequence: state.sequence, log_salt: state.salt };
+            let header = Header {
+                first_sequence: state.sequence,
+                log_salt: state.salt,
+            };
             (active.file.clone(), active.id, header, state.position)
         };
         let checkpoint = if fresh { self.checkpoint() } else { Vec::new() };
-        let (buf, locations) = encode_batch(&checkpoint, &batch.records, id, header, position, fresh);
+        let (buf, locations) =
+            encode_batch(&checkpoint, &batch.records, id, header, position, fresh);
         let len = buf.len() as u64;
         let start = if fresh { 0 } else { position };
         let disk = &self.0.config.disk;
-        disk.track(IoSource::RaftLog, file.write_at(buf, start)).await?;
+        disk.track(IoSource::RaftLog, file.write_at(buf, start))
+            .await?;
         disk.track(IoSource::RaftLog, file.sync_data()).await?;
         let state = &mut *self.0.state.borrow_mut();
         state.sequence += 1;
@@ -138,7 +147,10 @@ impl Wal {
         let index = &state.index;
         let vote = index.vote.map(LogRecord::Vote);
         let purge = index.purged.map(LogRecord::Purge);
-        vote.into_iter().chain(purge).chain([LogRecord::Committed(index.committed)]).collect()
+        vote.into_iter()
+            .chain(purge)
+            .chain([LogRecord::Committed(index.committed)])
+            .collect()
     }
 
     /// Switches to the next segment if the active one has no room for a batch; returns true if it switched.
@@ -172,7 +184,11 @@ impl Wal {
         {
             let mut state = self.0.state.borrow_mut();
             engine::reach!("wal-segment-switched", !state.segments.is_empty());
-            state.segments.push_back(Segment { id: blank.id, file: blank.file, max_index: 0 });
+            state.segments.push_back(Segment {
+                id: blank.id,
+                file: blank.file,
+                max_index: 0,
+            });
             state.position = HEADER_PAGE;
         }
         self.prepare_next();
@@ -216,7 +232,11 @@ impl Wal {
         loop {
             let surplus = {
                 let mut state = self.0.state.borrow_mut();
-                if state.spares.len() > MAX_SPARES { state.spares.pop_front() } else { None }
+                if state.spares.len() > MAX_SPARES {
+                    state.spares.pop_front()
+                } else {
+                    None
+                }
             };
             let Some(surplus) = surplus else { break };
             engine::reach!("wal-spare-removed");
@@ -236,7 +256,10 @@ impl Wal {
                 segment::recycle(&config.directory, spare, id).await?
             }
             None => {
-                let claim = config.disk.claim(config.segment_bytes, METADATA_STORE_RESERVE_BYTES).await;
+                let claim = config
+                    .disk
+                    .claim(config.segment_bytes, METADATA_STORE_RESERVE_BYTES)
+                    .await;
                 let growth = claim.ok_or(io::ErrorKind::StorageFull)?;
                 let created = segment::create(&config.directory, id, config.segment_bytes).await;
                 growth.settle().await;
@@ -254,7 +277,9 @@ impl Wal {
     pub(super) fn release_purged(&self) {
         {
             let state = &mut *self.0.state.borrow_mut();
-            let Some(purged) = state.index.purged else { return };
+            let Some(purged) = state.index.purged else {
+                return;
+            };
             while state.segments.len() > 1 && state.segments[0].max_index <= purged.index {
                 state.spares.extend(state.segments.pop_front());
             }
@@ -290,7 +315,14 @@ fn encode_batch(
         if let LogRecord::Entry(entry) = record {
             let offset = u32::try_from(position + start as u64).unwrap_or(u32::MAX);
             let len = u32::try_from(bytes.len() - start).unwrap_or(u32::MAX);
-            locations.push((entry.log_id, RecordLocation { segment, offset, len }));
+            locations.push((
+                entry.log_id,
+                RecordLocation {
+                    segment,
+                    offset,
+                    len,
+                },
+            ));
         }
     }
     let mut buf = Buf::with_capacity(bytes.len() + ALIGNMENT);

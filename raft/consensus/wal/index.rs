@@ -69,7 +69,9 @@ impl WalIndex {
     /// Returns the id of the entry at `index`, which may be the last purged entry.
     pub fn id_at(&self, index: u64) -> Option<LogId> {
         let purged = self.purged.filter(|purged| purged.index == index);
-        let at = self.first_index().and_then(|first| usize::try_from(index.checked_sub(first)?).ok());
+        let at = self
+            .first_index()
+            .and_then(|first| usize::try_from(index.checked_sub(first)?).ok());
         purged.or_else(|| Some(self.slots.get(at?)?.log_id))
     }
 
@@ -86,9 +88,14 @@ impl WalIndex {
         let expected = self.last().map_or(0, |last| last.index + 1);
         // After a restart the purge marker may be older than the first entry that is still kept.
         if index != expected && !(self.slots.is_empty() && location.is_some() && index > expected) {
-            return Err(format!("found entry {index} where entry {expected} belongs"));
+            return Err(format!(
+                "found entry {index} where entry {expected} belongs"
+            ));
         }
-        self.slots.push_back(Slot { log_id: entry.log_id, location });
+        self.slots.push_back(Slot {
+            log_id: entry.log_id,
+            location,
+        });
         self.recent_bytes += bytes_of(&entry);
         self.recent.push_back(entry);
         self.evict();
@@ -97,9 +104,15 @@ impl WalIndex {
 
     /// Records the location of an entry that is now durable, unless it was truncated or purged meanwhile.
     pub fn mark_durable(&mut self, log_id: LogId, location: RecordLocation) {
-        let Some(first) = self.first_index() else { return };
-        let Some(at) = log_id.index.checked_sub(first) else { return };
-        let slot = usize::try_from(at).ok().and_then(|at| self.slots.get_mut(at));
+        let Some(first) = self.first_index() else {
+            return;
+        };
+        let Some(at) = log_id.index.checked_sub(first) else {
+            return;
+        };
+        let slot = usize::try_from(at)
+            .ok()
+            .and_then(|at| self.slots.get_mut(at));
         if let Some(slot) = slot.filter(|slot| slot.log_id == log_id) {
             slot.location = Some(location);
         }
@@ -120,7 +133,11 @@ impl WalIndex {
 
     /// Drops the entries after `last`; all of them for `None`.
     pub fn truncate_after(&mut self, last: Option<LogId>) {
-        while self.slots.back().is_some_and(|slot| last.is_none_or(|last| slot.log_id.index > last.index)) {
+        while self
+            .slots
+            .back()
+            .is_some_and(|slot| last.is_none_or(|last| slot.log_id.index > last.index))
+        {
             self.slots.pop_back();
             if let Some(entry) = self.recent.pop_back() {
                 self.recent_bytes -= bytes_of(&entry);
@@ -134,7 +151,11 @@ impl WalIndex {
             return;
         }
         self.purged = Some(upto);
-        while self.slots.front().is_some_and(|slot| slot.log_id.index <= upto.index) {
+        while self
+            .slots
+            .front()
+            .is_some_and(|slot| slot.log_id.index <= upto.index)
+        {
             if self.recent.len() == self.slots.len()
                 && let Some(entry) = self.recent.pop_front()
             {
@@ -146,16 +167,23 @@ impl WalIndex {
 
     /// Looks up the existing entries from `from` (inclusive) to `to` (exclusive).
     pub fn range(&self, from: u64, to: u64) -> Vec<Lookup> {
-        let Some(first) = self.first_index() else { return Vec::new() };
+        let Some(first) = self.first_index() else {
+            return Vec::new();
+        };
         let end = first + self.slots.len() as u64;
         let in_memory = end - self.recent.len() as u64;
         (from.max(first)..to.min(end))
             .filter_map(|index| {
                 if let Some(at) = index.checked_sub(in_memory) {
-                    return self.recent.get(usize::try_from(at).ok()?).cloned().map(Lookup::Cached);
+                    return self
+                        .recent
+                        .get(usize::try_from(at).ok()?)
+                        .cloned()
+                        .map(Lookup::Cached);
                 }
                 let slot = self.slots.get(usize::try_from(index - first).ok()?)?;
-                slot.location.map(|place| Lookup::OnDisk(slot.log_id, place))
+                slot.location
+                    .map(|place| Lookup::OnDisk(slot.log_id, place))
             })
             .collect()
     }
@@ -168,7 +196,10 @@ impl WalIndex {
         match record {
             LogRecord::Entry(entry) => {
                 // From a segment that is due to be recycled: its entries are purged already.
-                if self.purged.is_some_and(|purged| entry.log_id.index <= purged.index) {
+                if self
+                    .purged
+                    .is_some_and(|purged| entry.log_id.index <= purged.index)
+                {
                     return Ok(());
                 }
                 return self.push(entry, Some(location));
@@ -190,7 +221,9 @@ impl WalIndex {
         if let Some(first) = self.first_index()
             && first != expected
         {
-            return Err(format!("the log starts at entry {first}, not at {expected}"));
+            return Err(format!(
+                "the log starts at entry {first}, not at {expected}"
+            ));
         }
         // The commit marker may be ahead of entries whose batch was torn.
         let last = self.last();

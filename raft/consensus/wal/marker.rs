@@ -116,7 +116,9 @@ impl Wal {
                 *marked = marker.next_sequence;
                 if self.0.is_closing.get()
                     || began.elapsed() > SYNC_INTERVAL
-                    || timeout(IDLE_BEFORE_SYNC, self.0.synced.wait()).await.is_err()
+                    || timeout(IDLE_BEFORE_SYNC, self.0.synced.wait())
+                        .await
+                        .is_err()
                 {
                     break;
                 }
@@ -128,7 +130,10 @@ impl Wal {
 
     fn marker(&self) -> Marker {
         let state = self.0.state.borrow();
-        Marker { log_salt: state.salt, next_sequence: state.sequence }
+        Marker {
+            log_salt: state.salt,
+            next_sequence: state.sequence,
+        }
     }
 }
 
@@ -148,9 +153,15 @@ mod tests {
 
     #[test]
     fn the_bytes_are_frozen_and_any_damage_is_noticed() {
-        let marker = Marker { log_salt: 0x5a17, next_sequence: 9 };
+        let marker = Marker {
+            log_salt: 0x5a17,
+            next_sequence: 9,
+        };
         let mut page = marker.encode();
-        assert_eq!(hex::encode(&page[..24]), "4857534d01000000175a0000000000000900000000000000");
+        assert_eq!(
+            hex::encode(&page[..24]),
+            "4857534d01000000175a0000000000000900000000000000"
+        );
         assert_eq!(Marker::decode(&page), Some(marker));
         for at in 0..28 {
             page[at] ^= 1;

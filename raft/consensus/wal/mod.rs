@@ -70,7 +70,13 @@ impl WalConfig {
     /// Returns the defaults: 64 MiB segments and 4 MiB of cached entries (about 10,000; apply needs the last few
     /// hundred).
     pub fn new(directory: PathBuf, disk: Arc<DiskSpace>) -> WalConfig {
-        WalConfig { directory, disk, segment_bytes: 64 << 20, cache_bytes: 4 << 20, accepts_lost_end: false }
+        WalConfig {
+            directory,
+            disk,
+            segment_bytes: 64 << 20,
+            cache_bytes: 4 << 20,
+            accepts_lost_end: false,
+        }
     }
 }
 
@@ -105,7 +111,9 @@ enum Waiter {
 impl Waiter {
     fn notify(self, result: &Result<(), String>) {
         match self {
-            Waiter::Openraft(callback) => callback.io_completed(result.clone().map_err(io::Error::other)),
+            Waiter::Openraft(callback) => {
+                callback.io_completed(result.clone().map_err(io::Error::other))
+            }
             Waiter::Task(sender) => sender.send(result.clone()),
         }
     }
@@ -167,13 +175,18 @@ impl Wal {
     /// # Errors
     /// The directory is unusable, or the log is damaged. The message is one line and gives the next step.
     pub async fn open(config: WalConfig, on_fatal: impl Fn(&str) + 'static) -> io::Result<Wal> {
-        assert!(config.segment_bytes >= 64 << 10 && config.segment_bytes.is_multiple_of(ALIGNMENT as u64));
+        assert!(
+            config.segment_bytes >= 64 << 10
+                && config.segment_bytes.is_multiple_of(ALIGNMENT as u64)
+        );
         create_dir_all(&config.directory)?;
         let found = recovery::recover(&config).await?;
         let last_id = found.segments.last().map_or(0, |segment| segment.id);
         // At most one segment is ever prepared; a blank segment with a non-consecutive id would leave a gap.
-        let (next, surplus): (Vec<_>, Vec<_>) =
-            found.blanks.into_iter().partition(|blank| blank.id == last_id + 1);
+        let (next, surplus): (Vec<_>, Vec<_>) = found
+            .blanks
+            .into_iter()
+            .partition(|blank| blank.id == last_id + 1);
         for blank in surplus {
             engine::reach!("wal-second-blank-removed");
             engine::io::remove_file(&segment::path(&config.directory, blank.id)).await?;
@@ -210,7 +223,9 @@ impl Wal {
         wal.release_purged();
         wal.prepare_next(); // `release_purged` skips this if nothing was ever purged.
         spawn_urgent(wal.clone().flush_loop());
-        wal.0.marking.set(Some(spawn_urgent(wal.clone().mark_loop(found.marked_sequence))));
+        wal.0.marking.set(Some(spawn_urgent(
+            wal.clone().mark_loop(found.marked_sequence),
+        )));
         Ok(wal)
     }
 
@@ -251,10 +266,15 @@ impl Wal {
         {
             let mut state = self.usable()?;
             for entry in entries {
-                state.index.push(entry.clone(), None).map_err(io::Error::other)?;
+                state
+                    .index
+                    .push(entry.clone(), None)
+                    .map_err(io::Error::other)?;
                 state.push(LogRecord::Entry(entry));
             }
-            state.pending.push_back(Queued::Waiter(Waiter::Openraft(done)));
+            state
+                .pending
+                .push_back(Queued::Waiter(Waiter::Openraft(done)));
         }
         self.0.work.notify();
         Ok(())
@@ -327,7 +347,9 @@ impl Wal {
         {
             let mut state = self.usable()?;
             record.into_iter().for_each(|record| state.push(record));
-            state.pending.push_back(Queued::Waiter(Waiter::Task(sender)));
+            state
+                .pending
+                .push_back(Queued::Waiter(Waiter::Task(sender)));
         }
         self.0.work.notify();
         match receiver.await {
@@ -362,23 +384,36 @@ impl Wal {
 
     async fn read_back(&self, log_id: LogId, location: RecordLocation) -> io::Result<Entry> {
         engine::reach!("wal-entry-read-back");
-        let damaged = || io::Error::new(io::ErrorKind::InvalidData, format!("log entry {log_id} is damaged"));
+        let damaged = || {
+            io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("log entry {log_id} is damaged"),
+            )
+        };
         let (file, salt) = {
             let state = self.0.state.borrow();
-            let segment = state.segments.iter().find(|segment| segment.id == location.segment);
-            let file = segment.map(|segment| segment.file.clone()).ok_or_else(damaged)?;
+            let segment = state
+                .segments
+                .iter()
+                .find(|segment| segment.id == location.segment);
+            let file = segment
+                .map(|segment| segment.file.clone())
+                .ok_or_else(damaged)?;
             (file, segment::salt(state.salt, location.segment))
         };
         let (offset, len) = (location.offset as usize, location.len as usize);
         let start = offset / ALIGNMENT * ALIGNMENT;
         let pages = (offset + len).next_multiple_of(ALIGNMENT) - start;
         let bytes = file.read_at(start as u64, pages).await?;
-        let record = bytes.get(offset - start..offset - start + len).ok_or_else(damaged)?;
+        let record = bytes
+            .get(offset - start..offset - start + len)
+            .ok_or_else(damaged)?;
         let (sequence, _) = record::frame(salt, record).ok_or_else(damaged)?;
         match record::LogRecord::decode(salt, sequence, record) {
-            Ok(record::DecodedRecord { record: LogRecord::Entry(entry), .. }) if entry.log_id == log_id => {
-                Ok(entry)
-            }
+            Ok(record::DecodedRecord {
+                record: LogRecord::Entry(entry),
+                ..
+            }) if entry.log_id == log_id => Ok(entry),
             _ => Err(damaged()),
         }
     }

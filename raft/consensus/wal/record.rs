@@ -119,8 +119,12 @@ impl LogRecord {
         out.extend_from_slice(&sequence.to_le_bytes());
         self.encode_payload(out);
         let len = out.len() - start - HEADER_BYTES;
-        assert!(len <= MAX_PAYLOAD_BYTES, "log record payload of {len} bytes exceeds the limit");
-        out[start + 8..start + 12].copy_from_slice(&u32::try_from(len).unwrap_or(u32::MAX).to_le_bytes());
+        assert!(
+            len <= MAX_PAYLOAD_BYTES,
+            "log record payload of {len} bytes exceeds the limit"
+        );
+        out[start + 8..start + 12]
+            .copy_from_slice(&u32::try_from(len).unwrap_or(u32::MAX).to_le_bytes());
         let crc = checksum(salt, &out[start..]);
         out[start + 12..start + 16].copy_from_slice(&crc.to_le_bytes());
     }
@@ -140,7 +144,11 @@ impl LogRecord {
         let record = decode_payload(bytes[5], &bytes[HEADER_BYTES..len])
             .ok_or(RecordError::Unknown("its kind or its payload is unknown"))?;
         let flags = u16::from_le_bytes([bytes[6], bytes[7]]);
-        Ok(DecodedRecord { record, len, ends_batch: flags & ENDS_BATCH != 0 })
+        Ok(DecodedRecord {
+            record,
+            len,
+            ends_batch: flags & ENDS_BATCH != 0,
+        })
     }
 }
 
@@ -162,8 +170,12 @@ pub fn frame(salt: u64, bytes: &[u8]) -> Option<(u64, usize)> {
     }
     let whole = bytes.get(..HEADER_BYTES + payload)?;
     let crc = u32::from_le_bytes(header[12..16].try_into().ok()?);
-    (checksum(salt, whole) == crc)
-        .then(|| (u64::from_le_bytes(header[16..24].try_into().unwrap_or_default()), whole.len()))
+    (checksum(salt, whole) == crc).then(|| {
+        (
+            u64::from_le_bytes(header[16..24].try_into().unwrap_or_default()),
+            whole.len(),
+        )
+    })
 }
 
 fn checksum(salt: u64, record: &[u8]) -> u32 {
@@ -242,7 +254,9 @@ impl<'a> Cursor<'a> {
 
     /// The next eight bytes as a number.
     pub fn u64(&mut self) -> Option<u64> {
-        self.take(8).and_then(|bytes| bytes.try_into().ok()).map(u64::from_le_bytes)
+        self.take(8)
+            .and_then(|bytes| bytes.try_into().ok())
+            .map(u64::from_le_bytes)
     }
 
     /// The next four bytes as a count.
@@ -265,13 +279,23 @@ impl<'a> Cursor<'a> {
 fn decode_payload(kind: u8, payload: &[u8]) -> Option<LogRecord> {
     let mut cursor = Cursor(payload);
     let optional = |cursor: &mut Cursor<'_>| {
-        if cursor.0.is_empty() { Some(None) } else { cursor.log_id().map(Some) }
+        if cursor.0.is_empty() {
+            Some(None)
+        } else {
+            cursor.log_id().map(Some)
+        }
     };
     let record = match kind {
         1 => LogRecord::Entry(take_entry(&mut cursor)?),
         2 => {
-            let leader_id = LeaderId { term: cursor.u64()?, node_id: cursor.u64()? };
-            LogRecord::Vote(Vote { leader_id, committed: cursor.byte()? != 0 })
+            let leader_id = LeaderId {
+                term: cursor.u64()?,
+                node_id: cursor.u64()?,
+            };
+            LogRecord::Vote(Vote {
+                leader_id,
+                committed: cursor.byte()? != 0,
+            })
         }
         3 => LogRecord::Committed(optional(&mut cursor)?),
         4 => LogRecord::Truncate(optional(&mut cursor)?),

@@ -69,7 +69,10 @@ pub struct Recovered {
 
 fn refused(path: &Path, why: impl std::fmt::Display) -> io::Error {
     engine::reach!("wal-refused");
-    io::Error::new(io::ErrorKind::InvalidData, format!("{}: {why}: {RESTORE_ADVICE}", path.display()))
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        format!("{}: {why}: {RESTORE_ADVICE}", path.display()),
+    )
 }
 
 /// Reads all segments of a log.
@@ -95,11 +98,19 @@ pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
             remove_file(&path).await?;
             continue;
         }
-        let Some(id) = segment::id_of(&path) else { continue };
+        let Some(id) = segment::id_of(&path) else {
+            continue;
+        };
         let file = Rc::new(File::open(&path).await?);
         let len = file.len().await?;
-        let mut window = Window { file: file.clone(), len, start: 0, bytes: Vec::new() };
-        let header = segment::parse_header(id, window.at(0).await?).map_err(|why| refused(&path, why))?;
+        let mut window = Window {
+            file: file.clone(),
+            len,
+            start: 0,
+            bytes: Vec::new(),
+        };
+        let header =
+            segment::parse_header(id, window.at(0).await?).map_err(|why| refused(&path, why))?;
         let Some(header) = header else {
             engine::reach!("wal-blank-found");
             // The header and the first batch are one write, and only that write may have been torn.
@@ -112,7 +123,10 @@ pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
             continue;
         };
         if !found.blanks.is_empty() {
-            return Err(refused(&path, "the log segment before it has lost its header"));
+            return Err(refused(
+                &path,
+                "the log segment before it has lost its header",
+            ));
         }
         if let Some(last) = found.segments.last() {
             if last.id + 1 != id {
@@ -128,9 +142,14 @@ pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
             return Err(refused(&path, "this segment belongs to another log"));
         }
         (found.sequence, found.salt) = (header.first_sequence, Some(header.log_salt));
-        let mut used = Segment { id, file, max_index: 0 };
+        let mut used = Segment {
+            id,
+            file,
+            max_index: 0,
+        };
         let end = replay(&path, &mut used, &mut window, &mut found).await?;
-        is_dirty = check_no_later_batch(&path, id, &found, &mut window, end as usize).await? || end > len;
+        is_dirty =
+            check_no_later_batch(&path, id, &found, &mut window, end as usize).await? || end > len;
         engine::reach!("wal-header-without-a-batch", end == HEADER_PAGE);
         end_of_last = Some(end);
         found.position = end;
@@ -196,13 +215,17 @@ async fn replay(
     found: &mut Recovered,
 ) -> io::Result<u64> {
     let mut position = usize::try_from(HEADER_PAGE).unwrap_or(ALIGNMENT);
-    while let Some((records, end)) = decode_batch(path, used.id, found, window.at(position).await?, position)?
+    while let Some((records, end)) =
+        decode_batch(path, used.id, found, window.at(position).await?, position)?
     {
         for (record, location) in records {
             if let LogRecord::Entry(entry) = &record {
                 used.max_index = used.max_index.max(entry.log_id.index);
             }
-            found.index.replay(record, location).map_err(|why| refused(path, why))?;
+            found
+                .index
+                .replay(record, location)
+                .map_err(|why| refused(path, why))?;
         }
         found.sequence += 1;
         position = end;
@@ -235,9 +258,17 @@ fn decode_batch(
                 return Err(refused(path, format!("record at byte {at}: {why}")));
             }
         };
-        let offset = u32::try_from(at).map_err(|_| refused(path, "the segment is larger than 4 GiB"))?;
+        let offset =
+            u32::try_from(at).map_err(|_| refused(path, "the segment is larger than 4 GiB"))?;
         let len = u32::try_from(record.len).unwrap_or(u32::MAX);
-        records.push((record.record, RecordLocation { segment: id, offset, len }));
+        records.push((
+            record.record,
+            RecordLocation {
+                segment: id,
+                offset,
+                len,
+            },
+        ));
         at += record.len;
         if record.ends_batch {
             return Ok(Some((records, at.next_multiple_of(ALIGNMENT))));
@@ -258,9 +289,8 @@ async fn check_no_later_batch(
         let bytes = window.at(at).await?;
         is_dirty = is_dirty || !is_zero(&bytes[..bytes.len().min(ALIGNMENT)]);
         let is_later = match found.salt {
-            Some(salt) => {
-                frame(segment::salt(salt, id), bytes).is_some_and(|(sequence, _)| sequence > found.sequence)
-            }
+            Some(salt) => frame(segment::salt(salt, id), bytes)
+                .is_some_and(|(sequence, _)| sequence > found.sequence),
             // The log's very first segment, which was never recycled: only its first batch can be torn, one page.
             None => at as u64 > HEADER_PAGE && starts_as_record(bytes),
         };
@@ -272,8 +302,16 @@ async fn check_no_later_batch(
 }
 
 /// Zeroes the remains of a torn write, in the active segment and in blank segments.
-async fn finish(directory: &Path, segment_bytes: u64, dirty: bool, found: &mut Recovered) -> io::Result<()> {
-    found.index.finish_replay().map_err(|why| refused(directory, why))?;
+async fn finish(
+    directory: &Path,
+    segment_bytes: u64,
+    dirty: bool,
+    found: &mut Recovered,
+) -> io::Result<()> {
+    found
+        .index
+        .finish_replay()
+        .map_err(|why| refused(directory, why))?;
     if let Some(active) = found.segments.last() {
         let from = found.position;
         let to = segment_bytes.min(from + MAX_BATCH_BYTES);
@@ -286,7 +324,12 @@ async fn finish(directory: &Path, segment_bytes: u64, dirty: bool, found: &mut R
         active.file.sync_data().await?;
     }
     for blank in &found.blanks {
-        segment::zero(&blank.file, 0, segment_bytes.min(HEADER_PAGE + MAX_BATCH_BYTES)).await?;
+        segment::zero(
+            &blank.file,
+            0,
+            segment_bytes.min(HEADER_PAGE + MAX_BATCH_BYTES),
+        )
+        .await?;
         blank.file.sync_data().await?;
     }
     Ok(())

@@ -97,20 +97,29 @@ pub fn header(id: u64, header: Header) -> [u8; ALIGNMENT] {
 /// # Errors
 /// A later version of this program wrote it.
 pub fn parse_header(id: u64, page: &[u8]) -> Result<Option<Header>, &'static str> {
-    let Some(fields) = page.get(..36) else { return Ok(None) };
+    let Some(fields) = page.get(..36) else {
+        return Ok(None);
+    };
     let number = |at: usize| u64::from_le_bytes(fields[at..at + 8].try_into().unwrap_or_default());
     if fields[..4] != MAGIC || number(8) != id {
         return Ok(None);
     }
     let version = u16::from_le_bytes([fields[4], fields[5]]);
-    let (log_salt, checked) = if version == VERSION_UNSALTED { (0, 24) } else { (number(24), 32) };
+    let (log_salt, checked) = if version == VERSION_UNSALTED {
+        (0, 24)
+    } else {
+        (number(24), 32)
+    };
     if fields[checked..checked + 4] != crc32c(&fields[..checked]).to_le_bytes() {
         return Ok(None);
     }
     if version > VERSION {
         return Err("was written by a later version of this program");
     }
-    Ok(Some(Header { first_sequence: number(16), log_salt }))
+    Ok(Some(Header {
+        first_sequence: number(16),
+        log_salt,
+    }))
 }
 
 /// Overwrites a range with zeros.
@@ -146,7 +155,10 @@ pub async fn create(directory: &Path, id: u64, bytes: u64) -> io::Result<BlankSe
     }
     rename(&temp, &path(directory, id)).await?;
     sync_dir(directory).await?;
-    Ok(BlankSegment { id, file: Rc::new(file) })
+    Ok(BlankSegment {
+        id,
+        file: Rc::new(file),
+    })
 }
 
 /// Renames a fully purged segment to a new id, which invalidates the checksums of its old records.

@@ -12,7 +12,10 @@ use crate::consensus::types::{LeaderId, Payload, log_id};
 
 const SEGMENT: u64 = 64 << 10;
 /// The header of a log's first segment.
-const FIRST: Header = Header { first_sequence: 1, log_salt: 0x5a17 };
+const FIRST: Header = Header {
+    first_sequence: 1,
+    log_salt: 0x5a17,
+};
 
 fn in_directory<T>(test: impl AsyncFnOnce(&Path) -> T) -> T {
     let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("temporary directory");
@@ -42,11 +45,17 @@ async fn restart(wal: Wal, directory: &Path) -> Wal {
 
 fn entry(index: u64, bytes: usize) -> Entry {
     let filler = vec![u8::try_from(index % 251).unwrap_or(0); bytes];
-    Entry { log_id: log_id(1, 1, index), payload: Payload::Normal(Proposal::from_bytes(filler)) }
+    Entry {
+        log_id: log_id(1, 1, index),
+        payload: Payload::Normal(Proposal::from_bytes(filler)),
+    }
 }
 
 fn vote(term: u64) -> Vote {
-    Vote { leader_id: LeaderId { term, node_id: 1 }, committed: true }
+    Vote {
+        leader_id: LeaderId { term, node_id: 1 },
+        committed: true,
+    }
 }
 
 async fn append(wal: &Wal, entries: impl IntoIterator<Item = Entry>) {
@@ -55,7 +64,12 @@ async fn append(wal: &Wal, entries: impl IntoIterator<Item = Entry>) {
 }
 
 async fn indexes(wal: &Wal) -> Vec<u64> {
-    wal.read(0, u64::MAX).await.expect("reads").iter().map(|entry| entry.log_id.index).collect()
+    wal.read(0, u64::MAX)
+        .await
+        .expect("reads")
+        .iter()
+        .map(|entry| entry.log_id.index)
+        .collect()
 }
 
 /// Writes three batches to a new log's first segment; returns their offsets.
@@ -71,7 +85,9 @@ async fn three_batches(directory: &Path) -> Vec<u64> {
 }
 
 async fn first_segment(directory: &Path) -> File {
-    File::open(&segment::path(directory, 1)).await.expect("opens")
+    File::open(&segment::path(directory, 1))
+        .await
+        .expect("opens")
 }
 
 async fn overwrite(file: &File, at: u64, bytes: &[u8]) {
@@ -91,7 +107,9 @@ fn synced_records_survive_a_restart() {
         wal.save_vote(vote(4)).await.expect("vote");
         append(&wal, (0..10).map(|index| entry(index, 300))).await;
         wal.save_committed(Some(log_id(1, 1, 7)));
-        wal.truncate_after(Some(log_id(1, 1, 8))).await.expect("truncate");
+        wal.truncate_after(Some(log_id(1, 1, 8)))
+            .await
+            .expect("truncate");
         wal.purge(log_id(1, 1, 2)).await.expect("purge");
         for wal in [wal.clone(), restart(wal, directory).await] {
             assert_eq!(wal.vote(), Some(vote(4)));
@@ -114,8 +132,12 @@ fn a_log_reopens_after_the_disk_was_full() {
         // Leave a margin for other processes, which are assumed to write less than half of the reserve meanwhile.
         let rest = METADATA_STORE_RESERVE_BYTES / 2;
         disk.measure().await;
-        let all = disk.claim(disk.unclaimed_bytes() - rest, 0).await.expect("the disk has room");
-        wal.append((1..60).map(|index| entry(index, 5000)), IOFlushed::noop()).expect("appends");
+        let all = disk
+            .claim(disk.unclaimed_bytes() - rest, 0)
+            .await
+            .expect("the disk has room");
+        wal.append((1..60).map(|index| entry(index, 5000)), IOFlushed::noop())
+            .expect("appends");
         let disk_full = async {
             while !wal.stats().disk_full {
                 engine::io::yield_now().await;
@@ -136,7 +158,8 @@ fn entries_appended_together_share_one_sync() {
     in_directory(async |directory| {
         let wal = reopen(directory).await;
         for index in 0..64 {
-            wal.append([entry(index, 100)], IOFlushed::noop()).expect("appends");
+            wal.append([entry(index, 100)], IOFlushed::noop())
+                .expect("appends");
         }
         wal.flush().await.expect("durable");
         assert!(wal.stats().syncs <= 2, "{:?}", wal.stats());
@@ -156,14 +179,20 @@ fn old_entries_are_read_from_their_segments_and_purged_segments_are_used_again()
             }
             assert!(wal.stats().cached_bytes <= (16 << 10) + 16_000);
         }
-        assert_eq!(wal.read(196, 198).await.expect("reads"), [entry(196, 3000), entry(197, 3000)]);
+        assert_eq!(
+            wal.read(196, 198).await.expect("reads"),
+            [entry(196, 3000), entry(197, 3000)]
+        );
         let files = read_dir(directory).expect("lists").len();
         assert!(files <= 9, "{files} files for {:?}", wal.stats());
         let wal = restart(wal, directory).await;
         assert_eq!(indexes(&wal).await, [196, 197, 198, 199]);
         // The log continues in the existing files.
         append(&wal, [entry(200, 10)]).await;
-        assert_eq!(restart(wal, directory).await.last(), Some(log_id(1, 1, 200)));
+        assert_eq!(
+            restart(wal, directory).await.last(),
+            Some(log_id(1, 1, 200))
+        );
     });
 }
 
@@ -184,16 +213,29 @@ fn a_damaged_or_shortened_end_is_refused() {
             let file = first_segment(directory).await;
             match case {
                 "a wrong byte" => overwrite(&file, starts[2] + 100, &[0xEE]).await,
-                "a zeroed batch" => segment::zero(&file, starts[2], SEGMENT).await.expect("zeroes"),
+                "a zeroed batch" => segment::zero(&file, starts[2], SEGMENT)
+                    .await
+                    .expect("zeroes"),
                 "a short file" => file.truncate(starts[1]).await.expect("truncates"),
                 _ => std::fs::remove_file(segment::path(directory, 1)).expect("removes"),
             }
-            let rest = WalConfig { accepts_lost_end: true, ..config(directory) };
-            let rest = Wal::open(rest, |why| panic!("{why}")).await.expect("the rest can be read");
+            let rest = WalConfig {
+                accepts_lost_end: true,
+                ..config(directory)
+            };
+            let rest = Wal::open(rest, |why| panic!("{why}"))
+                .await
+                .expect("the rest can be read");
             assert!(!indexes(&rest).await.contains(&2), "{case}");
             rest.close().await.expect("closes");
-            let error = open(directory).await.err().unwrap_or_else(|| panic!("{case}: not refused"));
-            assert!(error.to_string().contains("the end of the log is damaged"), "{case}: {error}");
+            let error = open(directory)
+                .await
+                .err()
+                .unwrap_or_else(|| panic!("{case}: not refused"));
+            assert!(
+                error.to_string().contains("the end of the log is damaged"),
+                "{case}: {error}"
+            );
         });
     }
 }
@@ -204,12 +246,17 @@ fn the_marker_follows_a_sync_without_a_close() {
         let wal = reopen(directory).await;
         append(&wal, [entry(0, 10)]).await;
         let marked = async {
-            while marker::Marker::read(directory).await.expect("reads").is_none_or(|it| it.next_sequence < 2)
+            while marker::Marker::read(directory)
+                .await
+                .expect("reads")
+                .is_none_or(|it| it.next_sequence < 2)
             {
                 engine::io::yield_now().await;
             }
         };
-        engine::io::timeout(std::time::Duration::from_secs(30), marked).await.expect("the marker is written");
+        engine::io::timeout(std::time::Duration::from_secs(30), marked)
+            .await
+            .expect("the marker is written");
         wal.close().await.expect("closes");
     });
 }
@@ -241,7 +288,10 @@ fn damage_before_the_last_batch_is_refused() {
         let starts = three_batches(directory).await;
         overwrite(&first_segment(directory).await, starts[1] + 100, &[0xEE]).await;
         let error = open(directory).await.err().expect("refused").to_string();
-        assert!(error.contains("damaged at byte") && !error.contains('\n'), "{error}");
+        assert!(
+            error.contains("damaged at byte") && !error.contains('\n'),
+            "{error}"
+        );
     });
 }
 
@@ -288,9 +338,15 @@ fn a_lost_header_or_segment_is_refused() {
             three_segments(directory).await;
             damage(directory);
             for _ in 0..2 {
-                let error =
-                    open(directory).await.err().unwrap_or_else(|| panic!("{row}: not refused")).to_string();
-                assert!(error.contains(word) && error.contains("hamster recover"), "{row}: {error}");
+                let error = open(directory)
+                    .await
+                    .err()
+                    .unwrap_or_else(|| panic!("{row}: not refused"))
+                    .to_string();
+                assert!(
+                    error.contains(word) && error.contains("hamster recover"),
+                    "{row}: {error}"
+                );
             }
         });
     }
@@ -298,8 +354,9 @@ fn a_lost_header_or_segment_is_refused() {
 
 /// Returns the id of the last segment that has a header.
 fn last_used(directory: &Path) -> u64 {
-    let has_header =
-        |id: &u64| std::fs::read(segment::path(directory, *id)).is_ok_and(|bytes| bytes[..4] == *b"HWLS");
+    let has_header = |id: &u64| {
+        std::fs::read(segment::path(directory, *id)).is_ok_and(|bytes| bytes[..4] == *b"HWLS")
+    };
     (1..).take_while(has_header).last().expect("one")
 }
 
@@ -318,12 +375,16 @@ fn files_that_a_crash_leaves_half_prepared_are_repaired() {
             std::fs::write(d.join("0000000000000009.tmp"), [0; 8192]).expect("writes")
         }),
         ("L3: the next file, of an earlier use", |d| {
-            std::fs::copy(segment::path(d, 1), segment::path(d, last_used(d) + 1)).map(drop).expect("copies");
+            std::fs::copy(segment::path(d, 1), segment::path(d, last_used(d) + 1))
+                .map(drop)
+                .expect("copies");
         }),
         ("L6: two prepared files", |d| {
             let next = last_used(d) + 1;
             std::fs::write(segment::path(d, next), [0; SEGMENT as usize]).expect("writes");
-            std::fs::copy(segment::path(d, 1), segment::path(d, next + 1)).map(drop).expect("copies");
+            std::fs::copy(segment::path(d, 1), segment::path(d, next + 1))
+                .map(drop)
+                .expect("copies");
         }),
         ("L7: a short file", |d| {
             std::fs::write(segment::path(d, last_used(d) + 1), [0; 8192]).expect("writes");
@@ -341,7 +402,13 @@ fn files_that_a_crash_leaves_half_prepared_are_repaired() {
             wal = restart(wal, directory).await;
             assert_eq!(indexes(&wal).await, Vec::from_iter(0..120), "{row}");
             let paths = read_dir(directory).expect("lists").into_iter();
-            assert_eq!(paths.filter(|path| path.extension().is_some_and(|e| e == "tmp")).count(), 0, "{row}");
+            assert_eq!(
+                paths
+                    .filter(|path| path.extension().is_some_and(|e| e == "tmp"))
+                    .count(),
+                0,
+                "{row}"
+            );
         });
     }
 }
@@ -355,18 +422,27 @@ fn a_record_of_a_later_version_is_refused() {
             LogRecord::Vote(vote(2)).encode(segment::salt(FIRST.log_salt, 1), 1, true, &mut record);
             record[at] = 0x77;
             let mut crc = engine::hash::Crc32c::new();
-            [&segment::salt(FIRST.log_salt, 1).to_le_bytes()[..], &record[..12], &record[16..]]
-                .iter()
-                .for_each(|part| crc.update(part));
+            [
+                &segment::salt(FIRST.log_salt, 1).to_le_bytes()[..],
+                &record[..12],
+                &record[16..],
+            ]
+            .iter()
+            .for_each(|part| crc.update(part));
             record[12..16].copy_from_slice(&crc.finish().to_le_bytes());
-            let file = File::create(&segment::path(directory, 1)).await.expect("creates");
+            let file = File::create(&segment::path(directory, 1))
+                .await
+                .expect("creates");
             let mut buf = Buf::with_capacity(8192);
             buf.extend_from_slice(&segment::header(1, FIRST));
             buf.extend_from_slice(&record);
             buf.pad_to(ALIGNMENT);
             file.write_at(buf, 0).await.expect("writes");
-            let error =
-                open(directory).await.err().unwrap_or_else(|| panic!("{row}: not refused")).to_string();
+            let error = open(directory)
+                .await
+                .err()
+                .unwrap_or_else(|| panic!("{row}: not refused"))
+                .to_string();
             assert!(error.contains("record at byte 4096"), "{row}: {error}");
         });
     }
@@ -387,7 +463,9 @@ fn a_segment_whose_first_write_tore_is_blank_again() {
         for at in [0, 4096] {
             wal.close().await.expect("closes");
             forget_marker(directory);
-            let file = File::open(&segment::path(directory, 2)).await.expect("opens");
+            let file = File::open(&segment::path(directory, 2))
+                .await
+                .expect("opens");
             overwrite(&file, at, &[0]).await;
             wal = reopen(directory).await;
             assert_eq!(wal.last(), Some(log_id(1, 1, index - 2)));
@@ -403,12 +481,19 @@ fn a_segment_whose_first_write_tore_is_blank_again() {
 fn a_log_written_by_hand_is_read() {
     in_directory(async |directory| {
         engine::io::create_dir_all(directory).expect("directory");
-        let file = File::create(&segment::path(directory, 1)).await.expect("creates");
+        let file = File::create(&segment::path(directory, 1))
+            .await
+            .expect("creates");
         let mut buf = Buf::with_capacity(8192);
         buf.extend_from_slice(&segment::header(1, FIRST));
         let mut batch = Vec::new();
         LogRecord::Vote(vote(2)).encode(segment::salt(FIRST.log_salt, 1), 1, false, &mut batch);
-        LogRecord::Entry(entry(0, 3)).encode(segment::salt(FIRST.log_salt, 1), 1, false, &mut batch);
+        LogRecord::Entry(entry(0, 3)).encode(
+            segment::salt(FIRST.log_salt, 1),
+            1,
+            false,
+            &mut batch,
+        );
         LogRecord::Committed(Some(log_id(1, 1, 9))).encode(
             segment::salt(FIRST.log_salt, 1),
             1,
@@ -433,7 +518,9 @@ fn an_incomplete_batch_is_discarded_and_a_gap_is_refused() {
     in_directory(async |directory| {
         engine::io::create_dir_all(directory).expect("directory");
         let write = async |ends: bool, indexes: [u64; 2]| {
-            let file = File::create(&segment::path(directory, 1)).await.expect("creates");
+            let file = File::create(&segment::path(directory, 1))
+                .await
+                .expect("creates");
             let mut buf = Buf::with_capacity(8192);
             buf.extend_from_slice(&segment::header(1, FIRST));
             let mut batch = Vec::new();
@@ -459,9 +546,19 @@ fn an_incomplete_batch_is_discarded_and_a_gap_is_refused() {
         wal.close().await.expect("closes");
         write(true, [0, 2]).await;
         let error = open(directory).await.err().expect("refused").to_string();
-        assert!(error.contains("found entry 2 where entry 1 belongs"), "{error}");
+        assert!(
+            error.contains("found entry 2 where entry 1 belongs"),
+            "{error}"
+        );
         write(true, [4, 5]).await;
-        assert!(open(directory).await.err().expect("refused").to_string().contains("starts at entry 4"));
+        assert!(
+            open(directory)
+                .await
+                .err()
+                .expect("refused")
+                .to_string()
+                .contains("starts at entry 4")
+        );
     });
 }
 
@@ -470,7 +567,9 @@ fn a_failed_log_notifies_all_waiters_and_refuses_later_writes() {
     in_directory(async |directory| {
         let fatal_calls = Rc::new(Cell::new(0));
         let calls = fatal_calls.clone();
-        let wal = Wal::open(config(directory), move |_| calls.set(calls.get() + 1)).await.expect("opens");
+        let wal = Wal::open(config(directory), move |_| calls.set(calls.get() + 1))
+            .await
+            .expect("opens");
         append(&wal, [entry(0, 3)]).await;
         while wal.0.preparing.get() {
             wal.0.prepared.wait().await;
@@ -501,7 +600,11 @@ fn a_lost_header_is_detected_without_the_salt_and_a_foreign_segment_by_it() {
             three_segments(directory).await;
         }
         let bytes = |directory| std::fs::read(segment::path(directory, 2)).expect("reads");
-        assert_ne!(bytes(directory), bytes(&other), "both logs have the same salt");
+        assert_ne!(
+            bytes(directory),
+            bytes(&other),
+            "both logs have the same salt"
+        );
         std::fs::write(segment::path(directory, 2), bytes(&other)).expect("writes");
         let error = open(directory).await.err().expect("refused").to_string();
         assert!(error.contains("belongs to another log"), "{error}");
@@ -510,7 +613,10 @@ fn a_lost_header_is_detected_without_the_salt_and_a_foreign_segment_by_it() {
 
 #[test]
 fn the_bytes_of_a_segment_header_are_frozen() {
-    let header = Header { first_sequence: 7, log_salt: 0x0102_0304_0506_0708 };
+    let header = Header {
+        first_sequence: 7,
+        log_salt: 0x0102_0304_0506_0708,
+    };
     let page = segment::header(0x1122, header);
     assert_eq!(hex::encode(&page[..36]), HEADER);
     assert!(page[36..].iter().all(|byte| *byte == 0));
@@ -519,7 +625,11 @@ fn the_bytes_of_a_segment_header_are_frozen() {
     for byte in 0..36 {
         let mut changed = page;
         changed[byte] ^= 1;
-        assert_eq!(segment::parse_header(0x1122, &changed), Ok(None), "byte {byte}");
+        assert_eq!(
+            segment::parse_header(0x1122, &changed),
+            Ok(None),
+            "byte {byte}"
+        );
     }
 }
 
@@ -528,7 +638,9 @@ fn the_bytes_of_a_segment_header_are_frozen() {
 fn an_unsalted_log_is_read_and_continued() {
     in_directory(async |directory| {
         engine::io::create_dir_all(directory).expect("directory");
-        let file = File::create(&segment::path(directory, 0x1122)).await.expect("creates");
+        let file = File::create(&segment::path(directory, 0x1122))
+            .await
+            .expect("creates");
         let mut buf = Buf::with_capacity(8192);
         buf.extend_from_slice(&hex::decode(HEADER_UNSALTED).expect("hex"));
         buf.pad_to(ALIGNMENT);

@@ -14,33 +14,55 @@ const BLOBS: u64 = ROWS_PER_TURN as u64 + 500;
 
 /// Moves a blob to another group.
 async fn set_damage(metadata: &Metadata, number: u64, damaged: u64) {
-    let found = metadata.find_blob(7, DataId(id(number).to_bytes())).await.expect("reads");
+    let found = metadata
+        .find_blob(7, DataId(id(number).to_bytes()))
+        .await
+        .expect("reads");
     let (row, old) = found.expect("it is indexed");
-    let new = BlobRecord { damaged, ..old.clone() };
-    let change = ChangeBlob { bucket: "b".to_owned(), key: "k".to_owned(), row, old, new };
-    assert_eq!(metadata.commit(CommandKind::ChangeBlob(Box::new(change))).await, Ok(Outcome::Done));
+    let new = BlobRecord {
+        damaged,
+        ..old.clone()
+    };
+    let change = ChangeBlob {
+        bucket: "b".to_owned(),
+        key: "k".to_owned(),
+        row,
+        old,
+        new,
+    };
+    assert_eq!(
+        metadata
+            .commit(CommandKind::ChangeBlob(Box::new(change)))
+            .await,
+        Ok(Outcome::Done)
+    );
 }
 
 /// The inventory deletes every shard that its scan does not name.
 #[test]
 fn a_scan_sees_each_blob_once_although_blobs_move_across_its_position() {
     let (directory, at) = (temporary(), Arc::new(AtomicUsize::new(0)));
-    on_a_node(directory.path(), Arc::new(MemoryKv::new()), move |_, node, metadata| {
-        let at = at.clone();
-        async move {
-            if node.is_some() {
-                scan_while_blobs_move(&metadata).await;
+    on_a_node(
+        directory.path(),
+        Arc::new(MemoryKv::new()),
+        move |_, node, metadata| {
+            let at = at.clone();
+            async move {
+                if node.is_some() {
+                    scan_while_blobs_move(&metadata).await;
+                }
+                barrier(&at, 2).await;
             }
-            barrier(&at, 2).await;
-        }
-    });
+        },
+    );
 }
 
 async fn scan_while_blobs_move(metadata: &Metadata) {
     metadata.commit(create_bucket()).await.expect("commits");
     let blob = |number: u64| {
         // The last two are in the last partition, and the very last has no shard on this node.
-        let (partition, node) = [(7, 1), (4095, 1), (4095, 0)][(number + 2).saturating_sub(BLOBS) as usize];
+        let (partition, node) =
+            [(7, 1), (4095, 1), (4095, 0)][(number + 2).saturating_sub(BLOBS) as usize];
         BlobRecord {
             data_id: id(number),
             size: 5,
@@ -52,10 +74,18 @@ async fn scan_while_blobs_move(metadata: &Metadata) {
             ..BlobRecord::default()
         }
     };
-    let CommandKind::PutVersion(mut put) = put("k", 1) else { unreachable!() };
+    let CommandKind::PutVersion(mut put) = put("k", 1) else {
+        unreachable!()
+    };
     (put.version.blobs, put.version.size) = ((1..=BLOBS).map(blob).collect(), 5 * BLOBS);
-    assert!(matches!(metadata.commit(CommandKind::PutVersion(put)).await, Ok(Outcome::Written { .. })));
-    metadata.resolve("b", "k", current()).await.expect("is cached now");
+    assert!(matches!(
+        metadata.commit(CommandKind::PutVersion(put)).await,
+        Ok(Outcome::Written { .. })
+    ));
+    metadata
+        .resolve("b", "k", current())
+        .await
+        .expect("is cached now");
     let (mut cursor, mut seen, mut reads) = (IndexCursor::new(1), Vec::<Bytes16>::new(), 0);
     while let Some(entries) = metadata.next_entries(&mut cursor).await.expect("reads") {
         seen.extend(entries.iter().map(|entry| entry.data_id));
@@ -67,16 +97,36 @@ async fn scan_while_blobs_move(metadata: &Metadata) {
         }
     }
     seen.sort();
-    assert!(seen == (1..BLOBS).map(id).collect::<Vec<_>>(), "{} blobs", seen.len());
+    assert!(
+        seen == (1..BLOBS).map(id).collect::<Vec<_>>(),
+        "{} blobs",
+        seen.len()
+    );
 
-    let current = metadata.resolve("b", "k", current()).await.expect("reads").expect("is there");
-    assert_eq!(current.blobs[0].damaged, 2, "the cache has dropped the old record");
+    let current = metadata
+        .resolve("b", "k", current())
+        .await
+        .expect("reads")
+        .expect("is there");
+    assert_eq!(
+        current.blobs[0].damaged, 2,
+        "the cache has dropped the old record"
+    );
     let mut counts = Vec::new();
     metadata
         .census()
-        .for_each(|partition| partition == 7, |group, count| counts.push((group.damaged, count)))
+        .for_each(
+            |partition| partition == 7,
+            |group, count| counts.push((group.damaged, count)),
+        )
         .await;
-    let of = |blobs| BlobCount { blobs, bytes: 5 * blobs };
+    let of = |blobs| BlobCount {
+        blobs,
+        bytes: 5 * blobs,
+    };
     assert_eq!(counts, [(0, of(1)), (1, of(BLOBS - 4)), (2, of(1))]);
-    assert_eq!(metadata.find_blob(8, DataId(id(1).to_bytes())).await, Ok(None));
+    assert_eq!(
+        metadata.find_blob(8, DataId(id(1).to_bytes())).await,
+        Ok(None)
+    );
 }

@@ -21,7 +21,10 @@ async fn snapshot_of(commands: Vec<CommandKind>) -> (Source, AppliedState) {
     for (number, kind) in (0..).zip(commands) {
         let command = Command::new(id(number + 1), kind);
         let payload = openraft::EntryPayload::Normal(Proposal::of(5, vec![command]));
-        let entry = Entry { log_id: log_id(1, 1, 1000 + number), payload };
+        let entry = Entry {
+            log_id: log_id(1, 1, 1000 + number),
+            payload,
+        };
         replay(kv.clone(), &[entry]).await.expect("replays");
     }
     let file = tempfile::tempfile().expect("a file");
@@ -36,49 +39,73 @@ async fn snapshot_of(commands: Vec<CommandKind>) -> (Source, AppliedState) {
 fn a_snapshot_invalidates_the_cores_caches() {
     let directory = temporary();
     let at = Arc::new(AtomicUsize::new(0));
-    on_a_node(directory.path(), Arc::new(MemoryKv::new()), move |core, node, metadata| {
-        let at = at.clone();
-        async move {
-            let released = Rc::new(RefCell::new(Vec::new()));
-            let seen = released.clone();
-            metadata.start_reclaim(Box::new(move |records| {
-                seen.borrow_mut().extend(records.iter().map(|record| record.data_id));
-                Box::pin(async { Vec::new() })
-            }));
-            let key = key_of(core);
-            if core == 0 {
-                metadata.commit(create_bucket()).await.expect("commits");
+    on_a_node(
+        directory.path(),
+        Arc::new(MemoryKv::new()),
+        move |core, node, metadata| {
+            let at = at.clone();
+            async move {
+                let released = Rc::new(RefCell::new(Vec::new()));
+                let seen = released.clone();
+                metadata.start_reclaim(Box::new(move |records| {
+                    seen.borrow_mut()
+                        .extend(records.iter().map(|record| record.data_id));
+                    Box::pin(async { Vec::new() })
+                }));
+                let key = key_of(core);
+                if core == 0 {
+                    metadata.commit(create_bucket()).await.expect("commits");
+                }
+                barrier(&at, 2).await;
+                metadata.commit(put(&key, 10)).await.expect("commits");
+                let current = async || {
+                    metadata
+                        .resolve("b", &key, current())
+                        .await
+                        .expect("reads")
+                        .expect("is there")
+                };
+                assert_eq!(current().await.version_id, id(10));
+                // A pending command of an incarnation that the snapshot does not know.
+                let (sender, outcome) = oneshot();
+                let command_id = metadata.origin().id(99).into();
+                let pending = PendingCommand {
+                    outcome: sender,
+                    give_up_at: None,
+                };
+                metadata.0.pending.borrow_mut().insert(command_id, pending);
+                let deadline = now() + Duration::from_secs(20);
+                barrier(&at, 4).await;
+                if let Some(node) = &node {
+                    let others = [key_of(0), key_of(1)].map(|key| [put(&key, 20), put(&key, 21)]);
+                    let commands = [create_bucket()]
+                        .into_iter()
+                        .chain(others.into_iter().flatten());
+                    let (source, mark) = snapshot_of(commands.collect()).await;
+                    node.applier()
+                        .install(source, mark)
+                        .await
+                        .expect("installs");
+                }
+                barrier(&at, 6).await;
+                metadata
+                    .wait_for_cores()
+                    .await
+                    .expect("every core catches up");
+                assert_eq!(current().await.version_id, id(21));
+                assert_eq!(
+                    outcome.await.expect("gets an outcome"),
+                    Err(Error::OutcomeLost)
+                );
+                // Partition 7 belongs to core 1.
+                while core == 1 && !released.borrow().contains(&id(20)) {
+                    assert!(now() < deadline, "the blob is not reclaimed");
+                    engine::io::sleep(Duration::from_millis(1)).await;
+                }
+                barrier(&at, 8).await;
             }
-            barrier(&at, 2).await;
-            metadata.commit(put(&key, 10)).await.expect("commits");
-            let current =
-                async || metadata.resolve("b", &key, current()).await.expect("reads").expect("is there");
-            assert_eq!(current().await.version_id, id(10));
-            // A pending command of an incarnation that the snapshot does not know.
-            let (sender, outcome) = oneshot();
-            let command_id = metadata.origin().id(99).into();
-            let pending = PendingCommand { outcome: sender, give_up_at: None };
-            metadata.0.pending.borrow_mut().insert(command_id, pending);
-            let deadline = now() + Duration::from_secs(20);
-            barrier(&at, 4).await;
-            if let Some(node) = &node {
-                let others = [key_of(0), key_of(1)].map(|key| [put(&key, 20), put(&key, 21)]);
-                let commands = [create_bucket()].into_iter().chain(others.into_iter().flatten());
-                let (source, mark) = snapshot_of(commands.collect()).await;
-                node.applier().install(source, mark).await.expect("installs");
-            }
-            barrier(&at, 6).await;
-            metadata.wait_for_cores().await.expect("every core catches up");
-            assert_eq!(current().await.version_id, id(21));
-            assert_eq!(outcome.await.expect("gets an outcome"), Err(Error::OutcomeLost));
-            // Partition 7 belongs to core 1.
-            while core == 1 && !released.borrow().contains(&id(20)) {
-                assert!(now() < deadline, "the blob is not reclaimed");
-                engine::io::sleep(Duration::from_millis(1)).await;
-            }
-            barrier(&at, 8).await;
-        }
-    });
+        },
+    );
 }
 
 /// A file whose writes block until the channel is closed.
@@ -100,26 +127,39 @@ impl Write for BlockedFile {
 fn commands_are_executed_while_a_snapshot_is_written() {
     let directory = temporary();
     let done = Arc::new(AtomicUsize::new(0));
-    on_a_node(directory.path(), Arc::new(MemoryKv::new()), move |_, node, metadata| {
-        let done = done.clone();
-        async move {
-            if let Some(node) = node {
-                metadata.commit(create_bucket()).await.expect("commits");
-                let (blocker, blocked) = mpsc::channel();
-                let target = Box::new(BlockedFile(blocked, tempfile::tempfile().expect("a file")));
-                let applier = node.applier().clone();
-                let written = spawn(async move { applier.export(target, None).await });
-                for number in 10..20 {
-                    metadata.commit(put(&key_of(0), number)).await.expect("commits");
+    on_a_node(
+        directory.path(),
+        Arc::new(MemoryKv::new()),
+        move |_, node, metadata| {
+            let done = done.clone();
+            async move {
+                if let Some(node) = node {
+                    metadata.commit(create_bucket()).await.expect("commits");
+                    let (blocker, blocked) = mpsc::channel();
+                    let target =
+                        Box::new(BlockedFile(blocked, tempfile::tempfile().expect("a file")));
+                    let applier = node.applier().clone();
+                    let written = spawn(async move { applier.export(target, None).await });
+                    for number in 10..20 {
+                        metadata
+                            .commit(put(&key_of(0), number))
+                            .await
+                            .expect("commits");
+                    }
+                    drop(blocker);
+                    let mark = written
+                        .await
+                        .expect("goes on")
+                        .expect("writes")
+                        .last
+                        .expect("has entries");
+                    assert!(
+                        mark.index < metadata.stats().seen_index,
+                        "the snapshot holds the rows as of its start"
+                    );
                 }
-                drop(blocker);
-                let mark = written.await.expect("goes on").expect("writes").last.expect("has entries");
-                assert!(
-                    mark.index < metadata.stats().seen_index,
-                    "the snapshot holds the rows as of its start"
-                );
+                barrier(&done, 2).await;
             }
-            barrier(&done, 2).await;
-        }
-    });
+        },
+    );
 }

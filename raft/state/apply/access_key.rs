@@ -27,7 +27,10 @@ impl KeyIndex {
 }
 
 fn ids<'a>(keys: impl IntoIterator<Item = &'a KeyRecord>) -> BTreeSet<String> {
-    keys.into_iter().flat_map(|key| &key.pairs).map(|pair| pair.access_key_id.clone()).collect()
+    keys.into_iter()
+        .flat_map(|key| &key.pairs)
+        .map(|pair| pair.access_key_id.clone())
+        .collect()
 }
 
 impl<R: Reader> Session<'_, R> {
@@ -37,15 +40,29 @@ impl<R: Reader> Session<'_, R> {
             Some(index) => Ok(index),
             empty => {
                 let all = read::keys(&self.rows)?;
-                let versions = all.iter().map(|key| (key.name.clone(), key.access_version)).collect();
-                Ok(empty.insert(KeyIndex { ids: ids(&all), versions }))
+                let versions = all
+                    .iter()
+                    .map(|key| (key.name.clone(), key.access_version))
+                    .collect();
+                Ok(empty.insert(KeyIndex {
+                    ids: ids(&all),
+                    versions,
+                }))
             }
         }
     }
 
-    pub(super) fn change_key(&mut self, command: ChangeKey, changes: &mut Vec<Change>) -> Result<Outcome> {
+    pub(super) fn change_key(
+        &mut self,
+        command: ChangeKey,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
         let ChangeKey { name, old, mut new } = command;
-        if name.len() > 128 || new.as_ref().is_some_and(|new| new.name != name || new.check().is_err()) {
+        if name.len() > 128
+            || new
+                .as_ref()
+                .is_some_and(|new| new.name != name || new.check().is_err())
+        {
             return Ok(Outcome::InvalidRecord);
         }
         let row = key::credential(&name);
@@ -59,7 +76,10 @@ impl<R: Reader> Session<'_, R> {
             (None, _) if old.is_some() || new.is_none() => Some(KeyRefusal::NotFound),
             (Some(_), Some(_)) if stored != old => Some(KeyRefusal::Changed),
             (None, _) if index.versions.len() >= KEYS_MAX => Some(KeyRefusal::TooMany),
-            _ => new_ids.difference(&old_ids).any(|id| index.ids.contains(id)).then_some(KeyRefusal::IdTaken),
+            _ => new_ids
+                .difference(&old_ids)
+                .any(|id| index.ids.contains(id))
+                .then_some(KeyRefusal::IdTaken),
         };
         if let Some(refusal) = refusal {
             return Ok(Outcome::KeyRefused(refusal));
@@ -75,7 +95,10 @@ impl<R: Reader> Session<'_, R> {
             index.versions.remove(&name);
             self.rows.delete(row);
         }
-        changes.push(Change::AccessKey { name, record: new.map(Arc::new) });
+        changes.push(Change::AccessKey {
+            name,
+            record: new.map(Arc::new),
+        });
         Ok(Outcome::Done)
     }
 }

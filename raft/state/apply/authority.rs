@@ -13,13 +13,25 @@ impl<R: Reader> Session<'_, R> {
         command: Authorised,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        let Authorised { authority, kind: Some(kind) } = command else { return Err(Error::later_version()) };
+        let Authorised {
+            authority,
+            kind: Some(kind),
+        } = command
+        else {
+            return Err(Error::later_version());
+        };
         if !self.is_current(&authority, &kind)? {
             return Ok(Outcome::Stale(Box::new(kind)));
         }
         // As for a retention, one wrong clock does not decide.
-        if authority.expires_ms.is_some_and(|expires_ms| expires_ms <= self.passed_ms) {
-            let new_blobs = kind.new_blob().map(std::slice::from_ref).unwrap_or_default();
+        if authority
+            .expires_ms
+            .is_some_and(|expires_ms| expires_ms <= self.passed_ms)
+        {
+            let new_blobs = kind
+                .new_blob()
+                .map(std::slice::from_ref)
+                .unwrap_or_default();
             return Ok(self.refuse(Outcome::CredentialsExpired, new_blobs, changes));
         }
         self.execute(kind, changes)
@@ -41,12 +53,16 @@ impl<R: Reader> Session<'_, R> {
         {
             return Ok(false);
         }
-        let Some(bucket) = write.written_bucket() else { return Ok(true) };
+        let Some(bucket) = write.written_bucket() else {
+            return Ok(true);
+        };
         Ok(!self.has_changed(bucket, authority.bucket)?)
     }
 
     /// Whether a bucket has another access version. A bucket that does not exist forbids nothing: a write to it fails by itself.
     fn has_changed(&mut self, bucket: &str, version: Option<Bytes16>) -> Result<bool> {
-        Ok(self.bucket_record(bucket)?.is_some_and(|record| record.access_version != version))
+        Ok(self
+            .bucket_record(bucket)?
+            .is_some_and(|record| record.access_version != version))
     }
 }

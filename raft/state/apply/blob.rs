@@ -16,8 +16,18 @@ type Edit<'a> = dyn FnMut(&mut BlobRecord) -> bool + 'a;
 impl<R: Reader> Session<'_, R> {
     /// Replaces a blob record if it is unchanged since its proposer read it (compare-and-swap). The shards that the surviving
     /// record does not name are released.
-    pub(super) fn change_blob(&mut self, command: ChangeBlob, changes: &mut Vec<Change>) -> Result<Outcome> {
-        let ChangeBlob { bucket, key, row, old, mut new } = command;
+    pub(super) fn change_blob(
+        &mut self,
+        command: ChangeBlob,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let ChangeBlob {
+            bucket,
+            key,
+            row,
+            old,
+            mut new,
+        } = command;
         let is_reencoded = old.data_id != new.data_id;
         let is_gone = |drive: DriveId| drive != DriveId::NONE && !self.exists(drive);
         let is_valid = new.check().is_ok()
@@ -31,7 +41,11 @@ impl<R: Reader> Session<'_, R> {
             }
             is_expected
         };
-        let owner = if is_valid { self.edit_blob(&bucket, &key, &row, &mut replace, changes)? } else { None };
+        let owner = if is_valid {
+            self.edit_blob(&bucket, &key, &row, &mut replace, changes)?
+        } else {
+            None
+        };
         let Some(owner) = owner else {
             engine::reach!("repaired-in-vain");
             self.release_shards(&new, new.shards_not_in(&old), changes);
@@ -48,11 +62,24 @@ impl<R: Reader> Session<'_, R> {
     }
 
     /// Replaces a data key that is still wrapped by the retiring master key.
-    pub(super) fn rewrap_keys(&mut self, command: RewrapKeys, changes: &mut Vec<Change>) -> Result<Outcome> {
-        let RewrapKeys { bucket, key, row, retiring, new } = command;
+    pub(super) fn rewrap_keys(
+        &mut self,
+        command: RewrapKeys,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let RewrapKeys {
+            bucket,
+            key,
+            row,
+            retiring,
+            new,
+        } = command;
         let mut replace = |blob: &mut BlobRecord| {
             let is_named = blob.data_id == new.data_id;
-            let key = blob.key.as_deref_mut().filter(|key| is_named && key.master() == Some(retiring));
+            let key = blob
+                .key
+                .as_deref_mut()
+                .filter(|key| is_named && key.master() == Some(retiring));
             key.map(|key| key.clone_from(&new.key)).is_some()
         };
         self.edit_blob(&bucket, &key, &row, &mut replace, changes)?;
@@ -69,7 +96,9 @@ impl<R: Reader> Session<'_, R> {
         edit: &mut Edit<'_>,
         changes: &mut Vec<Change>,
     ) -> Result<Option<Vec<u8>>> {
-        let (Ok(name), Ok(found)) = (Name::new(bucket, key), key::decode(row)) else { return Ok(None) };
+        let (Ok(name), Ok(found)) = (Name::new(bucket, key), key::decode(row)) else {
+            return Ok(None);
+        };
         let owner = match found {
             RowKey::Newest(of) | RowKey::Version(of, _) if of == name => {
                 let edited = self.edit_in(row, |version: &mut VersionRecord| {
@@ -77,21 +106,32 @@ impl<R: Reader> Session<'_, R> {
                 })?;
                 edited.map(|version| name.version(version.version_id))
             }
-            RowKey::VersionPart(of, ..) if of == name => self.edit_in(row, edit)?.map(|_| row.to_vec()),
-            RowKey::Part(of, ..) if of == name => {
-                self.edit_in(row, |part: &mut PartRecord| edit(&mut part.blob))?.map(|_| row.to_vec())
+            RowKey::VersionPart(of, ..) if of == name => {
+                self.edit_in(row, edit)?.map(|_| row.to_vec())
             }
+            RowKey::Part(of, ..) if of == name => self
+                .edit_in(row, |part: &mut PartRecord| edit(&mut part.blob))?
+                .map(|_| row.to_vec()),
             _ => None,
         };
         if owner.is_some() {
-            changes.push(Change::Blobs { bucket: bucket.to_owned(), key: key.to_owned() });
+            changes.push(Change::Blobs {
+                bucket: bucket.to_owned(),
+                key: key.to_owned(),
+            });
         }
         Ok(owner)
     }
 
     /// Edits a row. Returns its new record if it changed.
-    fn edit_in<T: Record>(&mut self, row: &[u8], edit: impl FnOnce(&mut T) -> bool) -> Result<Option<T>> {
-        let Some(mut record) = self.record::<T>(row)? else { return Ok(None) };
+    fn edit_in<T: Record>(
+        &mut self,
+        row: &[u8],
+        edit: impl FnOnce(&mut T) -> bool,
+    ) -> Result<Option<T>> {
+        let Some(mut record) = self.record::<T>(row)? else {
+            return Ok(None);
+        };
         if !edit(&mut record) {
             return Ok(None);
         }

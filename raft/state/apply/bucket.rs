@@ -23,15 +23,29 @@ impl<R: Reader> Session<'_, R> {
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
         if let Some(existing) = self.bucket(&command.name)? {
-            return Ok(Outcome::BucketAlreadyExists { same_owner: existing.owner == command.owner });
+            return Ok(Outcome::BucketAlreadyExists {
+                same_owner: existing.owner == command.owner,
+            });
         }
-        let CreateBucket { name, owner, object_lock, tags, ownership, grants } = command;
+        let CreateBucket {
+            name,
+            owner,
+            object_lock,
+            tags,
+            ownership,
+            grants,
+        } = command;
         let default = match read::settings(&self.rows)?.acls_by_default {
             true => Ownership::BucketOwnerPreferred,
             false => Ownership::BucketOwnerEnforced,
         };
         let ownership = ownership.unwrap_or(default.into());
-        let versioning = if object_lock { Versioning::Enabled } else { Versioning::Unversioned }.into();
+        let versioning = if object_lock {
+            Versioning::Enabled
+        } else {
+            Versioning::Unversioned
+        }
+        .into();
         let object_lock = object_lock.then(BucketLock::default);
         let created_ms = self.now_ms;
         let record = BucketRecord {
@@ -59,8 +73,12 @@ impl<R: Reader> Session<'_, R> {
         command: ChangeBucket,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        let Some(setting) = command.setting else { return Err(Error::later_version()) };
-        let Some(old) = self.bucket(&command.name)? else { return Ok(Outcome::NoSuchBucket) };
+        let Some(setting) = command.setting else {
+            return Err(Error::later_version());
+        };
+        let Some(old) = self.bucket(&command.name)? else {
+            return Ok(Outcome::NoSuchBucket);
+        };
         let mut bucket = BucketRecord::clone(&old);
         match setting {
             Setting::Versioning(state) => match Versioning::try_from(state) {
@@ -73,14 +91,22 @@ impl<R: Reader> Session<'_, R> {
             Setting::ObjectLock(_) if bucket.versioning() != Versioning::Enabled => {
                 return Ok(Outcome::LockNeedsVersioning);
             }
-            Setting::ObjectLock(lock) if lock.check().is_err() => return Ok(Outcome::InvalidRecord),
+            Setting::ObjectLock(lock) if lock.check().is_err() => {
+                return Ok(Outcome::InvalidRecord);
+            }
             Setting::ObjectLock(lock) => bucket.object_lock = Some(lock),
             Setting::Tags(tags) => bucket.tags = Some(tags).filter(|tags| !tags.all.is_empty()),
             Setting::EncryptionConfigured(on) => bucket.encryption_configured = on,
-            Setting::DeleteFence(fence) => bucket.delete_fence = bucket.delete_fence.or(Some(fence)),
-            Setting::Policy(policy) => bucket.policy = Some(policy).filter(|policy| !policy.is_empty()),
+            Setting::DeleteFence(fence) => {
+                bucket.delete_fence = bucket.delete_fence.or(Some(fence))
+            }
+            Setting::Policy(policy) => {
+                bucket.policy = Some(policy).filter(|policy| !policy.is_empty())
+            }
             Setting::Cors(cors) => bucket.cors = Some(cors).filter(|cors| !cors.rules.is_empty()),
-            Setting::Lifecycle(rules) => bucket.lifecycle = Some(rules).filter(|it| !it.rules.is_empty()),
+            Setting::Lifecycle(rules) => {
+                bucket.lifecycle = Some(rules).filter(|it| !it.rules.is_empty())
+            }
             Setting::PublicAccessBlock(block) => bucket.public_access_block = Some(block),
             Setting::NoPublicAccessBlock(_) => bucket.public_access_block = None,
             Setting::Ownership(ownership) => bucket.ownership = ownership,
@@ -99,7 +125,13 @@ impl<R: Reader> Session<'_, R> {
         changes: &mut Vec<Change>,
     ) -> Result<()> {
         if bucket.delete_fence.is_some() {
-            self.put_bucket(BucketRecord { delete_fence: None, ..bucket.clone() }, changes)?;
+            self.put_bucket(
+                BucketRecord {
+                    delete_fence: None,
+                    ..bucket.clone()
+                },
+                changes,
+            )?;
         }
         Ok(())
     }
@@ -107,22 +139,28 @@ impl<R: Reader> Session<'_, R> {
     fn has_versions(&self, bucket: &str) -> Result<bool> {
         let versions = key::in_bucket(key::TAG_VERSION, bucket);
         let mut found = false;
-        self.rows.scan(&versions, &key::prefix_end(&versions), &mut |_, _| {
-            found = true;
-            Ok(ControlFlow::Break(()))
-        })?;
+        self.rows
+            .scan(&versions, &key::prefix_end(&versions), &mut |_, _| {
+                found = true;
+                Ok(ControlFlow::Break(()))
+            })?;
         Ok(found)
     }
 
     fn put_bucket(&mut self, record: BucketRecord, changes: &mut Vec<Change>) -> Result<Outcome> {
-        let Ok(row) = key::bucket(&record.name) else { return Ok(Outcome::InvalidKey) };
+        let Ok(row) = key::bucket(&record.name) else {
+            return Ok(Outcome::InvalidKey);
+        };
         if record.grants != 0 && !record.has_acls() {
             return Ok(Outcome::AclsDisabled);
         }
         self.rows.put(row, record.to_row());
         let record = Arc::new(record);
         self.cache_bucket(&record.name, Some(record.clone()));
-        changes.push(Change::Bucket { name: record.name.clone(), record: Some(record) });
+        changes.push(Change::Bucket {
+            name: record.name.clone(),
+            record: Some(record),
+        });
         Ok(Outcome::Done)
     }
 
@@ -134,14 +172,20 @@ impl<R: Reader> Session<'_, R> {
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
         let name = command.name.as_str();
-        let Ok(row) = key::bucket(name) else { return Ok(Outcome::InvalidKey) };
-        let Some(bucket) = self.bucket(name)? else { return Ok(Outcome::NoSuchBucket) };
+        let Ok(row) = key::bucket(name) else {
+            return Ok(Outcome::InvalidKey);
+        };
+        let Some(bucket) = self.bucket(name)? else {
+            return Ok(Outcome::NoSuchBucket);
+        };
         let uploads: BTreeSet<Vec<u8>> = match command.fence {
             Some(_) if command.fence != bucket.delete_fence => return Ok(Outcome::Superseded),
             Some(_) => {
                 let named = command.uploads.iter();
                 named
-                    .filter_map(|upload| Some(Name::new(name, &upload.key).ok()?.upload(upload.upload_id)))
+                    .filter_map(|upload| {
+                        Some(Name::new(name, &upload.key).ok()?.upload(upload.upload_id))
+                    })
                     .collect()
             }
             None if self.has_versions(name)? => return Ok(Outcome::BucketNotEmpty),
@@ -153,15 +197,23 @@ impl<R: Reader> Session<'_, R> {
         let mut visit = |row: &[u8], value: &[u8]| {
             match key::decode(row)? {
                 RowKey::Part(..) => blobs.push(PartRecord::from_row(value)?.blob),
-                RowKey::Upload(_, upload_id) => ended.push(Change::Upload { upload_id, open: false }),
+                RowKey::Upload(_, upload_id) => ended.push(Change::Upload {
+                    upload_id,
+                    open: false,
+                }),
                 _ => {}
             }
             rows.push(row.to_vec());
             let enough = rows.len() > MAX_UPLOAD_ROWS_OF_DELETED_BUCKET;
-            Ok(if enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+            Ok(if enough {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            })
         };
         for prefix in &uploads {
-            self.rows.scan(prefix, &key::prefix_end(prefix), &mut visit)?;
+            self.rows
+                .scan(prefix, &key::prefix_end(prefix), &mut visit)?;
         }
         if rows.len() > MAX_UPLOAD_ROWS_OF_DELETED_BUCKET {
             return Ok(Outcome::BucketNotEmpty);
@@ -177,7 +229,10 @@ impl<R: Reader> Session<'_, R> {
         self.totals().buckets = self.totals().buckets.saturating_sub(1);
         self.cache_bucket(name, None);
         self.end_usage(name);
-        changes.push(Change::Bucket { name: name.to_owned(), record: None });
+        changes.push(Change::Bucket {
+            name: name.to_owned(),
+            record: None,
+        });
         Ok(Outcome::Done)
     }
 }

@@ -11,7 +11,10 @@ use crate::state::{key, read};
 use crate::{Error, Result};
 
 impl<R: Reader> Session<'_, R> {
-    pub(super) fn change_ca(&mut self, ChangeCa { step, round, node }: ChangeCa) -> Result<Outcome> {
+    pub(super) fn change_ca(
+        &mut self,
+        ChangeCa { step, round, node }: ChangeCa,
+    ) -> Result<Outcome> {
         let mut ca = read::ca(&self.rows)?;
         match step.ok_or_else(Error::later_version)? {
             CaStep::Request(_) => ca.is_requested = true,
@@ -44,7 +47,10 @@ impl<R: Reader> Session<'_, R> {
 
     /// Records that a node which holds the CA's key has left. Call it after its member record has changed.
     pub(super) fn expose_ca(&mut self) -> Result<()> {
-        let mut ca = CaRecord { is_exposed: true, ..read::ca(&self.rows)? };
+        let mut ca = CaRecord {
+            is_exposed: true,
+            ..read::ca(&self.rows)?
+        };
         if ca.phase() == CaPhase::Trust {
             engine::reach!("ca-given-up-after-a-removal");
             ca.set_phase(CaPhase::Idle);

@@ -16,11 +16,14 @@ pub(super) fn combine(spec: ChecksumSpec, parts: &[PartChecksum<'_>]) -> Option<
     }
     let (&(first, _), rest) = sums.split_first()?;
     let sum = match spec.kind() {
-        ChecksumType::FullObject => {
-            rest.iter().try_fold(first, |sum, (next, size)| sum.followed_by(next, *size))?
-        }
+        ChecksumType::FullObject => rest
+            .iter()
+            .try_fold(first, |sum, (next, size)| sum.followed_by(next, *size))?,
         ChecksumType::Composite => {
-            let values: Vec<u8> = parts.iter().flat_map(|(value, _)| value.iter().copied()).collect();
+            let values: Vec<u8> = parts
+                .iter()
+                .flat_map(|(value, _)| value.iter().copied())
+                .collect();
             hash::Checksum::of(algorithm, &values)
         }
     };
@@ -40,12 +43,35 @@ mod tests {
 
     #[test]
     fn a_checksum_that_s3_does_not_have_is_none() {
-        assert_eq!(combine(spec(Sha256, ChecksumType::FullObject), &[(&[0; 32], 1)]), None);
-        assert_eq!(combine(spec(Crc64Nvme, ChecksumType::Composite), &[(&[0; 8], 1)]), None);
-        assert_eq!(combine(ChecksumSpec { algorithm: 99, kind: 0 }, &[(&[0; 8], 1)]), None);
+        assert_eq!(
+            combine(spec(Sha256, ChecksumType::FullObject), &[(&[0; 32], 1)]),
+            None
+        );
+        assert_eq!(
+            combine(spec(Crc64Nvme, ChecksumType::Composite), &[(&[0; 8], 1)]),
+            None
+        );
+        assert_eq!(
+            combine(
+                ChecksumSpec {
+                    algorithm: 99,
+                    kind: 0
+                },
+                &[(&[0; 8], 1)]
+            ),
+            None
+        );
         let whole = spec(Crc32, ChecksumType::FullObject);
-        assert_eq!(combine(whole, &[(&[], 1)]), None, "a part without a checksum");
-        assert_eq!(combine(whole, &[(&[0; 4], 1), (&[0; 8], 1)]), None, "a part with another algorithm");
+        assert_eq!(
+            combine(whole, &[(&[], 1)]),
+            None,
+            "a part without a checksum"
+        );
+        assert_eq!(
+            combine(whole, &[(&[0; 4], 1), (&[0; 8], 1)]),
+            None,
+            "a part with another algorithm"
+        );
         assert_eq!(combine(whole, &[]), None);
     }
 

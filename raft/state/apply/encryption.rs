@@ -23,9 +23,14 @@ impl<R: Reader> Session<'_, R> {
 
     /// Whether new blobs meet the encryption settings. A client-provided key (SSE-C) is always accepted.
     pub(super) fn are_encrypted(&mut self, blobs: &[BlobRecord]) -> Result<bool> {
-        let Some(EncryptionRecord { master, .. }) = self.encryption()? else { return Ok(true) };
-        let is_fine =
-            |blob: &BlobRecord| blob.key.as_ref().is_some_and(|key| key.by_client || key.by == master);
+        let Some(EncryptionRecord { master, .. }) = self.encryption()? else {
+            return Ok(true);
+        };
+        let is_fine = |blob: &BlobRecord| {
+            blob.key
+                .as_ref()
+                .is_some_and(|key| key.by_client || key.by == master)
+        };
         Ok(blobs.iter().all(is_fine))
     }
 
@@ -41,10 +46,20 @@ impl<R: Reader> Session<'_, R> {
         }
         let is_valid_transition = match (from, to.retiring) {
             (None, None) => true,
-            (Some(EncryptionRecord { master, retiring: None }), Some(old)) => {
-                old == master && to.master != old
-            }
-            (Some(EncryptionRecord { master, retiring: Some(_) }), None) => to.master == master,
+            (
+                Some(EncryptionRecord {
+                    master,
+                    retiring: None,
+                }),
+                Some(old),
+            ) => old == master && to.master != old,
+            (
+                Some(EncryptionRecord {
+                    master,
+                    retiring: Some(_),
+                }),
+                None,
+            ) => to.master == master,
             _ => false,
         };
         if !is_valid_transition {

@@ -29,7 +29,9 @@ impl<R: Reader> Session<'_, R> {
             return Ok(false);
         }
         // Earlier releases proposed each command only once, and their ids have no origin.
-        let Some((origin, number)) = Origin::of(command_id.to_bytes()) else { return Ok(true) };
+        let Some((origin, number)) = Origin::of(command_id.to_bytes()) else {
+            return Ok(true);
+        };
         let record = self.incarnation_mut(origin.node)?;
         if record.incarnation != origin.incarnation {
             engine::reach!("command-of-an-ended-process");
@@ -49,10 +51,16 @@ impl<R: Reader> Session<'_, R> {
         command: StartIncarnation,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        let Ok(node) = u16::try_from(command.node) else { return Ok(Outcome::InvalidRecord) };
+        let Ok(node) = u16::try_from(command.node) else {
+            return Ok(Outcome::InvalidRecord);
+        };
         // The node was rolled back while the last other member was upgraded. It stops at the entry that raised the generation.
         let generation = crate::state::read::settings(&self.rows)?.raised_generation;
-        if command.member.as_ref().is_some_and(|member| member.generation < generation) {
+        if command
+            .member
+            .as_ref()
+            .is_some_and(|member| member.generation < generation)
+        {
             return Ok(Outcome::PreconditionFailed);
         }
         let record = self.incarnation_mut(node)?;
@@ -63,7 +71,11 @@ impl<R: Reader> Session<'_, R> {
         }
         if record.nonce != command.nonce {
             let incarnation = record.incarnation + 1;
-            *record = IncarnationRecord { incarnation, nonce: command.nonce, ..IncarnationRecord::default() };
+            *record = IncarnationRecord {
+                incarnation,
+                nonce: command.nonce,
+                ..IncarnationRecord::default()
+            };
         }
         if let Some(member) = command.member {
             self.update_member(node, member, changes)?;
@@ -74,7 +86,10 @@ impl<R: Reader> Session<'_, R> {
     /// Writes the incarnation records that this session changed.
     pub(super) fn write_incarnations(&mut self) {
         for node in std::mem::take(&mut self.dirty_incarnations) {
-            self.rows.put(key::incarnation(node), self.applier.incarnations[&node].to_row());
+            self.rows.put(
+                key::incarnation(node),
+                self.applier.incarnations[&node].to_row(),
+            );
         }
     }
 

@@ -43,8 +43,15 @@ impl Applier {
     }
 
     /// Returns the totals and the counts that the last batch changed; `None` if no command was executed so far.
-    pub(crate) fn census_changes(&mut self) -> Option<(Totals, impl Iterator<Item = (Group, BlobCount)>)> {
-        let Derived { is_loaded, census, changed, .. } = &mut self.derived;
+    pub(crate) fn census_changes(
+        &mut self,
+    ) -> Option<(Totals, impl Iterator<Item = (Group, BlobCount)>)> {
+        let Derived {
+            is_loaded,
+            census,
+            changed,
+            ..
+        } = &mut self.derived;
         is_loaded.then(|| (census.totals, changed.drain(..)))
     }
 }
@@ -53,8 +60,12 @@ impl<R: Reader> Session<'_, R> {
     pub(super) fn load_derived(&mut self) -> Result<()> {
         if !self.applier.derived.is_loaded {
             let census = Census::load(&self.rows)?;
-            self.applier.derived =
-                Derived { is_loaded: true, written: (0, census.totals), census, ..Derived::default() };
+            self.applier.derived = Derived {
+                is_loaded: true,
+                written: (0, census.totals),
+                census,
+                ..Derived::default()
+            };
             self.reload_layout()?;
         }
         Ok(())
@@ -83,7 +94,10 @@ impl<R: Reader> Session<'_, R> {
     pub(super) fn accept_blobs(&self, blobs: &mut [BlobRecord]) -> bool {
         let layout = &self.applier.derived.layout;
         for blob in blobs.iter_mut().filter(|blob| blob.size > 0) {
-            if blob.shards().any(|shard| shard.drive != DriveId::NONE && !self.exists(shard.drive)) {
+            if blob
+                .shards()
+                .any(|shard| shard.drive != DriveId::NONE && !self.exists(shard.drive))
+            {
                 engine::reach!("blob-on-a-removed-drive");
                 return false;
             }
@@ -92,8 +106,8 @@ impl<R: Reader> Session<'_, R> {
                 return false;
             }
             let wanted = layout.profile().for_size(blob.size);
-            blob.is_provisional =
-                !layout.drives().is_empty() && (blob.k, blob.m) != (wanted.k.into(), wanted.m.into());
+            blob.is_provisional = !layout.drives().is_empty()
+                && (blob.k, blob.m) != (wanted.k.into(), wanted.m.into());
         }
         true
     }
@@ -101,8 +115,13 @@ impl<R: Reader> Session<'_, R> {
     /// Adds a blob that the row `owner` references; see [`IndexRecord::owner`].
     pub(super) fn index_blob(&mut self, owner: Vec<u8>, blob: &BlobRecord) {
         let Some(group) = blob.group() else { return };
-        let record = IndexRecord { owner, size: blob.size, stored_as: blob.stored_as.clone() };
-        self.rows.put(key::index(&group, blob.data_id), record.to_row());
+        let record = IndexRecord {
+            owner,
+            size: blob.size,
+            stored_as: blob.stored_as.clone(),
+        };
+        self.rows
+            .put(key::index(&group, blob.data_id), record.to_row());
         self.count(group, |count| *count += BlobCount::one(blob.size));
     }
 
@@ -121,16 +140,28 @@ impl<R: Reader> Session<'_, R> {
 
     /// Persists the counts that the current entry changed. Replicas batch entries differently, so it is done per entry.
     pub(super) fn write_census(&mut self) {
-        let Derived { census, changed, written, .. } = &mut self.applier.derived;
+        let Derived {
+            census,
+            changed,
+            written,
+            ..
+        } = &mut self.applier.derived;
         let (from, totals) = std::mem::replace(written, (changed.len(), census.totals));
         if from < changed.len() || totals != census.totals {
-            census.rows_for(&changed[from..]).into_iter().for_each(|(row, value)| self.rows.put(row, value));
+            census
+                .rows_for(&changed[from..])
+                .into_iter()
+                .for_each(|(row, value)| self.rows.put(row, value));
         }
     }
 }
 
 /// Whether k shards of a blob remain after the loss of any one node.
 fn survives_node_loss(blob: &BlobRecord) -> bool {
-    let nodes = || blob.shards().filter(|shard| shard.drive != DriveId::NONE).map(|shard| shard.drive.node());
+    let nodes = || {
+        blob.shards()
+            .filter(|shard| shard.drive != DriveId::NONE)
+            .map(|shard| shard.drive.node())
+    };
     nodes().all(|lost| nodes().filter(|node| *node != lost).count() >= blob.k as usize)
 }

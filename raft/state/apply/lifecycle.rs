@@ -16,17 +16,37 @@ const NEWER_VERSIONS_MAX: usize = 1000;
 impl<R: Reader> Session<'_, R> {
     /// The outcome is `PreconditionFailed` if the candidate stays, and `Superseded` if only the quorum of clocks is missing.
     pub(super) fn expire(&mut self, command: Expire, changes: &mut Vec<Change>) -> Result<Outcome> {
-        let Ok(name) = Name::new(&command.bucket, &command.key) else { return Ok(Outcome::InvalidKey) };
-        let Some(bucket) = self.bucket(&command.bucket)? else { return Ok(Outcome::NoSuchBucket) };
-        let Some(rules) = &bucket.lifecycle else { return Ok(Outcome::PreconditionFailed) };
+        let Ok(name) = Name::new(&command.bucket, &command.key) else {
+            return Ok(Outcome::InvalidKey);
+        };
+        let Some(bucket) = self.bucket(&command.bucket)? else {
+            return Ok(Outcome::NoSuchBucket);
+        };
+        let Some(rules) = &bucket.lifecycle else {
+            return Ok(Outcome::PreconditionFailed);
+        };
         if command.is_upload {
             let upload = read::upload(&self.rows, name, command.id)?;
             let due = upload.and_then(|upload| rules.abortion(&command.key, upload.created_ms));
-            if let Some(refusal) = self.refuse_expiry(due.map(|(due_ms, _)| due_ms), command.seen_ms) {
+            if let Some(refusal) =
+                self.refuse_expiry(due.map(|(due_ms, _)| due_ms), command.seen_ms)
+            {
                 return Ok(refusal);
             }
-            let Expire { bucket, key, id: upload_id, .. } = command;
-            return self.abort_upload(&AbortUpload { bucket, key, upload_id }, changes);
+            let Expire {
+                bucket,
+                key,
+                id: upload_id,
+                ..
+            } = command;
+            return self.abort_upload(
+                &AbortUpload {
+                    bucket,
+                    key,
+                    upload_id,
+                },
+                changes,
+            );
         }
         let Some((version, position)) = self.locate(name, &command, rules)? else {
             engine::reach!("changed-before-its-expiry");
@@ -40,7 +60,13 @@ impl<R: Reader> Session<'_, R> {
             self.remove_unversioned(name, &version, changes)?;
         } else if command.was_current && !version.is_delete_marker() {
             let state = self.key_state(name, bucket.versioning())?;
-            self.add_version(name, &bucket, state, delete_marker(command.marker_version_id), changes)?;
+            self.add_version(
+                name,
+                &bucket,
+                state,
+                delete_marker(command.marker_version_id),
+                changes,
+            )?;
         } else if self.is_protected(&version, false) {
             return Ok(Outcome::ObjectLocked);
         } else {
@@ -64,26 +90,47 @@ impl<R: Reader> Session<'_, R> {
         command: &Expire,
         rules: &Lifecycle,
     ) -> Result<Option<(VersionRecord, Position)>> {
-        let Some(newest) = read::newest_row(&self.rows, name)? else { return Ok(None) };
+        let Some(newest) = read::newest_row(&self.rows, name)? else {
+            return Ok(None);
+        };
         if command.was_current {
             if newest.version_id != command.id || newest.tags != command.tags {
                 return Ok(None);
             }
-            let is_only =
-                newest.is_delete_marker() && read::next_older_row(&self.rows, name, &newest)?.is_none();
+            let is_only = newest.is_delete_marker()
+                && read::next_older_row(&self.rows, name, &newest)?.is_none();
             return Ok(Some((newest, Position::Current { is_only })));
         }
         let version = self.record::<VersionRecord>(&name.version(command.id))?;
-        let Some(version) = version.filter(|version| version.tags == command.tags) else { return Ok(None) };
-        let enough = rules.enabled().filter_map(|rule| rule.noncurrent_kept).max().unwrap_or(0);
+        let Some(version) = version.filter(|version| version.tags == command.tags) else {
+            return Ok(None);
+        };
+        let enough = rules
+            .enabled()
+            .filter_map(|rule| rule.noncurrent_kept)
+            .max()
+            .unwrap_or(0);
         let (mut next, mut since_ms, mut newer) = (version.newer, None, 0);
         for _ in 0..NEWER_VERSIONS_MAX {
-            let Some(id) = next.filter(|_| since_ms.is_none() || newer < enough) else { break };
-            let Some(successor) = self.record::<VersionRecord>(&name.version(id))? else { break };
+            let Some(id) = next.filter(|_| since_ms.is_none() || newer < enough) else {
+                break;
+            };
+            let Some(successor) = self.record::<VersionRecord>(&name.version(id))? else {
+                break;
+            };
             since_ms.get_or_insert(successor.modified_ms);
-            (next, newer) = (successor.newer, newer + u32::from(!successor.is_delete_marker()));
+            (next, newer) = (
+                successor.newer,
+                newer + u32::from(!successor.is_delete_marker()),
+            );
         }
-        Ok(Some((version, Position::Noncurrent { since_ms: since_ms.unwrap_or(newest.modified_ms), newer })))
+        Ok(Some((
+            version,
+            Position::Noncurrent {
+                since_ms: since_ms.unwrap_or(newest.modified_ms),
+                newer,
+            },
+        )))
     }
 
     pub(super) fn save_lifecycle(&mut self, command: &SaveLifecycle) -> Result<Outcome> {
@@ -93,7 +140,8 @@ impl<R: Reader> Session<'_, R> {
         if let Some(progress) = &command.progress
             && self.bucket(&command.bucket)?.is_some()
         {
-            self.rows.put(key::lifecycle(&command.bucket), progress.to_row());
+            self.rows
+                .put(key::lifecycle(&command.bucket), progress.to_row());
         }
         Ok(Outcome::Done)
     }

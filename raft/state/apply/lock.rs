@@ -24,19 +24,32 @@ impl<R: Reader> Session<'_, R> {
         new: Option<Retention>,
         bypasses_governance: bool,
     ) -> bool {
-        let Some(old) = self.active(version.lock.and_then(|lock| lock.retention)) else { return true };
+        let Some(old) = self.active(version.lock.and_then(|lock| lock.retention)) else {
+            return true;
+        };
         let keeps_it = new.is_some_and(|new| new.mode == old.mode && new.until_ms >= old.until_ms);
         keeps_it || old.mode() == LockMode::Governance && bypasses_governance
     }
 
     /// Returns the lock for a new object: `own`, plus the bucket's default retention if `own` has no retention.
-    pub(super) fn lock_of_new(&self, bucket: &BucketRecord, own: Option<ObjectLock>) -> Option<ObjectLock> {
+    pub(super) fn lock_of_new(
+        &self,
+        bucket: &BucketRecord,
+        own: Option<ObjectLock>,
+    ) -> Option<ObjectLock> {
         let default = bucket.object_lock.and_then(|lock| lock.default);
-        let Some(default) = default.filter(|_| own.is_none_or(|own| own.retention.is_none())) else {
+        let Some(default) = default.filter(|_| own.is_none_or(|own| own.retention.is_none()))
+        else {
             return own;
         };
-        let retention = Some(Retention { mode: default.mode, until_ms: default.until_ms(self.now_ms) });
-        Some(ObjectLock { retention, ..own.unwrap_or_default() })
+        let retention = Some(Retention {
+            mode: default.mode,
+            until_ms: default.until_ms(self.now_ms),
+        });
+        Some(ObjectLock {
+            retention,
+            ..own.unwrap_or_default()
+        })
     }
 
     /// Returns the retention unless a quorum of clocks agrees that it has expired.

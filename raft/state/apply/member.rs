@@ -2,32 +2,50 @@
 
 use std::sync::Arc;
 
+use engine::placement::DriveId;
+use engine::placement::group::BlobCount;
+use engine::placement::layout::{Layout, Role};
+
 use super::index::Derived;
 use super::{Change, Session};
 use crate::Result;
 use crate::state::census::{depends_on, depends_on_legacy};
-use crate::state::command::{ChangeMember, Join, JoinRefusal, Outcome, ReportDrives, TopologyRefusal};
+use crate::state::command::{
+    ChangeMember, Join, JoinRefusal, Outcome, ReportDrives, TopologyRefusal,
+};
 use crate::state::generation::SAFEGUARD_GENERATION;
 use crate::state::kv::Reader;
 use crate::state::record::{Bytes16, DriveRecord, DriveState, SettingsRecord};
 use crate::state::record::{Member, MemberRecord, MemberState, Record, TokenRecord};
 use crate::state::topology::{Consent, settings_after};
 use crate::state::{key, read};
-use engine::placement::DriveId;
-use engine::placement::group::BlobCount;
-use engine::placement::layout::{Layout, Role};
 
 impl<R: Reader> Session<'_, R> {
     /// Adds a node. A node that retries with the same id and key, because the reply was lost, gets the same number.
     pub(super) fn join(&mut self, command: Join, changes: &mut Vec<Change>) -> Result<Outcome> {
-        let Some(mut record) = command.member.clone() else { return Ok(Outcome::InvalidRecord) };
-        let Join { token_id, expires_ms, replaces, issuer, unavailable_drives, force, readmit, .. } = command;
+        let Some(mut record) = command.member.clone() else {
+            return Ok(Outcome::InvalidRecord);
+        };
+        let Join {
+            token_id,
+            expires_ms,
+            replaces,
+            issuer,
+            unavailable_drives,
+            force,
+            readmit,
+            ..
+        } = command;
         let members = read::members(&self.rows)?;
         let is_present = |member: &&Member| member.record.state() != MemberState::Removed;
-        let known = members.iter().find(|member| member.record.node_id == record.node_id);
+        let known = members
+            .iter()
+            .find(|member| member.record.node_id == record.node_id);
         let retrying = known.filter(|known| known.record.public_key == record.public_key);
         let used = self.record::<TokenRecord>(&key::token(token_id))?;
-        if used.is_some_and(|token| retrying.is_none_or(|member| token.member != u32::from(member.number))) {
+        if used.is_some_and(|token| {
+            retrying.is_none_or(|member| token.member != u32::from(member.number))
+        }) {
             return Ok(Outcome::JoinRefused(JoinRefusal::TokenUsed));
         }
         let generation = read::settings(&self.rows)?.raised_generation;
@@ -41,12 +59,23 @@ impl<R: Reader> Session<'_, R> {
             if retrying.is_none() {
                 return Ok(Outcome::JoinRefused(JoinRefusal::IdTaken));
             }
-            self.rows
-                .put(key::token(token_id), TokenRecord { member: known.number.into(), expires_ms }.to_row());
-            return Ok(Outcome::Joined { number: known.number });
+            self.rows.put(
+                key::token(token_id),
+                TokenRecord {
+                    member: known.number.into(),
+                    expires_ms,
+                }
+                .to_row(),
+            );
+            return Ok(Outcome::Joined {
+                number: known.number,
+            });
         }
         if !issuer.is_empty()
-            && !members.iter().filter(is_present).any(|member| member.record.public_key == issuer)
+            && !members
+                .iter()
+                .filter(is_present)
+                .any(|member| member.record.public_key == issuer)
         {
             return Ok(Outcome::JoinRefused(JoinRefusal::IssuerRemoved));
         }
@@ -61,20 +90,32 @@ impl<R: Reader> Session<'_, R> {
         if replaces.is_some() && replaced.is_none() {
             return Ok(Outcome::JoinRefused(JoinRefusal::ReplacesNonMember));
         }
-        let others = members.iter().filter(is_present).filter(|member| !is_replaced(member));
-        if others.into_iter().any(|member| member.record.name == record.name) {
+        let others = members
+            .iter()
+            .filter(is_present)
+            .filter(|member| !is_replaced(member));
+        if others
+            .into_iter()
+            .any(|member| member.record.name == record.name)
+        {
             return Ok(Outcome::JoinRefused(JoinRefusal::NameTaken));
         }
-        let Some(number) = members.last().map_or(Some(1), |last| last.number.checked_add(1)) else {
+        let Some(number) = members
+            .last()
+            .map_or(Some(1), |last| last.number.checked_add(1))
+        else {
             return Ok(Outcome::JoinRefused(JoinRefusal::Full));
         };
-        let lost = replaced
-            .filter(|_| !force)
-            .map(|replaced| self.dependents(|drive| drive.node() == replaced.number, &unavailable_drives));
+        let lost = replaced.filter(|_| !force).map(|replaced| {
+            self.dependents(|drive| drive.node() == replaced.number, &unavailable_drives)
+        });
         if let Some(lost) = lost.filter(|lost| lost.blobs > 0) {
             return Ok(Outcome::JoinRefused(JoinRefusal::WouldLoseData(lost)));
         }
-        let token = TokenRecord { member: number.into(), expires_ms };
+        let token = TokenRecord {
+            member: number.into(),
+            expires_ms,
+        };
         self.rows.put(key::token(token_id), token.to_row());
         record.joined_ms = self.now_ms;
         // A replacement counts for the profile if the member that it replaces did.
@@ -87,14 +128,19 @@ impl<R: Reader> Session<'_, R> {
         let before = self.applier.derived.layout.clone();
         if generation >= SAFEGUARD_GENERATION {
             let is_replaced = |id: DriveId| replaced.is_some_and(|old| old.number == id.node());
-            let drives =
-                before.drives().iter().filter(|drive| drive.role != Role::Draining && is_replaced(drive.id));
+            let drives = before
+                .drives()
+                .iter()
+                .filter(|drive| drive.role != Role::Draining && is_replaced(drive.id));
             record.expected_drives = drives.count() as u32;
         }
         // The new member comes first: without it, the removal could raise the generation above its own.
         self.put_member(number, &record, changes)?;
         if let Some(replaced) = replaced {
-            let record = MemberRecord { state: MemberState::Removed.into(), ..replaced.record.clone() };
+            let record = MemberRecord {
+                state: MemberState::Removed.into(),
+                ..replaced.record.clone()
+            };
             self.put_member(replaced.number, &record, changes)?;
         }
         self.update_kept_profile(&before, Consent::NotAsked, changes)?;
@@ -115,23 +161,48 @@ impl<R: Reader> Session<'_, R> {
         if std::mem::take(&mut record.is_detached) && record.state() == MemberState::Draining {
             record.set_state(MemberState::Active);
         }
-        let MemberRecord { public_key, address, generation, .. } = reported;
-        self.rows.put(key::token(token_id), TokenRecord { member: number.into(), expires_ms }.to_row());
+        let MemberRecord {
+            public_key,
+            address,
+            generation,
+            ..
+        } = reported;
+        self.rows.put(
+            key::token(token_id),
+            TokenRecord {
+                member: number.into(),
+                expires_ms,
+            }
+            .to_row(),
+        );
         // A new key means that the data directory is lost, and the CA's key with it.
         let has_new_key = public_key != record.public_key;
-        let record = MemberRecord { public_key, address, generation, ..record };
+        let record = MemberRecord {
+            public_key,
+            address,
+            generation,
+            ..record
+        };
         self.change_record(number, &record, Consent::NotAsked, changes)?;
         if has_new_key {
             self.expose_ca()?;
         }
-        self.repeat_ca_phase(number).map(|()| Outcome::Joined { number })
+        self.repeat_ca_phase(number)
+            .map(|()| Outcome::Joined { number })
     }
 
     /// Counts the blobs that may be impossible to rebuild without the `leaving` drives, from those that are neither out nor `unavailable`.
-    pub(super) fn dependents(&self, leaving: impl Fn(DriveId) -> bool, unavailable: &[u32]) -> BlobCount {
+    pub(super) fn dependents(
+        &self,
+        leaving: impl Fn(DriveId) -> bool,
+        unavailable: &[u32],
+    ) -> BlobCount {
         let Derived { census, layout, .. } = &self.applier.derived;
         let is_available = |id: DriveId| {
-            layout.drive(id).is_some_and(|drive| drive.role != Role::Out) && !unavailable.contains(&id.0)
+            layout
+                .drive(id)
+                .is_some_and(|drive| drive.role != Role::Out)
+                && !unavailable.contains(&id.0)
         };
         let exists = |drive| self.exists(drive);
         if layout.policy().is_legacy {
@@ -149,10 +220,17 @@ impl<R: Reader> Session<'_, R> {
         changes: &mut Vec<Change>,
     ) -> Result<()> {
         let known = self.record::<MemberRecord>(&key::member(number))?;
-        let generation = if known.is_some() { self.applier.derived.generation } else { reported.generation };
+        let generation = if known.is_some() {
+            self.applier.derived.generation
+        } else {
+            reported.generation
+        };
         if generation < SAFEGUARD_GENERATION {
             // The members that run an earlier version drop this field.
-            reported.drives.iter_mut().for_each(|drive| drive.file_system = 0);
+            reported
+                .drives
+                .iter_mut()
+                .for_each(|drive| drive.file_system = 0);
         }
         let drives = if known.is_none() {
             merge_drives(&[], reported.drives.clone())
@@ -193,15 +271,24 @@ impl<R: Reader> Session<'_, R> {
         command: ReportDrives,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        let Ok(number) = u16::try_from(command.node) else { return Ok(Outcome::InvalidRecord) };
+        let Ok(number) = u16::try_from(command.node) else {
+            return Ok(Outcome::InvalidRecord);
+        };
         let known = self.record::<MemberRecord>(&key::member(number))?;
         let Some(known) = known.filter(|known| known.state() != MemberState::Removed) else {
             return Ok(Outcome::TopologyRefused(TopologyRefusal::NotFound));
         };
-        if command.drives.iter().any(|drive| u16::try_from(drive.number).is_err()) {
+        if command
+            .drives
+            .iter()
+            .any(|drive| u16::try_from(drive.number).is_err())
+        {
             return Ok(Outcome::InvalidRecord);
         }
-        let record = MemberRecord { drives: merge_drives(&known.drives, command.drives), ..known.clone() };
+        let record = MemberRecord {
+            drives: merge_drives(&known.drives, command.drives),
+            ..known.clone()
+        };
         if record != known {
             self.change_record(number, &record, Consent::NotAsked, changes)?;
         }
@@ -215,14 +302,26 @@ impl<R: Reader> Session<'_, R> {
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
         let ChangeMember { number, from, to } = command;
-        let Ok(number) = u16::try_from(number) else { return Ok(Outcome::InvalidRecord) };
+        let Ok(number) = u16::try_from(number) else {
+            return Ok(Outcome::InvalidRecord);
+        };
         let known = self.record::<MemberRecord>(&key::member(number))?;
         let as_expected =
             |record: &MemberRecord| record.state == from && record.state() != MemberState::Removed;
-        let Some(record) = known.filter(as_expected).filter(|_| MemberState::try_from(to).is_ok()) else {
+        let Some(record) = known
+            .filter(as_expected)
+            .filter(|_| MemberState::try_from(to).is_ok())
+        else {
             return Ok(Outcome::PreconditionFailed);
         };
-        self.put_member(number, &MemberRecord { state: to, ..record }, changes)?;
+        self.put_member(
+            number,
+            &MemberRecord {
+                state: to,
+                ..record
+            },
+            changes,
+        )?;
         Ok(Outcome::Done)
     }
 
@@ -257,7 +356,12 @@ impl<R: Reader> Session<'_, R> {
         Ok(())
     }
 
-    fn put_member(&mut self, number: u16, record: &MemberRecord, changes: &mut Vec<Change>) -> Result<()> {
+    fn put_member(
+        &mut self,
+        number: u16,
+        record: &MemberRecord,
+        changes: &mut Vec<Change>,
+    ) -> Result<()> {
         self.rows.put(key::member(number), record.to_row());
         let members = read::members(&self.rows)?;
         self.agree_on_signing(&members);
@@ -273,11 +377,19 @@ impl<R: Reader> Session<'_, R> {
 
     /// Raises the cluster's generation to the lowest that a member has reported. A member that is down counts too.
     fn raise_generation(&mut self, members: &[Member], changes: &mut Vec<Change>) -> Result<()> {
-        let present = members.iter().filter(|member| member.record.state() != MemberState::Removed);
-        let raised_generation = present.map(|member| member.record.generation).min().unwrap_or(0);
+        let present = members
+            .iter()
+            .filter(|member| member.record.state() != MemberState::Removed);
+        let raised_generation = present
+            .map(|member| member.record.generation)
+            .min()
+            .unwrap_or(0);
         let settings = read::settings(&self.rows)?;
         if raised_generation > settings.raised_generation {
-            let settings = SettingsRecord { raised_generation, ..settings };
+            let settings = SettingsRecord {
+                raised_generation,
+                ..settings
+            };
             self.rows.put(key::SETTINGS.to_vec(), settings.to_row());
             changes.push(Change::Settings(settings));
         }
@@ -288,7 +400,8 @@ impl<R: Reader> Session<'_, R> {
     /// started with them.
     fn agree_on_signing(&mut self, members: &[Member]) {
         let records = members.iter().map(|member| &member.record);
-        let serving = records.filter(|record| record.is_counted() && record.state() != MemberState::Out);
+        let serving =
+            records.filter(|record| record.is_counted() && record.state() != MemberState::Out);
         let mut signings = serving.filter_map(|record| record.signing.as_ref());
         if let Some(first) = signings.next()
             && signings.all(|other| other == first)
@@ -302,25 +415,42 @@ impl<R: Reader> Session<'_, R> {
         if self.applier.members.is_none() {
             let mut members = read::members(&self.rows)?;
             members.retain(|member| member.record.state() != MemberState::Removed);
-            self.applier.members = Some(members.iter().map(|member| member.number.into()).collect());
+            self.applier.members =
+                Some(members.iter().map(|member| member.number.into()).collect());
         }
-        Ok(self.applier.members.as_ref().is_some_and(|members| members.is_empty() || members.contains(&node)))
+        Ok(self
+            .applier
+            .members
+            .as_ref()
+            .is_some_and(|members| members.is_empty() || members.contains(&node)))
     }
 }
 
 /// Adds the drives that a node reports to those on record. A drive that the node does not report stays.
 fn merge_drives(known: &[DriveRecord], reported: Vec<DriveRecord>) -> Vec<DriveRecord> {
     let mut drives = known.to_vec();
-    let is_present = |number| reported.iter().any(|new| new.number == number && new.capacity_bytes > 0);
+    let is_present = |number| {
+        reported
+            .iter()
+            .any(|new| new.number == number && new.capacity_bytes > 0)
+    };
     let is_missing_sharer = |old: &DriveRecord| {
         old.file_system != 0 && old.state() != DriveState::Removed && !is_present(old.number)
     };
-    let missing: Vec<usize> = (0..known.len()).filter(|at| is_missing_sharer(&known[*at])).collect();
+    let missing: Vec<usize> = (0..known.len())
+        .filter(|at| is_missing_sharer(&known[*at]))
+        .collect();
     for new in reported {
-        let at = drives.iter().position(|drive| drive.number == new.number).unwrap_or_else(|| {
-            drives.push(DriveRecord { number: new.number, ..DriveRecord::default() });
-            drives.len() - 1
-        });
+        let at = drives
+            .iter()
+            .position(|drive| drive.number == new.number)
+            .unwrap_or_else(|| {
+                drives.push(DriveRecord {
+                    number: new.number,
+                    ..DriveRecord::default()
+                });
+                drives.len() - 1
+            });
         let drive = &mut drives[at];
         if drive.state() == DriveState::Removed {
             continue;
@@ -328,7 +458,11 @@ fn merge_drives(known: &[DriveRecord], reported: Vec<DriveRecord>) -> Vec<DriveR
         drive.path = new.path;
         if new.is_retired != drive.is_retired {
             drive.is_retired = new.is_retired;
-            drive.set_state(if new.is_retired { DriveState::Draining } else { DriveState::Active });
+            drive.set_state(if new.is_retired {
+                DriveState::Draining
+            } else {
+                DriveState::Active
+            });
         }
         if new.capacity_bytes == 0 {
             continue;
@@ -336,8 +470,15 @@ fn merge_drives(known: &[DriveRecord], reported: Vec<DriveRecord>) -> Vec<DriveR
         drive.capacity_bytes = new.capacity_bytes;
         // The node cannot tell the file system of a missing drive, so that stays with the drives that it has shared one with.
         let before = std::mem::replace(&mut drive.file_system, new.file_system);
-        for sharer in missing.iter().filter(|at| known[**at].file_system == before) {
-            let id = if new.file_system == 0 { before } else { new.file_system };
+        for sharer in missing
+            .iter()
+            .filter(|at| known[**at].file_system == before)
+        {
+            let id = if new.file_system == 0 {
+                before
+            } else {
+                new.file_system
+            };
             drives[*sharer].file_system = id;
             drives[at].file_system = id;
         }

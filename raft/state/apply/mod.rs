@@ -47,16 +47,16 @@ mod tests;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::record::SettingsRecord;
 pub use overlay::Overlay;
 pub use topology::lowers_profile;
 
 use super::command::{Command, CommandKind, Outcome};
 use super::key;
 use super::kv::{Batch, Reader};
+use super::record::SettingsRecord;
 use super::record::{
-    BlobRecord, BucketRecord, Bytes16, EncryptionRecord, IncarnationRecord, KeyRecord, Member, ReclaimEntry,
-    Record, ReleasedBlob, VersionRecord,
+    BlobRecord, BucketRecord, Bytes16, EncryptionRecord, IncarnationRecord, KeyRecord, Member,
+    ReclaimEntry, Record, ReleasedBlob, VersionRecord,
 };
 use crate::{Error, Result};
 
@@ -181,7 +181,11 @@ impl<R: Reader> Session<'_, R> {
     /// Executes the entry's next command, and appends its changes to `changes`. Returns `None`, and changes nothing, if
     /// the command is a duplicate or its incarnation has ended. After an `Err` the node must stop, because the
     /// applier's caches may be ahead of the store.
-    pub fn apply(&mut self, command: Command, changes: &mut Vec<Change>) -> Result<Option<Outcome>> {
+    pub fn apply(
+        &mut self,
+        command: Command,
+        changes: &mut Vec<Change>,
+    ) -> Result<Option<Outcome>> {
         if !self.admit(command.command_id)? {
             return Ok(None);
         }
@@ -252,8 +256,12 @@ impl<R: Reader> Session<'_, R> {
         if let Some(record) = self.applier.buckets.get(name) {
             return Ok(Some(record.clone()));
         }
-        let Ok(row) = key::bucket(name) else { return Ok(None) };
-        let Some(value) = self.rows.get(&row)? else { return Ok(None) };
+        let Ok(row) = key::bucket(name) else {
+            return Ok(None);
+        };
+        let Some(value) = self.rows.get(&row)? else {
+            return Ok(None);
+        };
         let record = Arc::new(BucketRecord::from_row(&value)?);
         self.cache_bucket(name, Some(record.clone()));
         Ok(Some(record))
@@ -273,11 +281,19 @@ impl<R: Reader> Session<'_, R> {
 
     /// Reads and decodes one row.
     fn record<T: Record>(&self, row: &[u8]) -> Result<Option<T>> {
-        self.rows.get(row)?.map(|value| T::from_row(&value)).transpose()
+        self.rows
+            .get(row)?
+            .map(|value| T::from_row(&value))
+            .transpose()
     }
 
     /// Releases the new blobs of a refused command, and returns `outcome`.
-    fn refuse(&mut self, outcome: Outcome, new_blobs: &[BlobRecord], changes: &mut Vec<Change>) -> Outcome {
+    fn refuse(
+        &mut self,
+        outcome: Outcome,
+        new_blobs: &[BlobRecord],
+        changes: &mut Vec<Change>,
+    ) -> Outcome {
         for blob in new_blobs {
             self.release_shards(blob, blob.shards(), changes);
         }

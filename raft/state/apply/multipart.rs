@@ -9,12 +9,15 @@ use md5::{Digest, Md5};
 use super::{Change, Session, checksum};
 use crate::Result;
 use crate::limits::MIN_PART_BYTES;
-use crate::state::command::{AbortUpload, CompleteUpload, CompletedPart, CreateUpload, Outcome, PutPart};
+use crate::state::command::{
+    AbortUpload, CompleteUpload, CompletedPart, CreateUpload, Outcome, PutPart,
+};
 use crate::state::key::{self, MAX_PART_NUMBER, Name};
 use crate::state::kv::Reader;
 use crate::state::read;
 use crate::state::record::{
-    BlobRecord, Bytes16, Checksum, ChecksumSpec, PartRecord, Record, UploadRecord, VersionKind, VersionRecord,
+    BlobRecord, Bytes16, Checksum, ChecksumSpec, PartRecord, Record, UploadRecord, VersionKind,
+    VersionRecord,
 };
 
 /// The maximum size of an object, bytes: 10,000 parts of 5 GiB.
@@ -30,11 +33,15 @@ impl<R: Reader> Session<'_, R> {
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
         let upload = &command.upload;
-        let Ok(name) = Name::new(&upload.bucket, &upload.key) else { return Ok(Outcome::InvalidKey) };
+        let Ok(name) = Name::new(&upload.bucket, &upload.key) else {
+            return Ok(Outcome::InvalidKey);
+        };
         if upload.check().is_err() {
             return Ok(Outcome::InvalidRecord);
         }
-        let Some(bucket) = self.bucket(&upload.bucket)? else { return Ok(Outcome::NoSuchBucket) };
+        let Some(bucket) = self.bucket(&upload.bucket)? else {
+            return Ok(Outcome::NoSuchBucket);
+        };
         if upload.lock.is_some() && bucket.object_lock.is_none() {
             return Ok(Outcome::NoObjectLock);
         }
@@ -42,12 +49,20 @@ impl<R: Reader> Session<'_, R> {
             return Ok(Outcome::AclsDisabled);
         }
         self.clear_delete_fence(&bucket, changes)?;
-        self.rows.put(name.upload(upload.upload_id), upload.to_row());
-        changes.push(Change::Upload { upload_id: upload.upload_id, open: true });
+        self.rows
+            .put(name.upload(upload.upload_id), upload.to_row());
+        changes.push(Change::Upload {
+            upload_id: upload.upload_id,
+            open: true,
+        });
         Ok(Outcome::Done)
     }
 
-    pub(super) fn put_part(&mut self, mut command: PutPart, changes: &mut Vec<Change>) -> Result<Outcome> {
+    pub(super) fn put_part(
+        &mut self,
+        mut command: PutPart,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
         let has_drives = self.accept_blobs(slice::from_mut(&mut command.part.blob));
         let part = &command.part;
         let new_blobs = slice::from_ref(&part.blob);
@@ -59,7 +74,15 @@ impl<R: Reader> Session<'_, R> {
         }
         let number = match u16::try_from(part.number) {
             Ok(number) if (1..=MAX_PART_NUMBER).contains(&part.number) => number,
-            _ => return Ok(self.refuse(Outcome::InvalidPart { number: part.number }, new_blobs, changes)),
+            _ => {
+                return Ok(self.refuse(
+                    Outcome::InvalidPart {
+                        number: part.number,
+                    },
+                    new_blobs,
+                    changes,
+                ));
+            }
         };
         if self.bucket(&command.bucket)?.is_none() {
             return Ok(self.refuse(Outcome::NoSuchBucket, new_blobs, changes));
@@ -81,7 +104,11 @@ impl<R: Reader> Session<'_, R> {
         if !self.fits_quota(&command.bucket, 0, part.size.saturating_sub(replaced_bytes)) {
             return Ok(self.refuse(Outcome::QuotaExceeded, new_blobs, changes));
         }
-        self.count_part(&command.bucket, part.size.wrapping_sub(replaced_bytes), u64::wrapping_add);
+        self.count_part(
+            &command.bucket,
+            part.size.wrapping_sub(replaced_bytes),
+            u64::wrapping_add,
+        );
         if let Some(replaced) = replaced {
             engine::reach!("part-replaced");
             self.release(&replaced.blob, changes);
@@ -96,7 +123,9 @@ impl<R: Reader> Session<'_, R> {
         command: &AbortUpload,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        let Ok(name) = Name::new(&command.bucket, &command.key) else { return Ok(Outcome::InvalidKey) };
+        let Ok(name) = Name::new(&command.bucket, &command.key) else {
+            return Ok(Outcome::InvalidKey);
+        };
         if self.bucket(&command.bucket)?.is_none() {
             return Ok(Outcome::NoSuchBucket);
         }
@@ -116,9 +145,14 @@ impl<R: Reader> Session<'_, R> {
         command: &CompleteUpload,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        let Ok(name) = Name::new(&command.bucket, &command.key) else { return Ok(Outcome::InvalidKey) };
-        let Some(bucket) = self.bucket(&command.bucket)? else { return Ok(Outcome::NoSuchBucket) };
-        let (state, refused) = self.state_for_write(name, &bucket, command.precondition.as_ref())?;
+        let Ok(name) = Name::new(&command.bucket, &command.key) else {
+            return Ok(Outcome::InvalidKey);
+        };
+        let Some(bucket) = self.bucket(&command.bucket)? else {
+            return Ok(Outcome::NoSuchBucket);
+        };
+        let (state, refused) =
+            self.state_for_write(name, &bucket, command.precondition.as_ref())?;
         let Some(upload) = self.record::<UploadRecord>(&name.upload(command.upload_id))? else {
             return self.repeated_complete(name, command);
         };
@@ -153,8 +187,10 @@ impl<R: Reader> Session<'_, R> {
             return Ok(Outcome::NoSuchUpload);
         };
         // A short list must not make apply load a long one.
-        let past_the_list =
-            name.version_part(row.version_id, u16::try_from(command.parts.len()).unwrap_or(u16::MAX));
+        let past_the_list = name.version_part(
+            row.version_id,
+            u16::try_from(command.parts.len()).unwrap_or(u16::MAX),
+        );
         if row.has_blob_list && self.rows.get(&past_the_list)?.is_some() {
             return Ok(Outcome::NoSuchUpload);
         }
@@ -182,14 +218,19 @@ impl<R: Reader> Session<'_, R> {
                 Ok(number) => self.record::<PartRecord>(&name.part(command.upload_id, number))?,
                 Err(_) => None,
             };
-            let Some(found) = found else { return Ok(Err(Outcome::InvalidPart { number })) };
+            let Some(found) = found else {
+                return Ok(Err(Outcome::InvalidPart { number }));
+            };
             let same_checksum = part.checksum.is_empty() || part.checksum == found.checksum;
             let same_md5 = part.md5 == found.md5;
             if !same_md5 || !same_checksum {
                 return Ok(Err(Outcome::InvalidPart { number }));
             }
             if found.size < MIN_PART_BYTES && index + 1 < listed.len() {
-                return Ok(Err(Outcome::EntityTooSmall { number, size: found.size }));
+                return Ok(Err(Outcome::EntityTooSmall {
+                    number,
+                    size: found.size,
+                }));
             }
             chosen.push(found);
         }
@@ -219,7 +260,8 @@ impl<R: Reader> Session<'_, R> {
     ) {
         self.rows.delete(name.upload(upload_id));
         for part in parts {
-            let number = u16::try_from(part.number).expect("apply stores part numbers up to 10,000 only");
+            let number =
+                u16::try_from(part.number).expect("apply stores part numbers up to 10,000 only");
             self.rows.delete(name.part(upload_id, number));
             self.count_part(name.bucket(), part.size, u64::wrapping_sub);
             if unused(part) {
@@ -229,7 +271,10 @@ impl<R: Reader> Session<'_, R> {
                 self.unindex_blob(&part.blob);
             }
         }
-        changes.push(Change::Upload { upload_id, open: false });
+        changes.push(Change::Upload {
+            upload_id,
+            open: false,
+        });
     }
 }
 
@@ -241,7 +286,9 @@ impl CompleteUpload {
             return Outcome::NoSuchUpload;
         }
         engine::reach!("complete-repeated");
-        Outcome::Written { version: version.into() }
+        Outcome::Written {
+            version: version.into(),
+        }
     }
 }
 
@@ -254,7 +301,9 @@ fn matches_version(command: &CompleteUpload, version: &VersionRecord) -> bool {
     };
     command.parts.len() == version.blobs.len()
         && command.parts.iter().zip(&version.blobs).all(same)
-        && command.expected_size.is_none_or(|size| size == version.size)
+        && command
+            .expected_size
+            .is_none_or(|size| size == version.size)
         && (command.expected_checksum.is_none() || command.expected_checksum == version.checksum)
 }
 
@@ -264,9 +313,16 @@ fn assemble(
     upload: UploadRecord,
     chosen: &[PartRecord],
 ) -> Result<VersionRecord, Refused> {
-    let size = chosen.iter().try_fold(0u64, |sum, part| sum.checked_add(part.size));
-    let size = size.filter(|&size| size <= MAX_OBJECT_BYTES).ok_or(Outcome::EntityTooLarge)?;
-    if command.expected_size.is_some_and(|expected| expected != size) {
+    let size = chosen
+        .iter()
+        .try_fold(0u64, |sum, part| sum.checked_add(part.size));
+    let size = size
+        .filter(|&size| size <= MAX_OBJECT_BYTES)
+        .ok_or(Outcome::EntityTooLarge)?;
+    if command
+        .expected_size
+        .is_some_and(|expected| expected != size)
+    {
         return Err(Outcome::SizeMismatch);
     }
     let checksum = checksum_of(upload.checksum, chosen)?;
@@ -298,17 +354,29 @@ fn assemble(
 
 /// Combines the checksums of the chosen parts. An upload that requested no checksum gets the default algorithm if every
 /// part has such a checksum; parts stored by earlier releases may not.
-fn checksum_of(requested: Option<ChecksumSpec>, chosen: &[PartRecord]) -> Result<Option<Checksum>, Refused> {
+fn checksum_of(
+    requested: Option<ChecksumSpec>,
+    chosen: &[PartRecord],
+) -> Result<Option<Checksum>, Refused> {
     let spec = requested.unwrap_or(ChecksumSpec::DEFAULT);
     let len = spec.algorithm().map_or(0, ChecksumAlgorithm::value_len);
     let lacking = chosen.iter().find(|part| part.checksum.len() != len);
     match (lacking, requested) {
         (Some(_), None) => return Ok(None),
-        (Some(part), Some(_)) => return Err(Outcome::InvalidPart { number: part.number }),
+        (Some(part), Some(_)) => {
+            return Err(Outcome::InvalidPart {
+                number: part.number,
+            });
+        }
         (None, _) => {}
     }
-    let parts: Vec<_> = chosen.iter().map(|part| (part.checksum.as_slice(), part.size)).collect();
-    checksum::combine(spec, &parts).map(Some).ok_or(Outcome::BadChecksum)
+    let parts: Vec<_> = chosen
+        .iter()
+        .map(|part| (part.checksum.as_slice(), part.size))
+        .collect();
+    checksum::combine(spec, &parts)
+        .map(Some)
+        .ok_or(Outcome::BadChecksum)
 }
 
 /// Returns a part's blob record in the form that a version stores.

@@ -4,7 +4,8 @@ use super::precondition::refusal;
 use super::versions::target_of;
 use super::{Change, Session};
 use crate::state::command::{
-    ChangeRetention, ChangeVersion, DeleteVersion, Outcome, Precondition, PutVersion, Selector, VersionChange,
+    ChangeRetention, ChangeVersion, DeleteVersion, Outcome, Precondition, PutVersion, Selector,
+    VersionChange,
 };
 use crate::state::key::{MAX_PART_NUMBER, Name};
 use crate::state::kv::Reader;
@@ -13,8 +14,17 @@ use crate::state::record::{BucketRecord, Bytes16, Record, VersionKind, VersionRe
 use crate::{Error, Result};
 
 impl<R: Reader> Session<'_, R> {
-    pub(super) fn put_version(&mut self, command: PutVersion, changes: &mut Vec<Change>) -> Result<Outcome> {
-        let PutVersion { bucket, key, mut version, precondition } = command;
+    pub(super) fn put_version(
+        &mut self,
+        command: PutVersion,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let PutVersion {
+            bucket,
+            key,
+            mut version,
+            precondition,
+        } = command;
         let Ok(name) = Name::new(&bucket, &key) else {
             return Ok(self.refuse(Outcome::InvalidKey, &version.blobs, changes));
         };
@@ -63,9 +73,15 @@ impl<R: Reader> Session<'_, R> {
         command: &DeleteVersion,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        let Some(selector) = &command.selector else { return Err(Error::later_version()) };
-        let Ok(name) = Name::new(&command.bucket, &command.key) else { return Ok(Outcome::InvalidKey) };
-        let Some(record) = self.bucket(&command.bucket)? else { return Ok(Outcome::NoSuchBucket) };
+        let Some(selector) = &command.selector else {
+            return Err(Error::later_version());
+        };
+        let Ok(name) = Name::new(&command.bucket, &command.key) else {
+            return Ok(Outcome::InvalidKey);
+        };
+        let Some(record) = self.bucket(&command.bucket)? else {
+            return Ok(Outcome::NoSuchBucket);
+        };
         let versioning = record.versioning();
         // An import adds a delete marker, and never deletes.
         if Precondition::import_of(command.precondition.as_ref()).is_some()
@@ -84,7 +100,9 @@ impl<R: Reader> Session<'_, R> {
         if let Some(outcome) = refusal(command.precondition.as_ref(), target) {
             return Ok(outcome);
         }
-        let Some(version) = version else { return Ok(nothing_deleted()) };
+        let Some(version) = version else {
+            return Ok(nothing_deleted());
+        };
         if self.is_protected(&version, command.bypasses_governance) {
             return Ok(Outcome::ObjectLocked);
         }
@@ -100,10 +118,15 @@ impl<R: Reader> Session<'_, R> {
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
         let version = read::newest_row(&self.rows, name)?;
-        if let Some(outcome) = refusal(command.precondition.as_ref(), version.as_ref().and_then(target_of)) {
+        if let Some(outcome) = refusal(
+            command.precondition.as_ref(),
+            version.as_ref().and_then(target_of),
+        ) {
             return Ok(outcome);
         }
-        let Some(version) = version else { return Ok(nothing_deleted()) };
+        let Some(version) = version else {
+            return Ok(nothing_deleted());
+        };
         self.remove_unversioned(name, &version, changes)?;
         Ok(deleted(&version, true))
     }
@@ -132,12 +155,22 @@ impl<R: Reader> Session<'_, R> {
         command: ChangeVersion,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        let ChangeVersion { bucket, key, selector: Some(selector), change: Some(change), expected } = command
+        let ChangeVersion {
+            bucket,
+            key,
+            selector: Some(selector),
+            change: Some(change),
+            expected,
+        } = command
         else {
             return Err(Error::later_version());
         };
-        let Ok(name) = Name::new(&bucket, &key) else { return Ok(Outcome::InvalidKey) };
-        let Some(bucket) = self.bucket(&bucket)? else { return Ok(Outcome::NoSuchBucket) };
+        let Ok(name) = Name::new(&bucket, &key) else {
+            return Ok(Outcome::InvalidKey);
+        };
+        let Some(bucket) = self.bucket(&bucket)? else {
+            return Ok(Outcome::NoSuchBucket);
+        };
         let version = read::version_row(&self.rows, name, &selector)?;
         let Some(mut version) = version.filter(|version| !version.is_delete_marker()) else {
             return Ok(Outcome::NoSuchKey);
@@ -148,15 +181,22 @@ impl<R: Reader> Session<'_, R> {
         match change {
             VersionChange::Grants(1..) if !bucket.has_acls() => return Ok(Outcome::AclsDisabled),
             VersionChange::Grants(grants) => version.grants = grants,
-            VersionChange::Tags(tags) => version.tags = Some(tags).filter(|tags| !tags.all.is_empty()),
+            VersionChange::Tags(tags) => {
+                version.tags = Some(tags).filter(|tags| !tags.all.is_empty())
+            }
             _ if bucket.object_lock.is_none() => return Ok(Outcome::NoObjectLock),
-            VersionChange::Retention(ChangeRetention { retention, bypasses_governance }) => {
+            VersionChange::Retention(ChangeRetention {
+                retention,
+                bypasses_governance,
+            }) => {
                 if !self.may_change_retention(&version, retention, bypasses_governance) {
                     return Ok(Outcome::ObjectLocked);
                 }
                 version.lock.get_or_insert_default().retention = retention;
             }
-            VersionChange::LegalHold(on) => version.lock.get_or_insert_default().legal_hold = Some(on),
+            VersionChange::LegalHold(on) => {
+                version.lock.get_or_insert_default().legal_hold = Some(on)
+            }
         }
         if version.check().is_err() {
             return Ok(Outcome::InvalidRecord);
@@ -166,7 +206,11 @@ impl<R: Reader> Session<'_, R> {
 }
 
 pub(super) fn delete_marker(version_id: Bytes16) -> VersionRecord {
-    VersionRecord { version_id, kind: VersionKind::DeleteMarker.into(), ..VersionRecord::default() }
+    VersionRecord {
+        version_id,
+        kind: VersionKind::DeleteMarker.into(),
+        ..VersionRecord::default()
+    }
 }
 
 fn deleted(version: &VersionRecord, existed: bool) -> Outcome {
@@ -179,5 +223,10 @@ fn deleted(version: &VersionRecord, existed: bool) -> Outcome {
 }
 
 fn nothing_deleted() -> Outcome {
-    Outcome::Deleted { version_id: None, null_version: false, delete_marker: false, existed: false }
+    Outcome::Deleted {
+        version_id: None,
+        null_version: false,
+        delete_marker: false,
+        existed: false,
+    }
 }

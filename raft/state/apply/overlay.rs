@@ -15,7 +15,10 @@ pub struct Overlay<'a, R> {
 impl<'a, R: Reader> Overlay<'a, R> {
     /// Creates an overlay without changes.
     pub fn new(base: &'a R) -> Self {
-        Self { base, changes: BTreeMap::new() }
+        Self {
+            base,
+            changes: BTreeMap::new(),
+        }
     }
 
     /// Sets a row.
@@ -30,7 +33,9 @@ impl<'a, R: Reader> Overlay<'a, R> {
 
     /// Returns the changes as a batch, with one change per row.
     pub fn into_batch(self) -> Batch {
-        Batch { changes: self.changes.into_iter().collect() }
+        Batch {
+            changes: self.changes.into_iter().collect(),
+        }
     }
 }
 
@@ -46,26 +51,29 @@ impl<R: Reader> Reader for Overlay<'_, R> {
         if start >= end {
             return Ok(());
         }
-        let mut over =
-            self.changes.range::<[u8], _>((Bound::Included(start), Bound::Excluded(end))).peekable();
+        let mut over = self
+            .changes
+            .range::<[u8], _>((Bound::Included(start), Bound::Excluded(end)))
+            .peekable();
         let mut broke = false;
-        self.base.scan_with_tombstones(start, end, &mut |key, value| {
-            let mut hidden = false;
-            while let Some((k, change)) = over.next_if(|(k, _)| k.as_ref() <= key) {
-                hidden = k.as_ref() == key;
-                if let Some(value) = change
-                    && visit(k, value)?.is_break()
-                {
+        self.base
+            .scan_with_tombstones(start, end, &mut |key, value| {
+                let mut hidden = false;
+                while let Some((k, change)) = over.next_if(|(k, _)| k.as_ref() <= key) {
+                    hidden = k.as_ref() == key;
+                    if let Some(value) = change
+                        && visit(k, value)?.is_break()
+                    {
+                        broke = true;
+                        return Ok(ControlFlow::Break(()));
+                    }
+                }
+                if !hidden && visit(key, value)?.is_break() {
                     broke = true;
                     return Ok(ControlFlow::Break(()));
                 }
-            }
-            if !hidden && visit(key, value)?.is_break() {
-                broke = true;
-                return Ok(ControlFlow::Break(()));
-            }
-            Ok(ControlFlow::Continue(()))
-        })?;
+                Ok(ControlFlow::Continue(()))
+            })?;
         for (k, change) in over.take_while(|_| !broke) {
             if let Some(value) = change
                 && visit(k, value)?.is_break()

@@ -15,8 +15,14 @@ pub(super) type Target<'a> = Option<&'a VersionRecord>;
 
 /// Returns the refusal if the precondition does not hold for the target.
 pub(super) fn refusal(precondition: Option<&Precondition>, target: Target<'_>) -> Option<Outcome> {
-    let Precondition { if_match_any, if_match, if_none_match_any, if_none_match, base_version, .. } =
-        precondition?;
+    let Precondition {
+        if_match_any,
+        if_match,
+        if_none_match_any,
+        if_none_match,
+        base_version,
+        ..
+    } = precondition?;
     if let Some(tag) = target.map(VersionRecord::etag) {
         let matches = *if_match_any || if_match.is_empty() || if_match.contains(&tag);
         if !matches || *if_none_match_any || if_none_match.contains(&tag) {
@@ -25,7 +31,8 @@ pub(super) fn refusal(precondition: Option<&Precondition>, target: Target<'_>) -
     } else if *if_match_any || !if_match.is_empty() {
         return Some(Outcome::NoSuchKey);
     }
-    let has_changed = base_version.is_some_and(|base| base != Precondition::base_version_of(target));
+    let has_changed =
+        base_version.is_some_and(|base| base != Precondition::base_version_of(target));
     engine::reach!("conditional-write-conflicts", has_changed);
     has_changed.then_some(Outcome::Conflict)
 }

@@ -35,7 +35,10 @@ impl<R: Reader> Session<'_, R> {
                 self.write_released();
             }
             self.released.push(blob.clone());
-            changes.push(Change::Reclaim(ReclaimEntry { row: self.released[0].data_id, blob }));
+            changes.push(Change::Reclaim(ReclaimEntry {
+                row: self.released[0].data_id,
+                blob,
+            }));
         }
     }
 
@@ -49,10 +52,17 @@ impl<R: Reader> Session<'_, R> {
         changes: &mut Vec<Change>,
     ) {
         let row = Bytes16::from(successor.0).complement();
-        let record = ReclaimRecord { blobs: self.by_id(old, old.shards_not_in(new)).into_vec() };
+        let record = ReclaimRecord {
+            blobs: self.by_id(old, old.shards_not_in(new)).into_vec(),
+        };
         if !record.blobs.is_empty() {
             self.rows.put(key::reclaim(row), record.to_row());
-            changes.extend(record.blobs.into_iter().map(|blob| Change::Reclaim(ReclaimEntry { row, blob })));
+            changes.extend(
+                record
+                    .blobs
+                    .into_iter()
+                    .map(|blob| Change::Reclaim(ReclaimEntry { row, blob })),
+            );
         }
     }
 
@@ -62,19 +72,25 @@ impl<R: Reader> Session<'_, R> {
         blob: &BlobRecord,
         shards: impl Iterator<Item = ShardAddress>,
     ) -> SmallVec<[ReleasedBlob; 1]> {
-        let mut shards: SmallVec<[ShardAddress; 8]> =
-            shards.filter(|shard| shard.drive != DriveId::NONE && self.exists(shard.drive)).collect();
+        let mut shards: SmallVec<[ShardAddress; 8]> = shards
+            .filter(|shard| shard.drive != DriveId::NONE && self.exists(shard.drive))
+            .collect();
         shards.sort_by_key(|shard| shard.stored_as);
         let released = |same: &[ShardAddress]| {
             let drives: DriveIds = same.iter().map(|shard| shard.drive).collect();
             ReleasedBlob::new(same[0].stored_as.0.into(), blob.partition, &drives)
         };
-        shards.chunk_by(|a, b| a.stored_as == b.stored_as).map(released).collect()
+        shards
+            .chunk_by(|a, b| a.stored_as == b.stored_as)
+            .map(released)
+            .collect()
     }
 
     /// Writes the blobs released since the previous call as one row.
     pub(super) fn write_released(&mut self) {
-        let record = ReclaimRecord { blobs: std::mem::take(&mut self.released) };
+        let record = ReclaimRecord {
+            blobs: std::mem::take(&mut self.released),
+        };
         if let Some(first) = record.blobs.first() {
             self.rows.put(key::reclaim(first.data_id), record.to_row());
         }
@@ -85,7 +101,9 @@ impl<R: Reader> Session<'_, R> {
         let node = u16::try_from(command.node.max(1)).unwrap_or_default();
         for id in command.rows {
             let row = key::reclaim(id);
-            let Some(mut record) = self.record::<ReclaimRecord>(&row)? else { continue };
+            let Some(mut record) = self.record::<ReclaimRecord>(&row)? else {
+                continue;
+            };
             record.blobs.retain_mut(|blob| {
                 command.data_ids.binary_search(&blob.data_id).is_err() || blob.remove_holder(node)
             });

@@ -9,10 +9,13 @@ use engine::placement::{DriveId, Profile};
 use super::{Change, Session};
 use crate::Result;
 use crate::state::command::{
-    ChangeLabels, ChangeSettings, ChangeTopology, Outcome, SaveScrub, TopologyChange, TopologyRefusal,
+    ChangeLabels, ChangeSettings, ChangeTopology, Outcome, SaveScrub, TopologyChange,
+    TopologyRefusal,
 };
 use crate::state::kv::Reader;
-use crate::state::record::{DriveRecord, DriveState, MemberRecord, MemberState, Record, SettingsRecord};
+use crate::state::record::{
+    DriveRecord, DriveState, MemberRecord, MemberState, Record, SettingsRecord,
+};
 use crate::state::topology::{Consent, layout, settings_after, staying_drives};
 use crate::state::{key, read};
 
@@ -21,7 +24,8 @@ impl ChangeTopology {
     /// removed or never existed. A change that is already in effect returns the same record.
     pub fn applied_to(&self, member: &MemberRecord) -> Option<MemberRecord> {
         use TopologyChange::{Drain, MarkIn, MarkOut, Remove, SaveOutage, Undrain};
-        let mut member = Some(member.clone()).filter(|member| member.state() != MemberState::Removed)?;
+        let mut member =
+            Some(member.clone()).filter(|member| member.state() != MemberState::Removed)?;
         let Some(number) = self.drive else {
             let state = match (self.change(), member.state()) {
                 (Drain, MemberState::Active | MemberState::Out) => MemberState::Draining,
@@ -40,8 +44,9 @@ impl ChangeTopology {
             }
             return Some(member);
         };
-        let is_named =
-            |drive: &&mut DriveRecord| drive.number == number && drive.state() != DriveState::Removed;
+        let is_named = |drive: &&mut DriveRecord| {
+            drive.number == number && drive.state() != DriveState::Removed
+        };
         let drive = member.drives.iter_mut().find(is_named)?;
         let state = match (self.change(), drive.state()) {
             (Drain, _) => DriveState::Draining,
@@ -61,7 +66,9 @@ impl ChangeTopology {
     /// Whether the change concerns a drive.
     pub fn concerns(&self, drive: DriveId) -> bool {
         u32::from(drive.node()) == self.node
-            && self.drive.is_none_or(|number| number == u32::from(drive.number()))
+            && self
+                .drive
+                .is_none_or(|number| number == u32::from(drive.number()))
     }
 }
 
@@ -69,7 +76,9 @@ impl ChangeTopology {
 /// several nodes.
 pub fn lowers_profile(before: &Layout, after: &Layout) -> bool {
     let (old, new): (Profile, Profile) = (before.profile(), after.profile());
-    new.shards() < old.shards() || new.m < old.m || (before.has_several_nodes() && !after.has_several_nodes())
+    new.shards() < old.shards()
+        || new.m < old.m
+        || (before.has_several_nodes() && !after.has_several_nodes())
 }
 
 impl<R: Reader> Session<'_, R> {
@@ -80,7 +89,10 @@ impl<R: Reader> Session<'_, R> {
     ) -> Result<Outcome> {
         let refused = |refusal| Ok(Outcome::TopologyRefused(refusal));
         let mut members = read::members(&self.rows)?;
-        let Some(at) = members.iter().position(|member| u32::from(member.number) == command.node) else {
+        let Some(at) = members
+            .iter()
+            .position(|member| u32::from(member.number) == command.node)
+        else {
             return refused(TopologyRefusal::NotFound);
         };
         let Some(record) = command.applied_to(&members[at].record) else {
@@ -95,28 +107,49 @@ impl<R: Reader> Session<'_, R> {
         {
             return refused(TopologyRefusal::DrivesChanged);
         }
-        if matches!(command.change(), TopologyChange::Drain | TopologyChange::Remove) {
+        if matches!(
+            command.change(),
+            TopologyChange::Drain | TopologyChange::Remove
+        ) {
             let before = &self.applier.derived.layout;
-            let settings = settings_after(before, &members, read::settings(&self.rows)?, Consent::Asked);
+            let settings = settings_after(
+                before,
+                &members,
+                read::settings(&self.rows)?,
+                Consent::Asked,
+            );
             let after = layout(&members, &settings);
-            let serves =
-                |id: DriveId| members.iter().any(|it| it.number == id.node() && it.record.is_counted());
-            if !after.drives().iter().any(|drive| drive.role != Role::Draining && serves(drive.id)) {
+            let serves = |id: DriveId| {
+                members
+                    .iter()
+                    .any(|it| it.number == id.node() && it.record.is_counted())
+            };
+            if !after
+                .drives()
+                .iter()
+                .any(|drive| drive.role != Role::Draining && serves(drive.id))
+            {
                 return refused(TopologyRefusal::LastDrive);
             }
             let held = self.applier.derived.census.count(|group| {
-                group.drives.iter().any(|drive| command.concerns(*drive) && before.position(*drive).is_some())
+                group
+                    .drives
+                    .iter()
+                    .any(|drive| command.concerns(*drive) && before.position(*drive).is_some())
             });
             if command.change() == TopologyChange::Remove && held.blobs > 0 && !command.force {
                 return refused(TopologyRefusal::HoldsShards(held));
             }
             if command.change() == TopologyChange::Remove {
-                let lost = self.dependents(|drive| command.concerns(drive), &command.unavailable_drives);
+                let lost =
+                    self.dependents(|drive| command.concerns(drive), &command.unavailable_drives);
                 if lost.blobs > command.accepted_loss {
                     return refused(TopologyRefusal::WouldLoseData(lost));
                 }
             }
-            let is_as_stated = command.accepted_profile.is_none_or(|stated| stated == (&after).into());
+            let is_as_stated = command
+                .accepted_profile
+                .is_none_or(|stated| stated == (&after).into());
             if lowers_profile(before, &after) && !(command.may_lower_profile && is_as_stated) {
                 return refused(TopologyRefusal::LowersProfile {
                     from: before.profile(),
@@ -167,7 +200,11 @@ impl<R: Reader> Session<'_, R> {
         if let Some(profile) = command.profile {
             new.kept_profile = None;
             new.profile = Some(profile).filter(|profile| profile.k > 0);
-            if new.profile.is_some() && !profile.profile().is_some_and(|profile| current.allows(profile)) {
+            if new.profile.is_some()
+                && !profile
+                    .profile()
+                    .is_some_and(|profile| current.allows(profile))
+            {
                 return Ok(Outcome::TopologyRefused(TopologyRefusal::ProfileDoesNotFit));
             }
         }
@@ -188,7 +225,9 @@ impl<R: Reader> Session<'_, R> {
     }
 
     pub(super) fn save_scrub(&mut self, command: &SaveScrub) -> Outcome {
-        let Ok(node) = u16::try_from(command.node) else { return Outcome::InvalidRecord };
+        let Ok(node) = u16::try_from(command.node) else {
+            return Outcome::InvalidRecord;
+        };
         self.rows.put(key::scrub(node), command.progress.to_row());
         Outcome::Done
     }

@@ -36,7 +36,10 @@ impl<R: Reader> Session<'_, R> {
             && !self.applier.usages.known.contains_key(bucket)
         {
             let record = self.record(&key::usage(bucket))?.unwrap_or_default();
-            self.applier.usages.known.insert(bucket.to_owned(), (record, false));
+            self.applier
+                .usages
+                .known
+                .insert(bucket.to_owned(), (record, false));
         }
         Ok(())
     }
@@ -44,17 +47,28 @@ impl<R: Reader> Session<'_, R> {
     /// Starts the record of a new bucket.
     pub(super) fn start_usage(&mut self, bucket: &str) -> Result<()> {
         self.load_usage(bucket)?;
-        self.applier.usages.change(bucket, |record| record.is_counted = true);
+        self.applier
+            .usages
+            .change(bucket, |record| record.is_counted = true);
         Ok(())
     }
 
     /// Deletes the usage of a deleted bucket, and its lifecycle progress. The quota stays for the next bucket of that name:
     /// otherwise a tenant could shed it by deleting and creating its bucket.
     pub(super) fn end_usage(&mut self, bucket: &str) {
-        let Some((UsageRecord { quota, .. }, _)) = self.applier.usages.known.remove(bucket) else { return };
+        let Some((UsageRecord { quota, .. }, _)) = self.applier.usages.known.remove(bucket) else {
+            return;
+        };
         self.rows.delete(key::lifecycle(bucket));
         if quota != Quota::default() && self.applier.derived.generation >= SAFEGUARD_GENERATION {
-            self.rows.put(key::usage(bucket), UsageRecord { quota, ..UsageRecord::default() }.to_row());
+            self.rows.put(
+                key::usage(bucket),
+                UsageRecord {
+                    quota,
+                    ..UsageRecord::default()
+                }
+                .to_row(),
+            );
         } else {
             self.rows.delete(key::usage(bucket));
         }
@@ -62,18 +76,36 @@ impl<R: Reader> Session<'_, R> {
 
     /// Adds to a bucket's usage, or subtracts from it.
     pub(super) fn count_usage(&mut self, bucket: &str, usage: Usage, change: fn(u64, u64) -> u64) {
-        self.applier.usages.change(bucket, |record| record.usage = record.usage.combine(usage, change));
+        self.applier.usages.change(bucket, |record| {
+            record.usage = record.usage.combine(usage, change)
+        });
     }
 
     /// Adds a part's size to a bucket's usage, or subtracts it.
-    pub(super) fn count_part(&mut self, bucket: &str, part_bytes: u64, change: fn(u64, u64) -> u64) {
-        self.count_usage(bucket, Usage { part_bytes, ..Usage::default() }, change);
+    pub(super) fn count_part(
+        &mut self,
+        bucket: &str,
+        part_bytes: u64,
+        change: fn(u64, u64) -> u64,
+    ) {
+        self.count_usage(
+            bucket,
+            Usage {
+                part_bytes,
+                ..Usage::default()
+            },
+            change,
+        );
     }
 
     /// Whether a bucket's quota allows this growth.
     pub(super) fn fits_quota(&self, bucket: &str, objects: u64, bytes: u64) -> bool {
-        let fits =
-            self.applier.usages.known.get(bucket).is_none_or(|(record, _)| record.allows(objects, bytes));
+        let fits = self
+            .applier
+            .usages
+            .known
+            .get(bucket)
+            .is_none_or(|(record, _)| record.allows(objects, bytes));
         engine::reach!("quota-exceeded", !fits);
         fits
     }
@@ -101,7 +133,8 @@ impl<R: Reader> Session<'_, R> {
             record.quota.bytes = command.quota_bytes.unwrap_or(record.quota.bytes);
             record.quota.objects = command.quota_objects.unwrap_or(record.quota.objects);
             if let Some(initial) = command.initial.filter(|_| !record.is_counted) {
-                (record.usage, record.is_counted) = (record.usage.combine(initial, u64::wrapping_add), true);
+                (record.usage, record.is_counted) =
+                    (record.usage.combine(initial, u64::wrapping_add), true);
             }
         });
         Ok(Outcome::Done)
@@ -122,7 +155,14 @@ impl<R: Reader> Session<'_, R> {
             objects: command.quota_objects.unwrap_or(old.objects),
         };
         if quota != Quota::default() {
-            self.rows.put(row, UsageRecord { quota, ..UsageRecord::default() }.to_row());
+            self.rows.put(
+                row,
+                UsageRecord {
+                    quota,
+                    ..UsageRecord::default()
+                }
+                .to_row(),
+            );
         } else if old != Quota::default() {
             self.rows.delete(row);
         }

@@ -9,7 +9,9 @@ use crate::state::command::{Import, Outcome, Precondition, Selector};
 use crate::state::key::Name;
 use crate::state::kv::Reader;
 use crate::state::read;
-use crate::state::record::{BucketRecord, Bytes16, NullRecord, Record, Usage, VersionRecord, Versioning};
+use crate::state::record::{
+    BucketRecord, Bytes16, NullRecord, Record, Usage, VersionRecord, Versioning,
+};
 
 /// The part of a key's version list that a command needs. Separate blob lists (`w/` rows) are not loaded.
 pub(super) struct KeyState {
@@ -25,7 +27,9 @@ pub(super) struct KeyState {
 impl KeyState {
     /// Whether all versions of the key have lower ids.
     pub(super) fn precedes(&self, id: Bytes16) -> bool {
-        self.newest.as_ref().is_none_or(|newest| newest.version_id < id)
+        self.newest
+            .as_ref()
+            .is_none_or(|newest| newest.version_id < id)
     }
 
     /// The version that a write would replace.
@@ -58,7 +62,12 @@ impl<R: Reader> Session<'_, R> {
             Versioning::Suspended if covered => read::older_null_row(&self.rows, name)?,
             _ => None,
         };
-        Ok(KeyState { newest, older_null, versioning, imported_ms: None })
+        Ok(KeyState {
+            newest,
+            older_null,
+            versioning,
+            imported_ms: None,
+        })
     }
 
     /// Reads the state of a key for a client's new version. Also returns the refusal if the precondition does not hold.
@@ -68,7 +77,12 @@ impl<R: Reader> Session<'_, R> {
         bucket: &BucketRecord,
         precondition: Option<&Precondition>,
     ) -> Result<(KeyState, Option<Outcome>)> {
-        let Some(Import { modified_ms, is_null, follows }) = Precondition::import_of(precondition) else {
+        let Some(Import {
+            modified_ms,
+            is_null,
+            follows,
+        }) = Precondition::import_of(precondition)
+        else {
             let state = self.key_state(name, bucket.versioning())?;
             let refused = refusal(precondition, state.target());
             return Ok((state, refused));
@@ -78,14 +92,23 @@ impl<R: Reader> Session<'_, R> {
             (_, true) => Versioning::Suspended,
             (_, false) => Versioning::Enabled,
         };
-        let state = KeyState { imported_ms: Some(*modified_ms), ..self.key_state(name, versioning)? };
-        let newest = state.newest.as_ref().map(|newest| match newest.null_version {
-            true => Selector::Null(true),
-            false => Selector::Id(newest.version_id),
-        });
+        let state = KeyState {
+            imported_ms: Some(*modified_ms),
+            ..self.key_state(name, versioning)?
+        };
+        let newest = state
+            .newest
+            .as_ref()
+            .map(|newest| match newest.null_version {
+                true => Selector::Null(true),
+                false => Selector::Id(newest.version_id),
+            });
         let refused = if newest != *follows || versioning == Versioning::Unversioned && !is_null {
             Some(Outcome::PreconditionFailed)
-        } else if state.replaced().is_some_and(|replaced| self.is_protected(replaced, false)) {
+        } else if state
+            .replaced()
+            .is_some_and(|replaced| self.is_protected(replaced, false))
+        {
             // No other write replaces a version in a bucket with Object Lock.
             Some(Outcome::ObjectLocked)
         } else {
@@ -107,8 +130,9 @@ impl<R: Reader> Session<'_, R> {
         if !version.is_delete_marker() && state.imported_ms.is_none() {
             version.lock = self.lock_of_new(bucket, version.lock);
         }
-        version.modified_ms =
-            state.imported_ms.unwrap_or_else(|| modified_ms(self.now_ms, state.newest.as_ref()));
+        version.modified_ms = state
+            .imported_ms
+            .unwrap_or_else(|| modified_ms(self.now_ms, state.newest.as_ref()));
         version.null_version = versioning != Versioning::Enabled;
         if let Some(null) = &state.older_null {
             self.drop_older(name, null, changes)?;
@@ -128,10 +152,20 @@ impl<R: Reader> Session<'_, R> {
                 self.link_older(name, newest, version.version_id)?;
             } else {
                 version.older = Some(newest.version_id);
-                let covered = VersionRecord { newer: Some(version.version_id), ..newest.clone() };
-                self.rows.put(name.version(newest.version_id), covered.to_row());
+                let covered = VersionRecord {
+                    newer: Some(version.version_id),
+                    ..newest.clone()
+                };
+                self.rows
+                    .put(name.version(newest.version_id), covered.to_row());
                 if newest.null_version {
-                    self.rows.put(name.null(), NullRecord { version_id: newest.version_id }.to_row());
+                    self.rows.put(
+                        name.null(),
+                        NullRecord {
+                            version_id: newest.version_id,
+                        }
+                        .to_row(),
+                    );
                 }
             }
         }
@@ -149,7 +183,11 @@ impl<R: Reader> Session<'_, R> {
     ) -> Result<Outcome> {
         let newest = read::newest_row(&self.rows, name)?;
         let is_newest = newest.is_some_and(|newest| newest.version_id == version.version_id);
-        let row = if is_newest { name.newest() } else { name.version(version.version_id) };
+        let row = if is_newest {
+            name.newest()
+        } else {
+            name.version(version.version_id)
+        };
         self.rows.put(row, version.to_row());
         let version = Arc::new(version);
         if is_newest {
@@ -164,7 +202,10 @@ impl<R: Reader> Session<'_, R> {
         version.has_blob_list = version.blobs.len() > 1;
         if !version.has_blob_list {
             self.rows.put(name.newest(), version.to_row());
-            version.blobs.iter().for_each(|blob| self.index_blob(name.version(version.version_id), blob));
+            version
+                .blobs
+                .iter()
+                .for_each(|blob| self.index_blob(name.version(version.version_id), blob));
             return version;
         }
         let blobs = std::mem::take(&mut version.blobs);
@@ -174,13 +215,30 @@ impl<R: Reader> Session<'_, R> {
             self.index_blob(row.clone(), blob);
             self.rows.put(row, blob.to_row());
         }
-        VersionRecord { blobs, has_blob_list: false, ..version }
+        VersionRecord {
+            blobs,
+            has_blob_list: false,
+            ..version
+        }
     }
 
     /// Adds a version to the totals and to its bucket's usage, or subtracts it.
-    fn count_object(&mut self, name: Name<'_>, version: &VersionRecord, change: fn(u64, u64) -> u64) {
+    fn count_object(
+        &mut self,
+        name: Name<'_>,
+        version: &VersionRecord,
+        change: fn(u64, u64) -> u64,
+    ) {
         let objects = u64::from(!version.is_delete_marker());
-        self.count_usage(name.bucket(), Usage { objects, object_bytes: version.size, part_bytes: 0 }, change);
+        self.count_usage(
+            name.bucket(),
+            Usage {
+                objects,
+                object_bytes: version.size,
+                part_bytes: 0,
+            },
+            change,
+        );
         let totals = self.totals();
         totals.objects = change(totals.objects, objects);
         totals.object_bytes = change(totals.object_bytes, version.size);
@@ -207,7 +265,10 @@ impl<R: Reader> Session<'_, R> {
         changes: &mut Vec<Change>,
     ) -> Result<()> {
         let mut newest = read::newest_row(&self.rows, name)?;
-        if newest.as_ref().is_some_and(|newest| newest.version_id == version.version_id) {
+        if newest
+            .as_ref()
+            .is_some_and(|newest| newest.version_id == version.version_id)
+        {
             self.release_blobs(name, version, changes)?;
             newest = self.promote_older(name, version)?;
         } else {
@@ -219,10 +280,16 @@ impl<R: Reader> Session<'_, R> {
     }
 
     /// Makes the next older version, if any, the key's newest version.
-    fn promote_older(&mut self, name: Name<'_>, removed: &VersionRecord) -> Result<Option<VersionRecord>> {
+    fn promote_older(
+        &mut self,
+        name: Name<'_>,
+        removed: &VersionRecord,
+    ) -> Result<Option<VersionRecord>> {
         let newest = name.newest();
-        let next = read::next_older_row(&self.rows, name, removed)?
-            .map(|next| VersionRecord { newer: None, ..next });
+        let next = read::next_older_row(&self.rows, name, removed)?.map(|next| VersionRecord {
+            newer: None,
+            ..next
+        });
         match &next {
             Some(next) => {
                 self.rows.delete(name.version(next.version_id));
@@ -248,18 +315,37 @@ impl<R: Reader> Session<'_, R> {
         if version.null_version {
             self.rows.delete(name.null());
         }
-        let Some(newer_id) = version.newer else { return Ok(()) };
+        let Some(newer_id) = version.newer else {
+            return Ok(());
+        };
         // Where linked rows meet unlinked ones, this scans once.
         let older = read::next_older_row(&self.rows, name, version)?;
-        let older_id = older.as_ref().map(|older| older.version_id).unwrap_or_default();
+        let older_id = older
+            .as_ref()
+            .map(|older| older.version_id)
+            .unwrap_or_default();
         if let Some(older) = older {
-            self.rows.put(name.version(older_id), VersionRecord { newer: Some(newer_id), ..older }.to_row());
+            self.rows.put(
+                name.version(older_id),
+                VersionRecord {
+                    newer: Some(newer_id),
+                    ..older
+                }
+                .to_row(),
+            );
         }
         for row in [name.version(newer_id), name.newest()] {
             if let Some(newer) = self.record::<VersionRecord>(&row)?
                 && newer.older == Some(version.version_id)
             {
-                self.rows.put(row, VersionRecord { older: Some(older_id), ..newer }.to_row());
+                self.rows.put(
+                    row,
+                    VersionRecord {
+                        older: Some(older_id),
+                        ..newer
+                    }
+                    .to_row(),
+                );
                 break;
             }
         }
@@ -267,10 +353,24 @@ impl<R: Reader> Session<'_, R> {
     }
 
     /// Links the next older version of `replaced` to the replacement.
-    fn link_older(&mut self, name: Name<'_>, replaced: &VersionRecord, replacement: Bytes16) -> Result<()> {
-        let Some(row) = replaced.older.map(|id| name.version(id)) else { return Ok(()) };
+    fn link_older(
+        &mut self,
+        name: Name<'_>,
+        replaced: &VersionRecord,
+        replacement: Bytes16,
+    ) -> Result<()> {
+        let Some(row) = replaced.older.map(|id| name.version(id)) else {
+            return Ok(());
+        };
         if let Some(older) = self.record::<VersionRecord>(&row)? {
-            self.rows.put(row, VersionRecord { newer: Some(replacement), ..older }.to_row());
+            self.rows.put(
+                row,
+                VersionRecord {
+                    newer: Some(replacement),
+                    ..older
+                }
+                .to_row(),
+            );
         }
         Ok(())
     }
@@ -286,9 +386,10 @@ impl<R: Reader> Session<'_, R> {
         let listed;
         let blobs = if version.has_blob_list {
             listed = read::with_blobs(&self.rows, name, version.clone())?.blobs;
-            (0..)
-                .zip(&listed)
-                .for_each(|(position, _)| self.rows.delete(name.version_part(version.version_id, position)));
+            (0..).zip(&listed).for_each(|(position, _)| {
+                self.rows
+                    .delete(name.version_part(version.version_id, position))
+            });
             &listed
         } else {
             &version.blobs
@@ -303,8 +404,15 @@ impl<R: Reader> Session<'_, R> {
 fn modified_ms(now_ms: u64, newest: Option<&VersionRecord>) -> u64 {
     const ORDINARY_SKEW_MS: u64 = 60_000;
     let lead_ms = newest.map_or(0, |newest| newest.modified_ms.saturating_sub(now_ms));
-    engine::reach!("time-kept-from-going-back", (1..=ORDINARY_SKEW_MS).contains(&lead_ms));
-    if lead_ms <= ORDINARY_SKEW_MS { now_ms + lead_ms } else { now_ms }
+    engine::reach!(
+        "time-kept-from-going-back",
+        (1..=ORDINARY_SKEW_MS).contains(&lead_ms)
+    );
+    if lead_ms <= ORDINARY_SKEW_MS {
+        now_ms + lead_ms
+    } else {
+        now_ms
+    }
 }
 
 /// Returns an id greater than `newest`, to replace a proposed id from a node whose clock is behind. Keeps the random
@@ -320,13 +428,24 @@ fn id_after(newest: Bytes16, proposed: Bytes16) -> Bytes16 {
 
 /// Adds a key's new current object to the change feed. If its blob list is not loaded, the key is only invalidated: loading
 /// up to 10,000 rows would let a small command cost every node that much, again and again.
-pub(super) fn announce(name: Name<'_>, newest: Option<Arc<VersionRecord>>, changes: &mut Vec<Change>) {
+pub(super) fn announce(
+    name: Name<'_>,
+    newest: Option<Arc<VersionRecord>>,
+    changes: &mut Vec<Change>,
+) {
     let current = newest.filter(|version| !version.is_delete_marker());
     let bucket = name.bucket().to_owned();
     let key = name.key().to_owned();
-    if current.as_ref().is_some_and(|version| version.has_blob_list) {
+    if current
+        .as_ref()
+        .is_some_and(|version| version.has_blob_list)
+    {
         changes.push(Change::Blobs { bucket, key });
     } else {
-        changes.push(Change::Key { bucket, key, current });
+        changes.push(Change::Key {
+            bucket,
+            key,
+            current,
+        });
     }
 }

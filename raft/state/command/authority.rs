@@ -51,9 +51,17 @@ pub struct AccessVersion {
 impl CommandKind {
     /// Wraps a write in its authority, if it has one. The write must be of a kind that [`Authorised::kind`] lists.
     pub fn under(self, authority: Option<Authority>) -> CommandKind {
-        let Some(authority) = authority else { return self };
-        assert!(self.written_bucket().is_some(), "only the write of an S3 request has an authority");
-        CommandKind::Authorised(Box::new(Authorised { authority, kind: Some(self) }))
+        let Some(authority) = authority else {
+            return self;
+        };
+        assert!(
+            self.written_bucket().is_some(),
+            "only the write of an S3 request has an authority"
+        );
+        CommandKind::Authorised(Box::new(Authorised {
+            authority,
+            kind: Some(self),
+        }))
     }
 
     /// Returns the write inside an [`Authorised`] command, and any other command itself.

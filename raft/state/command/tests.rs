@@ -9,22 +9,55 @@ use crate::state::record::{BlobRecord, ChecksumType, MemberRecord, ProfileRecord
 use crate::{Error, Result};
 
 fn command(kind: CommandKind) -> Command {
-    Command { at_ms: 300, ..Command::new([7; 16], kind) }
+    Command {
+        at_ms: 300,
+        ..Command::new([7; 16], kind)
+    }
 }
 
 pub(crate) fn one_of_each() -> Vec<Command> {
     let (bucket, key) = (String::from("b"), String::from("k"));
-    let precondition =
-        Some(Precondition { if_match: vec!["e".into()], if_none_match_any: true, ..Precondition::default() });
-    let blob = BlobRecord { data_id: id(9), size: 4, k: 1, ..BlobRecord::default() };
-    let version =
-        VersionRecord { version_id: id(1), size: 4, blobs: vec![blob.clone()], ..Default::default() };
-    let part = PartRecord { number: 2, blob: blob.clone(), size: 4, md5: id(3), ..PartRecord::default() };
-    let upload = UploadRecord { upload_id: id(4), bucket: "b".into(), key: "k".into(), ..Default::default() };
+    let precondition = Some(Precondition {
+        if_match: vec!["e".into()],
+        if_none_match_any: true,
+        ..Precondition::default()
+    });
+    let blob = BlobRecord {
+        data_id: id(9),
+        size: 4,
+        k: 1,
+        ..BlobRecord::default()
+    };
+    let version = VersionRecord {
+        version_id: id(1),
+        size: 4,
+        blobs: vec![blob.clone()],
+        ..Default::default()
+    };
+    let part = PartRecord {
+        number: 2,
+        blob: blob.clone(),
+        size: 4,
+        md5: id(3),
+        ..PartRecord::default()
+    };
+    let upload = UploadRecord {
+        upload_id: id(4),
+        bucket: "b".into(),
+        key: "k".into(),
+        ..Default::default()
+    };
     let upload_id = id(4);
     [
-        CommandKind::CreateBucket(CreateBucket { name: "b".into(), owner: "o".into(), ..Default::default() }),
-        CommandKind::DeleteBucket(DeleteBucket { name: "b".into(), ..Default::default() }),
+        CommandKind::CreateBucket(CreateBucket {
+            name: "b".into(),
+            owner: "o".into(),
+            ..Default::default()
+        }),
+        CommandKind::DeleteBucket(DeleteBucket {
+            name: "b".into(),
+            ..Default::default()
+        }),
         CommandKind::PutVersion(Box::new(PutVersion {
             bucket: bucket.clone(),
             key: key.clone(),
@@ -39,13 +72,26 @@ pub(crate) fn one_of_each() -> Vec<Command> {
             ..DeleteVersion::default()
         }),
         CommandKind::CreateUpload(Box::new(CreateUpload { upload })),
-        CommandKind::PutPart(Box::new(PutPart { bucket: bucket.clone(), key: key.clone(), upload_id, part })),
-        CommandKind::AbortUpload(AbortUpload { bucket: bucket.clone(), key: key.clone(), upload_id }),
+        CommandKind::PutPart(Box::new(PutPart {
+            bucket: bucket.clone(),
+            key: key.clone(),
+            upload_id,
+            part,
+        })),
+        CommandKind::AbortUpload(AbortUpload {
+            bucket: bucket.clone(),
+            key: key.clone(),
+            upload_id,
+        }),
         CommandKind::CompleteUpload(Box::new(CompleteUpload {
             bucket,
             key,
             upload_id,
-            parts: vec![CompletedPart { number: 2, md5: id(3), checksum: vec![1, 2, 3, 4] }],
+            parts: vec![CompletedPart {
+                number: 2,
+                md5: id(3),
+                checksum: vec![1, 2, 3, 4],
+            }],
             version_id: id(1),
             precondition,
             expected_checksum: Some(checksum(
@@ -55,12 +101,23 @@ pub(crate) fn one_of_each() -> Vec<Command> {
             )),
             expected_size: Some(4),
         })),
-        CommandKind::Reclaimed(Reclaimed { data_ids: vec![id(9)], rows: vec![id(8)], node: 0 }),
-        CommandKind::StartIncarnation(StartIncarnation { node: 1, nonce: 2, ..StartIncarnation::default() }),
+        CommandKind::Reclaimed(Reclaimed {
+            data_ids: vec![id(9)],
+            rows: vec![id(8)],
+            node: 0,
+        }),
+        CommandKind::StartIncarnation(StartIncarnation {
+            node: 1,
+            nonce: 2,
+            ..StartIncarnation::default()
+        }),
         CommandKind::Join(Join {
             token_id: id(10),
             expires_ms: 5,
-            member: Some(MemberRecord { node_id: id(11), ..MemberRecord::default() }),
+            member: Some(MemberRecord {
+                node_id: id(11),
+                ..MemberRecord::default()
+            }),
             replaces: Some(id(12)),
             ..Join::default()
         }),
@@ -69,9 +126,16 @@ pub(crate) fn one_of_each() -> Vec<Command> {
             key: "k".into(),
             row: vec![1, 2],
             old: blob.clone(),
-            new: BlobRecord { drives: vec![1, 2], ..blob },
+            new: BlobRecord {
+                drives: vec![1, 2],
+                ..blob
+            },
         })),
-        CommandKind::ChangeMember(ChangeMember { number: 2, from: 0, to: 1 }),
+        CommandKind::ChangeMember(ChangeMember {
+            number: 2,
+            from: 0,
+            to: 1,
+        }),
         CommandKind::ChangeBucket(ChangeBucket {
             name: "b".into(),
             setting: Some(Setting::Versioning(Versioning::Enabled.into())),
@@ -82,13 +146,21 @@ pub(crate) fn one_of_each() -> Vec<Command> {
             key: "k".into(),
             selector: Some(Selector::Current(true)),
             change: Some(VersionChange::Retention(ChangeRetention {
-                retention: Some(Retention { mode: 1, until_ms: 300 }),
+                retention: Some(Retention {
+                    mode: 1,
+                    until_ms: 300,
+                }),
                 bypasses_governance: true,
             })),
         }),
     ]
     .into_iter()
-    .chain([CommandKind::Noop(Noop {})].into_iter().chain(encryption()).chain(topology()))
+    .chain(
+        [CommandKind::Noop(Noop {})]
+            .into_iter()
+            .chain(encryption())
+            .chain(topology()),
+    )
     .map(command)
     .collect()
 }
@@ -96,23 +168,41 @@ pub(crate) fn one_of_each() -> Vec<Command> {
 fn encryption() -> [CommandKind; 2] {
     [
         CommandKind::ChangeEncryption(ChangeEncryption {
-            from: Some(EncryptionRecord { master: 1, retiring: None }),
-            to: EncryptionRecord { master: 2, retiring: Some(1) },
+            from: Some(EncryptionRecord {
+                master: 1,
+                retiring: None,
+            }),
+            to: EncryptionRecord {
+                master: 2,
+                retiring: Some(1),
+            },
         }),
         CommandKind::RewrapKeys(Box::new(RewrapKeys {
             bucket: "b".into(),
             key: "k".into(),
             row: vec![1, 2],
             retiring: 1,
-            new: RewrappedKey { data_id: id(9), key: WrappedKey { by: 2, ..WrappedKey::default() } },
+            new: RewrappedKey {
+                data_id: id(9),
+                key: WrappedKey {
+                    by: 2,
+                    ..WrappedKey::default()
+                },
+            },
         })),
     ]
 }
 
 fn topology() -> [CommandKind; 5] {
-    let (change, profile) = (TopologyChange::Remove.into(), |k, m| Some(ProfileRecord { k, m }));
+    let (change, profile) = (TopologyChange::Remove.into(), |k, m| {
+        Some(ProfileRecord { k, m })
+    });
     [
-        CommandKind::Join(Join { unavailable_drives: vec![2, 0x1_0001], force: true, ..Join::default() }),
+        CommandKind::Join(Join {
+            unavailable_drives: vec![2, 0x1_0001],
+            force: true,
+            ..Join::default()
+        }),
         CommandKind::ChangeTopology(ChangeTopology {
             node: 3,
             drive: Some(0),
@@ -142,16 +232,26 @@ fn topology() -> [CommandKind; 5] {
             scrub: Some(true),
             ..ChangeSettings::default()
         }),
-        CommandKind::SaveScrub(SaveScrub { node: 3, progress: ScrubRecord::default() }),
+        CommandKind::SaveScrub(SaveScrub {
+            node: 3,
+            progress: ScrubRecord::default(),
+        }),
     ]
 }
 
 #[test]
 fn the_numbers_of_topology_changes_are_frozen_and_a_later_one_is_not_taken_for_a_drain() {
     use TopologyChange::{Drain, MarkIn, MarkOut, Remove, SaveOutage, Undrain};
-    assert_eq!([Drain, Undrain, Remove, MarkOut, MarkIn, SaveOutage].map(i32::from), [0, 1, 2, 3, 4, 5]);
-    let of =
-        |change| command(CommandKind::ChangeTopology(ChangeTopology { change, ..ChangeTopology::default() }));
+    assert_eq!(
+        [Drain, Undrain, Remove, MarkOut, MarkIn, SaveOutage].map(i32::from),
+        [0, 1, 2, 3, 4, 5]
+    );
+    let of = |change| {
+        command(CommandKind::ChangeTopology(ChangeTopology {
+            change,
+            ..ChangeTopology::default()
+        }))
+    };
     assert!(of(5).is_known() && !of(6).is_known());
 }
 
@@ -161,12 +261,17 @@ fn single(command: &Command) -> Vec<u8> {
 }
 
 fn decoded(entry: &[u8]) -> Result<Vec<Command>> {
-    Proposal::from_bytes(entry.to_vec()).take_commands().map(|entry| entry.commands)
+    Proposal::from_bytes(entry.to_vec())
+        .take_commands()
+        .map(|entry| entry.commands)
 }
 
 #[test]
 fn the_bytes_of_every_command_are_frozen() {
-    let got: Vec<_> = one_of_each().iter().map(|command| hex::encode(single(command))).collect();
+    let got: Vec<_> = one_of_each()
+        .iter()
+        .map(|command| hex::encode(single(command)))
+        .collect();
     assert_eq!(got, GOLDEN);
     for (golden, command) in GOLDEN.iter().zip(one_of_each()) {
         assert_eq!(decoded(&hex::decode(golden).unwrap()).unwrap(), [command]);
@@ -175,43 +280,88 @@ fn the_bytes_of_every_command_are_frozen() {
 
 #[test]
 fn the_bytes_of_the_commands_of_rotation_and_recovery_are_frozen() {
-    let step = |step| CommandKind::ChangeCa(ChangeCa { step: Some(step), round: 2, node: 3 });
-    let settings =
-        ChangeSettings { backup_interval_ms: Some(1), end_recovery: true, ..ChangeSettings::default() };
+    let step = |step| {
+        CommandKind::ChangeCa(ChangeCa {
+            step: Some(step),
+            round: 2,
+            node: 3,
+        })
+    };
+    let settings = ChangeSettings {
+        backup_interval_ms: Some(1),
+        end_recovery: true,
+        ..ChangeSettings::default()
+    };
     for (kind, golden) in [
         (step(CaStep::Request(true)), "b20206080120022803"),
         (step(CaStep::Introduce("c".into())), "b2020712016320022803"),
         (step(CaStep::Complete(3)), "b20206180320022803"),
         (CommandKind::ChangeSettings(settings), "a2020448015001"),
-        (CommandKind::Join(Join { readmit: true, ..Join::default() }), "4001"),
+        (
+            CommandKind::Join(Join {
+                readmit: true,
+                ..Join::default()
+            }),
+            "4001",
+        ),
     ] {
         let bytes = hex::encode(command(kind.clone()).encode_to_vec());
         assert!(bytes.ends_with(golden), "{bytes}");
-        assert_eq!(kind.generation(), crate::state::generation::FIRST_GENERATION);
+        assert_eq!(
+            kind.generation(),
+            crate::state::generation::FIRST_GENERATION
+        );
     }
 }
 
 #[test]
 fn the_bytes_of_the_commands_of_generation_6_are_frozen() {
-    let bucket =
-        |setting| CommandKind::ChangeBucket(ChangeBucket { name: "b".into(), setting: Some(setting) });
-    let expire = Expire { is_upload: true, was_current: true, seen_ms: 3, ..Expire::default() };
-    let usage = ChangeUsage { quota_bytes: Some(1), quota_objects: Some(2), ..ChangeUsage::default() };
+    let bucket = |setting| {
+        CommandKind::ChangeBucket(ChangeBucket {
+            name: "b".into(),
+            setting: Some(setting),
+        })
+    };
+    let expire = Expire {
+        is_upload: true,
+        was_current: true,
+        seen_ms: 3,
+        ..Expire::default()
+    };
+    let usage = ChangeUsage {
+        quota_bytes: Some(1),
+        quota_objects: Some(2),
+        ..ChangeUsage::default()
+    };
     for (kind, golden) in [
         (
-            CommandKind::ChangeKey(Box::new(ChangeKey { name: "n".into(), old: None, new: None })),
+            CommandKind::ChangeKey(Box::new(ChangeKey {
+                name: "n".into(),
+                old: None,
+                new: None,
+            })),
             "ba02030a016e",
         ),
         (CommandKind::ChangeUsage(usage), "c2020410011802"),
-        (CommandKind::Expire(Box::new(expire)), "ca020a1a00200128013a004003"),
         (
-            CommandKind::SaveLifecycle(SaveLifecycle { bucket: "b".into(), progress: None, clock: None }),
+            CommandKind::Expire(Box::new(expire)),
+            "ca020a1a00200128013a004003",
+        ),
+        (
+            CommandKind::SaveLifecycle(SaveLifecycle {
+                bucket: "b".into(),
+                progress: None,
+                clock: None,
+            }),
             "d202030a0162",
         ),
         (bucket(Setting::Policy("p".into())), "0a01623a0170"),
         (bucket(Setting::Cors(Default::default())), "0a01624200"),
         (bucket(Setting::Lifecycle(Default::default())), "0a01624a00"),
-        (bucket(Setting::PublicAccessBlock(Default::default())), "0a01625200"),
+        (
+            bucket(Setting::PublicAccessBlock(Default::default())),
+            "0a01625200",
+        ),
         (bucket(Setting::Grants(1)), "0a01626801"),
     ] {
         let bytes = hex::encode(command(kind.clone()).encode_to_vec());
@@ -222,20 +372,41 @@ fn the_bytes_of_the_commands_of_generation_6_are_frozen() {
 
 #[test]
 fn a_read_only_administrator_is_stored_only_once_every_member_knows_the_field() {
-    let key = crate::state::record::KeyRecord { is_read_only_admin: true, ..Default::default() };
+    let key = crate::state::record::KeyRecord {
+        is_read_only_admin: true,
+        ..Default::default()
+    };
     assert_eq!(hex::encode(key.encode_to_vec()), "6001");
-    let kind = CommandKind::ChangeKey(Box::new(ChangeKey { new: Some(key), ..ChangeKey::default() }));
+    let kind = CommandKind::ChangeKey(Box::new(ChangeKey {
+        new: Some(key),
+        ..ChangeKey::default()
+    }));
     assert_eq!(kind.generation(), 8);
 }
 
 #[test]
 fn an_entry_holds_many_commands() {
     let proposal = Proposal::of(u64::MAX, one_of_each());
-    let commands = Proposal::from_bytes(proposal.bytes().to_vec()).take_commands().unwrap();
-    assert_eq!((commands.at_ms, &commands.commands), (u64::MAX, &one_of_each()));
-    assert_eq!(proposal.take_commands().unwrap(), commands, "the original commands");
-    let each = one_of_each().iter().map(|command| Proposal::bytes_of(command).unwrap()).sum::<usize>();
-    let digest = Some(crate::state::record::DigestRecord { index: u64::MAX, hash: 1 });
+    let commands = Proposal::from_bytes(proposal.bytes().to_vec())
+        .take_commands()
+        .unwrap();
+    assert_eq!(
+        (commands.at_ms, &commands.commands),
+        (u64::MAX, &one_of_each())
+    );
+    assert_eq!(
+        proposal.take_commands().unwrap(),
+        commands,
+        "the original commands"
+    );
+    let each = one_of_each()
+        .iter()
+        .map(|command| Proposal::bytes_of(command).unwrap())
+        .sum::<usize>();
+    let digest = Some(crate::state::record::DigestRecord {
+        index: u64::MAX,
+        hash: 1,
+    });
     let stamp = crate::consensus::proposal::Stamp {
         at_ms: u64::MAX,
         passed_ms: u64::MAX,
@@ -248,21 +419,37 @@ fn an_entry_holds_many_commands() {
     let two = Proposal::of(300, one_of_each()[..2].to_vec());
     assert_eq!(hex::encode(two.bytes()), TWO);
     let of_generation_1 = TWO.replacen("1005", "1001", 1);
-    assert_eq!(decoded(&hex::decode(of_generation_1).unwrap()).unwrap(), one_of_each()[..2]);
+    assert_eq!(
+        decoded(&hex::decode(of_generation_1).unwrap()).unwrap(),
+        one_of_each()[..2]
+    );
 }
 
 #[test]
 fn every_selector_round_trips() {
-    for selector in [Selector::Current(true), Selector::Null(true), Selector::Id(id(5))] {
-        let delete = DeleteVersion { selector: Some(selector), ..DeleteVersion::default() };
+    for selector in [
+        Selector::Current(true),
+        Selector::Null(true),
+        Selector::Id(id(5)),
+    ] {
+        let delete = DeleteVersion {
+            selector: Some(selector),
+            ..DeleteVersion::default()
+        };
         let command = command(CommandKind::DeleteVersion(delete));
-        assert_eq!(decoded(Proposal::of(1, vec![command.clone()]).bytes()).unwrap(), [command]);
+        assert_eq!(
+            decoded(Proposal::of(1, vec![command.clone()]).bytes()).unwrap(),
+            [command]
+        );
     }
 }
 
 #[test]
 fn a_kind_of_a_later_version_decodes_as_none() {
-    let mut entry = single(&Command { kind: None, ..command(CommandKind::Reclaimed(Reclaimed::default())) });
+    let mut entry = single(&Command {
+        kind: None,
+        ..command(CommandKind::Reclaimed(Reclaimed::default()))
+    });
     entry.extend_from_slice(&[0xfa, 0x07, 1, 0]); // Field 127: a future kind.
     assert_eq!(decoded(&entry).unwrap()[0].kind, None);
 }
@@ -272,7 +459,10 @@ fn entries_that_are_not_commands_are_refused() {
     // The last one needs the formats of generation 99.
     for entry in [&b""[..], &[3], &[2, 0xff], &[1, 0xff], &[2, 0x10, 99]] {
         assert!(
-            matches!(decoded(entry), Err(Error::Corrupt { .. } | Error::Refused(_) | Error::TooOld { .. })),
+            matches!(
+                decoded(entry),
+                Err(Error::Corrupt { .. } | Error::Refused(_) | Error::TooOld { .. })
+            ),
             "{entry:?}"
         );
     }
@@ -281,12 +471,31 @@ fn entries_that_are_not_commands_are_refused() {
 
 #[test]
 fn the_longest_complete_fits_and_what_is_longer_is_refused() {
-    let parts = (1..=10_000).map(|number| CompletedPart { number, md5: id(1), checksum: vec![0xff; 64] });
-    let mut complete = CompleteUpload { parts: parts.collect(), key: "k".repeat(1024), ..Default::default() };
-    assert!(Proposal::bytes_of(&command(CommandKind::CompleteUpload(Box::new(complete.clone())))).is_ok());
+    let parts = (1..=10_000).map(|number| CompletedPart {
+        number,
+        md5: id(1),
+        checksum: vec![0xff; 64],
+    });
+    let mut complete = CompleteUpload {
+        parts: parts.collect(),
+        key: "k".repeat(1024),
+        ..Default::default()
+    };
+    assert!(
+        Proposal::bytes_of(&command(CommandKind::CompleteUpload(Box::new(
+            complete.clone()
+        ))))
+        .is_ok()
+    );
     complete.parts.extend_from_within(..);
     let refused = Proposal::bytes_of(&command(CommandKind::CompleteUpload(Box::new(complete))));
-    assert!(matches!(refused, Err(Error::TooLarge { limit: MAX_COMMAND_BYTES, .. })));
+    assert!(matches!(
+        refused,
+        Err(Error::TooLarge {
+            limit: MAX_COMMAND_BYTES,
+            ..
+        })
+    ));
 }
 
 proptest! {
@@ -348,14 +557,20 @@ const GOLDEN: &[&str] = &[
 
 #[test]
 fn the_bytes_of_an_authorised_write_are_frozen() {
-    let named = AccessVersion { name: "n".into(), version: None };
+    let named = AccessVersion {
+        name: "n".into(),
+        version: None,
+    };
     let authority = Authority {
         keys: vec![named.clone()],
         bucket: Some(Bytes16::default()),
         source: Some(named),
         expires_ms: Some(7),
     };
-    let write = CommandKind::DeleteBucket(DeleteBucket { name: "b".into(), ..Default::default() });
+    let write = CommandKind::DeleteBucket(DeleteBucket {
+        name: "b".into(),
+        ..Default::default()
+    });
     let authorised = command(write.under(Some(authority)));
     let bytes = authorised.encode_to_vec();
     assert!(hex::encode(&bytes).ends_with("da02160a0e0a030a016e12001a030a016e20078a01030a0162"));

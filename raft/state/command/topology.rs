@@ -81,7 +81,10 @@ pub struct StatedProfile {
 
 impl From<&Layout> for StatedProfile {
     fn from(layout: &Layout) -> StatedProfile {
-        StatedProfile { profile: layout.profile().into(), has_several_nodes: layout.has_several_nodes() }
+        StatedProfile {
+            profile: layout.profile().into(),
+            has_several_nodes: layout.has_several_nodes(),
+        }
     }
 }
 
@@ -166,6 +169,12 @@ impl ChangeTopology {
     /// Builds the command that saves the time for which a node, or one of its drives, has been down.
     pub fn save_outage(node: u16, drive: Option<u32>, outage_ms: u64) -> ChangeTopology {
         let change = TopologyChange::SaveOutage.into();
-        ChangeTopology { node: node.into(), drive, change, outage_ms, ..ChangeTopology::default() }
+        ChangeTopology {
+            node: node.into(),
+            drive,
+            change,
+            outage_ms,
+            ..ChangeTopology::default()
+        }
     }
 }

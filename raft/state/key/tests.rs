@@ -16,20 +16,42 @@ fn the_bytes_of_row_keys_are_frozen() {
     assert_eq!(APPLIED, b"sapplied");
     assert_eq!(bucket("b").unwrap(), b"bb\0");
     assert_eq!(name.newest(), "vb\0k/ü\0".as_bytes());
-    assert_eq!(hex_of(&name.version_part(id(0x0f), 258)), format!("7762006b2fc3bc00{}0102", "0f".repeat(16)));
-    assert_eq!(hex_of(&name.version(id(0x0f))), format!("7662006b2fc3bc00{}", "f0".repeat(16)));
-    assert_eq!(hex_of(&name.upload(id(0x0f))), format!("7562006b2fc3bc00{}", "0f".repeat(16)));
-    assert_eq!(hex_of(&name.part(id(0x0f), 258)), format!("7562006b2fc3bc00{}0102", "0f".repeat(16)));
+    assert_eq!(
+        hex_of(&name.version_part(id(0x0f), 258)),
+        format!("7762006b2fc3bc00{}0102", "0f".repeat(16))
+    );
+    assert_eq!(
+        hex_of(&name.version(id(0x0f))),
+        format!("7662006b2fc3bc00{}", "f0".repeat(16))
+    );
+    assert_eq!(
+        hex_of(&name.upload(id(0x0f))),
+        format!("7562006b2fc3bc00{}", "0f".repeat(16))
+    );
+    assert_eq!(
+        hex_of(&name.part(id(0x0f), 258)),
+        format!("7562006b2fc3bc00{}0102", "0f".repeat(16))
+    );
     assert_eq!(hex_of(&reclaim(id(3))), format!("67{}", "03".repeat(16)));
     assert_eq!(credential("AK"), b"kAK");
     assert_eq!(
         (SETTINGS, &scrub(258)[..], &census(258)[..]),
-        (&b"ssettings"[..], &b"sscrub\x01\x02"[..], &b"c\0\0\x01\x02"[..])
+        (
+            &b"ssettings"[..],
+            &b"sscrub\x01\x02"[..],
+            &b"c\0\0\x01\x02"[..]
+        )
     );
     let group = crate::state::record::tests::blob(0, 5).group().unwrap();
     let row = index(&group, id(3));
-    assert_eq!(hex_of(&row), format!("7000070100010000000001{}", "03".repeat(16)));
-    assert_eq!((decode(&row), decode_index(&row)), (Ok(RowKey::Index), Ok((group, id(3)))));
+    assert_eq!(
+        hex_of(&row),
+        format!("7000070100010000000001{}", "03".repeat(16))
+    );
+    assert_eq!(
+        (decode(&row), decode_index(&row)),
+        (Ok(RowKey::Index), Ok((group, id(3))))
+    );
     assert!(decode(&row[..row.len() - 1]).is_err() && decode(&[&row[..], &[0]].concat()).is_err());
 }
 
@@ -39,24 +61,51 @@ fn row_keys_decode_as_they_were_encoded() {
     assert_eq!(decode(APPLIED), Ok(RowKey::Cluster(b"applied")));
     assert_eq!(decode(&bucket("b").unwrap()), Ok(RowKey::Bucket("b")));
     assert_eq!(decode(&name.newest()), Ok(RowKey::Newest(name)));
-    assert_eq!(decode(&name.version_part(id(0), 9)), Ok(RowKey::VersionPart(name, id(0), 9)));
+    assert_eq!(
+        decode(&name.version_part(id(0), 9)),
+        Ok(RowKey::VersionPart(name, id(0), 9))
+    );
     assert_eq!(decode(&name.null()), Ok(RowKey::Null(name)));
-    assert_eq!(decode(&name.version(id(0))), Ok(RowKey::Version(name, id(0))));
+    assert_eq!(
+        decode(&name.version(id(0))),
+        Ok(RowKey::Version(name, id(0)))
+    );
     assert_eq!(decode(&name.upload(id(0))), Ok(RowKey::Upload(name, id(0))));
-    assert_eq!(decode(&name.part(id(0), 9)), Ok(RowKey::Part(name, id(0), 9)));
+    assert_eq!(
+        decode(&name.part(id(0), 9)),
+        Ok(RowKey::Part(name, id(0), 9))
+    );
     assert_eq!(decode(&reclaim(id(0))), Ok(RowKey::Reclaim(id(0))));
     assert_eq!(decode(&credential("AK")), Ok(RowKey::Credential(b"AK")));
-    for wrong in
-        [&b""[..], b"x", b"b", b"bb", b"b\0", b"bb\0x", b"nb\0k", b"nb\0\0", b"vb\0k\0short", b"n\xff\0k\0"]
-    {
+    for wrong in [
+        &b""[..],
+        b"x",
+        b"b",
+        b"bb",
+        b"b\0",
+        b"bb\0x",
+        b"nb\0k",
+        b"nb\0\0",
+        b"vb\0k\0short",
+        b"n\xff\0k\0",
+    ] {
         assert!(decode(wrong).is_err(), "{wrong:?}");
     }
 }
 
 #[test]
 fn names_that_cannot_be_in_row_keys_are_refused() {
-    for (bucket, key) in [("", "k"), ("b", ""), ("b\0", "k"), ("b", "k\0"), ("b", "\0")] {
-        assert!(matches!(Name::new(bucket, key), Err(Error::InvalidName(_))), "{bucket:?} {key:?}");
+    for (bucket, key) in [
+        ("", "k"),
+        ("b", ""),
+        ("b\0", "k"),
+        ("b", "k\0"),
+        ("b", "\0"),
+    ] {
+        assert!(
+            matches!(Name::new(bucket, key), Err(Error::InvalidName(_))),
+            "{bucket:?} {key:?}"
+        );
     }
     assert!(Name::new("b", &"k".repeat(MAX_KEY_BYTES)).is_ok());
     assert!(Name::new("b", &"k".repeat(MAX_KEY_BYTES + 1)).is_err());

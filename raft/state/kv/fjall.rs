@@ -21,7 +21,9 @@ use ::fjall::compaction::filter::{
     CompactionFilter, CompactionFilterResult, Context, Factory, ItemAccessor, Verdict,
 };
 use ::fjall::config::{PartitioningPolicy, PinningPolicy, RestartIntervalPolicy};
-use ::fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, PersistMode, Readable, Snapshot};
+use ::fjall::{
+    AbstractTree, Database, Keyspace, KeyspaceCreateOptions, PersistMode, Readable, Snapshot,
+};
 
 use super::{Batch, Kv, Reader, Slice, Visit};
 use crate::state::key::{APPLIED, TAG_VERSION};
@@ -44,7 +46,10 @@ impl StoreMemory {
     /// Divides `bytes` between the write buffers and the block cache.
     pub fn within(bytes: u64) -> StoreMemory {
         let write_buffer = (bytes / 3 / WRITE_BUFFERS).min(WRITE_BUFFER_BYTES);
-        StoreMemory { cache: bytes - WRITE_BUFFERS * write_buffer, write_buffer }
+        StoreMemory {
+            cache: bytes - WRITE_BUFFERS * write_buffer,
+            write_buffer,
+        }
     }
 
     /// Returns the sum of the cache and the write buffers.
@@ -110,15 +115,21 @@ impl FjallKv {
             .with_compaction_filter_factories(Arc::new(|_| Some(Arc::new(DropTombstones))))
             .open()
             .map_err(store_error)?;
-        let mut generations: Vec<u64> =
-            database.list_keyspace_names().iter().filter_map(|name| generation_of(name)).collect();
+        let mut generations: Vec<u64> = database
+            .list_keyspace_names()
+            .iter()
+            .filter_map(|name| generation_of(name))
+            .collect();
         generations.sort_unstable();
         generations.dedup();
         let mut current = Keyspaces::open(&database, generations.pop().unwrap_or(0))?;
         for generation in generations.into_iter().rev() {
             let older = Keyspaces::open(&database, generation)?;
-            let replaced =
-                if current.has_applied_state()? { older } else { std::mem::replace(&mut current, older) };
+            let replaced = if current.has_applied_state()? {
+                older
+            } else {
+                std::mem::replace(&mut current, older)
+            };
             replaced.delete(&database)?;
         }
         let (keyspaces, poisoned) = (RwLock::new(Arc::new(current)), AtomicBool::new(false));
@@ -139,7 +150,10 @@ impl FjallKv {
     }
 
     fn keyspaces(&self) -> Arc<Keyspaces> {
-        self.keyspaces.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.keyspaces
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     /// Runs a write unless an earlier one failed; a failure poisons the store.
@@ -155,7 +169,8 @@ impl FjallKv {
 
     fn write_to(&self, keyspaces: &Keyspaces, batch: Batch) -> Result<()> {
         self.guarded(|| {
-            let mut out = ::fjall::OwnedWriteBatch::with_capacity(self.database.clone(), batch.changes.len());
+            let mut out =
+                ::fjall::OwnedWriteBatch::with_capacity(self.database.clone(), batch.changes.len());
             for (key, value) in batch.changes {
                 let keyspace = keyspaces.of(&key);
                 out.insert(keyspace, key, value.unwrap_or_else(Slice::empty));
@@ -169,17 +184,27 @@ impl FjallKv {
     /// Flushes write buffers above the configured size, and frees those that fjall no longer uses. fjall's own limit cannot change
     /// after a keyspace is created.
     fn manage_write_buffers(&self, keyspaces: &Keyspaces) -> ::fjall::Result<()> {
-        let mut buffers = self.write_buffers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut buffers = self
+            .write_buffers
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         for keyspace in [&keyspaces.versions, &keyspaces.others] {
             let buffer = keyspace.tree.active_memtable();
-            if self.write_buffer_bytes < WRITE_BUFFER_BYTES && buffer.size() > self.write_buffer_bytes {
+            if self.write_buffer_bytes < WRITE_BUFFER_BYTES
+                && buffer.size() > self.write_buffer_bytes
+            {
                 keyspace.rotate_memtable()?;
             }
-            if !buffers.iter().any(|known| std::ptr::addr_eq(Arc::as_ptr(known), Arc::as_ptr(&buffer))) {
+            if !buffers
+                .iter()
+                .any(|known| std::ptr::addr_eq(Arc::as_ptr(known), Arc::as_ptr(&buffer)))
+            {
                 buffers.push(buffer);
             }
         }
-        let unused: Vec<_> = buffers.extract_if(.., |buffer| Arc::strong_count(buffer) == 1).collect();
+        let unused: Vec<_> = buffers
+            .extract_if(.., |buffer| Arc::strong_count(buffer) == 1)
+            .collect();
         if !unused.is_empty()
             && let Err(error) = engine::io::spawn_thread("free-rows", move || drop(unused))
         {
@@ -197,7 +222,12 @@ impl FjallKv {
         let (mut applied, mut batch) = (Batch::default(), Batch::default());
         for row in rows {
             let (key, value) = row?;
-            if key == APPLIED { &mut applied } else { &mut batch }.put(key, value);
+            if key == APPLIED {
+                &mut applied
+            } else {
+                &mut batch
+            }
+            .put(key, value);
             if batch.changes.len() == REPLACE_ROWS {
                 self.write_to(new, std::mem::take(&mut batch))?;
             }
@@ -225,17 +255,26 @@ impl Factory for DropTombstones {
 
 impl CompactionFilter for DropTombstones {
     fn filter_item(&mut self, item: ItemAccessor<'_>, context: &Context) -> CompactionFilterResult {
-        Ok(if context.is_last_level && item.value()?.is_empty() { Verdict::Remove } else { Verdict::Keep })
+        Ok(if context.is_last_level && item.value()?.is_empty() {
+            Verdict::Remove
+        } else {
+            Verdict::Keep
+        })
     }
 }
 
 /// The name of a keyspace. The first generation has no number.
 fn name_of(keyspace: &str, generation: u64) -> String {
-    if generation == 0 { keyspace.to_owned() } else { format!("{keyspace}-{generation}") }
+    if generation == 0 {
+        keyspace.to_owned()
+    } else {
+        format!("{keyspace}-{generation}")
+    }
 }
 
 fn generation_of(name: &str) -> Option<u64> {
-    name.split_once('-').map_or(Some(0), |(_, generation)| generation.parse().ok())
+    name.split_once('-')
+        .map_or(Some(0), |(_, generation)| generation.parse().ok())
 }
 
 impl Keyspaces {
@@ -243,40 +282,62 @@ impl Keyspaces {
         let options = || {
             KeyspaceCreateOptions::default()
                 .max_memtable_size(WRITE_BUFFER_BYTES)
-                .compaction_strategy(Arc::new(Leveled::default().with_table_target_size(TABLE_BYTES)))
+                .compaction_strategy(Arc::new(
+                    Leveled::default().with_table_target_size(TABLE_BYTES),
+                ))
                 .index_block_pinning_policy(PinningPolicy::new([true, false]))
                 .filter_block_pinning_policy(PinningPolicy::new([true, false]))
                 .index_block_partitioning_policy(PartitioningPolicy::new([false, true]))
                 .filter_block_partitioning_policy(PartitioningPolicy::new([false, true]))
                 .data_block_restart_interval_policy(RestartIntervalPolicy::all(16))
         };
-        let versions = database.keyspace(&name_of("versions", generation), options).map_err(store_error)?;
-        let others = database.keyspace(&name_of("others", generation), options).map_err(store_error)?;
-        Ok(Keyspaces { generation, versions, others })
+        let versions = database
+            .keyspace(&name_of("versions", generation), options)
+            .map_err(store_error)?;
+        let others = database
+            .keyspace(&name_of("others", generation), options)
+            .map_err(store_error)?;
+        Ok(Keyspaces {
+            generation,
+            versions,
+            others,
+        })
     }
 
     fn has_applied_state(&self) -> Result<bool> {
-        Ok(self.others.get(APPLIED).map_err(store_error)?.is_some_and(|value| !value.is_empty()))
+        Ok(self
+            .others
+            .get(APPLIED)
+            .map_err(store_error)?
+            .is_some_and(|value| !value.is_empty()))
     }
 
     /// Deletes both keyspaces. Their files are removed once the last snapshot that uses them is dropped.
     fn delete(&self, database: &Database) -> Result<()> {
         // Delete the keyspace with the applied state first: a generation without it is never preferred to another.
         for keyspace in [&self.others, &self.versions] {
-            database.delete_keyspace(keyspace.clone()).map_err(store_error)?;
+            database
+                .delete_keyspace(keyspace.clone())
+                .map_err(store_error)?;
         }
         Ok(())
     }
 
     fn of(&self, key: &[u8]) -> &Keyspace {
-        if key.first() >= Some(&TAG_VERSION) { &self.versions } else { &self.others }
+        if key.first() >= Some(&TAG_VERSION) {
+            &self.versions
+        } else {
+            &self.others
+        }
     }
 }
 
 fn store_error(error: ::fjall::Error) -> Error {
     match error {
         ::fjall::Error::Poisoned => Error::Poisoned,
-        ::fjall::Error::Locked => Error::Store("its directory is locked by another process".to_owned()),
+        ::fjall::Error::Locked => {
+            Error::Store("its directory is locked by another process".to_owned())
+        }
         other if is_damage(&other) => Error::StoreDamaged(other.to_string()),
         other => Error::Store(other.to_string()),
     }
@@ -285,7 +346,9 @@ fn store_error(error: ::fjall::Error) -> Error {
 /// Whether an error is about the contents of the files, and not about a resource or a permission.
 fn is_damage(error: &::fjall::Error) -> bool {
     use std::io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
-    let mut causes = std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
+    let mut causes = std::iter::successors(Some(error as &dyn std::error::Error), |error| {
+        error.source()
+    });
     match causes.find_map(|cause| cause.downcast_ref::<std::io::Error>()) {
         Some(cause) => matches!(cause.kind(), InvalidData | NotFound | UnexpectedEof),
         None => !matches!(error, ::fjall::Error::KeyspaceDeleted),
@@ -298,7 +361,11 @@ impl Kv for FjallKv {
     fn snapshot(&self) -> FjallSnapshot {
         // Take the keyspaces before the snapshot: if they are replaced in between, their rows no longer change.
         let keyspaces = self.keyspaces();
-        FjallSnapshot { snapshot: self.database.snapshot(), keyspaces, on_damage: self.on_damage.clone() }
+        FjallSnapshot {
+            snapshot: self.database.snapshot(),
+            keyspaces,
+            on_damage: self.on_damage.clone(),
+        }
     }
 
     fn write(&self, batch: Batch) -> Result<()> {
@@ -321,7 +388,10 @@ impl Kv for FjallKv {
             }
             return Err(error);
         }
-        *self.keyspaces.write().unwrap_or_else(PoisonError::into_inner) = new;
+        *self
+            .keyspaces
+            .write()
+            .unwrap_or_else(PoisonError::into_inner) = new;
         old.delete(&self.database)
     }
 }
@@ -343,7 +413,13 @@ impl FjallSnapshot {
     }
 
     /// Scans one keyspace; returns whether the visitor stopped the scan.
-    fn scan_in(&self, keyspace: &Keyspace, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<bool> {
+    fn scan_in(
+        &self,
+        keyspace: &Keyspace,
+        start: &[u8],
+        end: &[u8],
+        visit: &mut Visit<'_>,
+    ) -> Result<bool> {
         if start >= end {
             return Ok(false);
         }
@@ -367,7 +443,9 @@ impl Reader for FjallSnapshot {
     }
 
     fn scan_with_tombstones(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()> {
-        let Keyspaces { versions, others, .. } = &*self.keyspaces;
+        let Keyspaces {
+            versions, others, ..
+        } = &*self.keyspaces;
         let first: &[u8] = &[TAG_VERSION];
         if !self.scan_in(others, start, end.min(first), visit)? {
             self.scan_in(versions, start.max(first), end, visit)?;
@@ -386,7 +464,10 @@ mod tests {
         let kv = FjallKv::open(directory.path()).unwrap();
         for (count, value) in [(101, Some(Slice::from(*b"1"))), (100, None)] {
             let changes = (0..count).map(|number| ([TAG_VERSION, number].into(), value.clone()));
-            kv.write(Batch { changes: changes.collect() }).unwrap();
+            kv.write(Batch {
+                changes: changes.collect(),
+            })
+            .unwrap();
             kv.keyspaces().versions.rotate_memtable_and_wait().unwrap();
         }
         let chunk = |kv: &FjallKv| {
@@ -407,7 +488,13 @@ mod tests {
         kv.keyspaces().versions.major_compact().unwrap();
         assert_eq!(chunk(&kv), (1, None));
         drop(kv);
-        assert_eq!(FjallKv::open(directory.path()).unwrap().snapshot().get(&[TAG_VERSION, 0]), Ok(None));
+        assert_eq!(
+            FjallKv::open(directory.path())
+                .unwrap()
+                .snapshot()
+                .get(&[TAG_VERSION, 0]),
+            Ok(None)
+        );
     }
 
     #[test]

@@ -41,13 +41,25 @@ impl MemoryKv {
         for batch in state.pending.iter().take(keep) {
             apply_batch(&mut rows, batch);
         }
-        Self { state: Mutex::new(State { persisted: rows.clone(), rows, pending: Vec::new() }) }
+        Self {
+            state: Mutex::new(State {
+                persisted: rows.clone(),
+                rows,
+                pending: Vec::new(),
+            }),
+        }
     }
 
     /// An independent store with the current rows, all of them persisted.
     pub fn fork(&self) -> Self {
         let rows = self.state().rows.clone();
-        Self { state: Mutex::new(State { persisted: rows.clone(), rows, pending: Vec::new() }) }
+        Self {
+            state: Mutex::new(State {
+                persisted: rows.clone(),
+                rows,
+                pending: Vec::new(),
+            }),
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -66,7 +78,9 @@ impl Kv for MemoryKv {
     type Snapshot = MemorySnapshot;
 
     fn snapshot(&self) -> MemorySnapshot {
-        MemorySnapshot { rows: self.state().rows.clone() }
+        MemorySnapshot {
+            rows: self.state().rows.clone(),
+        }
     }
 
     fn write(&self, batch: Batch) -> Result<()> {
@@ -86,7 +100,9 @@ impl Kv for MemoryKv {
     }
 
     fn replace(&self, rows: &mut dyn Iterator<Item = Result<(Vec<u8>, Vec<u8>)>>) -> Result<()> {
-        let new: Result<Rows> = rows.map(|row| row.map(|(key, value)| (key.into(), value.into()))).collect();
+        let new: Result<Rows> = rows
+            .map(|row| row.map(|(key, value)| (key.into(), value.into())))
+            .collect();
         let mut state = self.state();
         state.rows = Arc::new(new?);
         state.persisted = state.rows.clone();
@@ -102,7 +118,11 @@ pub struct MemorySnapshot {
 
 impl Reader for MemorySnapshot {
     fn get(&self, key: &[u8]) -> Result<Option<Slice>> {
-        Ok(self.rows.get(key).filter(|value| !value.is_empty()).cloned())
+        Ok(self
+            .rows
+            .get(key)
+            .filter(|value| !value.is_empty())
+            .cloned())
     }
 
     fn scan_with_tombstones(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()> {

@@ -35,7 +35,11 @@ pub trait Reader {
     /// Calls `visit` with the rows from `start` (inclusive) to `end` (exclusive), in order, until it breaks.
     fn scan(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()> {
         self.scan_with_tombstones(start, end, &mut |key, value| {
-            if value.is_empty() { Ok(ControlFlow::Continue(())) } else { visit(key, value) }
+            if value.is_empty() {
+                Ok(ControlFlow::Continue(()))
+            } else {
+                visit(key, value)
+            }
         })
     }
 
@@ -53,7 +57,9 @@ pub struct ScanBudget {
 
 impl Default for ScanBudget {
     fn default() -> Self {
-        Self { rows_left: crate::limits::ROWS_PER_TURN }
+        Self {
+            rows_left: crate::limits::ROWS_PER_TURN,
+        }
     }
 }
 
@@ -73,7 +79,11 @@ impl ScanBudget {
                 return Ok(ControlFlow::Break(()));
             }
             self.rows_left -= 1;
-            if value.is_empty() { Ok(ControlFlow::Continue(())) } else { visit(key, value) }
+            if value.is_empty() {
+                Ok(ControlFlow::Continue(()))
+            } else {
+                visit(key, value)
+            }
         })?;
         Ok(resume)
     }

@@ -34,40 +34,100 @@ fn batch(changes: &[(&str, Option<&str>)]) -> Batch {
 
 /// Checks the contract that both stores must meet.
 fn conforms(kv: &impl Kv) {
-    kv.write(batch(&[("ca", Some("1")), ("va", Some("2")), ("za", Some("3")), ("sapplied", Some("x"))]))
-        .unwrap();
+    kv.write(batch(&[
+        ("ca", Some("1")),
+        ("va", Some("2")),
+        ("za", Some("3")),
+        ("sapplied", Some("x")),
+    ]))
+    .unwrap();
     let before = kv.snapshot();
-    kv.write(batch(&[("ca", None), ("vb", Some("4")), ("ua", Some("5")), ("ua", Some("6"))])).unwrap();
-    assert_eq!(before.get(b"ca").unwrap().as_deref(), Some(&b"1"[..]), "a snapshot does not change");
+    kv.write(batch(&[
+        ("ca", None),
+        ("vb", Some("4")),
+        ("ua", Some("5")),
+        ("ua", Some("6")),
+    ]))
+    .unwrap();
+    assert_eq!(
+        before.get(b"ca").unwrap().as_deref(),
+        Some(&b"1"[..]),
+        "a snapshot does not change"
+    );
     assert_eq!(before.get(b"vb").unwrap(), None);
     let now = kv.snapshot();
-    let keys: Vec<_> = all(&now).into_iter().map(|(k, _)| String::from_utf8(k).unwrap()).collect();
-    assert_eq!(keys, ["sapplied", "ua", "va", "vb", "za"], "in order over all tags");
-    assert_eq!(now.get(b"ua").unwrap().as_deref(), Some(&b"6"[..]), "the later change of a batch wins");
-    assert_eq!(rows(&now, b"va", b"vb"), [(b"va".to_vec(), b"2".to_vec())], "the end is exclusive");
-    assert!(rows(&now, b"z", b"a").is_empty(), "a reversed range is empty");
+    let keys: Vec<_> = all(&now)
+        .into_iter()
+        .map(|(k, _)| String::from_utf8(k).unwrap())
+        .collect();
+    assert_eq!(
+        keys,
+        ["sapplied", "ua", "va", "vb", "za"],
+        "in order over all tags"
+    );
+    assert_eq!(
+        now.get(b"ua").unwrap().as_deref(),
+        Some(&b"6"[..]),
+        "the later change of a batch wins"
+    );
+    assert_eq!(
+        rows(&now, b"va", b"vb"),
+        [(b"va".to_vec(), b"2".to_vec())],
+        "the end is exclusive"
+    );
+    assert!(
+        rows(&now, b"z", b"a").is_empty(),
+        "a reversed range is empty"
+    );
     let mut seen = 0;
     now.scan(&[0], &[0xff], &mut |_, _| {
         seen += 1;
-        Ok(if seen == 2 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+        Ok(if seen == 2 {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        })
     })
     .unwrap();
     assert_eq!(seen, 2, "a scan stops where the visitor breaks");
     let failing = now.scan(&[0], &[0xff], &mut |_, _| Err(Error::Poisoned));
-    assert_eq!(failing, Err(Error::Poisoned), "a visitor's error is propagated");
+    assert_eq!(
+        failing,
+        Err(Error::Poisoned),
+        "a visitor's error is propagated"
+    );
     kv.persist().unwrap();
     drop((before, now));
 
     let new = [("b1", "x"), ("sapplied", "y"), ("v2", "z")];
-    kv.replace(&mut new.iter().map(|(k, v)| Ok((k.as_bytes().to_vec(), v.as_bytes().to_vec())))).unwrap();
-    let expected: Vec<_> = new.iter().map(|(k, v)| (k.as_bytes().to_vec(), v.as_bytes().to_vec())).collect();
+    kv.replace(
+        &mut new
+            .iter()
+            .map(|(k, v)| Ok((k.as_bytes().to_vec(), v.as_bytes().to_vec()))),
+    )
+    .unwrap();
+    let expected: Vec<_> = new
+        .iter()
+        .map(|(k, v)| (k.as_bytes().to_vec(), v.as_bytes().to_vec()))
+        .collect();
     assert_eq!(all(&kv.snapshot()), expected, "replaced as a whole");
 
-    let mut broken = vec![Ok((b"b9".to_vec(), vec![])), Ok((b"sapplied".to_vec(), vec![1]))].into_iter();
-    let mut broken = broken.by_ref().chain(std::iter::once(Err(Error::Corrupt { what: "x", why: "y" })));
+    let mut broken = vec![
+        Ok((b"b9".to_vec(), vec![])),
+        Ok((b"sapplied".to_vec(), vec![1])),
+    ]
+    .into_iter();
+    let mut broken = broken.by_ref().chain(std::iter::once(Err(Error::Corrupt {
+        what: "x",
+        why: "y",
+    })));
     let before = kv.snapshot();
     assert!(kv.replace(&mut broken).is_err());
-    assert_eq!(all(&kv.snapshot()), expected, "half a replacement changes nothing");
+    assert_eq!(
+        all(&kv.snapshot()),
+        expected,
+        "half a replacement changes nothing"
+    );
     kv.replace(&mut std::iter::empty()).unwrap();
     assert!(all(&kv.snapshot()).is_empty());
     assert_eq!(all(&before), expected, "a snapshot outlives the rows");
@@ -83,17 +143,29 @@ fn the_disk_store_meets_the_contract_and_survives_reopening() {
     let directory = tempfile::tempdir().unwrap();
     let kv = FjallKv::open(directory.path()).unwrap();
     conforms(&kv);
-    kv.write(batch(&[("ca", Some("last")), ("va", Some("too"))])).unwrap();
+    kv.write(batch(&[("ca", Some("last")), ("va", Some("too"))]))
+        .unwrap();
     let before = all(&kv.snapshot());
     drop(kv);
     let kv = FjallKv::open(directory.path()).unwrap();
-    assert_eq!(all(&kv.snapshot()), before, "a clear and what came after it survive reopening");
+    assert_eq!(
+        all(&kv.snapshot()),
+        before,
+        "a clear and what came after it survive reopening"
+    );
 }
 
 fn numbered(generation: u8) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let keys =
-        (0..3000_u32).map(|row| [&[b'b', b'v'][row as usize % 2..][..1], &row.to_be_bytes()[..]].concat());
-    keys.chain([key::APPLIED.to_vec()]).map(|key| (key, vec![generation])).collect()
+    let keys = (0..3000_u32).map(|row| {
+        [
+            &[b'b', b'v'][row as usize % 2..][..1],
+            &row.to_be_bytes()[..],
+        ]
+        .concat()
+    });
+    keys.chain([key::APPLIED.to_vec()])
+        .map(|key| (key, vec![generation]))
+        .collect()
 }
 
 /// Regression: rows were replaced in place, so a concurrent read saw only some of them, and no applied state.
@@ -110,18 +182,29 @@ fn reads_see_old_rows_or_new_ones_while_they_are_replaced() {
                 let generation = found[0].1[0];
                 let mut expected = numbered(generation);
                 expected.sort();
-                assert!(found == expected, "{} rows of generation {generation}", found.len());
+                assert!(
+                    found == expected,
+                    "{} rows of generation {generation}",
+                    found.len()
+                );
             }
         });
         for generation in 1..=last {
-            kv.replace(&mut numbered(generation).into_iter().map(Ok)).unwrap();
+            kv.replace(&mut numbered(generation).into_iter().map(Ok))
+                .unwrap();
         }
         done.store(true, std::sync::atomic::Ordering::Relaxed);
     });
     drop(kv);
     let kv = FjallKv::open(directory.path()).unwrap();
     assert_eq!(all(&kv.snapshot())[0].1, [last]);
-    assert_eq!(std::fs::read_dir(directory.path().join("keyspaces")).unwrap().count(), 3, "with fjall's own");
+    assert_eq!(
+        std::fs::read_dir(directory.path().join("keyspaces"))
+            .unwrap()
+            .count(),
+        3,
+        "with fjall's own"
+    );
 }
 
 /// Runs a replacement in a child process that aborts halfway through.
@@ -138,7 +221,11 @@ fn a_crash_while_rows_are_replaced_leaves_the_old_ones() {
     let directory = tempfile::tempdir().unwrap();
     let test = "state::kv::tests::a_crash_while_rows_are_replaced_leaves_the_old_ones";
     let mut child = std::process::Command::new(std::env::current_exe().unwrap());
-    let output = child.args([test, "--exact"]).env(DIRECTORY, directory.path()).output().unwrap();
+    let output = child
+        .args([test, "--exact"])
+        .env(DIRECTORY, directory.path())
+        .output()
+        .unwrap();
     assert!(!output.status.success());
     let kv = FjallKv::open(directory.path()).unwrap();
     let mut expected = numbered(1);
@@ -152,7 +239,10 @@ fn a_crash_while_rows_are_replaced_leaves_the_old_ones() {
 fn a_store_that_is_open_is_not_opened_twice() {
     let directory = tempfile::tempdir().unwrap();
     let _kv = FjallKv::open(directory.path()).unwrap();
-    assert!(matches!(FjallKv::open(directory.path()), Err(Error::Store(_))));
+    assert!(matches!(
+        FjallKv::open(directory.path()),
+        Err(Error::Store(_))
+    ));
 }
 
 #[test]
@@ -166,7 +256,10 @@ fn a_crash_loses_a_suffix_of_what_was_not_persisted() {
     assert_eq!(kv.unpersisted(), 3);
     let left = |keep| all(&kv.crash(keep).snapshot()).len();
     assert_eq!((left(0), left(1), left(2), left(3)), (1, 2, 2, 3));
-    assert_eq!(kv.crash(2).snapshot().get(b"a").unwrap().as_deref(), Some(&b"3"[..]));
+    assert_eq!(
+        kv.crash(2).snapshot().get(b"a").unwrap().as_deref(),
+        Some(&b"3"[..])
+    );
 }
 
 proptest! {

@@ -14,10 +14,16 @@ fn id(byte: u8) -> Bytes16 {
 fn store(keys: &BTreeSet<String>) -> MemoryKv {
     let mut batch = Batch::default();
     for key in keys {
-        batch.put(Name::new("b", key).unwrap().newest(), VersionRecord::default().to_row());
+        batch.put(
+            Name::new("b", key).unwrap().newest(),
+            VersionRecord::default().to_row(),
+        );
     }
     for beside in ["a", "b!", "c"] {
-        batch.put(Name::new(beside, "k").unwrap().newest(), VersionRecord::default().to_row());
+        batch.put(
+            Name::new(beside, "k").unwrap().newest(),
+            VersionRecord::default().to_row(),
+        );
     }
     let kv = MemoryKv::new();
     kv.write(batch).unwrap();
@@ -43,13 +49,21 @@ fn page(kv: &MemoryKv, query: Query<'_>) -> (Vec<String>, Option<String>) {
 }
 
 fn query<'a>(prefix: &'a str, delimiter: &'a str, marker: &'a str, max: usize) -> Query<'a> {
-    Query { prefix, delimiter: Some(delimiter), marker, max }
+    Query {
+        prefix,
+        delimiter: Some(delimiter),
+        marker,
+        max,
+    }
 }
 
 /// A minimal reference implementation of S3's listing.
 fn model(keys: &BTreeSet<String>, query: Query<'_>) -> (Vec<String>, Option<String>) {
     let mut entries: Vec<(String, bool)> = Vec::new();
-    for key in keys.iter().filter(|key| key.starts_with(query.prefix) && key.as_str() > query.marker) {
+    for key in keys
+        .iter()
+        .filter(|key| key.starts_with(query.prefix) && key.as_str() > query.marker)
+    {
         let rest = &key[query.prefix.len()..];
         let delimiter = query.delimiter.filter(|d| !d.is_empty());
         let entry = match delimiter.and_then(|d| rest.find(d).map(|at| at + d.len())) {
@@ -63,9 +77,15 @@ fn model(keys: &BTreeSet<String>, query: Query<'_>) -> (Vec<String>, Option<Stri
     }
     let more = query.max > 0 && entries.len() > query.max;
     entries.truncate(query.max);
-    let next = entries.last().filter(|_| more).map(|(name, _)| name.clone());
+    let next = entries
+        .last()
+        .filter(|_| more)
+        .map(|(name, _)| name.clone());
     (
-        entries.into_iter().map(|(name, common)| if common { format!("[{name}]") } else { name }).collect(),
+        entries
+            .into_iter()
+            .map(|(name, common)| if common { format!("[{name}]") } else { name })
+            .collect(),
         next,
     )
 }
@@ -73,27 +93,55 @@ fn model(keys: &BTreeSet<String>, query: Query<'_>) -> (Vec<String>, Option<Stri
 #[test]
 fn a_delimiter_groups_and_a_page_ends_with_its_marker() {
     let kv = store(&keys(&["a", "d/1", "d/2", "d//3", "e", "f/x", "ü"]));
-    assert_eq!(page(&kv, query("", "/", "", 9)).0, ["a", "[d/]", "e", "[f/]", "ü"]);
-    assert_eq!(page(&kv, query("", "/", "", 2)), (vec!["a".into(), "[d/]".into()], Some("d/".into())));
-    assert_eq!(page(&kv, query("", "/", "d/", 2)), (vec!["e".into(), "[f/]".into()], Some("f/".into())));
+    assert_eq!(
+        page(&kv, query("", "/", "", 9)).0,
+        ["a", "[d/]", "e", "[f/]", "ü"]
+    );
+    assert_eq!(
+        page(&kv, query("", "/", "", 2)),
+        (vec!["a".into(), "[d/]".into()], Some("d/".into()))
+    );
+    assert_eq!(
+        page(&kv, query("", "/", "d/", 2)),
+        (vec!["e".into(), "[f/]".into()], Some("f/".into()))
+    );
     assert_eq!(page(&kv, query("", "/", "f/", 2)), (vec!["ü".into()], None));
-    assert_eq!(page(&kv, query("d/", "/", "", 9)).0, ["[d//]", "d/1", "d/2"]);
-    assert_eq!(page(&kv, query("", "", "", 3)).0, ["a", "d//3", "d/1"], "an empty delimiter groups nothing");
+    assert_eq!(
+        page(&kv, query("d/", "/", "", 9)).0,
+        ["[d//]", "d/1", "d/2"]
+    );
+    assert_eq!(
+        page(&kv, query("", "", "", 3)).0,
+        ["a", "d//3", "d/1"],
+        "an empty delimiter groups nothing"
+    );
 }
 
 #[test]
 fn a_marker_inside_a_common_prefix_has_passed_it() {
     let kv = store(&keys(&["d/1", "d/2", "e"]));
     assert_eq!(page(&kv, query("", "/", "d/1", 9)).0, ["e"]);
-    assert_eq!(page(&kv, query("", "/", "d/2", 9)).0, ["e"], "none of its keys follows");
+    assert_eq!(
+        page(&kv, query("", "/", "d/2", 9)).0,
+        ["e"],
+        "none of its keys follows"
+    );
 }
 
 #[test]
 fn pages_that_ask_for_nothing_or_the_impossible_are_empty() {
     let kv = store(&keys(&["a", "a\u{1}"]));
     assert_eq!(page(&kv, query("", "/", "", 0)), (vec![], None));
-    assert_eq!(page(&kv, query("a\0", "/", "", 9)), (vec![], None), "no key holds a NUL");
-    assert_eq!(page(&kv, query("", "/", "a\0b", 9)).0, ["a\u{1}"], "after a NUL come the longer keys");
+    assert_eq!(
+        page(&kv, query("a\0", "/", "", 9)),
+        (vec![], None),
+        "no key holds a NUL"
+    );
+    assert_eq!(
+        page(&kv, query("", "/", "a\0b", 9)).0,
+        ["a\u{1}"],
+        "after a NUL come the longer keys"
+    );
     assert_eq!(page(&kv, query("", "/", "zz", 9)), (vec![], None));
     assert!(
         run_to_end(|cursor| objects(&kv.snapshot(), "", query("", "", "", 9), cursor))
@@ -126,11 +174,18 @@ impl<R: Reader> Reader for Counting<R> {
 
 #[test]
 fn a_common_prefix_of_many_keys_is_skipped_not_read() {
-    let many: BTreeSet<_> = (0..10).flat_map(|d| (0..1000).map(move |k| format!("{d}/{k:04}"))).collect();
+    let many: BTreeSet<_> = (0..10)
+        .flat_map(|d| (0..1000).map(move |k| format!("{d}/{k:04}")))
+        .collect();
     let reader = Counting(store(&many).snapshot(), Default::default());
-    let page = run_to_end(|cursor| objects(&reader, "b", query("", "/", "", 1000), cursor)).unwrap();
+    let page =
+        run_to_end(|cursor| objects(&reader, "b", query("", "/", "", 1000), cursor)).unwrap();
     assert_eq!(page.entries.len(), 10);
-    assert!(reader.1.get() <= 10 * (STEPS_BEFORE_SEEK + 2), "{} rows", reader.1.get());
+    assert!(
+        reader.1.get() <= 10 * (STEPS_BEFORE_SEEK + 2),
+        "{} rows",
+        reader.1.get()
+    );
 }
 
 proptest! {
@@ -164,15 +219,33 @@ fn versioned(list: &[(&str, &[u8])]) -> MemoryKv {
     let mut batch = Batch::default();
     for (key, ids) in list {
         for &byte in *ids {
-            let kind = if byte % 2 == 1 { VersionKind::DeleteMarker } else { VersionKind::Object };
+            let kind = if byte % 2 == 1 {
+                VersionKind::DeleteMarker
+            } else {
+                VersionKind::Object
+            };
             let null_version = byte == 0xee;
-            let version =
-                VersionRecord { version_id: id(byte), null_version, kind: kind.into(), ..Default::default() };
+            let version = VersionRecord {
+                version_id: id(byte),
+                null_version,
+                kind: kind.into(),
+                ..Default::default()
+            };
             let name = Name::new("b", key).unwrap();
-            let row = if byte == ids[0] { name.newest() } else { name.version(id(byte)) };
+            let row = if byte == ids[0] {
+                name.newest()
+            } else {
+                name.version(id(byte))
+            };
             batch.put(row, version.to_row());
             if null_version && byte != ids[0] {
-                batch.put(name.null(), NullRecord { version_id: id(byte) }.to_row());
+                batch.put(
+                    name.null(),
+                    NullRecord {
+                        version_id: id(byte),
+                    }
+                    .to_row(),
+                );
             }
         }
     }
@@ -183,10 +256,21 @@ fn versioned(list: &[(&str, &[u8])]) -> MemoryKv {
 
 #[test]
 fn keys_whose_newest_version_is_a_delete_marker_are_not_listed() {
-    let kv =
-        versioned(&[("a", &[9, 8]), ("d/x", &[7]), ("d/y", &[5, 4, 2]), ("e", &[8, 7, 6]), ("f/x", &[2])]);
-    assert_eq!(page(&kv, query("", "/", "", 9)), (vec!["e".into(), "[f/]".into()], None));
-    assert_eq!(page(&kv, query("", "", "", 1)), (vec!["e".into()], Some("e".into())));
+    let kv = versioned(&[
+        ("a", &[9, 8]),
+        ("d/x", &[7]),
+        ("d/y", &[5, 4, 2]),
+        ("e", &[8, 7, 6]),
+        ("f/x", &[2]),
+    ]);
+    assert_eq!(
+        page(&kv, query("", "/", "", 9)),
+        (vec!["e".into(), "[f/]".into()], None)
+    );
+    assert_eq!(
+        page(&kv, query("", "", "", 1)),
+        (vec!["e".into()], Some("e".into()))
+    );
 }
 
 type Pages = (Vec<String>, Option<(String, Option<VersionMarker>)>);
@@ -198,7 +282,11 @@ fn version_page(kv: &MemoryKv, query: Query<'_>, version: Option<VersionMarker>)
     })
     .unwrap();
     let text = |entry| match entry {
-        Listed::Row(ListedVersion { key, version, is_latest }) => {
+        Listed::Row(ListedVersion {
+            key,
+            version,
+            is_latest,
+        }) => {
             let latest = if is_latest { "*" } else { "" };
             format!("{key}:{:x}{latest}", version.version_id.to_bytes()[0])
         }
@@ -209,20 +297,55 @@ fn version_page(kv: &MemoryKv, query: Query<'_>, version: Option<VersionMarker>)
 
 #[test]
 fn versions_are_listed_newest_first_and_pages_may_end_inside_a_key() {
-    let kv = versioned(&[("a", &[0xf2, 0xee, 0x10]), ("d/x", &[4]), ("d/y", &[6]), ("k", &[9, 8])]);
+    let kv = versioned(&[
+        ("a", &[0xf2, 0xee, 0x10]),
+        ("d/x", &[4]),
+        ("d/y", &[6]),
+        ("k", &[9, 8]),
+    ]);
     let all = query("", "/", "", 9);
-    assert_eq!(version_page(&kv, all, None).0, ["a:f2*", "a:ee", "a:10", "[d/]", "k:9*", "k:8"]);
+    assert_eq!(
+        version_page(&kv, all, None).0,
+        ["a:f2*", "a:ee", "a:10", "[d/]", "k:9*", "k:8"]
+    );
     let two = query("", "/", "", 2);
     let null = Some(VersionMarker::Null);
     assert_eq!(
         version_page(&kv, two, None),
-        (vec!["a:f2*".into(), "a:ee".into()], Some(("a".into(), Some(VersionMarker::Id(id(0xee))))))
+        (
+            vec!["a:f2*".into(), "a:ee".into()],
+            Some(("a".into(), Some(VersionMarker::Id(id(0xee)))))
+        )
     );
     let next = version_page(&kv, Query { marker: "a", ..two }, null);
-    assert_eq!(next, (vec!["a:10".into(), "[d/]".into()], Some(("d/".into(), None))));
-    let next = version_page(&kv, Query { marker: "d/", max: 1, ..two }, None);
-    assert_eq!(next, (vec!["k:9*".into()], Some(("k".into(), Some(VersionMarker::Id(id(9)))))));
-    let next = version_page(&kv, Query { marker: "k", ..two }, Some(VersionMarker::Id(id(9))));
+    assert_eq!(
+        next,
+        (
+            vec!["a:10".into(), "[d/]".into()],
+            Some(("d/".into(), None))
+        )
+    );
+    let next = version_page(
+        &kv,
+        Query {
+            marker: "d/",
+            max: 1,
+            ..two
+        },
+        None,
+    );
+    assert_eq!(
+        next,
+        (
+            vec!["k:9*".into()],
+            Some(("k".into(), Some(VersionMarker::Id(id(9)))))
+        )
+    );
+    let next = version_page(
+        &kv,
+        Query { marker: "k", ..two },
+        Some(VersionMarker::Id(id(9))),
+    );
     assert_eq!(next, (vec!["k:8".into()], None));
     assert_eq!(
         version_page(&kv, Query { marker: "a", ..all }, None).0[0],
@@ -245,11 +368,19 @@ fn uploading(list: &[(&str, u8)], parts: u16) -> MemoryKv {
     let mut batch = Batch::default();
     for &(key, byte) in list {
         let name = Name::new("b", key).unwrap();
-        let record = UploadRecord { upload_id: id(byte), key: key.into(), ..Default::default() };
+        let record = UploadRecord {
+            upload_id: id(byte),
+            key: key.into(),
+            ..Default::default()
+        };
         batch.put(name.upload(id(byte)), record.to_row());
         for number in 1..=parts {
             let blob = crate::state::record::tests::blob(byte, 0);
-            let part = PartRecord { number: number.into(), blob, ..Default::default() };
+            let part = PartRecord {
+                number: number.into(),
+                blob,
+                ..Default::default()
+            };
             batch.put(name.part(id(byte), number), part.to_row());
         }
     }
@@ -268,11 +399,20 @@ fn uploads_are_listed_by_key_then_age_without_reading_their_parts() {
             Listed::Row(upload) => format!("{}:{}", upload.key, upload.upload_id.to_bytes()[0]),
             Listed::CommonPrefix(common) => format!("[{common}]"),
         };
-        (page.entries.into_iter().map(text).collect::<Vec<_>>(), page.next)
+        (
+            page.entries.into_iter().map(text).collect::<Vec<_>>(),
+            page.next,
+        )
     };
-    assert_eq!(list(query("", "/", "", 9), None).0, ["a:2", "a:9", "[d/]", "k:3"]);
+    assert_eq!(
+        list(query("", "/", "", 9), None).0,
+        ["a:2", "a:9", "[d/]", "k:3"]
+    );
     assert!(reader.1.get() < 100, "{} rows", reader.1.get());
-    assert_eq!(list(query("", "/", "", 1), None).1, Some(("a".into(), Some(id(2)))));
+    assert_eq!(
+        list(query("", "/", "", 1), None).1,
+        Some(("a".into(), Some(id(2))))
+    );
     assert_eq!(
         list(query("", "/", "a", 2), Some(id(2))),
         (vec!["a:9".into(), "[d/]".into()], Some(("d/".into(), None)))
@@ -290,8 +430,16 @@ fn parts_are_listed_by_number() {
     let kv = uploading(&[("a", 2)], 300);
     let name = Name::new("b", "a").unwrap();
     let list = |after, max| {
-        let page = parts(&kv.snapshot(), name, id(2), after, max).unwrap().unwrap();
-        (page.parts.iter().map(|part| part.number).collect::<Vec<_>>(), page.next)
+        let page = parts(&kv.snapshot(), name, id(2), after, max)
+            .unwrap()
+            .unwrap();
+        (
+            page.parts
+                .iter()
+                .map(|part| part.number)
+                .collect::<Vec<_>>(),
+            page.next,
+        )
     };
     assert_eq!(list(0, 2), (vec![1, 2], Some(2)));
     assert_eq!(list(254, 4), (vec![255, 256, 257, 258], Some(258)));
@@ -306,14 +454,24 @@ fn buckets_are_listed_by_name() {
     let kv = MemoryKv::new();
     let mut batch = Batch::default();
     for name in ["a", "ab", "b", "b-1"] {
-        let record = BucketRecord { name: name.into(), ..Default::default() };
+        let record = BucketRecord {
+            name: name.into(),
+            ..Default::default()
+        };
         batch.put(key::bucket(name).unwrap(), record.to_row());
     }
     kv.write(batch).unwrap();
     let list = |prefix, marker, max| {
         let (found, more) =
             run_to_end(|cursor| buckets(&kv.snapshot(), prefix, marker, max, cursor)).unwrap();
-        (found.into_iter().map(|bucket| bucket.name).collect::<Vec<_>>().join(" "), more)
+        (
+            found
+                .into_iter()
+                .map(|bucket| bucket.name)
+                .collect::<Vec<_>>()
+                .join(" "),
+            more,
+        )
     };
     assert_eq!(list("", "", 9), ("a ab b b-1".into(), false));
     assert_eq!(list("", "", 3), ("a ab b".into(), true));
@@ -328,7 +486,10 @@ fn buckets_are_listed_by_name() {
 fn a_chunk_is_bounded_over_delete_markers_and_tombstones() {
     let limit = ScanBudget::default().rows_left;
     let (kv, mut batch) = (uploading(&[("z", 1)], 0), Batch::default());
-    let marker = VersionRecord { kind: VersionKind::DeleteMarker.into(), ..Default::default() };
+    let marker = VersionRecord {
+        kind: VersionKind::DeleteMarker.into(),
+        ..Default::default()
+    };
     for number in 0..2 * limit {
         let (deleted, hidden) = (format!("d{number}"), format!("h{number}"));
         batch.delete(Name::new("b", &deleted).unwrap().newest());
@@ -337,18 +498,41 @@ fn a_chunk_is_bounded_over_delete_markers_and_tombstones() {
         batch.delete(key::reclaim((number as u128).to_be_bytes().into()));
         batch.put(Name::new("b", &hidden).unwrap().newest(), marker.to_row());
     }
-    batch.put(Name::new("b", "z").unwrap().newest(), VersionRecord::default().to_row());
+    batch.put(
+        Name::new("b", "z").unwrap().newest(),
+        VersionRecord::default().to_row(),
+    );
     batch.put(key::bucket("z").unwrap(), BucketRecord::default().to_row());
     kv.write(batch).unwrap();
-    let (reader, one) = (Counting(kv.snapshot(), Default::default()), query("", "/", "", 1));
+    let (reader, one) = (
+        Counting(kv.snapshot(), Default::default()),
+        query("", "/", "", 1),
+    );
     let bounded = || assert!(reader.1.take() <= limit + 1);
     let found = [
-        run_to_end(|at| objects(&reader, "b", one, at).inspect(|_| bounded())).unwrap().entries.len(),
-        run_to_end(|at| versions(&reader, "b", one, None, at).inspect(|_| bounded())).unwrap().entries.len(),
-        run_to_end(|at| uploads(&reader, "b", one, None, at).inspect(|_| bounded())).unwrap().entries.len(),
-        run_to_end(|at| buckets(&reader, "", "", 1, at).inspect(|_| bounded())).unwrap().0.len(),
+        run_to_end(|at| objects(&reader, "b", one, at).inspect(|_| bounded()))
+            .unwrap()
+            .entries
+            .len(),
+        run_to_end(|at| versions(&reader, "b", one, None, at).inspect(|_| bounded()))
+            .unwrap()
+            .entries
+            .len(),
+        run_to_end(|at| uploads(&reader, "b", one, None, at).inspect(|_| bounded()))
+            .unwrap()
+            .entries
+            .len(),
+        run_to_end(|at| buckets(&reader, "", "", 1, at).inspect(|_| bounded()))
+            .unwrap()
+            .0
+            .len(),
     ];
     assert_eq!(found, [1; 4]);
-    assert!(read::reclaim_queue(&reader, None, limit).unwrap().1.is_some());
+    assert!(
+        read::reclaim_queue(&reader, None, limit)
+            .unwrap()
+            .1
+            .is_some()
+    );
     bounded();
 }

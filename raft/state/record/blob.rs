@@ -61,29 +61,45 @@ const PARTITIONS: u32 = 4096;
 
 /// Converts a stored list of drives, in which the empty list stands for [`DriveId::FIRST`].
 pub(super) fn drive_ids(drives: &[u32]) -> impl Iterator<Item = DriveId> + Clone {
-    let drives = if drives.is_empty() { &[DriveId::FIRST.0] } else { drives };
+    let drives = if drives.is_empty() {
+        &[DriveId::FIRST.0]
+    } else {
+        drives
+    };
     drives.iter().map(|drive| DriveId(*drive))
 }
 
 /// The inverse of [`drive_ids`].
 pub(super) fn stored_drives(drives: &[DriveId]) -> Vec<u32> {
-    if drives == [DriveId::FIRST] { Vec::new() } else { drives.iter().map(|drive| drive.0).collect() }
+    if drives == [DriveId::FIRST] {
+        Vec::new()
+    } else {
+        drives.iter().map(|drive| drive.0).collect()
+    }
 }
 
 impl BlobRecord {
     /// Where its shards are stored, in order.
     pub fn shards(&self) -> impl Iterator<Item = ShardAddress> + Clone {
-        drive_ids(&self.drives).enumerate().map(|(index, drive)| ShardAddress {
-            drive,
-            stored_as: DataId(self.stored_as.get(index).unwrap_or(&self.data_id).to_bytes()),
-            is_damaged: index < 64 && self.damaged >> index & 1 == 1,
-        })
+        drive_ids(&self.drives)
+            .enumerate()
+            .map(|(index, drive)| ShardAddress {
+                drive,
+                stored_as: DataId(
+                    self.stored_as
+                        .get(index)
+                        .unwrap_or(&self.data_id)
+                        .to_bytes(),
+                ),
+                is_damaged: index < 64 && self.damaged >> index & 1 == 1,
+            })
     }
 
     /// The shards that were written, and that `other` does not name.
     pub fn shards_not_in(&self, other: &BlobRecord) -> impl Iterator<Item = ShardAddress> {
         self.shards().filter(|shard| {
-            let is_same = |it: ShardAddress| (it.drive, it.stored_as) == (shard.drive, shard.stored_as);
+            let is_same =
+                |it: ShardAddress| (it.drive, it.stored_as) == (shard.drive, shard.stored_as);
             shard.drive != DriveId::NONE && !other.shards().any(is_same)
         })
     }
@@ -96,7 +112,11 @@ impl BlobRecord {
     /// Returns the record with a new, intact instance of the shard with this index.
     pub fn with_shard(&self, index: usize, drive: DriveId, stored_as: DataId) -> BlobRecord {
         let new = |(at, shard): (usize, ShardAddress)| {
-            if at == index { (drive, stored_as) } else { (shard.drive, shard.stored_as) }
+            if at == index {
+                (drive, stored_as)
+            } else {
+                (shard.drive, shard.stored_as)
+            }
         };
         let (drives, ids): (DriveIds, Vec<DataId>) = self.shards().enumerate().map(new).unzip();
         let stored_as = ids.into_iter().map(|id| id.0.into()).collect();
@@ -110,13 +130,28 @@ impl BlobRecord {
 
     /// Its placement group; `None` if it is empty, and so has no shards, or if a field is out of range.
     pub fn group(&self) -> Option<Group> {
-        let BlobRef { partition, profile, size, .. } =
-            self.to_ref().filter(|blob| blob.size > 0 && blob.profile.is_valid())?;
+        let BlobRef {
+            partition,
+            profile,
+            size,
+            ..
+        } = self
+            .to_ref()
+            .filter(|blob| blob.size > 0 && blob.profile.is_valid())?;
         let mut drives: DriveIds = drive_ids(&self.drives).collect();
         drives.resize(profile.shards(), DriveId::NONE);
-        let (is_small, damaged) =
-            (size <= SMALL_BLOB_BYTES as u64, self.damaged & (u64::MAX >> (64 - profile.shards())));
-        Some(Group { partition, profile, is_small, is_provisional: self.is_provisional, damaged, drives })
+        let (is_small, damaged) = (
+            size <= SMALL_BLOB_BYTES as u64,
+            self.damaged & (u64::MAX >> (64 - profile.shards())),
+        );
+        Some(Group {
+            partition,
+            profile,
+            is_small,
+            is_provisional: self.is_provisional,
+            damaged,
+            drives,
+        })
     }
 
     /// Returns the blob's id and layout in the byte store's form; `None` if a field is out of range.
@@ -124,7 +159,10 @@ impl BlobRecord {
         Some(BlobRef {
             data_id: DataId(self.data_id.to_bytes()),
             partition: u16::try_from(self.partition).ok()?,
-            profile: Profile { k: u8::try_from(self.k).ok()?, m: u8::try_from(self.m).ok()? },
+            profile: Profile {
+                k: u8::try_from(self.k).ok()?,
+                m: u8::try_from(self.m).ok()?,
+            },
             codec: u8::try_from(self.codec).ok()?,
             size: self.size,
         })

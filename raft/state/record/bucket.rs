@@ -84,7 +84,8 @@ impl Record for BucketRecord {
     const NAME: &'static str = "bucket record";
 
     fn check(&self) -> Result<(), &'static str> {
-        let versioning = Versioning::try_from(self.versioning).map_err(|_| "unknown versioning state")?;
+        let versioning =
+            Versioning::try_from(self.versioning).map_err(|_| "unknown versioning state")?;
         if self.object_lock.is_some() && versioning != Versioning::Enabled {
             return Err("Object Lock is set, but versioning is not enabled");
         }

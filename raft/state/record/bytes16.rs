@@ -23,13 +23,18 @@ impl Bytes16 {
 
     /// Converts exactly sixteen bytes; `None` for any other length.
     pub fn from_slice(bytes: &[u8]) -> Option<Self> {
-        bytes.try_into().ok().map(|bytes: [u8; 16]| Self::from(bytes))
+        bytes
+            .try_into()
+            .ok()
+            .map(|bytes: [u8; 16]| Self::from(bytes))
     }
 
     /// Parses 32 hexadecimal digits; `None` for anything else.
     pub fn from_hex(text: &str) -> Option<Self> {
         let mut bytes = [0; 16];
-        hex::decode_to_slice(text, &mut bytes).ok().map(|()| Self::from(bytes))
+        hex::decode_to_slice(text, &mut bytes)
+            .ok()
+            .map(|()| Self::from(bytes))
     }
 
     /// The next value in order, wrapping at the end.
@@ -40,7 +45,10 @@ impl Bytes16 {
 
     /// All bits inverted, which reverses the order.
     pub(crate) fn complement(self) -> Self {
-        Self { high: !self.high, low: !self.low }
+        Self {
+            high: !self.high,
+            low: !self.low,
+        }
     }
 
     /// Formats the bytes as lower-case hexadecimal.
@@ -52,7 +60,10 @@ impl Bytes16 {
 impl From<[u8; 16]> for Bytes16 {
     fn from(bytes: [u8; 16]) -> Self {
         let value = u128::from_be_bytes(bytes);
-        Self { high: (value >> 64) as u64, low: value as u64 }
+        Self {
+            high: (value >> 64) as u64,
+            low: value as u64,
+        }
     }
 }
 

@@ -56,12 +56,19 @@ fn number_of(algorithm: ChecksumAlgorithm) -> i32 {
 impl Checksum {
     /// Creates a stored checksum from a value and its type.
     pub fn new(value: &engine::hash::Checksum, kind: ChecksumType) -> Self {
-        Self { algorithm: number_of(value.algorithm()), kind: kind.into(), value: value.as_bytes().to_vec() }
+        Self {
+            algorithm: number_of(value.algorithm()),
+            kind: kind.into(),
+            value: value.as_bytes().to_vec(),
+        }
     }
 
     /// Its algorithm and kind.
     pub fn spec(&self) -> ChecksumSpec {
-        ChecksumSpec { algorithm: self.algorithm, kind: self.kind }
+        ChecksumSpec {
+            algorithm: self.algorithm,
+            kind: self.kind,
+        }
     }
 
     /// The value; `None` if this release does not know the algorithm.
@@ -71,22 +78,32 @@ impl Checksum {
 
     pub(crate) fn check(&self) -> Result<(), &'static str> {
         self.spec().check()?;
-        self.value().map(drop).ok_or("a checksum's value has the wrong length")
+        self.value()
+            .map(drop)
+            .ok_or("a checksum's value has the wrong length")
     }
 }
 
 impl ChecksumSpec {
     /// The checksum used when the client requests none: CRC-64/NVME of the full object.
-    pub const DEFAULT: ChecksumSpec = ChecksumSpec { algorithm: 3, kind: ChecksumType::FullObject as i32 };
+    pub const DEFAULT: ChecksumSpec = ChecksumSpec {
+        algorithm: 3,
+        kind: ChecksumType::FullObject as i32,
+    };
 
     /// Creates a spec from an algorithm and a type.
     pub fn new(algorithm: ChecksumAlgorithm, kind: ChecksumType) -> Self {
-        Self { algorithm: number_of(algorithm), kind: kind.into() }
+        Self {
+            algorithm: number_of(algorithm),
+            kind: kind.into(),
+        }
     }
 
     /// Returns the algorithm; `None` if this release does not know it.
     pub fn algorithm(self) -> Option<ChecksumAlgorithm> {
-        ChecksumAlgorithm::ALL.into_iter().find(|&algorithm| number_of(algorithm) == self.algorithm)
+        ChecksumAlgorithm::ALL
+            .into_iter()
+            .find(|&algorithm| number_of(algorithm) == self.algorithm)
     }
 
     /// Algorithm and kind; `None` if the algorithm is unknown.
@@ -96,17 +113,20 @@ impl ChecksumSpec {
 
     /// Whether S3 supports this combination: CRC64NVME only for full objects, and the hashes only as composites.
     pub fn is_supported(self) -> bool {
-        self.known().is_some_and(|(algorithm, kind)| match algorithm {
-            ChecksumAlgorithm::Crc32 | ChecksumAlgorithm::Crc32c => true,
-            ChecksumAlgorithm::Crc64Nvme => kind == ChecksumType::FullObject,
-            _ => kind == ChecksumType::Composite,
-        })
+        self.known()
+            .is_some_and(|(algorithm, kind)| match algorithm {
+                ChecksumAlgorithm::Crc32 | ChecksumAlgorithm::Crc32c => true,
+                ChecksumAlgorithm::Crc64Nvme => kind == ChecksumType::FullObject,
+                _ => kind == ChecksumType::Composite,
+            })
     }
 
     pub(crate) fn check(self) -> Result<(), &'static str> {
         if self.algorithm().is_none() {
             return Err("a checksum's algorithm is unknown");
         }
-        ChecksumType::try_from(self.kind).map(drop).map_err(|_| "a checksum's kind is unknown")
+        ChecksumType::try_from(self.kind)
+            .map(drop)
+            .map_err(|_| "a checksum's kind is unknown")
     }
 }

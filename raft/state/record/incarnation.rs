@@ -42,7 +42,10 @@ impl IncarnationRecord {
     /// Whether a command can no longer be executed: it already was, or its incarnation has ended.
     pub fn has_executed(&self, origin: Origin, number: u64) -> bool {
         self.incarnation != origin.incarnation
-            || self.cores.get(usize::from(origin.core)).is_some_and(|core| core.contains(number))
+            || self
+                .cores
+                .get(usize::from(origin.core))
+                .is_some_and(|core| core.contains(number))
     }
 }
 
@@ -75,7 +78,11 @@ pub struct ExecutedCommands {
 impl ExecutedCommands {
     /// Whether a command was executed, or is older than the tracked gaps.
     pub fn contains(&self, number: u64) -> bool {
-        number < self.next && self.gaps.partition_point(|bound| *bound <= number).is_multiple_of(2)
+        number < self.next
+            && self
+                .gaps
+                .partition_point(|bound| *bound <= number)
+                .is_multiple_of(2)
     }
 
     /// Marks a command as executed. Returns false if it already was, or is older than the tracked gaps.
@@ -91,8 +98,13 @@ impl ExecutedCommands {
                 return false;
             }
             let (start, end) = (self.gaps[after - 1], self.gaps[after]);
-            let rest = [(start, number), (number + 1, end)].into_iter().filter(|(start, end)| start < end);
-            self.gaps.splice(after - 1..=after, rest.flat_map(|(start, end)| [start, end]));
+            let rest = [(start, number), (number + 1, end)]
+                .into_iter()
+                .filter(|(start, end)| start < end);
+            self.gaps.splice(
+                after - 1..=after,
+                rest.flat_map(|(start, end)| [start, end]),
+            );
         }
         if self.gaps.len() > 2 * MAX_GAPS {
             self.gaps.drain(..2);

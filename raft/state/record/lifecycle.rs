@@ -80,7 +80,10 @@ pub enum Position {
 
 /// Adds days to a time, and rounds up to midnight UTC, as AWS does.
 fn after_days(time_ms: u64, days: u32) -> u64 {
-    time_ms.div_ceil(LIFECYCLE_DAY_MS).saturating_add(days.into()).saturating_mul(LIFECYCLE_DAY_MS)
+    time_ms
+        .div_ceil(LIFECYCLE_DAY_MS)
+        .saturating_add(days.into())
+        .saturating_mul(LIFECYCLE_DAY_MS)
 }
 
 impl LifecycleRule {
@@ -95,7 +98,12 @@ impl LifecycleRule {
         }
         self.larger_than.is_none_or(|bound| version.size > bound)
             && self.smaller_than.is_none_or(|bound| version.size < bound)
-            && self.tags.iter().all(|tag| version.tags.as_ref().is_some_and(|tags| tags.all.contains(tag)))
+            && self.tags.iter().all(|tag| {
+                version
+                    .tags
+                    .as_ref()
+                    .is_some_and(|tags| tags.all.contains(tag))
+            })
     }
 
     fn due_ms(&self, version: &VersionRecord, position: Position) -> Option<u64> {
@@ -126,8 +134,9 @@ impl Lifecycle {
         version: &VersionRecord,
         position: Position,
     ) -> Option<(u64, &LifecycleRule)> {
-        let matching =
-            self.enabled().filter(|rule| key.starts_with(rule.key_prefix()) && rule.matches(version));
+        let matching = self
+            .enabled()
+            .filter(|rule| key.starts_with(rule.key_prefix()) && rule.matches(version));
         matching
             .filter_map(|rule| Some((rule.due_ms(version, position)?, rule)))
             .min_by_key(|(due_ms, _)| *due_ms)
@@ -135,7 +144,9 @@ impl Lifecycle {
 
     /// Returns the earliest time at which a rule aborts an upload that began at `created_ms`, and that rule.
     pub fn abortion(&self, key: &str, created_ms: u64) -> Option<(u64, &LifecycleRule)> {
-        let matching = self.enabled().filter(|rule| key.starts_with(rule.key_prefix()));
+        let matching = self
+            .enabled()
+            .filter(|rule| key.starts_with(rule.key_prefix()));
         matching
             .filter_map(|rule| Some((after_days(created_ms, rule.abort_days?), rule)))
             .min_by_key(|(due_ms, _)| *due_ms)

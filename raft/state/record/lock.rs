@@ -36,7 +36,8 @@ pub struct ObjectLock {
 impl ObjectLock {
     /// Refuses an unknown mode, which may be stricter than the known modes.
     pub(super) fn check(&self) -> Result<(), &'static str> {
-        self.retention.map_or(Ok(()), |retention| check_mode(retention.mode))
+        self.retention
+            .map_or(Ok(()), |retention| check_mode(retention.mode))
     }
 }
 
@@ -81,7 +82,9 @@ pub struct BucketLock {
 impl BucketLock {
     /// Refuses an unknown mode, and a period that does not set exactly one of days and years.
     pub fn check(&self) -> Result<(), &'static str> {
-        let Some(default) = &self.default else { return Ok(()) };
+        let Some(default) = &self.default else {
+            return Ok(());
+        };
         check_mode(default.mode)?;
         if (default.days == 0) == (default.years == 0) {
             Err("a default retention must set either days or years")
@@ -92,5 +95,7 @@ impl BucketLock {
 }
 
 fn check_mode(mode: i32) -> Result<(), &'static str> {
-    LockMode::try_from(mode).map(drop).map_err(|_| "unknown retention mode")
+    LockMode::try_from(mode)
+        .map(drop)
+        .map_err(|_| "unknown retention mode")
 }

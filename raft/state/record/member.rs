@@ -140,7 +140,10 @@ impl MemberRecord {
 
     /// Whether the member counts for quorum and profile: it has served, and was not removed.
     pub fn is_counted(&self) -> bool {
-        !matches!(self.state(), MemberState::Joining | MemberState::Leaving | MemberState::Removed)
+        !matches!(
+            self.state(),
+            MemberState::Joining | MemberState::Leaving | MemberState::Removed
+        )
     }
 }
 
@@ -163,7 +166,9 @@ impl Record for MemberRecord {
     const NAME: &'static str = "member record";
 
     fn check(&self) -> Result<(), &'static str> {
-        MemberState::try_from(self.state).map(drop).map_err(|_| "unknown member state")
+        MemberState::try_from(self.state)
+            .map(drop)
+            .map_err(|_| "unknown member state")
     }
 }
 

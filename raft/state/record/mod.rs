@@ -43,9 +43,13 @@ pub use checksum::{Checksum, ChecksumSpec, ChecksumType};
 pub use encryption::{EncryptionRecord, WrappedKey};
 pub use headers::{ObjectHeaders, UserMetadata};
 pub use incarnation::{DigestRecord, ExecutedCommands, IncarnationRecord};
-pub use lifecycle::{ClockRecord, ClockSpan, Lifecycle, LifecycleProgress, LifecycleRule, Position};
+pub use lifecycle::{
+    ClockRecord, ClockSpan, Lifecycle, LifecycleProgress, LifecycleRule, Position,
+};
 pub use lock::{BucketLock, DefaultRetention, LockMode, ObjectLock, Retention};
-pub use member::{DriveRecord, DriveState, Member, MemberRecord, MemberState, SigningRecord, TokenRecord};
+pub use member::{
+    DriveRecord, DriveState, Member, MemberRecord, MemberState, SigningRecord, TokenRecord,
+};
 pub use placement::{CensusRecord, IndexRecord, Totals};
 pub use reclaim::{ReclaimEntry, ReclaimRecord, ReleasedBlob};
 pub use recovery::{RecoveriesRecord, RecoveryRecord};
@@ -85,9 +89,13 @@ pub trait Record: prost::Message + Default {
             return Err(corrupt(Self::NAME, "empty value"));
         };
         if version != RECORD_VERSION {
-            return Err(corrupt(Self::NAME, "written by a later version of this program"));
+            return Err(corrupt(
+                Self::NAME,
+                "written by a later version of this program",
+            ));
         }
-        let record = Self::decode(message).map_err(|_| corrupt(Self::NAME, "not a protobuf message"))?;
+        let record =
+            Self::decode(message).map_err(|_| corrupt(Self::NAME, "not a protobuf message"))?;
         record.check().map_err(|why| corrupt(Self::NAME, why))?;
         Ok(record)
     }

@@ -23,7 +23,11 @@ pub struct ReleasedBlob {
 impl ReleasedBlob {
     /// Creates the record for shards on at least one drive.
     pub fn new(data_id: Bytes16, partition: u32, drives: &[DriveId]) -> Self {
-        Self { data_id, partition, drives: stored_drives(drives) }
+        Self {
+            data_id,
+            partition,
+            drives: stored_drives(drives),
+        }
     }
 
     /// The drives that may still hold a shard.

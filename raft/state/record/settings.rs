@@ -30,15 +30,21 @@ pub struct ProfileRecord {
 
 impl From<Profile> for ProfileRecord {
     fn from(Profile { k, m }: Profile) -> ProfileRecord {
-        ProfileRecord { k: k.into(), m: m.into() }
+        ProfileRecord {
+            k: k.into(),
+            m: m.into(),
+        }
     }
 }
 
 impl ProfileRecord {
     /// Returns the profile; `None` if it is not valid.
     pub fn profile(self) -> Option<Profile> {
-        Some(Profile { k: self.k.try_into().ok()?, m: self.m.try_into().ok()? })
-            .filter(|profile| profile.is_valid())
+        Some(Profile {
+            k: self.k.try_into().ok()?,
+            m: self.m.try_into().ok()?,
+        })
+        .filter(|profile| profile.is_valid())
     }
 }
 
@@ -99,7 +105,11 @@ impl SettingsRecord {
 
     /// How long a node or a drive is down before its shards are rebuilt elsewhere.
     pub fn out_delay(&self) -> Duration {
-        if self.out_delay_ms == 0 { OUT_AFTER } else { Duration::from_millis(self.out_delay_ms) }
+        if self.out_delay_ms == 0 {
+            OUT_AFTER
+        } else {
+            Duration::from_millis(self.out_delay_ms)
+        }
     }
 
     /// The time in which the continuous scrub reads every shard once.
@@ -113,12 +123,20 @@ impl SettingsRecord {
 
     /// The time between two backups of the metadata that each node writes to its drives.
     pub fn backup_interval(&self) -> Duration {
-        Duration::from_millis(if self.backup_interval_ms == 0 { 3_600_000 } else { self.backup_interval_ms })
+        Duration::from_millis(if self.backup_interval_ms == 0 {
+            3_600_000
+        } else {
+            self.backup_interval_ms
+        })
     }
 
     /// The most bytes per second that each node's scrub reads.
     pub fn scrub_rate(&self) -> u64 {
-        if self.scrub_bytes_per_second == 0 { Self::SCRUB_RATE } else { self.scrub_bytes_per_second }
+        if self.scrub_bytes_per_second == 0 {
+            Self::SCRUB_RATE
+        } else {
+            self.scrub_bytes_per_second
+        }
     }
 }
 

@@ -11,7 +11,13 @@ pub(crate) fn id(byte: u8) -> Bytes16 {
 }
 
 pub(crate) fn blob(byte: u8, size: u64) -> BlobRecord {
-    BlobRecord { data_id: id(byte), size, partition: 7, k: 1, ..BlobRecord::default() }
+    BlobRecord {
+        data_id: id(byte),
+        size,
+        partition: 7,
+        k: 1,
+        ..BlobRecord::default()
+    }
 }
 
 pub(crate) fn checksum(algorithm: ChecksumAlgorithm, kind: ChecksumType, value: &[u8]) -> Checksum {
@@ -42,7 +48,10 @@ fn full_headers() -> ObjectHeaders {
         content_encoding: text("gzip"),
         content_language: text("de"),
         expires: text("0"),
-        user_metadata: vec![UserMetadata { name: "k".into(), value: "ü".into() }],
+        user_metadata: vec![UserMetadata {
+            name: "k".into(),
+            value: "ü".into(),
+        }],
     }
 }
 
@@ -56,7 +65,11 @@ fn full_version() -> VersionRecord {
         md5: id(0x22),
         part_count: 1,
         headers: Some(full_headers()),
-        checksum: Some(checksum(ChecksumAlgorithm::Crc32c, ChecksumType::Composite, &[9, 8, 7, 6])),
+        checksum: Some(checksum(
+            ChecksumAlgorithm::Crc32c,
+            ChecksumType::Composite,
+            &[9, 8, 7, 6],
+        )),
         blobs: vec![full_blob()],
         storage_class: Some("STANDARD_IA".into()),
         upload_id: Some(id(0x33)),
@@ -65,16 +78,32 @@ fn full_version() -> VersionRecord {
 }
 
 fn full_lock() -> Option<ObjectLock> {
-    let retention = Some(Retention { mode: LockMode::Compliance.into(), until_ms: 300 });
-    Some(ObjectLock { retention, legal_hold: Some(true) })
+    let retention = Some(Retention {
+        mode: LockMode::Compliance.into(),
+        until_ms: 300,
+    });
+    Some(ObjectLock {
+        retention,
+        legal_hold: Some(true),
+    })
 }
 
 fn one_tag() -> Option<Tags> {
-    Some(Tags { all: vec![Tag { key: "k".into(), value: "v".into() }] })
+    Some(Tags {
+        all: vec![Tag {
+            key: "k".into(),
+            value: "v".into(),
+        }],
+    })
 }
 
 fn assert_golden<T: Record + PartialEq + std::fmt::Debug>(record: &T, golden: &str) {
-    assert_eq!(hex::encode(record.to_row()), golden, "the bytes of a {} have changed", T::NAME);
+    assert_eq!(
+        hex::encode(record.to_row()),
+        golden,
+        "the bytes of a {} have changed",
+        T::NAME
+    );
     assert_eq!(&T::from_row(&hex::decode(golden).unwrap()).unwrap(), record);
 }
 
@@ -93,15 +122,37 @@ fn the_bytes_of_a_version_are_frozen() {
 #[test]
 fn the_bytes_of_the_rows_beside_a_version_are_frozen() {
     assert_golden(&full_blob(), GOLDEN_BLOB);
-    assert_golden(&NullRecord { version_id: id(1) }, "010a12090101010101010101110101010101010101");
+    assert_golden(
+        &NullRecord { version_id: id(1) },
+        "010a12090101010101010101110101010101010101",
+    );
 }
 
 #[test]
 fn the_bytes_of_digest_signing_and_incarnation_are_frozen() {
-    assert_golden(&DigestRecord { index: 300, hash: 1 }, "0108ac02110100000000000000");
-    assert_golden(&SigningRecord { credential: 1, region: "r".into() }, "01090100000000000000120172");
-    let core = ExecutedCommands { next: 9, gaps: vec![3, 5] };
-    let process = IncarnationRecord { incarnation: 1, nonce: 2, cores: vec![core] };
+    assert_golden(
+        &DigestRecord {
+            index: 300,
+            hash: 1,
+        },
+        "0108ac02110100000000000000",
+    );
+    assert_golden(
+        &SigningRecord {
+            credential: 1,
+            region: "r".into(),
+        },
+        "01090100000000000000120172",
+    );
+    let core = ExecutedCommands {
+        next: 9,
+        gaps: vec![3, 5],
+    };
+    let process = IncarnationRecord {
+        incarnation: 1,
+        nonce: 2,
+        cores: vec![core],
+    };
     assert_golden(&process, "0108011102000000000000001a06080912020305");
 }
 
@@ -119,14 +170,28 @@ fn the_bytes_of_a_bucket_are_frozen() {
 
 #[test]
 fn the_bytes_of_locks_and_tags_are_frozen() {
-    let version = VersionRecord { lock: full_lock(), tags: one_tag(), ..VersionRecord::default() };
+    let version = VersionRecord {
+        lock: full_lock(),
+        tags: one_tag(),
+        ..VersionRecord::default()
+    };
     assert_golden(&version, GOLDEN_LOCKED_VERSION);
-    let upload = UploadRecord { lock: full_lock(), tags: one_tag(), ..UploadRecord::default() };
+    let upload = UploadRecord {
+        lock: full_lock(),
+        tags: one_tag(),
+        ..UploadRecord::default()
+    };
     assert_golden(&upload, GOLDEN_LOCKED_UPLOAD);
-    let default = DefaultRetention { mode: LockMode::Compliance.into(), days: 2, years: 0 };
+    let default = DefaultRetention {
+        mode: LockMode::Compliance.into(),
+        days: 2,
+        years: 0,
+    };
     let bucket = BucketRecord {
         versioning: Versioning::Enabled.into(),
-        object_lock: Some(BucketLock { default: Some(default) }),
+        object_lock: Some(BucketLock {
+            default: Some(default),
+        }),
         tags: one_tag(),
         ..BucketRecord::default()
     };
@@ -136,13 +201,27 @@ fn the_bytes_of_locks_and_tags_are_frozen() {
 #[test]
 fn the_bytes_of_encryption_are_frozen() {
     assert_golden(
-        &EncryptionRecord { master: 1, retiring: Some(2) },
+        &EncryptionRecord {
+            master: 1,
+            retiring: Some(2),
+        },
         "01090100000000000000110200000000000000",
     );
-    let key = WrappedKey { bytes: vec![1, 2], by: 3, by_client: true, encrypted_as: Some(id(4)) };
-    let blob = BlobRecord { key: Some(key.into()), ..blob(1, 5) };
+    let key = WrappedKey {
+        bytes: vec![1, 2],
+        by: 3,
+        by_client: true,
+        encrypted_as: Some(id(4)),
+    };
+    let blob = BlobRecord {
+        key: Some(key.into()),
+        ..blob(1, 5)
+    };
     assert_golden(&blob, GOLDEN_ENCRYPTED_BLOB);
-    let upload = UploadRecord { customer_key: Some(3), ..UploadRecord::default() };
+    let upload = UploadRecord {
+        customer_key: Some(3),
+        ..UploadRecord::default()
+    };
     assert_golden(&upload, GOLDEN_ENCRYPTED_UPLOAD);
 }
 
@@ -150,15 +229,26 @@ fn the_bytes_of_encryption_are_frozen() {
 #[test]
 fn the_bytes_of_a_base_version_are_frozen() {
     assert_golden(
-        &UploadRecord { base_version: Some(Bytes16::default()), ..UploadRecord::default() },
+        &UploadRecord {
+            base_version: Some(Bytes16::default()),
+            ..UploadRecord::default()
+        },
         "010a006200",
     );
 }
 
 #[test]
 fn the_bytes_of_the_policy_headers_of_an_upload_are_frozen() {
-    let policy_headers = Some(PolicyHeaders { values: [("a".to_owned(), "b".to_owned())].into() });
-    assert_golden(&UploadRecord { policy_headers, ..UploadRecord::default() }, "010a007a080a060a0161120162");
+    let policy_headers = Some(PolicyHeaders {
+        values: [("a".to_owned(), "b".to_owned())].into(),
+    });
+    assert_golden(
+        &UploadRecord {
+            policy_headers,
+            ..UploadRecord::default()
+        },
+        "010a007a080a060a0161120162",
+    );
 }
 
 #[test]
@@ -168,8 +258,14 @@ fn the_bytes_of_an_upload_and_its_parts_are_frozen() {
         bucket: "b".into(),
         key: "k".into(),
         created_ms: 300,
-        headers: Some(ObjectHeaders { content_type: Some("a/b".into()), ..ObjectHeaders::default() }),
-        checksum: Some(ChecksumSpec::new(ChecksumAlgorithm::Sha256, ChecksumType::Composite)),
+        headers: Some(ObjectHeaders {
+            content_type: Some("a/b".into()),
+            ..ObjectHeaders::default()
+        }),
+        checksum: Some(ChecksumSpec::new(
+            ChecksumAlgorithm::Sha256,
+            ChecksumType::Composite,
+        )),
         storage_class: Some("X".into()),
         ..UploadRecord::default()
     };
@@ -188,7 +284,10 @@ fn the_bytes_of_an_upload_and_its_parts_are_frozen() {
 #[test]
 fn the_numbers_of_checksum_algorithms_are_frozen() {
     let number = |algorithm| ChecksumSpec::new(algorithm, ChecksumType::FullObject).algorithm;
-    assert_eq!(ChecksumAlgorithm::ALL.map(number), [1, 2, 3, 4, 5, 6, 7, 8, 9, 10]);
+    assert_eq!(
+        ChecksumAlgorithm::ALL.map(number),
+        [1, 2, 3, 4, 5, 6, 7, 8, 9, 10]
+    );
     let default = ChecksumSpec::new(ChecksumAlgorithm::Crc64Nvme, ChecksumType::FullObject);
     assert_eq!(ChecksumSpec::DEFAULT, default);
     assert_eq!(
@@ -196,23 +295,55 @@ fn the_numbers_of_checksum_algorithms_are_frozen() {
         ChecksumAlgorithm::ALL.map(Some)
     );
     let of_number = |algorithm| ChecksumSpec { algorithm, kind: 0 }.algorithm();
-    assert_eq!((of_number(0), of_number(11), of_number(-1)), (None, None, None));
+    assert_eq!(
+        (of_number(0), of_number(11), of_number(-1)),
+        (None, None, None)
+    );
 }
 
 #[test]
 fn the_bytes_of_a_reclaim_record_are_frozen() {
-    let blobs = vec![ReleasedBlob::new(id(0xd1), 4095, &[DriveId(2), DriveId::new(1, 1)])];
+    let blobs = vec![ReleasedBlob::new(
+        id(0xd1),
+        4095,
+        &[DriveId(2), DriveId::new(1, 1)],
+    )];
     assert_golden(&ReclaimRecord { blobs }, GOLDEN_RECLAIM);
 }
 
 #[test]
 fn the_bytes_of_the_placement_index_are_frozen() {
     let (drives, stored_as) = (vec![2, 0x1_0001], vec![id(1), id(2)]);
-    let moved = BlobRecord { m: 1, drives, stored_as, damaged: 2, is_provisional: true, ..blob(1, 5) };
+    let moved = BlobRecord {
+        m: 1,
+        drives,
+        stored_as,
+        damaged: 2,
+        is_provisional: true,
+        ..blob(1, 5)
+    };
     assert_golden(&moved, GOLDEN_MOVED_BLOB);
-    assert_golden(&IndexRecord { owner: vec![1, 2], size: 300, stored_as: vec![id(2)] }, GOLDEN_INDEX);
-    let totals = Totals { buckets: 1, objects: 2, object_bytes: 3 };
-    assert_golden(&CensusRecord { checkpoint: 4, totals, counts: vec![5, 6] }, GOLDEN_CENSUS);
+    assert_golden(
+        &IndexRecord {
+            owner: vec![1, 2],
+            size: 300,
+            stored_as: vec![id(2)],
+        },
+        GOLDEN_INDEX,
+    );
+    let totals = Totals {
+        buckets: 1,
+        objects: 2,
+        object_bytes: 3,
+    };
+    assert_golden(
+        &CensusRecord {
+            checkpoint: 4,
+            totals,
+            counts: vec![5, 6],
+        },
+        GOLDEN_CENSUS,
+    );
 }
 
 #[test]
@@ -228,10 +359,18 @@ fn the_bytes_of_drives_settings_and_scrub_progress_are_frozen() {
     }];
     let state = MemberState::Leaving.into();
     assert_golden(
-        &MemberRecord { state, drives, is_replacement: true, ..MemberRecord::default() },
+        &MemberRecord {
+            state,
+            drives,
+            is_replacement: true,
+            ..MemberRecord::default()
+        },
         GOLDEN_MEMBER,
     );
-    assert_eq!([DriveState::Active, DriveState::Out, DriveState::Removed].map(i32::from), [0, 1, 3]);
+    assert_eq!(
+        [DriveState::Active, DriveState::Out, DriveState::Removed].map(i32::from),
+        [0, 1, 3]
+    );
     let settings = SettingsRecord {
         repair_rate: 1,
         out_delay_ms: 2,
@@ -244,17 +383,33 @@ fn the_bytes_of_drives_settings_and_scrub_progress_are_frozen() {
         ..SettingsRecord::default()
     };
     assert_golden(&settings, GOLDEN_SETTINGS);
-    let later =
-        SettingsRecord { raised_generation: 5, is_recovering: true, backup_interval_ms: 1, ..settings };
+    let later = SettingsRecord {
+        raised_generation: 5,
+        is_recovering: true,
+        backup_interval_ms: 1,
+        ..settings
+    };
     assert_golden(&later, &format!("{GOLDEN_SETTINGS}480550015801"));
-    let recoveries = vec![RecoveryRecord { term: 1, index: 2, nonce: 3 }];
-    assert_golden(&RecoveriesRecord { recoveries }, "010a0d08011002190300000000000000");
+    let recoveries = vec![RecoveryRecord {
+        term: 1,
+        index: 2,
+        nonce: 3,
+    }];
+    assert_golden(
+        &RecoveriesRecord { recoveries },
+        "010a0d08011002190300000000000000",
+    );
     let scrub = ScrubRecord {
         cursor: vec![1],
         started_ms: 2,
         started_request: 3,
         finished_request: 4,
-        current: ScrubFindings { shards: 5, bytes: 6, damaged: 7, skipped: 8 },
+        current: ScrubFindings {
+            shards: 5,
+            bytes: 6,
+            damaged: 7,
+            skipped: 8,
+        },
         last: ScrubFindings::default(),
         last_finished_ms: 9,
         ..ScrubRecord::default()
@@ -272,7 +427,10 @@ fn an_etag_is_the_md5_and_the_number_of_parts_if_there_are_any() {
 
 #[test]
 fn unknown_fields_are_skipped_and_unknown_versions_refused() {
-    let bucket = BucketRecord { name: "b".into(), ..BucketRecord::default() };
+    let bucket = BucketRecord {
+        name: "b".into(),
+        ..BucketRecord::default()
+    };
     let mut row = bucket.to_row();
     row.extend_from_slice(&[0xfa, 0x07, 3, 1, 2, 3]); // Field 127, three bytes.
     assert_eq!(BucketRecord::from_row(&row).unwrap(), bucket);
@@ -285,12 +443,27 @@ fn unknown_fields_are_skipped_and_unknown_versions_refused() {
 #[test]
 fn reserved_fields_are_skipped() {
     let headers = [0x3a, 2, b'/', b'x'];
-    assert_eq!(<ObjectHeaders as prost::Message>::decode(&headers[..]), Ok(ObjectHeaders::default()));
+    assert_eq!(
+        <ObjectHeaders as prost::Message>::decode(&headers[..]),
+        Ok(ObjectHeaders::default())
+    );
     let row = |record: Vec<u8>, owner: u8| [&record[..], &[owner, 1, b'o']].concat();
-    let version = VersionRecord { version_id: id(1), ..VersionRecord::default() };
-    let upload = UploadRecord { upload_id: id(1), ..UploadRecord::default() };
-    assert_eq!(VersionRecord::from_row(&row(version.to_row(), 0x62)).unwrap(), version);
-    assert_eq!(UploadRecord::from_row(&row(upload.to_row(), 0x42)).unwrap(), upload);
+    let version = VersionRecord {
+        version_id: id(1),
+        ..VersionRecord::default()
+    };
+    let upload = UploadRecord {
+        upload_id: id(1),
+        ..UploadRecord::default()
+    };
+    assert_eq!(
+        VersionRecord::from_row(&row(version.to_row(), 0x62)).unwrap(),
+        version
+    );
+    assert_eq!(
+        UploadRecord::from_row(&row(upload.to_row(), 0x42)).unwrap(),
+        upload
+    );
 }
 
 #[test]
@@ -298,7 +471,10 @@ fn records_that_contradict_themselves_are_refused() {
     fn refused(change: impl FnOnce(&mut VersionRecord)) -> bool {
         let mut version = full_version();
         change(&mut version);
-        matches!(VersionRecord::from_row(&version.to_row()), Err(Error::Corrupt { .. }))
+        matches!(
+            VersionRecord::from_row(&version.to_row()),
+            Err(Error::Corrupt { .. })
+        )
     }
     assert!(!refused(|_| ()));
     assert!(refused(|v| v.kind = 2));
@@ -309,13 +485,22 @@ fn records_that_contradict_themselves_are_refused() {
     assert!(refused(|v| v.blobs[0].partition = 4096));
     assert!(refused(|v| v.blobs[0].drives = vec![1; 65]));
     assert!(refused(|v| v.blobs[0].stored_as = vec![id(1); 2]));
-    assert!(refused(|v| v.blobs = vec![blob(1, u64::MAX), blob(2, u64::MAX)]));
+    assert!(refused(
+        |v| v.blobs = vec![blob(1, u64::MAX), blob(2, u64::MAX)]
+    ));
     assert!(refused(|v| v.checksum.as_mut().unwrap().value.push(0)));
     assert!(refused(|v| v.checksum.as_mut().unwrap().algorithm = 99));
     assert!(refused(|v| v.checksum.as_mut().unwrap().kind = 99));
-    let part = PartRecord { blob: blob(1, 5), size: 6, ..PartRecord::default() };
+    let part = PartRecord {
+        blob: blob(1, 5),
+        size: 6,
+        ..PartRecord::default()
+    };
     assert!(PartRecord::from_row(&part.to_row()).is_err());
-    let bucket = BucketRecord { versioning: 9, ..BucketRecord::default() };
+    let bucket = BucketRecord {
+        versioning: 9,
+        ..BucketRecord::default()
+    };
     assert!(BucketRecord::from_row(&bucket.to_row()).is_err());
 }
 
@@ -323,14 +508,32 @@ fn records_that_contradict_themselves_are_refused() {
 /// replaceable.
 #[test]
 fn locks_that_are_not_understood_are_refused() {
-    let retention =
-        |mode| Some(ObjectLock { retention: Some(Retention { mode, until_ms: 1 }), legal_hold: None });
-    let version = |mode| VersionRecord { lock: retention(mode), ..VersionRecord::default() }.to_row();
-    assert!(VersionRecord::from_row(&version(1)).is_ok() && VersionRecord::from_row(&version(2)).is_err());
+    let retention = |mode| {
+        Some(ObjectLock {
+            retention: Some(Retention { mode, until_ms: 1 }),
+            legal_hold: None,
+        })
+    };
+    let version = |mode| {
+        VersionRecord {
+            lock: retention(mode),
+            ..VersionRecord::default()
+        }
+        .to_row()
+    };
+    assert!(
+        VersionRecord::from_row(&version(1)).is_ok()
+            && VersionRecord::from_row(&version(2)).is_err()
+    );
     let bucket = |versioning: Versioning, mode, days, years| {
         let default = Some(DefaultRetention { mode, days, years });
         let object_lock = Some(BucketLock { default });
-        BucketRecord { versioning: versioning.into(), object_lock, ..BucketRecord::default() }.to_row()
+        BucketRecord {
+            versioning: versioning.into(),
+            object_lock,
+            ..BucketRecord::default()
+        }
+        .to_row()
     };
     assert!(BucketRecord::from_row(&bucket(Versioning::Enabled, 0, 1, 0)).is_ok());
     for refused in [
@@ -354,8 +557,14 @@ fn sixteen_bytes_order_increment_and_invert_as_bytes_do() {
     assert_eq!(id(0xff).next(), id(0));
     assert_eq!(id(0x0f).complement(), id(0xf0));
     assert_eq!(Bytes16::from_slice(&bytes[1..]), None);
-    assert_eq!(Bytes16::from_hex(&value.to_hex().to_uppercase()), Some(value));
-    assert_eq!((Bytes16::from_hex("00"), Bytes16::from_hex(&"x".repeat(32))), (None, None));
+    assert_eq!(
+        Bytes16::from_hex(&value.to_hex().to_uppercase()),
+        Some(value)
+    );
+    assert_eq!(
+        (Bytes16::from_hex("00"), Bytes16::from_hex(&"x".repeat(32))),
+        (None, None)
+    );
 }
 
 prop_compose! {
@@ -455,12 +664,30 @@ const GOLDEN_SCRUB: &str = "010a01011002180320042a08080510061807200832003809";
 #[test]
 fn the_bytes_of_the_ca_and_of_a_backup_are_frozen() {
     let (phase, certificate, done) = (CaPhase::Drop.into(), "c".to_owned(), vec![4]);
-    let ca =
-        CaRecord { round: 1, phase, certificate, creator: 2, done, is_requested: true, is_exposed: true };
+    let ca = CaRecord {
+        round: 1,
+        phase,
+        certificate,
+        creator: 2,
+        done,
+        is_requested: true,
+        is_exposed: true,
+    };
     assert_golden(&ca, "01080110031a016320022a010430013801");
     assert_golden(
-        &BackupRecord { cluster: vec![1], cluster_name: "c".into(), taken_ms: 2 },
+        &BackupRecord {
+            cluster: vec![1],
+            cluster_name: "c".into(),
+            taken_ms: 2,
+        },
         "010a01011201631802",
     );
-    assert!(MemberRecord { is_detached: true, ..MemberRecord::default() }.to_row().ends_with(&[0x80, 1, 1]));
+    assert!(
+        MemberRecord {
+            is_detached: true,
+            ..MemberRecord::default()
+        }
+        .to_row()
+        .ends_with(&[0x80, 1, 1])
+    );
 }

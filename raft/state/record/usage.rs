@@ -60,7 +60,8 @@ pub struct UsageRecord {
 impl UsageRecord {
     /// Whether the quota allows this growth. A write that adds nothing is allowed even above the quota.
     pub fn allows(&self, objects: u64, bytes: u64) -> bool {
-        let fits = |used: u64, more, limit| more == 0 || limit == 0 || used.saturating_add(more) <= limit;
+        let fits =
+            |used: u64, more, limit| more == 0 || limit == 0 || used.saturating_add(more) <= limit;
         !self.is_counted
             || fits(self.usage.objects, objects, self.quota.objects)
                 && fits(self.usage.bytes(), bytes, self.quota.bytes)

@@ -81,7 +81,11 @@ impl VersionRecord {
     /// The ETag's text, without quotes: the MD5 in hexadecimal, followed by `-N` for a multipart object.
     pub fn etag(&self) -> String {
         let md5 = self.md5.to_hex();
-        if self.part_count == 0 { md5 } else { format!("{md5}-{}", self.part_count) }
+        if self.part_count == 0 {
+            md5
+        } else {
+            format!("{md5}-{}", self.part_count)
+        }
     }
 
     /// The id by which clients know it, in a bucket that keeps or kept versions.
@@ -115,7 +119,10 @@ impl Record for VersionRecord {
         self.checksum.as_ref().map_or(Ok(()), Checksum::check)?;
         self.lock.as_ref().map_or(Ok(()), ObjectLock::check)?;
         self.blobs.iter().try_for_each(BlobRecord::check)?;
-        let bytes = self.blobs.iter().try_fold(0u64, |sum, blob| sum.checked_add(blob.size));
+        let bytes = self
+            .blobs
+            .iter()
+            .try_fold(0u64, |sum, blob| sum.checked_add(blob.size));
         if bytes != Some(if self.has_blob_list { 0 } else { self.size }) {
             return Err("the blobs' sizes do not add up to the object's");
         }
@@ -125,5 +132,9 @@ impl Record for VersionRecord {
 
 /// The id by which clients know a version.
 pub fn public_id(version_id: Bytes16, null_version: bool) -> String {
-    if null_version { "null".to_owned() } else { version_id.to_hex() }
+    if null_version {
+        "null".to_owned()
+    } else {
+        version_id.to_hex()
+    }
 }

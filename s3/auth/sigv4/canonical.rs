@@ -28,7 +28,8 @@ pub(crate) fn check_signed_headers(
     presigned: bool,
 ) -> Result<(), S3Error> {
     let signed = lower_case(signed);
-    let mut names: SmallVec<[&[u8]; 16]> = signed.split(|b| *b == b';').take(HEADERS_MAX + 1).collect();
+    let mut names: SmallVec<[&[u8]; 16]> =
+        signed.split(|b| *b == b';').take(HEADERS_MAX + 1).collect();
     names.sort_unstable();
     if names.len() > HEADERS_MAX || names.windows(2).any(|pair| pair[0] == pair[1]) {
         return Err(Code::AccessDenied
@@ -44,9 +45,11 @@ pub(crate) fn check_signed_headers(
         return refuse("host".into());
     }
     for (name, _) in head.sent_headers() {
-        let is_amz = name.get(..6).is_some_and(|start| start.eq_ignore_ascii_case(b"x-amz-"));
-        let always_signed =
-            name.eq_ignore_ascii_case(b"x-amz-date") || name.eq_ignore_ascii_case(b"x-amz-content-sha256");
+        let is_amz = name
+            .get(..6)
+            .is_some_and(|start| start.eq_ignore_ascii_case(b"x-amz-"));
+        let always_signed = name.eq_ignore_ascii_case(b"x-amz-date")
+            || name.eq_ignore_ascii_case(b"x-amz-content-sha256");
         if is_amz && !always_signed && !listed(&lower_case(name)) {
             return refuse(String::from_utf8_lossy(name).to_ascii_lowercase());
         }
@@ -55,7 +58,10 @@ pub(crate) fn check_signed_headers(
     let adds_if_match =
         presigned && head.sent_header_all("if-match").next().is_some() && !listed(b"if-match");
     if adds_if_match && head.header("if-unmodified-since").is_some() {
-        let is_in_query = head.query().pairs().any(|(name, _)| is_unmodified_since(name));
+        let is_in_query = head
+            .query()
+            .pairs()
+            .any(|(name, _)| is_unmodified_since(name));
         if is_in_query || listed(b"if-unmodified-since") {
             return refuse("if-match".into());
         }
@@ -68,7 +74,13 @@ fn is_unmodified_since(raw_name: &[u8]) -> bool {
 }
 
 /// Appends the canonical request to `out`. For a presigned request, the signature query parameter is omitted.
-pub(crate) fn request(head: &RequestHead, signed: &[u8], payload: &[u8], presigned: bool, out: &mut Vec<u8>) {
+pub(crate) fn request(
+    head: &RequestHead,
+    signed: &[u8],
+    payload: &[u8],
+    presigned: bool,
+    out: &mut Vec<u8>,
+) {
     out.extend_from_slice(head.method_text());
     out.push(b'\n');
     match head.path() {
@@ -79,7 +91,8 @@ pub(crate) fn request(head: &RequestHead, signed: &[u8], payload: &[u8], presign
     query(head, presigned, out);
     out.push(b'\n');
     let mut names = LowerCase::new();
-    head.sent_headers().for_each(|(name, _)| names.extend_from_slice(name));
+    head.sent_headers()
+        .for_each(|(name, _)| names.extend_from_slice(name));
     names.make_ascii_lowercase();
     let mut headers: SmallVec<[(&[u8], &[u8]); 24]> = SmallVec::new();
     let mut start = 0;
@@ -95,7 +108,10 @@ pub(crate) fn request(head: &RequestHead, signed: &[u8], payload: &[u8], presign
         out.push(b':');
         let mut first = true;
         let start = headers.partition_point(|(sent, _)| *sent < name);
-        for (_, value) in headers[start..].iter().take_while(|(sent, _)| *sent == name) {
+        for (_, value) in headers[start..]
+            .iter()
+            .take_while(|(sent, _)| *sent == name)
+        {
             if !first {
                 out.push(b',');
             }
@@ -143,7 +159,9 @@ fn query(head: &RequestHead, presigned: bool, out: &mut Vec<u8>) {
         uri::recode_into(value, EncodeSet::Unreserved, true, &mut text);
         spans.push((start, middle, text.len()));
     }
-    spans.sort_by(|a, b| (&text[a.0..a.1], &text[a.1..a.2]).cmp(&(&text[b.0..b.1], &text[b.1..b.2])));
+    spans.sort_by(|a, b| {
+        (&text[a.0..a.1], &text[a.1..a.2]).cmp(&(&text[b.0..b.1], &text[b.1..b.2]))
+    });
     for (at, (start, middle, end)) in spans.into_iter().enumerate() {
         if at > 0 {
             out.push(b'&');

@@ -44,22 +44,46 @@ impl ChunkVerifier {
     /// Starts a chain at the request's own signature.
     pub fn new(key: SigningKey, timestamp: &[u8], region: &str, seed: [u8; 32]) -> ChunkVerifier {
         let mut context = SmallVec::new();
-        for piece in
-            [b"\n", timestamp, b"\n", &timestamp[..8], b"/", region.as_bytes(), b"/s3/aws4_request\n"]
-        {
+        for piece in [
+            b"\n",
+            timestamp,
+            b"\n",
+            &timestamp[..8],
+            b"/",
+            region.as_bytes(),
+            b"/s3/aws4_request\n",
+        ] {
             context.extend_from_slice(piece);
         }
-        ChunkVerifier { key, context, previous: seed }
+        ChunkVerifier {
+            key,
+            context,
+            previous: seed,
+        }
     }
 
     /// Verifies the next signature of the chain, for content with this SHA-256.
-    pub fn chunk(&mut self, content_sha256: &[u8; 32], signature: &[u8; 32]) -> Result<(), S3Error> {
-        self.next(b"AWS4-HMAC-SHA256-PAYLOAD", Some(EMPTY_SHA256), content_sha256, signature)
+    pub fn chunk(
+        &mut self,
+        content_sha256: &[u8; 32],
+        signature: &[u8; 32],
+    ) -> Result<(), S3Error> {
+        self.next(
+            b"AWS4-HMAC-SHA256-PAYLOAD",
+            Some(EMPTY_SHA256),
+            content_sha256,
+            signature,
+        )
     }
 
     /// Verifies the signature of the trailers, given in canonical form.
     pub fn trailer(&mut self, text: &[u8], signature: &[u8; 32]) -> Result<(), S3Error> {
-        self.next(b"AWS4-HMAC-SHA256-TRAILER", None, &Sha256::digest(text).into(), signature)
+        self.next(
+            b"AWS4-HMAC-SHA256-TRAILER",
+            None,
+            &Sha256::digest(text).into(),
+            signature,
+        )
     }
 
     fn next(
@@ -70,7 +94,10 @@ impl ChunkVerifier {
         signature: &[u8; 32],
     ) -> Result<(), S3Error> {
         let mut mac = self.key.mac();
-        keys::update(&mut mac, &[algorithm, &self.context, &hex64(&self.previous), b"\n"]);
+        keys::update(
+            &mut mac,
+            &[algorithm, &self.context, &hex64(&self.previous), b"\n"],
+        );
         if let Some(hash) = headers_sha256 {
             keys::update(&mut mac, &[hash, b"\n"]);
         }
@@ -79,7 +106,8 @@ impl ChunkVerifier {
             self.previous = *signature;
             Ok(())
         } else {
-            Err(Code::SignatureDoesNotMatch.with("The signature of a chunk does not match its content."))
+            Err(Code::SignatureDoesNotMatch
+                .with("The signature of a chunk does not match its content."))
         }
     }
 }
@@ -149,17 +177,24 @@ impl Coding {
             PayloadMode::UnsignedTrailer => (None, false),
             plain => return Ok(Coding::Plain(plain)),
         };
-        let length = head.header_str("x-amz-decoded-content-length").ok_or_else(|| {
-            Code::MissingContentLength.with("You must provide the x-amz-decoded-content-length header.")
+        let length = head
+            .header_str("x-amz-decoded-content-length")
+            .ok_or_else(|| {
+                Code::MissingContentLength
+                    .with("You must provide the x-amz-decoded-content-length header.")
+            })?;
+        let digits =
+            !length.is_empty() && length.len() <= 18 && length.bytes().all(|b| b.is_ascii_digit());
+        let decoded_length = if digits { length.parse().ok() } else { None }.ok_or_else(|| {
+            Code::InvalidArgument.with("x-amz-decoded-content-length is not a number.")
         })?;
-        let digits = !length.is_empty() && length.len() <= 18 && length.bytes().all(|b| b.is_ascii_digit());
-        let decoded_length = if digits { length.parse().ok() } else { None }
-            .ok_or_else(|| Code::InvalidArgument.with("x-amz-decoded-content-length is not a number."))?;
         let mut announced = SmallVec::new();
         for value in head.header_all("x-amz-trailer") {
-            let value =
-                std::str::from_utf8(value).map_err(|_| malformed_trailer("x-amz-trailer is not UTF-8."))?;
-            let names = value.split(',').map(|name| name.trim().to_ascii_lowercase());
+            let value = std::str::from_utf8(value)
+                .map_err(|_| malformed_trailer("x-amz-trailer is not UTF-8."))?;
+            let names = value
+                .split(',')
+                .map(|name| name.trim().to_ascii_lowercase());
             announced.extend(names.filter(|name| !name.is_empty()));
         }
         let allows_trailers = chain.is_none() || wants_trailer_signature;
@@ -214,7 +249,11 @@ impl AwsChunked {
     pub fn skip_content(&mut self, count: u64) {
         if let State::Data(left) = self.state {
             debug_assert!(count <= left);
-            self.state = if left == count { State::Ended { last: false } } else { State::Data(left - count) };
+            self.state = if left == count {
+                State::Ended { last: false }
+            } else {
+                State::Data(left - count)
+            };
         }
     }
 
@@ -228,10 +267,16 @@ impl AwsChunked {
             match self.state {
                 State::Done => return Ok(Step::Done(at)),
                 State::Ended { last } => {
-                    self.state = if last { State::Trailers } else { State::DataEnd };
+                    self.state = if last {
+                        State::Trailers
+                    } else {
+                        State::DataEnd
+                    };
                     if self.chain.is_some() {
                         if self.pending.len() == PENDING_MAX {
-                            return Err(Code::InternalError.with("Too many chunks await verification."));
+                            return Err(
+                                Code::InternalError.with("Too many chunks await verification.")
+                            );
                         }
                         self.pending.push_back(self.signature);
                         return Ok(Step::ChunkEnd(at));
@@ -253,7 +298,11 @@ impl AwsChunked {
 
     /// Takes one line of framing; returns the number of bytes consumed, or `None` if the line is incomplete.
     fn take_line(&mut self, rest: &[u8]) -> Result<Option<usize>, S3Error> {
-        let max = if self.state == State::Trailers { TRAILER_BYTES_MAX } else { LINE_BYTES_MAX };
+        let max = if self.state == State::Trailers {
+            TRAILER_BYTES_MAX
+        } else {
+            LINE_BYTES_MAX
+        };
         let mut buffer = std::mem::take(&mut self.line);
         let taken = match buffer.take(rest, max) {
             Ok(None) => {
@@ -292,10 +341,13 @@ impl AwsChunked {
         let extension = at.map_or(&[][..], |at| &line[at + 1..]);
         if self.chain.is_some() {
             let hex = extension.strip_prefix(b"chunk-signature=".as_slice());
-            self.signature =
-                hex.and_then(hex32).ok_or_else(|| malformed("a chunk has no well-formed chunk-signature"))?;
+            self.signature = hex
+                .and_then(hex32)
+                .ok_or_else(|| malformed("a chunk has no well-formed chunk-signature"))?;
         } else if at.is_some() {
-            return Err(malformed("a chunk has an extension in a mode without signatures"));
+            return Err(malformed(
+                "a chunk has an extension in a mode without signatures",
+            ));
         }
         let incomplete = || {
             Code::IncompleteBody.with("You did not provide the number of bytes specified by the x-amz-decoded-content-length HTTP header.")
@@ -304,7 +356,11 @@ impl AwsChunked {
         if size == 0 && self.left > 0 {
             return Err(incomplete());
         }
-        self.state = if size == 0 { State::Ended { last: true } } else { State::Data(size) };
+        self.state = if size == 0 {
+            State::Ended { last: true }
+        } else {
+            State::Data(size)
+        };
         Ok(())
     }
 
@@ -322,19 +378,21 @@ impl AwsChunked {
             }
             return Ok(());
         }
-        let text =
-            std::str::from_utf8(line.text).map_err(|_| malformed_trailer("A trailer is not UTF-8."))?;
-        let (name, value) =
-            text.split_once(':').ok_or_else(|| malformed_trailer("A trailer has no colon."))?;
+        let text = std::str::from_utf8(line.text)
+            .map_err(|_| malformed_trailer("A trailer is not UTF-8."))?;
+        let (name, value) = text
+            .split_once(':')
+            .ok_or_else(|| malformed_trailer("A trailer has no colon."))?;
         let (name, value) = (name.trim().to_ascii_lowercase(), value.trim());
         if name == "x-amz-trailer-signature"
             && self.wants_trailer_signature
             && self.trailer_signature.is_none()
         {
             let signature = hex32(value.as_bytes());
-            self.trailer_signature = Some(
-                signature.ok_or_else(|| malformed_trailer("The x-amz-trailer-signature is malformed."))?,
-            );
+            self.trailer_signature =
+                Some(signature.ok_or_else(|| {
+                    malformed_trailer("The x-amz-trailer-signature is malformed.")
+                })?);
             return Ok(());
         }
         let twice = self.trailers.iter().any(|(n, _)| *n == name);
@@ -358,16 +416,23 @@ impl AwsChunked {
     /// Checks that the framing is complete. Call it after [`Step::Done`], or when the request has no more bytes.
     pub fn finish(&mut self) -> Result<(), S3Error> {
         // Some clients omit the last empty line if there are no trailers.
-        let bare_end = self.state == State::Trailers && self.announced.is_empty() && self.trailer_bytes == 0;
+        let bare_end =
+            self.state == State::Trailers && self.announced.is_empty() && self.trailer_bytes == 0;
         if self.state != State::Done && !bare_end {
-            return Err(Code::IncompleteBody.with("The aws-chunked body ends before its last chunk."));
+            return Err(
+                Code::IncompleteBody.with("The aws-chunked body ends before its last chunk.")
+            );
         }
         self.state = State::Done;
         if self.trailers.len() != self.announced.len() {
-            return Err(malformed_trailer("A trailer listed in x-amz-trailer is missing."));
+            return Err(malformed_trailer(
+                "A trailer listed in x-amz-trailer is missing.",
+            ));
         }
         if self.wants_trailer_signature && self.trailer_signature.is_none() {
-            return Err(malformed_trailer("The trailers have no x-amz-trailer-signature."));
+            return Err(malformed_trailer(
+                "The trailers have no x-amz-trailer-signature.",
+            ));
         }
         Ok(())
     }
@@ -393,7 +458,10 @@ impl AwsChunked {
 
     /// The trailers, with their names in lower case; none before [`Self::verify_end`] has succeeded.
     pub fn trailers(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.trailers.iter().filter(|_| self.is_verified).map(|(name, value)| (name.as_str(), value.as_str()))
+        self.trailers
+            .iter()
+            .filter(|_| self.is_verified)
+            .map(|(name, value)| (name.as_str(), value.as_str()))
     }
 
     /// The names that `x-amz-trailer` announced, in lower case.

@@ -15,15 +15,17 @@ impl Verifier {
         let is_v4 = has(&["x-amz-algorithm", "x-amz-credential", "x-amz-signature"]);
         let (signer, access_key, is_valid, signed_s) = if is_v4 {
             if required(fields, "x-amz-algorithm")? != ALGORITHM {
-                return Err(
-                    Code::InvalidArgument.with(format!("X-Amz-Algorithm only supports \"{ALGORITHM}\""))
-                );
+                return Err(Code::InvalidArgument
+                    .with(format!("X-Amz-Algorithm only supports \"{ALGORITHM}\"")));
             }
-            let (policy, signature) = (required(fields, "policy")?, required(fields, "x-amz-signature")?);
+            let (policy, signature) = (
+                required(fields, "policy")?,
+                required(fields, "x-amz-signature")?,
+            );
             let scope = scope(required(fields, "x-amz-credential")?, Code::InvalidArgument)?;
             let date = required(fields, "x-amz-date")?.as_bytes();
-            let signed_s =
-                parse_amz_date(date).ok_or_else(|| Code::InvalidArgument.with("X-Amz-Date is not valid."))?;
+            let signed_s = parse_amz_date(date)
+                .ok_or_else(|| Code::InvalidArgument.with("X-Amz-Date is not valid."))?;
             self.check_scope(&scope, date, "s3", Code::InvalidArgument)?;
             let signer = self.identities.find(scope.access_key, token, now_s)?;
             let mut mac = keys::SigningKey::derive(&signer.secret, scope.day, &self.region).mac();
@@ -43,7 +45,14 @@ impl Verifier {
         if !is_valid {
             return Err(Code::SignatureDoesNotMatch.field("AWSAccessKeyId", access_key));
         }
-        let signature = Some(Signature { place: "POST", signed_s });
-        Ok(Verified { principal: signer.principal, payload: PayloadMode::Unsigned, signature })
+        let signature = Some(Signature {
+            place: "POST",
+            signed_s,
+        });
+        Ok(Verified {
+            principal: signer.principal,
+            payload: PayloadMode::Unsigned,
+            signature,
+        })
     }
 }

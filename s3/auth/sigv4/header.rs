@@ -19,9 +19,12 @@ impl Verifier {
         let mut date = [0u8; 16];
         let (timestamp, signed_s) = timestamp(head, &mut date, now_s)?;
         let (service, body_hash) = other.unzip();
-        let payload_text = body_hash.or_else(|| head.header("x-amz-content-sha256")).ok_or_else(|| {
-            Code::InvalidRequest.with("Missing required header for this request: x-amz-content-sha256")
-        })?;
+        let payload_text = body_hash
+            .or_else(|| head.header("x-amz-content-sha256"))
+            .ok_or_else(|| {
+                Code::InvalidRequest
+                    .with("Missing required header for this request: x-amz-content-sha256")
+            })?;
         let content = ContentSha256::parse(payload_text)?;
         let (token, service) = (head.header("x-amz-security-token"), service.unwrap_or("s3"));
         let claim = Claim {
@@ -45,13 +48,15 @@ fn timestamp<'a>(
     buffer: &'a mut [u8; 16],
     now_s: u64,
 ) -> Result<(&'a [u8], u64), S3Error> {
-    let refuse = || Code::AccessDenied.with("AWS authentication requires a valid Date or x-amz-date header");
+    let refuse =
+        || Code::AccessDenied.with("AWS authentication requires a valid Date or x-amz-date header");
     let (text, unix_s) = match head.header("x-amz-date") {
         Some(text) => (text, time::parse_amz_date(text).ok_or_else(refuse)?),
         None => {
             let date = head.header("date").ok_or_else(refuse)?;
-            let unix_s =
-                time::parse_amz_date(date).or_else(|| time::parse_http_date(date)).ok_or_else(refuse)?;
+            let unix_s = time::parse_amz_date(date)
+                .or_else(|| time::parse_http_date(date))
+                .ok_or_else(refuse)?;
             *buffer = time::amz_date(unix_s);
             (&buffer[..], unix_s)
         }
@@ -60,7 +65,10 @@ fn timestamp<'a>(
         return Err(Code::RequestTimeTooSkewed
             .field("RequestTime", String::from_utf8_lossy(text))
             .field("ServerTime", time::iso8601_string(now_s * 1000))
-            .field("MaxAllowedSkewMilliseconds", (SKEW_SECONDS_MAX * 1000).to_string()));
+            .field(
+                "MaxAllowedSkewMilliseconds",
+                (SKEW_SECONDS_MAX * 1000).to_string(),
+            ));
     }
     Ok((text, unix_s))
 }
@@ -70,21 +78,23 @@ fn timestamp<'a>(
 fn parse_authorization(authorization: &[u8]) -> Result<(&str, &[u8], [u8; 32]), S3Error> {
     let malformed = |what: &str| Code::AuthorizationHeaderMalformed.with(what);
     let (algorithm, mut rest) = split_at(authorization, b' ').unwrap_or((authorization, b""));
-    if algorithm == b"AWS" || algorithm != ALGORITHM.as_bytes() && !algorithm.starts_with(b"AWS4-") {
+    if algorithm == b"AWS" || algorithm != ALGORITHM.as_bytes() && !algorithm.starts_with(b"AWS4-")
+    {
         return Err(Code::InvalidRequest.with(
             "The authorization mechanism you have provided is not supported. Please use AWS4-HMAC-SHA256.",
         ));
     }
     if algorithm != ALGORITHM.as_bytes() {
-        return Err(
-            Code::NotImplemented.with("The only version 4 signatures implemented are AWS4-HMAC-SHA256.")
-        );
+        return Err(Code::NotImplemented
+            .with("The only version 4 signatures implemented are AWS4-HMAC-SHA256."));
     }
     let (mut credential, mut signed_headers, mut signature) = (None, None, None);
     loop {
-        let (field, more) = split_at(rest, b',').map_or((rest, None), |(field, more)| (field, Some(more)));
-        let (name, value) = split_at(field.trim_ascii(), b'=')
-            .ok_or_else(|| malformed("The authorization header is malformed; a field has no '='."))?;
+        let (field, more) =
+            split_at(rest, b',').map_or((rest, None), |(field, more)| (field, Some(more)));
+        let (name, value) = split_at(field.trim_ascii(), b'=').ok_or_else(|| {
+            malformed("The authorization header is malformed; a field has no '='.")
+        })?;
         let slot = match name {
             b"Credential" => Some(&mut credential),
             b"SignedHeaders" => Some(&mut signed_headers),
@@ -92,20 +102,25 @@ fn parse_authorization(authorization: &[u8]) -> Result<(&str, &[u8], [u8; 32]), 
             _ => None,
         };
         if slot.is_some_and(|place| place.replace(value).is_some()) {
-            return Err(malformed("The authorization header is malformed; a field is given twice."));
+            return Err(malformed(
+                "The authorization header is malformed; a field is given twice.",
+            ));
         }
         match more {
             Some(more) => rest = more,
             None => break,
         }
     }
-    let missing =
-        |name| malformed(&format!("The authorization header is malformed; the {name} field is missing."));
+    let missing = |name| {
+        malformed(&format!(
+            "The authorization header is malformed; the {name} field is missing."
+        ))
+    };
     let credential = credential.ok_or_else(|| missing("Credential"))?;
     let signed_headers = signed_headers.ok_or_else(|| missing("SignedHeaders"))?;
     let signature = signature.ok_or_else(|| missing("Signature"))?;
-    let credential =
-        std::str::from_utf8(credential).map_err(|_| malformed("The Authorization header is not UTF-8."))?;
+    let credential = std::str::from_utf8(credential)
+        .map_err(|_| malformed("The Authorization header is not UTF-8."))?;
     // A malformed signature matches nothing.
     let signature = hex32(signature).ok_or(Code::SignatureDoesNotMatch)?;
     Ok((credential, signed_headers, signature))

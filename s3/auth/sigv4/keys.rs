@@ -51,7 +51,9 @@ pub struct CredentialTable(BTreeMap<Arc<str>, Secret>);
 impl CredentialTable {
     /// Looks up an access key; returns a shared copy of the key, and its secret.
     pub fn get(&self, access_key: &str) -> Option<(Arc<str>, &Secret)> {
-        self.0.get_key_value(access_key).map(|(key, secret)| (key.clone(), secret))
+        self.0
+            .get_key_value(access_key)
+            .map(|(key, secret)| (key.clone(), secret))
     }
 
     /// Returns all access keys with their secrets.
@@ -94,7 +96,10 @@ impl Credentials {
 
     /// Replaces the whole table atomically.
     pub fn replace(&self, pairs: impl IntoIterator<Item = (String, Secret)>) {
-        let table = pairs.into_iter().map(|(key, secret)| (Arc::from(key), secret)).collect();
+        let table = pairs
+            .into_iter()
+            .map(|(key, secret)| (Arc::from(key), secret))
+            .collect();
         let mut current = self.0.table.lock().unwrap_or_else(PoisonError::into_inner);
         *current = Arc::new(CredentialTable(table));
         self.0.version.fetch_add(1, Ordering::SeqCst);
@@ -103,7 +108,10 @@ impl Credentials {
     /// Returns a snapshot of the current table.
     pub fn snapshot(&self) -> Snapshot {
         let current = self.0.table.lock().unwrap_or_else(PoisonError::into_inner);
-        Snapshot { version: self.0.version.load(Ordering::SeqCst), table: current.clone() }
+        Snapshot {
+            version: self.0.version.load(Ordering::SeqCst),
+            table: current.clone(),
+        }
     }
 
     /// Updates a snapshot; returns true if it was stale.
@@ -153,7 +161,8 @@ impl std::fmt::Debug for SigningKey {
 
 fn new_mac(key: &[u8]) -> HmacSha256 {
     // HMAC takes keys of any length; the error type is there for other MACs.
-    HmacSha256::new_from_slice(key).unwrap_or_else(|_| unreachable!("HMAC takes keys of any length"))
+    HmacSha256::new_from_slice(key)
+        .unwrap_or_else(|_| unreachable!("HMAC takes keys of any length"))
 }
 
 /// Computes HMAC-SHA256.
@@ -199,9 +208,18 @@ impl SigningKeyCache {
     pub const MAX: usize = 64;
 
     /// Returns the key for this access key and day, deriving it on a cache miss.
-    pub fn get(&mut self, access_key: &Arc<str>, secret: &Secret, day: &str, region: &str) -> SigningKey {
+    pub fn get(
+        &mut self,
+        access_key: &Arc<str>,
+        secret: &Secret,
+        day: &str,
+        region: &str,
+    ) -> SigningKey {
         let hit = |e: &Entry| {
-            e.day == day && e.access_key == *access_key && e.region == region && e.secret.equals(secret)
+            e.day == day
+                && e.access_key == *access_key
+                && e.region == region
+                && e.secret.equals(secret)
         };
         if let Some(entry) = self.recent.iter().find(|entry| hit(entry)) {
             return entry.key.clone();
@@ -226,7 +244,9 @@ impl SigningKeyCache {
     /// Evicts the keys whose access key and secret are no longer in `table`.
     pub fn retain_current(&mut self, table: &CredentialTable) {
         self.recent.retain(|entry| {
-            table.get(&entry.access_key).is_some_and(|(_, secret)| secret.equals(&entry.secret))
+            table
+                .get(&entry.access_key)
+                .is_some_and(|(_, secret)| secret.equals(&entry.secret))
         });
     }
 }
@@ -256,12 +276,18 @@ mod tests {
         let key = keys.get(&Arc::from("ID"), &secret, "20130524", "us-east-1");
         let credentials = Credentials::single("ID", secret.clone());
         let snapshot = credentials.snapshot();
-        let shown = format!("{secret:?} {key:?} {keys:?} {credentials:?} {credentials:#?} {snapshot:?}");
+        let shown =
+            format!("{secret:?} {key:?} {keys:?} {credentials:?} {credentials:#?} {snapshot:?}");
         assert!(
-            shown.contains("ID") && shown.contains("Secret(..)") && shown.contains("SigningKey(..)"),
+            shown.contains("ID")
+                && shown.contains("Secret(..)")
+                && shown.contains("SigningKey(..)"),
             "{shown}"
         );
-        assert!(!shown.contains(&SECRET[..8]) && !shown.contains("119, 74"), "{shown}");
+        assert!(
+            !shown.contains(&SECRET[..8]) && !shown.contains("119, 74"),
+            "{shown}"
+        );
     }
 
     /// Regression test: the cache was keyed by access key, day and region only. After a secret changed, the key derived
@@ -270,13 +296,18 @@ mod tests {
     fn a_changed_secret_never_uses_a_key_derived_from_the_old_one() {
         let (id, mut keys) = (Arc::from("ID"), SigningKeyCache::default());
         let mac = |key: SigningKey| <[u8; 32]>::from(key.mac().finalize().into_bytes());
-        let mut of = |secret: &str| mac(keys.get(&id, &Secret::new(secret), "20130524", "us-east-1"));
+        let mut of =
+            |secret: &str| mac(keys.get(&id, &Secret::new(secret), "20130524", "us-east-1"));
         let (old, new) = (of(SECRET), of("another-secret"));
         assert_ne!(old, new);
         assert_eq!((of(SECRET), of("another-secret")), (old, new));
         let credentials = Credentials::single("ID", Secret::new("another-secret"));
         keys.retain_current(&credentials.snapshot().table);
-        assert_eq!(keys.recent.len(), 1, "the key of the removed secret is wiped");
+        assert_eq!(
+            keys.recent.len(),
+            1,
+            "the key of the removed secret is wiped"
+        );
     }
 
     #[test]
@@ -285,7 +316,10 @@ mod tests {
         let (elsewhere, mut snapshot) = (credentials.clone(), credentials.snapshot());
         assert!(!elsewhere.refresh(&mut snapshot));
         credentials.replace([("OTHER".to_owned(), Secret::new("s"))]);
-        assert!(snapshot.table.get("ID").is_some(), "a snapshot keeps its table until refreshed");
+        assert!(
+            snapshot.table.get("ID").is_some(),
+            "a snapshot keeps its table until refreshed"
+        );
         assert!(elsewhere.refresh(&mut snapshot) && !elsewhere.refresh(&mut snapshot));
         assert!(snapshot.table.get("ID").is_none() && snapshot.table.get("OTHER").is_some());
     }

@@ -46,7 +46,11 @@ pub struct Verified {
 impl Verified {
     /// The result for a request without a signature.
     pub fn anonymous(payload: PayloadMode) -> Verified {
-        Verified { principal: Principal::Anonymous, payload, signature: None }
+        Verified {
+            principal: Principal::Anonymous,
+            payload,
+            signature: None,
+        }
     }
 }
 
@@ -151,9 +155,18 @@ impl Verifier {
     }
 
     /// Creates a verifier that also knows the access keys.
-    pub fn with_keys(region: impl Into<String>, credentials: Credentials, keys: KeyTable) -> Verifier {
+    pub fn with_keys(
+        region: impl Into<String>,
+        credentials: Credentials,
+        keys: KeyTable,
+    ) -> Verifier {
         let identities = Identities::new(credentials, keys);
-        Verifier { region: region.into(), identities, keys: SigningKeyCache::default(), scratch: Vec::new() }
+        Verifier {
+            region: region.into(),
+            identities,
+            keys: SigningKeyCache::default(),
+            scratch: Vec::new(),
+        }
     }
 
     /// The region of this endpoint.
@@ -172,7 +185,8 @@ impl Verifier {
             self.keys.retain_current(roots);
         }
         let by_query = head.query().has("X-Amz-Algorithm") || head.query().has("X-Amz-Signature");
-        let by_v2_query = !by_query && head.query().has("AWSAccessKeyId") && head.query().has("Signature");
+        let by_v2_query =
+            !by_query && head.query().has("AWSAccessKeyId") && head.query().has("Signature");
         let mut authorizations = head.header_all("authorization");
         match (authorizations.next(), by_query || by_v2_query) {
             (Some(_), true) => Err(Code::InvalidArgument.with(
@@ -201,8 +215,15 @@ impl Verifier {
         body: &[u8],
         now_s: u64,
     ) -> Result<Verified, S3Error> {
-        let authorization = head.header("authorization").ok_or(Code::MissingAuthenticationToken)?;
-        self.verify_header(head, authorization, Some((service, &hex64(&Sha256::digest(body).into()))), now_s)
+        let authorization = head
+            .header("authorization")
+            .ok_or(Code::MissingAuthenticationToken)?;
+        self.verify_header(
+            head,
+            authorization,
+            Some((service, &hex64(&Sha256::digest(body).into()))),
+            now_s,
+        )
     }
 
     /// Verifies an access key id and its secret, which a person has typed.
@@ -216,7 +237,11 @@ impl Verifier {
         if !secret.equals(claimed) {
             return Err(Code::SignatureDoesNotMatch.into());
         }
-        Ok(Verified { principal, payload: PayloadMode::Unsigned, signature: None })
+        Ok(Verified {
+            principal,
+            payload: PayloadMode::Unsigned,
+            signature: None,
+        })
     }
 
     /// Checks that a scope is for the day of a valid `timestamp`, this region and this service.
@@ -235,7 +260,10 @@ impl Verifier {
         }
         // Clients sign for the other services with their default region, or with none.
         if scope.region != self.region && service == "s3" {
-            let text = format!("The region '{}' is wrong; expecting '{}'", scope.region, self.region);
+            let text = format!(
+                "The region '{}' is wrong; expecting '{}'",
+                scope.region, self.region
+            );
             return Err(malformed.with(text).field("Region", self.region.clone()));
         }
         if scope.service != service {
@@ -262,7 +290,8 @@ impl Verifier {
         let scope = &claim.scope;
         self.check_scope(scope, claim.timestamp, claim.service, malformed)?;
         canonical::check_signed_headers(head, claim.signed_headers, claim.presigned)?;
-        let Signer { secret, principal } = self.identities.find(scope.access_key, claim.token, now_s)?;
+        let Signer { secret, principal } =
+            self.identities.find(scope.access_key, claim.token, now_s)?;
         let key = match principal.access_key().filter(|_| claim.service == "s3") {
             Some(access_key) => self.keys.get(access_key, &secret, scope.day, &self.region),
             None => SigningKey::derive_for(&secret, scope.day, scope.region, claim.service),
@@ -278,28 +307,59 @@ impl Verifier {
         );
         let hash: [u8; 32] = Sha256::digest(&self.scratch).into();
         let mut mac = key.mac();
-        keys::update(&mut mac, &[b"AWS4-HMAC-SHA256\n", claim.timestamp, b"\n", scope.day.as_bytes(), b"/"]);
         keys::update(
             &mut mac,
-            &[scope.region.as_bytes(), b"/", claim.service.as_bytes(), b"/aws4_request\n", &hex64(&hash)],
+            &[
+                b"AWS4-HMAC-SHA256\n",
+                claim.timestamp,
+                b"\n",
+                scope.day.as_bytes(),
+                b"/",
+            ],
+        );
+        keys::update(
+            &mut mac,
+            &[
+                scope.region.as_bytes(),
+                b"/",
+                claim.service.as_bytes(),
+                b"/aws4_request\n",
+                &hex64(&hash),
+            ],
         );
         if keys::matches(mac, &claim.signature) {
-            let signature = Some(Signature { place, signed_s: Some(claim.signed_s) });
-            Ok(Verified { principal, payload: self.payload_mode(content, key, claim), signature })
+            let signature = Some(Signature {
+                place,
+                signed_s: Some(claim.signed_s),
+            });
+            Ok(Verified {
+                principal,
+                payload: self.payload_mode(content, key, claim),
+                signature,
+            })
         } else {
             Err(Code::SignatureDoesNotMatch.field("AWSAccessKeyId", scope.access_key))
         }
     }
 
     /// Returns the payload mode for this `x-amz-content-sha256`.
-    fn payload_mode(&self, content: ContentSha256, key: SigningKey, claim: &Claim<'_>) -> PayloadMode {
+    fn payload_mode(
+        &self,
+        content: ContentSha256,
+        key: SigningKey,
+        claim: &Claim<'_>,
+    ) -> PayloadMode {
         match content {
             ContentSha256::Unsigned => PayloadMode::Unsigned,
             ContentSha256::Hash(hash) => PayloadMode::Signed(hash),
             ContentSha256::UnsignedTrailer => PayloadMode::UnsignedTrailer,
             ContentSha256::Chunks { trailer } => {
-                let chain = chunks::ChunkVerifier::new(key, claim.timestamp, &self.region, claim.signature);
-                PayloadMode::SignedChunks { chain: Box::new(chain), trailer }
+                let chain =
+                    chunks::ChunkVerifier::new(key, claim.timestamp, &self.region, claim.signature);
+                PayloadMode::SignedChunks {
+                    chain: Box::new(chain),
+                    trailer,
+                }
             }
         }
     }
@@ -307,12 +367,17 @@ impl Verifier {
 
 /// Returns the payload mode of a request that is anonymous or signed with version 2. The hash of its body is checked all the same.
 fn payload_without_version_4(head: &RequestHead) -> Result<PayloadMode, S3Error> {
-    match head.header("x-amz-content-sha256").map(ContentSha256::parse).transpose()? {
+    match head
+        .header("x-amz-content-sha256")
+        .map(ContentSha256::parse)
+        .transpose()?
+    {
         None | Some(ContentSha256::Unsigned) => Ok(PayloadMode::Unsigned),
         Some(ContentSha256::Hash(hash)) => Ok(PayloadMode::Signed(hash)),
         Some(ContentSha256::UnsignedTrailer) => Ok(PayloadMode::UnsignedTrailer),
         Some(ContentSha256::Chunks { .. }) => {
-            Err(Code::AccessDenied.with("Signed chunks need a request that is signed with version 4."))
+            Err(Code::AccessDenied
+                .with("Signed chunks need a request that is signed with version 4."))
         }
     }
 }
@@ -335,7 +400,12 @@ fn scope(credential: &str, malformed: Code) -> Result<Scope<'_>, S3Error> {
     if terminator != "aws4_request" || access_key.is_empty() {
         return Err(refuse());
     }
-    Ok(Scope { access_key, day, region, service })
+    Ok(Scope {
+        access_key,
+        day,
+        region,
+        service,
+    })
 }
 
 /// Encodes 32 bytes as 64 lower-case hexadecimal digits.
@@ -354,7 +424,11 @@ pub fn hex32(text: &[u8]) -> Option<[u8; 32]> {
     for (value, digit) in values.iter_mut().zip(digits) {
         let number = digit.wrapping_sub(b'0');
         let letter = (digit | 0x20).wrapping_sub(b'a');
-        *value = if number < 10 { number } else { letter.wrapping_add(10) };
+        *value = if number < 10 {
+            number
+        } else {
+            letter.wrapping_add(10)
+        };
         all_good &= (number < 10) | (letter < 6);
     }
     let mut out = [0; 32];

@@ -1,7 +1,8 @@
 //! Verifies SigV4 signatures sent in the query string (presigned URLs).
 
 use super::{
-    ALGORITHM, Claim, ContentSha256, EXPIRES_SECONDS_MAX, SKEW_SECONDS_MAX, Verified, Verifier, hex32, scope,
+    ALGORITHM, Claim, ContentSha256, EXPIRES_SECONDS_MAX, SKEW_SECONDS_MAX, Verified, Verifier,
+    hex32, scope,
 };
 use crate::error::{Code, S3Error};
 use crate::http::head::RequestHead;
@@ -12,13 +13,19 @@ fn malformed(what: &str) -> S3Error {
 }
 
 impl Verifier {
-    pub(super) fn verify_query(&mut self, head: &RequestHead, now_s: u64) -> Result<Verified, S3Error> {
+    pub(super) fn verify_query(
+        &mut self,
+        head: &RequestHead,
+        now_s: u64,
+    ) -> Result<Verified, S3Error> {
         const MISSING_PARAMETER: &str = "Query-string authentication version 4 requires the X-Amz-Algorithm, X-Amz-Credential, \
             X-Amz-Signature, X-Amz-Date, X-Amz-SignedHeaders, and X-Amz-Expires parameters.";
         let query = head.query();
         let get = |name| query.get(name)?.ok_or_else(|| malformed(MISSING_PARAMETER));
         if get("X-Amz-Algorithm")? != ALGORITHM {
-            return Err(malformed("X-Amz-Algorithm only supports \"AWS4-HMAC-SHA256\""));
+            return Err(malformed(
+                "X-Amz-Algorithm only supports \"AWS4-HMAC-SHA256\"",
+            ));
         }
         let (credential, date) = (get("X-Amz-Credential")?, get("X-Amz-Date")?);
         let (expires, signed_headers) = (get("X-Amz-Expires")?, get("X-Amz-SignedHeaders")?);
@@ -29,7 +36,9 @@ impl Verifier {
             malformed("X-Amz-Date must be in the ISO8601 Long Format \"yyyyMMdd'T'HHmmss'Z'\"")
         })?;
         check_expiry(signed_s, &expires, now_s)?;
-        let payload_value = query.get("X-Amz-Content-Sha256")?.or(query.get("x-amz-content-sha256")?);
+        let payload_value = query
+            .get("X-Amz-Content-Sha256")?
+            .or(query.get("x-amz-content-sha256")?);
         let payload_text = match (&payload_value, head.header("x-amz-content-sha256")) {
             (Some(value), Some(sent)) if value.as_bytes() != sent => {
                 return Err(Code::InvalidArgument.with(
@@ -62,7 +71,11 @@ fn check_expiry(signed_s: u64, expires: &str, now_s: u64) -> Result<(), S3Error>
     let expires: u64 = match expires.parse() {
         Ok(0) => return Err(malformed("X-Amz-Expires must be at least 1 second")),
         Ok(seconds) if digits && seconds <= EXPIRES_SECONDS_MAX => seconds,
-        _ if digits => return Err(malformed("X-Amz-Expires must be less than a week (in seconds)")),
+        _ if digits => {
+            return Err(malformed(
+                "X-Amz-Expires must be less than a week (in seconds)",
+            ));
+        }
         _ => return Err(malformed("X-Amz-Expires should be a number")),
     };
     if signed_s > now_s + SKEW_SECONDS_MAX {

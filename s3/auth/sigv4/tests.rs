@@ -16,7 +16,9 @@ pub(crate) fn verifier() -> Verifier {
 
 pub(crate) fn head(request: &str) -> RequestHead {
     let mut head = RequestHead::new();
-    head.parse(format!("{request}\r\n\r\n").as_bytes()).unwrap().unwrap();
+    head.parse(format!("{request}\r\n\r\n").as_bytes())
+        .unwrap()
+        .unwrap();
     head
 }
 
@@ -88,13 +90,23 @@ fn awss_example_of_a_put_verifies() {
 
 #[test]
 fn awss_example_of_a_presigned_url_verifies_until_it_expires() {
-    let at =
-        |now| verifier().verify(&head(PRESIGNED), None, now).map(|_| ()).map_err(|e| e.message().to_owned());
-    assert!(matches!(verify(PRESIGNED).unwrap().payload, PayloadMode::Unsigned));
+    let at = |now| {
+        verifier()
+            .verify(&head(PRESIGNED), None, now)
+            .map(|_| ())
+            .map_err(|e| e.message().to_owned())
+    };
+    assert!(matches!(
+        verify(PRESIGNED).unwrap().payload,
+        PayloadMode::Unsigned
+    ));
     assert_eq!(at(THEN + 86_400), Ok(()));
     assert_eq!(at(THEN + 86_401), Err("Request has expired".into()));
     assert_eq!(at(THEN - SKEW_SECONDS_MAX), Ok(()));
-    assert_eq!(at(THEN - SKEW_SECONDS_MAX - 1), Err("Request is not valid yet".into()));
+    assert_eq!(
+        at(THEN - SKEW_SECONDS_MAX - 1),
+        Err("Request is not valid yet".into())
+    );
 }
 
 #[test]
@@ -108,7 +120,10 @@ fn a_presigned_url_with_wrong_parameters_is_refused() {
         ("Expires=86400", "Expires=-1"),
         ("Expires=86400", "Expires="),
         ("X-Amz-Expires=86400&", ""),
-        ("X-Amz-Algorithm=AWS4-HMAC-SHA256", "X-Amz-Algorithm=AWS4-HMAC-SHA1"),
+        (
+            "X-Amz-Algorithm=AWS4-HMAC-SHA256",
+            "X-Amz-Algorithm=AWS4-HMAC-SHA1",
+        ),
         ("Date=20130524T000000Z", "Date=20130524"),
         ("%2Fus-east-1", "%2Feu-west-1"),
         ("%2F20130524%2F", "%2F20130525%2F"),
@@ -116,15 +131,33 @@ fn a_presigned_url_with_wrong_parameters_is_refused() {
     ] {
         assert_eq!(with(from, to), malformed, "{to}");
     }
-    assert_eq!(with("Expires=86400", "Expires=86401"), Code::SignatureDoesNotMatch);
+    assert_eq!(
+        with("Expires=86400", "Expires=86401"),
+        Code::SignatureDoesNotMatch
+    );
     assert_eq!(with("/test.txt", "/test.txu"), Code::SignatureDoesNotMatch);
     assert_eq!(with("404 HTTP", "405 HTTP"), Code::SignatureDoesNotMatch);
     assert_eq!(with("404 HTTP", " HTTP"), Code::SignatureDoesNotMatch);
-    assert_eq!(with("SignedHeaders=host", "SignedHeaders=date"), Code::AccessDenied);
-    assert_eq!(with("AKIAIOSFODNN7", "AKIAIOSFODNN8"), Code::InvalidAccessKeyId);
-    assert_eq!(with("\r\nHost", "\r\nx-amz-acl: private\r\nHost"), Code::AccessDenied);
-    assert_eq!(with("\r\nHost", "\r\nAuthorization: AWS4-HMAC-SHA256 x\r\nHost"), Code::InvalidArgument);
-    assert_eq!(with("&X-Amz-Date", "&X-Amz-Security-Token=x&X-Amz-Date"), Code::InvalidToken);
+    assert_eq!(
+        with("SignedHeaders=host", "SignedHeaders=date"),
+        Code::AccessDenied
+    );
+    assert_eq!(
+        with("AKIAIOSFODNN7", "AKIAIOSFODNN8"),
+        Code::InvalidAccessKeyId
+    );
+    assert_eq!(
+        with("\r\nHost", "\r\nx-amz-acl: private\r\nHost"),
+        Code::AccessDenied
+    );
+    assert_eq!(
+        with("\r\nHost", "\r\nAuthorization: AWS4-HMAC-SHA256 x\r\nHost"),
+        Code::InvalidArgument
+    );
+    assert_eq!(
+        with("&X-Amz-Date", "&X-Amz-Security-Token=x&X-Amz-Date"),
+        Code::InvalidToken
+    );
 }
 
 #[test]
@@ -136,20 +169,41 @@ fn a_header_with_a_wrong_claim_is_refused() {
     assert_eq!(with("/aws4_request", "/aws5_request"), malformed);
     assert_eq!(with("Signature=f0", "Sig=f0"), malformed);
     assert_eq!(with("Signature=f0", "f0"), malformed);
-    assert_eq!(with("Signature=f0", "Signature=f1"), Code::SignatureDoesNotMatch);
-    assert_eq!(with("Signature=f0", "Signature="), Code::SignatureDoesNotMatch);
+    assert_eq!(
+        with("Signature=f0", "Signature=f1"),
+        Code::SignatureDoesNotMatch
+    );
+    assert_eq!(
+        with("Signature=f0", "Signature="),
+        Code::SignatureDoesNotMatch
+    );
     assert_eq!(with("bytes=0-9", "bytes=0-8"), Code::SignatureDoesNotMatch);
     assert_eq!(with("GET /", "HEAD /"), Code::SignatureDoesNotMatch);
-    assert_eq!(with("AKIAIOSFODNN7", "AKIAIOSFODNN8"), Code::InvalidAccessKeyId);
+    assert_eq!(
+        with("AKIAIOSFODNN7", "AKIAIOSFODNN8"),
+        Code::InvalidAccessKeyId
+    );
     assert_eq!(with("host;range", "range"), Code::AccessDenied);
     assert_eq!(with("host;range", "host;range;Range"), Code::AccessDenied);
     assert_eq!(with("host;range", "host;;;range"), Code::AccessDenied);
-    assert_eq!(with("Range:", "x-amz-meta-a: b\r\nRange:"), Code::AccessDenied);
+    assert_eq!(
+        with("Range:", "x-amz-meta-a: b\r\nRange:"),
+        Code::AccessDenied
+    );
     assert_eq!(with("x-amz-date:", "x-other:"), Code::AccessDenied);
-    assert_eq!(with("x-amz-content-sha256:", "x-other:"), Code::InvalidRequest);
+    assert_eq!(
+        with("x-amz-content-sha256:", "x-other:"),
+        Code::InvalidRequest
+    );
     assert_eq!(with(EMPTY, "abc"), Code::InvalidArgument);
-    assert_eq!(with(EMPTY, "STREAMING-AWS4-ECDSA-P256-SHA256-PAYLOAD"), Code::NotImplemented);
-    assert_eq!(with("Range:", "x-amz-security-token: b\r\nRange:"), Code::AccessDenied);
+    assert_eq!(
+        with(EMPTY, "STREAMING-AWS4-ECDSA-P256-SHA256-PAYLOAD"),
+        Code::NotImplemented
+    );
+    assert_eq!(
+        with("Range:", "x-amz-security-token: b\r\nRange:"),
+        Code::AccessDenied
+    );
 }
 
 #[test]
@@ -168,7 +222,9 @@ fn a_header_named_by_the_prefix_alone_must_be_signed_too() {
 
 #[test]
 fn the_refusal_of_a_wrong_region_names_the_right_one() {
-    let error = verify(&example_get().replace("us-east-1", "eu-west-1")).map(|_| ()).unwrap_err();
+    let error = verify(&example_get().replace("us-east-1", "eu-west-1"))
+        .map(|_| ())
+        .unwrap_err();
     assert_eq!(
         (error.code(), error.field_value("Region")),
         (Code::AuthorizationHeaderMalformed, Some("us-east-1"))
@@ -178,8 +234,7 @@ fn the_refusal_of_a_wrong_region_names_the_right_one() {
 
 #[test]
 fn the_refusal_of_a_version_2_header_names_the_algorithm_to_use() {
-    let request =
-        "GET / HTTP/1.1\r\nHost: h\r\nAuthorization: AWS AKIAIOSFODNN7EXAMPLE:frJIUN8DYpKDtOLCwo//yllqDzg=";
+    let request = "GET / HTTP/1.1\r\nHost: h\r\nAuthorization: AWS AKIAIOSFODNN7EXAMPLE:frJIUN8DYpKDtOLCwo//yllqDzg=";
     let error = verify(request).map(|_| ()).unwrap_err();
     assert_eq!(error.code(), Code::InvalidRequest);
     assert!(error.message().contains("AWS4-HMAC-SHA256"));
@@ -187,9 +242,24 @@ fn the_refusal_of_a_version_2_header_names_the_algorithm_to_use() {
 
 #[test]
 fn requests_outside_the_allowed_skew_are_refused() {
-    for (now, good) in [(THEN + 900, true), (THEN - 900, true), (THEN + 901, false), (THEN - 901, false)] {
-        let result = verifier().verify(&head(&example_get()), None, now).map(|_| ()).map_err(|e| e.code());
-        assert_eq!(result, if good { Ok(()) } else { Err(Code::RequestTimeTooSkewed) });
+    for (now, good) in [
+        (THEN + 900, true),
+        (THEN - 900, true),
+        (THEN + 901, false),
+        (THEN - 901, false),
+    ] {
+        let result = verifier()
+            .verify(&head(&example_get()), None, now)
+            .map(|_| ())
+            .map_err(|e| e.code());
+        assert_eq!(
+            result,
+            if good {
+                Ok(())
+            } else {
+                Err(Code::RequestTimeTooSkewed)
+            }
+        );
     }
 }
 
@@ -202,7 +272,8 @@ fn header_values_are_trimmed_joined_and_collapsed() {
             .as_str(),
     );
     canonical::request(&head, b"host;x", b"UNSIGNED-PAYLOAD", false, &mut out);
-    let want = "GET\n/a/b//../c%2Bd\na=&a=%2F&a-b=1&b=2\nhost:h\nx:a b,c\n\nhost;x\nUNSIGNED-PAYLOAD";
+    let want =
+        "GET\n/a/b//../c%2Bd\na=&a=%2F&a-b=1&b=2\nhost:h\nx:a b,c\n\nhost;x\nUNSIGNED-PAYLOAD";
     assert_eq!(String::from_utf8(out).unwrap(), want);
 }
 
@@ -214,7 +285,10 @@ fn signing_keys_are_cached_and_limited_in_number() {
         keys.get(&key, &secret, &day.to_string(), "r");
     }
     let text = |key: SigningKey| hmac::Mac::finalize(key.mac()).into_bytes();
-    assert_eq!(text(keys.get(&key, &secret, "100", "r")), text(SigningKey::derive(&secret, "100", "r")));
+    assert_eq!(
+        text(keys.get(&key, &secret, "100", "r")),
+        text(SigningKey::derive(&secret, "100", "r"))
+    );
     assert!(!format!("{secret:?}").contains("bPxRfi"));
 }
 
@@ -222,14 +296,25 @@ fn signing_keys_are_cached_and_limited_in_number() {
 fn a_verifier_uses_the_current_credentials() {
     let credentials = Credentials::single(KEY, Secret::new(SECRET));
     let mut verifier = Verifier::new("us-east-1", credentials.clone());
-    let mut verify_example =
-        || verifier.verify(&head(&example_get()), None, THEN).map(|_| ()).map_err(|e| e.code());
+    let mut verify_example = || {
+        verifier
+            .verify(&head(&example_get()), None, THEN)
+            .map(|_| ())
+            .map_err(|e| e.code())
+    };
     assert_eq!(verify_example(), Ok(()));
     credentials.replace([(KEY.to_owned(), Secret::new("another-secret"))]);
-    assert_eq!(verify_example(), Err(Code::SignatureDoesNotMatch), "the old secret is rejected");
+    assert_eq!(
+        verify_example(),
+        Err(Code::SignatureDoesNotMatch),
+        "the old secret is rejected"
+    );
     credentials.replace([]);
     assert_eq!(verify_example(), Err(Code::InvalidAccessKeyId));
-    credentials.replace([(KEY.to_owned(), Secret::new(SECRET)), ("OTHER".to_owned(), Secret::new("s"))]);
+    credentials.replace([
+        (KEY.to_owned(), Secret::new(SECRET)),
+        ("OTHER".to_owned(), Secret::new("s")),
+    ]);
     assert_eq!(verify_example(), Ok(()));
 }
 
@@ -244,19 +329,53 @@ fn presigned_urls_of_version_2_verify_and_expire() {
             .map_err(|e| e.code())
     };
     assert_eq!(at(url, Some("johnsmith"), 1_175_139_620), Ok(KEY.into()));
-    assert_eq!(at(url, Some("johnsmith"), 1_175_139_621), Err(Code::AccessDenied));
+    assert_eq!(
+        at(url, Some("johnsmith"), 1_175_139_621),
+        Err(Code::AccessDenied)
+    );
     assert_eq!(at(url, Some("other"), 0), Err(Code::SignatureDoesNotMatch));
-    assert_eq!(at(&url.replace("?AWS", "?acl&AWS"), Some("johnsmith"), 0), Err(Code::SignatureDoesNotMatch));
-    assert_eq!(at(&url.replace("Npg", "Mpg"), Some("johnsmith"), 0), Err(Code::SignatureDoesNotMatch));
-    assert_eq!(at(&url.replace("NN7", "NN8"), Some("johnsmith"), 0), Err(Code::InvalidAccessKeyId));
-    assert_eq!(at(&url.replace("&Expires=1", "&Expires=x"), Some("johnsmith"), 0), Err(Code::AccessDenied));
+    assert_eq!(
+        at(&url.replace("?AWS", "?acl&AWS"), Some("johnsmith"), 0),
+        Err(Code::SignatureDoesNotMatch)
+    );
+    assert_eq!(
+        at(&url.replace("Npg", "Mpg"), Some("johnsmith"), 0),
+        Err(Code::SignatureDoesNotMatch)
+    );
+    assert_eq!(
+        at(&url.replace("NN7", "NN8"), Some("johnsmith"), 0),
+        Err(Code::InvalidAccessKeyId)
+    );
+    assert_eq!(
+        at(
+            &url.replace("&Expires=1", "&Expires=x"),
+            Some("johnsmith"),
+            0
+        ),
+        Err(Code::AccessDenied)
+    );
     assert!(verifier().verify(&head(url), Some("johnsmith"), 0).is_ok());
     // A parameter that would select another operation must be signed or is rejected; other parameters are ignored.
     for name in crate::route::selecting_parameters() {
-        let code = at(&url.replace("?AWS", &format!("?{name}&AWS")), Some("johnsmith"), 0).unwrap_err();
-        assert!(matches!(code, Code::SignatureDoesNotMatch | Code::AccessDenied), "{name}: {code:?}");
+        let code = at(
+            &url.replace("?AWS", &format!("?{name}&AWS")),
+            Some("johnsmith"),
+            0,
+        )
+        .unwrap_err();
+        assert!(
+            matches!(code, Code::SignatureDoesNotMatch | Code::AccessDenied),
+            "{name}: {code:?}"
+        );
     }
-    assert_eq!(at(&url.replace("?AWS", "?x-id=GetObject&AWS"), Some("johnsmith"), 0), Ok(KEY.into()));
+    assert_eq!(
+        at(
+            &url.replace("?AWS", "?x-id=GetObject&AWS"),
+            Some("johnsmith"),
+            0
+        ),
+        Ok(KEY.into())
+    );
 }
 
 #[test]
@@ -281,21 +400,43 @@ fn only_hexadecimal_digits_are_accepted_in_either_case() {
 #[test]
 fn signed_headers_cannot_amplify_a_request() {
     let value = "v".repeat(30_000);
-    for names in ["x;".repeat(15_000), (0..200).map(|n| format!("n{n};")).collect()] {
-        let request = get("/", &format!("X: {value}\r\n"), &format!("{names}host"), &"0".repeat(64));
+    for names in [
+        "x;".repeat(15_000),
+        (0..200).map(|n| format!("n{n};")).collect(),
+    ] {
+        let request = get(
+            "/",
+            &format!("X: {value}\r\n"),
+            &format!("{names}host"),
+            &"0".repeat(64),
+        );
         let mut verifier = verifier();
-        let error = verifier.verify(&head(&request), None, THEN).map(|_| ()).unwrap_err();
+        let error = verifier
+            .verify(&head(&request), None, THEN)
+            .map(|_| ())
+            .unwrap_err();
         assert_eq!(error.code(), Code::AccessDenied);
-        assert!(verifier.scratch.capacity() == 0, "no canonical request was built");
+        assert!(
+            verifier.scratch.capacity() == 0,
+            "no canonical request was built"
+        );
     }
 }
 
 /// The signed Host header determines the bucket, even if the target is absolute.
 #[test]
 fn a_presigned_url_is_valid_only_for_the_host_it_was_signed_for() {
-    let absolute = |authority: &str| PRESIGNED.replace("GET /", &format!("GET http://{authority}/"));
+    let absolute =
+        |authority: &str| PRESIGNED.replace("GET /", &format!("GET http://{authority}/"));
     verify(&absolute("examplebucket.s3.amazonaws.com")).unwrap();
     let other = absolute("otherbucket.s3.amazonaws.com");
-    assert!(RequestHead::new().parse(format!("{other}\r\n\r\n").as_bytes()).is_err());
-    assert_eq!(code(&other.replace("Host: example", "Host: other")), Code::SignatureDoesNotMatch);
+    assert!(
+        RequestHead::new()
+            .parse(format!("{other}\r\n\r\n").as_bytes())
+            .is_err()
+    );
+    assert_eq!(
+        code(&other.replace("Host: example", "Host: other")),
+        Code::SignatureDoesNotMatch
+    );
 }

@@ -26,7 +26,9 @@ const PART_BYTES: usize = SMALL_BLOB_BYTES + 1;
 const PARTITION: u16 = 7;
 
 fn content(part: usize) -> Vec<u8> {
-    (0..PART_BYTES).map(|at| b'0' + ((part + at) % 73) as u8).collect()
+    (0..PART_BYTES)
+        .map(|at| b'0' + ((part + at) % 73) as u8)
+        .collect()
 }
 
 fn drive(service: &Service) -> LocalDrive {
@@ -34,16 +36,26 @@ fn drive(service: &Service) -> LocalDrive {
 }
 
 async fn stored(service: Rc<Service>, part: usize) -> BlobRecord {
-    BlobRecord { part_number: part as u32 + 1, ..write(&service, &content(part)).await }
+    BlobRecord {
+        part_number: part as u32 + 1,
+        ..write(&service, &content(part)).await
+    }
 }
 
 async fn write(service: &Service, content: &[u8]) -> BlobRecord {
     let (bytes, holder) = (&service.bytes, service.bytes.budget().holder());
     let id = service.metadata.new_data_id();
     let (size, plan) = (Some(content.len() as u64), hash::Plan::default());
-    let mut writer =
-        BlobWriter::new(bytes, Placement::local(&drive(service)), &holder, PARTITION, id, size, plan)
-            .unwrap();
+    let mut writer = BlobWriter::new(
+        bytes,
+        Placement::local(&drive(service)),
+        &holder,
+        PARTITION,
+        id,
+        size,
+        plan,
+    )
+    .unwrap();
     while writer.received() < size.unwrap() {
         let from = writer.received() as usize;
         let space = writer.space().await.unwrap();
@@ -64,7 +76,9 @@ async fn write(service: &Service, content: &[u8]) -> BlobRecord {
 
 /// Stores `parts` blobs and returns a version of them that is not committed under any key.
 async fn object(service: &Rc<Service>, parts: usize) -> Arc<VersionRecord> {
-    let writes: Vec<_> = (0..parts).map(|part| spawn(stored(service.clone(), part))).collect();
+    let writes: Vec<_> = (0..parts)
+        .map(|part| spawn(stored(service.clone(), part)))
+        .collect();
     let mut blobs = Vec::new();
     for write in writes {
         blobs.push(write.await.unwrap());
@@ -83,7 +97,11 @@ async fn open(service: &Service, version: &Arc<VersionRecord>, range: Range<u64>
     let holder = service.bytes.budget().holder();
     let mut reclaimed = Reclaimed::default();
     let opened = ObjectStream::open(
-        (&service.bytes, &service.cluster, KeyResolver::new(&service.keys, None)),
+        (
+            &service.bytes,
+            &service.cluster,
+            KeyResolver::new(&service.keys, None),
+        ),
         &holder,
         &mut reclaimed,
         version.clone(),
@@ -112,7 +130,10 @@ async fn read(stream: &mut ObjectStream, count: usize) -> (Vec<u8>, Option<S3Err
 
 /// Deletes the blobs, as reclaim does after an object is replaced.
 async fn reclaim(service: &Service, blobs: &[BlobRecord]) {
-    let ids = blobs.iter().map(|blob| DataId(blob.data_id.to_bytes())).collect();
+    let ids = blobs
+        .iter()
+        .map(|blob| DataId(blob.data_id.to_bytes()))
+        .collect();
     drive(service).delete(PARTITION, ids).await.unwrap();
 }
 
@@ -133,8 +154,18 @@ fn memory_is_free(service: &Service) -> bool {
 /// Commits a version under the key `long`. Returns it as it was stored.
 async fn commit(service: &Service, version: &VersionRecord) -> Arc<VersionRecord> {
     let (bucket, key) = ("bucket".to_owned(), "long".to_owned());
-    let put = PutVersion { bucket, key, version: version.clone(), precondition: None };
-    match service.metadata.commit(CommandKind::PutVersion(Box::new(put))).await.unwrap() {
+    let put = PutVersion {
+        bucket,
+        key,
+        version: version.clone(),
+        precondition: None,
+    };
+    match service
+        .metadata
+        .commit(CommandKind::PutVersion(Box::new(put)))
+        .await
+        .unwrap()
+    {
         Outcome::Written { version } => version,
         other => panic!("{other:?}"),
     }
@@ -144,13 +175,27 @@ async fn commit(service: &Service, version: &VersionRecord) -> Arc<VersionRecord
 /// pin does not help.
 async fn relocate(service: &Service, data_id: Bytes16, content: Option<&[u8]>) -> Bytes16 {
     let (metadata, drive) = (&service.metadata, drive(service));
-    let (row, old) = metadata.find_blob(PARTITION, DataId(data_id.to_bytes())).await.unwrap().unwrap();
+    let (row, old) = metadata
+        .find_blob(PARTITION, DataId(data_id.to_bytes()))
+        .await
+        .unwrap()
+        .unwrap();
     let new = match content {
-        Some(content) => BlobRecord { part_number: old.part_number, ..write(service, content).await },
+        Some(content) => BlobRecord {
+            part_number: old.part_number,
+            ..write(service, content).await
+        },
         None => {
-            let (stored_as, holders) = (metadata.new_data_id(), service.cluster.holders(old.shards()));
+            let (stored_as, holders) = (
+                metadata.new_data_id(),
+                service.cluster.holders(old.shards()),
+            );
             let (target, limiter) = (
-                Target { index: 0, drive: engine::shard::Drive::Local(drive.clone()), stored_as },
+                Target {
+                    index: 0,
+                    drive: engine::shard::Drive::Local(drive.clone()),
+                    stored_as,
+                },
                 RateLimiter::new(u64::MAX),
             );
             let copy = rebuild_shard(
@@ -166,11 +211,32 @@ async fn relocate(service: &Service, data_id: Bytes16, content: Option<&[u8]>) -
         }
     };
     let (stored_as, new_id) = (old.shards().next().unwrap().stored_as, new.data_id);
-    let change = ChangeBlob { bucket: "bucket".to_owned(), key: "long".to_owned(), row, old, new };
-    assert_eq!(metadata.commit(CommandKind::ChangeBlob(Box::new(change))).await, Ok(Outcome::Done));
-    for at in drive.locate(PARTITION, stored_as, 0, Hold::All).await.unwrap().locations.iter() {
-        let (file, len) =
-            (Files::new(drive.disk().path()).get(0, at.class, at.segment).await, at.length as usize);
+    let change = ChangeBlob {
+        bucket: "bucket".to_owned(),
+        key: "long".to_owned(),
+        row,
+        old,
+        new,
+    };
+    assert_eq!(
+        metadata
+            .commit(CommandKind::ChangeBlob(Box::new(change)))
+            .await,
+        Ok(Outcome::Done)
+    );
+    for at in drive
+        .locate(PARTITION, stored_as, 0, Hold::All)
+        .await
+        .unwrap()
+        .locations
+        .iter()
+    {
+        let (file, len) = (
+            Files::new(drive.disk().path())
+                .get(0, at.class, at.segment)
+                .await,
+            at.length as usize,
+        );
         let mut zeros = Buf::with_capacity(len.next_multiple_of(4096));
         zeros.extend_from_slice(&vec![0; len.next_multiple_of(4096)]);
         file.unwrap().write_at(zeros, at.offset).await.unwrap();
@@ -180,26 +246,41 @@ async fn relocate(service: &Service, data_id: Bytes16, content: Option<&[u8]>) -
 }
 
 /// Reads a range in steps, and moves or re-encodes the blob at the position and all later ones before each step.
-async fn read_while_relocated(service: &Service, contents: &[Vec<u8>], range: Range<usize>, steps: &[usize]) {
+async fn read_while_relocated(
+    service: &Service,
+    contents: &[Vec<u8>],
+    range: Range<usize>,
+    steps: &[usize],
+) {
     let (whole, mut version) = (contents.concat(), VersionRecord::default());
     for content in contents {
         version.blobs.push(write(service, content).await);
     }
     (version.version_id, version.size) = (service.new_id(unix_ms()).into(), whole.len() as u64);
     let mut ids: Vec<Bytes16> = version.blobs.iter().map(|blob| blob.data_id).collect();
-    let mut stream =
-        open(service, &commit(service, &version).await, range.start as u64..range.end as u64).await;
+    let mut stream = open(
+        service,
+        &commit(service, &version).await,
+        range.start as u64..range.end as u64,
+    )
+    .await;
     stream.follow_moves(&service.metadata, "bucket", "long");
     let mut found = Vec::new();
     for (round, step) in steps.iter().chain(&[usize::MAX]).enumerate() {
         stream.release().await;
-        for (id, content) in
-            ids.iter_mut().zip(contents).skip((range.start + found.len()) / contents[0].len())
+        for (id, content) in ids
+            .iter_mut()
+            .zip(contents)
+            .skip((range.start + found.len()) / contents[0].len())
         {
             *id = relocate(service, *id, (round % 2 == 1).then_some(content)).await;
         }
         let (bytes, error) = read(&mut stream, *step).await;
-        assert!(error.is_none(), "{range:?} after {} bytes: {error:?}", found.len());
+        assert!(
+            error.is_none(),
+            "{range:?} after {} bytes: {error:?}",
+            found.len()
+        );
         found.extend(bytes);
         assert_eq!(stream.left() as usize, range.len() - found.len());
     }
@@ -221,8 +302,20 @@ fn a_download_follows_its_parts_within_a_part_between_parts_and_beyond_the_windo
     on_a_node(async |service, _| {
         let contents: Vec<Vec<u8>> = (0..WINDOW + 3).map(content).collect();
         let range = PART_BYTES - 5..contents.len() * PART_BYTES - 9;
-        read_while_relocated(&service, &contents, range, &[5, WINDOW * PART_BYTES + 77, PART_BYTES]).await;
-        read_while_relocated(&service, &contents[..3], PART_BYTES + 1..2 * PART_BYTES - 1, &[70_000]).await;
+        read_while_relocated(
+            &service,
+            &contents,
+            range,
+            &[5, WINDOW * PART_BYTES + 77, PART_BYTES],
+        )
+        .await;
+        read_while_relocated(
+            &service,
+            &contents[..3],
+            PART_BYTES + 1..2 * PART_BYTES - 1,
+            &[70_000],
+        )
+        .await;
     });
 }
 
@@ -235,7 +328,10 @@ fn a_download_does_not_continue_in_the_object_that_has_replaced_its_own() {
         commit(&service, &*object(&service, WINDOW + 1).await).await;
         reclaim(&service, &version.blobs).await;
         assert_eq!(
-            read(&mut stream, usize::MAX).await.1.map(|error| error.code()),
+            read(&mut stream, usize::MAX)
+                .await
+                .1
+                .map(|error| error.code()),
             Some(Code::InternalError)
         );
     });
@@ -247,13 +343,22 @@ fn a_long_object_is_read_through_several_windows() {
         let version = object(&service, PARTS).await;
         let whole: Vec<u8> = (0..PARTS).flat_map(content).collect();
         let part = PART_BYTES;
-        for range in
-            [0..whole.len(), 7 * part + 5..(PARTS - 3) * part + 9, part..(WINDOW + 1) * part, 0..part]
-        {
+        for range in [
+            0..whole.len(),
+            7 * part + 5..(PARTS - 3) * part + 9,
+            part..(WINDOW + 1) * part,
+            0..part,
+        ] {
             let mut stream = open(&service, &version, range.start as u64..range.end as u64).await;
             let (bytes, error) = read(&mut stream, usize::MAX).await;
-            assert!(error.is_none() && bytes == whole[range.clone()], "{range:?}: {error:?}");
-            assert!(stream.located.is_empty(), "nothing is located that is not read");
+            assert!(
+                error.is_none() && bytes == whole[range.clone()],
+                "{range:?}: {error:?}"
+            );
+            assert!(
+                stream.located.is_empty(),
+                "nothing is located that is not read"
+            );
             drop(stream);
             assert!(memory_is_free(&service));
         }
@@ -268,11 +373,17 @@ fn no_more_parts_than_the_window_are_held() {
         assert_eq!(stored_parts(&service), PARTS);
         let mut stream = open(&service, &version, 0..version.size).await;
         let locations = WINDOW * size_of::<LocatedShard>() + PARTS * size_of::<BlobRecord>();
-        assert_eq!(stream.held.as_ref().map(BudgetPermit::bytes), Some(locations));
+        assert_eq!(
+            stream.held.as_ref().map(BudgetPermit::bytes),
+            Some(locations)
+        );
         read(&mut stream, WINDOW * PART_BYTES).await;
         reclaim(&service, &version.blobs).await;
         let held = stored_parts(&service);
-        assert!((WINDOW / 2..=WINDOW).contains(&held), "{held} parts are held");
+        assert!(
+            (WINDOW / 2..=WINDOW).contains(&held),
+            "{held} parts are held"
+        );
         drop(stream);
         assert!(stored_parts(&service) == 0 && memory_is_free(&service));
     });
@@ -282,12 +393,18 @@ fn no_more_parts_than_the_window_are_held() {
 fn an_object_that_fits_the_window_is_read_to_its_end_even_if_it_is_replaced() {
     on_a_node(async |service, _| {
         let whole: Vec<u8> = (0..WINDOW).flat_map(content).collect();
-        for range in [0..whole.len(), PART_BYTES - 1..(WINDOW - 1) * PART_BYTES + 1] {
+        for range in [
+            0..whole.len(),
+            PART_BYTES - 1..(WINDOW - 1) * PART_BYTES + 1,
+        ] {
             let version = object(&service, WINDOW).await;
             let mut stream = open(&service, &version, range.start as u64..range.end as u64).await;
             reclaim(&service, &version.blobs).await;
             let (bytes, error) = read(&mut stream, usize::MAX).await;
-            assert!(error.is_none() && bytes == whole[range.clone()], "{range:?}: {error:?}");
+            assert!(
+                error.is_none() && bytes == whole[range.clone()],
+                "{range:?}: {error:?}"
+            );
             drop(stream);
             assert!(stored_parts(&service) == 0 && memory_is_free(&service));
         }
@@ -324,10 +441,22 @@ fn a_download_whose_later_parts_were_reclaimed_is_aborted() {
         client.send("GET /bucket/long", &[], "").await;
         let head = client.head().await;
         assert!(head.starts_with("HTTP/1.1 200 OK\r\n"), "{head}");
-        assert!(head.contains(&format!("Content-Length: {}\r\n", version.size)), "{head}");
+        assert!(
+            head.contains(&format!("Content-Length: {}\r\n", version.size)),
+            "{head}"
+        );
         let body = client.read_to_end().await.into_bytes();
-        assert!(body.len() >= WINDOW / 2 * PART_BYTES && body.len() <= WINDOW * PART_BYTES, "{}", body.len());
-        assert!(body == (0..WINDOW).flat_map(content).take(body.len()).collect::<Vec<_>>());
+        assert!(
+            body.len() >= WINDOW / 2 * PART_BYTES && body.len() <= WINDOW * PART_BYTES,
+            "{}",
+            body.len()
+        );
+        assert!(
+            body == (0..WINDOW)
+                .flat_map(content)
+                .take(body.len())
+                .collect::<Vec<_>>()
+        );
         while service.counters.connections.get() > 1 {
             engine::io::yield_now().await;
         }

@@ -14,8 +14,13 @@ const STALL: Duration = Duration::from_secs(60);
 
 fn register(deadlines: &Deadlines, accepted: Accepted) -> (Rc<Deadline>, Stream) {
     let (balancer, _inbox) = Balancer::for_cores(1, 1).pop().unwrap();
-    let Destination::Local(assigned) = balancer.assign(accepted) else { panic!("there is one core") };
-    (deadlines.register(STALL, assigned.permit), assigned.connection.into_stream())
+    let Destination::Local(assigned) = balancer.assign(accepted) else {
+        panic!("there is one core")
+    };
+    (
+        deadlines.register(STALL, assigned.permit),
+        assigned.connection.into_stream(),
+    )
 }
 
 /// Returns a connection that is charged to `budget`, and the client's end of it.
@@ -24,7 +29,10 @@ async fn connected(budget: &Budget) -> (Wire, Stream) {
     let address = listener.local_addr().unwrap();
     let (client, accepted) = future::zip(Stream::connect(address), listener.accept_unbound()).await;
     let (slot, stream) = register(&Deadlines::default(), accepted.unwrap());
-    (Wire::new(stream, slot, budget.holder(), STALL), client.unwrap())
+    (
+        Wire::new(stream, slot, budget.holder(), STALL),
+        client.unwrap(),
+    )
 }
 
 /// Sends `count` bytes from the client and buffers them in `wire`.
@@ -48,7 +56,9 @@ fn silent_tls_client(
     let (until, dropped) = std::sync::mpsc::channel::<()>();
     let mut roots = rustls::RootCertStore::empty();
     roots.add(certificate).unwrap();
-    let config = rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    let config = rustls::ClientConfig::builder()
+        .with_root_certificates(roots)
+        .with_no_client_auth();
     engine::io::spawn_thread("client", move || {
         let mut socket = std::net::TcpStream::connect(address).unwrap();
         let name = "localhost".try_into().unwrap();
@@ -69,7 +79,11 @@ fn a_tls_client_that_reads_nothing_cannot_keep_its_connection_from_closing() {
         let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
         let key = PrivateKeyDer::try_from(made.signing_key.serialize_der()).unwrap();
         let config = rustls::ServerConfig::builder().with_no_client_auth();
-        let config = Arc::new(config.with_single_cert(vec![made.cert.der().clone()], key).unwrap());
+        let config = Arc::new(
+            config
+                .with_single_cert(vec![made.cert.der().clone()], key)
+                .unwrap(),
+        );
         let listener = Listener::bind(([127, 0, 0, 1], 0).into()).unwrap();
         let client = silent_tls_client(listener.local_addr().unwrap(), made.cert.der().clone());
         let (deadlines, budget) = (Deadlines::default(), Budget::new());
@@ -79,7 +93,9 @@ fn a_tls_client_that_reads_nothing_cannot_keep_its_connection_from_closing() {
         let bytes = vec![0; 1 << 20];
         // The socket's buffer may grow while the first bytes travel.
         for _ in 0..100 {
-            while let Some(Ok(_)) = future::poll_once(wire.write(&[std::io::IoSlice::new(&bytes)])).await {}
+            while let Some(Ok(_)) =
+                future::poll_once(wire.write(&[std::io::IoSlice::new(&bytes)])).await
+            {}
             engine::io::yield_now().await;
         }
         let mut closed = pin!(wire.linger(0, STALL));
@@ -125,7 +141,11 @@ fn consumed_input_is_released_from_the_budget() {
         wire.begin(20_000).unwrap();
         assert!(budget.held(Class::Input) >= 60_000);
         wire.consume(40_000);
-        assert_eq!(budget.held(Class::Input), 20_000, "the head must still be charged");
+        assert_eq!(
+            budget.held(Class::Input),
+            20_000,
+            "the head must still be charged"
+        );
         wire.end_request();
         assert_eq!(budget.held(Class::Input), 0);
     })

@@ -8,7 +8,15 @@ fn binary(command: u8, family: u8, body: &[u8]) -> Vec<u8> {
 }
 
 fn tcp4(extensions: &[u8]) -> Vec<u8> {
-    binary(0x21, 0x11, &[&[192, 0, 2, 1, 198, 51, 100, 7, 0xc3, 0x50, 0x01, 0xbb], extensions].concat())
+    binary(
+        0x21,
+        0x11,
+        &[
+            &[192, 0, 2, 1, 198, 51, 100, 7, 0xc3, 0x50, 0x01, 0xbb],
+            extensions,
+        ]
+        .concat(),
+    )
 }
 
 fn client(text: &str) -> Option<SocketAddr> {
@@ -18,20 +26,35 @@ fn client(text: &str) -> Option<SocketAddr> {
 #[test]
 fn both_versions_name_the_client() {
     let line = b"PROXY TCP4 192.0.2.1 198.51.100.7 50000 443\r\nGET / HTTP/1.1\r\n";
-    assert_eq!(parse(line), Ok(ProxyHeader::Complete(45, client("192.0.2.1:50000"))));
+    assert_eq!(
+        parse(line),
+        Ok(ProxyHeader::Complete(45, client("192.0.2.1:50000")))
+    );
     let line = b"PROXY TCP6 2001:db8::1 ::1 1 0\r\n";
-    assert_eq!(parse(line), Ok(ProxyHeader::Complete(line.len(), client("[2001:db8::1]:1"))));
+    assert_eq!(
+        parse(line),
+        Ok(ProxyHeader::Complete(line.len(), client("[2001:db8::1]:1")))
+    );
     let header = tcp4(b"");
-    assert_eq!(parse(&header), Ok(ProxyHeader::Complete(28, client("192.0.2.1:50000"))));
+    assert_eq!(
+        parse(&header),
+        Ok(ProxyHeader::Complete(28, client("192.0.2.1:50000")))
+    );
     let mut body = [0; 36];
     (body[15], body[33]) = (1, 80);
-    assert_eq!(parse(&binary(0x21, 0x21, &body)), Ok(ProxyHeader::Complete(52, client("[::1]:80"))));
+    assert_eq!(
+        parse(&binary(0x21, 0x21, &body)),
+        Ok(ProxyHeader::Complete(52, client("[::1]:80")))
+    );
 }
 
 #[test]
 fn local_and_unknown_headers_name_no_client() {
     for line in ["PROXY UNKNOWN\r\n", "PROXY UNKNOWN ffff:: ffff:: 1 2\r\n"] {
-        assert_eq!(parse(line.as_bytes()), Ok(ProxyHeader::Complete(line.len(), None)));
+        assert_eq!(
+            parse(line.as_bytes()),
+            Ok(ProxyHeader::Complete(line.len(), None))
+        );
     }
     for (command, family, body) in [
         (0x20, 0x00, &b""[..]),
@@ -42,17 +65,45 @@ fn local_and_unknown_headers_name_no_client() {
         (0x21, 0x31, &[7; 216]),
     ] {
         let header = binary(command, family, body);
-        assert_eq!(parse(&header), Ok(ProxyHeader::Complete(header.len(), None)), "{command:x} {family:x}");
+        assert_eq!(
+            parse(&header),
+            Ok(ProxyHeader::Complete(header.len(), None)),
+            "{command:x} {family:x}"
+        );
     }
 }
 
 #[test]
 fn requests_and_handshakes_are_not_headers() {
-    for bytes in ["GET / HTTP/1.1\r\n", "PUT /b/k HTTP/1.1", "PROPFIND ", "\r\nGET /", "\x16\x03\x01", "PX"] {
-        assert_eq!(parse(bytes.as_bytes()), Ok(ProxyHeader::Absent), "{bytes:?}");
+    for bytes in [
+        "GET / HTTP/1.1\r\n",
+        "PUT /b/k HTTP/1.1",
+        "PROPFIND ",
+        "\r\nGET /",
+        "\x16\x03\x01",
+        "PX",
+    ] {
+        assert_eq!(
+            parse(bytes.as_bytes()),
+            Ok(ProxyHeader::Absent),
+            "{bytes:?}"
+        );
     }
-    for bytes in ["", "P", "PROXY", "PROXY ", "PROXY TCP4 1.2.3.4", "\r", "\r\n\r\n\0\r\nQUIT\n", "\r\n"] {
-        assert_eq!(parse(bytes.as_bytes()), Ok(ProxyHeader::Partial), "{bytes:?}");
+    for bytes in [
+        "",
+        "P",
+        "PROXY",
+        "PROXY ",
+        "PROXY TCP4 1.2.3.4",
+        "\r",
+        "\r\n\r\n\0\r\nQUIT\n",
+        "\r\n",
+    ] {
+        assert_eq!(
+            parse(bytes.as_bytes()),
+            Ok(ProxyHeader::Partial),
+            "{bytes:?}"
+        );
     }
 }
 
@@ -80,7 +131,10 @@ fn lines_that_two_parsers_could_understand_differently_are_malformed() {
     }
     let endless = [b"PROXY UNKNOWN ".to_vec(), vec![b'x'; LINE_BYTES_MAX]].concat();
     assert_eq!(parse(&endless), Err(Malformed));
-    assert_eq!(parse(&endless[..LINE_BYTES_MAX - 1]), Ok(ProxyHeader::Partial));
+    assert_eq!(
+        parse(&endless[..LINE_BYTES_MAX - 1]),
+        Ok(ProxyHeader::Partial)
+    );
 }
 
 #[test]
@@ -96,16 +150,29 @@ fn binary_headers_that_deviate_from_the_specification_are_malformed() {
         (0x21, 0x11, &long),
         (0x20, 0x00, &long),
     ] {
-        assert_eq!(parse(&binary(command, family, body)), Err(Malformed), "{command:x} {family:x}");
+        assert_eq!(
+            parse(&binary(command, family, body)),
+            Err(Malformed),
+            "{command:x} {family:x}"
+        );
     }
     // The length field alone is enough to refuse a header, before the rest arrives.
-    assert_eq!(parse(&binary(0x21, 0x11, &long)[..FIXED_BYTES]), Err(Malformed));
+    assert_eq!(
+        parse(&binary(0x21, 0x11, &long)[..FIXED_BYTES]),
+        Err(Malformed)
+    );
 }
 
 #[test]
 fn extensions_must_fill_their_space_and_a_checksum_must_match() {
     let plain = tcp4(&[0x04, 0, 2, 0, 0, 0xea, 0, 1, 7]);
-    assert_eq!(parse(&plain), Ok(ProxyHeader::Complete(plain.len(), client("192.0.2.1:50000"))));
+    assert_eq!(
+        parse(&plain),
+        Ok(ProxyHeader::Complete(
+            plain.len(),
+            client("192.0.2.1:50000")
+        ))
+    );
     for cut in [&[0x04][..], &[0x04, 0], &[0x04, 0, 2, 0], &[0x04, 0, 0, 9]] {
         assert_eq!(parse(&tcp4(cut)), Err(Malformed), "{cut:?}");
     }
@@ -113,7 +180,10 @@ fn extensions_must_fill_their_space_and_a_checksum_must_match() {
     let checksum = Checksum::of(ChecksumAlgorithm::Crc32c, &header);
     let at = header.len() - 4;
     header[at..].copy_from_slice(checksum.as_bytes());
-    assert!(matches!(parse(&header), Ok(ProxyHeader::Complete(_, Some(_)))));
+    assert!(matches!(
+        parse(&header),
+        Ok(ProxyHeader::Complete(_, Some(_)))
+    ));
     header[at] ^= 1;
     assert_eq!(parse(&header), Err(Malformed));
 }

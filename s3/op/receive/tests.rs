@@ -23,9 +23,21 @@ fn a_large_body_that_does_not_match_its_digest_leaves_nothing_behind() {
             );
             assert_eq!(segments().stats().extent_live_bytes, 0);
             assert_eq!(segments().disk().orphan_events(), 0);
-            assert!(client.request("GET /bucket/key", &[], "").await.0.starts_with("HTTP/1.1 404 "));
+            assert!(
+                client
+                    .request("GET /bucket/key", &[], "")
+                    .await
+                    .0
+                    .starts_with("HTTP/1.1 404 ")
+            );
         }
-        assert!(client.request("PUT /bucket/key", &[], &body).await.0.starts_with("HTTP/1.1 200 "));
+        assert!(
+            client
+                .request("PUT /bucket/key", &[], &body)
+                .await
+                .0
+                .starts_with("HTTP/1.1 200 ")
+        );
         assert_eq!(client.request("GET /bucket/key", &[], "").await.1, body);
     });
 }

@@ -8,7 +8,10 @@ fn written(stored: &ObjectHeaders, query: &str) -> String {
     let overrides = Overrides::from_query(Query::new(query.as_bytes())).unwrap();
     write_headers(stored, &overrides, &mut response);
     let text = String::from_utf8(out).unwrap();
-    text.split_once("x-amz-request-id: 1\r\n").unwrap().1.to_owned()
+    text.split_once("x-amz-request-id: 1\r\n")
+        .unwrap()
+        .1
+        .to_owned()
 }
 
 #[test]
@@ -19,7 +22,11 @@ fn stored_headers_come_back() {
          X-Amz-Meta-Name: =?UTF-8?B?w7w=?=\r\nx-amz-meta-raw: ü\r\nx-amz-meta-a: 1\r\nX-AMZ-META-A: 2\r\n",
     ))
     .unwrap();
-    let user: Vec<_> = stored.user_metadata.iter().map(|e| (e.name.as_str(), e.value.as_str())).collect();
+    let user: Vec<_> = stored
+        .user_metadata
+        .iter()
+        .map(|e| (e.name.as_str(), e.value.as_str()))
+        .collect();
     assert_eq!(user, [("name", "ü"), ("raw", "ü"), ("a", "1,2")]);
     assert_eq!(
         written(&stored, ""),
@@ -31,13 +38,20 @@ fn stored_headers_come_back() {
 
 #[test]
 fn overrides_replace_stored_values_and_cannot_inject_headers() {
-    let stored = ObjectHeaders { cache_control: Some("a".into()), ..ObjectHeaders::default() };
-    let query = "response-content-type=text%2Fcss&response-cache-control=no%0d%0aX:%20y&response-expires=e";
+    let stored = ObjectHeaders {
+        cache_control: Some("a".into()),
+        ..ObjectHeaders::default()
+    };
+    let query =
+        "response-content-type=text%2Fcss&response-cache-control=no%0d%0aX:%20y&response-expires=e";
     assert_eq!(
         written(&stored, query),
         "Content-Type: text/css\r\nCache-Control: no  X: y\r\nExpires: e\r\n"
     );
-    assert_eq!(written(&ObjectHeaders::default(), ""), "Content-Type: binary/octet-stream\r\n");
+    assert_eq!(
+        written(&ObjectHeaders::default(), ""),
+        "Content-Type: binary/octet-stream\r\n"
+    );
 }
 
 /// Regression test: "gzip, br" came back as "gzip,br", because the codings were split and rejoined.
@@ -66,16 +80,28 @@ fn a_content_encoding_comes_back_as_it_was_sent_without_aws_chunked() {
 fn metadata_is_bounded() {
     let code = |headers: String| stored_headers(&head(&headers)).map_err(|e| e.code());
     assert!(code(format!("x-amz-meta-a: {}\r\n", "v".repeat(2047))).is_ok());
-    assert_eq!(code(format!("x-amz-meta-a: {}\r\n", "v".repeat(2048))), Err(Code::MetadataTooLarge));
-    assert_eq!(code(format!("Cache-Control: {}\r\n", "v".repeat(8193))), Err(Code::MetadataTooLarge));
+    assert_eq!(
+        code(format!("x-amz-meta-a: {}\r\n", "v".repeat(2048))),
+        Err(Code::MetadataTooLarge)
+    );
+    assert_eq!(
+        code(format!("Cache-Control: {}\r\n", "v".repeat(8193))),
+        Err(Code::MetadataTooLarge)
+    );
 }
 
-const ME: Owner<'static> = Owner { id: "me", account_id: "123456789012" };
+const ME: Owner<'static> = Owner {
+    id: "me",
+    account_id: "123456789012",
+};
 
 /// Regression test: only the canonical user id was compared, but clients send the twelve-digit account id.
 #[test]
 fn the_expected_owner_is_an_account() {
-    for header in ["x-amz-expected-bucket-owner", "X-Amz-Source-Expected-Bucket-Owner"] {
+    for header in [
+        "x-amz-expected-bucket-owner",
+        "X-Amz-Source-Expected-Bucket-Owner",
+    ] {
         let of = |value: &str| {
             refuse_unsupported(&head(&format!("{header}: {value}\r\n")), &[], ME)
                 .map_err(|error| error.code())
@@ -84,7 +110,11 @@ fn the_expected_owner_is_an_account() {
         assert_eq!(of("me"), Ok(()));
         assert_eq!(of("123456789013"), Err(Code::AccessDenied));
         for no_account in ["", "you", "12345678901", "1234567890123", "12345678901x"] {
-            assert_eq!(of(no_account), Err(Code::InvalidBucketOwnerAWSAccountID), "{no_account}");
+            assert_eq!(
+                of(no_account),
+                Err(Code::InvalidBucketOwnerAWSAccountID),
+                "{no_account}"
+            );
         }
     }
 }
@@ -94,11 +124,23 @@ fn the_expected_owner_is_an_account() {
 fn storage_classes_keep_their_name_and_standard_is_not_stored() {
     let of = |class: &str| {
         let head = head(&format!("x-amz-storage-class: {class}\r\n"));
-        assert_eq!(refuse_unsupported(&head, &[], ME).is_ok(), storage_class(&head).is_ok(), "{class}");
+        assert_eq!(
+            refuse_unsupported(&head, &[], ME).is_ok(),
+            storage_class(&head).is_ok(),
+            "{class}"
+        );
         storage_class(&head).map_err(|error| error.code())
     };
-    assert_eq!((storage_class(&head("")), of("STANDARD")), (Ok(None), Ok(None)));
-    for class in ["STANDARD_IA", "GLACIER", "DEEP_ARCHIVE", "REDUCED_REDUNDANCY"] {
+    assert_eq!(
+        (storage_class(&head("")), of("STANDARD")),
+        (Ok(None), Ok(None))
+    );
+    for class in [
+        "STANDARD_IA",
+        "GLACIER",
+        "DEEP_ARCHIVE",
+        "REDUCED_REDUNDANCY",
+    ] {
         assert_eq!(of(class), Ok(Some(class.to_owned())));
     }
     for class in ["", "standard", "OUTPOSTS", "STANDARD,GLACIER"] {
@@ -115,27 +157,52 @@ fn no_op_headers_pass() {
         "x-amz-object-ownership: BucketOwnerEnforced\r\nx-amz-bypass-governance-retention: true\r\n",
         "x-amz-date: 1\r\nx-amz-meta-tagging: 1\r\nx-amz-content-sha256: x\r\n",
     ] {
-        assert_eq!(refuse_unsupported(&head(headers), &[], ME), Ok(()), "{headers}");
+        assert_eq!(
+            refuse_unsupported(&head(headers), &[], ME),
+            Ok(()),
+            "{headers}"
+        );
     }
 }
 
 #[test]
 fn headers_that_ask_for_a_missing_feature_are_refused() {
     for (headers, code) in [
-        ("x-amz-acl: public-read", Code::AccessControlListNotSupported),
+        (
+            "x-amz-acl: public-read",
+            Code::AccessControlListNotSupported,
+        ),
         ("x-amz-acl: x", Code::InvalidArgument),
-        ("x-amz-grant-read: id=1", Code::AccessControlListNotSupported),
-        ("X-Amz-Grant-Full-Control: id=1", Code::AccessControlListNotSupported),
+        (
+            "x-amz-grant-read: id=1",
+            Code::AccessControlListNotSupported,
+        ),
+        (
+            "X-Amz-Grant-Full-Control: id=1",
+            Code::AccessControlListNotSupported,
+        ),
         ("x-amz-storage-class: OUTPOSTS", Code::InvalidStorageClass),
         ("x-amz-storage-class: standard", Code::InvalidStorageClass),
-        ("x-amz-server-side-encryption: AES256", Code::InvalidArgument),
-        ("x-amz-server-side-encryption-customer-algorithm: AES256", Code::NotImplemented),
-        ("x-amz-copy-source-server-side-encryption-customer-algorithm: AES256", Code::NotImplemented),
+        (
+            "x-amz-server-side-encryption: AES256",
+            Code::InvalidArgument,
+        ),
+        (
+            "x-amz-server-side-encryption-customer-algorithm: AES256",
+            Code::NotImplemented,
+        ),
+        (
+            "x-amz-copy-source-server-side-encryption-customer-algorithm: AES256",
+            Code::NotImplemented,
+        ),
         ("x-amz-tagging: a=b", Code::NotImplemented),
         ("x-amz-tagging-directive: REPLACE", Code::NotImplemented),
         ("x-amz-object-lock-mode: GOVERNANCE", Code::NotImplemented),
         ("x-amz-object-lock-legal-hold: ON", Code::NotImplemented),
-        ("x-amz-bucket-object-lock-enabled: true", Code::NotImplemented),
+        (
+            "x-amz-bucket-object-lock-enabled: true",
+            Code::NotImplemented,
+        ),
         ("x-amz-bucket-object-lock-enabled: 1", Code::InvalidArgument),
         ("x-amz-website-redirect-location: /", Code::NotImplemented),
         ("x-amz-write-offset-bytes: 5", Code::NotImplemented),
@@ -151,13 +218,24 @@ fn headers_that_ask_for_a_missing_feature_are_refused() {
 fn the_directive_of_a_copy_is_parsed() {
     let of = |headers: &str| metadata_directive(&head(headers)).map_err(|e| e.code());
     assert_eq!(of(""), Ok(MetadataDirective::Copy));
-    assert_eq!(of("x-amz-metadata-directive: REPLACE\r\n"), Ok(MetadataDirective::Replace));
-    assert_eq!(of("x-amz-metadata-directive: replace\r\n"), Err(Code::InvalidArgument));
+    assert_eq!(
+        of("x-amz-metadata-directive: REPLACE\r\n"),
+        Ok(MetadataDirective::Replace)
+    );
+    assert_eq!(
+        of("x-amz-metadata-directive: replace\r\n"),
+        Err(Code::InvalidArgument)
+    );
 }
 
 #[test]
 fn a_header_of_a_feature_that_the_operation_supports_passes() {
     let tags = head("x-amz-tagging: a=b\r\n");
     assert_eq!(refuse_unsupported(&tags, &[Feature::Tags], ME), Ok(()));
-    assert_eq!(refuse_unsupported(&tags, &[Feature::Mfa], ME).unwrap_err().code(), Code::NotImplemented);
+    assert_eq!(
+        refuse_unsupported(&tags, &[Feature::Mfa], ME)
+            .unwrap_err()
+            .code(),
+        Code::NotImplemented
+    );
 }

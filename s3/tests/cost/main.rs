@@ -103,17 +103,18 @@ impl Units {
             puts.push(measure(node, &put).await.cpu);
             let before = thread_cpu_time();
             // Each step depends on the last, so the compiler cannot vectorise the loop.
-            black_box(
-                black_box(&bytes)
-                    .iter()
-                    .fold(0_u64, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)),
-            );
+            black_box(black_box(&bytes).iter().fold(0_u64, |hash, byte| {
+                (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
+            }));
             passes.push(thread_cpu_time() - before);
         }
         puts.sort();
         passes.sort();
         let pass_ns_per_byte = passes[ATTEMPTS / 2].as_nanos() as f64 / bytes.len() as f64;
-        Units { small_put: puts[ATTEMPTS / 2], pass_ns_per_byte }
+        Units {
+            small_put: puts[ATTEMPTS / 2],
+            pass_ns_per_byte,
+        }
     }
 
     fn usage(&self, case: &Case, cost: &Cost) -> Usage {
@@ -122,10 +123,16 @@ impl Units {
         let markup_bytes = case.listed_objects * "<Object><Key></Key></Object>".len();
         let size = cost.wire_bytes - markup_bytes + case.settings_bytes();
         let revisited_bytes = case.listed_objects * case.settings_bytes();
-        let passes = if case.has_wildcards { PASSES_PER_BYTE_WITH_WILDCARDS } else { PASSES_PER_BYTE };
+        let passes = if case.has_wildcards {
+            PASSES_PER_BYTE_WITH_WILDCARDS
+        } else {
+            PASSES_PER_BYTE
+        };
         let cpu_ns = requests as f64 * PUTS_PER_REQUEST * self.small_put.as_nanos() as f64
-            + (size as f64 * passes + revisited_bytes as f64 * PASSES_PER_OBJECT) * self.pass_ns_per_byte;
-        let allocation = requests * ALLOCATION_PER_REQUEST + (size + revisited_bytes) * ALLOCATION_PER_BYTE;
+            + (size as f64 * passes + revisited_bytes as f64 * PASSES_PER_OBJECT)
+                * self.pass_ns_per_byte;
+        let allocation =
+            requests * ALLOCATION_PER_REQUEST + (size + revisited_bytes) * ALLOCATION_PER_BYTE;
         Usage {
             cpu: cost.cpu.as_nanos() as f64 / cpu_ns,
             allocation: cost.allocated_bytes as f64 / allocation as f64,
@@ -158,7 +165,11 @@ async fn run(node: &Node, units: &mut Units, seed: u64) -> (u16, Option<String>)
         *units = Units::measure(node).await;
         usage = lowest_usage(node, units, &case).await;
     }
-    let Usage { cpu, allocation, status } = usage;
+    let Usage {
+        cpu,
+        allocation,
+        status,
+    } = usage;
     assert_ne!(status, 500, "COST_SEED={seed}: {case}");
     if !usage.is_over_budget() {
         return (status, None);
@@ -171,7 +182,10 @@ async fn run(node: &Node, units: &mut Units, seed: u64) -> (u16, Option<String>)
 
 fn variable(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{name} must be a number, not {text:?}")))
+    Some(
+        text.parse()
+            .unwrap_or_else(|_| panic!("{name} must be a number, not {text:?}")),
+    )
 }
 
 /// Returns the seeds that the environment asks for.
@@ -205,7 +219,10 @@ fn no_request_costs_more_than_a_linear_budget() {
             findings.len(),
             findings.join("\n")
         );
-        let served = statuses.iter().filter(|status| (200..300).contains(*status)).count();
+        let served = statuses
+            .iter()
+            .filter(|status| (200..300).contains(*status))
+            .count();
         assert!(
             served >= cases / 10,
             "only {served} of {cases} cases were served, so few have reached a handler"

@@ -39,7 +39,11 @@ fn credentials() -> Credentials {
 }
 
 fn root() -> Signer {
-    Signer { access_key: ACCESS_KEY.to_owned(), secret: SECRET.to_owned(), token: None }
+    Signer {
+        access_key: ACCESS_KEY.to_owned(),
+        secret: SECRET.to_owned(),
+        token: None,
+    }
 }
 
 /// Returns a session of the root credential with this policy.
@@ -54,14 +58,23 @@ fn session(policy: &str) -> Signer {
     };
     let mut identities = Identities::new(credentials(), KeyTable::default());
     let token = identities.issue(&session).unwrap();
-    let secret = identities.find(&session.access_key_id, Some(token.as_bytes()), 0).unwrap().secret;
+    let secret = identities
+        .find(&session.access_key_id, Some(token.as_bytes()), 0)
+        .unwrap()
+        .secret;
     let secret = String::from_utf8(secret.expose().to_vec()).unwrap();
-    Signer { access_key: session.access_key_id, secret, token: Some(token) }
+    Signer {
+        access_key: session.access_key_id,
+        secret,
+        token: Some(token),
+    }
 }
 
 /// Returns the request by which the fixed part of the budget is measured.
 pub fn small_put() -> Vec<u8> {
-    Request::new("PUT", "/scratch/small").body("small").encode(Signing::Header, &root())
+    Request::new("PUT", "/scratch/small")
+        .body("small")
+        .encode(Signing::Header, &root())
 }
 
 /// Starts a node, runs `test` on its core, and stops the node.
@@ -74,14 +87,19 @@ pub fn run(test: impl AsyncFnOnce(&Node)) {
     let (group, mut metadata) = raft::assemble(config, Arc::new(MemoryKv::new())).unwrap();
     io::block_on(async {
         let mesh = shard::mesh_inits(1).pop().unwrap();
-        let bytes = ByteStore::open(mesh, drives, |config| config).await.unwrap();
+        let bytes = ByteStore::open(mesh, drives, |config| config)
+            .await
+            .unwrap();
         let metadata = metadata.pop().unwrap().start(&bytes);
         let group = group.start(async { Ok(()) }).await.unwrap();
         let (balancer, inbox) = Balancer::for_cores(1, 1000).pop().unwrap();
         let cluster = ClusterView::new(bytes.clone(), Links::none());
         let service = Service::new(service_config(balancer), metadata, bytes.clone(), cluster);
         let listener = Listener::bind(([127, 0, 0, 1], 0).into()).unwrap();
-        let mut node = Node { address: listener.local_addr().unwrap(), upload_id: String::new() };
+        let mut node = Node {
+            address: listener.local_addr().unwrap(),
+            upload_id: String::new(),
+        };
         s3::serve(&service, vec![listener], inbox);
         node.populate().await;
         test(&node).await;
@@ -95,7 +113,11 @@ fn service_config(balancer: Balancer) -> ServiceConfig {
     // The fuzzer acts as a proxy, so that each case can come from an address of its own.
     let proxies = TrustedProxies::new(vec!["127.0.0.0/8".parse().unwrap()]);
     ServiceConfig {
-        settings: Arc::new(Settings { region: REGION.to_owned(), proxies, ..Settings::default() }),
+        settings: Arc::new(Settings {
+            region: REGION.to_owned(),
+            proxies,
+            ..Settings::default()
+        }),
         core: 0,
         started_ms: io::unix_ms(),
         balancer,
@@ -114,11 +136,20 @@ impl Node {
     async fn populate(&mut self) {
         self.require(Request::new("PUT", "/bucket")).await;
         self.require(Request::new("PUT", "/scratch")).await;
-        self.require(Request::new("PUT", "/bucket/key").body("content")).await;
-        let created = self.require(Request::new("POST", "/bucket/upload?uploads")).await;
-        self.upload_id = created.split("UploadId>").nth(1).unwrap().trim_end_matches("</").to_owned();
-        let tasks: Vec<_> =
-            (1..=PARTS_AT_ONCE).map(|first| io::spawn(self.clone().upload_parts(first))).collect();
+        self.require(Request::new("PUT", "/bucket/key").body("content"))
+            .await;
+        let created = self
+            .require(Request::new("POST", "/bucket/upload?uploads"))
+            .await;
+        self.upload_id = created
+            .split("UploadId>")
+            .nth(1)
+            .unwrap()
+            .trim_end_matches("</")
+            .to_owned();
+        let tasks: Vec<_> = (1..=PARTS_AT_ONCE)
+            .map(|first| io::spawn(self.clone().upload_parts(first)))
+            .collect();
         for task in tasks {
             task.await.unwrap();
         }
@@ -126,16 +157,21 @@ impl Node {
 
     async fn upload_parts(self, first: usize) {
         for number in (first..=PARTS).step_by(PARTS_AT_ONCE) {
-            let target = format!("/bucket/upload?partNumber={number}&uploadId={}", self.upload_id);
+            let target = format!(
+                "/bucket/upload?partNumber={number}&uploadId={}",
+                self.upload_id
+            );
             self.require(Request::new("PUT", &target)).await;
         }
     }
 
     /// Stores the settings of a case, and returns the bytes of its request.
     pub async fn prepare(&self, case: &Case) -> Vec<u8> {
-        self.require(Request::new("PUT", "/bucket?policy").body(&case.bucket_policy)).await;
+        self.require(Request::new("PUT", "/bucket?policy").body(&case.bucket_policy))
+            .await;
         if let Some(cors) = &case.cors {
-            self.require(Request::new("PUT", "/bucket?cors").body(cors)).await;
+            self.require(Request::new("PUT", "/bucket?cors").body(cors))
+                .await;
         }
         let signer = case.session_policy.as_deref().map_or_else(root, session);
         case.request.encode(case.signing, &signer)
@@ -145,7 +181,9 @@ impl Node {
     async fn require(&self, request: Request) -> String {
         let mut reply = String::new();
         let bytes = request.encode(Signing::Header, &root());
-        let (status, _) = self.exchange(&bytes, |bytes| reply += &String::from_utf8_lossy(bytes)).await;
+        let (status, _) = self
+            .exchange(&bytes, |bytes| reply += &String::from_utf8_lossy(bytes))
+            .await;
         assert!(
             (200..300).contains(&status),
             "{} {}?{}: {reply}",
@@ -170,12 +208,17 @@ impl Node {
                     return (status, length);
                 }
                 if length == 0 {
-                    status = std::str::from_utf8(&buffer[9..12]).unwrap().parse().unwrap();
+                    status = std::str::from_utf8(&buffer[9..12])
+                        .unwrap()
+                        .parse()
+                        .unwrap();
                 }
                 length += count;
                 sink(&buffer[..count]);
             }
         };
-        io::timeout(EXCHANGE_TIMEOUT, exchange).await.expect("the node did not answer")
+        io::timeout(EXCHANGE_TIMEOUT, exchange)
+            .await
+            .expect("the node did not answer")
     }
 }

@@ -25,27 +25,43 @@ pub enum Holder {
 
 impl Holder {
     fn statement(self, effect: &str, rest: &str) -> String {
-        let principal = if self == Holder::Bucket { r#""Principal":"*","# } else { "" };
+        let principal = if self == Holder::Bucket {
+            r#""Principal":"*","#
+        } else {
+            ""
+        };
         format!(r#"{{"Effect":"{effect}",{principal}{rest}}}"#)
     }
 
     fn policy(self, mut statements: Vec<String>) -> String {
         statements.push(self.statement("Allow", r#""Action":"s3:*","Resource":"*""#));
-        format!(r#"{{"Version":"2012-10-17","Statement":[{}]}}"#, statements.join(","))
+        format!(
+            r#"{{"Version":"2012-10-17","Statement":[{}]}}"#,
+            statements.join(",")
+        )
     }
 
     /// Returns the policy that only allows everything.
     pub fn plain(self) -> Policy {
-        Policy { text: self.policy(Vec::new()), has_wildcards: false, summary: "plain".to_owned() }
+        Policy {
+            text: self.policy(Vec::new()),
+            has_wildcards: false,
+            summary: "plain".to_owned(),
+        }
     }
 
     /// Returns a short policy with the pattern that takes longest to compare with the condition key `key`.
     pub fn slowest_match(self, key: &str) -> Policy {
         let pattern = format!("*{}z", "?".repeat(250));
-        let rest =
-            format!(r#""Action":"s3:*","Resource":"*","Condition":{{"StringLike":{{"{key}":"{pattern}"}}}}"#);
+        let rest = format!(
+            r#""Action":"s3:*","Resource":"*","Condition":{{"StringLike":{{"{key}":"{pattern}"}}}}"#
+        );
         let text = self.policy(vec![self.statement("Allow", &rest)]);
-        Policy { text, has_wildcards: true, summary: format!("slowest match on {key}") }
+        Policy {
+            text,
+            has_wildcards: true,
+            summary: format!("slowest match on {key}"),
+        }
     }
 
     /// Returns a policy of about `bytes` that examines the condition key `key` as often as it can.
@@ -62,13 +78,18 @@ impl Holder {
         let everything = r#""Action":"s3:*","Resource":"*""#;
         let (kind, statements) = match random.below(6) {
             0..=2 => {
-                let condition = format!(r#"{everything},"Condition":{{"{operator}":{{"{key}":"{value}"}}}}"#);
+                let condition =
+                    format!(r#"{everything},"Condition":{{"{operator}":{{"{key}":"{value}"}}}}"#);
                 let statement = self.statement("Allow", &condition);
-                ("statements", vec![statement.clone(); bytes / (statement.len() + 1)])
+                (
+                    "statements",
+                    vec![statement.clone(); bytes / (statement.len() + 1)],
+                )
             }
             3 => {
                 let values = list(value, bytes);
-                let condition = format!(r#"{everything},"Condition":{{"{operator}":{{"{key}":{values}}}}}"#);
+                let condition =
+                    format!(r#"{everything},"Condition":{{"{operator}":{{"{key}":{values}}}}}"#);
                 ("values", vec![self.statement("Allow", &condition)])
             }
             4 => {
@@ -79,15 +100,23 @@ impl Holder {
                 )
             }
             _ => {
-                let (part, count) =
-                    random.pick(&[("?", 120), ("a?", 60), ("*a", 60), ("${aws:PrincipalArn,'a'}", 14)]);
+                let (part, count) = random.pick(&[
+                    ("?", 120),
+                    ("a?", 60),
+                    ("*a", 60),
+                    ("${aws:PrincipalArn,'a'}", 14),
+                ]);
                 let pattern = format!("*{}z", part.repeat(count));
-                let by_resource = format!(r#""Action":"s3:*","Resource":"arn:aws:s3:::bucket/{pattern}""#);
+                let by_resource =
+                    format!(r#""Action":"s3:*","Resource":"arn:aws:s3:::bucket/{pattern}""#);
                 let by_condition =
                     format!(r#"{everything},"Condition":{{"StringLike":{{"{key}":"{pattern}"}}}}"#);
                 (
                     "wildcard patterns",
-                    vec![self.statement("Allow", &by_resource), self.statement("Allow", &by_condition)],
+                    vec![
+                        self.statement("Allow", &by_resource),
+                        self.statement("Allow", &by_condition),
+                    ],
                 )
             }
         };
@@ -102,5 +131,8 @@ impl Holder {
 /// Returns a JSON list of about `bytes` that repeats one string.
 fn list(item: &str, bytes: usize) -> String {
     let quoted = format!("\"{item}\"");
-    format!("[{}]", vec![quoted.as_str(); bytes / (quoted.len() + 1)].join(","))
+    format!(
+        "[{}]",
+        vec![quoted.as_str(); bytes / (quoted.len() + 1)].join(",")
+    )
 }

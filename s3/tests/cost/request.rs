@@ -47,7 +47,12 @@ pub struct Request {
 impl Request {
     pub fn new(method: &'static str, target: &str) -> Request {
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
-        Request { method, path: path.to_owned(), query: query.to_owned(), ..Request::default() }
+        Request {
+            method,
+            path: path.to_owned(),
+            query: query.to_owned(),
+            ..Request::default()
+        }
     }
 
     pub fn header(mut self, name: &str, value: impl Into<String>) -> Request {
@@ -56,7 +61,10 @@ impl Request {
     }
 
     pub fn body(self, body: impl Into<String>) -> Request {
-        Request { body: body.into(), ..self }
+        Request {
+            body: body.into(),
+            ..self
+        }
     }
 
     /// Returns the bytes of the request, which asks the server to close the connection.
@@ -71,7 +79,11 @@ impl Request {
         }
         let body = to_bytes(&self.body);
         let Some(chunk_bytes) = self.chunk_bytes else {
-            return [to_bytes(&format!("{head}content-length: {}\r\n\r\n", body.len())), body].concat();
+            return [
+                to_bytes(&format!("{head}content-length: {}\r\n\r\n", body.len())),
+                body,
+            ]
+            .concat();
         };
         let mut bytes = to_bytes(&format!("{head}transfer-encoding: chunked\r\n\r\n"));
         for chunk in body.chunks(chunk_bytes) {
@@ -84,7 +96,11 @@ impl Request {
     }
 
     fn signed(mut self, signing: Signing, signer: &Signer) -> Request {
-        let Signer { access_key, secret, token } = signer;
+        let Signer {
+            access_key,
+            secret,
+            token,
+        } = signer;
         let time = String::from_utf8(amz_date(engine::io::unix_ms() / 1000).to_vec()).unwrap();
         let credential = format!("{access_key}/{}", self.scope(&time));
         if let Some(token) = token {
@@ -94,7 +110,8 @@ impl Request {
             Signing::Anonymous => self,
             Signing::Garbage => self.header("authorization", "x"),
             Signing::ForgedVersion2 => {
-                self.query += &format!("&AWSAccessKeyId={access_key}&Expires=99999999999&Signature=AAAA");
+                self.query +=
+                    &format!("&AWSAccessKeyId={access_key}&Expires=99999999999&Signature=AAAA");
                 self
             }
             Signing::Presigned => {
@@ -108,9 +125,17 @@ impl Request {
                 self
             }
             Signing::Header | Signing::Forged => {
-                self = self.header("x-amz-date", &time).header("x-amz-content-sha256", "UNSIGNED-PAYLOAD");
-                let signature =
-                    self.signature(if signing == Signing::Forged { "wrong" } else { secret }, &time);
+                self = self
+                    .header("x-amz-date", &time)
+                    .header("x-amz-content-sha256", "UNSIGNED-PAYLOAD");
+                let signature = self.signature(
+                    if signing == Signing::Forged {
+                        "wrong"
+                    } else {
+                        secret
+                    },
+                    &time,
+                );
                 let names = self.names().join(";");
                 let value = format!(
                     "AWS4-HMAC-SHA256 Credential={credential},SignedHeaders={names},Signature={signature}"
@@ -125,7 +150,11 @@ impl Request {
     }
 
     fn scope(&self, time: &str) -> String {
-        format!("{}/{REGION}/{}/aws4_request", &time[..8], if self.is_for_sts() { "sts" } else { "s3" })
+        format!(
+            "{}/{REGION}/{}/aws4_request",
+            &time[..8],
+            if self.is_for_sts() { "sts" } else { "s3" }
+        )
     }
 
     /// Returns the sorted names of the signed headers.
@@ -141,10 +170,16 @@ impl Request {
         let mut pairs = Vec::new();
         for pair in self.query.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            pairs.push((recoded(name, EncodeSet::Unreserved), recoded(value, EncodeSet::Unreserved)));
+            pairs.push((
+                recoded(name, EncodeSet::Unreserved),
+                recoded(value, EncodeSet::Unreserved),
+            ));
         }
         pairs.sort();
-        let pairs: Vec<String> = pairs.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        let pairs: Vec<String> = pairs
+            .iter()
+            .map(|(name, value)| format!("{name}={value}"))
+            .collect();
         pairs.join("&")
     }
 
@@ -156,13 +191,19 @@ impl Request {
             let values: Vec<String> = values.map(|(_, value)| collapsed(value)).collect();
             canonical += &format!("{name}:{}\n", values.join(","));
         }
-        let payload = if self.is_for_sts() { sha256(&self.body) } else { "UNSIGNED-PAYLOAD".to_owned() };
+        let payload = if self.is_for_sts() {
+            sha256(&self.body)
+        } else {
+            "UNSIGNED-PAYLOAD".to_owned()
+        };
         canonical += &format!("\n{}\n{payload}", self.names().join(";"));
         let scope = self.scope(time);
         let text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", sha256(&canonical));
         let mut key = format!("AWS4{secret}").into_bytes();
         for part in scope.split('/').chain([text.as_str()]) {
-            let mac = Hmac::<Sha256>::new_from_slice(&key).unwrap().chain_update(part);
+            let mac = Hmac::<Sha256>::new_from_slice(&key)
+                .unwrap()
+                .chain_update(part);
             key = mac.finalize().into_bytes().to_vec();
         }
         hex::encode(key)

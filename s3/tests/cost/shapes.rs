@@ -16,12 +16,52 @@ const HEAD_BYTES: [usize; 4] = [2000, 8000, 56_000, 56_000];
 /// The size of hostile text in a form or an STS request.
 const FIELDS_BYTES: usize = 30_000;
 
-const URI: &[&str] = &["a", "%", "%41", "%2F", "+", "/", "=", "&", "%C3%BC", "x-amz-meta-a", "../"];
-const VALUE: &[&str] = &["a", "A", "1", ",", ";", " ", "\"", "=", "ÿ", "&", "<", "/", "-", "%41"];
-const WORDS: &[&str] = &["=?", "=?a", "=?a?b?c", "=?utf-8?q?a", "=?utf-8?b?QQ==?=", "?=", "?", " "];
-const ETAGS: &[&str] = &[",", "a,", "\"", "W/", "\"0123456789abcdef0123456789abcdef\",", "*,"];
-const XML: &[&str] =
-    &["<a/>", "<a b=''/>", "&amp;", "&#65;", "<!---->", "<![CDATA[]]>", "<?a?>", " ", "\r", "A"];
+const URI: &[&str] = &[
+    "a",
+    "%",
+    "%41",
+    "%2F",
+    "+",
+    "/",
+    "=",
+    "&",
+    "%C3%BC",
+    "x-amz-meta-a",
+    "../",
+];
+const VALUE: &[&str] = &[
+    "a", "A", "1", ",", ";", " ", "\"", "=", "ÿ", "&", "<", "/", "-", "%41",
+];
+const WORDS: &[&str] = &[
+    "=?",
+    "=?a",
+    "=?a?b?c",
+    "=?utf-8?q?a",
+    "=?utf-8?b?QQ==?=",
+    "?=",
+    "?",
+    " ",
+];
+const ETAGS: &[&str] = &[
+    ",",
+    "a,",
+    "\"",
+    "W/",
+    "\"0123456789abcdef0123456789abcdef\",",
+    "*,",
+];
+const XML: &[&str] = &[
+    "<a/>",
+    "<a b=''/>",
+    "&amp;",
+    "&#65;",
+    "<!---->",
+    "<![CDATA[]]>",
+    "<?a?>",
+    " ",
+    "\r",
+    "A",
+];
 
 /// Headers that some operation parses, each with the condition key that reads it.
 const HEADERS: &[(&str, &str)] = &[
@@ -31,7 +71,10 @@ const HEADERS: &[(&str, &str)] = &[
     ("x-amz-storage-class", "s3:x-amz-storage-class"),
     ("x-amz-copy-source", "s3:x-amz-copy-source"),
     ("x-amz-object-lock-mode", "s3:object-lock-mode"),
-    ("x-amz-object-lock-retain-until-date", "s3:object-lock-retain-until-date"),
+    (
+        "x-amz-object-lock-retain-until-date",
+        "s3:object-lock-retain-until-date",
+    ),
     ("x-forwarded-proto", "aws:SecureTransport"),
     ("x-forwarded-for", "aws:SourceIp"),
     ("content-encoding", "aws:UserAgent"),
@@ -112,7 +155,13 @@ impl Case {
         };
         let address = std::net::Ipv4Addr::from(0x0a00_0000 | (seed as u32 & 0x00ff_ffff));
         let request = shape(&mut draft).header("x-forwarded-for", address.to_string());
-        let Draft { mut random, condition_key, cors, listed_objects, .. } = draft;
+        let Draft {
+            mut random,
+            condition_key,
+            cors,
+            listed_objects,
+            ..
+        } = draft;
         let signing = match random.below(8) {
             0 => random.pick(&[Signing::Garbage, Signing::Forged, Signing::ForgedVersion2]),
             1 => Signing::Presigned,
@@ -127,7 +176,10 @@ impl Case {
             Holder::Bucket.hostile(&mut random, condition_key, BUCKET_POLICY_BYTES)
         };
         let mut has_wildcards = draft.has_wildcards || bucket_policy.has_wildcards;
-        let mut summary = format!("{name}, {signing:?}; bucket policy: {}", bucket_policy.summary);
+        let mut summary = format!(
+            "{name}, {signing:?}; bucket policy: {}",
+            bucket_policy.summary
+        );
         let mut session_policy = None;
         if signing == Signing::Header && !random.one_in(3) {
             let policy = Holder::Session.hostile(&mut random, condition_key, SESSION_POLICY_BYTES);
@@ -136,7 +188,16 @@ impl Case {
             session_policy = Some(policy.text);
         }
         let bucket_policy = bucket_policy.text;
-        Case { request, signing, bucket_policy, session_policy, cors, listed_objects, has_wildcards, summary }
+        Case {
+            request,
+            signing,
+            bucket_policy,
+            session_policy,
+            cors,
+            listed_objects,
+            has_wildcards,
+            summary,
+        }
     }
 
     /// The size of the stored settings that the request consults. A session's policy is in the request itself.
@@ -147,10 +208,25 @@ impl Case {
 
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Request { method, path, query, headers, body, chunk_bytes, .. } = &self.request;
+        let Request {
+            method,
+            path,
+            query,
+            headers,
+            body,
+            chunk_bytes,
+            ..
+        } = &self.request;
         write!(f, "{}; {method} {path:.30}?{query:.40}", self.summary)?;
-        if let Some((name, value)) = headers.iter().max_by_key(|(name, value)| name.len() + value.len()) {
-            write!(f, ", {} headers such as {name:.40}: {value:.40}", headers.len())?;
+        if let Some((name, value)) = headers
+            .iter()
+            .max_by_key(|(name, value)| name.len() + value.len())
+        {
+            write!(
+                f,
+                ", {} headers such as {name:.40}: {value:.40}",
+                headers.len()
+            )?;
         }
         if !body.is_empty() {
             write!(
@@ -183,20 +259,25 @@ impl Draft<'_> {
     fn with_body(&mut self, request: Request, body: String) -> Request {
         let chunk_bytes = self.random.pick(&[None, None, Some(3), Some(16)]);
         let request = request.header("content-md5", STANDARD.encode(Md5::digest(to_bytes(&body))));
-        Request { chunk_bytes, ..request.body(body) }
+        Request {
+            chunk_bytes,
+            ..request.body(body)
+        }
     }
 
     /// Builds the upload of a form. `file_head` follows the name in the head of the file's part.
     fn form(&mut self, fields: &[(&str, &str)], file_head: &str, file: &str) -> Request {
         let mut body = String::new();
         for (name, value) in fields {
-            body += &format!("--b\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n{value}\r\n");
+            body += &format!(
+                "--b\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n{value}\r\n"
+            );
         }
         body += &format!(
             "--b\r\nContent-Disposition: form-data; name=\"file\"{file_head}\r\n\r\n{file}\r\n--b--\r\n"
         );
-        let request =
-            Request::new("POST", "/bucket").header("content-type", "multipart/form-data; boundary=b");
+        let request = Request::new("POST", "/bucket")
+            .header("content-type", "multipart/form-data; boundary=b");
         self.with_body(request, body)
     }
 }
@@ -205,7 +286,10 @@ fn query_parameters(draft: &mut Draft<'_>) -> Request {
     draft.condition_key = "s3:prefix";
     let method = draft.random.pick(&["GET", "GET", "PUT", "POST", "PATCH"]);
     let path = draft.random.pick(&["/bucket", "/bucket/key", "/missing"]);
-    let query = draft.random.items(URI, draft.head_bytes, usize::MAX).join("&");
+    let query = draft
+        .random
+        .items(URI, draft.head_bytes, usize::MAX)
+        .join("&");
     Request::new(method, &format!("{path}?{query}"))
 }
 
@@ -219,13 +303,24 @@ fn query_value(draft: &mut Draft<'_>) -> Request {
         ("/bucket/key?response-content-type", "s3:VersionId"),
     ]);
     draft.condition_key = key;
-    Request::new("GET", &format!("{target}={}", draft.text(&["a", "A", "1", "%41", "+", "%22"])))
+    Request::new(
+        "GET",
+        &format!(
+            "{target}={}",
+            draft.text(&["a", "A", "1", "%41", "+", "%22"])
+        ),
+    )
 }
 
 fn path(draft: &mut Draft<'_>) -> Request {
     let bytes = draft.random.pick(&[1000, 1000, draft.head_bytes]);
-    let key = draft.random.repeated(&["a", "a", "%61", "/", "a/../", "&"], bytes);
-    Request::new(draft.random.pick(&["GET", "PUT", "DELETE"]), &format!("/bucket/a{key}"))
+    let key = draft
+        .random
+        .repeated(&["a", "a", "%61", "/", "a/../", "&"], bytes);
+    Request::new(
+        draft.random.pick(&["GET", "PUT", "DELETE"]),
+        &format!("/bucket/a{key}"),
+    )
 }
 
 fn one_header(draft: &mut Draft<'_>) -> Request {
@@ -241,33 +336,52 @@ fn header_lines(draft: &mut Draft<'_>) -> Request {
     let (name, key) = draft.random.pick(HEADERS);
     draft.condition_key = key;
     let lines = draft.random.items(VALUE, draft.head_bytes, 90);
-    lines.iter().fold(draft.object_request(), |request, line| request.header(name, line))
+    lines.iter().fold(draft.object_request(), |request, line| {
+        request.header(name, line)
+    })
 }
 
 fn many_headers(draft: &mut Draft<'_>) -> Request {
     let prefix = draft.random.pick(&["x-amz-meta-", "x-amz-", "x-"]);
     // Each name is sent twice if the request is signed.
     let names = draft.random.items(&["a", "-"], draft.head_bytes / 2, 90);
-    names.iter().fold(draft.object_request(), |request, name| request.header(&format!("{prefix}{name}"), "1"))
+    names.iter().fold(draft.object_request(), |request, name| {
+        request.header(&format!("{prefix}{name}"), "1")
+    })
 }
 
 fn signed_names(draft: &mut Draft<'_>) -> Request {
-    let signed_names = draft.random.items(&["a", "-"], draft.head_bytes, usize::MAX);
-    Request { signed_names, ..draft.object_request() }
+    let signed_names = draft
+        .random
+        .items(&["a", "-"], draft.head_bytes, usize::MAX);
+    Request {
+        signed_names,
+        ..draft.object_request()
+    }
 }
 
 fn tags(draft: &mut Draft<'_>) -> Request {
-    draft.condition_key = draft.random.pick(&["s3:RequestObjectTag/a", "s3:RequestObjectTagKeys"]);
-    let tags = draft.random.items(&["a", "k", "%41", "+"], draft.head_bytes, usize::MAX).join("&");
+    draft.condition_key = draft
+        .random
+        .pick(&["s3:RequestObjectTag/a", "s3:RequestObjectTagKeys"]);
+    let tags = draft
+        .random
+        .items(&["a", "k", "%41", "+"], draft.head_bytes, usize::MAX)
+        .join("&");
     draft.object_request().header("x-amz-tagging", tags)
 }
 
 fn valid_tags(draft: &mut Draft<'_>) -> Request {
-    draft.condition_key = draft.random.pick(&["s3:RequestObjectTag/a", "s3:RequestObjectTagKeys"]);
+    draft.condition_key = draft
+        .random
+        .pick(&["s3:RequestObjectTag/a", "s3:RequestObjectTagKeys"]);
     let letter = draft.random.pick(&["a", "%41", "%F0%90%90%80"]);
-    let tags: Vec<String> =
-        (0..10).map(|number| format!("{}{number}={}", letter.repeat(127), letter.repeat(256))).collect();
-    draft.object_request().header("x-amz-tagging", tags.join("&"))
+    let tags: Vec<String> = (0..10)
+        .map(|number| format!("{}{number}={}", letter.repeat(127), letter.repeat(256)))
+        .collect();
+    draft
+        .object_request()
+        .header("x-amz-tagging", tags.join("&"))
 }
 
 fn encoded_words(draft: &mut Draft<'_>) -> Request {
@@ -283,25 +397,42 @@ fn etag_list(draft: &mut Draft<'_>) -> Request {
     ]);
     draft.condition_key = key;
     let count = draft.random.pick(&[1, 1, 90]);
-    let line =
-        draft.random.repeated(ETAGS, draft.head_bytes / count - name.len().min(draft.head_bytes / count));
-    (0..count).fold(draft.object_request(), |request, _| request.header(name, &line))
+    let line = draft.random.repeated(
+        ETAGS,
+        draft.head_bytes / count - name.len().min(draft.head_bytes / count),
+    );
+    (0..count).fold(draft.object_request(), |request, _| {
+        request.header(name, &line)
+    })
 }
 
 fn cors(draft: &mut Draft<'_>) -> Request {
-    let element = draft.random.pick(&["AllowedHeader", "AllowedHeader", "AllowedOrigin", "ExposeHeader"]);
+    let element = draft.random.pick(&[
+        "AllowedHeader",
+        "AllowedHeader",
+        "AllowedOrigin",
+        "ExposeHeader",
+    ]);
     let patterns = draft.random.items(&["a", "b"], 30_000, 900);
-    let elements: String =
-        patterns.iter().map(|pattern| format!("<{element}>{pattern}</{element}>")).collect();
+    let elements: String = patterns
+        .iter()
+        .map(|pattern| format!("<{element}>{pattern}</{element}>"))
+        .collect();
     draft.cors = Some(format!(
         "<CORSConfiguration><CORSRule>{elements}<AllowedOrigin>*</AllowedOrigin><AllowedHeader>*</AllowedHeader>\
          <AllowedMethod>GET</AllowedMethod></CORSRule></CORSConfiguration>"
     ));
-    let names = draft.random.items(&["a", "b"], draft.head_bytes / 2, usize::MAX).join(",");
-    Request::new(draft.random.pick(&["OPTIONS", "OPTIONS", "GET"]), "/bucket/key")
-        .header("origin", fill("a", draft.head_bytes / 2))
-        .header("access-control-request-method", "GET")
-        .header("access-control-request-headers", names)
+    let names = draft
+        .random
+        .items(&["a", "b"], draft.head_bytes / 2, usize::MAX)
+        .join(",");
+    Request::new(
+        draft.random.pick(&["OPTIONS", "OPTIONS", "GET"]),
+        "/bucket/key",
+    )
+    .header("origin", fill("a", draft.head_bytes / 2))
+    .header("access-control-request-method", "GET")
+    .header("access-control-request-headers", names)
 }
 
 fn xml_setting(draft: &mut Draft<'_>) -> Request {
@@ -310,27 +441,49 @@ fn xml_setting(draft: &mut Draft<'_>) -> Request {
         ("/scratch?cors", "CORSConfiguration", "<CORSRule/>"),
         ("/scratch?tagging", "Tagging", "<TagSet/>"),
         ("/scratch?acl", "AccessControlPolicy", "<Owner/>"),
-        ("/scratch?publicAccessBlock", "PublicAccessBlockConfiguration", "<BlockPublicAcls/>"),
-        ("/scratch?encryption", "ServerSideEncryptionConfiguration", "<Rule/>"),
+        (
+            "/scratch?publicAccessBlock",
+            "PublicAccessBlockConfiguration",
+            "<BlockPublicAcls/>",
+        ),
+        (
+            "/scratch?encryption",
+            "ServerSideEncryptionConfiguration",
+            "<Rule/>",
+        ),
     ]);
     let content = match draft.random.below(4) {
         0 => draft.random.nested(&[("<a>", "</a>")], "", 60_000),
         1 => fill(child, 60_000),
-        2 if root == "Tagging" => format!("<TagSet>{}</TagSet>", fill("<Tag><Key/><Value/></Tag>", 60_000)),
+        2 if root == "Tagging" => format!(
+            "<TagSet>{}</TagSet>",
+            fill("<Tag><Key/><Value/></Tag>", 60_000)
+        ),
         _ => draft.random.repeated(XML, 60_000),
     };
-    draft.with_body(Request::new("PUT", target), format!("<{root}>{content}</{root}>"))
+    draft.with_body(
+        Request::new("PUT", target),
+        format!("<{root}>{content}</{root}>"),
+    )
 }
 
 fn delete_objects(draft: &mut Draft<'_>) -> Request {
     if draft.random.one_in(2) {
         return delete_short_keys(draft);
     }
-    let (element, key) = draft.random.pick(&[("VersionId", "s3:VersionId"), ("ETag", "s3:if-match")]);
+    let (element, key) = draft
+        .random
+        .pick(&[("VersionId", "s3:VersionId"), ("ETag", "s3:if-match")]);
     draft.condition_key = key;
     draft.listed_objects = draft.random.pick(&[1, 1, 20]);
-    let value = draft.random.repeated(&["A", "1", "&amp;", "\""], draft.head_bytes / draft.listed_objects);
-    let object = format!("<Object><Key>{}</Key><{element}>{value}</{element}></Object>", "a".repeat(1000));
+    let value = draft.random.repeated(
+        &["A", "1", "&amp;", "\""],
+        draft.head_bytes / draft.listed_objects,
+    );
+    let object = format!(
+        "<Object><Key>{}</Key><{element}>{value}</{element}></Object>",
+        "a".repeat(1000)
+    );
     let body = format!("<Delete>{}</Delete>", object.repeat(draft.listed_objects));
     draft.with_body(Request::new("POST", "/bucket?delete"), body)
 }
@@ -352,12 +505,22 @@ fn delete_short_keys(draft: &mut Draft<'_>) -> Request {
 /// The upload has thousands of empty parts. Every list is refused, so the upload stays open.
 fn completion(draft: &mut Draft<'_>) -> Request {
     let count = draft.random.pick(&[1, 1, 2, 500]);
-    let etag = if count > 1 { hex::encode(Md5::digest("")) } else { "0".repeat(32) };
+    let etag = if count > 1 {
+        hex::encode(Md5::digest(""))
+    } else {
+        "0".repeat(32)
+    };
     let parts: String = (1..=count)
         .map(|number| format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>"))
         .collect();
-    let request = Request::new("POST", &format!("/bucket/upload?uploadId={}", draft.upload_id));
-    draft.with_body(request, format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>"))
+    let request = Request::new(
+        "POST",
+        &format!("/bucket/upload?uploadId={}", draft.upload_id),
+    );
+    draft.with_body(
+        request,
+        format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>"),
+    )
 }
 
 /// Returns JSON of about `bytes`: a valid policy, or repeated and nested values.
@@ -378,12 +541,20 @@ fn policy_document(draft: &mut Draft<'_>) -> Request {
 
 fn sts(draft: &mut Draft<'_>) -> Request {
     let body = if draft.random.one_in(3) {
-        draft.random.items(URI, FIELDS_BYTES, usize::MAX).join("&") + "&Action=AssumeRoleWithWebIdentity"
+        draft.random.items(URI, FIELDS_BYTES, usize::MAX).join("&")
+            + "&Action=AssumeRoleWithWebIdentity"
     } else {
         let bytes = draft.random.pick(&[SESSION_POLICY_BYTES, 9000]);
         let mut policy = Vec::new();
-        uri::encode_into(json(draft, Holder::Session, bytes).as_bytes(), EncodeSet::Unreserved, &mut policy);
-        format!("Action=AssumeRole&Policy={}", String::from_utf8(policy).unwrap())
+        uri::encode_into(
+            json(draft, Holder::Session, bytes).as_bytes(),
+            EncodeSet::Unreserved,
+            &mut policy,
+        );
+        format!(
+            "Action=AssumeRole&Policy={}",
+            String::from_utf8(policy).unwrap()
+        )
     };
     Request::new("POST", "/").body(body)
 }
@@ -394,15 +565,27 @@ fn form(draft: &mut Draft<'_>) -> Request {
     let second = draft.random.repeated(&pieces, FIELDS_BYTES / 2);
     match draft.random.below(3) {
         0 => draft.form(&[("key", "form"), ("x-amz-meta-a", &first)], "", &second),
-        1 => draft.form(&[("key", "form"), (&format!("a\"{first}"), &second)], "", "content"),
+        1 => draft.form(
+            &[("key", "form"), (&format!("a\"{first}"), &second)],
+            "",
+            "content",
+        ),
         _ => draft.form(&[("key", "form")], &first, &second),
     }
 }
 
 fn form_variables(draft: &mut Draft<'_>) -> Request {
-    let value = draft.random.repeated(&["${filename}", "${filename}", "${", "a"], FIELDS_BYTES / 2);
-    let file_head = format!("; filename=\"{}\"", fill("a", draft.random.pick(&[1000, FIELDS_BYTES / 2])));
-    match draft.random.pick(&["key", "key", "x-amz-meta-a", "success_action_redirect"]) {
+    let value = draft
+        .random
+        .repeated(&["${filename}", "${filename}", "${", "a"], FIELDS_BYTES / 2);
+    let file_head = format!(
+        "; filename=\"{}\"",
+        fill("a", draft.random.pick(&[1000, FIELDS_BYTES / 2]))
+    );
+    match draft
+        .random
+        .pick(&["key", "key", "x-amz-meta-a", "success_action_redirect"])
+    {
         "key" => draft.form(&[("key", &value)], &file_head, "content"),
         name => draft.form(&[("key", "form"), (name, &value)], &file_head, "content"),
     }
@@ -417,11 +600,16 @@ fn form_policy(draft: &mut Draft<'_>) -> Request {
         "[],",
     ]);
     let conditions = fill(condition, FIELDS_BYTES / 3);
-    let policy =
-        format!(r#"{{"expiration":"2999-01-01T00:00:00Z","conditions":[{conditions}{{"key":"form"}}]}}"#);
+    let policy = format!(
+        r#"{{"expiration":"2999-01-01T00:00:00Z","conditions":[{conditions}{{"key":"form"}}]}}"#
+    );
     let content_type = draft.random.repeated(&[",", "a,", " "], FIELDS_BYTES / 2);
     draft.form(
-        &[("key", "form"), ("content-type", &content_type), ("policy", &STANDARD.encode(policy))],
+        &[
+            ("key", "form"),
+            ("content-type", &content_type),
+            ("policy", &STANDARD.encode(policy)),
+        ],
         "",
         "content",
     )

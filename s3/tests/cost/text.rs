@@ -32,7 +32,11 @@ impl Random {
     /// Repeats a unit of `pieces` to fill about `bytes`. The text may end differently, as a search for its end would fear.
     pub fn repeated(&mut self, pieces: &[&str], bytes: usize) -> String {
         let unit = self.unit(pieces);
-        let end = if self.one_in(3) { self.pick(pieces) } else { "" };
+        let end = if self.one_in(3) {
+            self.pick(pieces)
+        } else {
+            ""
+        };
         fill(&unit, bytes) + end
     }
 
@@ -42,18 +46,30 @@ impl Random {
         let unit = self.unit(pieces);
         let are_distinct = !self.one_in(3);
         let shortest = unit.len() + if are_distinct { 5 } else { 1 };
-        let count =
-            self.pick(&[9, 90, 240, usize::MAX, usize::MAX]).min(count_max).min(bytes / shortest).max(1);
+        let count = self
+            .pick(&[9, 90, 240, usize::MAX, usize::MAX])
+            .min(count_max)
+            .min(bytes / shortest)
+            .max(1);
         let stem = fill(&unit, (bytes / count).saturating_sub(5));
         (0..count)
-            .map(|number| if are_distinct { format!("{stem}{number:04x}") } else { stem.clone() })
+            .map(|number| {
+                if are_distinct {
+                    format!("{stem}{number:04x}")
+                } else {
+                    stem.clone()
+                }
+            })
             .collect()
     }
 
     /// Nests one of the pairs of brackets, and repeats that to fill about `bytes`.
     pub fn nested(&mut self, brackets: &[(&str, &str)], separator: &str, bytes: usize) -> String {
         let (open, close) = self.pick(brackets);
-        let depth = self.pick(&[1, 6, 100, usize::MAX]).min(bytes / (open.len() + close.len())).max(1);
+        let depth = self
+            .pick(&[1, 6, 100, usize::MAX])
+            .min(bytes / (open.len() + close.len()))
+            .max(1);
         let unit = open.repeat(depth) + &close.repeat(depth);
         vec![unit.as_str(); (bytes / (unit.len() + separator.len())).max(1)].join(separator)
     }

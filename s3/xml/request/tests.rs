@@ -25,19 +25,30 @@ fn a_bucket_configuration_yields_its_location() {
     let of = |inner: &str| {
         create_bucket(format!("<CreateBucketConfiguration xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">{inner}</CreateBucketConfiguration>").as_bytes())
     };
-    assert_eq!(of("<LocationConstraint>eu-west-1</LocationConstraint>").unwrap(), Some("eu-west-1".into()));
+    assert_eq!(
+        of("<LocationConstraint>eu-west-1</LocationConstraint>").unwrap(),
+        Some("eu-west-1".into())
+    );
     assert_eq!(of("").unwrap(), None);
     assert_eq!(of("<LocationConstraint/>").unwrap(), None);
     assert_eq!(create_bucket(b"").unwrap(), None);
-    assert_eq!(code(of("<Location><Name>x</Name></Location>")), Code::NotImplemented);
+    assert_eq!(
+        code(of("<Location><Name>x</Name></Location>")),
+        Code::NotImplemented
+    );
     assert_eq!(of("<Tags/>").unwrap(), None);
     assert_eq!(code(of("<Tags><Key/></Tags>")), Code::MalformedXML);
     assert_eq!(code(of("<Other/>")), Code::MalformedXML);
     assert_eq!(
-        code(of("<LocationConstraint>a</LocationConstraint><LocationConstraint>b</LocationConstraint>")),
+        code(of(
+            "<LocationConstraint>a</LocationConstraint><LocationConstraint>b</LocationConstraint>"
+        )),
         Code::MalformedXML
     );
-    assert_eq!(code(create_bucket(&vec![b' '; SETTING_XML_BYTES_MAX + 1])), Code::MaxMessageLengthExceeded);
+    assert_eq!(
+        code(create_bucket(&vec![b' '; SETTING_XML_BYTES_MAX + 1])),
+        Code::MaxMessageLengthExceeded
+    );
 }
 
 #[test]
@@ -49,7 +60,10 @@ fn a_delete_yields_its_objects() {
     let delete = delete(document.as_bytes()).unwrap();
     assert!(delete.quiet);
     assert_eq!(
-        (delete.objects[0].key.as_str(), delete.objects[0].version_id.as_deref()),
+        (
+            delete.objects[0].key.as_str(),
+            delete.objects[0].version_id.as_deref()
+        ),
         (" a&b <c>🐹 ", Some("null"))
     );
     let second = &delete.objects[1];
@@ -61,7 +75,12 @@ fn a_delete_yields_its_objects() {
 
 #[test]
 fn a_delete_has_limits_and_must_be_complete() {
-    let many = |n: usize| format!("<Delete>{}</Delete>", "<Object><Key>k</Key></Object>".repeat(n));
+    let many = |n: usize| {
+        format!(
+            "<Delete>{}</Delete>",
+            "<Object><Key>k</Key></Object>".repeat(n)
+        )
+    };
     assert_eq!(delete(many(1000).as_bytes()).unwrap().objects.len(), 1000);
     assert_eq!(code(delete(many(1001).as_bytes())), Code::MalformedXML);
     assert_eq!(code(delete(many(0).as_bytes())), Code::MalformedXML);
@@ -84,7 +103,11 @@ fn a_delete_has_limits_and_must_be_complete() {
         "<Delete><Object><Key>a & b</Key></Object></Delete>",
         "<Other><Object><Key>k</Key></Object></Other>",
     ] {
-        assert_eq!(code(delete(wrong.as_bytes())), Code::MalformedXML, "{wrong}");
+        assert_eq!(
+            code(delete(wrong.as_bytes())),
+            Code::MalformedXML,
+            "{wrong}"
+        );
     }
     assert_eq!(code(delete(b"<Delete>\xff</Delete>")), Code::MalformedXML);
 }
@@ -93,19 +116,27 @@ fn a_delete_has_limits_and_must_be_complete() {
 /// response then echoed them in a form that no parser accepts.
 #[test]
 fn characters_that_xml_forbids_are_refused() {
-    for key in
-        ["&#x1;", "&#1;", "a&#0;", "&#xB;", "&#x1F;", "&#xFFFE;", "&#65535;", "&#xD800;", "\u{1}", "\u{fffe}"]
-    {
+    for key in [
+        "&#x1;", "&#1;", "a&#0;", "&#xB;", "&#x1F;", "&#xFFFE;", "&#65535;", "&#xD800;", "\u{1}",
+        "\u{fffe}",
+    ] {
         for key in [key.to_owned(), format!("<![CDATA[{key}]]>")] {
             let document = format!("<Delete><Object><Key>{key}</Key></Object></Delete>");
             let written_out = key.starts_with("<!") && key.contains('&');
             let result = delete(document.as_bytes()).map_err(|error| error.code());
             assert_eq!(result.is_ok(), written_out, "{document:?}");
-            assert!(written_out || result == Err(Code::MalformedXML), "{document:?}");
+            assert!(
+                written_out || result == Err(Code::MalformedXML),
+                "{document:?}"
+            );
         }
     }
-    let allowed = "<Delete><Object><Key>&#x9;&#xA;&#xD;&#x20;&#x7F;&#xFFFD;&#x10000;</Key></Object></Delete>";
-    assert_eq!(delete(allowed.as_bytes()).unwrap().objects[0].key, "\t\n\r \u{7f}\u{fffd}\u{10000}");
+    let allowed =
+        "<Delete><Object><Key>&#x9;&#xA;&#xD;&#x20;&#x7F;&#xFFFD;&#x10000;</Key></Object></Delete>";
+    assert_eq!(
+        delete(allowed.as_bytes()).unwrap().objects[0].key,
+        "\t\n\r \u{7f}\u{fffd}\u{10000}"
+    );
 }
 
 #[test]
@@ -131,20 +162,48 @@ fn a_completion_yields_its_parts_in_order() {
         <Part><PartNumber>10000</PartNumber><ETag>b</ETag></Part>",
     )
     .unwrap();
-    assert_eq!((u32::from(parts[0].number), parts[0].etag.as_str()), (1, "a"));
-    assert_eq!(parts[0].checksum, Some(checksum::parse(ChecksumAlgorithm::Crc32c, b"4waSgw==").unwrap()));
-    assert_eq!((u32::from(parts[1].number), parts[1].etag.as_str(), parts[1].checksum), (10_000, "b", None));
+    assert_eq!(
+        (u32::from(parts[0].number), parts[0].etag.as_str()),
+        (1, "a")
+    );
+    assert_eq!(
+        parts[0].checksum,
+        Some(checksum::parse(ChecksumAlgorithm::Crc32c, b"4waSgw==").unwrap())
+    );
+    assert_eq!(
+        (
+            u32::from(parts[1].number),
+            parts[1].etag.as_str(),
+            parts[1].checksum
+        ),
+        (10_000, "b", None)
+    );
 
-    let part = |number: &str| format!("<Part><ETag>a</ETag><PartNumber>{number}</PartNumber></Part>");
-    assert_eq!(code(of(&format!("{}{}", part("2"), part("1")))), Code::InvalidPartOrder);
-    assert_eq!(code(of(&format!("{}{}", part("2"), part("2")))), Code::InvalidPartOrder);
+    let part =
+        |number: &str| format!("<Part><ETag>a</ETag><PartNumber>{number}</PartNumber></Part>");
+    assert_eq!(
+        code(of(&format!("{}{}", part("2"), part("1")))),
+        Code::InvalidPartOrder
+    );
+    assert_eq!(
+        code(of(&format!("{}{}", part("2"), part("2")))),
+        Code::InvalidPartOrder
+    );
     assert_eq!(code(of(&part("0"))), Code::InvalidArgument);
     assert_eq!(code(of(&part("-1"))), Code::InvalidArgument);
     assert_eq!(code(of(&part("10001"))), Code::InvalidArgument);
     assert_eq!(code(of(&part("x"))), Code::MalformedXML);
     assert_eq!(code(of("")), Code::MalformedXML);
-    assert_eq!(code(of("<Part><PartNumber>1</PartNumber></Part>")), Code::MalformedXML);
-    assert_eq!(code(of("<Part><ETag>a</ETag><PartNumber>1</PartNumber><X/></Part>")), Code::MalformedXML);
+    assert_eq!(
+        code(of("<Part><PartNumber>1</PartNumber></Part>")),
+        Code::MalformedXML
+    );
+    assert_eq!(
+        code(of(
+            "<Part><ETag>a</ETag><PartNumber>1</PartNumber><X/></Part>"
+        )),
+        Code::MalformedXML
+    );
     let bad = "<Part><ETag>a</ETag><PartNumber>1</PartNumber><ChecksumSHA1>x</ChecksumSHA1></Part>";
     assert_eq!(code(of(bad)), Code::InvalidRequest);
     let all: String = (1..=10_000).map(|n| part(&n.to_string())).collect();
@@ -154,12 +213,19 @@ fn a_completion_yields_its_parts_in_order() {
 /// Regression test: a document of 10,000 parts kept its core busy for 10 ms, and a crafted document for 50 ms.
 #[test]
 fn a_long_document_lets_other_tasks_run() {
-    let part = |number: usize| format!("<Part><ETag>a</ETag><PartNumber>{number}</PartNumber></Part>");
+    let part =
+        |number: usize| format!("<Part><ETag>a</ETag><PartNumber>{number}</PartNumber></Part>");
     for (inner, in_one_poll) in [
         ((1..=100).map(part).collect::<String>(), true),
         ((1..=10_000).map(part).collect(), false),
         ("<!---->".repeat(10_000) + &part(1), false),
-        (format!("<Part><ETag>{}</ETag><PartNumber>1</PartNumber></Part>", "&lt;".repeat(10_000)), false),
+        (
+            format!(
+                "<Part><ETag>{}</ETag><PartNumber>1</PartNumber></Part>",
+                "&lt;".repeat(10_000)
+            ),
+            false,
+        ),
     ] {
         let document = format!("<CompleteMultipartUpload>{inner}</CompleteMultipartUpload>");
         let polled = block_on(poll_once(super::complete(document.as_bytes())));
@@ -186,7 +252,12 @@ fn an_empty_checksum_of_a_completed_part_is_ignored() {
         assert_eq!(of(none), Ok(None), "{none}");
     }
     let one = "<ChecksumSHA1/><ChecksumCRC32C>4waSgw==</ChecksumCRC32C><ChecksumCRC32/>";
-    assert_eq!(of(one), Ok(Some(checksum::parse(ChecksumAlgorithm::Crc32c, b"4waSgw==").unwrap())));
+    assert_eq!(
+        of(one),
+        Ok(Some(
+            checksum::parse(ChecksumAlgorithm::Crc32c, b"4waSgw==").unwrap()
+        ))
+    );
     let two = "<ChecksumCRC32C>4waSgw==</ChecksumCRC32C><ChecksumCRC32>4waSgw==</ChecksumCRC32>";
     assert_eq!(code(of(two)), Code::MalformedXML);
     assert_eq!(code(of("<ChecksumX/>")), Code::MalformedXML);

@@ -55,19 +55,21 @@ fn check_size(request: &CheckRequest) -> Result<(), String> {
 
 fn parse_context(pairs: &[String]) -> Result<Given, String> {
     let parse = |pair: &String| {
-        let (name, value) =
-            pair.split_once('=').ok_or_else(|| format!("--context {pair} is not KEY=VALUE"))?;
+        let (name, value) = pair
+            .split_once('=')
+            .ok_or_else(|| format!("--context {pair} is not KEY=VALUE"))?;
         match Key::parse(name)? {
-            Key::Caller(_) | Key::Account | Key::ExistingTag(_) => {
-                Err(format!("{name} comes from the key or from the stored object"))
-            }
+            Key::Caller(_) | Key::Account | Key::ExistingTag(_) => Err(format!(
+                "{name} comes from the key or from the stored object"
+            )),
             key => Ok((key, value.to_owned())),
         }
     };
     let mut given = pairs.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
-    for (key, value) in
-        [(Key::CurrentTime, iso8601_string(unix_ms())), (Key::EpochTime, (unix_ms() / 1000).to_string())]
-    {
+    for (key, value) in [
+        (Key::CurrentTime, iso8601_string(unix_ms())),
+        (Key::EpochTime, (unix_ms() / 1000).to_string()),
+    ] {
         if given.get(&key) == Value::Absent {
             given.push((key, value));
         }
@@ -75,10 +77,16 @@ fn parse_context(pairs: &[String]) -> Result<Given, String> {
     Ok(Given(given, Cell::new(false)))
 }
 
-pub(in crate::admin) async fn check(admin: &Admin, request: CheckRequest) -> RpcResult<CheckReport> {
+pub(in crate::admin) async fn check(
+    admin: &Admin,
+    request: CheckRequest,
+) -> RpcResult<CheckReport> {
     check_size(&request).map_err(invalid)?;
     let action = Action::named(&request.action).ok_or_else(|| {
-        invalid(format!("{:?} is not an action: give one such as s3:GetObject", request.action))
+        invalid(format!(
+            "{:?} is not an action: give one such as s3:GetObject",
+            request.action
+        ))
     })?;
     let context = parse_context(&request.context).map_err(invalid)?;
     admin.metadata.read_barrier().await?;
@@ -94,7 +102,10 @@ pub(in crate::admin) async fn check(admin: &Admin, request: CheckRequest) -> Rpc
                     lacks_context: false,
                 });
             }
-            Principal::Key(Rc::new(Identity::of_key(&key, key.pairs[0].access_key_id.as_str().into())))
+            Principal::Key(Rc::new(Identity::of_key(
+                &key,
+                key.pairs[0].access_key_id.as_str().into(),
+            )))
         }
     };
     let path = request
@@ -102,30 +113,57 @@ pub(in crate::admin) async fn check(admin: &Admin, request: CheckRequest) -> Rpc
         .strip_prefix(S3_ARN)
         .or(request.resource.strip_prefix("s3://"))
         .unwrap_or(&request.resource);
-    let (name, key) = path
-        .split_once('/')
-        .map_or((path, None), |(name, key)| (name, Some(key).filter(|key| !key.is_empty())));
-    let resource = if path.starts_with("arn:") { path.to_owned() } else { access::arn(name, key) };
+    let (name, key) = path.split_once('/').map_or((path, None), |(name, key)| {
+        (name, Some(key).filter(|key| !key.is_empty()))
+    });
+    let resource = if path.starts_with("arn:") {
+        path.to_owned()
+    } else {
+        access::arn(name, key)
+    };
     let record = admin.metadata.local_bucket(name).await?;
-    let policy = record
-        .as_ref()
-        .and_then(|record| Some(Policy::stored(record.policy.as_ref()?, Holder::Bucket(name))));
+    let policy = record.as_ref().and_then(|record| {
+        Some(Policy::stored(
+            record.policy.as_ref()?,
+            Holder::Bucket(name),
+        ))
+    });
     let version = match key.filter(|_| record.is_some()) {
-        Some(key) => admin.metadata.resolve_local(name, key, Selector::Current(true)).await?,
+        Some(key) => {
+            admin
+                .metadata
+                .resolve_local(name, key, Selector::Current(true))
+                .await?
+        }
         None => None,
     };
-    let object =
-        version.as_deref().filter(|it| !it.is_delete_marker()).map_or(Object::Missing, Object::Found);
-    let bucket = record.as_deref().map(|record| Bucket { record, policy: policy.as_ref() });
-    let decision =
-        Request { principal: &principal, action, resource: &resource, bucket, object, context: &context }
-            .decide();
+    let object = version
+        .as_deref()
+        .filter(|it| !it.is_delete_marker())
+        .map_or(Object::Missing, Object::Found);
+    let bucket = record.as_deref().map(|record| Bucket {
+        record,
+        policy: policy.as_ref(),
+    });
+    let decision = Request {
+        principal: &principal,
+        action,
+        resource: &resource,
+        bucket,
+        object,
+        context: &context,
+    }
+    .decide();
     let is_itself = action == Action::ASSUME_ROLE
         && decision.reason == Reason::NoAllow
         && key_of_arn(&resource).is_some_and(|name| Some(name) == principal.name());
     Ok(CheckReport {
         allowed: decision.is_allowed || is_itself,
-        reason: if is_itself { "a key may assume itself".to_owned() } else { decision.reason.to_string() },
+        reason: if is_itself {
+            "a key may assume itself".to_owned()
+        } else {
+            decision.reason.to_string()
+        },
         lacks_context: context.1.get(),
     })
 }

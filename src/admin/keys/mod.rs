@@ -16,8 +16,8 @@ use s3::iam::policy::{Holder, Policy};
 use s3::iam::principal::{ROOT_NAME, key_arn, shorthand_policy};
 use s3::request::name::BucketName;
 pub use types::{
-    CheckReport, CheckRequest, KeyName, KeyPage, KeyReport, KeyRequest, Pair, Permissions, PreviousPair,
-    RotateRequest,
+    CheckReport, CheckRequest, KeyName, KeyPage, KeyReport, KeyRequest, Pair, Permissions,
+    PreviousPair, RotateRequest,
 };
 
 use super::{Admin, unexpected};
@@ -38,13 +38,18 @@ fn invalid(why: impl Into<String>) -> RpcError {
 }
 
 fn not_found(name: &str) -> RpcError {
-    ErrorCode::NotFound.with(format!("no key has the name {name:?}: `hamster key list` shows the keys"))
+    ErrorCode::NotFound.with(format!(
+        "no key has the name {name:?}: `hamster key list` shows the keys"
+    ))
 }
 
 fn find(admin: &Admin, name: &str) -> RpcResult<Arc<KeyRecord>> {
     let keys = admin.metadata.keys();
     keys.named(name).ok_or_else(|| match keys.with_id(name) {
-        Some(key) => invalid(format!("{name} is an access key id: give the name of its key, {}", key.name)),
+        Some(key) => invalid(format!(
+            "{name} is an access key id: give the name of its key, {}",
+            key.name
+        )),
         None => not_found(name),
     })
 }
@@ -70,7 +75,9 @@ fn state(admin: &Admin, key: &KeyRecord) -> &'static str {
     if key.expires_ms.is_some_and(|ms| ms <= unix_ms()) {
         "expired"
     } else if admin.roots.credentials.is_some()
-        && roots.iter().all(|(_, root)| secrets::decrypt(root, &key.pairs[0]).is_none())
+        && roots
+            .iter()
+            .all(|(_, root)| secrets::decrypt(root, &key.pairs[0]).is_none())
     {
         "unusable"
     } else {
@@ -82,7 +89,10 @@ fn report(admin: &Admin, key: &KeyRecord, secret: Option<String>) -> KeyReport {
     let trust = key.web_identity.as_ref();
     let previous = |pair: &KeyPair| {
         let expires = iso8601_string(pair.until_ms.filter(|ms| *ms > unix_ms())?);
-        Some(PreviousPair { access_key_id: pair.access_key_id.clone(), expires })
+        Some(PreviousPair {
+            access_key_id: pair.access_key_id.clone(),
+            expires,
+        })
     };
     KeyReport {
         name: key.name.clone(),
@@ -101,7 +111,9 @@ fn report(admin: &Admin, key: &KeyRecord, secret: Option<String>) -> KeyReport {
         previous: key.pairs.iter().filter_map(previous).collect(),
         oidc_issuer: trust.map(|trust| trust.issuer.clone()),
         oidc_audience: trust.map(|trust| trust.audience.clone()),
-        oidc_subjects: trust.map(|trust| trust.subjects.clone()).unwrap_or_default(),
+        oidc_subjects: trust
+            .map(|trust| trust.subjects.clone())
+            .unwrap_or_default(),
     }
 }
 
@@ -111,8 +123,16 @@ async fn commit(
     old: Option<&KeyRecord>,
     new: Option<&KeyRecord>,
 ) -> RpcResult<()> {
-    let change = ChangeKey { name: name.to_owned(), old: old.cloned(), new: new.cloned() };
-    let why = match admin.metadata.commit(CommandKind::ChangeKey(Box::new(change))).await? {
+    let change = ChangeKey {
+        name: name.to_owned(),
+        old: old.cloned(),
+        new: new.cloned(),
+    };
+    let why = match admin
+        .metadata
+        .commit(CommandKind::ChangeKey(Box::new(change)))
+        .await?
+    {
         Outcome::Done => return Ok(()),
         Outcome::KeyRefused(KeyRefusal::NotFound) => return Err(not_found(name)),
         Outcome::KeyRefused(KeyRefusal::Changed) if old.is_none() => {
@@ -140,19 +160,38 @@ async fn encrypt(admin: &Admin, pair: &Credentials) -> RpcResult<KeyPair> {
             .with("this node lacks the cluster's root credential, which encrypts the secret: run the command at a node that serves S3")
     })?;
     if admin.roots.table().get(&pair.access_key_id).is_some() {
-        return Err(invalid("this is the access key id of the root credential: change that first"));
+        return Err(invalid(
+            "this is the access key id of the root credential: change that first",
+        ));
     }
-    let encrypted_secret =
-        secrets::encrypt(&root, &pair.access_key_id, &Secret::new(pair.secret_access_key.as_str()));
+    let encrypted_secret = secrets::encrypt(
+        &root,
+        &pair.access_key_id,
+        &Secret::new(pair.secret_access_key.as_str()),
+    );
     let session_salt = credentials::random().secret_access_key.as_bytes().to_vec();
-    Ok(KeyPair { access_key_id: pair.access_key_id.clone(), encrypted_secret, until_ms: None, session_salt })
+    Ok(KeyPair {
+        access_key_id: pair.access_key_id.clone(),
+        encrypted_secret,
+        until_ms: None,
+        session_salt,
+    })
 }
 
 /// Validates the given parts of a request, and puts them into a key.
 async fn apply(admin: &Admin, request: KeyRequest, key: &mut KeyRecord) -> RpcResult<()> {
-    if let Some(Permissions { read, write, policy, is_admin, is_read_only_admin }) = request.permissions {
-        if let Some(bucket) =
-            read.iter().chain(&write).find(|name| *name != "*" && BucketName::parse(name).is_err())
+    if let Some(Permissions {
+        read,
+        write,
+        policy,
+        is_admin,
+        is_read_only_admin,
+    }) = request.permissions
+    {
+        if let Some(bucket) = read
+            .iter()
+            .chain(&write)
+            .find(|name| *name != "*" && BucketName::parse(name).is_err())
         {
             return Err(invalid(format!(
                 "{bucket:?} is not a bucket name: give one name, or '*'; for prefixes use --policy"
@@ -168,7 +207,9 @@ async fn apply(admin: &Admin, request: KeyRequest, key: &mut KeyRecord) -> RpcRe
     }
     if let Some(ms) = request.expires_ms {
         if ms != 0 && !(trusted_time(admin)?..LAST_SECOND * 1000).contains(&ms) {
-            return Err(invalid("--expires must be in the future, and before the year 10000"));
+            return Err(invalid(
+                "--expires must be in the future, and before the year 10000",
+            ));
         }
         key.expires_ms = Some(ms).filter(|ms| *ms != 0);
     }
@@ -176,7 +217,9 @@ async fn apply(admin: &Admin, request: KeyRequest, key: &mut KeyRecord) -> RpcRe
         key.web_identity = Some(complete(trust).await?);
     }
     // Policies do not apply to admin operations, and roles cannot run any, so each of these would mislead.
-    if key.is_read_only_admin && (key.is_admin || !key.policy.is_empty() || key.web_identity.is_some()) {
+    if key.is_read_only_admin
+        && (key.is_admin || !key.policy.is_empty() || key.web_identity.is_some())
+    {
         return Err(invalid(
             "a read-only administrator cannot also be an admin key, have a policy or be a role: use a second key for that",
         ));
@@ -187,19 +230,32 @@ async fn apply(admin: &Admin, request: KeyRequest, key: &mut KeyRecord) -> RpcRe
 /// Validates a role's trust, and adds its issuer's keys.
 async fn complete(trust: WebIdentity) -> RpcResult<WebIdentity> {
     if trust.issuer.is_empty() || trust.audience.is_empty() || trust.subjects.is_empty() {
-        return Err(invalid("a role needs --oidc-issuer, --oidc-audience and --oidc-subject"));
+        return Err(invalid(
+            "a role needs --oidc-issuer, --oidc-audience and --oidc-subject",
+        ));
     }
-    let (is_static, issuer, ca) = (!trust.jwks.is_empty(), trust.issuer.clone(), trust.ca.clone());
+    let (is_static, issuer, ca) = (
+        !trust.jwks.is_empty(),
+        trust.issuer.clone(),
+        trust.ca.clone(),
+    );
     let jwks = if is_static {
         web_identity::normalise_keys(&trust.jwks)
             .map_err(|why| invalid(format!("cannot use --oidc-keys: {why}")))?
     } else {
-        let fetched = blocking(oidc::FETCH_TIMEOUT, move || Ok(oidc::fetch_keys(&issuer, &ca))).await;
+        let fetched = blocking(oidc::FETCH_TIMEOUT, move || {
+            Ok(oidc::fetch_keys(&issuer, &ca))
+        })
+        .await;
         fetched.and_then(|keys| Ok(keys?)).map_err(|why| {
             ErrorCode::FailedPrecondition.with(format!("cannot fetch the issuer's keys ({why}): check --oidc-issuer and --oidc-ca, or give --oidc-keys"))
         })?
     };
-    Ok(WebIdentity { jwks, is_static, ..trust })
+    Ok(WebIdentity {
+        jwks,
+        is_static,
+        ..trust
+    })
 }
 
 pub(super) async fn create(admin: &Admin, mut request: KeyRequest) -> RpcResult<KeyReport> {
@@ -207,7 +263,9 @@ pub(super) async fn create(admin: &Admin, mut request: KeyRequest) -> RpcResult<
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_+=,.@-".contains(&byte);
     if !(1..=64).contains(&name.len())
         || !name.bytes().all(is_allowed)
-        || [ROOT_NAME, ANONYMOUS].iter().any(|it| it.eq_ignore_ascii_case(&name))
+        || [ROOT_NAME, ANONYMOUS]
+            .iter()
+            .any(|it| it.eq_ignore_ascii_case(&name))
     {
         return Err(invalid(format!(
             "{name:?} cannot name a key: use 1 to 64 letters, digits and _+=,.@-, but not root or anonymous"
@@ -221,13 +279,23 @@ pub(super) async fn create(admin: &Admin, mut request: KeyRequest) -> RpcResult<
     if imported.is_some() && request.web_identity.is_some() {
         return Err(invalid("a role has no pair to import"));
     }
-    let mut key = KeyRecord { name, created_ms: unix_ms(), ..KeyRecord::default() };
+    let mut key = KeyRecord {
+        name,
+        created_ms: unix_ms(),
+        ..KeyRecord::default()
+    };
     apply(admin, request, &mut key).await?;
     begin(admin).await?;
     let pair = imported.clone().unwrap_or_else(credentials::random);
     key.pairs.push(encrypt(admin, &pair).await?);
     commit(admin, &key.name, None, Some(&key)).await?;
-    Ok(report(admin, &key, imported.is_none().then(|| pair.secret_access_key.to_string())))
+    Ok(report(
+        admin,
+        &key,
+        imported
+            .is_none()
+            .then(|| pair.secret_access_key.to_string()),
+    ))
 }
 
 pub(super) async fn update(admin: &Admin, request: KeyRequest) -> RpcResult<KeyReport> {
@@ -253,16 +321,26 @@ pub(super) async fn rotate(admin: &Admin, request: RotateRequest) -> RpcResult<K
             old.name
         )));
     }
-    let mut key = KeyRecord { pairs: vec![encrypt(admin, &pair).await?], ..KeyRecord::clone(&old) };
+    let mut key = KeyRecord {
+        pairs: vec![encrypt(admin, &pair).await?],
+        ..KeyRecord::clone(&old)
+    };
     if request.grace_ms > 0 {
         // Earlier pairs keep their grace too, so that a rotation whose reply was lost can be repeated.
         let now_ms = trusted_time(admin)?;
-        let end_ms = now_ms.saturating_add(request.grace_ms).min(LAST_SECOND * 1000);
+        let end_ms = now_ms
+            .saturating_add(request.grace_ms)
+            .min(LAST_SECOND * 1000);
         let limit = |pair: &KeyPair| KeyPair {
             until_ms: Some(pair.until_ms.unwrap_or(end_ms).min(end_ms)),
             ..pair.clone()
         };
-        key.pairs.extend(old.pairs.iter().map(limit).filter(|pair| pair.until_ms > Some(now_ms)));
+        key.pairs.extend(
+            old.pairs
+                .iter()
+                .map(limit)
+                .filter(|pair| pair.until_ms > Some(now_ms)),
+        );
     }
     if key.pairs.len() > KEY_PAIRS_MAX {
         return Err(invalid(format!(
@@ -270,14 +348,20 @@ pub(super) async fn rotate(admin: &Admin, request: RotateRequest) -> RpcResult<K
         )));
     }
     commit(admin, &key.name, Some(&old), Some(&key)).await?;
-    Ok(report(admin, &key, Some(pair.secret_access_key.to_string())))
+    Ok(report(
+        admin,
+        &key,
+        Some(pair.secret_access_key.to_string()),
+    ))
 }
 
 /// Deletes a key. Every node passes a read barrier before it accepts a key, so the commit is all that is needed.
 pub(super) async fn revoke(admin: &Admin, KeyName { name }: KeyName) -> RpcResult<KeyName> {
     begin(admin).await?;
     find(admin, &name)?;
-    commit(admin, &name, None, None).await.map(|()| KeyName { name })
+    commit(admin, &name, None, None)
+        .await
+        .map(|()| KeyName { name })
 }
 
 pub(super) async fn show(admin: &Admin, KeyName { name }: KeyName) -> RpcResult<KeyReport> {
@@ -287,6 +371,16 @@ pub(super) async fn show(admin: &Admin, KeyName { name }: KeyName) -> RpcResult<
 
 pub(super) async fn list(admin: &Admin, after: KeyName) -> RpcResult<KeyPage> {
     begin(admin).await?;
-    let keys = admin.metadata.keys().all().into_iter().filter(|key| key.name > after.name);
-    Ok(KeyPage { keys: keys.take(PAGE_KEYS).map(|key| report(admin, &key, None)).collect() })
+    let keys = admin
+        .metadata
+        .keys()
+        .all()
+        .into_iter()
+        .filter(|key| key.name > after.name);
+    Ok(KeyPage {
+        keys: keys
+            .take(PAGE_KEYS)
+            .map(|key| report(admin, &key, None))
+            .collect(),
+    })
 }

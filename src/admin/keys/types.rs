@@ -63,7 +63,9 @@ pub struct Pair {
 
 impl fmt::Debug for Pair {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.debug_struct("Pair").field("access_key_id", &self.access_key_id).finish_non_exhaustive()
+        out.debug_struct("Pair")
+            .field("access_key_id", &self.access_key_id)
+            .finish_non_exhaustive()
     }
 }
 
@@ -159,7 +161,9 @@ pub struct PreviousPair {
 
 impl fmt::Debug for KeyReport {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.debug_struct("KeyReport").field("name", &self.name).finish_non_exhaustive()
+        out.debug_struct("KeyReport")
+            .field("name", &self.name)
+            .finish_non_exhaustive()
     }
 }
 

@@ -33,19 +33,38 @@ type Reports = BTreeMap<u16, Status>;
 
 /// Handles [`GetStatus`].
 pub async fn get(admin: &Admin, request: StatusRequest) -> RpcResult<Status> {
-    let status = if request.local_only { local(admin) } else { exact(admin).await };
-    Ok(Status { cores: cores::all(&admin.stats), ..status })
+    let status = if request.local_only {
+        local(admin)
+    } else {
+        exact(admin).await
+    };
+    Ok(Status {
+        cores: cores::all(&admin.stats),
+        ..status
+    })
 }
 
 /// Returns the report without asking anyone. Its counts are about a second old, and it lists no cores.
 pub fn local(admin: &Admin) -> Status {
-    build(admin, &admin.peers.cluster.topology(), &admin.stats.redundancy(), None, has_quorum(admin))
+    build(
+        admin,
+        &admin.peers.cluster.topology(),
+        &admin.stats.redundancy(),
+        None,
+        has_quorum(admin),
+    )
 }
 
 /// Like [`local`], with the own report of each peer that responds in time.
 pub async fn with_peers(admin: &Admin) -> Status {
     let reports = ask_peers(admin).await;
-    build(admin, &admin.peers.cluster.topology(), &admin.stats.redundancy(), Some(reports), has_quorum(admin))
+    build(
+        admin,
+        &admin.peers.cluster.topology(),
+        &admin.stats.redundancy(),
+        Some(reports),
+        has_quorum(admin),
+    )
 }
 
 /// Like [`with_peers`], with counts that include every acknowledged change if a quorum responds in time.
@@ -54,7 +73,10 @@ async fn exact(admin: &Admin) -> Status {
         if !admin.started.is_open() {
             return None;
         }
-        timeout(BARRIER_TIMEOUT, admin.current_topology()).await.ok()?.ok()
+        timeout(BARRIER_TIMEOUT, admin.current_topology())
+            .await
+            .ok()?
+            .ok()
     };
     let (current, reports) = future::zip(current, ask_peers(admin)).await;
     let is_current = current.is_some();
@@ -74,34 +96,66 @@ async fn ask_peers(admin: &Admin) -> Reports {
     let peers = &admin.peers;
     let start_call = |record::Member { number, record }| {
         let dialler = peers.dialler();
-        let request = wire::encode(GetStatus::KIND, |out| StatusRequest { local_only: true }.encode_raw(out));
-        (number, spawn_urgent(async move { dialler.call(&record, &request, GetStatus::KIND + 1).await }))
+        let request = wire::encode(GetStatus::KIND, |out| {
+            StatusRequest { local_only: true }.encode_raw(out)
+        });
+        (
+            number,
+            spawn_urgent(async move { dialler.call(&record, &request, GetStatus::KIND + 1).await }),
+        )
     };
     let is_called = |member: &record::Member| {
         member.number != peers.number() && peers.cluster.is_reachable(member.number)
     };
     let mut reports = Reports::new();
-    for (number, call) in peers.members().into_iter().filter(is_called).map(start_call).collect::<Vec<_>>() {
-        reports.extend(call.await.and_then(Result::ok).map(|report| (number, report)));
+    for (number, call) in peers
+        .members()
+        .into_iter()
+        .filter(is_called)
+        .map(start_call)
+        .collect::<Vec<_>>()
+    {
+        reports.extend(
+            call.await
+                .and_then(Result::ok)
+                .map(|report| (number, report)),
+        );
     }
     reports
 }
 
 /// Returns what a drive's own node has reported of it.
 fn reported(reports: &Reports, id: DriveId) -> Option<&Drive> {
-    let own = reports.get(&id.node())?.members.iter().find(|member| member.number == u32::from(id.node()))?;
-    own.drives.iter().find(|drive| drive.number == u32::from(id.number()))
+    let own = reports
+        .get(&id.node())?
+        .members
+        .iter()
+        .find(|member| member.number == u32::from(id.node()))?;
+    own.drives
+        .iter()
+        .find(|drive| drive.number == u32::from(id.number()))
 }
 
 /// Adds the faults that peers have reported of their drives, and that their links have not carried here yet.
 fn apply_reports(topology: &mut Topology, reports: &Reports) {
-    for (drive, condition) in topology.layout.drives().iter().zip(&mut topology.conditions) {
+    for (drive, condition) in topology
+        .layout
+        .drives()
+        .iter()
+        .zip(&mut topology.conditions)
+    {
         if matches!(condition, Condition::Down | Condition::Faulty) {
             continue;
         }
-        let Some(own) = reported(reports, drive.id) else { continue };
+        let Some(own) = reported(reports, drive.id) else {
+            continue;
+        };
         if own.fault.is_some() {
-            *condition = if own.fault() == DiskFault::Missing { Condition::Down } else { Condition::Faulty };
+            *condition = if own.fault() == DiskFault::Missing {
+                Condition::Down
+            } else {
+                Condition::Faulty
+            };
         } else if !own.verified && !topology.unverified.contains(&drive.id) {
             topology.unverified.push(drive.id);
         }
@@ -121,10 +175,19 @@ fn build(
     let mut members = Vec::new();
     for known in known_members(admin) {
         let number = u64::from(known.number);
-        let follower = if raft.voters.contains(&number) { MemberRole::Voter } else { MemberRole::Learner };
+        let follower = if raft.voters.contains(&number) {
+            MemberRole::Voter
+        } else {
+            MemberRole::Learner
+        };
         let drives = drives(admin, &known, topology, redundancy, &reports);
         members.push(Member {
-            role: if raft.leader == Some(number) { MemberRole::Leader } else { follower }.into(),
+            role: if raft.leader == Some(number) {
+                MemberRole::Leader
+            } else {
+                follower
+            }
+            .into(),
             status: reports.remove(&known.number).map(Box::new),
             ..member(admin, known, drives)
         });
@@ -137,13 +200,27 @@ fn build(
         uptime_ms: stats.uptime().as_millis() as u64,
         waits_for: stats.waits_for(),
         warnings: stats.health().warnings,
-        lacks_metadata_space: admin.peers.cluster.local().node_drives().system.unclaimed_bytes()
+        lacks_metadata_space: admin
+            .peers
+            .cluster
+            .local()
+            .node_drives()
+            .system
+            .unclaimed_bytes()
             < engine::limits::RESERVE_BYTES / 2,
         drive_notes: admin.drive_keeper.source.notes().shared_file_systems,
         fallbacks: Fallback::describe_all(),
         suspect_shards: admin.drives.suspects_waiting() as u64,
-        io: if Fallback::Epoll.is_enabled() { IoBackend::Epoll } else { IoBackend::IoUring }.into(),
-        data: Data { is_current, ..data(admin, topology, redundancy, &members) },
+        io: if Fallback::Epoll.is_enabled() {
+            IoBackend::Epoll
+        } else {
+            IoBackend::IoUring
+        }
+        .into(),
+        data: Data {
+            is_current,
+            ..data(admin, topology, redundancy, &members)
+        },
         members,
         asked_peers,
         generation: admin.metadata.generation(),
@@ -157,11 +234,21 @@ fn build(
             applied: raft.applied,
             snapshot: raft.snapshot,
             voters: raft.voters.iter().map(|voter| *voter as u32).collect(),
-            incoming_voters: raft.incoming_voters.iter().map(|voter| *voter as u32).collect(),
+            incoming_voters: raft
+                .incoming_voters
+                .iter()
+                .map(|voter| *voter as u32)
+                .collect(),
         }),
-        encryption: keys.record.map(|record| Encryption::new(record, keys.pending_blobs)),
+        encryption: keys
+            .record
+            .map(|record| Encryption::new(record, keys.pending_blobs)),
         master_keys: keys.held.into_iter().map(format_fingerprint).collect(),
-        jobs: stats.jobs().into_iter().map(|it| job(&record.node_name, it)).collect(),
+        jobs: stats
+            .jobs()
+            .into_iter()
+            .map(|it| job(&record.node_name, it))
+            .collect(),
         ..Status::default()
     };
     if asked_peers {
@@ -187,12 +274,19 @@ fn known_members(admin: &Admin) -> Vec<record::Member> {
             state: record::MemberState::Joining.into(),
             ..record::MemberRecord::default()
         };
-        members.push(record::Member { number: own.number(), record });
+        members.push(record::Member {
+            number: own.number(),
+            record,
+        });
     }
     members
 }
 
-fn member(admin: &Admin, record::Member { number, record }: record::Member, drives: Vec<Drive>) -> Member {
+fn member(
+    admin: &Admin,
+    record::Member { number, record }: record::Member,
+    drives: Vec<Drive>,
+) -> Member {
     let state = match record.state() {
         record::MemberState::Joining => MemberState::Joining,
         record::MemberState::Active => MemberState::Active,
@@ -201,9 +295,16 @@ fn member(admin: &Admin, record::Member { number, record }: record::Member, driv
         record::MemberState::Leaving | record::MemberState::Removed => MemberState::Leaving,
     };
     let reachable = admin.peers.cluster.is_reachable(number);
-    let present = record.drives.iter().filter(|drive| drive.state() != record::DriveState::Removed);
+    let present = record
+        .drives
+        .iter()
+        .filter(|drive| drive.state() != record::DriveState::Removed);
     let size_bytes = present.map(|drive| record.share_of(drive)).sum();
-    let silence = admin.last_contact.borrow().get(&number).map(|at| at.elapsed().as_millis() as u64);
+    let silence = admin
+        .last_contact
+        .borrow()
+        .get(&number)
+        .map(|at| at.elapsed().as_millis() as u64);
     Member {
         node_id: NodeId(record.node_id.to_bytes()).to_string(),
         state: state.into(),
@@ -223,7 +324,11 @@ fn member(admin: &Admin, record::Member { number, record }: record::Member, driv
         reachable,
         last_contact_ms: if reachable { Some(0) } else { silence },
         disk_fault: admin.peers.cluster.disk_fault(number).map(fault_number),
-        link_fault: admin.peers.cluster.link_fault(number).map(link_fault_number),
+        link_fault: admin
+            .peers
+            .cluster
+            .link_fault(number)
+            .map(link_fault_number),
         drives,
         ..Member::default()
     }
@@ -270,7 +375,8 @@ fn drives(
             state: state.into(),
             fault: own.fault.or(status.fault.map(fault_number)),
             verified: topology.is_verified(id)
-                || (topology.condition(id) == Condition::Skipped && !topology.unverified.contains(&id)),
+                || (topology.condition(id) == Condition::Skipped
+                    && !topology.unverified.contains(&id)),
             full: status.is_full || own.full,
             slow: status.is_slow || own.slow,
             unstable: status.is_unstable || own.unstable,
@@ -295,11 +401,18 @@ fn drives(
 fn own_drive(disk: &io::DiskSpace, status: DriveStatus) -> Drive {
     let history = disk.history();
     let device = disk.device().cloned().unwrap_or_default();
-    let micros = |source| disk.latency(source).map(|latency| latency.as_micros() as u64);
+    let micros = |source| {
+        disk.latency(source)
+            .map(|latency| latency.as_micros() as u64)
+    };
     let free_bytes = disk.free_bytes().filter(|_| status.fault.is_none());
     Drive {
         cause: disk.missing_cause().map(str::to_owned),
-        used_bytes: if disk.missing_cause().is_some() { 0 } else { disk.usage().live_bytes },
+        used_bytes: if disk.missing_cause().is_some() {
+            0
+        } else {
+            disk.usage().live_bytes
+        },
         free_bytes,
         room_bytes: free_bytes.and(status.room_bytes),
         device: device.name,
@@ -332,7 +445,10 @@ fn data(admin: &Admin, topology: &Topology, redundancy: &Redundancy, members: &[
         accepts_writes: topology.layout.drives().is_empty() || tolerance::attempts_writes(topology),
         skips_drives: topology.conditions.contains(&Condition::Skipped),
         profile: topology.layout.profile().to_string(),
-        pinned_profile: settings.profile.and_then(|pinned| pinned.profile()).map(|pinned| pinned.to_string()),
+        pinned_profile: settings
+            .profile
+            .and_then(|pinned| pinned.profile())
+            .map(|pinned| pinned.to_string()),
         buckets: totals.buckets,
         objects: totals.objects,
         object_bytes: totals.object_bytes,
@@ -349,8 +465,16 @@ fn data(admin: &Admin, topology: &Topology, redundancy: &Redundancy, members: &[
         stuck: redundancy.stuck.into(),
         awaiting_out_delay: redundancy.awaiting_out_delay.into(),
         weaker_default: weaker_default(&topology.layout).map(|profile| profile.to_string()),
-        tolerates: redundancy.tolerance.map_or_else(|| tolerance::of_new_blobs(topology), Into::into),
-        pending: Pending { repair, drain, spread, optimize, rebalance },
+        tolerates: redundancy
+            .tolerance
+            .map_or_else(|| tolerance::of_new_blobs(topology), Into::into),
+        pending: Pending {
+            repair,
+            drain,
+            spread,
+            optimize,
+            rebalance,
+        },
         out_delay_ms: settings.out_delay().as_millis() as u64,
     }
 }
@@ -358,7 +482,16 @@ fn data(admin: &Admin, topology: &Topology, redundancy: &Redundancy, members: &[
 /// Returns the default profile if an earlier one is kept in its place.
 fn weaker_default(layout: &Layout) -> Option<Profile> {
     layout.policy().kept?;
-    Some(Layout::new(layout.drives().to_vec(), Policy { kept: None, ..layout.policy() }).profile())
+    Some(
+        Layout::new(
+            layout.drives().to_vec(),
+            Policy {
+                kept: None,
+                ..layout.policy()
+            },
+        )
+        .profile(),
+    )
 }
 
 fn job(node: &str, stats: JobStats) -> Job {
@@ -373,20 +506,31 @@ fn job(node: &str, stats: JobStats) -> Job {
         eta_seconds: None,
         fraction: stats.fraction,
         errors: stats.errors,
-        last_error_age_ms: stats.last_error.as_ref().map(|(_, at_ms)| unix_ms().abs_diff(*at_ms)),
-        last_error: stats.last_error.map(|(error, _)| format!("{node}: {error}")),
+        last_error_age_ms: stats
+            .last_error
+            .as_ref()
+            .map(|(_, at_ms)| unix_ms().abs_diff(*at_ms)),
+        last_error: stats
+            .last_error
+            .map(|(error, _)| format!("{node}: {error}")),
     }
 }
 
 /// Sums the jobs of all nodes, and estimates when they end. The planner's work comes first, most urgent first.
 fn all_jobs(status: &Status) -> Vec<Job> {
-    let named = |name: &str| Job { name: name.to_owned(), ..Job::default() };
+    let named = |name: &str| Job {
+        name: name.to_owned(),
+        ..Job::default()
+    };
     let mut jobs = Vec::from(Reason::ALL.map(|reason| named(reason.name())));
     for job in status.all().flat_map(|node| &node.jobs) {
-        let at = jobs.iter().position(|sum| sum.name == job.name).unwrap_or_else(|| {
-            jobs.push(named(&job.name));
-            jobs.len() - 1
-        });
+        let at = jobs
+            .iter()
+            .position(|sum| sum.name == job.name)
+            .unwrap_or_else(|| {
+                jobs.push(named(&job.name));
+                jobs.len() - 1
+            });
         jobs[at].add(job);
     }
     for (job, (_, pending)) in jobs.iter_mut().zip(status.data.pending.by_reason()) {

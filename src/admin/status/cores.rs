@@ -17,7 +17,10 @@ fn core_status(core: u16, snapshots: &StatsWindow) -> Core {
     let zero = CoreStats::default();
     let earlier = snapshots.earlier.as_deref().unwrap_or(&zero);
     // Without an earlier snapshot the window begins with the process.
-    let window = snapshots.earlier.as_ref().map_or(latest.total, |earlier| latest.at - earlier.at);
+    let window = snapshots
+        .earlier
+        .as_ref()
+        .map_or(latest.total, |earlier| latest.at - earlier.at);
     let seconds = window.as_secs_f64().max(1e-3);
     let rate = |now: u64, then: u64| now.saturating_sub(then) as f64 / seconds;
 
@@ -46,7 +49,11 @@ fn core_status(core: u16, snapshots: &StatsWindow) -> Core {
         bytes_out_per_second: rate(latest.bytes_out, earlier.bytes_out),
         p50_us: quantile(0.5),
         p99_us: quantile(0.99),
-        utilization: if total > 0.0 { (busy / total).min(1.0) } else { 0.0 },
+        utilization: if total > 0.0 {
+            (busy / total).min(1.0)
+        } else {
+            0.0
+        },
         connections: latest.connections_open,
         queues: named(&latest.queues),
         segments: named(&latest.segments),
@@ -60,7 +67,10 @@ fn core_status(core: u16, snapshots: &StatsWindow) -> Core {
 /// Returns the latencies that a class has recorded since an earlier snapshot.
 fn since(latency: &Latency, earlier: &CoreStats) -> Histogram<u64> {
     let mut recent = latency.histogram.clone();
-    if let Some(before) = earlier.latency.iter().find(|before| before.class == latency.class)
+    if let Some(before) = earlier
+        .latency
+        .iter()
+        .find(|before| before.class == latency.class)
         && recent.subtract(&before.histogram).is_err()
     {
         // The histograms are incompatible: fall back to all latencies since the start.
@@ -74,7 +84,13 @@ fn request_count(stats: &CoreStats) -> u64 {
 }
 
 fn named(pairs: &[(&'static str, u64)]) -> Vec<NamedCount> {
-    pairs.iter().map(|(name, count)| NamedCount { name: (*name).to_owned(), count: *count }).collect()
+    pairs
+        .iter()
+        .map(|(name, count)| NamedCount {
+            name: (*name).to_owned(),
+            count: *count,
+        })
+        .collect()
 }
 
 #[cfg(test)]
@@ -91,8 +107,15 @@ mod tests {
         latency.saturating_record_n(micros, requests);
         CoreStats {
             at: Instant(second * 1_000_000_000),
-            requests: vec![RequestCount { operation: "GetObject", status: 200, count: requests }],
-            latency: vec![Latency { class: "get", histogram: latency }],
+            requests: vec![RequestCount {
+                operation: "GetObject",
+                status: 200,
+                count: requests,
+            }],
+            latency: vec![Latency {
+                class: "get",
+                histogram: latency,
+            }],
             bytes_out: requests * 1000,
             busy: Duration::from_secs(second / 2),
             total: Duration::from_secs(second),

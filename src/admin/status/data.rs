@@ -30,7 +30,12 @@ impl From<BlobCount> for Count {
 
 impl fmt::Display for Count {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "{} ({})", counted(self.blobs, "blob"), bytes(self.bytes))
+        write!(
+            out,
+            "{} ({})",
+            counted(self.blobs, "blob"),
+            bytes(self.bytes)
+        )
     }
 }
 
@@ -53,15 +58,32 @@ pub struct Tolerates {
 }
 
 impl From<Tolerance> for Tolerates {
-    fn from(Tolerance { drives, nodes, hosts, zones }: Tolerance) -> Tolerates {
-        Tolerates { drives, nodes, hosts, zones }
+    fn from(
+        Tolerance {
+            drives,
+            nodes,
+            hosts,
+            zones,
+        }: Tolerance,
+    ) -> Tolerates {
+        Tolerates {
+            drives,
+            nodes,
+            hosts,
+            zones,
+        }
     }
 }
 
 impl Tolerates {
     /// Returns each kind of failure with its count.
     pub fn by_domain(self) -> [(&'static str, u32); 4] {
-        [("drive", self.drives), ("node", self.nodes), ("host", self.hosts), ("zone", self.zones)]
+        [
+            ("drive", self.drives),
+            ("node", self.nodes),
+            ("host", self.hosts),
+            ("zone", self.zones),
+        ]
     }
 
     /// Returns the failures that are certainly still tolerated once this many nodes have failed, whichever they are.
@@ -78,7 +100,10 @@ impl Tolerates {
 
     /// Whether fewer failures of any kind are tolerated than by `other`.
     pub fn falls_short_of(self, other: Tolerates) -> bool {
-        self.by_domain().into_iter().zip(other.by_domain()).any(|((_, own), (_, other))| own < other)
+        self.by_domain()
+            .into_iter()
+            .zip(other.by_domain())
+            .any(|((_, own), (_, other))| own < other)
     }
 }
 
@@ -88,7 +113,9 @@ impl fmt::Display for Tolerates {
         if *self == Tolerates::default() {
             return out.write_str("no failure");
         }
-        let [drives, nodes, hosts, zones] = self.by_domain().map(|(domain, count)| counted(count, domain));
+        let [drives, nodes, hosts, zones] = self
+            .by_domain()
+            .map(|(domain, count)| counted(count, domain));
         write!(out, "the loss of {drives}, {nodes}, {hosts} or {zones}")
     }
 }
@@ -116,7 +143,13 @@ pub struct Pending {
 impl Pending {
     /// Returns each reason's name with its blobs.
     pub fn by_reason(self) -> impl Iterator<Item = (&'static str, Count)> {
-        let counts = [self.repair, self.drain, self.spread, self.optimize, self.rebalance];
+        let counts = [
+            self.repair,
+            self.drain,
+            self.spread,
+            self.optimize,
+            self.rebalance,
+        ];
         Reason::ALL.map(Reason::name).into_iter().zip(counts)
     }
 }
@@ -202,8 +235,14 @@ pub struct Data {
 impl Data {
     /// Returns each state's name with its blobs.
     pub fn by_state(&self) -> impl Iterator<Item = (&'static str, Count)> + use<> {
-        let counts =
-            [self.healthy, self.misplaced, self.degraded, self.critical, self.unavailable, self.lost];
+        let counts = [
+            self.healthy,
+            self.misplaced,
+            self.degraded,
+            self.critical,
+            self.unavailable,
+            self.lost,
+        ];
         State::ALL.map(State::name).into_iter().zip(counts)
     }
 }
@@ -374,16 +413,26 @@ impl Job {
         self.read_bytes += other.read_bytes;
         self.written_bytes += other.written_bytes;
         self.bytes_per_second += other.bytes_per_second;
-        self.fraction = self.fraction.into_iter().chain(other.fraction).reduce(f64::min);
+        self.fraction = self
+            .fraction
+            .into_iter()
+            .chain(other.fraction)
+            .reduce(f64::min);
         self.errors += other.errors;
-        if other.last_error_age_ms.is_some_and(|age| self.last_error_age_ms.is_none_or(|own| age < own)) {
-            (self.last_error, self.last_error_age_ms) = (other.last_error.clone(), other.last_error_age_ms);
+        if other
+            .last_error_age_ms
+            .is_some_and(|age| self.last_error_age_ms.is_none_or(|own| age < own))
+        {
+            (self.last_error, self.last_error_age_ms) =
+                (other.last_error.clone(), other.last_error_age_ms);
         }
     }
 
     /// Returns the last error, if it happened within this time.
     pub fn error_within(&self, time: std::time::Duration) -> Option<&str> {
-        let is_recent = self.last_error_age_ms.is_some_and(|age| u128::from(age) <= time.as_millis());
+        let is_recent = self
+            .last_error_age_ms
+            .is_some_and(|age| u128::from(age) <= time.as_millis());
         self.last_error.as_deref().filter(|_| is_recent)
     }
 }

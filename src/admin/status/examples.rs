@@ -9,7 +9,12 @@ pub fn cluster(count: u32) -> Status {
         name: format!("n{number}"),
         host: format!("h{number}"),
         zone: format!("z{number}"),
-        role: if number == 1 { MemberRole::Leader } else { MemberRole::Voter }.into(),
+        role: if number == 1 {
+            MemberRole::Leader
+        } else {
+            MemberRole::Voter
+        }
+        .into(),
         state: MemberState::Active.into(),
         reachable: true,
         drives: vec![Drive {
@@ -21,11 +26,19 @@ pub fn cluster(count: u32) -> Status {
         ..Member::default()
     };
     let spare = u32::from(count > 2);
-    let tolerates = Tolerates { drives: u32::from(count > 1), nodes: spare, hosts: spare, zones: spare };
+    let tolerates = Tolerates {
+        drives: u32::from(count > 1),
+        nodes: spare,
+        hosts: spare,
+        zones: spare,
+    };
     let local = |number| Status {
         number,
         members: (1..=count).map(member).collect(),
-        raft: Some(Raft { voters: (1..=count).collect(), ..Raft::default() }),
+        raft: Some(Raft {
+            voters: (1..=count).collect(),
+            ..Raft::default()
+        }),
         data: Data {
             is_current: true,
             accepts_writes: true,
@@ -35,8 +48,13 @@ pub fn cluster(count: u32) -> Status {
         },
         ..Status::default()
     };
-    let mut status = Status { asked_peers: true, ..local(1) };
-    status.members[1..].iter_mut().for_each(|peer| peer.status = Some(Box::new(local(peer.number))));
+    let mut status = Status {
+        asked_peers: true,
+        ..local(1)
+    };
+    status.members[1..]
+        .iter_mut()
+        .for_each(|peer| peer.status = Some(Box::new(local(peer.number))));
     status
 }
 
@@ -44,10 +62,16 @@ pub fn cluster(count: u32) -> Status {
 pub fn kill(status: &mut Status, at: usize) {
     let member = &mut status.members[at];
     (member.reachable, member.status) = (false, None);
-    member.drives.iter_mut().for_each(|drive| (drive.verified, drive.free_bytes) = (false, None));
+    member
+        .drives
+        .iter_mut()
+        .for_each(|drive| (drive.verified, drive.free_bytes) = (false, None));
 }
 
 /// Returns the own report of the peer at this position.
 pub fn report(status: &mut Status, at: usize) -> &mut Status {
-    status.members[at].status.as_mut().expect("the peer has responded")
+    status.members[at]
+        .status
+        .as_mut()
+        .expect("the peer has responded")
 }

@@ -24,7 +24,9 @@ const ALMOST_FULL_DIVISOR: u64 = 20;
 const ALMOST_FULL_BYTES: u64 = 64 << 20;
 
 /// How bad a finding is. Numbers are frozen.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration, Serialize, JsonSchema)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration, Serialize, JsonSchema,
+)]
 #[serde(rename_all = "UPPERCASE")]
 #[repr(i32)]
 pub enum Severity {
@@ -78,7 +80,12 @@ impl Health {
     ) {
         self.set_status(self.status().max(severity));
         let (name, message, next_step) = (name.to_owned(), message.into(), next_step.into());
-        self.checks.push(Check { name, status: severity.into(), message, next_step });
+        self.checks.push(Check {
+            name,
+            status: severity.into(),
+            message,
+            next_step,
+        });
     }
 }
 
@@ -90,32 +97,54 @@ pub fn verdict(status: &Status) -> Health {
     blobs(&mut health, status);
     for member in &status.members {
         liveness(&mut health, status, member);
-        status.of(member).into_iter().for_each(|report| own_report(&mut health, &member.name, report));
+        status
+            .of(member)
+            .into_iter()
+            .for_each(|report| own_report(&mut health, &member.name, report));
         if member.reachable && member.is_counted() {
-            member.drives.iter().for_each(|it| drive(&mut health, status, member, it));
+            member
+                .drives
+                .iter()
+                .for_each(|it| drive(&mut health, status, member, it));
         }
     }
     for job in &status.jobs {
         if let Some(error) = job.error_within(RECENT_ERROR) {
             let message = format!("the job {} has failed, and tries again: {error}", job.name);
-            health.add(Severity::Warn, "job_failing", message, "see `hamster jobs` and that node's log");
+            health.add(
+                Severity::Warn,
+                "job_failing",
+                message,
+                "see `hamster jobs` and that node's log",
+            );
         }
     }
     maintenance(&mut health, status);
     notes(&mut health, status);
-    health.checks.sort_by_key(|check| std::cmp::Reverse(check.status));
+    health
+        .checks
+        .sort_by_key(|check| std::cmp::Reverse(check.status));
     health
 }
 
 /// Says why no step can be taken for blobs that need one, and what the operator should do.
 pub fn why_stuck(status: &Status) -> (String, &'static str) {
     let counted = || status.members.iter().filter(|member| member.is_counted());
-    let drives = || counted().flat_map(|member| member.drives.iter().map(move |drive| (member, drive)));
+    let drives =
+        || counted().flat_map(|member| member.drives.iter().map(move |drive| (member, drive)));
     let active = || drives().filter(|(_, drive)| drive.state() == DriveState::Active);
     if counted().any(|member| member.detached) {
-        ("their shards are on nodes that the recovery left out".to_owned(), "readmit or remove those nodes")
+        (
+            "their shards are on nodes that the recovery left out".to_owned(),
+            "readmit or remove those nodes",
+        )
     } else if active().any(|(member, drive)| !member.reachable || drive.fault.is_some()) {
-        let Data { awaiting_out_delay, stuck, out_delay_ms, .. } = status.data;
+        let Data {
+            awaiting_out_delay,
+            stuck,
+            out_delay_ms,
+            ..
+        } = status.data;
         let delay = duration(Duration::from_millis(out_delay_ms));
         if awaiting_out_delay.blobs == 0 {
             let why = "a node or drive is down, and no other drive may take its shards".to_owned();
@@ -126,12 +155,19 @@ pub fn why_stuck(status: &Status) -> (String, &'static str) {
             );
             (why, "bring it back, replace it, or add a drive or a node")
         } else {
-            let why =
-                format!("a node or drive is down, and its shards are rebuilt elsewhere only after {delay}");
-            (why, "bring it back, or run `hamster drain` on it to rebuild them now")
+            let why = format!(
+                "a node or drive is down, and its shards are rebuilt elsewhere only after {delay}"
+            );
+            (
+                why,
+                "bring it back, or run `hamster drain` on it to rebuild them now",
+            )
         }
     } else if status.data.skips_drives {
-        ("some drives are behind a failing link".to_owned(), "check the network between the nodes")
+        (
+            "some drives are behind a failing link".to_owned(),
+            "check the network between the nodes",
+        )
     } else if active().any(|(_, drive)| drive.corrupting) {
         (
             "a drive keeps corrupting shards, and no other may take them".to_owned(),
@@ -145,23 +181,31 @@ pub fn why_stuck(status: &Status) -> (String, &'static str) {
     } else {
         let next_step = "bring back or replace what is out, add a drive or a node, or run `hamster drain` on what is out \
                          to lower the profile";
-        ("no drive is left that may take their shards".to_owned(), next_step)
+        (
+            "no drive is left that may take their shards".to_owned(),
+            next_step,
+        )
     }
 }
 
 fn service(health: &mut Health, status: &Status) {
     if !status.data.is_current {
-        let message =
-            "this node is starting or has no quorum, so it serves no requests and its counts may be stale";
+        let message = "this node is starting or has no quorum, so it serves no requests and its counts may be stale";
         let next_step = "start the voters that are down, and check the network; if most are lost for good, or another node \
                          was recovered, see `hamster help recover`";
         health.add(Severity::Error, "no_quorum", message, next_step);
     } else if !status.members.iter().any(|member| status.is_ready(member)) {
-        health.add(Severity::Error, "no_node_ready", "no node is ready", "give the nodes what they wait for");
+        health.add(
+            Severity::Error,
+            "no_node_ready",
+            "no node is ready",
+            "give the nodes what they wait for",
+        );
     }
     if !status.data.accepts_writes {
         let message = "new objects cannot be stored: too few drives work and have room";
-        let next_step = "bring back the nodes and drives that are down, add a drive, or delete objects";
+        let next_step =
+            "bring back the nodes and drives that are down, add a drive, or delete objects";
         health.add(Severity::Error, "writes_impossible", message, next_step);
     }
 }
@@ -169,9 +213,15 @@ fn service(health: &mut Health, status: &Status) {
 fn blobs(health: &mut Health, status: &Status) {
     use Severity::{Error, Warn};
     let data = &status.data;
-    let is_down =
-        |member: &Member| !member.reachable || member.drives.iter().any(|drive| drive.fault.is_some());
-    let restore = match status.members.iter().filter(|member| member.is_counted()).any(is_down) {
+    let is_down = |member: &Member| {
+        !member.reachable || member.drives.iter().any(|drive| drive.fault.is_some())
+    };
+    let restore = match status
+        .members
+        .iter()
+        .filter(|member| member.is_counted())
+        .any(is_down)
+    {
         true => {
             "first bring back what is down, whose shards may still repair them; `hamster damaged` lists the objects"
         }
@@ -179,7 +229,8 @@ fn blobs(health: &mut Health, status: &Status) {
             "`hamster damaged` lists those that repair cannot piece together: upload them again, or delete them"
         }
     };
-    let mut bring_back = "bring back the nodes and drives that are down; `hamster damaged` lists the objects";
+    let mut bring_back =
+        "bring back the nodes and drives that are down; `hamster damaged` lists the objects";
     let mut unreadable = "that cannot be read now";
     let mut drives = status.members.iter().flat_map(|member| &member.drives);
     if drives.any(|drive| drive.fault.is_some() && drive.fault() != DiskFault::Missing) {
@@ -189,8 +240,7 @@ fn blobs(health: &mut Health, status: &Status) {
         unreadable = "that this node can read only over failing links, if at all";
         bring_back = "mend the network and bring back what is down; other nodes may still read these objects";
     }
-    let mut hurry =
-        "stop no other node; bring back what is down, or wait for repair (`hamster tune --repair-rate`)";
+    let mut hurry = "stop no other node; bring back what is down, or wait for repair (`hamster tune --repair-rate`)";
     let mut wait = "bring back what is down, or wait for repair";
     if data.pending.repair.blobs == 0 && data.awaiting_out_delay.blobs == 0 {
         hurry = "stop no other node; bring back or replace what is down or full: repair cannot help before";
@@ -198,14 +248,49 @@ fn blobs(health: &mut Health, status: &Status) {
     }
     let shares = "with shards that share a failure domain or are on a draining drive";
     for (severity, name, count, meaning, next_step) in [
-        (Error, "lost", data.lost, "with too few intact shards", restore),
-        (Error, "unavailable", data.unavailable, unreadable, bring_back),
-        (Error, "critical", data.critical, "with no redundancy left", hurry),
-        (Warn, "degraded", data.degraded, "with less than full redundancy", wait),
-        (Warn, "misplaced", data.misplaced, shares, "wait for the shards to move"),
+        (
+            Error,
+            "lost",
+            data.lost,
+            "with too few intact shards",
+            restore,
+        ),
+        (
+            Error,
+            "unavailable",
+            data.unavailable,
+            unreadable,
+            bring_back,
+        ),
+        (
+            Error,
+            "critical",
+            data.critical,
+            "with no redundancy left",
+            hurry,
+        ),
+        (
+            Warn,
+            "degraded",
+            data.degraded,
+            "with less than full redundancy",
+            wait,
+        ),
+        (
+            Warn,
+            "misplaced",
+            data.misplaced,
+            shares,
+            "wait for the shards to move",
+        ),
     ] {
         if count.blobs > 0 {
-            health.add(severity, name, format!("{name}: {count} {meaning}"), next_step);
+            health.add(
+                severity,
+                name,
+                format!("{name}: {count} {meaning}"),
+                next_step,
+            );
         }
     }
     if data.stuck.blobs > 0 {
@@ -226,12 +311,23 @@ fn liveness(health: &mut Health, status: &Status, member: &Member) {
         MemberState::Unknown => {}
         // A member that has lost its metadata sees itself in this state too.
         MemberState::Joining if member.reachable => {
-            let message = format!("{name} is running, and has yet to catch up with the cluster's metadata");
-            health.add(Severity::Ok, "node_joining", message, "wait; if this lasts, see its log");
+            let message =
+                format!("{name} is running, and has yet to catch up with the cluster's metadata");
+            health.add(
+                Severity::Ok,
+                "node_joining",
+                message,
+                "wait; if this lasts, see its log",
+            );
         }
         MemberState::Joining => {
             let message = format!("{name} was admitted, and has not served yet");
-            health.add(Severity::Ok, "node_joining", message, format!("start it, or run {remove}"));
+            health.add(
+                Severity::Ok,
+                "node_joining",
+                message,
+                format!("start it, or run {remove}"),
+            );
         }
         MemberState::Leaving => {
             let message = format!("{name} is being removed, once it has given up its vote");
@@ -243,27 +339,48 @@ fn liveness(health: &mut Health, status: &Status, member: &Member) {
             );
         }
         _ if member.detached => {
-            let message = format!("{name} was left out by `hamster recover`, and its shards are not used");
-            let next_step =
-                format!("if it has survived, run `hamster join --readmit` on it; otherwise run {remove}");
+            let message =
+                format!("{name} was left out by `hamster recover`, and its shards are not used");
+            let next_step = format!(
+                "if it has survived, run `hamster join --readmit` on it; otherwise run {remove}"
+            );
             health.add(Severity::Warn, "node_detached", message, next_step);
         }
         state if !member.reachable => {
-            let since =
-                member.last_contact_ms.map(|ms| format!(" for {}", duration(Duration::from_millis(ms))));
-            let out = if state == MemberState::Out { ", and marked out" } else { "" };
-            let next_step = format!("start it; if it is lost, replace it, or drain it and run {remove}");
+            let since = member
+                .last_contact_ms
+                .map(|ms| format!(" for {}", duration(Duration::from_millis(ms))));
+            let out = if state == MemberState::Out {
+                ", and marked out"
+            } else {
+                ""
+            };
+            let next_step =
+                format!("start it; if it is lost, replace it, or drain it and run {remove}");
             let message = format!("{name} is down{}{out}", since.unwrap_or_default());
             health.add(Severity::Warn, "node_down", message, next_step);
         }
         MemberState::Out => {
             let next_step = "wait: it becomes active when the leader reaches it";
-            health.add(Severity::Warn, "node_out", format!("{name} is marked out"), next_step);
+            health.add(
+                Severity::Warn,
+                "node_out",
+                format!("{name} is marked out"),
+                next_step,
+            );
         }
         MemberState::Draining => {
-            let shards = counted(member.drives.iter().map(|drive| drive.shards).sum::<u64>(), "shard");
+            let shards = counted(
+                member.drives.iter().map(|drive| drive.shards).sum::<u64>(),
+                "shard",
+            );
             let message = format!("{name} is draining, and holds {shards}");
-            health.add(Severity::Ok, "node_draining", message, format!("run {remove} once it holds none"));
+            health.add(
+                Severity::Ok,
+                "node_draining",
+                message,
+                format!("run {remove} once it holds none"),
+            );
         }
         MemberState::Active => {}
     }
@@ -272,16 +389,32 @@ fn liveness(health: &mut Health, status: &Status, member: &Member) {
     }
     if status.asked_peers && status.of(member).is_none() {
         let message = format!("{name} is connected, but did not report its state in time");
-        health.add(Severity::Warn, "node_silent", message, "check its load and its log");
+        health.add(
+            Severity::Warn,
+            "node_silent",
+            message,
+            "check its load and its log",
+        );
     }
-    let misses =
-        |report: &Status| report.members.iter().any(|it| it.number == member.number && !it.reachable);
-    let cut_off =
-        status.members.iter().filter(|peer| peer.is_counted() && status.of(peer).is_some_and(misses));
+    let misses = |report: &Status| {
+        report
+            .members
+            .iter()
+            .any(|it| it.number == member.number && !it.reachable)
+    };
+    let cut_off = status
+        .members
+        .iter()
+        .filter(|peer| peer.is_counted() && status.of(peer).is_some_and(misses));
     let names: Vec<&str> = cut_off.map(|peer| &peer.name[..]).collect();
     if !names.is_empty() {
         let message = format!("{name} cannot be reached by {}", names.join(", "));
-        health.add(Severity::Warn, "partition", message, "check the routes and firewalls between them");
+        health.add(
+            Severity::Warn,
+            "partition",
+            message,
+            "check the routes and firewalls between them",
+        );
     }
 }
 
@@ -289,7 +422,9 @@ fn liveness(health: &mut Health, status: &Status, member: &Member) {
 pub fn faulty_links(status: &Status) -> BTreeMap<[&str; 2], LinkFault> {
     let mut faulty = BTreeMap::new();
     for from in &status.members {
-        let Some(report) = status.of(from) else { continue };
+        let Some(report) = status.of(from) else {
+            continue;
+        };
         for to in report.members.iter().filter(|to| to.link_fault.is_some()) {
             if to.last_contact_ms.is_none_or(|ms| ms > FLAPPING_GAP_MS) {
                 continue;
@@ -303,17 +438,25 @@ pub fn faulty_links(status: &Status) -> BTreeMap<[&str; 2], LinkFault> {
 }
 
 /// Returns the links between these members that are faulty or down, by the names of their ends.
-pub fn bad_links<'a>(status: &'a Status, members: &[&'a Member]) -> BTreeMap<[&'a str; 2], LinkFault> {
+pub fn bad_links<'a>(
+    status: &'a Status,
+    members: &[&'a Member],
+) -> BTreeMap<[&'a str; 2], LinkFault> {
     let mut faulty = faulty_links(status);
     for from in members {
-        let Some(report) = status.of(from) else { continue };
+        let Some(report) = status.of(from) else {
+            continue;
+        };
         for to in report.members.iter().filter(|to| !to.reachable) {
             let mut ends = [from.name.as_str(), to.name.as_str()];
             ends.sort_unstable();
             faulty.insert(ends, LinkFault::Unstable);
         }
     }
-    faulty.retain(|ends, _| ends.iter().all(|end| members.iter().any(|member| member.name == *end)));
+    faulty.retain(|ends, _| {
+        ends.iter()
+            .all(|end| members.iter().any(|member| member.name == *end))
+    });
     faulty
 }
 
@@ -341,11 +484,23 @@ fn links(health: &mut Health, status: &Status) {
             }
         }
         let (subject, place) = match others[..] {
-            [other] => (format!("the link between {node} and {other} is"), "between them".to_owned()),
-            _ => (format!("the links between {node} and {} are", others.join(", ")), format!("of {node}")),
+            [other] => (
+                format!("the link between {node} and {other} is"),
+                "between them".to_owned(),
+            ),
+            _ => (
+                format!("the links between {node} and {} are", others.join(", ")),
+                format!("of {node}"),
+            ),
         };
-        let next_step = format!("check the network {place}: MTU, packet loss, cables and bandwidth");
-        health.add(Severity::Warn, "link_faulty", format!("{subject} faulty: {problem}"), next_step);
+        let next_step =
+            format!("check the network {place}: MTU, packet loss, cables and bandwidth");
+        health.add(
+            Severity::Warn,
+            "link_faulty",
+            format!("{subject} faulty: {problem}"),
+            next_step,
+        );
     }
 }
 
@@ -355,16 +510,30 @@ fn most_frequent_end<'a>(links: &BTreeMap<[&'a str; 2], LinkFault>) -> Option<&'
     for end in links.keys().flatten() {
         *counts.entry(end).or_default() += 1;
     }
-    counts.into_iter().rev().max_by_key(|(_, count)| *count).map(|(node, _)| node)
+    counts
+        .into_iter()
+        .rev()
+        .max_by_key(|(_, count)| *count)
+        .map(|(node, _)| node)
 }
 
 fn own_report(health: &mut Health, name: &str, report: &Status) {
     if !report.waits_for.is_empty() {
-        let message = format!("{name} is NOT READY: it waits for {}", report.waits_for.join(", "));
-        health.add(Severity::Warn, "node_not_ready", message, "see its log if this lasts");
+        let message = format!(
+            "{name} is NOT READY: it waits for {}",
+            report.waits_for.join(", ")
+        );
+        health.add(
+            Severity::Warn,
+            "node_not_ready",
+            message,
+            "see its log if this lasts",
+        );
     }
     for warning in &report.warnings {
-        let with_advice = warning.strip_suffix(')').and_then(|rest| rest.split_once(" ("));
+        let with_advice = warning
+            .strip_suffix(')')
+            .and_then(|rest| rest.split_once(" ("));
         let (problem, advice) = with_advice.unwrap_or((warning, "see its log"));
         let (severity, check) = if report.fallbacks.contains(warning) {
             (Severity::Ok, "fallback")
@@ -386,7 +555,12 @@ fn own_report(health: &mut Health, name: &str, report: &Status) {
             "{name} is verifying {} that reads could not use",
             counted(report.suspect_shards, "shard")
         );
-        health.add(Severity::Warn, "suspect_shards", message, "wait: repair rebuilds those that are damaged");
+        health.add(
+            Severity::Warn,
+            "suspect_shards",
+            message,
+            "wait: repair rebuilds those that are damaged",
+        );
     }
 }
 
@@ -395,15 +569,30 @@ fn is_unverified(status: &Status, member: &Member, drive: &Drive) -> bool {
     let Some(report) = status.of(member) else {
         return !drive.verified && !status.asked_peers && member.link_fault.is_none();
     };
-    let own = report.members.iter().filter(|it| it.number == member.number);
-    own.flat_map(|it| &it.drives).any(|it| it.number == drive.number && !it.verified)
+    let own = report
+        .members
+        .iter()
+        .filter(|it| it.number == member.number);
+    own.flat_map(|it| &it.drives)
+        .any(|it| it.number == drive.number && !it.verified)
 }
 
 /// Names a drive so that an operator can find its disk.
 fn drive_name(member: &Member, drive: &Drive) -> String {
-    let device = drive.device.as_ref().map(|device| format!(", device {device}")).unwrap_or_default();
-    let serial = drive.serial.as_ref().map(|serial| format!(", serial number {serial}")).unwrap_or_default();
-    format!("drive {} of {} ({}{device}{serial})", drive.number, member.name, drive.path)
+    let device = drive
+        .device
+        .as_ref()
+        .map(|device| format!(", device {device}"))
+        .unwrap_or_default();
+    let serial = drive
+        .serial
+        .as_ref()
+        .map(|serial| format!(", serial number {serial}"))
+        .unwrap_or_default();
+    format!(
+        "drive {} of {} ({}{device}{serial})",
+        drive.number, member.name, drive.path
+    )
 }
 
 fn drive(health: &mut Health, status: &Status, member: &Member, drive: &Drive) {
@@ -412,15 +601,28 @@ fn drive(health: &mut Health, status: &Status, member: &Member, drive: &Drive) {
     let replace = format!(
         "check dmesg and its SMART data; if it is failing, run `hamster drain {flags}` and replace it"
     );
-    if let Some(counts) = drive.counts.filter(|counts| counts.recently_corrupt && !drive.corrupting) {
-        let message = format!("{name} has had {}", counted(counts.corrupt_shards, "corrupt shard"));
+    if let Some(counts) = drive
+        .counts
+        .filter(|counts| counts.recently_corrupt && !drive.corrupting)
+    {
+        let message = format!(
+            "{name} has had {}",
+            counted(counts.corrupt_shards, "corrupt shard")
+        );
         health.add(Severity::Ok, "drive_had_corruption", message, &replace);
     }
     let mut warn = |check, problem: &str, next_step: &str| {
-        health.add(Severity::Warn, check, format!("{name} {problem}"), next_step);
+        health.add(
+            Severity::Warn,
+            check,
+            format!("{name} {problem}"),
+            next_step,
+        );
     };
     let is_low = |free: &u64| {
-        let room = drive.room_bytes.unwrap_or(free.saturating_sub(RESERVE_BYTES));
+        let room = drive
+            .room_bytes
+            .unwrap_or(free.saturating_sub(RESERVE_BYTES));
         room < (free.saturating_add(drive.used_bytes) / ALMOST_FULL_DIVISOR).max(ALMOST_FULL_BYTES)
     };
     let make_room = "add a drive or a node, enlarge it, or delete objects";
@@ -433,9 +635,14 @@ fn drive(health: &mut Health, status: &Status, member: &Member, drive: &Drive) {
             DiskFault::Hung => ("hung", "check dmesg"),
             DiskFault::Failing => ("failing or read-only", "check dmesg"),
         };
-        let cause = drive.cause.as_ref().map(|cause| format!(": {cause}")).unwrap_or_default();
-        let next_step =
-            format!("{action}; if it is lost, replace it, or run `hamster drain {flags}` and remove it");
+        let cause = drive
+            .cause
+            .as_ref()
+            .map(|cause| format!(": {cause}"))
+            .unwrap_or_default();
+        let next_step = format!(
+            "{action}; if it is lost, replace it, or run `hamster drain {flags}` and remove it"
+        );
         warn("drive_fault", &format!("is {fault}{cause}"), &next_step);
     } else if drive.corrupting {
         let next_step = format!(
@@ -454,7 +661,10 @@ fn drive(health: &mut Health, status: &Status, member: &Member, drive: &Drive) {
         );
     } else if drive.state() == DriveState::Draining {
         if member.state() != MemberState::Draining {
-            let message = format!("{name} is draining, and holds {}", counted(drive.shards, "shard"));
+            let message = format!(
+                "{name} is draining, and holds {}",
+                counted(drive.shards, "shard")
+            );
             health.add(
                 Severity::Ok,
                 "drive_draining",
@@ -463,48 +673,88 @@ fn drive(health: &mut Health, status: &Status, member: &Member, drive: &Drive) {
             );
         }
     } else if drive.state() == DriveState::Out && member.state() != MemberState::Out {
-        warn("drive_out", "is marked out", "wait: it works again, and becomes active shortly");
+        warn(
+            "drive_out",
+            "is marked out",
+            "wait: it works again, and becomes active shortly",
+        );
     } else if drive.unstable {
-        warn("drive_unstable", "hangs or fails again and again: requests prefer other drives", &replace);
+        warn(
+            "drive_unstable",
+            "hangs or fails again and again: requests prefer other drives",
+            &replace,
+        );
     } else if drive.slow {
-        warn("drive_slow", "is slow: requests prefer other drives", &replace);
+        warn(
+            "drive_slow",
+            "is slow: requests prefer other drives",
+            &replace,
+        );
     } else if drive.full {
         warn("drive_full", "is full", make_room);
     } else if let Some(free) = drive.free_bytes.filter(is_low) {
-        warn("drive_almost_full", &format!("is almost full: {} are free", bytes(free)), make_room);
+        warn(
+            "drive_almost_full",
+            &format!("is almost full: {} are free", bytes(free)),
+            make_room,
+        );
     }
 }
 
 /// Reports a recovery, an upgrade and a rotation of the CA that are not complete.
 fn maintenance(health: &mut Health, status: &Status) {
     if status.is_recovering {
-        let repair = if status.members.iter().any(|member| member.detached) { "repair, " } else { "" };
-        let message =
-            format!("the cluster was recovered: {repair}garbage collection and automatic backups are off");
-        let next_step =
-            "readmit the surviving nodes, check `hamster damaged`, then run `hamster recover --confirm`";
+        let repair = if status.members.iter().any(|member| member.detached) {
+            "repair, "
+        } else {
+            ""
+        };
+        let message = format!(
+            "the cluster was recovered: {repair}garbage collection and automatic backups are off"
+        );
+        let next_step = "readmit the surviving nodes, check `hamster damaged`, then run `hamster recover --confirm`";
         health.add(Severity::Warn, "recovery_unconfirmed", message, next_step);
     }
     let release = |member: &Member| (member.generation, member.version.clone());
     let started = || status.members.iter().filter(|member| member.is_counted());
-    let latest = status.members.iter().map(|member| member.generation).max().unwrap_or(0);
-    let behind = status.members.iter().filter(|member| member.generation < latest);
+    let latest = status
+        .members
+        .iter()
+        .map(|member| member.generation)
+        .max()
+        .unwrap_or(0);
+    let behind = status
+        .members
+        .iter()
+        .filter(|member| member.generation < latest);
     let behind: Vec<&str> = behind.map(|member| &member.name[..]).collect();
     if !behind.is_empty() {
-        let message =
-            format!("an upgrade is in progress: generation {latest} waits for {}", behind.join(", "));
+        let message = format!(
+            "an upgrade is in progress: generation {latest} waits for {}",
+            behind.join(", ")
+        );
         let next_step = "upgrade them one by one, after `hamster can-stop`; until the last one is, any node can be rolled back";
         health.add(Severity::Ok, "upgrade", message, next_step);
     } else if started().map(release).min() != started().map(release).max() {
-        let message = "an upgrade is in progress: the nodes run different versions of the same generation";
-        health.add(Severity::Ok, "upgrade", message, "upgrade them one by one, after `hamster can-stop`");
+        let message =
+            "an upgrade is in progress: the nodes run different versions of the same generation";
+        health.add(
+            Severity::Ok,
+            "upgrade",
+            message,
+            "upgrade them one by one, after `hamster can-stop`",
+        );
     }
     if let Some(rotation) = &status.ca.rotation {
         let message = format!("the CA is being replaced: {rotation}");
-        health.add(Severity::Ok, "ca_rotation", message, "wait: every member must be up for it");
+        health.add(
+            Severity::Ok,
+            "ca_rotation",
+            message,
+            "wait: every member must be up for it",
+        );
     } else if status.ca.is_exposed {
-        let next_step =
-            "if that machine is not trusted, change any HAMSTER_CLUSTER_SECRET, then run `hamster rotate-ca`";
+        let next_step = "if that machine is not trusted, change any HAMSTER_CLUSTER_SECRET, then run `hamster rotate-ca`";
         health.add(
             Severity::Ok,
             "ca_exposed",
@@ -530,13 +780,27 @@ fn notes(health: &mut Health, status: &Status) {
             "this is a single node with one drive: it tolerates no failure",
             "for redundancy, add drives with `hamster serve --drive`, or nodes with `hamster join`",
         ),
-        [_, _] => note("two_nodes", "with two nodes, requests fail while either is down", "add a third node"),
+        [_, _] => note(
+            "two_nodes",
+            "with two nodes, requests fail while either is down",
+            "add a third node",
+        ),
         _ => {}
     }
-    if let Some(pinned) = data.pinned_profile.as_ref().filter(|pinned| **pinned != data.profile) {
-        let message =
-            format!("the drives cannot hold the pinned profile {pinned}, so {} applies", data.profile);
-        note("pinned_profile", &message, "add drives or nodes, or run `hamster profile auto`");
+    if let Some(pinned) = data
+        .pinned_profile
+        .as_ref()
+        .filter(|pinned| **pinned != data.profile)
+    {
+        let message = format!(
+            "the drives cannot hold the pinned profile {pinned}, so {} applies",
+            data.profile
+        );
+        note(
+            "pinned_profile",
+            &message,
+            "add drives or nodes, or run `hamster profile auto`",
+        );
     }
     if let Some(default) = &data.weaker_default {
         let message = format!(
@@ -550,12 +814,26 @@ fn notes(health: &mut Health, status: &Status) {
         );
     }
     if data.other_profile.blobs > 0 {
-        let message = format!("{} with another profile than {}", data.other_profile, data.profile);
-        note("other_profile", &message, "`hamster optimize` re-encodes those that repair leaves as they are");
+        let message = format!(
+            "{} with another profile than {}",
+            data.other_profile, data.profile
+        );
+        note(
+            "other_profile",
+            &message,
+            "`hamster optimize` re-encodes those that repair leaves as they are",
+        );
     }
     if data.pending.rebalance.blobs > 0 {
-        let message = format!("rebalancing {} to even out the drives", data.pending.rebalance);
-        note("rebalance", &message, "none: it runs at the lowest priority");
+        let message = format!(
+            "rebalancing {} to even out the drives",
+            data.pending.rebalance
+        );
+        note(
+            "rebalance",
+            &message,
+            "none: it runs at the lowest priority",
+        );
     }
 }
 

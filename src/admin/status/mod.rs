@@ -82,12 +82,18 @@ pub(super) fn by_name<E: TryFrom<i32> + Serialize, N: Copy + Into<Option<i32>>, 
     number: &N,
     out: S,
 ) -> Result<S::Ok, S::Error> {
-    (*number).into().and_then(|number| E::try_from(number).ok()).serialize(out)
+    (*number)
+        .into()
+        .and_then(|number| E::try_from(number).ok())
+        .serialize(out)
 }
 
 /// Returns the name that an enum has in the JSON output.
 pub fn json_name(value: impl Serialize) -> String {
-    serde_json::json!(value).as_str().unwrap_or_default().to_owned()
+    serde_json::json!(value)
+        .as_str()
+        .unwrap_or_default()
+        .to_owned()
 }
 
 /// A node's response to the status call. Field numbers are frozen.
@@ -270,7 +276,9 @@ pub struct Member {
 }
 
 /// How the links between two nodes keep failing. Numbers are frozen.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration, Serialize, JsonSchema)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration, Serialize, JsonSchema,
+)]
 #[serde(rename_all = "snake_case")]
 #[repr(i32)]
 pub enum LinkFault {
@@ -283,7 +291,10 @@ pub enum LinkFault {
 impl Member {
     /// Whether it has served, and is not being removed.
     pub fn is_counted(&self) -> bool {
-        matches!(self.state(), MemberState::Active | MemberState::Out | MemberState::Draining)
+        matches!(
+            self.state(),
+            MemberState::Active | MemberState::Out | MemberState::Draining
+        )
     }
 }
 
@@ -406,25 +417,34 @@ impl Status {
 
     /// Returns a member's own report; `None` if it was not asked or did not respond.
     pub fn of<'a>(&'a self, member: &'a Member) -> Option<&'a Status> {
-        if member.number == self.number { Some(self) } else { member.status.as_deref() }
+        if member.number == self.number {
+            Some(self)
+        } else {
+            member.status.as_deref()
+        }
     }
 
     /// Whether a member serves, as far as this report knows.
     pub fn is_ready(&self, member: &Member) -> bool {
-        let reports_ready = self.of(member).map_or(!self.asked_peers, |report| report.waits_for.is_empty());
+        let reports_ready = self
+            .of(member)
+            .map_or(!self.asked_peers, |report| report.waits_for.is_empty());
         member.reachable && member.disk_fault.is_none() && reports_ready
     }
 
     /// Returns the members on whose shards the reporting node counts. They need not be ready or active.
     pub fn shard_holders(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| {
-            member.reachable && !matches!(member.state(), MemberState::Joining | MemberState::Leaving)
+            member.reachable
+                && !matches!(member.state(), MemberState::Joining | MemberState::Leaving)
         })
     }
 
     /// Returns the voters as each ready node knows them. The sets differ only while the voters change.
     pub fn voter_sets(&self) -> impl Iterator<Item = &[u32]> {
-        let informed = self.all().filter(|node| node.number == self.number || node.waits_for.is_empty());
+        let informed = self
+            .all()
+            .filter(|node| node.number == self.number || node.waits_for.is_empty());
         informed
             .filter_map(|node| node.raft.as_ref())
             .flat_map(|raft| [&raft.voters[..], &raft.incoming_voters[..]])
@@ -433,7 +453,9 @@ impl Status {
 
     /// Returns the members with these numbers that are ready.
     pub fn ready_among<'a>(&'a self, numbers: &'a [u32]) -> impl Iterator<Item = &'a Member> {
-        self.members.iter().filter(|member| numbers.contains(&member.number) && self.is_ready(member))
+        self.members
+            .iter()
+            .filter(|member| numbers.contains(&member.number) && self.is_ready(member))
     }
 
     /// Returns how many of these members can work together: they reach each other, and no link between them is faulty.
@@ -443,6 +465,10 @@ impl Status {
 
     /// Returns the statuses of this node and of all members that responded.
     pub fn all(&self) -> impl Iterator<Item = &Status> {
-        [self].into_iter().chain(self.members.iter().filter_map(|member| member.status.as_deref()))
+        [self].into_iter().chain(
+            self.members
+                .iter()
+                .filter_map(|member| member.status.as_deref()),
+        )
     }
 }

@@ -18,28 +18,46 @@ pub struct Space {
 /// Sums the space of the active drives whose nodes have reported it.
 pub fn of(members: &[Member], profile: Profile) -> Space {
     fn active(member: &Member) -> impl Iterator<Item = &Drive> {
-        member.drives.iter().filter(|drive| drive.state() == DriveState::Active && drive.free_bytes.is_some())
+        member
+            .drives
+            .iter()
+            .filter(|drive| drive.state() == DriveState::Active && drive.free_bytes.is_some())
     }
     let mut sharing: BTreeMap<u64, u64> = BTreeMap::new();
-    for drive in members.iter().flat_map(active).filter(|drive| drive.file_system_id != 0) {
+    for drive in members
+        .iter()
+        .flat_map(active)
+        .filter(|drive| drive.file_system_id != 0)
+    {
         *sharing.entry(drive.file_system_id).or_default() += 1;
     }
     let share = |drive: &Drive, bytes: Option<u64>| {
         bytes.unwrap_or(0) / sharing.get(&drive.file_system_id).copied().unwrap_or(1)
     };
     // A single node spreads the shards over its file systems as a cluster does over its nodes.
-    let is_single = members.iter().filter(|member| active(member).next().is_some()).count() == 1;
+    let is_single = members
+        .iter()
+        .filter(|member| active(member).next().is_some())
+        .count()
+        == 1;
     let mut domains: BTreeMap<(u32, u64), Vec<u64>> = BTreeMap::new();
     for member in members {
         for drive in active(member).filter(|drive| !drive.corrupting) {
             let file_system = if is_single { drive.file_system_id } else { 0 };
             let room = share(drive, drive.room_bytes.or(drive.free_bytes));
-            domains.entry((member.number, file_system)).or_default().push(room);
+            domains
+                .entry((member.number, file_system))
+                .or_default()
+                .push(room);
         }
     }
     let nodes: Vec<Vec<u64>> = domains.into_values().collect();
     Space {
-        free_bytes: members.iter().flat_map(active).map(|drive| share(drive, drive.free_bytes)).sum(),
+        free_bytes: members
+            .iter()
+            .flat_map(active)
+            .map(|drive| share(drive, drive.free_bytes))
+            .sum(),
         usable_bytes: usable_bytes(&nodes, profile),
     }
 }
@@ -49,12 +67,23 @@ pub fn of(members: &[Member], profile: Profile) -> Space {
 fn usable_bytes(nodes: &[Vec<u64>], profile: Profile) -> u64 {
     let drives: usize = nodes.iter().map(Vec::len).sum();
     let shards = profile.shards().min(drives);
-    let Some(k) = shards.checked_sub(profile.m.into()).filter(|k| *k > 0) else { return 0 };
-    let holds_all = |most: &usize| nodes.iter().map(|rooms| rooms.len().min(*most)).sum::<usize>() >= shards;
+    let Some(k) = shards.checked_sub(profile.m.into()).filter(|k| *k > 0) else {
+        return 0;
+    };
+    let holds_all = |most: &usize| {
+        nodes
+            .iter()
+            .map(|rooms| rooms.len().min(*most))
+            .sum::<usize>()
+            >= shards
+    };
     let per_node = (1..=shards).find(holds_all).unwrap_or(shards) as u128;
     let fits = |shard_bytes: u64| {
         let of_node = |rooms: &Vec<u64>| {
-            let room: u128 = rooms.iter().map(|room| u128::from(shard_bytes.min(*room))).sum();
+            let room: u128 = rooms
+                .iter()
+                .map(|room| u128::from(shard_bytes.min(*room)))
+                .sum();
             room.min(per_node * u128::from(shard_bytes))
         };
         nodes.iter().map(of_node).sum::<u128>() >= shards as u128 * u128::from(shard_bytes)
@@ -76,13 +105,20 @@ mod tests {
     #[test]
     fn usable_space_is_what_fits_after_parity_on_the_fullest_domain() {
         let usable = |nodes: &[&[u64]], k, m| {
-            usable_bytes(&nodes.iter().map(|rooms| rooms.to_vec()).collect::<Vec<_>>(), Profile { k, m })
+            usable_bytes(
+                &nodes.iter().map(|rooms| rooms.to_vec()).collect::<Vec<_>>(),
+                Profile { k, m },
+            )
         };
         assert_eq!(usable(&[&[100]], 1, 0), 100);
         assert_eq!(usable(&[&[100], &[100], &[100]], 2, 1), 200);
         assert_eq!(usable(&[&[10], &[100], &[100]], 2, 1), 20);
         assert_eq!(usable(&[&[90], &[90], &[90], &[90]], 2, 1), 240);
-        assert_eq!(usable(&[&[100, 100], &[10], &[100]], 2, 1), 20, "a node takes only one of three shards");
+        assert_eq!(
+            usable(&[&[100, 100], &[10], &[100]], 2, 1),
+            20,
+            "a node takes only one of three shards"
+        );
         assert_eq!(usable(&[&[100], &[100]], 2, 1), 100, "one node is down");
         assert_eq!(usable(&[], 2, 1), 0);
     }
@@ -90,7 +126,14 @@ mod tests {
     #[test]
     fn a_file_system_counts_once_however_many_drives_and_nodes_share_it() {
         let mut members = cluster(4).members;
-        members[1..].iter_mut().for_each(|member| member.drives[0].file_system_id = 7);
-        assert!(of(&members, Profile { k: 1, m: 0 }).free_bytes.abs_diff(2 << 40) < 3);
+        members[1..]
+            .iter_mut()
+            .for_each(|member| member.drives[0].file_system_id = 7);
+        assert!(
+            of(&members, Profile { k: 1, m: 0 })
+                .free_bytes
+                .abs_diff(2 << 40)
+                < 3
+        );
     }
 }

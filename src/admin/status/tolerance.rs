@@ -16,9 +16,15 @@ const SAMPLED_PARTITIONS: usize = 32;
 /// Whether a write is attempted at all. As a last resort it uses drives behind failing links, and corrupting ones.
 pub fn attempts_writes(topology: &Topology) -> bool {
     let has_room = |drive| {
-        matches!(topology.condition(drive), Condition::Up | Condition::Skipped | Condition::Corrupting)
+        matches!(
+            topology.condition(drive),
+            Condition::Up | Condition::Skipped | Condition::Corrupting
+        )
     };
-    topology.layout.place(0, topology.layout.profile(), has_room).is_some()
+    topology
+        .layout
+        .place(0, topology.layout.profile(), has_room)
+        .is_some()
 }
 
 /// Whether a new blob can be written without the `excluded` drives, and without drives behind failing links.
@@ -37,9 +43,15 @@ pub fn of_new_blobs(topology: &Topology) -> Tolerates {
     for partition in (0..PARTITIONS).take(SAMPLED_PARTITIONS) {
         let placed = topology
             .layout
-            .place(partition, topology.layout.profile(), |drive| topology.condition(drive) == Condition::Up);
+            .place(partition, topology.layout.profile(), |drive| {
+                topology.condition(drive) == Condition::Up
+            });
         if let Some((profile, drives)) = placed {
-            let group = Group { profile, drives, ..Group::first_of(partition) };
+            let group = Group {
+                profile,
+                drives,
+                ..Group::first_of(partition)
+            };
             redundancy.add(&group, BlobCount::one(0), topology.assess(topology, &group));
         }
     }
@@ -50,26 +62,43 @@ pub fn of_new_blobs(topology: &Topology) -> Tolerates {
 /// on the vote or the shards of a peer behind a bad link, so the figures are those of the node that has the most such links.
 pub fn with_quorum(status: &Status, mut tolerates: Tolerates) -> Tolerates {
     if !status.data.is_current {
-        return Tolerates { drives: tolerates.drives, ..Tolerates::default() };
+        return Tolerates {
+            drives: tolerates.drives,
+            ..Tolerates::default()
+        };
     }
     // The nodes that remain must also reach each other. That includes the learners, since they hold shards.
-    let serving: Vec<&Member> = status.members.iter().filter(|member| status.is_ready(member)).collect();
+    let serving: Vec<&Member> = status
+        .members
+        .iter()
+        .filter(|member| status.is_ready(member))
+        .collect();
     let badly_linked = count_badly_linked(status, &serving);
     // A bad link to the leader makes a node unready, but its shards still count.
     let holders: Vec<&Member> = status.shard_holders().collect();
     let links = bad_links(status, &holders);
-    let count_bad_links =
-        |member: &&Member| links.keys().filter(|ends| ends.contains(&member.name.as_str())).count();
+    let count_bad_links = |member: &&Member| {
+        links
+            .keys()
+            .filter(|ends| ends.contains(&member.name.as_str()))
+            .count()
+    };
     let most_peers_missed = serving.iter().map(count_bad_links).max().unwrap_or(0);
     if most_peers_missed > 0 {
         tolerates = tolerates.after_losing(most_peers_missed as u32);
     }
     for voters in status.voter_sets() {
         let ready: Vec<&Member> = status.ready_among(voters).collect();
-        let spare = ready.len().saturating_sub(voters.len() / 2 + 1 + badly_linked);
+        let spare = ready
+            .len()
+            .saturating_sub(voters.len() / 2 + 1 + badly_linked);
         tolerates.nodes = tolerates.nodes.min(spare as u32);
-        tolerates.hosts = tolerates.hosts.min(domains_within(ready.iter().map(|it| &it.host), spare));
-        tolerates.zones = tolerates.zones.min(domains_within(ready.iter().map(|it| &it.zone), spare));
+        tolerates.hosts = tolerates
+            .hosts
+            .min(domains_within(ready.iter().map(|it| &it.host), spare));
+        tolerates.zones = tolerates
+            .zones
+            .min(domains_within(ready.iter().map(|it| &it.zone), spare));
     }
     tolerates
 }
@@ -80,7 +109,11 @@ fn domains_within<D: Ord>(domains: impl Iterator<Item = D>, mut spare: usize) ->
     domains.for_each(|domain| *sizes.entry(domain).or_insert(0) += 1);
     let mut sizes: Vec<usize> = sizes.into_values().collect();
     sizes.sort_unstable();
-    sizes.iter().rev().map_while(|size| spare.checked_sub(*size).map(|rest| spare = rest)).count() as u32
+    sizes
+        .iter()
+        .rev()
+        .map_while(|size| spare.checked_sub(*size).map(|rest| spare = rest))
+        .count() as u32
 }
 
 #[cfg(test)]
@@ -101,7 +134,8 @@ mod tests {
             host: format!("h{node}"),
             ..LayoutDrive::default()
         });
-        let mut topology = Topology::healthy(Rc::new(Layout::new(drives.to_vec(), Policy::default())));
+        let mut topology =
+            Topology::healthy(Rc::new(Layout::new(drives.to_vec(), Policy::default())));
         topology.conditions[1] = Condition::Skipped;
         assert!(attempts_writes(&topology));
         assert!(!accepts_writes(&topology, |_| false));
@@ -112,7 +146,12 @@ mod tests {
     /// Regression: after one more failure, the voter at that link could not read the objects that needed the learner.
     #[test]
     fn a_faulty_link_to_a_learner_lowers_the_tolerated_failures_too() {
-        let data = Tolerates { drives: 1, nodes: 1, hosts: 1, zones: 1 };
+        let data = Tolerates {
+            drives: 1,
+            nodes: 1,
+            hosts: 1,
+            zones: 1,
+        };
         let mut status = cluster(4);
         status.raft.as_mut().unwrap().voters.pop();
         assert_eq!(with_quorum(&status, data).nodes, 1);
@@ -125,20 +164,43 @@ mod tests {
     fn a_faulty_link_costs_the_shards_of_one_node() {
         let mut status = cluster(5);
         report(&mut status, 1).members[3].reachable = false;
-        let one = Tolerates { drives: 1, nodes: 1, hosts: 1, zones: 1 };
+        let one = Tolerates {
+            drives: 1,
+            nodes: 1,
+            hosts: 1,
+            zones: 1,
+        };
         assert_eq!(with_quorum(&status, one), Tolerates::default());
-        let two = Tolerates { drives: 4, nodes: 2, hosts: 2, zones: 2 };
+        let two = Tolerates {
+            drives: 4,
+            nodes: 2,
+            hosts: 2,
+            zones: 2,
+        };
         assert_eq!(with_quorum(&status, two), one);
         report(&mut status, 3).members[1].reachable = false;
-        assert_eq!(with_quorum(&status, two), one, "both ends report the same link");
+        assert_eq!(
+            with_quorum(&status, two),
+            one,
+            "both ends report the same link"
+        );
         report(&mut status, 1).members[4].reachable = false;
-        assert_eq!(with_quorum(&status, two), Tolerates::default(), "one node lacks the shards of two");
+        assert_eq!(
+            with_quorum(&status, two),
+            Tolerates::default(),
+            "one node lacks the shards of two"
+        );
     }
 
     #[test]
     fn a_bad_link_counts_although_it_has_made_one_end_unready() {
         let mut status = cluster(5);
-        let one = Tolerates { drives: 1, nodes: 1, hosts: 1, zones: 1 };
+        let one = Tolerates {
+            drives: 1,
+            nodes: 1,
+            hosts: 1,
+            zones: 1,
+        };
         report(&mut status, 3).waits_for.push("a quorum".to_owned());
         assert_eq!(with_quorum(&status, one), one);
         report(&mut status, 1).members[3].reachable = false;
@@ -147,14 +209,29 @@ mod tests {
 
     #[test]
     fn failures_are_tolerated_only_if_they_leave_a_quorum() {
-        let data = Tolerates { drives: 2, nodes: 2, hosts: 2, zones: 1 };
-        let counts = |status: &Status| with_quorum(status, data).by_domain().map(|(_, count)| count);
+        let data = Tolerates {
+            drives: 2,
+            nodes: 2,
+            hosts: 2,
+            zones: 1,
+        };
+        let counts = |status: &Status| {
+            with_quorum(status, data)
+                .by_domain()
+                .map(|(_, count)| count)
+        };
         assert_eq!(counts(&cluster(2)), [2, 0, 0, 0]);
         assert_eq!(counts(&cluster(3)), [2, 1, 1, 1]);
         let mut five = cluster(5);
         assert_eq!(counts(&five), [2, 2, 2, 1]);
-        five.members[..3].iter_mut().for_each(|member| member.zone = "a".to_owned());
-        assert_eq!(counts(&five), [2, 2, 2, 0], "three of five voters share a zone");
+        five.members[..3]
+            .iter_mut()
+            .for_each(|member| member.zone = "a".to_owned());
+        assert_eq!(
+            counts(&five),
+            [2, 2, 2, 0],
+            "three of five voters share a zone"
+        );
         five.members[1].host = five.members[0].host.clone();
         assert_eq!(counts(&five), [2, 2, 1, 0]);
         five.members[4].reachable = false;

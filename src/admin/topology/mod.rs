@@ -136,23 +136,46 @@ struct Proposal {
 }
 
 impl Proposal {
-    async fn new(admin: &Admin, request: &ChangeRequest, change: TopologyChange) -> RpcResult<Proposal> {
+    async fn new(
+        admin: &Admin,
+        request: &ChangeRequest,
+        change: TopologyChange,
+    ) -> RpcResult<Proposal> {
         admin.wait_for_start().await?;
         let topology = admin.current_topology().await?;
         let member = admin.member(&request.node)?;
-        let drive = request.drive.as_ref().map(|text| find_drive(&member, text)).transpose()?;
-        let target = Target { node: member.number.into(), drive };
+        let drive = request
+            .drive
+            .as_ref()
+            .map(|text| find_drive(&member, text))
+            .transpose()?;
+        let target = Target {
+            node: member.number.into(),
+            drive,
+        };
         let node = &member.record.name;
-        let name = drive.map_or_else(|| node.clone(), |number| format!("drive {number} of {node}"));
+        let name = drive.map_or_else(
+            || node.clone(),
+            |number| format!("drive {number} of {node}"),
+        );
         let (command, mut members) = (target.command(change), admin.metadata.members().to_vec());
         for changed in members.iter_mut().filter(|it| it.number == member.number) {
-            changed.record =
-                command.applied_to(&changed.record).ok_or(refused(TopologyRefusal::NotFound, &name))?;
+            changed.record = command
+                .applied_to(&changed.record)
+                .ok_or(refused(TopologyRefusal::NotFound, &name))?;
         }
-        let settings = settings_after(&topology.layout, &members, admin.metadata.settings(), Consent::Asked);
+        let settings = settings_after(
+            &topology.layout,
+            &members,
+            admin.metadata.settings(),
+            Consent::Asked,
+        );
         let after = Rc::new(layout(&members, &settings));
         if change != TopologyChange::Undrain
-            && after.drives().iter().all(|drive| drive.role == Role::Draining)
+            && after
+                .drives()
+                .iter()
+                .all(|drive| drive.role == Role::Draining)
         {
             return Err(refused(TopologyRefusal::LastDrive, &name));
         }
@@ -168,11 +191,21 @@ impl Proposal {
             tolerance: Some(tolerance.after),
             ..ChangeReport::default()
         };
-        let mut command = ChangeTopology { accepted_profile: request.accepted_profile, ..command };
+        let mut command = ChangeTopology {
+            accepted_profile: request.accepted_profile,
+            ..command
+        };
         if admin.metadata.generation() >= SAFEGUARD_GENERATION {
             command.expected_drives = staying_drives(&topology.layout);
         }
-        Ok(Proposal { command, member, topology, after, tolerance, report })
+        Ok(Proposal {
+            command,
+            member,
+            topology,
+            after,
+            tolerance,
+            report,
+        })
     }
 
     /// Whether the change lowers the profile, or the failures that it tolerates.
@@ -182,12 +215,17 @@ impl Proposal {
 
     /// Commits the change, unless it has a question and the request is not confirmed. Returns `None` if another change of the
     /// drives has come first.
-    async fn commit(self, admin: &Admin, request: &ChangeRequest) -> RpcResult<Option<ChangeReport>> {
+    async fn commit(
+        self,
+        admin: &Admin,
+        request: &ChangeRequest,
+    ) -> RpcResult<Option<ChangeReport>> {
         if !self.report.question.is_empty() && !request.confirmed {
             return Ok(Some(self.report));
         }
-        let is_worse =
-            request.accepted_tolerance.is_some_and(|stated| self.tolerance.after.falls_short_of(stated));
+        let is_worse = request
+            .accepted_tolerance
+            .is_some_and(|stated| self.tolerance.after.falls_short_of(stated));
         if is_worse && self.tolerance.is_reduction() {
             return Err(ErrorCode::FailedPrecondition.with(format!(
                 "after this change of {}, fewer failures would now be tolerated than was stated, so nothing was changed: run \
@@ -195,12 +233,22 @@ impl Proposal {
                 self.report.name
             )));
         }
-        let command = ChangeTopology { may_lower_profile: request.confirmed, ..self.command };
+        let command = ChangeTopology {
+            may_lower_profile: request.confirmed,
+            ..self.command
+        };
         let (change, force) = (command.change(), command.force);
-        match admin.metadata.commit(CommandKind::ChangeTopology(command)).await? {
+        match admin
+            .metadata
+            .commit(CommandKind::ChangeTopology(command))
+            .await?
+        {
             Outcome::Done => {
                 tracing::info!(?change, force, "an operator changed {}", self.report.name);
-                Ok(Some(ChangeReport { applied: true, ..self.report }))
+                Ok(Some(ChangeReport {
+                    applied: true,
+                    ..self.report
+                }))
             }
             Outcome::TopologyRefused(TopologyRefusal::DrivesChanged) => Ok(None),
             Outcome::TopologyRefused(refusal) => Err(refused(refusal, &self.report.name)),
@@ -228,7 +276,11 @@ async fn carry_out(
     propose: impl AsyncFn(&Admin, &ChangeRequest) -> RpcResult<Proposal>,
 ) -> RpcResult<ChangeReport> {
     for _ in 0..ATTEMPTS_MAX {
-        if let Some(report) = propose(admin, request).await?.commit(admin, request).await? {
+        if let Some(report) = propose(admin, request)
+            .await?
+            .commit(admin, request)
+            .await?
+        {
             return Ok(report);
         }
     }
@@ -237,18 +289,30 @@ async fn carry_out(
 
 async fn propose_drain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Proposal> {
     let mut proposal = Proposal::new(admin, request, TopologyChange::Drain).await?;
-    let Proposal { command, member, after, .. } = &proposal;
+    let Proposal {
+        command,
+        member,
+        after,
+        ..
+    } = &proposal;
     if !member.record.is_counted() {
         let name = &member.record.name;
-        let message =
-            format!("{name} has not served yet, or is being removed: run `hamster remove --node {name}`");
+        let message = format!(
+            "{name} has not served yet, or is being removed: run `hamster remove --node {name}`"
+        );
         return Err(ErrorCode::FailedPrecondition.with(message));
     }
     let is_new = command.applied_to(&member.record).as_ref() != Some(&member.record);
-    let mut forecast = preview::Forecast::new(after.clone(), &free_space(&status::with_peers(admin).await));
-    admin.metadata.census().for_each(|_| true, |group, count| forecast.add(group, count)).await;
-    let has_drawback =
-        proposal.lowers_protection() || forecast.without_room.blobs > 0 || forecast.weakened.blobs > 0;
+    let mut forecast =
+        preview::Forecast::new(after.clone(), &free_space(&status::with_peers(admin).await));
+    admin
+        .metadata
+        .census()
+        .for_each(|_| true, |group, count| forecast.add(group, count))
+        .await;
+    let has_drawback = proposal.lowers_protection()
+        || forecast.without_room.blobs > 0
+        || forecast.weakened.blobs > 0;
     let report = &mut proposal.report;
     report.facts.push(format!(
         "to move: {}, for which {} are written",
@@ -257,9 +321,9 @@ async fn propose_drain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Prop
     ));
     if forecast.without_room.blobs > 0 {
         let short = Count::from(forecast.without_room);
-        report
-            .facts
-            .push(format!("space is short: the drives that may take the shards have no room for {short}"));
+        report.facts.push(format!(
+            "space is short: the drives that may take the shards have no room for {short}"
+        ));
     }
     if forecast.without_drive.blobs > 0 {
         let blocked = Count::from(forecast.without_drive);
@@ -282,17 +346,35 @@ async fn propose_drain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Prop
 
 async fn propose_undrain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Proposal> {
     let mut proposal = Proposal::new(admin, request, TopologyChange::Undrain).await?;
-    let Proposal { command, member, after, tolerance, report, .. } = &mut proposal;
-    if member.record.drives.iter().any(|drive| Some(drive.number) == command.drive && drive.is_retired) {
+    let Proposal {
+        command,
+        member,
+        after,
+        tolerance,
+        report,
+        ..
+    } = &mut proposal;
+    if member
+        .record
+        .drives
+        .iter()
+        .any(|drive| Some(drive.number) == command.drive && drive.is_retired)
+    {
         return Err(ErrorCode::FailedPrecondition.with(format!(
             "{} was replaced by another drive: to keep it, give its path to `hamster drive add` on its node",
             report.name
         )));
     }
-    if after.drives().iter().any(|drive| command.concerns(drive.id) && drive.role == Role::Draining) {
+    if after
+        .drives()
+        .iter()
+        .any(|drive| command.concerns(drive.id) && drive.role == Role::Draining)
+    {
         report.facts.push(match command.drive {
             Some(_) => "its node is still draining: undrain the node too".to_owned(),
-            None => "a drive that was drained by itself stays so: undrain it with --drive".to_owned(),
+            None => {
+                "a drive that was drained by itself stays so: undrain it with --drive".to_owned()
+            }
         });
     }
     // A further node can raise the profile to one that the zones or the hosts cannot hold as well.
@@ -305,11 +387,17 @@ async fn propose_undrain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
 async fn propose_removal(admin: &Admin, request: &ChangeRequest) -> RpcResult<Proposal> {
     let mut proposal = Proposal::new(admin, request, TopologyChange::Remove).await?;
     let lowers_protection = proposal.lowers_protection();
-    let Proposal { command, topology, report, .. } = &mut proposal;
+    let Proposal {
+        command,
+        topology,
+        report,
+        ..
+    } = &mut proposal;
     (command.force, command.accepted_loss) = (request.force, request.accepted_loss);
     command.unavailable_drives = dependents::unverified_drives(topology);
     let concerned = command.clone();
-    let leaving = |drive: DriveId| concerned.concerns(drive) && topology.layout.position(drive).is_some();
+    let leaving =
+        |drive: DriveId| concerned.concerns(drive) && topology.layout.position(drive).is_some();
     let mut held = BlobCount::default();
     admin
         .metadata
@@ -330,13 +418,18 @@ async fn propose_removal(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
         check_quorum(&status::with_peers(admin).await, command.node, &report.name)?;
     }
     if request.force {
-        let lost =
-            dependents::find(admin, leaving, |drive| dependents::is_dependable(topology, drive)).await?;
+        let lost = dependents::find(admin, leaving, |drive| {
+            dependents::is_dependable(topology, drive)
+        })
+        .await?;
         report.lost = lost.count.into();
         engine::reach!("loss-stated", lost.count.blobs > 0);
         // Before generation 8, apply overlooks some of these blobs.
         if request.confirmed && lost.count.blobs > request.accepted_loss {
-            return Err(refused(TopologyRefusal::WouldLoseData(lost.count), &report.name));
+            return Err(refused(
+                TopologyRefusal::WouldLoseData(lost.count),
+                &report.name,
+            ));
         }
         if lost.count.blobs <= request.accepted_loss {
             // Apply cannot read shards, so it also counts the blobs that were found to survive.
@@ -361,7 +454,9 @@ async fn propose_removal(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
 
 /// Refuses to remove a node if the voters after that would have no quorum of ready nodes.
 fn check_quorum(status: &Status, node: u32, name: &str) -> RpcResult<()> {
-    let Some(raft) = &status.raft else { return check_voters(status, &[], node, name) };
+    let Some(raft) = &status.raft else {
+        return check_voters(status, &[], node, name);
+    };
     if !raft.incoming_voters.is_empty() {
         check_voters(status, &raft.incoming_voters, node, name)?;
     }
@@ -369,11 +464,20 @@ fn check_quorum(status: &Status, node: u32, name: &str) -> RpcResult<()> {
 }
 
 fn check_voters(status: &Status, voters: &[u32], node: u32, name: &str) -> RpcResult<()> {
-    let staying = || status.members.iter().filter(|member| member.number != node && member.is_counted());
-    let mut seats: Vec<_> = staying().filter(|member| voters.contains(&member.number)).collect();
+    let staying = || {
+        status
+            .members
+            .iter()
+            .filter(|member| member.number != node && member.is_counted())
+    };
+    let mut seats: Vec<_> = staying()
+        .filter(|member| voters.contains(&member.number))
+        .collect();
     if voters.contains(&node) {
         // A learner takes over the vote.
-        seats.extend(staying().find(|member| !voters.contains(&member.number) && status.is_ready(member)));
+        seats.extend(
+            staying().find(|member| !voters.contains(&member.number) && status.is_ready(member)),
+        );
     }
     let all = seats.len();
     seats.retain(|member| status.is_ready(member));
@@ -396,10 +500,14 @@ fn check_voters(status: &Status, voters: &[u32], node: u32, name: &str) -> RpcRe
 
 /// Returns the free bytes of the drives whose nodes have reported them.
 fn free_space(status: &Status) -> BTreeMap<DriveId, u64> {
-    let drives =
-        status.members.iter().flat_map(|member| member.drives.iter().map(|drive| (member.number, drive)));
+    let drives = status
+        .members
+        .iter()
+        .flat_map(|member| member.drives.iter().map(|drive| (member.number, drive)));
     drives
-        .filter_map(|(node, it)| Some((DriveId::new(node as u16, it.number as u16), it.free_bytes?)))
+        .filter_map(|(node, it)| {
+            Some((DriveId::new(node as u16, it.number as u16), it.free_bytes?))
+        })
         .collect()
 }
 
@@ -409,7 +517,10 @@ fn find_drive(member: &Member, text: &str) -> RpcResult<u32> {
         drive.state() != DriveState::Removed
             && (text.parse() == Ok(drive.number) || Path::new(text) == Path::new(&drive.path))
     };
-    let (mut found, name) = (member.record.drives.iter().filter(is_named), &member.record.name);
+    let (mut found, name) = (
+        member.record.drives.iter().filter(is_named),
+        &member.record.name,
+    );
     match (found.next(), found.next()) {
         (Some(drive), None) => Ok(drive.number),
         (None, _) => Err(ErrorCode::NotFound.with(format!(
@@ -425,7 +536,11 @@ fn find_drive(member: &Member, text: &str) -> RpcResult<u32> {
 /// Explains why apply refuses a change of `name`, which is a node, a drive or a profile.
 pub(super) fn refused(refusal: TopologyRefusal, name: &str) -> RpcError {
     let can_retry = refusal == TopologyRefusal::DrivesChanged;
-    let code = if can_retry { ErrorCode::Unavailable } else { ErrorCode::FailedPrecondition };
+    let code = if can_retry {
+        ErrorCode::Unavailable
+    } else {
+        ErrorCode::FailedPrecondition
+    };
     code.with(match refusal {
         TopologyRefusal::DrivesChanged => {
             format!("{name} was not changed, because other nodes or drives keep changing: run the command again")
@@ -479,10 +594,16 @@ mod tests {
     fn a_node_is_not_removed_while_the_link_between_the_others_is_down() {
         let mut status = cluster(3);
         report(&mut status, 1).members[2].reachable = false;
-        assert!(check_quorum(&status, 1, "n").is_err_and(|error| error.to_string().contains("faulty link")));
+        assert!(
+            check_quorum(&status, 1, "n")
+                .is_err_and(|error| error.to_string().contains("faulty link"))
+        );
         assert!(check_quorum(&status, 3, "n").is_ok());
         kill(&mut status, 0);
-        assert!(check_quorum(&status, 1, "n").is_err_and(|error| error.to_string().contains("faulty link")));
+        assert!(
+            check_quorum(&status, 1, "n")
+                .is_err_and(|error| error.to_string().contains("faulty link"))
+        );
     }
 
     #[test]
@@ -498,13 +619,25 @@ mod tests {
 
     #[test]
     fn a_drive_is_found_by_number_or_path_unless_that_is_ambiguous() {
-        let drive =
-            |(number, path): (u32, &str)| DriveRecord { number, path: path.into(), ..DriveRecord::default() };
+        let drive = |(number, path): (u32, &str)| DriveRecord {
+            number,
+            path: path.into(),
+            ..DriveRecord::default()
+        };
         let mut drives = Vec::from([(1, "/a"), (2, "/b"), (3, "/b"), (4, "/a")].map(drive));
         drives[0].set_state(DriveState::Removed);
-        let member = Member { number: 1, record: MemberRecord { drives, ..MemberRecord::default() } };
+        let member = Member {
+            number: 1,
+            record: MemberRecord {
+                drives,
+                ..MemberRecord::default()
+            },
+        };
         let find = |text| find_drive(&member, text).map_err(|error| error.code());
         assert_eq!(["2", "/a/"].map(find), [Ok(2), Ok(4)]);
-        assert_eq!(["1", "/b"].map(find), [Err(ErrorCode::NotFound), Err(ErrorCode::InvalidRequest)]);
+        assert_eq!(
+            ["1", "/b"].map(find),
+            [Err(ErrorCode::NotFound), Err(ErrorCode::InvalidRequest)]
+        );
     }
 }

@@ -25,7 +25,11 @@ impl ToleranceChange {
     pub fn between(before: &Rc<Layout>, after: &Rc<Layout>) -> ToleranceChange {
         let now = ToleranceChange::of(before.clone(), after.clone());
         let later = ToleranceChange::of(without_outages(before), without_outages(after));
-        if later.is_reduction() && !now.is_reduction() { later } else { now }
+        if later.is_reduction() && !now.is_reduction() {
+            later
+        } else {
+            now
+        }
     }
 
     fn of(before: Rc<Layout>, after: Rc<Layout>) -> ToleranceChange {
@@ -55,18 +59,32 @@ pub fn profile_change(before: &Rc<Layout>, after: &Rc<Layout>) -> Vec<String> {
     let mut facts = Vec::new();
     let (old, new) = (before.profile(), after.profile());
     if old != new {
-        let [was, is] = [old, new].map(|profile: Profile| profile.shards() as f64 / f64::from(profile.k));
-        facts.push(format!("profile: {old} -> {new}; storage overhead: {was:.2}x -> {is:.2}x"));
+        let [was, is] =
+            [old, new].map(|profile: Profile| profile.shards() as f64 / f64::from(profile.k));
+        facts.push(format!(
+            "profile: {old} -> {new}; storage overhead: {was:.2}x -> {is:.2}x"
+        ));
     }
-    let ToleranceChange { before: was, after: is } = ToleranceChange::between(before, after);
+    let ToleranceChange {
+        before: was,
+        after: is,
+    } = ToleranceChange::between(before, after);
     if old != new || was != is {
         let describe = |((domain, was), (_, is)): ((&str, u32), (&str, u32))| match was.cmp(&is) {
             std::cmp::Ordering::Equal => format!("{domain}s {is}"),
             std::cmp::Ordering::Less => format!("{domain}s {was} -> {is}"),
             std::cmp::Ordering::Greater => format!("{domain}s {was} -> {is} (REDUCED)"),
         };
-        let domains: Vec<String> = was.by_domain().into_iter().zip(is.by_domain()).map(describe).collect();
-        facts.push(format!("failures that the profile tolerates: {}", domains.join(", ")));
+        let domains: Vec<String> = was
+            .by_domain()
+            .into_iter()
+            .zip(is.by_domain())
+            .map(describe)
+            .collect();
+        facts.push(format!(
+            "failures that the profile tolerates: {}",
+            domains.join(", ")
+        ));
     }
     facts
 }
@@ -97,8 +115,15 @@ pub struct Forecast {
 impl Forecast {
     /// Begins a forecast. A drive whose `free` bytes are unknown counts as having room.
     pub fn new(layout: Rc<Layout>, free: &BTreeMap<DriveId, u64>) -> Forecast {
-        let room_of = |id| free.get(&id).map_or(u64::MAX, |free| free.saturating_sub(RESERVE_BYTES));
-        let room = layout.drives().iter().map(|drive| room_of(drive.id)).collect();
+        let room_of = |id| {
+            free.get(&id)
+                .map_or(u64::MAX, |free| free.saturating_sub(RESERVE_BYTES))
+        };
+        let room = layout
+            .drives()
+            .iter()
+            .map(|drive| room_of(drive.id))
+            .collect();
         let restored = Topology::healthy(without_outages(&layout));
         let healthy = Topology::healthy(layout);
         Forecast {
@@ -122,17 +147,25 @@ impl Forecast {
         self.moved += count;
         let before = group.clone();
         while self.must_move(&group) {
-            let Some(action) = next_action(&self.healthy, &group) else { return self.without_drive += count };
+            let Some(action) = next_action(&self.healthy, &group) else {
+                return self.without_drive += count;
+            };
             let size = match action {
                 Action::Move { .. } => group.shard_bytes(count),
                 Action::Reencode { profile, .. } => count.bytes.div_ceil(profile.k.into()),
             };
             for (at, condition) in self.limited.conditions.iter_mut().enumerate() {
                 if condition.is_available() && *condition != Condition::Corrupting {
-                    *condition = if self.room[at] < size { Condition::Full } else { Condition::Up };
+                    *condition = if self.room[at] < size {
+                        Condition::Full
+                    } else {
+                        Condition::Up
+                    };
                 }
             }
-            let Some(action) = next_action(&self.limited, &group) else { return self.without_room += count };
+            let Some(action) = next_action(&self.limited, &group) else {
+                return self.without_room += count;
+            };
             self.take(&mut group, count, action);
         }
         if self.is_weaker(&self.spread(group), &before) {
@@ -150,8 +183,11 @@ impl Forecast {
 
     /// Returns a group as it is once its shards share no more failure domains than necessary.
     fn spread(&self, mut group: Group) -> Group {
-        while let Some(Step { reason: Reason::Spread, action: Action::Move { shard, to }, .. }) =
-            self.healthy.plan(&group)
+        while let Some(Step {
+            reason: Reason::Spread,
+            action: Action::Move { shard, to },
+            ..
+        }) = self.healthy.plan(&group)
         {
             group.drives[shard] = to;
         }
@@ -160,7 +196,11 @@ impl Forecast {
 
     fn must_move(&self, group: &Group) -> bool {
         let layout = &self.healthy.layout;
-        let is_draining = |id: &DriveId| layout.drive(*id).is_some_and(|drive| drive.role == Role::Draining);
+        let is_draining = |id: &DriveId| {
+            layout
+                .drive(*id)
+                .is_some_and(|drive| drive.role == Role::Draining)
+        };
         group.drives.iter().any(is_draining)
             || !layout.may_keep(group.profile, group.wanted(layout.profile()))
     }
@@ -171,19 +211,31 @@ impl Forecast {
         let (released, written) = match action {
             Action::Move { shard, to } => {
                 group.damaged &= !(1 << shard);
-                (vec![std::mem::replace(&mut group.drives[shard], to)], vec![to])
+                (
+                    vec![std::mem::replace(&mut group.drives[shard], to)],
+                    vec![to],
+                )
             }
             Action::Reencode { profile, to } => {
                 (group.profile, group.damaged, group.is_provisional) = (profile, 0, false);
-                (std::mem::replace(&mut group.drives, to.clone()).to_vec(), to.to_vec())
+                (
+                    std::mem::replace(&mut group.drives, to.clone()).to_vec(),
+                    to.to_vec(),
+                )
             }
         };
         let (layout, size) = (&self.healthy.layout, group.shard_bytes(count));
-        for at in written.into_iter().filter_map(|drive| layout.position(drive)) {
+        for at in written
+            .into_iter()
+            .filter_map(|drive| layout.position(drive))
+        {
             self.room[at] = self.room[at].saturating_sub(size);
             self.written_bytes += size;
         }
-        for at in released.into_iter().filter_map(|drive| layout.position(drive)) {
+        for at in released
+            .into_iter()
+            .filter_map(|drive| layout.position(drive))
+        {
             self.room[at] = self.room[at].saturating_add(old_size);
         }
     }
@@ -191,17 +243,28 @@ impl Forecast {
 
 /// Returns a group's next step, unless that is optional.
 fn next_action(topology: &Topology, group: &Group) -> Option<Action> {
-    topology.plan(group).filter(|step| step.reason <= Reason::Drain).map(|step| step.action)
+    topology
+        .plan(group)
+        .filter(|step| step.reason <= Reason::Drain)
+        .map(|step| step.action)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use engine::placement::layout::Policy;
 
-    const PINNED: Policy =
-        Policy { pinned: Some(Profile { k: 2, m: 1 }), kept: None, optimize_to: None, is_legacy: false };
-    const BLOBS: BlobCount = BlobCount { blobs: 3, bytes: 600 };
+    use super::*;
+
+    const PINNED: Policy = Policy {
+        pinned: Some(Profile { k: 2, m: 1 }),
+        kept: None,
+        optimize_to: None,
+        is_legacy: false,
+    };
+    const BLOBS: BlobCount = BlobCount {
+        blobs: 3,
+        bytes: 600,
+    };
 
     fn layout(drives: &[(u16, u16, Role)]) -> Rc<Layout> {
         let drive = |&(node, number, role): &(u16, u16, Role)| LayoutDrive {
@@ -212,7 +275,10 @@ mod tests {
             file_system: None,
             role,
         };
-        Rc::new(Layout::new(drives.iter().map(drive).collect(), Policy::default()))
+        Rc::new(Layout::new(
+            drives.iter().map(drive).collect(),
+            Policy::default(),
+        ))
     }
 
     /// Forecasts one 2+1 group on drive 1 of the nodes 1 to 3, given the room of each drive.
@@ -223,14 +289,31 @@ mod tests {
             .map(|(drive, room)| (DriveId::new(drive.0, drive.1), room + RESERVE_BYTES));
         let mut forecast = Forecast::new(layout(drives), &free.collect());
         let drives = (1..=3).map(|node| DriveId::new(node, 1)).collect();
-        forecast.add(Group { profile: Profile { k: 2, m: 1 }, drives, ..Group::first_of(0) }, BLOBS);
-        (forecast.written_bytes, forecast.without_room.blobs, forecast.without_drive.blobs)
+        forecast.add(
+            Group {
+                profile: Profile { k: 2, m: 1 },
+                drives,
+                ..Group::first_of(0)
+            },
+            BLOBS,
+        );
+        (
+            forecast.written_bytes,
+            forecast.without_room.blobs,
+            forecast.without_drive.blobs,
+        )
     }
 
     #[test]
     fn with_as_many_nodes_as_shards_only_the_same_node_can_take_a_drives_shards() {
         use Role::{Active, Draining};
-        let drives = [(1, 1, Draining), (1, 2, Active), (2, 1, Active), (2, 2, Active), (3, 1, Active)];
+        let drives = [
+            (1, 1, Draining),
+            (1, 2, Active),
+            (2, 1, Active),
+            (2, 2, Active),
+            (3, 1, Active),
+        ];
         assert_eq!(forecast(&drives, &[0, 300, 0, 0, 0]), (300, 0, 0));
         assert_eq!(forecast(&drives, &[0, 299, 9000, 9000, 9000]), (0, 3, 0));
     }
@@ -242,7 +325,15 @@ mod tests {
         assert_eq!(forecast(&drives, &[600, 600, 0]), (1200, 0, 0));
         assert_eq!(forecast(&drives, &[600, 599, 0]), (0, 3, 0));
         assert_eq!(
-            forecast(&[(1, 1, Active), (2, 1, Active), (3, 1, Draining), (4, 1, Out)], &[9000; 4]),
+            forecast(
+                &[
+                    (1, 1, Active),
+                    (2, 1, Active),
+                    (3, 1, Draining),
+                    (4, 1, Out)
+                ],
+                &[9000; 4]
+            ),
             (0, 0, 3)
         );
     }
@@ -261,14 +352,27 @@ mod tests {
                         zone: (node % 3).to_string(),
                         host: node.to_string(),
                         file_system: None,
-                        role: if is_drained { Role::Draining } else { Role::Active },
+                        role: if is_drained {
+                            Role::Draining
+                        } else {
+                            Role::Active
+                        },
                     });
                 }
             }
             let layout = Layout::new(drives, PINNED);
             let mut forecast = Forecast::new(Rc::new(layout), &BTreeMap::new());
-            let drives = (1..=3).flat_map(|node| [1, 2].map(|number| DriveId::new(node, number))).collect();
-            forecast.add(Group { profile: Profile { k: 4, m: 2 }, drives, ..Group::first_of(0) }, BLOBS);
+            let drives = (1..=3)
+                .flat_map(|node| [1, 2].map(|number| DriveId::new(node, number)))
+                .collect();
+            forecast.add(
+                Group {
+                    profile: Profile { k: 4, m: 2 },
+                    drives,
+                    ..Group::first_of(0)
+                },
+                BLOBS,
+            );
             forecast.weakened
         };
         assert_eq!(weakened(2), BLOBS);
@@ -278,9 +382,17 @@ mod tests {
     /// Forecasts a 4+2 group on three nodes with two drives each and the profile 2+1. The last drive drains, and the first has
     /// this role. Returns the blobs that are weakened.
     fn weakened_by_less_parity(first_role: Role) -> BlobCount {
-        let ids: Vec<DriveId> =
-            (1..=3).flat_map(|node| [1, 2].map(|number| DriveId::new(node, number))).collect();
-        let roles = [first_role, Role::Active, Role::Active, Role::Active, Role::Active, Role::Draining];
+        let ids: Vec<DriveId> = (1..=3)
+            .flat_map(|node| [1, 2].map(|number| DriveId::new(node, number)))
+            .collect();
+        let roles = [
+            first_role,
+            Role::Active,
+            Role::Active,
+            Role::Active,
+            Role::Active,
+            Role::Draining,
+        ];
         let drives = ids.iter().zip(roles).map(|(id, role)| LayoutDrive {
             id: *id,
             weight: 1,
@@ -292,7 +404,14 @@ mod tests {
         let layout = Layout::new(drives.collect(), PINNED);
         let mut forecast = Forecast::new(Rc::new(layout), &BTreeMap::new());
         let drives = ids.into_iter().collect();
-        forecast.add(Group { profile: Profile { k: 4, m: 2 }, drives, ..Group::first_of(0) }, BLOBS);
+        forecast.add(
+            Group {
+                profile: Profile { k: 4, m: 2 },
+                drives,
+                ..Group::first_of(0)
+            },
+            BLOBS,
+        );
         forecast.weakened
     }
 
@@ -308,15 +427,19 @@ mod tests {
 
     /// Returns a layout with one node for each letter, in the zone of that name. The last nodes have these roles.
     fn zoned(zones: &str, last_roles: &[Role]) -> Rc<Layout> {
-        let roles = std::iter::repeat_n(&Role::Active, zones.len() - last_roles.len()).chain(last_roles);
-        let drives = (1..).zip(zones.chars()).zip(roles).map(|((node, zone), role)| LayoutDrive {
-            id: DriveId::new(node, 0),
-            weight: 1,
-            zone: zone.to_string(),
-            host: node.to_string(),
-            file_system: None,
-            role: *role,
-        });
+        let roles =
+            std::iter::repeat_n(&Role::Active, zones.len() - last_roles.len()).chain(last_roles);
+        let drives = (1..)
+            .zip(zones.chars())
+            .zip(roles)
+            .map(|((node, zone), role)| LayoutDrive {
+                id: DriveId::new(node, 0),
+                weight: 1,
+                zone: zone.to_string(),
+                host: node.to_string(),
+                file_system: None,
+                role: *role,
+            });
         Rc::new(Layout::new(drives.collect(), Policy::default()))
     }
 
@@ -328,7 +451,10 @@ mod tests {
             let before = zoned("aabc", &[role]);
             let after = zoned("aabc", &[Draining]);
             assert_eq!(before.profile(), after.profile());
-            assert!(ToleranceChange::between(&before, &after).is_reduction(), "{role:?}");
+            assert!(
+                ToleranceChange::between(&before, &after).is_reduction(),
+                "{role:?}"
+            );
             assert!(profile_change(&before, &after)[0].contains("zones 1 -> 0 (REDUCED)"));
             assert!(
                 !ToleranceChange::between(&zoned("abca", &[role]), &zoned("abca", &[Draining]))
@@ -343,7 +469,10 @@ mod tests {
         let two = layout(&[(1, 1, Active), (2, 1, Active)]);
         assert!(profile_change(&two, &two).is_empty());
         let facts = profile_change(&two, &layout(&[(1, 1, Active), (2, 1, Draining)]));
-        assert_eq!(facts[0], "profile: 1+1 -> 1+0; storage overhead: 2.00x -> 1.00x");
+        assert_eq!(
+            facts[0],
+            "profile: 1+1 -> 1+0; storage overhead: 2.00x -> 1.00x"
+        );
         assert!(facts[1].contains("nodes 1 -> 0 (REDUCED)"), "{facts:?}");
     }
 }

@@ -58,16 +58,24 @@ pub fn run(Flags { remote, watch }: &Flags, out: Out<'_>) -> Result<()> {
 
 /// Adds the time to a text. For a terminal, cuts it to the window and makes it overwrite the previous one.
 fn frame(text: &str) -> String {
-    let (text, terminal) = (format!("{}\n{}", iso8601_string(unix_ms()), text.trim_end()), std::io::stdout());
+    let (text, terminal) = (
+        format!("{}\n{}", iso8601_string(unix_ms()), text.trim_end()),
+        std::io::stdout(),
+    );
     if !terminal.is_terminal() {
         return format!("{text}\n");
     }
-    let size =
-        rustix::termios::tcgetwinsize(&terminal).ok().filter(|size| size.ws_row > 1 && size.ws_col > 1);
-    let (rows, columns) =
-        size.map_or((usize::MAX, usize::MAX), |size| (size.ws_row.into(), size.ws_col.into()));
-    let lines: Vec<String> =
-        text.lines().take(rows - 1).map(|line| line.chars().take(columns - 1).collect()).collect();
+    let size = rustix::termios::tcgetwinsize(&terminal)
+        .ok()
+        .filter(|size| size.ws_row > 1 && size.ws_col > 1);
+    let (rows, columns) = size.map_or((usize::MAX, usize::MAX), |size| {
+        (size.ws_row.into(), size.ws_col.into())
+    });
+    let lines: Vec<String> = text
+        .lines()
+        .take(rows - 1)
+        .map(|line| line.chars().take(columns - 1).collect())
+        .collect();
     // Cursor home; erase the rest of each line, and of the screen.
     format!("\x1b[H{}\x1b[J", lines.join("\x1b[K\n"))
 }

@@ -16,10 +16,16 @@ impl Page {
         let (mut line, mut label) = (Vec::new(), label);
         let mut flush = |line: &mut Vec<char>| {
             let text: String = line.drain(..).collect();
-            self.0.push_str(&format!("{:<LABEL_WIDTH$}{text}\n", std::mem::take(&mut label)));
+            self.0.push_str(&format!(
+                "{:<LABEL_WIDTH$}{text}\n",
+                std::mem::take(&mut label)
+            ));
         };
         // Errors can quote object keys, whose control characters must not reach the terminal.
-        for word in text.split(|it: char| it == ' ' || it.is_control()).filter(|word| !word.is_empty()) {
+        for word in text
+            .split(|it: char| it == ' ' || it.is_control())
+            .filter(|word| !word.is_empty())
+        {
             for piece in word.chars().collect::<Vec<_>>().chunks(ROOM) {
                 if !line.is_empty() && line.len() + 1 + piece.len() > ROOM {
                     flush(&mut line);
@@ -32,19 +38,33 @@ impl Page {
     }
 
     /// Writes an empty line, then left-aligned columns two spaces apart. The widest columns are shortened to fit.
-    pub fn table<const N: usize>(&mut self, heads: [&str; N], rows: impl IntoIterator<Item = [String; N]>) {
+    pub fn table<const N: usize>(
+        &mut self,
+        heads: [&str; N],
+        rows: impl IntoIterator<Item = [String; N]>,
+    ) {
         let rows: Vec<[String; N]> = [heads.map(str::to_owned)].into_iter().chain(rows).collect();
         let mut widths: [usize; N] = std::array::from_fn(|at| {
-            rows.iter().map(|row| row[at].chars().count()).max().unwrap_or_default()
+            rows.iter()
+                .map(|row| row[at].chars().count())
+                .max()
+                .unwrap_or_default()
         });
         while widths.iter().sum::<usize>() + 2 * (N - 1) > WIDTH {
-            widths.iter_mut().max().into_iter().for_each(|widest| *widest -= 1);
+            widths
+                .iter_mut()
+                .max()
+                .into_iter()
+                .for_each(|widest| *widest -= 1);
         }
         self.0.push('\n');
         for row in rows {
-            let cells =
-                row.iter().zip(widths).map(|(cell, width)| format!("{:<width$}", shorten(cell, width)));
-            self.0.push_str(cells.collect::<Vec<_>>().join("  ").trim_end());
+            let cells = row
+                .iter()
+                .zip(widths)
+                .map(|(cell, width)| format!("{:<width$}", shorten(cell, width)));
+            self.0
+                .push_str(cells.collect::<Vec<_>>().join("  ").trim_end());
             self.0.push('\n');
         }
     }
@@ -57,5 +77,9 @@ fn shorten(text: &str, width: usize) -> String {
         return text.to_owned();
     }
     let (head, tail) = (width.saturating_sub(1) / 2, width / 2);
-    all[..head].iter().chain(&['~']).chain(&all[all.len() - tail..]).collect()
+    all[..head]
+        .iter()
+        .chain(&['~'])
+        .chain(&all[all.len() - tail..])
+        .collect()
 }

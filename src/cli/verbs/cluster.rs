@@ -4,7 +4,8 @@ use clap::Args;
 
 use crate::cli::remote::{Connection, Remote};
 use crate::cli::{
-    Verb, can_stop, damaged, drive, flags, jobs, metrics, profile, quota, status, topology, trace, tune,
+    Verb, can_stop, damaged, drive, flags, jobs, metrics, profile, quota, status, topology, trace,
+    tune,
 };
 
 /// The verbs of the groups `observe` and `operate`.

@@ -7,8 +7,8 @@ use clap::Args;
 
 use super::remote::Connection;
 use super::{
-    Verb, encrypt, flags, help, init, join, key, manual, quickstart, rotate_ca, rotate_key, serve, token,
-    version,
+    Verb, encrypt, flags, help, init, join, key, manual, quickstart, rotate_ca, rotate_key, serve,
+    token, version,
 };
 
 /// The groups of verbs, in the order that help lists them.

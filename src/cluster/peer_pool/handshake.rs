@@ -22,7 +22,8 @@ use super::PeerPool;
 use crate::cluster::roster::{PeerId, REMOVED, Verdict};
 use crate::cluster::server::with_timeout;
 use crate::cluster::{
-    ErrorCode, Hello, MemberList, PURPOSE_CONTROL, PURPOSE_RAFT, RpcError, RpcKind, RpcResult, encode,
+    ErrorCode, Hello, MemberList, PURPOSE_CONTROL, PURPOSE_RAFT, RpcError, RpcKind, RpcResult,
+    encode,
 };
 use crate::error::Error;
 use crate::fatal;
@@ -30,7 +31,8 @@ use crate::fatal;
 /// The time limit of a dial, including the handshake.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a data link waits for the Raft link to the same process, and how often it checks.
-const RAFT_LINK_WAIT: (Duration, Duration) = (Duration::from_millis(1500), Duration::from_millis(5));
+const RAFT_LINK_WAIT: (Duration, Duration) =
+    (Duration::from_millis(1500), Duration::from_millis(5));
 /// A starting process exits if a peer reports another process of its node for this long. The links of a dead process
 /// time out sooner.
 const DUPLICATE_TIMEOUT: Duration = Duration::from_secs(6);
@@ -63,8 +65,16 @@ impl PeerPool {
     /// call.
     pub(super) fn peer_id(&self, hello: &Hello, key: Vec<u8>) -> PeerId {
         let is_command = hello.purpose == PURPOSE_CONTROL && hello.number == 0;
-        let number = if is_command { self.number } else { u16::try_from(hello.number).unwrap_or_default() };
-        PeerId { node: NodeId(hello.node.as_slice().try_into().unwrap_or_default()), key, number }
+        let number = if is_command {
+            self.number
+        } else {
+            u16::try_from(hello.number).unwrap_or_default()
+        };
+        PeerId {
+            node: NodeId(hello.node.as_slice().try_into().unwrap_or_default()),
+            key,
+            number,
+        }
     }
 
     pub(super) fn verdict(&self, peer: &PeerId) -> Verdict {
@@ -75,7 +85,11 @@ impl PeerPool {
     pub async fn authorize(&self, hello: &Hello, key: &[u8]) -> RpcResult<Hello> {
         let peer = self.peer_id(hello, key.to_vec());
         let verdict = self.verdict(&peer);
-        let code = if verdict == Verdict::Refused(REMOVED) { ErrorCode::Removed } else { ErrorCode::Denied };
+        let code = if verdict == Verdict::Refused(REMOVED) {
+            ErrorCode::Removed
+        } else {
+            ErrorCode::Denied
+        };
         let reply = match (verdict, hello.purpose) {
             (Verdict::Refused(reason), _) => Err(io::Error::other(reason)),
             (Verdict::Member, PURPOSE_CONTROL) => Ok(Hello::default()),
@@ -102,22 +116,40 @@ impl PeerPool {
             let is_ca_trusted = verdict == Verdict::Unknown && !self.roster.borrow().has_removed();
             if is_ca_trusted {
                 // A directory copied before the cluster grew forms a quorum alone, and knows none of the members.
-                raft.check_last_seen(&hello.last_seen.unwrap_or_default(), false).await?;
+                raft.check_last_seen(&hello.last_seen.unwrap_or_default(), false)
+                    .await?;
             }
-            let is_accepted = is_ca_trusted && !raft.is_current() || self.is_vouched_for(peer).await;
+            let is_accepted =
+                is_ca_trusted && !raft.is_current() || self.is_vouched_for(peer).await;
             if !is_accepted {
-                return Err(io::Error::other(if verdict == Verdict::OtherKey { OTHER_KEY } else { UNKNOWN }));
+                return Err(io::Error::other(if verdict == Verdict::OtherKey {
+                    OTHER_KEY
+                } else {
+                    UNKNOWN
+                }));
             }
-            if self.handshakes.guests.borrow_mut().insert(peer.number, (peer.clone(), now())).is_some() {
+            if self
+                .handshakes
+                .guests
+                .borrow_mut()
+                .insert(peer.number, (peer.clone(), now()))
+                .is_some()
+            {
                 self.raft_links.close(peer.number);
             }
         }
         let last_seen = raft.last_seen(peer.number).await?;
         let duplicate = self.is_duplicate(peer.number, hello.nonce, &last_seen);
         if !duplicate {
-            raft.check_last_seen(&hello.last_seen.unwrap_or_default(), !is_guest).await?;
+            raft.check_last_seen(&hello.last_seen.unwrap_or_default(), !is_guest)
+                .await?;
         }
-        Ok(Hello { nonce: self.nonce, last_seen: Some(last_seen), duplicate, ..Hello::default() })
+        Ok(Hello {
+            nonce: self.nonce,
+            last_seen: Some(last_seen),
+            duplicate,
+            ..Hello::default()
+        })
     }
 
     /// Whether a connected member lists the peer as a member.
@@ -130,13 +162,16 @@ impl PeerPool {
         });
         let list_members = |(_, member): (u16, MemberRecord)| {
             let (dialler, request) = (self.dialler(), encode(RpcKind::ListMembers, &()));
-            spawn(
-                async move { dialler.call::<MemberList>(&member, &request, RpcKind::MemberList as u16).await },
-            )
+            spawn(async move {
+                dialler
+                    .call::<MemberList>(&member, &request, RpcKind::MemberList as u16)
+                    .await
+            })
         };
         let calls: Vec<_> = connected.map(list_members).collect();
-        let is_peer =
-            |record: &MemberRecord| record.node_id.to_bytes() == peer.node.0 && record.has_key(&peer.key);
+        let is_peer = |record: &MemberRecord| {
+            record.node_id.to_bytes() == peer.node.0 && record.has_key(&peer.key)
+        };
         for call in calls {
             let list = call.await.and_then(Result::ok).unwrap_or_default();
             if list.members.get(&peer.number.into()).is_some_and(is_peer) {
@@ -149,7 +184,8 @@ impl PeerPool {
     /// Whether another process of a member is connected, and `nonce` is not that of the member's committed incarnation.
     fn is_duplicate(&self, member: u16, nonce: u64, last_seen: &LastSeen) -> bool {
         let connected = self.handshakes.nonces.borrow().get(&member).copied();
-        let is_another = connected.is_some_and(|connected| ![0, connected, last_seen.nonce].contains(&nonce));
+        let is_another =
+            connected.is_some_and(|connected| ![0, connected, last_seen.nonce].contains(&nonce));
         is_another && self.raft_links.link(member).is_some()
     }
 
@@ -167,7 +203,10 @@ impl PeerPool {
         let deadline = now() + limit;
         while now() < deadline {
             // The peer responds to pings only after it has checked this node's last-seen state.
-            let is_linked = self.raft_links.link(peer.number).is_some_and(|link| link.round_trip().is_some())
+            let is_linked = self
+                .raft_links
+                .link(peer.number)
+                .is_some_and(|link| link.round_trip().is_some())
                 && self.handshakes.nonces.borrow().get(&peer.number) == Some(&nonce);
             if (is_linked || nonce == 0) && self.verdict(peer) == Verdict::Member {
                 return Ok(Hello::default());
@@ -180,25 +219,42 @@ impl PeerPool {
     /// Disconnects the guests that have turned out not to be members.
     pub fn evict_guests(&self) {
         let is_current = self.raft().is_ok_and(RpcHandler::is_current);
-        self.handshakes.guests.borrow_mut().retain(|number, (peer, since)| {
-            if !is_current {
-                *since = now();
-            }
-            match self.verdict(peer) {
-                Verdict::Unknown | Verdict::OtherKey if since.elapsed() < GUEST_TIMEOUT => return true,
-                Verdict::Member => {}
-                _ => self.raft_links.close(*number),
-            }
-            false
-        });
+        self.handshakes
+            .guests
+            .borrow_mut()
+            .retain(|number, (peer, since)| {
+                if !is_current {
+                    *since = now();
+                }
+                match self.verdict(peer) {
+                    Verdict::Unknown | Verdict::OtherKey if since.elapsed() < GUEST_TIMEOUT => {
+                        return true;
+                    }
+                    Verdict::Member => {}
+                    _ => self.raft_links.close(*number),
+                }
+                false
+            });
     }
 
     /// Connects to a member.
-    pub(super) async fn dial(&self, member: u16, address: &str, purpose: u32) -> io::Result<Stream> {
+    pub(super) async fn dial(
+        &self,
+        member: u16,
+        address: &str,
+        purpose: u32,
+    ) -> io::Result<Stream> {
         if purpose != PURPOSE_RAFT {
-            let dialled = with_timeout(DIAL_TIMEOUT, self.connect_to(member, address, purpose, None)).await;
+            let dialled = with_timeout(
+                DIAL_TIMEOUT,
+                self.connect_to(member, address, purpose, None),
+            )
+            .await;
             // Without a Raft link the failure is expected, and has already been logged.
-            if self.raft_links.link(member).is_some_and(|link| link.round_trip().is_some())
+            if self
+                .raft_links
+                .link(member)
+                .is_some_and(|link| link.round_trip().is_some())
                 && self.data_links.link(member).is_none()
                 && let Err(error) = &dialled
             {
@@ -212,16 +268,21 @@ impl PeerPool {
             let connect = self.connect_to(member, address, purpose, Some(last_seen));
             let (stream, hello) = with_timeout(DIAL_TIMEOUT, connect).await?;
             if self.is_duplicate(member, hello.nonce, &last_seen) {
-                return Err(io::Error::other("a duplicate process of that member listens at this address"));
+                return Err(io::Error::other(
+                    "a duplicate process of that member listens at this address",
+                ));
             }
-            raft.check_last_seen(&hello.last_seen.unwrap_or_default(), true).await?;
+            raft.check_last_seen(&hello.last_seen.unwrap_or_default(), true)
+                .await?;
             if hello.duplicate {
                 return Err(io::Error::other(DUPLICATE));
             }
             self.bind_process(member, hello.nonce);
             Ok(stream)
         };
-        dialled.await.inspect_err(|error| self.report_failure(member, address, error))
+        dialled
+            .await
+            .inspect_err(|error| self.report_failure(member, address, error))
     }
 
     async fn connect_to(
@@ -231,8 +292,16 @@ impl PeerPool {
         purpose: u32,
         last_seen: Option<LastSeen>,
     ) -> io::Result<(Stream, Hello)> {
-        let record = self.roster.borrow().members().get(&member).cloned().ok_or(io::ErrorKind::NotFound)?;
-        self.dialler.connect(address, &record, purpose, last_seen).await
+        let record = self
+            .roster
+            .borrow()
+            .members()
+            .get(&member)
+            .cloned()
+            .ok_or(io::ErrorKind::NotFound)?;
+        self.dialler
+            .connect(address, &record, purpose, last_seen)
+            .await
     }
 
     /// Logs a failed dial unless the error is unchanged. Exits if this node was removed, or if this process is a
@@ -244,16 +313,33 @@ impl PeerPool {
         }
         let mut failures = self.handshakes.failures.borrow_mut();
         let Some((_, since)) = failures.get(&member).filter(|(last, _)| *last == reason) else {
-            let record = self.roster.borrow().members().get(&member).cloned().unwrap_or_default();
-            if record.state() == MemberState::Joining && error.kind() == io::ErrorKind::ConnectionRefused {
-                tracing::info!("the new member {} does not listen at {address} yet", record.name);
+            let record = self
+                .roster
+                .borrow()
+                .members()
+                .get(&member)
+                .cloned()
+                .unwrap_or_default();
+            if record.state() == MemberState::Joining
+                && error.kind() == io::ErrorKind::ConnectionRefused
+            {
+                tracing::info!(
+                    "the new member {} does not listen at {address} yet",
+                    record.name
+                );
             } else {
-                tracing::warn!("cannot connect to member {member} ({}) at {address}: {reason}", record.name);
+                tracing::warn!(
+                    "cannot connect to member {member} ({}) at {address}: {reason}",
+                    record.name
+                );
             }
             failures.insert(member, (reason, now()));
             return;
         };
-        if reason == DUPLICATE && since.elapsed() > DUPLICATE_TIMEOUT && !self.handshakes.has_started.get() {
+        if reason == DUPLICATE
+            && since.elapsed() > DUPLICATE_TIMEOUT
+            && !self.handshakes.has_started.get()
+        {
             drop(failures);
             fatal::exit(&Error::refused(format!(
                 "this data directory is a stale copy: member {member} reports that {DUPLICATE}. To test a backup, start it where \

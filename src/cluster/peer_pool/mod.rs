@@ -53,7 +53,12 @@ impl Handover {
         let (senders, inboxes) = mailboxes(cores, HANDOVER_QUEUE_MAX);
         let senders: Arc<[_]> = senders.into();
         let health = PeerHealthTable::default();
-        let part = |(core, inbox)| Handover { core, inboxes: senders.clone(), inbox, health: health.clone() };
+        let part = |(core, inbox)| Handover {
+            core,
+            inboxes: senders.clone(),
+            inbox,
+            health: health.clone(),
+        };
         inboxes.into_iter().enumerate().map(part).collect()
     }
 }
@@ -80,16 +85,33 @@ pub struct PeerPool {
 
 impl PeerPool {
     /// Starts the links of a core with this byte store.
-    pub fn start(local: &LocalNode, handover: Handover, bytes: &ByteStore, nonce: u64) -> Rc<PeerPool> {
-        let Handover { core, inboxes, inbox, health } = handover;
-        let dialler =
-            Rc::new(Dialler::new(local.cluster_tls.clone(), &local.record, core, inboxes.len(), nonce));
+    pub fn start(
+        local: &LocalNode,
+        handover: Handover,
+        bytes: &ByteStore,
+        nonce: u64,
+    ) -> Rc<PeerPool> {
+        let Handover {
+            core,
+            inboxes,
+            inbox,
+            health,
+        } = handover;
+        let dialler = Rc::new(Dialler::new(
+            local.cluster_tls.clone(),
+            &local.record,
+            core,
+            inboxes.len(),
+            nonce,
+        ));
         let links = |this: &Weak<PeerPool>, purpose, serve: Serve| {
             let this = this.clone();
             let dial = move |number, address: String| -> BoxedLocal<io::Result<Stream>> {
                 let this = this.upgrade();
                 Box::pin(async move {
-                    this.ok_or(io::ErrorKind::NotConnected)?.dial(number, &address, purpose).await
+                    this.ok_or(io::ErrorKind::NotConnected)?
+                        .dial(number, &address, purpose)
+                        .await
                 })
             };
             Links::new(Box::new(dial), serve, health.clone())
@@ -132,7 +154,10 @@ impl PeerPool {
 
     /// Returns the transport through which Raft calls the other members.
     pub fn peers(&self) -> Rc<dyn Peers> {
-        Rc::new(RaftLinks { own: self.number, links: self.raft_links.clone() })
+        Rc::new(RaftLinks {
+            own: self.number,
+            links: self.raft_links.clone(),
+        })
     }
 
     /// Sets the handler of Raft messages and dials the Raft links. Until then, Raft requests get no response.
@@ -172,8 +197,15 @@ impl PeerPool {
     /// Applies a new member list to the roster, the links and the placement layout. Exits if this node was removed.
     pub fn update_members(&self, members: &[Member], settings: &SettingsRecord) {
         let is_member = |member: &&Member| member.record.state() != MemberState::Removed;
-        members.iter().for_each(|member| self.roster.borrow_mut().update(member.number, &member.record));
-        if members.iter().any(|member| member.number == self.number && !is_member(&member)) {
+        members.iter().for_each(|member| {
+            self.roster
+                .borrow_mut()
+                .update(member.number, &member.record)
+        });
+        if members
+            .iter()
+            .any(|member| member.number == self.number && !is_member(&member))
+        {
             fatal::exit(&Error::refused(REMOVED));
         }
         self.evict_guests();
@@ -185,9 +217,17 @@ impl PeerPool {
     /// Dials the members, and disconnects those that were removed.
     fn sync_links(&self) {
         let roster = self.roster.borrow();
-        for (number, record) in roster.members().iter().filter(|(number, _)| **number != self.number) {
-            for links in
-                self.raft_handler.get().map(|_| &self.raft_links).into_iter().chain([&self.data_links])
+        for (number, record) in roster
+            .members()
+            .iter()
+            .filter(|(number, _)| **number != self.number)
+        {
+            for links in self
+                .raft_handler
+                .get()
+                .map(|_| &self.raft_links)
+                .into_iter()
+                .chain([&self.data_links])
             {
                 match record.state() {
                     MemberState::Removed => links.forget(*number),
@@ -207,7 +247,11 @@ impl PeerPool {
     /// Returns [`Self::members`] as a message for another node.
     pub fn member_list(&self) -> MemberList {
         MemberList {
-            members: self.members().into_iter().map(|member| (member.number.into(), member.record)).collect(),
+            members: self
+                .members()
+                .into_iter()
+                .map(|member| (member.number.into(), member.record))
+                .collect(),
         }
     }
 
@@ -219,39 +263,79 @@ impl PeerPool {
     /// Returns the statistics of this core's links, per member.
     pub fn stats(&self) -> Vec<PeerStats> {
         let members = self.members.borrow();
-        let name =
-            |node: u16| members.iter().find(|member| member.number == node).map(|it| it.record.name.clone());
-        let stats_of = |carries: &'static str, links: &Links| {
-            let describe = |peer: Peer| name(peer.node).map(|name| PeerStats { name, link: carries, peer });
-            links.peers().into_iter().filter_map(describe).collect::<Vec<_>>()
+        let name = |node: u16| {
+            members
+                .iter()
+                .find(|member| member.number == node)
+                .map(|it| it.record.name.clone())
         };
-        [stats_of("data", &self.data_links), stats_of("raft", &self.raft_links)].concat()
+        let stats_of = |carries: &'static str, links: &Links| {
+            let describe = |peer: Peer| {
+                name(peer.node).map(|name| PeerStats {
+                    name,
+                    link: carries,
+                    peer,
+                })
+            };
+            links
+                .peers()
+                .into_iter()
+                .filter_map(describe)
+                .collect::<Vec<_>>()
+        };
+        [
+            stats_of("data", &self.data_links),
+            stats_of("raft", &self.raft_links),
+        ]
+        .concat()
     }
 }
 
 /// Returns the roster that a node uses until it has read its metadata: itself, and the members at the time of its join.
-fn initial_roster(LocalNode { record, public_key, .. }: &LocalNode) -> Roster {
+fn initial_roster(
+    LocalNode {
+        record, public_key, ..
+    }: &LocalNode,
+) -> Roster {
     let mut roster = Roster::default();
     for (number, member) in &record.members {
         roster.update(u16::try_from(*number).unwrap_or_default(), member);
     }
     let (node_id, public_key) = (record.node_id().0.into(), public_key.clone());
-    roster.update(record.number(), &MemberRecord { node_id, public_key, ..MemberRecord::default() });
+    roster.update(
+        record.number(),
+        &MemberRecord {
+            node_id,
+            public_key,
+            ..MemberRecord::default()
+        },
+    );
     roster
 }
 
 /// Handles the Raft request on one channel.
 async fn handle_raft_request(handler: RpcHandler, member: u16, mut channel: Channel) {
-    let Ok(request) = channel.receive().await else { return };
+    let Ok(request) = channel.receive().await else {
+        return;
+    };
     // If the request fails, the member sees the channel close without a response.
     let kind = request.kind;
     match handler.handle(member, request).await {
         // The member retries if the response does not reach it.
         Ok(response) => drop(channel.finish(response).await),
-        Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
-            tracing::debug!("cannot handle a Raft message of kind {kind} from member {member} now: {error}");
+        Err(error)
+            if matches!(
+                error.kind(),
+                io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut
+            ) =>
+        {
+            tracing::debug!(
+                "cannot handle a Raft message of kind {kind} from member {member} now: {error}"
+            );
         }
-        Err(error) => tracing::warn!("refused a Raft message of kind {kind} from member {member}: {error}"),
+        Err(error) => {
+            tracing::warn!("refused a Raft message of kind {kind} from member {member}: {error}")
+        }
     }
 }
 
@@ -278,17 +362,25 @@ impl Peers for RaftLinks {
     }
 
     fn round_trip(&self, member: u64) -> Duration {
-        let link = u16::try_from(member).ok().and_then(|number| self.links.link(number));
+        let link = u16::try_from(member)
+            .ok()
+            .and_then(|number| self.links.link(number));
         link.map_or(Duration::ZERO, |link| link.min_round_trip())
     }
 
     fn connected(&self) -> Vec<u64> {
         let peers = self.links.peers().into_iter();
-        peers.filter(|peer| peer.is_reachable && peer.node != self.own).map(|peer| peer.node.into()).collect()
+        peers
+            .filter(|peer| peer.is_reachable && peer.node != self.own)
+            .map(|peer| peer.node.into())
+            .collect()
     }
 
     fn faulty_links(&self) -> Vec<u64> {
         let nodes = self.links.peers().into_iter().map(|peer| peer.node);
-        nodes.filter(|node| self.links.fault(*node).is_some()).map(u64::from).collect()
+        nodes
+            .filter(|node| self.links.fault(*node).is_some())
+            .map(u64::from)
+            .collect()
     }
 }

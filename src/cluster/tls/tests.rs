@@ -12,7 +12,10 @@ use crate::cluster::tests::init_cluster;
 type Client = StreamOwned<ClientConnection, TcpStream>;
 
 /// Connects a client of rustls, on a thread, to a stream of the cluster port.
-fn connect<T>(client: impl FnOnce(&mut Client) + Send + 'static, server: impl AsyncFnOnce(Stream) -> T) -> T {
+fn connect<T>(
+    client: impl FnOnce(&mut Client) + Send + 'static,
+    server: impl AsyncFnOnce(Stream) -> T,
+) -> T {
     let (_dir, identity) = init_cluster("c");
     let name = name(identity.record.node_id()).unwrap();
     let keys = ClusterKeys::new(identity, Box::new(|_| Ok(()))).unwrap();
@@ -29,7 +32,16 @@ fn connect<T>(client: impl FnOnce(&mut Client) + Send + 'static, server: impl As
         };
         let near = spawn_thread("near", near).unwrap();
         (
-            server(listener.accept().await.unwrap().accept_cluster_tls(keys.server()).await.unwrap()).await,
+            server(
+                listener
+                    .accept()
+                    .await
+                    .unwrap()
+                    .accept_cluster_tls(keys.server())
+                    .await
+                    .unwrap(),
+            )
+            .await,
             near,
         )
     };
@@ -91,11 +103,19 @@ fn nothing_is_delivered_from_or_after_a_record_that_is_not_authentic() {
     type Attack = fn(&mut Client, &[u8]) -> Vec<u8>;
     let attacks: [(&str, Attack); 7] = [
         ("replayed", |_, first| first.to_vec()),
-        ("dropped", |client, _| encrypt(client, b"lost")[..0].to_vec()),
-        ("changed", |client, _| {
-            encrypt(client, b"evil").iter().zip(0..).map(|(byte, at)| byte ^ u8::from(at == 6)).collect()
+        ("dropped", |client, _| {
+            encrypt(client, b"lost")[..0].to_vec()
         }),
-        ("retyped", |client, _| [&[22], &encrypt(client, b"evil")[1..]].concat()),
+        ("changed", |client, _| {
+            encrypt(client, b"evil")
+                .iter()
+                .zip(0..)
+                .map(|(byte, at)| byte ^ u8::from(at == 6))
+                .collect()
+        }),
+        ("retyped", |client, _| {
+            [&[22], &encrypt(client, b"evil")[1..]].concat()
+        }),
         ("a close in plaintext", |_, _| vec![21, 3, 3, 0, 2, 1, 0]),
         ("too long", |_, _| vec![23, 3, 3, 255, 255]),
         ("endless key updates", |client, _| {
@@ -106,7 +126,12 @@ fn nothing_is_delivered_from_or_after_a_record_that_is_not_authentic() {
     for (what, attack) in attacks {
         let client = move |client: &mut Client| {
             let first = encrypt(client, b"good");
-            let records = [first.clone(), attack(client, &first), encrypt(client, b"later")].concat();
+            let records = [
+                first.clone(),
+                attack(client, &first),
+                encrypt(client, b"later"),
+            ]
+            .concat();
             client.sock.write_all(&records).unwrap();
         };
         connect(client, async |mut stream| {
@@ -131,7 +156,12 @@ fn a_handshake_may_be_fragmented_and_any_damage_to_it_is_an_error() {
     block_on(async {
         let listener = Listener::bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let connect = async || {
-            (Stream::connect(listener.local_addr().unwrap()).await.unwrap(), listener.accept().await.unwrap())
+            (
+                Stream::connect(listener.local_addr().unwrap())
+                    .await
+                    .unwrap(),
+                listener.accept().await.unwrap(),
+            )
         };
         let mut config = rustls::ClientConfig::clone(&keys.client());
         config.max_fragment_size = Some(40);

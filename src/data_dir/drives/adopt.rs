@@ -17,9 +17,12 @@ use crate::error::{Error, Result, note};
 /// A directory cannot be read, or they belong to different nodes.
 pub fn owner(paths: &[PathBuf]) -> Result<Option<Vec<u8>>> {
     let mut owner = None;
-    for (path, marker) in paths.iter().zip(probe::for_each(paths.to_vec(), probe::read_marker)) {
-        let marker =
-            marker.map_err(|cause| Error::refused(format!("cannot use {}: {cause}", path.display())))?;
+    for (path, marker) in paths
+        .iter()
+        .zip(probe::for_each(paths.to_vec(), probe::read_marker))
+    {
+        let marker = marker
+            .map_err(|cause| Error::refused(format!("cannot use {}: {cause}", path.display())))?;
         if marker.is_some_and(|marker| *owner.get_or_insert(marker.node.clone()) != marker.node) {
             return Err(Error::usage(format!(
                 "{} belongs to another node than the other drives",
@@ -33,12 +36,19 @@ pub fn owner(paths: &[PathBuf]) -> Result<Option<Vec<u8>>> {
 /// Returns the numbers of the drives in these directories. [`owner`] reports those that cannot be read.
 pub fn numbers(paths: &[PathBuf]) -> Vec<u32> {
     let markers = probe::for_each(paths.to_vec(), probe::read_marker);
-    markers.into_iter().flatten().flatten().map(|marker| marker.number).collect()
+    markers
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|marker| marker.number)
+        .collect()
 }
 
 /// Returns the users who own the drives in these directories. [`owner`] reports those that cannot be read.
 pub(in crate::data_dir) fn marker_owners(paths: &[PathBuf]) -> Vec<Owner> {
-    let owners = probe::for_each(paths.to_vec(), |path| Ok(Owner::of(&path.join(probe::MARKER_FILE))));
+    let owners = probe::for_each(paths.to_vec(), |path| {
+        Ok(Owner::of(&path.join(probe::MARKER_FILE)))
+    });
     owners.into_iter().flatten().flatten().collect()
 }
 
@@ -46,18 +56,27 @@ impl DataDir {
     /// The directories of the drives that a start uses without any `--drive`, except for the data directory; empty if the record
     /// cannot be read.
     pub fn drive_paths(&self) -> Vec<PathBuf> {
-        let known = self.known_drives().filter(|known| !known.path.is_empty() && !known.is_unclaimed());
+        let known = self
+            .known_drives()
+            .filter(|known| !known.path.is_empty() && !known.is_unclaimed());
         known.map(|known| known.path.into()).collect()
     }
 
     /// The numbers and directories of the drives that are on record, but not claimed; empty if the record cannot be read.
     pub fn unclaimed_drives(&self) -> Vec<(u32, PathBuf)> {
         let unclaimed = self.known_drives().filter(Known::is_unclaimed);
-        unclaimed.map(|known| (known.number, known.path.into())).collect()
+        unclaimed
+            .map(|known| (known.number, known.path.into()))
+            .collect()
     }
 
     fn known_drives(&self) -> impl Iterator<Item = Known> {
-        self.read_drives().ok().flatten().unwrap_or_default().drives.into_iter()
+        self.read_drives()
+            .ok()
+            .flatten()
+            .unwrap_or_default()
+            .drives
+            .into_iter()
     }
 
     /// Accepts the drives of this `member` although they may be newer than this directory. If the list of drives is lost, rebuilds
@@ -70,14 +89,18 @@ impl DataDir {
             None if member.drives.is_empty() => return Ok(()),
             None => rebuild(&member.drives),
         };
-        for (path, marker) in given.iter().zip(probe::for_each(given.to_vec(), probe::read_marker)) {
+        for (path, marker) in given
+            .iter()
+            .zip(probe::for_each(given.to_vec(), probe::read_marker))
+        {
             match marker {
                 Ok(Some(marker)) if marker.node == member.node_id.to_bytes() => {
                     claim(&mut list, &member.drives, path, &marker)?;
                 }
-                Ok(Some(_)) => {
-                    note(format_args!("{} is not used: it holds a drive of another node", path.display()))
-                }
+                Ok(Some(_)) => note(format_args!(
+                    "{} is not used: it holds a drive of another node",
+                    path.display()
+                )),
                 Ok(None) => {}
                 Err(cause) => note(format_args!("{} is not used: {cause}", path.display())),
             }
@@ -88,7 +111,10 @@ impl DataDir {
 
 /// Returns the list of a member's drives, in which none is claimed.
 fn rebuild(drives: &[DriveRecord]) -> DrivesRecord {
-    let mut list = DrivesRecord { is_rebuilt: true, ..DrivesRecord::default() };
+    let mut list = DrivesRecord {
+        is_rebuilt: true,
+        ..DrivesRecord::default()
+    };
     for drive in drives {
         list.last_number = list.last_number.max(drive.number);
         if drive.state() == DriveState::Removed {
@@ -98,7 +124,11 @@ fn rebuild(drives: &[DriveRecord]) -> DrivesRecord {
         let is_default = drive.number == 0;
         list.drives.push(Known {
             number: drive.number,
-            path: if is_default { String::new() } else { drive.path.clone() },
+            path: if is_default {
+                String::new()
+            } else {
+                drive.path.clone()
+            },
             is_default,
             is_retired: drive.is_retired,
             ..Known::default()
@@ -108,17 +138,40 @@ fn rebuild(drives: &[DriveRecord]) -> DrivesRecord {
 }
 
 /// Claims the drive at `path`, unless it is claimed already, or the member's `drives` show it as removed.
-fn claim(list: &mut DrivesRecord, drives: &[DriveRecord], path: &Path, marker: &Marker) -> Result<()> {
+fn claim(
+    list: &mut DrivesRecord,
+    drives: &[DriveRecord],
+    path: &Path,
+    marker: &Marker,
+) -> Result<()> {
     let number = marker.number;
-    if drives.iter().any(|drive| drive.number == number && drive.state() == DriveState::Removed) {
+    if drives
+        .iter()
+        .any(|drive| drive.number == number && drive.state() == DriveState::Removed)
+    {
         return Ok(());
     }
-    let absolute = std::path::absolute(path).map_err(|error| files::cannot("find", path, &error))?;
-    let path = absolute.components().collect::<PathBuf>().display().to_string();
+    let absolute =
+        std::path::absolute(path).map_err(|error| files::cannot("find", path, &error))?;
+    let path = absolute
+        .components()
+        .collect::<PathBuf>()
+        .display()
+        .to_string();
     // The next start counts the stores.
-    let claimed = Known { number, path, nonce: marker.nonce, ..Known::default() };
+    let claimed = Known {
+        number,
+        path,
+        nonce: marker.nonce,
+        ..Known::default()
+    };
     match list.drives.iter_mut().find(|known| known.number == number) {
-        Some(known) if known.is_unclaimed() => *known = Known { is_retired: known.is_retired, ..claimed },
+        Some(known) if known.is_unclaimed() => {
+            *known = Known {
+                is_retired: known.is_retired,
+                ..claimed
+            }
+        }
         None if list.is_rebuilt => {
             list.last_number = list.last_number.max(number);
             list.drives.push(claimed);

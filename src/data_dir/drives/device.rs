@@ -17,30 +17,53 @@ fn describe_under(root: &Path, number: u64) -> Device {
     let sysfs = root.join("sys/dev/block").join(&id).canonicalize().ok();
     let boot = read_text(&root.join("proc/sys/kernel/random/boot_id"));
     let udev = read_text(&root.join(format!("run/udev/data/b{id}"))).unwrap_or_default();
-    let known_to_udev = udev.lines().find_map(|line| line.strip_prefix("E:ID_SERIAL_SHORT="));
+    let known_to_udev = udev
+        .lines()
+        .find_map(|line| line.strip_prefix("E:ID_SERIAL_SHORT="));
     Device {
-        name: sysfs.as_ref().and_then(|path| Some(path.file_name()?.to_str()?.to_owned())),
-        serial: known_to_udev.map(printable).or_else(|| serial(sysfs.as_ref()?)),
+        name: sysfs
+            .as_ref()
+            .and_then(|path| Some(path.file_name()?.to_str()?.to_owned())),
+        serial: known_to_udev
+            .map(printable)
+            .or_else(|| serial(sysfs.as_ref()?)),
         file_system_id: boot.map_or(0, |boot| {
             let digest = Sha256::digest(format!("{boot} {id}"));
-            digest.iter().take(8).fold(0, |id, byte| id << 8 | u64::from(*byte))
+            digest
+                .iter()
+                .take(8)
+                .fold(0, |id, byte| id << 8 | u64::from(*byte))
         }),
     }
 }
 
 /// Returns the serial number of a disk, or of the disk that holds a partition.
 fn serial(device: &Path) -> Option<String> {
-    let disk = if device.join("partition").exists() { device.parent()? } else { device };
+    let disk = if device.join("partition").exists() {
+        device.parent()?
+    } else {
+        device
+    };
     // Those of virtio and of NVMe.
-    let text = ["serial", "device/serial"].iter().find_map(|name| read_text(&disk.join(name)));
+    let text = ["serial", "device/serial"]
+        .iter()
+        .find_map(|name| read_text(&disk.join(name)));
     // That of SCSI and SATA follows a header of four bytes.
-    let page =
-        || Some(String::from_utf8_lossy(std::fs::read(disk.join("device/vpd_pg80")).ok()?.get(4..)?).into());
-    text.or_else(page).map(|text| printable(&text)).filter(|text| !text.is_empty())
+    let page = || {
+        Some(
+            String::from_utf8_lossy(std::fs::read(disk.join("device/vpd_pg80")).ok()?.get(4..)?)
+                .into(),
+        )
+    };
+    text.or_else(page)
+        .map(|text| printable(&text))
+        .filter(|text| !text.is_empty())
 }
 
 fn read_text(path: &Path) -> Option<String> {
-    std::fs::read_to_string(path).ok().filter(|text| !text.trim().is_empty())
+    std::fs::read_to_string(path)
+        .ok()
+        .filter(|text| !text.trim().is_empty())
 }
 
 fn printable(text: &str) -> String {
@@ -61,16 +84,32 @@ mod tests {
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, bytes).unwrap();
         };
-        assert_eq!(describe_under(root.path(), makedev(8, 17)), Device::default());
+        assert_eq!(
+            describe_under(root.path(), makedev(8, 17)),
+            Device::default()
+        );
         write("sys/devices/sdb/sdb1/partition", b"1\n");
         write("sys/devices/sdb/device/vpd_pg80", b"\0\x80\0\x0a  WD-12345");
         write("sys/dev/block/other", b"");
         write("proc/sys/kernel/random/boot_id", b"one\n");
-        std::os::unix::fs::symlink("../../devices/sdb/sdb1", root.path().join("sys/dev/block/8:17")).unwrap();
+        std::os::unix::fs::symlink(
+            "../../devices/sdb/sdb1",
+            root.path().join("sys/dev/block/8:17"),
+        )
+        .unwrap();
         let device = describe_under(root.path(), makedev(8, 17));
-        assert_eq!((device.name.as_deref(), device.serial.as_deref()), (Some("sdb1"), Some("WD-12345")));
-        assert_ne!(device.file_system_id, describe_under(root.path(), makedev(8, 18)).file_system_id);
-        write("run/udev/data/b8:17", b"E:ID_BUS=ata\nE:ID_SERIAL_SHORT=ABC\n");
+        assert_eq!(
+            (device.name.as_deref(), device.serial.as_deref()),
+            (Some("sdb1"), Some("WD-12345"))
+        );
+        assert_ne!(
+            device.file_system_id,
+            describe_under(root.path(), makedev(8, 18)).file_system_id
+        );
+        write(
+            "run/udev/data/b8:17",
+            b"E:ID_BUS=ata\nE:ID_SERIAL_SHORT=ABC\n",
+        );
         write("proc/sys/kernel/random/boot_id", b"another machine\n");
         let other = describe_under(root.path(), makedev(8, 17));
         assert_eq!(other.serial.as_deref(), Some("ABC"));

@@ -13,7 +13,10 @@ use crate::data_dir::record::{self, RecordType};
 use crate::error::{Error, Result};
 
 const HISTORY_FILE: &str = "drive-history";
-const HISTORY_RECORD: RecordType = RecordType { tag: *b"drvh", version: 1 };
+const HISTORY_RECORD: RecordType = RecordType {
+    tag: *b"drvh",
+    version: 1,
+};
 /// Changed counts are saved this often. A crash loses the rest.
 const SAVE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a node that stops waits for the last save.
@@ -29,8 +32,12 @@ struct HistoryRecord {
 
 impl HistoryRecord {
     fn of(drives: &NodeDrives) -> HistoryRecord {
-        let histories = drives.all().map(|drive| (drive.id.number().into(), drive.disk.history()));
-        HistoryRecord { drives: histories.collect() }
+        let histories = drives
+            .all()
+            .map(|drive| (drive.id.number().into(), drive.disk.history()));
+        HistoryRecord {
+            drives: histories.collect(),
+        }
     }
 
     fn read(file: &Path) -> Result<HistoryRecord> {
@@ -69,8 +76,9 @@ impl HistoryKeeper {
             keep_saving(file, &drives, &stopping);
             drop(running);
         };
-        engine::io::spawn_thread("drive-history", body)
-            .map_err(|error| Error::refused(format!("cannot start a thread: {error}; check `ulimit -u`")))?;
+        engine::io::spawn_thread("drive-history", body).map_err(|error| {
+            Error::refused(format!("cannot start a thread: {error}; check `ulimit -u`"))
+        })?;
         Ok(HistoryKeeper { stop, stopped })
     }
 }
@@ -80,7 +88,9 @@ impl Drop for HistoryKeeper {
         if self.stop.send(()).is_ok()
             && self.stopped.recv_timeout(STOP_TIMEOUT) == Err(flume::RecvTimeoutError::Timeout)
         {
-            tracing::warn!("cannot save the counts of the drives' faults: the disk does not respond");
+            tracing::warn!(
+                "cannot save the counts of the drives' faults: the disk does not respond"
+            );
         }
     }
 }
@@ -96,7 +106,9 @@ fn keep_saving(file: PathBuf, drives: &NodeDrives, stopping: &flume::Receiver<()
             match &result {
                 Ok(()) => saved = current,
                 Err(_) if was_failing => {}
-                Err(error) => tracing::warn!("cannot save the counts of the drives' faults: {error}"),
+                Err(error) => {
+                    tracing::warn!("cannot save the counts of the drives' faults: {error}")
+                }
             }
             was_failing = result.is_err();
         }

@@ -112,7 +112,11 @@ pub fn match_drives(
     let mut matcher = Matcher {
         before,
         wishes,
-        matching: Matching { record: before.clone(), whereabouts, skipped: Vec::new() },
+        matching: Matching {
+            record: before.clone(),
+            whereabouts,
+            skipped: Vec::new(),
+        },
     };
     let mut others = Vec::new();
     for (path, finding) in findings {
@@ -128,21 +132,36 @@ pub fn match_drives(
             other => others.push((path, other.clone())),
         }
     }
-    let Matching { record, whereabouts, .. } = &mut matcher.matching;
-    for (known, _) in record.drives.iter().zip(&*whereabouts).filter(|(_, it)| **it == Whereabouts::Present) {
+    let Matching {
+        record,
+        whereabouts,
+        ..
+    } = &mut matcher.matching;
+    for (known, _) in record
+        .drives
+        .iter()
+        .zip(&*whereabouts)
+        .filter(|(_, it)| **it == Whereabouts::Present)
+    {
         record.vacated.retain(|path| *path != known.path);
     }
     matcher.check_flags(&others)?;
     for (path, finding) in others {
         if let Some(number) = matcher.explain(path, finding) {
-            return Ok(Decision::Format { path: path.clone(), number });
+            return Ok(Decision::Format {
+                path: path.clone(),
+                number,
+            });
         }
     }
     matcher.match_data_dir();
     matcher.retire_replaced();
     let matching = matcher.matching;
     if matching.record.drives.is_empty() {
-        return Err(Error::refused(format!("this node has no drive: {}", matching.skipped.join("; "))));
+        return Err(Error::refused(format!(
+            "this node has no drive: {}",
+            matching.skipped.join("; ")
+        )));
     }
     Ok(Decision::Matched(matching))
 }
@@ -167,8 +186,16 @@ impl Matcher<'_> {
     }
 
     /// Uses a drive of this node, or returns why not.
-    fn recognise(&mut self, path: &str, number: u32, nonce: u64) -> std::result::Result<(), String> {
-        let found = self.drives().iter().position(|known| (known.number, known.nonce) == (number, nonce));
+    fn recognise(
+        &mut self,
+        path: &str,
+        number: u32,
+        nonce: u64,
+    ) -> std::result::Result<(), String> {
+        let found = self
+            .drives()
+            .iter()
+            .position(|known| (known.number, known.nonce) == (number, nonce));
         let is_taken = self.drives().iter().any(|known| known.number == number);
         match found.filter(|at| !self.is_removed(*at)) {
             Some(at) if self.matching.whereabouts[at] == Whereabouts::Present => {
@@ -181,7 +208,12 @@ impl Matcher<'_> {
             }
             None if number > self.before.last_number && !is_taken => {
                 self.add(
-                    Known { number, path: path.to_owned(), nonce, ..Known::default() },
+                    Known {
+                        number,
+                        path: path.to_owned(),
+                        nonce,
+                        ..Known::default()
+                    },
                     Whereabouts::Present,
                 );
             }
@@ -207,12 +239,16 @@ impl Matcher<'_> {
         let drives = self.drives();
         let is_unmatched = |at: &usize| self.matching.whereabouts[*at] == Whereabouts::Unmatched;
         let is_displaced = |at: &usize| {
-            let mut others =
-                (0..drives.len()).filter(|other| other != at && drives[*other].path == drives[*at].path);
+            let mut others = (0..drives.len())
+                .filter(|other| other != at && drives[*other].path == drives[*at].path);
             !self.is_removed(*at)
                 && others.any(|other| self.matching.whereabouts[other] == Whereabouts::Present)
         };
-        let was_here = self.before.drives.iter().rposition(|known| known.path == path)?;
+        let was_here = self
+            .before
+            .drives
+            .iter()
+            .rposition(|known| known.path == path)?;
         Some(was_here)
             .filter(is_unmatched)
             .or_else(|| (0..drives.len()).filter(is_unmatched).find(is_displaced))
@@ -223,7 +259,9 @@ impl Matcher<'_> {
         let is_vacated = self.matching.record.vacated.contains(path);
         let is_free = match self.expected_at(path) {
             // The drive that has moved away may be the replacement, whose flags were left in.
-            Some(at) if is_vacated && (self.drives()[at].is_retired || self.is_removed(at)) => false,
+            Some(at) if is_vacated && (self.drives()[at].is_retired || self.is_removed(at)) => {
+                false
+            }
             Some(at) => self.is_replaced(at),
             None => !is_vacated,
         };
@@ -232,15 +270,22 @@ impl Matcher<'_> {
 
     /// Refuses wrong flags before anything is written.
     fn check_flags(&self, others: &[(&String, Finding)]) -> Result<()> {
-        if let Some(number) =
-            self.wishes.replaces.iter().find(|number| **number > self.matching.record.last_number)
+        if let Some(number) = self
+            .wishes
+            .replaces
+            .iter()
+            .find(|number| **number > self.matching.record.last_number)
         {
             return Err(Error::usage(format!(
                 "--replaces-drive {number}: this node has no such drive; `hamster status` lists the drives"
             )));
         }
-        let may_create =
-            |path: &str| self.wishes.creates_in.iter().any(|place| Path::new(path).parent() == Some(place));
+        let may_create = |path: &str| {
+            self.wishes
+                .creates_in
+                .iter()
+                .any(|place| Path::new(path).parent() == Some(place))
+        };
         let is_mistyped = |(path, finding): &&(&String, Finding)| {
             *finding == Finding::Absent && self.is_vacant(path) && !may_create(path)
         };
@@ -258,7 +303,9 @@ impl Matcher<'_> {
         let last_number = self.matching.record.last_number;
         let cause = match (finding, expected) {
             (Finding::Unusable(cause), _) => cause,
-            _ if self.is_vacant(path) && last_number < u16::MAX.into() => return Some(last_number + 1),
+            _ if self.is_vacant(path) && last_number < u16::MAX.into() => {
+                return Some(last_number + 1);
+            }
             _ if self.is_vacant(path) => "this node has used all of its drive numbers".to_owned(),
             (_, Some(at)) if self.is_removed(at) => format!(
                 "drive {} was removed from there; leave out its flag, or for a new disk run `hamster drive add {path}`",
@@ -279,7 +326,9 @@ impl Matcher<'_> {
         match expected.filter(|at| !self.is_removed(*at)) {
             Some(at) => self.settle(at, path, Whereabouts::Missing(cause)),
             None if self.wishes.given.contains(path) => {
-                self.matching.skipped.push(format!("--drive {path} is not used: {cause}"));
+                self.matching
+                    .skipped
+                    .push(format!("--drive {path} is not used: {cause}"));
             }
             None => {}
         }
@@ -289,7 +338,10 @@ impl Matcher<'_> {
     fn match_data_dir(&mut self) {
         let is_named = self.wishes.names_data_dir;
         let has_no_other_flag = self.wishes.given.is_empty();
-        let last = self.drives().iter().rposition(|known| known.path.is_empty());
+        let last = self
+            .drives()
+            .iter()
+            .rposition(|known| known.path.is_empty());
         let has_others = self.matching.whereabouts.contains(&Whereabouts::Present);
         if let Some(at) = last.filter(|at| !self.is_removed(*at)) {
             let known = &mut self.matching.record.drives[at];
@@ -299,16 +351,28 @@ impl Matcher<'_> {
             } else {
                 known.is_retired && !is_named
             };
-        } else if is_named && last.is_some_and(|at| !self.is_replaced(at) && !self.drives()[at].is_retired) {
-            let sentence =
-                "the data directory is not used as a drive: that drive was removed; leave out its flag";
+        } else if is_named
+            && last.is_some_and(|at| !self.is_replaced(at) && !self.drives()[at].is_retired)
+        {
+            let sentence = "the data directory is not used as a drive: that drive was removed; leave out its flag";
             self.matching.skipped.push(sentence.to_owned());
-        } else if is_named || has_no_other_flag && (0..self.drives().len()).all(|at| self.is_removed(at)) {
-            let number = if last.is_some() { self.matching.record.last_number + 1 } else { 0 };
+        } else if is_named
+            || has_no_other_flag && (0..self.drives().len()).all(|at| self.is_removed(at))
+        {
+            let number = if last.is_some() {
+                self.matching.record.last_number + 1
+            } else {
+                0
+            };
             // The stores of an earlier drive may still be there.
             let stores = last.map_or(0, |at| self.drives()[at].stores);
             self.add(
-                Known { number, stores, is_default: !is_named, ..Known::default() },
+                Known {
+                    number,
+                    stores,
+                    is_default: !is_named,
+                    ..Known::default()
+                },
                 Whereabouts::Unmatched,
             );
         }
@@ -317,8 +381,9 @@ impl Matcher<'_> {
     /// Retires one replaced drive for each new one.
     fn retire_replaced(&mut self) {
         let added = self.drives().len() - self.before.drives.len();
-        let is_due =
-            |at: &usize| self.is_replaced(*at) && !self.is_removed(*at) && !self.drives()[*at].is_retired;
+        let is_due = |at: &usize| {
+            self.is_replaced(*at) && !self.is_removed(*at) && !self.drives()[*at].is_retired
+        };
         let replaced: Vec<usize> = (0..self.before.drives.len()).filter(is_due).collect();
         for (count, at) in replaced.into_iter().enumerate() {
             let known = &mut self.matching.record.drives[at];

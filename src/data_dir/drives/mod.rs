@@ -30,7 +30,10 @@ use super::record::{self, RecordType};
 use super::{DRIVES_FILE, DataDir};
 use crate::error::{Error, Result};
 
-const DRIVES_RECORD: RecordType = RecordType { tag: *b"drvs", version: 1 };
+const DRIVES_RECORD: RecordType = RecordType {
+    tag: *b"drvs",
+    version: 1,
+};
 /// The maximum number of `--drive` flags.
 pub const DRIVES_MAX: usize = 256;
 
@@ -56,7 +59,9 @@ impl DrivesRecord {
         match self.drives.iter().find(|known| known.number == number) {
             Some(known) => known.is_unclaimed(),
             // A start records a new drive before it creates its stores, so a crash leaves none.
-            None => self.is_rebuilt && !super::core_dirs(path).is_ok_and(|stores| stores.is_empty()),
+            None => {
+                self.is_rebuilt && !super::core_dirs(path).is_ok_and(|stores| stores.is_empty())
+            }
         }
     }
 }
@@ -170,25 +175,43 @@ impl Survey {
         let record = record.clone();
         let removed = request.removed.to_vec();
         let found = probe::for_each(paths.iter().map(PathBuf::from).collect(), move |path| {
-            probe::examine(path, &node, |number| match record.is_unclaimed(number, path) {
-                true if removed.contains(&number) => Err(removed_cause(number)),
-                true => Err(unclaimed_cause(path)),
-                false => Ok(()),
+            probe::examine(path, &node, |number| {
+                match record.is_unclaimed(number, path) {
+                    true if removed.contains(&number) => Err(removed_cause(number)),
+                    true => Err(unclaimed_cause(path)),
+                    false => Ok(()),
+                }
             })
         });
-        paths.iter().zip(found).for_each(|(path, found)| self.note(path, found));
+        paths
+            .iter()
+            .zip(found)
+            .for_each(|(path, found)| self.note(path, found));
     }
 
     /// Matches the directories with the record, and makes drives of those that are new.
-    fn match_with(&mut self, record: &DrivesRecord, wishes: Wishes<'_>, node: &[u8]) -> Result<Matching> {
+    fn match_with(
+        &mut self,
+        record: &DrivesRecord,
+        wishes: Wishes<'_>,
+        node: &[u8],
+    ) -> Result<Matching> {
         loop {
             let (path, number) = match match_drives(record, wishes, &self.findings)? {
                 Decision::Matched(matching) => return Ok(matching),
                 Decision::Format { path, number } => (path, number),
             };
-            let marker = Marker { node: node.to_vec(), number, nonce: engine::io::random_u64() };
-            let format =
-                move |path: &Path| Ok(probe::Found::Own(marker.clone(), probe::format(path, &marker)?));
+            let marker = Marker {
+                node: node.to_vec(),
+                number,
+                nonce: engine::io::random_u64(),
+            };
+            let format = move |path: &Path| {
+                Ok(probe::Found::Own(
+                    marker.clone(),
+                    probe::format(path, &marker)?,
+                ))
+            };
             self.note(&path, with_deadline(Path::new(&path), format));
         }
     }
@@ -206,7 +229,13 @@ impl DataDir {
         let replaces: Vec<u32> = request.replaces.iter().copied().map(u32::from).collect();
         let removed = request.removed;
         let creates_in = &self.places_for_new_directories();
-        let wishes = Wishes { given: &given, names_data_dir, replaces: &replaces, removed, creates_in };
+        let wishes = Wishes {
+            given: &given,
+            names_data_dir,
+            replaces: &replaces,
+            removed,
+            creates_in,
+        };
         let mut survey = Survey::default();
         survey.examine(&paths_to_examine(&old, wishes), &old, request);
         let mut matching = survey.match_with(&old, wishes, request.node)?;
@@ -217,17 +246,28 @@ impl DataDir {
                 all.push(self.describe(&mut matching, at, &mut survey, request)?);
             }
         }
-        let Matching { mut record, skipped, .. } = matching;
+        let Matching {
+            mut record,
+            skipped,
+            ..
+        } = matching;
         // A removed drive stays on record while a flag names its path, so that its bare mount point is not written.
-        record
-            .drives
-            .retain(|it| !removed.contains(&it.number) || it.path.is_empty() || given.contains(&it.path));
+        record.drives.retain(|it| {
+            !removed.contains(&it.number) || it.path.is_empty() || given.contains(&it.path)
+        });
         record.vacated.retain(|path| given.contains(path));
         if record != old {
             self.write_drives(&record)?;
         }
-        let drives = Drives { all, skipped, probe_count };
-        Ok(Drives { probe_count: self.count_start(&drives, probe_count), ..drives })
+        let drives = Drives {
+            all,
+            skipped,
+            probe_count,
+        };
+        Ok(Drives {
+            probe_count: self.count_start(&drives, probe_count),
+            ..drives
+        })
     }
 
     /// Opens one more directory while the node runs, and records the result. The directory is the only one of `request.paths`, and
@@ -244,10 +284,15 @@ impl DataDir {
                 "the data directory becomes a drive only by a restart with a --drive that names it",
             ));
         };
-        let is_in_use = |known: &&Known| in_use.iter().any(|number| u32::from(*number) == known.number);
+        let is_in_use = |known: &&Known| {
+            in_use
+                .iter()
+                .any(|number| u32::from(*number) == known.number)
+        };
         let overlaps = |known: &&Known| {
             !known.path.is_empty()
-                && (Path::new(path).starts_with(&known.path) || Path::new(&known.path).starts_with(path))
+                && (Path::new(path).starts_with(&known.path)
+                    || Path::new(&known.path).starts_with(path))
         };
         if let Some(known) = old.drives.iter().filter(is_in_use).find(overlaps) {
             return Err(Error::usage(format!(
@@ -258,29 +303,54 @@ impl DataDir {
         }
         // The operator has named the path, so the drive that was removed from it does not hold it any more.
         old.vacated.retain(|vacated| vacated != path);
-        let was_here = old.drives.iter().filter(|known| known.path == *path).map(|known| known.number);
-        let mut replaces: Vec<u32> = was_here.filter(|number| request.removed.contains(number)).collect();
+        let was_here = old
+            .drives
+            .iter()
+            .filter(|known| known.path == *path)
+            .map(|known| known.number);
+        let mut replaces: Vec<u32> = was_here
+            .filter(|number| request.removed.contains(number))
+            .collect();
         replaces.extend(request.replaces.iter().copied().map(u32::from));
         let removed = request.removed;
-        let wishes =
-            Wishes { given: &given, names_data_dir: false, replaces: &replaces, removed, creates_in: &[] };
+        let wishes = Wishes {
+            given: &given,
+            names_data_dir: false,
+            replaces: &replaces,
+            removed,
+            creates_in: &[],
+        };
         let mut survey = Survey::default();
-        for known in old.drives.iter().filter(is_in_use).filter(|known| !known.path.is_empty()) {
-            survey
-                .findings
-                .push((known.path.clone(), Finding::Own { number: known.number, nonce: known.nonce }));
+        for known in old
+            .drives
+            .iter()
+            .filter(is_in_use)
+            .filter(|known| !known.path.is_empty())
+        {
+            survey.findings.push((
+                known.path.clone(),
+                Finding::Own {
+                    number: known.number,
+                    nonce: known.nonce,
+                },
+            ));
         }
         survey.examine(&given, &old, request);
         let mut matching = survey.match_with(&old, wishes, request.node)?;
         let mut here = matching.record.drives.iter().zip(&matching.whereabouts);
-        let found = here.rposition(|(known, it)| known.path == *path && *it != Whereabouts::Unmatched);
-        let at = match (found.map(|at| (at, &matching.whereabouts[at])), matching.skipped.first()) {
+        let found =
+            here.rposition(|(known, it)| known.path == *path && *it != Whereabouts::Unmatched);
+        let at = match (
+            found.map(|at| (at, &matching.whereabouts[at])),
+            matching.skipped.first(),
+        ) {
             (Some((_, Whereabouts::Missing(cause))), _) => {
                 return Err(Error::refused(format!("cannot use {path}: {cause}")));
             }
             (Some((at, _)), None) => at,
             (_, sentence) => {
-                let sentence = sentence.map_or("", |sentence| sentence.trim_start_matches("--drive "));
+                let sentence =
+                    sentence.map_or("", |sentence| sentence.trim_start_matches("--drive "));
                 return Err(Error::refused(sentence));
             }
         };
@@ -298,7 +368,11 @@ impl DataDir {
     /// The file `drives` cannot be read or written.
     pub fn reinstate_drive(&self, number: u16) -> Result<()> {
         let mut record = self.read_drives()?.unwrap_or_default();
-        for known in record.drives.iter_mut().filter(|known| known.number == u32::from(number)) {
+        for known in record
+            .drives
+            .iter_mut()
+            .filter(|known| known.number == u32::from(number))
+        {
             known.is_retired = false;
             known.is_default = false;
         }
@@ -310,7 +384,10 @@ impl DataDir {
     fn places_for_new_directories(&self) -> Vec<PathBuf> {
         let own = std::path::absolute(&self.path).unwrap_or(self.path.clone());
         let device = |path: &Path| probe::measure(path).ok().map(|(_, device)| device);
-        let parent = own.parent().filter(|parent| device(parent) == device(&own)).map(Path::to_owned);
+        let parent = own
+            .parent()
+            .filter(|parent| device(parent) == device(&own))
+            .map(Path::to_owned);
         parent.into_iter().chain([own]).collect()
     }
 
@@ -319,10 +396,18 @@ impl DataDir {
         let own = probe::read_probe_count(&self.path);
         if own.is_none() {
             // That is how `recover` accepts newer drives.
-            matching.record.drives.iter_mut().for_each(|known| known.missing_at_count = None);
+            matching
+                .record
+                .drives
+                .iter_mut()
+                .for_each(|known| known.missing_at_count = None);
         }
         self.check_age(matching, survey, own)?;
-        let newest = survey.opened.values().filter_map(|opened| opened.probe_count).max();
+        let newest = survey
+            .opened
+            .values()
+            .filter_map(|opened| opened.probe_count)
+            .max();
         // Counts rise more slowly than seconds, so the time also exceeds those of the drives that are missing.
         let count = own.unwrap_or((engine::io::unix_ms() / 1000).max(newest.unwrap_or(0)));
         for (known, whereabouts) in matching.record.drives.iter_mut().zip(&matching.whereabouts) {
@@ -337,7 +422,10 @@ impl DataDir {
     /// metadata does not name. `own` is the data directory's probe count.
     fn check_age(&self, matching: &mut Matching, survey: &Survey, own: Option<u64>) -> Result<()> {
         for (known, whereabouts) in matching.record.drives.iter_mut().zip(&matching.whereabouts) {
-            let opened = survey.opened.get(&known.path).filter(|_| *whereabouts == Whereabouts::Present);
+            let opened = survey
+                .opened
+                .get(&known.path)
+                .filter(|_| *whereabouts == Whereabouts::Present);
             let Some(opened) = opened else { continue };
             let highest = known.missing_at_count.take().or(own);
             // A crash may have lost the last count, after a restart had read it.
@@ -368,12 +456,18 @@ impl DataDir {
         let stays = |known: &&Known| !request.removed.contains(&known.number) && !known.is_retired;
         let staying = matching.record.drives.iter().filter(stays).count().max(1);
         let known = &mut matching.record.drives[at];
-        let path = if known.path.is_empty() { self.path.clone() } else { PathBuf::from(&known.path) };
+        let path = if known.path.is_empty() {
+            self.path.clone()
+        } else {
+            PathBuf::from(&known.path)
+        };
         if known.stores == 0 {
             // A drive that is newer than a restored record has its stores already.
             let list = |path: &Path| super::core_dirs(path).map_err(|error| error.to_string());
-            let existing =
-                with_deadline(&path, list).map_err(Error::refused)?.last().map(|last| *last as u32 + 1);
+            let existing = with_deadline(&path, list)
+                .map_err(Error::refused)?
+                .last()
+                .map(|last| *last as u32 + 1);
             known.stores = existing.unwrap_or(u32::from(request.cores).div_ceil(staying as u32));
         }
         let mut lock = None;
@@ -383,14 +477,21 @@ impl DataDir {
             Whereabouts::Unmatched => Err("another drive is at its path".to_owned()),
             Whereabouts::Missing(cause) => Err(cause.clone()),
             Whereabouts::Present => {
-                let opened = survey.opened.remove(&known.path).ok_or("it is in use already".to_owned());
+                let opened = survey
+                    .opened
+                    .remove(&known.path)
+                    .ok_or("it is in use already".to_owned());
                 opened.map(|opened| {
                     lock = Some(opened.lock);
                     (opened.size, opened.device)
                 })
             }
         };
-        let marker = Marker { node: request.node.to_vec(), number: known.number, nonce: known.nonce };
+        let marker = Marker {
+            node: request.node.to_vec(),
+            number: known.number,
+            nonce: known.nonce,
+        };
         Ok(Drive {
             number: known.number as u16,
             stores: known.stores.clamp(1, super::CORES_MAX.into()) as u16,
@@ -408,8 +509,12 @@ impl DataDir {
         let remove = || {
             for store in super::core_dirs(&self.path)? {
                 let path = engine::segment::core_dir(&self.path, store);
-                std::fs::remove_dir_all(&path).map_err(|error| files::cannot("remove", &path, &error))?;
-                tracing::info!("removed {}, because the data directory is no longer a drive", path.display());
+                std::fs::remove_dir_all(&path)
+                    .map_err(|error| files::cannot("remove", &path, &error))?;
+                tracing::info!(
+                    "removed {}, because the data directory is no longer a drive",
+                    path.display()
+                );
             }
             Ok::<_, Error>(())
         };
@@ -428,14 +533,21 @@ impl DataDir {
     }
 
     fn write_drives(&self, list: &DrivesRecord) -> Result<()> {
-        files::replace_secret(&self.path.join(DRIVES_FILE), &record::encode(DRIVES_RECORD, list))
+        files::replace_secret(
+            &self.path.join(DRIVES_FILE),
+            &record::encode(DRIVES_RECORD, list),
+        )
     }
 
     /// Raises the probe count on all drives, so that even the shortest run outdates a copy of the data directory. Returns
     /// the count of the data directory.
     fn count_start(&self, drives: &Drives, before: u64) -> u64 {
-        let others = drives.all.iter().filter(|drive| drive.marker.is_some() && drive.size.is_ok());
-        let (paths, count): (Vec<_>, _) = (others.map(|drive| drive.path.clone()).collect(), before + 2);
+        let others = drives
+            .all
+            .iter()
+            .filter(|drive| drive.marker.is_some() && drive.size.is_ok());
+        let (paths, count): (Vec<_>, _) =
+            (others.map(|drive| drive.path.clone()).collect(), before + 2);
         if paths.is_empty() {
             return before;
         }
@@ -444,17 +556,23 @@ impl DataDir {
             return before;
         }
         let results = probe::for_each(paths, move |path| probe::write_probe_count(path, count));
-        results.into_iter().filter_map(|result| result.err()).for_each(|error| tracing::warn!("{error}"));
+        results
+            .into_iter()
+            .filter_map(|result| result.err())
+            .for_each(|error| tracing::warn!("{error}"));
         count
     }
 
     /// Returns the absolute paths of the drives other than the data directory, and whether that is among them.
     fn given_paths(&self, paths: &[PathBuf]) -> Result<(Vec<String>, bool)> {
         if paths.len() > DRIVES_MAX {
-            return Err(Error::usage(format!("a node can have at most {DRIVES_MAX} drives")));
+            return Err(Error::usage(format!(
+                "a node can have at most {DRIVES_MAX} drives"
+            )));
         }
-        let normal =
-            |path: &Path| std::path::absolute(path).map(|path| path.components().collect::<PathBuf>());
+        let normal = |path: &Path| {
+            std::path::absolute(path).map(|path| path.components().collect::<PathBuf>())
+        };
         let (mut given, mut names_data_dir) = (Vec::new(), false);
         for path in paths {
             let path = normal(path).map_err(|error| files::cannot("find", path, &error))?;
@@ -463,10 +581,9 @@ impl DataDir {
                 .ok_or_else(|| Error::usage(format!("--drive {} is not UTF-8", path.display())))?;
             if normal(&self.path).is_ok_and(|own| own == path) {
                 names_data_dir = true;
-            } else if given
-                .iter()
-                .any(|other: &String| path.starts_with(other) || Path::new(other).starts_with(&path))
-            {
+            } else if given.iter().any(|other: &String| {
+                path.starts_with(other) || Path::new(other).starts_with(&path)
+            }) {
                 return Err(Error::usage(format!(
                     "--drive {text} is, contains or lies in another --drive: give separate directories"
                 )));
@@ -484,21 +601,38 @@ impl Drives {
         let mut sharing: BTreeMap<u64, Vec<String>> = BTreeMap::new();
         for drive in self.all.iter().filter(|drive| !drive.is_retired) {
             if let Some(device) = drive.device {
-                sharing.entry(device).or_default().push(drive.number.to_string());
+                sharing
+                    .entry(device)
+                    .or_default()
+                    .push(drive.number.to_string());
             }
         }
         let note = |numbers: Vec<String>| {
-            format!("the drives {} share a file system, and one failure takes them all", numbers.join(", "))
+            format!(
+                "the drives {} share a file system, and one failure takes them all",
+                numbers.join(", ")
+            )
         };
-        sharing.into_values().filter(|numbers| numbers.len() > 1).map(note).collect()
+        sharing
+            .into_values()
+            .filter(|numbers| numbers.len() > 1)
+            .map(note)
+            .collect()
     }
 
     /// Returns a number that is equal for the drives on one file system; 0 for a drive that shares none.
     pub fn file_system_of(&self, drive: &Drive) -> u32 {
-        let sharing =
-            || self.all.iter().filter(|other| other.device.is_some() && other.device == drive.device);
+        let sharing = || {
+            self.all
+                .iter()
+                .filter(|other| other.device.is_some() && other.device == drive.device)
+        };
         let lowest = sharing().map(|other| u32::from(other.number)).min();
-        if sharing().count() > 1 { lowest.unwrap_or(0) + 1 } else { 0 }
+        if sharing().count() > 1 {
+            lowest.unwrap_or(0) + 1
+        } else {
+            0
+        }
     }
 }
 

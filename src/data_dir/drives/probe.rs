@@ -15,7 +15,10 @@ use crate::data_dir::record::{self, RecordType};
 
 /// The file that identifies a drive.
 pub const MARKER_FILE: &str = "drive";
-const MARKER_RECORD: RecordType = RecordType { tag: *b"driv", version: 1 };
+const MARKER_RECORD: RecordType = RecordType {
+    tag: *b"driv",
+    version: 1,
+};
 /// The names that a directory may hold and still count as empty.
 const IGNORED: [&str; 3] = ["lost+found", "drive.new", PROBE_FILE];
 /// The time within which a drive must respond at start-up. It may have to spin up first.
@@ -73,9 +76,13 @@ pub fn for_each<T: Send + 'static>(
 ) -> Vec<Result<T, String>> {
     let start = |path: PathBuf| {
         let ((sender, result), work) = (mpsc::channel(), work.clone());
-        engine::io::spawn_thread("drive-probe", move || drop(sender.send(work(&path)))).map(|_| result)
+        engine::io::spawn_thread("drive-probe", move || drop(sender.send(work(&path))))
+            .map(|_| result)
     };
-    let (threads, deadline) = (paths.into_iter().map(start).collect::<Vec<_>>(), engine::io::now() + TIMEOUT);
+    let (threads, deadline) = (
+        paths.into_iter().map(start).collect::<Vec<_>>(),
+        engine::io::now() + TIMEOUT,
+    );
     let wait = |thread: std::io::Result<mpsc::Receiver<_>>| {
         let result = thread.map_err(|error| format!("no thread can be started for it: {error}"))?;
         result
@@ -97,7 +104,10 @@ pub fn with_deadline<T: Send + 'static>(
 pub fn device_and_free_bytes(path: &Path) -> Result<(u64, u64), String> {
     let query = |path: &Path| {
         let stat = rustix::fs::statvfs(path)?;
-        Ok((std::fs::metadata(path)?.dev(), stat.f_bavail * stat.f_frsize))
+        Ok((
+            std::fs::metadata(path)?.dev(),
+            stat.f_bavail * stat.f_frsize,
+        ))
     };
     with_deadline(path, move |path| {
         query(path).map_err(|error: std::io::Error| match error.kind() {
@@ -111,14 +121,22 @@ pub fn device_and_free_bytes(path: &Path) -> Result<(u64, u64), String> {
 
 /// Examines a directory. It locks and writes only a drive of this `node` whose number passes `check`. The error is why the
 /// directory cannot be used, as the end of a sentence.
-pub fn examine(path: &Path, node: &[u8], check: impl Fn(u32) -> Result<(), String>) -> Result<Found, String> {
-    let names: Vec<_> =
-        match std::fs::read_dir(path).and_then(|names| names.map(|name| Ok(name?.file_name())).collect()) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Found::Absent),
-            names => names.map_err(|error| format!("it cannot be listed: {error}"))?,
-        };
+pub fn examine(
+    path: &Path,
+    node: &[u8],
+    check: impl Fn(u32) -> Result<(), String>,
+) -> Result<Found, String> {
+    let names: Vec<_> = match std::fs::read_dir(path)
+        .and_then(|names| names.map(|name| Ok(name?.file_name())).collect())
+    {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Found::Absent),
+        names => names.map_err(|error| format!("it cannot be listed: {error}"))?,
+    };
     let Some(marker) = read_marker(path)? else {
-        return match names.iter().find(|name| !IGNORED.iter().any(|ignored| name == ignored)) {
+        return match names
+            .iter()
+            .find(|name| !IGNORED.iter().any(|ignored| name == ignored))
+        {
             Some(name) => Err(format!(
                 "it holds {name:?}, but no file `{MARKER_FILE}`; empty it to use it as a new drive"
             )),
@@ -135,13 +153,20 @@ pub fn examine(path: &Path, node: &[u8], check: impl Fn(u32) -> Result<(), Strin
 /// Reads a directory's [`MARKER_FILE`]; `None` if it has none.
 pub fn read_marker(path: &Path) -> Result<Option<Marker>, String> {
     let file = path.join(MARKER_FILE);
-    if !file.try_exists().map_err(|error| format!("it cannot be listed: {error}"))? {
+    if !file
+        .try_exists()
+        .map_err(|error| format!("it cannot be listed: {error}"))?
+    {
         return Ok(None);
     }
     let bytes = files::read(&file, Secrecy::Public).map_err(|error| error.to_string())?;
-    record::decode(MARKER_RECORD, &bytes, &file).map(Some).map_err(|_| {
-        format!("its file `{MARKER_FILE}` is corrupt, so the drive was overwritten or is failing")
-    })
+    record::decode(MARKER_RECORD, &bytes, &file)
+        .map(Some)
+        .map_err(|_| {
+            format!(
+                "its file `{MARKER_FILE}` is corrupt, so the drive was overwritten or is failing"
+            )
+        })
 }
 
 /// Locks a directory, and checks that it responds.
@@ -152,11 +177,19 @@ fn open(path: &Path) -> Result<Opened, String> {
         TryLockError::Error(error) => format!("it cannot be locked: {error}"),
     })?;
     // A full or read-only drive is still read, and the monitor finds out when it can be written.
-    let probe =
-        std::fs::OpenOptions::new().write(true).create(true).truncate(false).open(path.join(PROBE_FILE));
+    let probe = std::fs::OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(path.join(PROBE_FILE));
     // A frozen file system blocks a write, but neither the open nor the sync.
     match probe.and_then(|mut probe| probe.write_all(&[0]).and_then(|()| probe.sync_all())) {
-        Err(error) if !matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::ReadOnlyFilesystem) => {
+        Err(error)
+            if !matches!(
+                error.kind(),
+                ErrorKind::StorageFull | ErrorKind::ReadOnlyFilesystem
+            ) =>
+        {
             return Err(format!(
                 "it cannot be written ({error}); to keep its shards, copy it with `cp -a` to another disk"
             ));
@@ -164,7 +197,12 @@ fn open(path: &Path) -> Result<Opened, String> {
         _ => {}
     }
     let (size, device) = measure(path)?;
-    Ok(Opened { lock, size, device, probe_count: read_probe_count(path) })
+    Ok(Opened {
+        lock,
+        size,
+        device,
+        probe_count: read_probe_count(path),
+    })
 }
 
 /// Returns a directory's [`engine::io::probe_count`]; `None` if it cannot be read, as after a crash while it was written.
@@ -176,7 +214,10 @@ pub fn read_probe_count(path: &Path) -> Option<u64> {
 pub fn measure(path: &Path) -> Result<(u64, u64), String> {
     let failed = |error: std::io::Error| format!("its file system cannot be queried: {error}");
     let stat = rustix::fs::statvfs(path).map_err(|error| failed(error.into()))?;
-    Ok((stat.f_blocks * stat.f_frsize, std::fs::metadata(path).map_err(failed)?.dev()))
+    Ok((
+        stat.f_blocks * stat.f_frsize,
+        std::fs::metadata(path).map_err(failed)?.dev(),
+    ))
 }
 
 /// Makes an empty directory a drive.
@@ -190,15 +231,27 @@ pub fn format(path: &Path, marker: &Marker) -> Result<Opened, String> {
     if claim.try_lock().is_err() || path.join(MARKER_FILE).exists() {
         return Err("another process uses it, or it was given twice".to_owned());
     }
-    files::replace_secret(&path.join(MARKER_FILE), &marker.to_file()).map_err(|error| error.to_string())?;
+    files::replace_secret(&path.join(MARKER_FILE), &marker.to_file())
+        .map_err(|error| error.to_string())?;
     drop(claim);
     open(path)
 }
 
 /// Overwrites a directory's [`engine::io::probe_count`], durably.
 pub fn write_probe_count(path: &Path, count: u64) -> Result<(), String> {
-    let file =
-        std::fs::OpenOptions::new().write(true).create(true).truncate(false).open(path.join(PROBE_FILE));
-    file.and_then(|mut file| file.write_all(&engine::io::probe_page(count)).and_then(|()| file.sync_all()))
-        .map_err(|error| format!("cannot write the file `{PROBE_FILE}` in {}: {error}", path.display()))
+    let file = std::fs::OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(path.join(PROBE_FILE));
+    file.and_then(|mut file| {
+        file.write_all(&engine::io::probe_page(count))
+            .and_then(|()| file.sync_all())
+    })
+    .map_err(|error| {
+        format!(
+            "cannot write the file `{PROBE_FILE}` in {}: {error}",
+            path.display()
+        )
+    })
 }

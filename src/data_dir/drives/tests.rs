@@ -21,7 +21,13 @@ impl Machine {
     fn new() -> Machine {
         let root = tempfile::tempdir().unwrap();
         let data = DataDir::lock(&root.path().join("data")).unwrap();
-        Machine { root, data, node: NODE, cores: 4, removed: Vec::new() }
+        Machine {
+            root,
+            data,
+            node: NODE,
+            cores: 4,
+            removed: Vec::new(),
+        }
     }
 
     /// A node that has started once with these flags.
@@ -37,11 +43,27 @@ impl Machine {
 
     /// Each word of `flags` is a `--drive`, or a `--replaces-drive` if it is a number.
     fn open(&self, flags: &str) -> Result<Drives> {
-        let replaces: Vec<u16> = flags.split_whitespace().filter_map(|word| word.parse().ok()).collect();
-        let names = flags.split_whitespace().filter(|word| word.parse::<u16>().is_err());
+        let replaces: Vec<u16> = flags
+            .split_whitespace()
+            .filter_map(|word| word.parse().ok())
+            .collect();
+        let names = flags
+            .split_whitespace()
+            .filter(|word| word.parse::<u16>().is_err());
         let paths: Vec<PathBuf> = names.map(|name| self.path(name)).collect();
-        let Machine { node, cores, removed, .. } = self;
-        self.data.open_drives(Request { node, cores: *cores, paths: &paths, replaces: &replaces, removed })
+        let Machine {
+            node,
+            cores,
+            removed,
+            ..
+        } = self;
+        self.data.open_drives(Request {
+            node,
+            cores: *cores,
+            paths: &paths,
+            replaces: &replaces,
+            removed,
+        })
     }
 
     /// Returns each drive's number and directory, with `?` if it is missing and `-` if it is retired, then a `!` for each
@@ -54,19 +76,40 @@ impl Machine {
                     .map(|(is, mark)| if is { mark } else { "" });
                 format!("{}{name}{}", drive.number, marks.concat())
             };
-            let words = drives.all.iter().map(word).chain(drives.skipped.iter().map(|_| "!".to_owned()));
+            let words = drives
+                .all
+                .iter()
+                .map(word)
+                .chain(drives.skipped.iter().map(|_| "!".to_owned()));
             words.collect::<Vec<_>>().join(" ")
         };
         let first = describe(self.open(flags).unwrap());
-        assert_eq!(describe(self.open(flags).unwrap()), first, "the second start with {flags:?}");
+        assert_eq!(
+            describe(self.open(flags).unwrap()),
+            first,
+            "the second start with {flags:?}"
+        );
         first
     }
 
     /// Does what `drive add` does while drive 1 is in use.
     fn add(&self, name: &str) -> Result<u16> {
-        let Machine { node, cores, removed, .. } = self;
-        let request = Request { node, cores: *cores, paths: &[self.path(name)], replaces: &[], removed };
-        self.data.open_drive(request, &[1]).map(|(drive, _)| drive.number)
+        let Machine {
+            node,
+            cores,
+            removed,
+            ..
+        } = self;
+        let request = Request {
+            node,
+            cores: *cores,
+            paths: &[self.path(name)],
+            replaces: &[],
+            removed,
+        };
+        self.data
+            .open_drive(request, &[1])
+            .map(|(drive, _)| drive.number)
     }
 
     fn set_probe_count(&self, name: &str, count: u64) {
@@ -75,25 +118,44 @@ impl Machine {
 
     /// Does what `recover` does with metadata that has drives 1, 2, ... at the `recorded` names, and with these `--drive` flags.
     fn adopt(&self, recorded: &str, flags: &str) {
-        let drives = (1..).zip(recorded.split_whitespace()).map(|(number, name)| DriveRecord {
-            number,
-            path: self.path(name).display().to_string(),
-            ..DriveRecord::default()
-        });
+        let drives = (1..)
+            .zip(recorded.split_whitespace())
+            .map(|(number, name)| DriveRecord {
+                number,
+                path: self.path(name).display().to_string(),
+                ..DriveRecord::default()
+            });
         let node_id = Bytes16::from_slice(NODE).unwrap();
-        let member = MemberRecord { node_id, drives: drives.collect(), ..MemberRecord::default() };
-        let given: Vec<PathBuf> = flags.split_whitespace().map(|name| self.path(name)).collect();
+        let member = MemberRecord {
+            node_id,
+            drives: drives.collect(),
+            ..MemberRecord::default()
+        };
+        let given: Vec<PathBuf> = flags
+            .split_whitespace()
+            .map(|name| self.path(name))
+            .collect();
         self.data.adopt_drives(&member, &given).unwrap();
     }
 
     /// Why drives are missing or skipped.
     fn causes(&self, flags: &str) -> String {
         let drives = self.open(flags).unwrap();
-        drives.all.into_iter().filter_map(|drive| drive.size.err()).chain(drives.skipped).collect()
+        drives
+            .all
+            .into_iter()
+            .filter_map(|drive| drive.size.err())
+            .chain(drives.skipped)
+            .collect()
     }
 
     fn stores(&self, flags: &str) -> Vec<u16> {
-        self.open(flags).unwrap().all.iter().map(|drive| drive.stores).collect()
+        self.open(flags)
+            .unwrap()
+            .all
+            .iter()
+            .map(|drive| drive.stores)
+            .collect()
     }
 
     /// Mounts the disk at `from` at `to`, and leaves an empty mount point.
@@ -132,7 +194,10 @@ fn empty_directories_are_added_and_retire_only_a_default_drive() {
     fs::create_dir_all(machine.path("b/c")).unwrap();
     assert_eq!(machine.start("a b/c"), "0data- 1a 2b/c");
     assert_eq!(machine.stores(""), [4, 2, 2]);
-    assert_eq!(machine.open("").unwrap().all[1].marker, fs::read(machine.path("a/drive")).ok());
+    assert_eq!(
+        machine.open("").unwrap().all[1].marker,
+        fs::read(machine.path("a/drive")).ok()
+    );
     assert_eq!(Machine::with("").start("data/ a"), "0data 1a");
     assert_eq!(Machine::with("data").start("a"), "0data 1a");
     assert_eq!(Machine::new().start("a b"), "1a 2b");
@@ -173,7 +238,10 @@ fn drives_that_have_traded_places_while_one_is_unmounted_leave_the_bare_mount_po
         for (from, to) in [("a", "away"), ("b", "a"), ("c", "b")] {
             machine.remount(from, to);
         }
-        assert_eq!((machine.start(flags).as_str(), machine.files("c")), ("1c? 2a 3b", 0));
+        assert_eq!(
+            (machine.start(flags).as_str(), machine.files("c")),
+            ("1c? 2a 3b", 0)
+        );
         machine.remount("away", "c");
         assert_eq!(machine.start(flags), "1c 2a 3b");
     }
@@ -194,16 +262,32 @@ fn several_bare_mount_points_are_left_alone_whichever_drives_have_moved() {
 fn a_replacement_is_adopted_once_even_if_its_flag_is_left_in() {
     let mut machine = Machine::with("a b");
     machine.remount("a", "first");
-    assert_eq!((machine.start("a b 2").as_str(), machine.files("a")), ("1a? 2b !", 0), "the wrong number");
+    assert_eq!(
+        (machine.start("a b 2").as_str(), machine.files("a")),
+        ("1a? 2b !", 0),
+        "the wrong number"
+    );
     assert_eq!(machine.start("a b 1"), "1a?- 2b 3a");
     machine.remount("a", "second");
-    assert_eq!((machine.start("a b 1").as_str(), machine.files("a")), ("1a?- 2b 3a?", 0));
+    assert_eq!(
+        (machine.start("a b 1").as_str(), machine.files("a")),
+        ("1a?- 2b 3a?", 0)
+    );
     assert_eq!(machine.start("a b 1 3"), "1a?- 2b 3a?- 4a");
     machine.removed = vec![1, 3];
     assert_eq!(machine.start("a b 1 3"), "2b 4a");
     machine.remount("a", "third");
-    assert_eq!((machine.start("a b 1 3").as_str(), machine.files("a")), ("2b 4a?", 0));
-    assert!(machine.open("a b 5").unwrap_err().to_string().contains("no such drive"));
+    assert_eq!(
+        (machine.start("a b 1 3").as_str(), machine.files("a")),
+        ("2b 4a?", 0)
+    );
+    assert!(
+        machine
+            .open("a b 5")
+            .unwrap_err()
+            .to_string()
+            .contains("no such drive")
+    );
 }
 
 #[test]
@@ -217,7 +301,10 @@ fn a_replaced_drive_that_still_works_stays_retired_and_readable() {
 /// V6: swapped or overwritten.
 #[test]
 fn a_directory_with_anything_else_is_never_written() {
-    let other = Machine { node: b"other", ..Machine::new() };
+    let other = Machine {
+        node: b"other",
+        ..Machine::new()
+    };
     other.start("a");
     let foreign = fs::read(other.path("a/drive")).unwrap();
     let contents: [(&str, &[u8], &str); 4] = [
@@ -230,13 +317,26 @@ fn a_directory_with_anything_else_is_never_written() {
         let machine = Machine::with("a b");
         machine.remount("a", "away");
         fs::write(machine.path("a").join(file), bytes).unwrap();
-        assert_eq!([machine.start("a b"), machine.start("a b 1")], ["1a? 2b", "1a? 2b !"]);
-        assert!(machine.causes("a b").contains(cause), "{}", machine.causes("a b"));
         assert_eq!(
-            (machine.files("a"), fs::read(machine.path("a").join(file)).unwrap()),
+            [machine.start("a b"), machine.start("a b 1")],
+            ["1a? 2b", "1a? 2b !"]
+        );
+        assert!(
+            machine.causes("a b").contains(cause),
+            "{}",
+            machine.causes("a b")
+        );
+        assert_eq!(
+            (
+                machine.files("a"),
+                fs::read(machine.path("a").join(file)).unwrap()
+            ),
             (1, bytes.to_vec())
         );
-        assert_eq!(Machine::with("").start(machine.path("a").to_str().unwrap()), "0data !");
+        assert_eq!(
+            Machine::with("").start(machine.path("a").to_str().unwrap()),
+            "0data !"
+        );
     }
 }
 
@@ -248,8 +348,19 @@ fn a_removed_drive_is_not_used_again_and_neither_is_its_number() {
     assert_eq!(machine.start("a b"), "1a !");
     assert!(machine.causes("a b").contains("was removed"));
     machine.remount("b", "away");
-    assert_eq!((machine.start("a b").as_str(), machine.files("b")), ("1a !", 0), "it was unmounted");
-    assert_eq!([machine.start("a"), machine.start("a away"), machine.start("a b")], ["1a", "1a !", "1a 3b"]);
+    assert_eq!(
+        (machine.start("a b").as_str(), machine.files("b")),
+        ("1a !", 0),
+        "it was unmounted"
+    );
+    assert_eq!(
+        [
+            machine.start("a"),
+            machine.start("a away"),
+            machine.start("a b")
+        ],
+        ["1a", "1a !", "1a 3b"]
+    );
 }
 
 /// V8: a crash while drives were added.
@@ -277,7 +388,9 @@ fn drives_that_are_newer_than_the_record_are_added_in_any_order() {
 fn a_drive_that_is_newer_than_a_restored_record_keeps_its_stores() {
     let mut machine = Machine::with("a");
     machine.forgetting(|| assert_eq!(machine.stores("b"), [4, 2]));
-    ["b/core-00", "b/core-01"].into_iter().for_each(|store| fs::create_dir(machine.path(store)).unwrap());
+    ["b/core-00", "b/core-01"]
+        .into_iter()
+        .for_each(|store| fs::create_dir(machine.path(store)).unwrap());
     machine.cores = 6;
     assert_eq!(machine.stores("b"), [4, 2]);
 }
@@ -298,7 +411,10 @@ fn a_drive_is_used_by_one_process_and_wins_over_its_copy() {
     fs::create_dir(machine.path("a")).unwrap();
     std::os::unix::fs::symlink(machine.path("a"), machine.path("link")).unwrap();
     assert_eq!(
-        machine.open("a link").map(|drives| (drives.all.len(), drives.skipped.len())).unwrap(),
+        machine
+            .open("a link")
+            .map(|drives| (drives.all.len(), drives.skipped.len()))
+            .unwrap(),
         (1, 1)
     );
 }
@@ -308,7 +424,11 @@ fn a_drive_is_used_by_one_process_and_wins_over_its_copy() {
 fn a_first_start_without_a_usable_drive_is_refused_and_records_nothing() {
     let machine = Machine::new();
     fs::write(machine.path("file"), "").unwrap();
-    for (flags, words) in [("file", "has no drive"), ("a a/", "separate"), ("a/b a", "separate")] {
+    for (flags, words) in [
+        ("file", "has no drive"),
+        ("a a/", "separate"),
+        ("a/b a", "separate"),
+    ] {
         let refusal = machine.open(flags).unwrap_err().to_string();
         assert!(refusal.contains(words), "{flags}: {refusal}");
         assert!(!machine.path("data/drives").exists() && !machine.path("a").exists());
@@ -319,15 +439,25 @@ fn a_first_start_without_a_usable_drive_is_refused_and_records_nothing() {
 fn a_retired_data_directory_is_used_again_if_it_is_named() {
     let machine = Machine::with("");
     assert_eq!([machine.start("a"), machine.start("")], ["0data- 1a"; 2]);
-    assert_eq!([machine.start("a data"), machine.start("a")], ["0data 1a"; 2]);
+    assert_eq!(
+        [machine.start("a data"), machine.start("a")],
+        ["0data 1a"; 2]
+    );
     let mut machine = Machine::with("");
     machine.start("a");
     (machine.removed, machine.cores) = (vec![0], 2);
     assert_eq!([machine.start("a"), machine.start("")], ["1a"; 2]);
     assert_eq!(machine.start("a data"), "1a 2data");
-    assert_eq!(machine.stores(""), [4, 4], "the stores of its earlier drive are still there");
+    assert_eq!(
+        machine.stores(""),
+        [4, 4],
+        "the stores of its earlier drive are still there"
+    );
     machine.removed.push(2);
-    assert_eq!([machine.start("a data"), machine.start("a data 2")], ["1a !", "1a 3data"]);
+    assert_eq!(
+        [machine.start("a data"), machine.start("a data 2")],
+        ["1a !", "1a 3data"]
+    );
 }
 
 /// V11: an older copy of the data directory.
@@ -335,19 +465,36 @@ fn a_retired_data_directory_is_used_again_if_it_is_named() {
 fn a_data_directory_that_is_older_than_a_drive_is_refused() {
     let machine = Machine::with("a b");
     let set = |name: &str, count| {
-        fs::write(machine.path(name).join("probe"), &engine::io::probe_page(count)[..]).unwrap()
+        fs::write(
+            machine.path(name).join("probe"),
+            &engine::io::probe_page(count)[..],
+        )
+        .unwrap()
     };
     set("a", 3);
     set("b", 1 << 40);
     fs::remove_file(machine.path("data/probe")).unwrap();
-    assert_eq!(machine.open("").unwrap().probe_count, (1 << 40) + 2, "the data directory has no count");
+    assert_eq!(
+        machine.open("").unwrap().probe_count,
+        (1 << 40) + 2,
+        "the data directory has no count"
+    );
     set("data", 10);
-    assert!(machine.open("").unwrap_err().to_string().contains("older copy"));
+    assert!(
+        machine
+            .open("")
+            .unwrap_err()
+            .to_string()
+            .contains("older copy")
+    );
     set("a", 3);
     set("b", 11);
     assert_eq!(machine.open("").unwrap().probe_count, 12);
     set("data", 10);
-    assert!(machine.open("").is_err(), "a copy from before the last start");
+    assert!(
+        machine.open("").is_err(),
+        "a copy from before the last start"
+    );
 }
 
 /// Regression: the count of the data directory overtook that of the drive while the drive was not mounted.
@@ -377,7 +524,10 @@ fn the_path_of_a_replacement_that_has_moved_is_skipped_too() {
     machine.removed = vec![2];
     machine.remount("b", "moved");
     for flags in ["a b moved", "a b moved 2", "a b moved 2"] {
-        assert_eq!((machine.start(flags).as_str(), machine.files("b")), ("1a 3moved !", 0));
+        assert_eq!(
+            (machine.start(flags).as_str(), machine.files("b")),
+            ("1a 3moved !", 0)
+        );
     }
 }
 
@@ -386,8 +536,20 @@ fn the_path_of_a_replacement_that_has_moved_is_skipped_too() {
 fn a_directory_that_does_not_exist_is_created_only_by_a_start_and_near_the_data_directory() {
     let machine = Machine::with("a");
     fs::create_dir(machine.path("mnt")).unwrap();
-    assert!(machine.open("b mnt/dsik").unwrap_err().to_string().contains("does not exist"));
-    assert!(machine.add("b").unwrap_err().to_string().contains("does not exist"));
+    assert!(
+        machine
+            .open("b mnt/dsik")
+            .unwrap_err()
+            .to_string()
+            .contains("does not exist")
+    );
+    assert!(
+        machine
+            .add("b")
+            .unwrap_err()
+            .to_string()
+            .contains("does not exist")
+    );
     assert!(!machine.path("b").exists() && machine.files("mnt") == 0);
     assert_eq!(machine.start("b data/c"), "1a 2b 3data/c");
 }
@@ -398,7 +560,10 @@ fn the_flag_of_a_drive_that_was_taken_back_at_another_path_is_skipped() {
     let machine = Machine::with("a b");
     machine.remount("b", "moved");
     assert_eq!(machine.add("moved"), Ok(2));
-    assert_eq!((machine.start("a b").as_str(), machine.files("b")), ("1a 2moved !", 0));
+    assert_eq!(
+        (machine.start("a b").as_str(), machine.files("b")),
+        ("1a 2moved !", 0)
+    );
     assert_eq!(machine.add("b"), Ok(3));
     assert_eq!(machine.start("a b"), "1a 2moved 3b");
     machine.remount("b", "far");
@@ -419,11 +584,16 @@ fn drives_on_one_file_system_are_named() {
 #[test]
 fn surviving_drives_are_adopted_by_a_new_data_directory() {
     let machine = Machine::with("a b c");
-    (0..5).for_each(|store| fs::create_dir(machine.path("c").join(format!("core-{store:02}"))).unwrap());
+    (0..5).for_each(|store| {
+        fs::create_dir(machine.path("c").join(format!("core-{store:02}"))).unwrap()
+    });
     fs::remove_file(machine.path("data").join(DRIVES_FILE)).unwrap();
     machine.remount("b", "moved");
     machine.remount("c", "shelf");
-    assert_eq!(owner(&["a", "c"].map(|name| machine.path(name))), Ok(Some(NODE.to_vec())));
+    assert_eq!(
+        owner(&["a", "c"].map(|name| machine.path(name))),
+        Ok(Some(NODE.to_vec()))
+    );
     machine.adopt("a b c", "a moved");
     assert_eq!(machine.start(""), "1a 2moved 3c?");
     machine.adopt("a moved c", "shelf");

@@ -7,7 +7,11 @@ use raft::limits::LIFECYCLE_DAY_MS;
 use raft::state::record::{ClockRecord, ClockSpan};
 
 /// A difference between the clock and the elapsed time that counts as a jump, milliseconds.
-const JUMP_MS: u64 = if LIFECYCLE_DAY_MS < 86_400_000 { 2000 } else { 600_000 };
+const JUMP_MS: u64 = if LIFECYCLE_DAY_MS < 86_400_000 {
+    2000
+} else {
+    600_000
+};
 /// The saved time is renewed after this long, milliseconds.
 const SAVE_MS: u64 = 3_600_000;
 /// A longer gap since the saved time counts as a jump. A node cannot tell it from having been off.
@@ -19,10 +23,17 @@ pub fn observe(saved: ClockRecord, last: Option<(u64, Instant)>, now_ms: u64) ->
     let has_jumped = expected_ms.is_some_and(|ms| now_ms.abs_diff(ms) > JUMP_MS)
         || saved.seen_ms != 0
             && !(saved.seen_ms.saturating_sub(JUMP_MS)..saved.seen_ms + GAP_MS).contains(&now_ms);
-    let mut clock =
-        ClockRecord { seen_ms: now_ms, behind: saved.behind.filter(|span| now_ms < span.to_ms), ..saved };
+    let mut clock = ClockRecord {
+        seen_ms: now_ms,
+        behind: saved.behind.filter(|span| now_ms < span.to_ms),
+        ..saved
+    };
     if !has_jumped {
-        return if now_ms > saved.seen_ms + SAVE_MS { clock } else { saved };
+        return if now_ms > saved.seen_ms + SAVE_MS {
+            clock
+        } else {
+            saved
+        };
     }
     let left_ms = expected_ms.unwrap_or(saved.seen_ms);
     let cover = |old: Option<ClockSpan>, new: ClockSpan| {
@@ -32,15 +43,29 @@ pub fn observe(saved: ClockRecord, last: Option<(u64, Instant)>, now_ms: u64) ->
         }))
     };
     if now_ms < left_ms {
-        clock.behind =
-            cover(saved.behind, ClockSpan { from_ms: now_ms.saturating_sub(JUMP_MS), to_ms: left_ms });
+        clock.behind = cover(
+            saved.behind,
+            ClockSpan {
+                from_ms: now_ms.saturating_sub(JUMP_MS),
+                to_ms: left_ms,
+            },
+        );
         clock.corrected_ms = saved.corrected_ms.min(now_ms);
     } else if let Some(span) = saved.behind.filter(|span| now_ms >= span.to_ms) {
         // Objects from this span would otherwise look older than they are.
-        clock.too_early = cover(saved.too_early, ClockSpan { to_ms: left_ms + 2 * SAVE_MS, ..span });
+        clock.too_early = cover(
+            saved.too_early,
+            ClockSpan {
+                to_ms: left_ms + 2 * SAVE_MS,
+                ..span
+            },
+        );
         clock.corrected_ms = now_ms;
     }
-    ClockRecord { paused_until_ms: now_ms + LIFECYCLE_DAY_MS, ..clock }
+    ClockRecord {
+        paused_until_ms: now_ms + LIFECYCLE_DAY_MS,
+        ..clock
+    }
 }
 
 #[cfg(test)]
@@ -50,14 +75,23 @@ mod tests {
     #[test]
     fn a_jump_in_either_direction_and_a_gap_across_a_restart_pause_for_a_day() {
         const NOON: u64 = 1_800_000_000_000;
-        let saved = ClockRecord { seen_ms: NOON, ..ClockRecord::default() };
-        let pauses = |last, now_ms| observe(saved, last, now_ms).paused_until_ms == now_ms + LIFECYCLE_DAY_MS;
+        let saved = ClockRecord {
+            seen_ms: NOON,
+            ..ClockRecord::default()
+        };
+        let pauses = |last, now_ms| {
+            observe(saved, last, now_ms).paused_until_ms == now_ms + LIFECYCLE_DAY_MS
+        };
         let running = Some((NOON, engine::io::now()));
         assert!(
-            pauses(running, NOON + SAVE_MS) && pauses(running, NOON - SAVE_MS) && !pauses(running, NOON + 1)
+            pauses(running, NOON + SAVE_MS)
+                && pauses(running, NOON - SAVE_MS)
+                && !pauses(running, NOON + 1)
         );
         assert!(
-            pauses(None, NOON + GAP_MS) && pauses(None, NOON - SAVE_MS) && !pauses(None, NOON + 2 * SAVE_MS)
+            pauses(None, NOON + GAP_MS)
+                && pauses(None, NOON - SAVE_MS)
+                && !pauses(None, NOON + 2 * SAVE_MS)
         );
         assert_eq!(observe(saved, None, NOON + 1), saved);
         assert_eq!(observe(ClockRecord::default(), None, NOON), saved);
@@ -68,11 +102,20 @@ mod tests {
         const NOON: u64 = 1_800_000_000_000;
         const MONTH: u64 = 30 * 86_400_000;
         let after = |readings: &[u64]| {
-            readings.iter().fold(ClockRecord::default(), |saved, ms| observe(saved, None, *ms))
+            readings.iter().fold(ClockRecord::default(), |saved, ms| {
+                observe(saved, None, *ms)
+            })
         };
         let corrected = after(&[NOON, NOON - MONTH, NOON + 5]);
         assert_eq!(corrected.latest_ms(NOON - MONTH + 1000), NOON + 5);
-        assert!([NOON - 2 * MONTH, NOON - MONTH / 2].into_iter().all(|ms| corrected.latest_ms(ms) == ms));
-        assert_eq!(after(&[NOON, NOON + 9 * MONTH, NOON, NOON + MONTH]).latest_ms(NOON + 1), NOON + 1);
+        assert!(
+            [NOON - 2 * MONTH, NOON - MONTH / 2]
+                .into_iter()
+                .all(|ms| corrected.latest_ms(ms) == ms)
+        );
+        assert_eq!(
+            after(&[NOON, NOON + 9 * MONTH, NOON, NOON + MONTH]).latest_ms(NOON + 1),
+            NOON + 1
+        );
     }
 }

@@ -62,8 +62,11 @@ impl Lifecycle {
 
     /// Finds the buckets whose pass of this day has not ended.
     async fn plan(&mut self, day: u64) -> raft::Result<()> {
-        let mut running: BTreeMap<_, _> =
-            self.passes.iter().map(|entry| (entry.0.clone(), entry.clone())).collect();
+        let mut running: BTreeMap<_, _> = self
+            .passes
+            .iter()
+            .map(|entry| (entry.0.clone(), entry.clone()))
+            .collect();
         let (mut passes, mut after, mut has_rules) = (VecDeque::new(), String::new(), false);
         loop {
             let page = self.metadata.bucket_states(&after).await?;
@@ -71,14 +74,18 @@ impl Lifecycle {
             after.clone_from(&last.record.name);
             for bucket in page {
                 let (name, saved) = (bucket.record.name, bucket.progress);
-                let Some(rules) = bucket.record.lifecycle.filter(|rules| rules.enabled().next().is_some())
+                let Some(rules) = bucket
+                    .record
+                    .lifecycle
+                    .filter(|rules| rules.enabled().next().is_some())
                 else {
                     continue;
                 };
                 let (revision, after_key) = (rules.revision, Some(String::new()));
                 has_rules = true;
-                if let Some(entry) =
-                    running.remove(&name).filter(|(_, pass, _)| pass.progress.revision == revision)
+                if let Some(entry) = running
+                    .remove(&name)
+                    .filter(|(_, pass, _)| pass.progress.revision == revision)
                 {
                     passes.push_back(entry);
                     continue;
@@ -86,7 +93,11 @@ impl Lifecycle {
                 let saved = saved.filter(|saved| {
                     saved.revision == revision && (saved.day == day || saved.after_key.is_some())
                 });
-                let progress = saved.unwrap_or(LifecycleProgress { revision, day, after_key });
+                let progress = saved.unwrap_or(LifecycleProgress {
+                    revision,
+                    day,
+                    after_key,
+                });
                 if progress.after_key.is_some() {
                     passes.push_back((name.clone(), Pass::new(name, rules, progress), now()));
                 }
@@ -97,7 +108,10 @@ impl Lifecycle {
     }
 
     async fn save(&self, save: SaveLifecycle) -> raft::Result<()> {
-        self.metadata.commit(CommandKind::SaveLifecycle(save)).await.map(drop)
+        self.metadata
+            .commit(CommandKind::SaveLifecycle(save))
+            .await
+            .map(drop)
     }
 
     /// Returns the clock's record. Fails while the only voter's clock is in doubt, if that matters to any rule.
@@ -105,9 +119,17 @@ impl Lifecycle {
         let saved = self.metadata.saved_clock().await?;
         let is_watched = self.group.stats().voters.len() == 1;
         let last = self.last_reading.filter(|_| saved.seen_ms != 0);
-        let clock = if is_watched { clock::observe(saved, last, now_ms) } else { ClockRecord::default() };
+        let clock = if is_watched {
+            clock::observe(saved, last, now_ms)
+        } else {
+            ClockRecord::default()
+        };
         if clock != saved {
-            self.save(SaveLifecycle { clock: Some(clock), ..SaveLifecycle::default() }).await?;
+            self.save(SaveLifecycle {
+                clock: Some(clock),
+                ..SaveLifecycle::default()
+            })
+            .await?;
         }
         self.last_reading = Some((now_ms, at));
         if now_ms >= clock.paused_until_ms || !self.has_rules {
@@ -132,7 +154,12 @@ impl Lifecycle {
         let start = |(mut expire, size): Candidate| {
             expire.marker_version_id = self.ids.next(expire.seen_ms, random_u128()).into();
             let metadata = self.metadata.clone();
-            spawn(async move { (metadata.commit(CommandKind::Expire(Box::new(expire))).await, size) })
+            spawn(async move {
+                (
+                    metadata.commit(CommandKind::Expire(Box::new(expire))).await,
+                    size,
+                )
+            })
         };
         let (mut is_complete, mut expired) = (true, BlobCount::default());
         for task in candidates.into_iter().map(start).collect::<Vec<_>>() {
@@ -167,13 +194,17 @@ impl Job for Lifecycle {
         let inputs = (self.metadata.buckets_version(), now_ms / LIFECYCLE_DAY_MS);
         if self.planned != Some(inputs) && began >= self.plan_after {
             self.plan(inputs.1).await?;
-            (self.planned, self.plan_after) =
-                (Some(inputs), now() + JOB_POLL_INTERVAL.max(began.elapsed() * PAUSE_FACTOR));
+            (self.planned, self.plan_after) = (
+                Some(inputs),
+                now() + JOB_POLL_INTERVAL.max(began.elapsed() * PAUSE_FACTOR),
+            );
         }
         let clock = self.check_clock(now_ms, began).await?;
         // After a failure, this page is scanned again when the other buckets have had their turn.
         self.passes.rotate_left(self.passes.len().min(1));
-        let Some((bucket, mut pass, mut saved)) = self.passes.back().cloned() else { return Ok(Next::Idle) };
+        let Some((bucket, mut pass, mut saved)) = self.passes.back().cloned() else {
+            return Ok(Next::Idle);
+        };
         for candidates in pass.scan(&self.metadata, now_ms, clock).await? {
             if !self.expire(&bucket, candidates, progress).await? {
                 return Ok(Next::Wait);

@@ -7,7 +7,9 @@ use raft::limits::JOB_BATCH;
 use raft::metadata::ListQuery;
 use raft::state::command::Expire;
 use raft::state::list::{Listed, ListedVersion, VersionMarker};
-use raft::state::record::{Bytes16, ClockRecord, Lifecycle, LifecycleProgress, Position, VersionRecord};
+use raft::state::record::{
+    Bytes16, ClockRecord, Lifecycle, LifecycleProgress, Position, VersionRecord,
+};
 
 /// A command without its marker's id, and the bytes that it frees.
 pub(super) type Candidate = (Expire, u64);
@@ -44,7 +46,13 @@ impl Pass {
     /// Starts a pass after `progress.after_key`.
     pub(super) fn new(bucket: String, rules: Lifecycle, progress: LifecycleProgress) -> Pass {
         let stage = Stage::Versions(progress.after_key.clone().unwrap_or_default(), None);
-        Pass { bucket, rules: Rc::new(rules), progress, stage, chain: None }
+        Pass {
+            bucket,
+            rules: Rc::new(rules),
+            progress,
+            stage,
+            chain: None,
+        }
     }
 
     /// Scans the next page. Returns the candidates in two rounds: a delete marker can go only after the versions behind it.
@@ -56,7 +64,13 @@ impl Pass {
     ) -> raft::Result<[Vec<Candidate>; 2]> {
         let mut rounds = [Vec::new(), Vec::new()];
         let (bucket, prefix) = (self.bucket.clone(), self.common_prefix());
-        let query = |marker| ListQuery { bucket, prefix, delimiter: None, marker, max: JOB_BATCH };
+        let query = |marker| ListQuery {
+            bucket,
+            prefix,
+            delimiter: None,
+            marker,
+            max: JOB_BATCH,
+        };
         match self.stage.clone() {
             Stage::Versions(marker, after) => {
                 let page = metadata.scan_versions(query(marker), after).await?;
@@ -85,7 +99,14 @@ impl Pass {
                     {
                         let (bucket, key, id) = (upload.bucket, upload.key, upload.upload_id);
                         rounds[0].push((
-                            Expire { bucket, key, id, is_upload: true, seen_ms: now_ms, ..Expire::default() },
+                            Expire {
+                                bucket,
+                                key,
+                                id,
+                                is_upload: true,
+                                seen_ms: now_ms,
+                                ..Expire::default()
+                            },
                             0,
                         ));
                     }
@@ -102,7 +123,11 @@ impl Pass {
     /// The longest prefix of all enabled rules.
     fn common_prefix(&self) -> String {
         let shared = |a: &'_ str, b: &'_ str| {
-            a.chars().zip(b.chars()).take_while(|(a, b)| a == b).map(|(a, _)| a).collect()
+            a.chars()
+                .zip(b.chars())
+                .take_while(|(a, b)| a == b)
+                .map(|(a, _)| a)
+                .collect()
         };
         self.rules
             .enabled()
@@ -113,24 +138,41 @@ impl Pass {
 
     fn visit(
         &mut self,
-        ListedVersion { key, version, is_latest }: ListedVersion,
+        ListedVersion {
+            key,
+            version,
+            is_latest,
+        }: ListedVersion,
         now_ms: u64,
         rounds: &mut [Vec<Candidate>; 2],
     ) {
         if is_latest || self.chain.as_ref().is_some_and(|chain| chain.key != key) {
             rounds[1].extend(self.end_chain(now_ms));
         }
-        let mut chain = self.chain.take().unwrap_or(Chain { key, marker: None, since_ms: 0, newer: 0 });
+        let mut chain = self.chain.take().unwrap_or(Chain {
+            key,
+            marker: None,
+            since_ms: 0,
+            newer: 0,
+        });
         let position = match is_latest {
             true => Position::Current { is_only: false },
-            false => Position::Noncurrent { since_ms: chain.since_ms, newer: chain.newer },
+            false => Position::Noncurrent {
+                since_ms: chain.since_ms,
+                newer: chain.newer,
+            },
         };
         let lock = version.lock.unwrap_or_default();
         let is_locked = !is_latest
-            && (lock.legal_hold == Some(true) || lock.retention.is_some_and(|it| it.until_ms > now_ms));
-        let candidate = self.candidate(&chain.key, &version, position, now_ms).filter(|_| !is_locked);
+            && (lock.legal_hold == Some(true)
+                || lock.retention.is_some_and(|it| it.until_ms > now_ms));
+        let candidate = self
+            .candidate(&chain.key, &version, position, now_ms)
+            .filter(|_| !is_locked);
         chain.since_ms = version.modified_ms;
-        chain.newer = chain.newer.saturating_add(u32::from(!is_latest && !version.is_delete_marker()));
+        chain.newer = chain
+            .newer
+            .saturating_add(u32::from(!is_latest && !version.is_delete_marker()));
         chain.marker = if is_latest {
             Some(version).filter(VersionRecord::is_delete_marker)
         } else {
@@ -142,8 +184,9 @@ impl Pass {
 
     fn end_chain(&mut self, now_ms: u64) -> Option<Candidate> {
         let Chain { key, marker, .. } = self.chain.take()?;
-        let candidate = marker
-            .and_then(|marker| self.candidate(&key, &marker, Position::Current { is_only: true }, now_ms));
+        let candidate = marker.and_then(|marker| {
+            self.candidate(&key, &marker, Position::Current { is_only: true }, now_ms)
+        });
         self.progress.after_key = Some(key);
         candidate
     }
@@ -155,7 +198,9 @@ impl Pass {
         position: Position,
         now_ms: u64,
     ) -> Option<Candidate> {
-        self.rules.expiry(key, version, position).filter(|(due_ms, _)| *due_ms <= now_ms)?;
+        self.rules
+            .expiry(key, version, position)
+            .filter(|(due_ms, _)| *due_ms <= now_ms)?;
         let expire = Expire {
             bucket: self.bucket.clone(),
             key: key.to_owned(),

@@ -84,7 +84,14 @@ impl Repair {
     pub fn new(context: Context, keys: Arc<KeyRing>, limiter: Arc<RateLimiter>) -> Repair {
         let (in_flight, failed, done) = Default::default();
         Repair {
-            shared: Rc::new(Shared { context, keys, limiter, in_flight, failed, done }),
+            shared: Rc::new(Shared {
+                context,
+                keys,
+                limiter,
+                in_flight,
+                failed,
+                done,
+            }),
             permits: Semaphore::new(REPAIR_CONCURRENCY),
             minor_permits: Semaphore::new(REPAIR_CONCURRENCY.div_ceil(2)),
             resume: BTreeMap::new(),
@@ -97,12 +104,20 @@ impl Repair {
 
     /// Returns this core's steps, most urgent first.
     async fn plan(&mut self, topology: &Topology) -> Vec<(Group, Step)> {
-        let Context { metadata, bytes, cluster, .. } = &self.shared.context;
+        let Context {
+            metadata,
+            bytes,
+            cluster,
+            ..
+        } = &self.shared.context;
         let (mut steps, mut groups) = (Vec::new(), 0);
         let plan = |group: Group, _| {
             groups += 1;
             if !self.settled.contains(&group) {
-                match topology.plan(&group).filter(|step| step.node() == cluster.number()) {
+                match topology
+                    .plan(&group)
+                    .filter(|step| step.node() == cluster.number())
+                {
                     Some(step) => steps.push((group, step)),
                     None => drop(self.settled.insert(group)),
                 }
@@ -110,7 +125,10 @@ impl Repair {
         };
         metadata
             .census()
-            .for_each(|partition| home_core(partition, bytes.cores()) == bytes.core(), plan)
+            .for_each(
+                |partition| home_core(partition, bytes.cores()) == bytes.core(),
+                plan,
+            )
             .await;
         // Groups that no longer exist must not pile up. `steps` is still ordered by group.
         if self.settled.len() > 2 * groups {
@@ -120,14 +138,22 @@ impl Repair {
             .failed
             .borrow_mut()
             .retain(|group, _| steps.binary_search_by(|(it, _)| it.cmp(group)).is_ok());
-        self.resume.retain(|group, _| steps.binary_search_by(|(it, _)| it.cmp(group)).is_ok());
+        self.resume
+            .retain(|group, _| steps.binary_search_by(|(it, _)| it.cmp(group)).is_ok());
         // A blob with too few intact shards can rarely be repaired, and must not hold up the endangered ones.
         steps.sort_by_cached_key(|(_, step)| {
-            (self.is_minor(step), step.reason, step.margin < 0, step.priority())
+            (
+                self.is_minor(step),
+                step.reason,
+                step.margin < 0,
+                step.priority(),
+            )
         });
         engine::reach!(
             "most-endangered-repaired-first",
-            steps.windows(2).any(|two| two[0].1.margin < two[1].1.margin)
+            steps
+                .windows(2)
+                .any(|two| two[0].1.margin < two[1].1.margin)
         );
         steps
     }
@@ -138,8 +164,9 @@ impl Repair {
             Action::Move { to, .. } => std::slice::from_ref(to),
             Action::Reencode { to, .. } => &to[..],
         };
-        let mut statuses =
-            targets.iter().filter_map(|drive| self.shared.context.cluster.drive_status(*drive));
+        let mut statuses = targets
+            .iter()
+            .filter_map(|drive| self.shared.context.cluster.drive_status(*drive));
         step.reason != Reason::Repair || statuses.any(|status| status.is_limping())
     }
 
@@ -148,28 +175,52 @@ impl Repair {
         let weight = usize::try_from(size.div_ceil(BYTES_PER_PERMIT)).unwrap_or(usize::MAX);
         let weight = weight.min(REPAIR_CONCURRENCY.div_ceil(4));
         let minor = if is_minor {
-            Some(self.minor_permits.acquire_within(weight, PLAN_LIFETIME).await?)
+            Some(
+                self.minor_permits
+                    .acquire_within(weight, PLAN_LIFETIME)
+                    .await?,
+            )
         } else {
             None
         };
-        Some((self.permits.acquire_within(weight, PLAN_LIFETIME).await?, minor))
+        Some((
+            self.permits.acquire_within(weight, PLAN_LIFETIME).await?,
+            minor,
+        ))
     }
 
     /// Starts a task for each blob of a group, until the round is over.
-    async fn start_group(&mut self, round: &mut Round, group: Group, step: Step) -> Result<(), JobError> {
+    async fn start_group(
+        &mut self,
+        round: &mut Round,
+        group: Group,
+        step: Step,
+    ) -> Result<(), JobError> {
         let shared = self.shared.clone();
-        let Shared { context: Context { metadata, cluster, .. }, limiter, in_flight, .. } = &*shared;
+        let Shared {
+            context: Context {
+                metadata, cluster, ..
+            },
+            limiter,
+            in_flight,
+            ..
+        } = &*shared;
         let is_minor = self.is_minor(&step);
         let mut start = self.resume.remove(&group);
         let planned = Rc::new((group, step));
         let mut checked = now();
         loop {
             let (blobs, next) = metadata.blobs_of(&planned.0, start).await?;
-            for (_, (row, blob)) in
-                blobs.into_iter().filter(|(entry, _)| !in_flight.borrow().contains(&entry.data_id))
+            for (_, (row, blob)) in blobs
+                .into_iter()
+                .filter(|(entry, _)| !in_flight.borrow().contains(&entry.data_id))
             {
                 let has_time = !round.has_started || now() <= round.ends;
-                let permits = if has_time { self.admit(blob.size, is_minor).await } else { None };
+                let permits = if has_time {
+                    self.admit(blob.size, is_minor).await
+                } else {
+                    None
+                };
                 if permits.is_some() && blob.size <= SMALL_BLOB_BYTES as u64 {
                     limiter.acquire((blob.size as usize).max(ALIGNMENT)).await;
                 }
@@ -180,7 +231,8 @@ impl Repair {
                 }
                 if round.is_over {
                     engine::reach!("repair-group-interrupted");
-                    self.resume.insert(planned.0.clone(), key::index(&planned.0, blob.data_id));
+                    self.resume
+                        .insert(planned.0.clone(), key::index(&planned.0, blob.data_id));
                     return Ok(());
                 }
                 in_flight.borrow_mut().insert(blob.data_id);
@@ -199,8 +251,13 @@ impl Repair {
     /// Logs the beginning and the end of a run of work.
     fn announce(&mut self, first: Option<&Step>) {
         let core = self.shared.context.bytes.core();
-        match (std::mem::replace(&mut self.is_announced, first.is_some()), first) {
-            (false, Some(step)) => tracing::info!(core, reason = step.reason.name(), "repair started"),
+        match (
+            std::mem::replace(&mut self.is_announced, first.is_some()),
+            first,
+        ) {
+            (false, Some(step)) => {
+                tracing::info!(core, reason = step.reason.name(), "repair started")
+            }
             (true, None) => {
                 let BlobCount { blobs, bytes } = self.shared.done.take();
                 tracing::info!(core, blobs, bytes, "repair finished");
@@ -214,7 +271,9 @@ impl Job for Repair {
     const NAME: &'static str = "planner";
 
     async fn step(&mut self, _: &Arc<JobProgress>) -> Result<Next, JobError> {
-        let Context { metadata, cluster, .. } = self.shared.context.clone();
+        let Context {
+            metadata, cluster, ..
+        } = self.shared.context.clone();
         // The profile is too small until the surviving members are back, and re-encoding to it would lose redundancy.
         let is_awaited = |member: &Member| member.record.is_detached && member.record.is_counted();
         if metadata.settings().is_recovering && metadata.members().iter().any(is_awaited) {
@@ -235,35 +294,58 @@ impl Job for Repair {
             self.idle_at = Some(version);
             return Ok(Next::Idle);
         }
-        let mut round = Round { topology, ends: now() + PLAN_LIFETIME, has_started: false, is_over: false };
+        let mut round = Round {
+            topology,
+            ends: now() + PLAN_LIFETIME,
+            has_started: false,
+            is_over: false,
+        };
         for (group, step) in steps {
             if round.is_over
                 || round.has_started && (now() > round.ends || cluster.topology() != round.topology)
             {
                 return Ok(Next::Continue);
             }
-            if self.shared.failed.borrow().get(&group).is_none_or(|(_, retry_at)| *retry_at <= now()) {
+            if self
+                .shared
+                .failed
+                .borrow()
+                .get(&group)
+                .is_none_or(|(_, retry_at)| *retry_at <= now())
+            {
                 self.start_group(&mut round, group, step).await?;
             }
         }
-        Ok(if round.has_started || round.is_over { Next::Continue } else { Next::Wait })
+        Ok(if round.has_started || round.is_over {
+            Next::Continue
+        } else {
+            Next::Wait
+        })
     }
 }
 
 impl Shared {
     /// Takes a step for one blob, and records the result.
     async fn run(&self, group: &Group, step: &Step, (row, blob): ReferencedBlob) {
-        let (progress, id, size) = (self.context.registry.job(step.reason.name()), blob.data_id, blob.size);
+        let (progress, id, size) = (
+            self.context.registry.job(step.reason.name()),
+            blob.data_id,
+            blob.size,
+        );
         let _busy = progress.busy();
         let result = self.take(step, &row, blob.clone(), &progress).await;
         if result.as_ref().is_ok_and(|is_committed| *is_committed) {
             progress.add(BlobCount::one(size));
             *self.done.borrow_mut() += BlobCount::one(size);
         } else if !self.has_left(group, &blob).await {
-            let cause = result
-                .err()
-                .map_or("its record or the drives changed meanwhile".to_owned(), |error| error.to_string());
-            progress.fail(&format_args!("cannot write a new shard of {}: {cause}", object_of(&row)));
+            let cause = result.err().map_or(
+                "its record or the drives changed meanwhile".to_owned(),
+                |error| error.to_string(),
+            );
+            progress.fail(&format_args!(
+                "cannot write a new shard of {}: {cause}",
+                object_of(&row)
+            ));
             let mut failed = self.failed.borrow_mut();
             let (rounds, retry_at) = failed.entry(group.clone()).or_default();
             if *retry_at <= now() {
@@ -279,8 +361,15 @@ impl Shared {
         let metadata = &self.context.metadata;
         let find = async {
             metadata.read_barrier().await?;
-            metadata.find_blob(group.partition, engine::ids::DataId(blob.data_id.to_bytes())).await
+            metadata
+                .find_blob(
+                    group.partition,
+                    engine::ids::DataId(blob.data_id.to_bytes()),
+                )
+                .await
         };
-        find.await.is_ok_and(|found| found.is_none_or(|(_, current)| current.group().as_ref() != Some(group)))
+        find.await.is_ok_and(|found| {
+            found.is_none_or(|(_, current)| current.group().as_ref() != Some(group))
+        })
     }
 }

@@ -29,7 +29,13 @@ const REBALANCE_RESERVE_BYTES: u64 = 2 * RESERVE_BYTES;
 
 /// The stored size of one shard, bytes.
 fn shard_bytes(blob: &BlobRef, index: u8) -> u64 {
-    framed_len(Layout { profile: blob.profile, size: blob.size }.shard_payload(blob.shard_at(index)))
+    framed_len(
+        Layout {
+            profile: blob.profile,
+            size: blob.size,
+        }
+        .shard_payload(blob.shard_at(index)),
+    )
 }
 
 impl Shared {
@@ -46,13 +52,19 @@ impl Shared {
         let action = detour.as_ref().unwrap_or(&step.action);
         let (durable, new) = match action {
             Action::Move { shard, to } => {
-                self.move_shard(&old, blob, (*shard as u8, *to), step.reason, progress).await?
+                self.move_shard(&old, blob, (*shard as u8, *to), step.reason, progress)
+                    .await?
             }
-            Action::Reencode { profile, to } => self.reencode(&old, blob, *profile, to, progress).await?,
+            Action::Reencode { profile, to } => {
+                self.reencode(&old, blob, *profile, to, progress).await?
+            }
         };
         let change = change_blob(row, old, new);
-        let outcome =
-            self.context.metadata.commit_durable(durable, change, raft::CancellationToken::NEVER).await?;
+        let outcome = self
+            .context
+            .metadata
+            .commit_durable(durable, change, raft::CancellationToken::NEVER)
+            .await?;
         if let Action::Move { to, .. } = *action {
             self.read_back_if_doubtful(UnconfirmedShard {
                 drive: to,
@@ -67,7 +79,9 @@ impl Shared {
     /// and not after the next scrub.
     fn read_back_if_doubtful(&self, shard: UnconfirmedShard) {
         let drives = self.context.bytes.node_drives();
-        let integrity = drives.get(shard.drive).map(|drive| drive.disk.history().integrity());
+        let integrity = drives
+            .get(shard.drive)
+            .map(|drive| drive.disk.history().integrity());
         if matches!(integrity, Some(Integrity::Suspect | Integrity::Scarred)) {
             // If the queue is full, the shards in it tell as much.
             drives.suspects.add(shard);
@@ -76,7 +90,10 @@ impl Shared {
 
     /// Whether a drive has room for a shard of a repair.
     fn has_room(&self, id: DriveId, shard_bytes: u64) -> bool {
-        self.context.cluster.drive_status(id).is_none_or(|status| status.fits_repair(shard_bytes))
+        self.context
+            .cluster
+            .drive_status(id)
+            .is_none_or(|status| status.fits_repair(shard_bytes))
     }
 
     /// Returns another action for a blob whose new shards are too large for the drives of the `step`; `None` if they fit, or there
@@ -92,14 +109,21 @@ impl Shared {
             return None;
         }
         let mut topology = self.context.cluster.topology();
-        for (drive, condition) in topology.layout.drives().iter().zip(&mut topology.conditions) {
+        for (drive, condition) in topology
+            .layout
+            .drives()
+            .iter()
+            .zip(&mut topology.conditions)
+        {
             if matches!(condition, Condition::Up | Condition::AlmostFull)
                 && !self.has_room(drive.id, shard_bytes)
             {
                 *condition = Condition::Full;
             }
         }
-        let other = topology.plan(&group).filter(|other| other.reason <= Reason::Drain)?;
+        let other = topology
+            .plan(&group)
+            .filter(|other| other.reason <= Reason::Drain)?;
         Some(other.action)
     }
 
@@ -111,12 +135,21 @@ impl Shared {
         reason: Reason,
         progress: &Arc<JobProgress>,
     ) -> Result<(Durable, BlobRecord), JobError> {
-        let Context { metadata, bytes, cluster, .. } = &self.context;
+        let Context {
+            metadata,
+            bytes,
+            cluster,
+            ..
+        } = &self.context;
         let drive = cluster.drive(to);
         let size = shard_bytes(&blob, index);
-        let is_almost_full = |own: LocalDrive| own.disk().unclaimed_bytes() < REBALANCE_RESERVE_BYTES + size;
+        let is_almost_full =
+            |own: LocalDrive| own.disk().unclaimed_bytes() < REBALANCE_RESERVE_BYTES + size;
         if reason == Reason::Rebalance && bytes.drive(to).is_some_and(is_almost_full) {
-            return Err(format!("{to} is almost full: lower its node's capacity with `hamster tune`").into());
+            return Err(format!(
+                "{to} is almost full: lower its node's capacity with `hamster tune`"
+            )
+            .into());
         }
         if !self.has_room(to, size) {
             return Err(format!(
@@ -124,12 +157,25 @@ impl Shared {
             )
             .into());
         }
-        let (stored_as, holders, counter) =
-            (metadata.new_data_id(), cluster.holders(old.shards()), progress.clone());
+        let (stored_as, holders, counter) = (
+            metadata.new_data_id(),
+            cluster.holders(old.shards()),
+            progress.clone(),
+        );
         let on_read = Rc::new(move |bytes| counter.add_traffic(bytes as u64, 0));
-        let durable =
-            rebuild_shard(bytes, &holders, blob, Target { index, drive, stored_as }, &self.limiter, on_read)
-                .await?;
+        let durable = rebuild_shard(
+            bytes,
+            &holders,
+            blob,
+            Target {
+                index,
+                drive,
+                stored_as,
+            },
+            &self.limiter,
+            on_read,
+        )
+        .await?;
         engine::reach!("shard-rebuilt");
         progress.add_traffic(0, size);
         Ok((durable, old.with_shard(index.into(), to, stored_as)))
@@ -143,13 +189,27 @@ impl Shared {
         to: &[DriveId],
         progress: &JobProgress,
     ) -> Result<(Durable, BlobRecord), JobError> {
-        let Context { metadata, bytes, cluster, .. } = &self.context;
+        let Context {
+            metadata,
+            bytes,
+            cluster,
+            ..
+        } = &self.context;
         let _permit = bytes.copy_permit(blob.size).await;
         let [reading, writing] = [(); 2].map(|()| bytes.budget().background_holder());
         // An encrypted blob stays encrypted with the same key. This node need not know the key, which may be a client's.
-        let key = KeyResolver::new(&self.keys, None).data_key(old).ok().flatten();
-        let reader =
-            BlobReader::new(bytes, &cluster.holders(old.shards()), &reading, blob, None, 0..blob.size);
+        let key = KeyResolver::new(&self.keys, None)
+            .data_key(old)
+            .ok()
+            .flatten();
+        let reader = BlobReader::new(
+            bytes,
+            &cluster.holders(old.shards()),
+            &reading,
+            blob,
+            None,
+            0..blob.size,
+        );
         let mut reader = reader.as_stored(key);
         let (data_id, placement) = (metadata.new_data_id(), cluster.place_on(profile, to)?);
         let mut writer = BlobWriter::new(
@@ -182,9 +242,24 @@ impl Shared {
         }
         engine::reach!("blob-written-anew");
         let stored = durable.blob();
-        progress.add_traffic(0, (0..profile.shards() as u8).map(|index| shard_bytes(&stored, index)).sum());
-        let (k, m, codec) = (stored.profile.k.into(), stored.profile.m.into(), stored.codec.into());
-        let mut new = BlobRecord { data_id: data_id.0.into(), k, m, codec, ..old.clone() };
+        progress.add_traffic(
+            0,
+            (0..profile.shards() as u8)
+                .map(|index| shard_bytes(&stored, index))
+                .sum(),
+        );
+        let (k, m, codec) = (
+            stored.profile.k.into(),
+            stored.profile.m.into(),
+            stored.codec.into(),
+        );
+        let mut new = BlobRecord {
+            data_id: data_id.0.into(),
+            k,
+            m,
+            codec,
+            ..old.clone()
+        };
         new.set_drives(durable.drives());
         if let Some(key) = &mut new.key {
             key.encrypted_as.get_or_insert(old.data_id);

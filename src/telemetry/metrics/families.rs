@@ -61,7 +61,13 @@ impl Families {
         labels: &'static [&'static str],
         kind: MetricType,
     ) -> &mut Family {
-        self.0.push(Family { name, help, labels, kind, samples: Vec::new() });
+        self.0.push(Family {
+            name,
+            help,
+            labels,
+            kind,
+            samples: Vec::new(),
+        });
         self.0.last_mut().expect("a family was just pushed")
     }
 
@@ -74,8 +80,12 @@ impl Families {
     /// Encodes the families in the Prometheus text format, version 0.0.4.
     pub fn text(self) -> String {
         // The encoder refuses a family without samples.
-        let families: Vec<MetricFamily> =
-            self.0.into_iter().filter(|family| !family.samples.is_empty()).map(Family::encoded).collect();
+        let families: Vec<MetricFamily> = self
+            .0
+            .into_iter()
+            .filter(|family| !family.samples.is_empty())
+            .map(Family::encoded)
+            .collect();
         let mut out = Vec::new();
         match TextEncoder::new().encode(&families, &mut out) {
             Ok(()) => String::from_utf8_lossy(&out).into_owned(),
@@ -102,7 +112,13 @@ impl Family {
 
     /// Adds a sample of a histogram. `bounds` are the upper bounds of its buckets, in the recorded unit. `per_unit` is
     /// the number of recorded units per base unit, such as 1e6 for microseconds.
-    pub fn buckets(&mut self, labels: &[&str], recorded: &Histogram<u64>, bounds: &[u64], per_unit: f64) {
+    pub fn buckets(
+        &mut self,
+        labels: &[&str],
+        recorded: &Histogram<u64>,
+        bounds: &[u64],
+        per_unit: f64,
+    ) {
         let mut counts = vec![0; bounds.len()];
         let mut sum = 0.0;
         for value in recorded.iter_recorded() {
@@ -129,7 +145,12 @@ impl Family {
     }
 
     fn add_sample(&mut self, values: &[&str]) -> &mut Metric {
-        assert_eq!(values.len(), self.labels.len(), "wrong number of labels for {}", self.name);
+        assert_eq!(
+            values.len(),
+            self.labels.len(),
+            "wrong number of labels for {}",
+            self.name
+        );
         let labels = self.labels.iter().zip(values).map(|(name, value)| {
             let mut label = LabelPair::default();
             label.set_name((*name).to_owned());

@@ -58,7 +58,13 @@ impl Drop for Busy {
 
 impl JobProgress {
     pub(super) fn new(name: &'static str) -> JobProgress {
-        JobProgress(Mutex::new(State { stats: JobStats { name, ..JobStats::default() }, ..State::default() }))
+        JobProgress(Mutex::new(State {
+            stats: JobStats {
+                name,
+                ..JobStats::default()
+            },
+            ..State::default()
+        }))
     }
 
     /// Shows the job as busy until the result is dropped.
@@ -70,7 +76,11 @@ impl JobProgress {
     /// Counts completed work.
     pub fn add(&self, done: BlobCount) {
         let (state, now) = (&mut *lock(&self.0), now());
-        if state.samples.back().is_none_or(|(at, _)| now - *at >= Duration::from_secs(1)) {
+        if state
+            .samples
+            .back()
+            .is_none_or(|(at, _)| now - *at >= Duration::from_secs(1))
+        {
             state.samples.retain(|(at, _)| now - *at <= RATE_WINDOW);
             state.samples.push_back((now, state.stats.done.bytes));
         }
@@ -80,8 +90,10 @@ impl JobProgress {
     /// Counts bytes of shards that were read and written.
     pub fn add_traffic(&self, read_bytes: u64, written_bytes: u64) {
         let stats = &mut lock(&self.0).stats;
-        (stats.read_bytes, stats.written_bytes) =
-            (stats.read_bytes + read_bytes, stats.written_bytes + written_bytes);
+        (stats.read_bytes, stats.written_bytes) = (
+            stats.read_bytes + read_bytes,
+            stats.written_bytes + written_bytes,
+        );
     }
 
     /// Sets the completed part of the current pass.
@@ -102,7 +114,10 @@ impl JobProgress {
     /// Returns a snapshot.
     pub fn stats(&self) -> JobStats {
         let (state, now) = (lock(&self.0), now());
-        let oldest = state.samples.iter().find(|(at, _)| now - *at <= RATE_WINDOW);
+        let oldest = state
+            .samples
+            .iter()
+            .find(|(at, _)| now - *at <= RATE_WINDOW);
         let rate = |(at, bytes): &(Instant, u64)| {
             (state.stats.done.bytes - bytes) as f64 / (now - *at).as_secs_f64().max(1.0)
         };

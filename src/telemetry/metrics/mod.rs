@@ -237,7 +237,11 @@ impl StatsRegistry {
     pub fn publish(&self, core: u16, stats: CoreStats) {
         let stats = Arc::new(stats);
         let mut window = lock(&self.cores[usize::from(core)]);
-        if window.samples.back().is_none_or(|sample| stats.at - sample.at >= SAMPLE_INTERVAL) {
+        if window
+            .samples
+            .back()
+            .is_none_or(|sample| stats.at - sample.at >= SAMPLE_INTERVAL)
+        {
             window.samples.push_back(Arc::clone(&stats));
             if window.samples.len() > WINDOW_SAMPLES {
                 window.samples.pop_front();
@@ -288,7 +292,10 @@ impl StatsRegistry {
 
     /// Returns where the job with this name reports its progress.
     pub fn job(&self, name: &'static str) -> Arc<JobProgress> {
-        lock(&self.jobs).entry(name).or_insert_with(|| Arc::new(JobProgress::new(name))).clone()
+        lock(&self.jobs)
+            .entry(name)
+            .or_insert_with(|| Arc::new(JobProgress::new(name)))
+            .clone()
     }
 
     /// Returns a snapshot of each job that has run, by name.
@@ -326,7 +333,11 @@ impl StatsRegistry {
     pub fn window(&self, core: u16) -> Option<StatsWindow> {
         let window = lock(&self.cores[usize::from(core)]);
         let latest = window.latest.clone()?;
-        let earlier = window.samples.front().filter(|sample| sample.at < latest.at).cloned();
+        let earlier = window
+            .samples
+            .front()
+            .filter(|sample| sample.at < latest.at)
+            .cloned();
         Some(StatsWindow { earlier, latest })
     }
 
@@ -352,12 +363,14 @@ impl StatsRegistry {
 
     /// Counts an access log line that was dropped because the file could not keep up.
     pub fn count_access_log_dropped(&self) {
-        self.access_log_dropped.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        self.access_log_dropped
+            .fetch_add(1, std::sync::atomic::Ordering::Relaxed);
     }
 
     /// Access log lines dropped.
     pub fn access_log_dropped(&self) -> u64 {
-        self.access_log_dropped.load(std::sync::atomic::Ordering::Relaxed)
+        self.access_log_dropped
+            .load(std::sync::atomic::Ordering::Relaxed)
     }
 }
 
@@ -370,7 +383,11 @@ mod tests {
     use super::*;
 
     fn at(seconds: u64) -> CoreStats {
-        CoreStats { at: Instant(seconds * 1_000_000_000), bytes_in: seconds, ..CoreStats::default() }
+        CoreStats {
+            at: Instant(seconds * 1_000_000_000),
+            bytes_in: seconds,
+            ..CoreStats::default()
+        }
     }
 
     #[test]

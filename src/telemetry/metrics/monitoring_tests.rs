@@ -11,19 +11,58 @@ use super::prometheus::gather;
 
 /// Metrics that neither the dashboard nor an alert rule uses, each with the reason.
 const NOT_SHOWN: [(&str, &str); 13] = [
-    ("hamster_cluster_generation", "only relevant during an upgrade; `hamster status` shows it"),
-    ("hamster_members", "`hamster status` lists the members; for comparing with the number of targets"),
-    ("hamster_requests_shed_total", "explains the alert HamsterSlowDown, which counts all refusals"),
-    ("hamster_commands_shed_total", "explains the alert HamsterSlowDown, which counts all refusals"),
-    ("hamster_auth_failures_total", "a public port always has some; the access log names the clients"),
-    ("hamster_auth_throttled_total", "explains the alert HamsterSlowDown, which counts all refusals"),
-    ("hamster_log_dropped_total", "explains a gap in the event log; for reading by hand"),
-    ("hamster_key_rotation_pending_blobs", "only relevant during a rotation; `hamster status` shows it"),
-    ("hamster_peer_disk_fault", "the alert comes from the node that has the disk"),
-    ("hamster_drive_info", "names the disk of a drive that an alert reports"),
-    ("hamster_drive_room_bytes", "follows from the free bytes, which are shown"),
-    ("hamster_raft_term", "grows only by elections; for reading by hand"),
-    ("hamster_orphans_deleted_total", "grows only after crashes and abandoned writes; for reading by hand"),
+    (
+        "hamster_cluster_generation",
+        "only relevant during an upgrade; `hamster status` shows it",
+    ),
+    (
+        "hamster_members",
+        "`hamster status` lists the members; for comparing with the number of targets",
+    ),
+    (
+        "hamster_requests_shed_total",
+        "explains the alert HamsterSlowDown, which counts all refusals",
+    ),
+    (
+        "hamster_commands_shed_total",
+        "explains the alert HamsterSlowDown, which counts all refusals",
+    ),
+    (
+        "hamster_auth_failures_total",
+        "a public port always has some; the access log names the clients",
+    ),
+    (
+        "hamster_auth_throttled_total",
+        "explains the alert HamsterSlowDown, which counts all refusals",
+    ),
+    (
+        "hamster_log_dropped_total",
+        "explains a gap in the event log; for reading by hand",
+    ),
+    (
+        "hamster_key_rotation_pending_blobs",
+        "only relevant during a rotation; `hamster status` shows it",
+    ),
+    (
+        "hamster_peer_disk_fault",
+        "the alert comes from the node that has the disk",
+    ),
+    (
+        "hamster_drive_info",
+        "names the disk of a drive that an alert reports",
+    ),
+    (
+        "hamster_drive_room_bytes",
+        "follows from the free bytes, which are shown",
+    ),
+    (
+        "hamster_raft_term",
+        "grows only by elections; for reading by hand",
+    ),
+    (
+        "hamster_orphans_deleted_total",
+        "grows only after crashes and abandoned writes; for reading by hand",
+    ),
 ];
 /// Labels that Prometheus adds.
 const LABELS_ADDED: [&str; 3] = ["instance", "job", "le"];
@@ -62,14 +101,23 @@ fn dashboard_queries() -> Vec<Query> {
             shown: braced(target["legendFormat"].as_str().expect("a legend")),
         })
     };
-    panels(&dashboard()).iter().flat_map(panel_queries).collect()
+    panels(&dashboard())
+        .iter()
+        .flat_map(panel_queries)
+        .collect()
 }
 
 /// Returns the contents of each `{{…}}`.
 fn braced(text: &str) -> Vec<String> {
     text.split("{{")
         .skip(1)
-        .map(|rest| rest.split("}}").next().unwrap_or_default().trim().to_owned())
+        .map(|rest| {
+            rest.split("}}")
+                .next()
+                .unwrap_or_default()
+                .trim()
+                .to_owned()
+        })
         .collect()
 }
 
@@ -82,22 +130,35 @@ struct Rule {
 impl Rule {
     fn field(&self, name: &str) -> &str {
         let found = self.fields.iter().find(|(field, _)| field == name);
-        &found.unwrap_or_else(|| panic!("{} has no {name}", self.name)).1
+        &found
+            .unwrap_or_else(|| panic!("{} has no {name}", self.name))
+            .1
     }
 
     fn query(&self) -> Query {
         let labels = braced(self.field("summary")).into_iter();
-        let shown = labels.filter_map(|word| word.strip_prefix("$labels.").map(str::to_owned)).collect();
-        Query { source: self.name.clone(), expr: self.field("expr").to_owned(), shown }
+        let shown = labels
+            .filter_map(|word| word.strip_prefix("$labels.").map(str::to_owned))
+            .collect();
+        Query {
+            source: self.name.clone(),
+            expr: self.field("expr").to_owned(),
+            shown,
+        }
     }
 }
 
 fn rules() -> Vec<Rule> {
     let mut rules: Vec<Rule> = Vec::new();
     for line in file("packaging/prometheus-alerts.yml").lines() {
-        let Some((field, value)) = line.trim_start_matches([' ', '-']).split_once(": ") else { continue };
+        let Some((field, value)) = line.trim_start_matches([' ', '-']).split_once(": ") else {
+            continue;
+        };
         match (field, rules.last_mut()) {
-            ("alert", _) => rules.push(Rule { name: value.to_owned(), fields: Vec::new() }),
+            ("alert", _) => rules.push(Rule {
+                name: value.to_owned(),
+                fields: Vec::new(),
+            }),
             (_, Some(rule)) => rule.fields.push((field.to_owned(), value.to_owned())),
             _ => {}
         }
@@ -108,9 +169,9 @@ fn rules() -> Vec<Rule> {
 /// Finds the family that the series `name` belongs to. A histogram has three series.
 fn metric<'a>(all: &'a [Family], name: &str) -> Option<&'a Family> {
     all.iter().find(|family| match family.kind {
-        MetricType::HISTOGRAM => {
-            name.strip_prefix(family.name).is_some_and(|rest| matches!(rest, "_bucket" | "_sum" | "_count"))
-        }
+        MetricType::HISTOGRAM => name
+            .strip_prefix(family.name)
+            .is_some_and(|rest| matches!(rest, "_bucket" | "_sum" | "_count")),
         _ => family.name == name,
     })
 }
@@ -140,15 +201,24 @@ fn selectors(expr: &str) -> Vec<Selector> {
             let before_values = matchers.split('"').step_by(2);
             let names = before_values.map(|text| text.trim_matches(|c| !is_name(c)).to_owned());
             let labels = names.filter(|name| !name.is_empty()).collect();
-            Selector { name: name.to_owned(), labels, ranged: rest.starts_with('[') }
+            Selector {
+                name: name.to_owned(),
+                labels,
+                ranged: rest.starts_with('['),
+            }
         })
         .collect()
 }
 
 /// The labels of all `by (…)` and `on (…)`.
 fn grouped_by(expr: &str) -> Vec<String> {
-    let lists = ["by (", "on ("].into_iter().flat_map(|word| expr.split(word).skip(1));
-    lists.flat_map(|rest| rest.split(')').next().unwrap_or_default().split(", ")).map(str::to_owned).collect()
+    let lists = ["by (", "on ("]
+        .into_iter()
+        .flat_map(|word| expr.split(word).skip(1));
+    lists
+        .flat_map(|rest| rest.split(')').next().unwrap_or_default().split(", "))
+        .map(str::to_owned)
+        .collect()
 }
 
 /// Returns a description of each error in a query.
@@ -161,7 +231,8 @@ fn query_errors(all: &[Family], query: &Query) -> Vec<String> {
             continue;
         };
         known.extend(family.labels);
-        if selector.ranged != (family.kind != MetricType::GAUGE) && !in_gauge_function(&query.expr) {
+        if selector.ranged != (family.kind != MetricType::GAUGE) && !in_gauge_function(&query.expr)
+        {
             found.push(format!(
                 "{}: use rate() or increase() on counters, and no range on gauges",
                 selector.name
@@ -173,18 +244,25 @@ fn query_errors(all: &[Family], query: &Query) -> Vec<String> {
         let labels = selector.labels.iter().filter(unknown);
         found.extend(labels.map(|label| format!("{} has no label {label}", selector.name)));
     }
-    let labels = grouped_by(&query.expr).into_iter().chain(query.shown.iter().cloned());
+    let labels = grouped_by(&query.expr)
+        .into_iter()
+        .chain(query.shown.iter().cloned());
     found.extend(
         labels
             .filter(|label| !known.contains(label.as_str()))
             .map(|label| format!("no metric has the label {label}")),
     );
-    found.into_iter().map(|fault| format!("{}: {fault} in {}", query.source, query.expr)).collect()
+    found
+        .into_iter()
+        .map(|fault| format!("{}: {fault} in {}", query.source, query.expr))
+        .collect()
 }
 
 /// Whether a query uses a function that takes a range of a gauge.
 fn in_gauge_function(expr: &str) -> bool {
-    ["predict_linear(", "resets("].iter().any(|function| expr.contains(function))
+    ["predict_linear(", "resets("]
+        .iter()
+        .any(|function| expr.contains(function))
 }
 
 fn assert_none(found: Vec<String>) {
@@ -192,7 +270,10 @@ fn assert_none(found: Vec<String>) {
 }
 
 fn all_queries() -> Vec<Query> {
-    dashboard_queries().into_iter().chain(rules().iter().map(Rule::query)).collect()
+    dashboard_queries()
+        .into_iter()
+        .chain(rules().iter().map(Rule::query))
+        .collect()
 }
 
 #[test]
@@ -200,48 +281,97 @@ fn every_metric_and_label_that_a_panel_or_a_rule_names_exists() {
     let metrics = gather(&StatsRegistry::new(1));
     let queries = all_queries();
     assert!(queries.len() > 60, "{} queries found", queries.len());
-    assert_none(queries.iter().flat_map(|query| query_errors(metrics.all(), query)).collect());
-    for query in queries.iter().filter(|query| selectors(&query.expr).is_empty()) {
-        assert!(query.expr.contains(SCRAPED_AS), "{}: {}", query.source, query.expr);
+    assert_none(
+        queries
+            .iter()
+            .flat_map(|query| query_errors(metrics.all(), query))
+            .collect(),
+    );
+    for query in queries
+        .iter()
+        .filter(|query| selectors(&query.expr).is_empty())
+    {
+        assert!(
+            query.expr.contains(SCRAPED_AS),
+            "{}: {}",
+            query.source,
+            query.expr
+        );
     }
 }
 
 #[test]
 fn every_metric_is_shown_or_listed_as_not_shown() {
     let metrics = gather(&StatsRegistry::new(1));
-    let names: Vec<String> =
-        all_queries().iter().flat_map(|query| selectors(&query.expr)).map(|selector| selector.name).collect();
-    let shown: BTreeSet<&str> =
-        names.iter().filter_map(|name| metric(metrics.all(), name)).map(|family| family.name).collect();
+    let names: Vec<String> = all_queries()
+        .iter()
+        .flat_map(|query| selectors(&query.expr))
+        .map(|selector| selector.name)
+        .collect();
+    let shown: BTreeSet<&str> = names
+        .iter()
+        .filter_map(|name| metric(metrics.all(), name))
+        .map(|family| family.name)
+        .collect();
     let listed: BTreeSet<&str> = NOT_SHOWN.into_iter().map(|(name, _)| name).collect();
     let all: BTreeSet<&str> = metrics.all().iter().map(|family| family.name).collect();
     let hidden: BTreeSet<&str> = all.difference(&shown).copied().collect();
-    assert_eq!(hidden, listed, "left: neither shown nor on the list; right: the list");
+    assert_eq!(
+        hidden, listed,
+        "left: neither shown nor on the list; right: the list"
+    );
 }
 
 #[test]
 fn the_document_has_every_metric_as_it_is_and_no_other() {
     let kind = |family: &Family| format!("{:?}", family.kind).to_lowercase();
     let row = |family: &Family| {
-        let labels = family.labels.iter().map(|label| format!("`{label}`")).collect::<Vec<_>>().join(", ");
-        format!("| `{}` | {} | {labels} | {} |", family.name, kind(family), family.help)
+        let labels = family
+            .labels
+            .iter()
+            .map(|label| format!("`{label}`"))
+            .collect::<Vec<_>>()
+            .join(", ");
+        format!(
+            "| `{}` | {} | {labels} | {} |",
+            family.name,
+            kind(family),
+            family.help
+        )
     };
     let metrics = gather(&StatsRegistry::new(1));
     let wanted: Vec<String> = metrics.all().iter().map(row).collect();
     let document = file("docs/MONITORING.md");
-    let written: Vec<&str> = document.lines().filter(|line| line.starts_with("| `hamster_")).collect();
-    assert!(written == wanted, "the table in docs/MONITORING.md should be:\n{}", wanted.join("\n"));
+    let written: Vec<&str> = document
+        .lines()
+        .filter(|line| line.starts_with("| `hamster_"))
+        .collect();
+    assert!(
+        written == wanted,
+        "the table in docs/MONITORING.md should be:\n{}",
+        wanted.join("\n")
+    );
 }
 
 #[test]
 fn every_alert_says_what_happened_and_links_to_its_runbook() {
     let document = file("docs/MONITORING.md");
-    let headings: BTreeSet<&str> = document.lines().filter_map(|line| line.strip_prefix("### ")).collect();
+    let headings: BTreeSet<&str> = document
+        .lines()
+        .filter_map(|line| line.strip_prefix("### "))
+        .collect();
     let rules = rules();
     for rule in &rules {
         let anchor = rule.name.to_lowercase();
-        assert_eq!(rule.field("runbook_url"), format!("docs/MONITORING.md#{anchor}"));
-        assert!(headings.contains(rule.name.as_str()), "{}: no heading in docs/MONITORING.md", rule.name);
+        assert_eq!(
+            rule.field("runbook_url"),
+            format!("docs/MONITORING.md#{anchor}")
+        );
+        assert!(
+            headings.contains(rule.name.as_str()),
+            "{}: no heading in docs/MONITORING.md",
+            rule.name
+        );
         let severity = rule.field("labels");
         assert!(
             ["{severity: critical}", "{severity: warning}"].contains(&severity),
@@ -256,19 +386,34 @@ fn every_alert_says_what_happened_and_links_to_its_runbook() {
 #[test]
 fn panels_do_not_overlap_and_have_units() {
     let dashboard = dashboard();
-    let number = |panel: &serde_json::Value, name: &str| panel["gridPos"][name].as_u64().expect("a number");
+    let number =
+        |panel: &serde_json::Value, name: &str| panel["gridPos"][name].as_u64().expect("a number");
     let mut cells = BTreeSet::new();
     let mut ids = BTreeSet::new();
     for panel in panels(&dashboard) {
         let title = &panel["title"];
-        assert!(ids.insert(panel["id"].as_u64().expect("an id")), "{title}: duplicate id");
-        let (x, y, w, h) = (number(panel, "x"), number(panel, "y"), number(panel, "w"), number(panel, "h"));
+        assert!(
+            ids.insert(panel["id"].as_u64().expect("an id")),
+            "{title}: duplicate id"
+        );
+        let (x, y, w, h) = (
+            number(panel, "x"),
+            number(panel, "y"),
+            number(panel, "w"),
+            number(panel, "h"),
+        );
         assert!(x + w <= 24, "{title}: wider than the grid");
         for cell in (x..x + w).flat_map(|x| (y..y + h).map(move |y| (x, y))) {
-            assert!(cells.insert(cell), "{title}: overlaps another panel at {cell:?}");
+            assert!(
+                cells.insert(cell),
+                "{title}: overlaps another panel at {cell:?}"
+            );
         }
         if panel["type"] != "row" {
-            assert!(panel["fieldConfig"]["defaults"]["unit"].is_string(), "{title}: no unit");
+            assert!(
+                panel["fieldConfig"]["defaults"]["unit"].is_string(),
+                "{title}: no unit"
+            );
             assert_eq!(panel["datasource"]["uid"], "${datasource}", "{title}");
         }
     }
@@ -278,12 +423,24 @@ fn panels_do_not_overlap_and_have_units() {
 fn errors_in_queries_are_detected() {
     let metrics = gather(&StatsRegistry::new(1));
     let count = |expr: &str, shown: &str| {
-        let query = Query { source: String::new(), expr: expr.to_owned(), shown: braced(shown) };
+        let query = Query {
+            source: String::new(),
+            expr: expr.to_owned(),
+            shown: braced(shown),
+        };
         query_errors(metrics.all(), &query).len()
     };
     for (expr, shown, wanted) in [
-        ("sum by (core) (rate(hamster_requests_total{status=~\"5..\"}[5m]))", "{{core}}", 0),
-        ("rate(hamster_commit_duration_seconds_bucket{le=\"0.1\"}[5m])", "{{instance}}", 0),
+        (
+            "sum by (core) (rate(hamster_requests_total{status=~\"5..\"}[5m]))",
+            "{{core}}",
+            0,
+        ),
+        (
+            "rate(hamster_commit_duration_seconds_bucket{le=\"0.1\"}[5m])",
+            "{{instance}}",
+            0,
+        ),
         ("hamster_ready{instance=~\"$instance\"}", "{{core}}", 1),
         ("hamster_readiness", "", 1),
         ("hamster_requests_total", "", 1),

@@ -12,8 +12,8 @@ use super::{CoreStats, KeyStats, PeerStats, StatsRegistry, StatsWindow};
 
 /// Upper bounds of the latency buckets, µs.
 const LATENCY_BOUNDS_US: [u64; 16] = [
-    100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
-    2_500_000, 5_000_000, 10_000_000,
+    100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000,
+    1_000_000, 2_500_000, 5_000_000, 10_000_000,
 ];
 /// Upper bounds of the batch size buckets.
 const BATCH_BOUNDS: [u64; 11] = [1, 2, 4, 8, 16, 32, 64, 128, 256, 1024, 4096];
@@ -26,7 +26,11 @@ pub fn render(registry: &StatsRegistry) -> String {
 /// Returns every metric family, including those that have no samples yet.
 pub fn gather(registry: &StatsRegistry) -> Families {
     let cores: Vec<(String, Arc<CoreStats>)> = (0..registry.cores())
-        .filter_map(|core| registry.window(core).map(|StatsWindow { latest, .. }| (core.to_string(), latest)))
+        .filter_map(|core| {
+            registry
+                .window(core)
+                .map(|StatsWindow { latest, .. }| (core.to_string(), latest))
+        })
         .collect();
     let mut families = Families::default();
     requests(&mut families, &cores);
@@ -66,7 +70,11 @@ fn each_named<'a>(
 
 fn requests(out: &mut Families, cores: &Cores) {
     let help = "Finished requests by S3 operation and HTTP status";
-    let family = out.counter("hamster_requests_total", help, &["core", "operation", "status"]);
+    let family = out.counter(
+        "hamster_requests_total",
+        help,
+        &["core", "operation", "status"],
+    );
     for (core, stats) in cores {
         for request in &stats.requests {
             let labels = [core, request.operation, &request.status.to_string()];
@@ -77,12 +85,25 @@ fn requests(out: &mut Families, cores: &Cores) {
     let family = out.histogram("hamster_request_duration_seconds", help, &["core", "class"]);
     for (core, stats) in cores {
         for latency in &stats.latency {
-            family.buckets(&[core, latency.class], &latency.histogram, &LATENCY_BOUNDS_US, 1e6);
+            family.buckets(
+                &[core, latency.class],
+                &latency.histogram,
+                &LATENCY_BOUNDS_US,
+                1e6,
+            );
         }
     }
-    let family = out.counter("hamster_received_bytes_total", "Request body bytes received", &["core"]);
+    let family = out.counter(
+        "hamster_received_bytes_total",
+        "Request body bytes received",
+        &["core"],
+    );
     each(family, cores, |stats| stats.bytes_in as f64);
-    let family = out.counter("hamster_sent_bytes_total", "Response bytes sent, with headers", &["core"]);
+    let family = out.counter(
+        "hamster_sent_bytes_total",
+        "Response bytes sent, with headers",
+        &["core"],
+    );
     each(family, cores, |stats| stats.bytes_out as f64);
     let family = out.gauge("hamster_connections", "Open S3 connections", &["core"]);
     each(family, cores, |stats| stats.connections_open as f64);
@@ -92,14 +113,19 @@ fn requests(out: &mut Families, cores: &Cores) {
     let help = "Requests refused with SlowDown because they had queued for a second";
     let family = out.counter("hamster_requests_shed_total", help, &["core", "class"]);
     for (core, stats) in cores {
-        for (class, count) in s3::service::counters::Class::ALL.iter().zip(stats.requests_shed) {
+        for (class, count) in s3::service::counters::Class::ALL
+            .iter()
+            .zip(stats.requests_shed)
+        {
             family.sample(&[core, class.name()], count as f64);
         }
     }
-    let help = "Writes refused with SlowDown because their key had too many commands in flight for 20 s";
+    let help =
+        "Writes refused with SlowDown because their key had too many commands in flight for 20 s";
     let family = out.counter("hamster_commands_shed_total", help, &["core"]);
     each(family, cores, |stats| stats.commands_shed as f64);
-    let help = "S3 requests with a wrong signature, access key id or token, other than the throttled ones";
+    let help =
+        "S3 requests with a wrong signature, access key id or token, other than the throttled ones";
     let family = out.counter("hamster_auth_failures_total", help, &["core"]);
     each(family, cores, |stats| stats.auth_failures as f64);
     let help = "S3 requests refused with SlowDown because their address had sent too many wrong credentials";
@@ -117,9 +143,17 @@ fn requests(out: &mut Families, cores: &Cores) {
 }
 
 fn commits(out: &mut Families, cores: &Cores) {
-    let family = out.counter("hamster_commit_records_total", "Records written by group commits", &["core"]);
+    let family = out.counter(
+        "hamster_commit_records_total",
+        "Records written by group commits",
+        &["core"],
+    );
     each(family, cores, |stats| stats.commit_records as f64);
-    let family = out.histogram("hamster_commit_batch_records", "Records per group commit", &["core"]);
+    let family = out.histogram(
+        "hamster_commit_batch_records",
+        "Records per group commit",
+        &["core"],
+    );
     for (core, stats) in cores {
         if let Some(sizes) = &stats.commit_batch_records {
             family.buckets(&[core], sizes, &BATCH_BOUNDS, 1.0);
@@ -141,7 +175,11 @@ fn storage(out: &mut Families, cores: &Cores) {
     let help = "Segments by class: log, extent, and free log segments kept for reuse";
     let family = out.gauge("hamster_segments", help, &["core", "class"]);
     each_named(family, cores, |stats| &stats.segments);
-    let family = out.gauge("hamster_live_bytes", "Bytes of stored records that are still needed", &["core"]);
+    let family = out.gauge(
+        "hamster_live_bytes",
+        "Bytes of stored records that are still needed",
+        &["core"],
+    );
     each(family, cores, |stats| stats.live_bytes as f64);
     let help = "Bytes of log records that are no longer needed and not yet reclaimed";
     let family = out.gauge("hamster_dead_bytes", help, &["core"]);
@@ -152,15 +190,19 @@ fn storage(out: &mut Families, cores: &Cores) {
     let help = "Log segments compacted to reclaim their dead bytes";
     let family = out.counter("hamster_compactions_total", help, &["core"]);
     each(family, cores, |stats| stats.compactions as f64);
-    let help = "Orphaned blobs, left by crashes or abandoned writes, that garbage collection deleted";
+    let help =
+        "Orphaned blobs, left by crashes or abandoned writes, that garbage collection deleted";
     let family = out.counter("hamster_orphans_deleted_total", help, &["core"]);
     each(family, cores, |stats| stats.orphans_deleted as f64);
-    let family = out.gauge("hamster_index_entries", "Entries in the in-memory index", &["core"]);
+    let family = out.gauge(
+        "hamster_index_entries",
+        "Entries in the in-memory index",
+        &["core"],
+    );
     each(family, cores, |stats| stats.index_entries as f64);
     let family = out.gauge("hamster_index_bytes", "Memory used by the index", &["core"]);
     each(family, cores, |stats| stats.index_bytes as f64);
-    let help =
-        "Blocks read with a checksum mismatch; the download is aborted unless other nodes have the data";
+    let help = "Blocks read with a checksum mismatch; the download is aborted unless other nodes have the data";
     let family = out.counter("hamster_corrupt_reads_total", help, &["core"]);
     each(family, cores, |stats| stats.corrupt_reads as f64);
     let help = "Damaged regions found in segments, at start-up or later";
@@ -183,30 +225,64 @@ fn peers(out: &mut Families, cores: &Cores) {
     }
     let each = |family: &mut Family, value: fn(&Peer) -> Option<f64>| {
         for ((name, link), peer) in &peers {
-            value(peer).into_iter().for_each(|value| family.sample(&[name, link], value));
+            value(peer)
+                .into_iter()
+                .for_each(|value| family.sample(&[name, link], value));
         }
     };
     const LABELS: &[&str] = &["peer", "link"];
-    let family = out.gauge("hamster_peer_up", "1 when all cores have a link to the peer", LABELS);
+    let family = out.gauge(
+        "hamster_peer_up",
+        "1 when all cores have a link to the peer",
+        LABELS,
+    );
     each(family, |peer| Some(peer.is_reachable.into()));
-    let family =
-        out.gauge("hamster_peer_disk_fault", "1 when the peer reports a hung or failing disk", LABELS);
+    let family = out.gauge(
+        "hamster_peer_disk_fault",
+        "1 when the peer reports a hung or failing disk",
+        LABELS,
+    );
     each(family, |peer| Some(peer.disk_fault.is_some().into()));
-    let family =
-        out.gauge("hamster_peer_round_trip_seconds", "Latest ping time, on the slowest core", LABELS);
-    each(family, |peer| peer.round_trip.map(|time| time.as_secs_f64()));
-    let family = out.counter("hamster_peer_sent_bytes_total", "Bytes sent to the peer", LABELS);
+    let family = out.gauge(
+        "hamster_peer_round_trip_seconds",
+        "Latest ping time, on the slowest core",
+        LABELS,
+    );
+    each(family, |peer| {
+        peer.round_trip.map(|time| time.as_secs_f64())
+    });
+    let family = out.counter(
+        "hamster_peer_sent_bytes_total",
+        "Bytes sent to the peer",
+        LABELS,
+    );
     each(family, |peer| Some(peer.traffic.sent as f64));
-    let family = out.counter("hamster_peer_received_bytes_total", "Bytes received from the peer", LABELS);
+    let family = out.counter(
+        "hamster_peer_received_bytes_total",
+        "Bytes received from the peer",
+        LABELS,
+    );
     each(family, |peer| Some(peer.traffic.received as f64));
 }
 
 fn core_resources(out: &mut Families, cores: &Cores) {
-    let family = out.gauge("hamster_queue_depth", "Entries waiting in each queue", &["core", "queue"]);
+    let family = out.gauge(
+        "hamster_queue_depth",
+        "Entries waiting in each queue",
+        &["core", "queue"],
+    );
     each_named(family, cores, |stats| &stats.queues);
-    let family = out.gauge("hamster_buffers_used_bytes", "Body buffer memory in use", &["core"]);
+    let family = out.gauge(
+        "hamster_buffers_used_bytes",
+        "Body buffer memory in use",
+        &["core"],
+    );
     each(family, cores, |stats| stats.buffers_used_bytes as f64);
-    let family = out.gauge("hamster_buffers_limit_bytes", "Body buffer memory limit", &["core"]);
+    let family = out.gauge(
+        "hamster_buffers_limit_bytes",
+        "Body buffer memory limit",
+        &["core"],
+    );
     each(family, cores, |stats| stats.buffers_limit_bytes as f64);
     let help = "Memory used by incomplete request headers and queued pipelined requests";
     let family = out.gauge("hamster_input_used_bytes", help, &["core"]);
@@ -214,10 +290,17 @@ fn core_resources(out: &mut Families, cores: &Cores) {
     let help = "Disk space reserved for uploads in progress and not yet written";
     let family = out.gauge("hamster_reserved_bytes", help, &["core"]);
     each(family, cores, |stats| stats.reserved_bytes as f64);
-    let family =
-        out.counter("hamster_core_busy_seconds_total", "Time the core spent running tasks", &["core"]);
+    let family = out.counter(
+        "hamster_core_busy_seconds_total",
+        "Time the core spent running tasks",
+        &["core"],
+    );
     each(family, cores, |stats| stats.busy.as_secs_f64());
-    let family = out.counter("hamster_metadata_cache_hits_total", "Rows found in the row cache", &["core"]);
+    let family = out.counter(
+        "hamster_metadata_cache_hits_total",
+        "Rows found in the row cache",
+        &["core"],
+    );
     each(family, cores, |stats| stats.cache_hits as f64);
     let help = "Rows read from the metadata store";
     let family = out.counter("hamster_metadata_cache_misses_total", help, &["core"]);
@@ -229,77 +312,171 @@ fn core_resources(out: &mut Families, cores: &Cores) {
 
 fn raft(out: &mut Families, registry: &StatsRegistry) {
     let raft = registry.raft();
-    let family = out.gauge("hamster_raft_state", "1 for this node's current Raft role", &["state"]);
-    for role in [Role::Leader, Role::Follower, Role::Candidate, Role::Learner, Role::Isolated] {
-        family.sample(&[&format!("{role:?}").to_lowercase()], f64::from(u8::from(raft.state == role)));
+    let family = out.gauge(
+        "hamster_raft_state",
+        "1 for this node's current Raft role",
+        &["state"],
+    );
+    for role in [
+        Role::Leader,
+        Role::Follower,
+        Role::Candidate,
+        Role::Learner,
+        Role::Isolated,
+    ] {
+        family.sample(
+            &[&format!("{role:?}").to_lowercase()],
+            f64::from(u8::from(raft.state == role)),
+        );
     }
     let known = f64::from(u8::from(raft.leader.is_some()));
-    out.gauge("hamster_raft_leader_known", "1 when this node reaches a leader with a quorum", &[])
-        .sample(&[], known);
+    out.gauge(
+        "hamster_raft_leader_known",
+        "1 when this node reaches a leader with a quorum",
+        &[],
+    )
+    .sample(&[], known);
     let help = "How far this node's clock is ahead of the median of the voters' clocks";
-    out.gauge("hamster_clock_skew_seconds", help, &[]).sample(&[], raft.possible_clock_skew_ms as f64 / 1e3);
+    out.gauge("hamster_clock_skew_seconds", help, &[])
+        .sample(&[], raft.possible_clock_skew_ms as f64 / 1e3);
     for (name, help, value) in [
         ("hamster_raft_term", "Current Raft term", raft.term),
-        ("hamster_raft_last_log_index", "Index of the last log entry", raft.last_log),
-        ("hamster_raft_committed_index", "Index of the last committed entry", raft.committed),
-        ("hamster_raft_applied_index", "Index of the last applied entry", raft.applied),
-        ("hamster_raft_snapshot_index", "Index of the last entry in a snapshot", raft.snapshot),
+        (
+            "hamster_raft_last_log_index",
+            "Index of the last log entry",
+            raft.last_log,
+        ),
+        (
+            "hamster_raft_committed_index",
+            "Index of the last committed entry",
+            raft.committed,
+        ),
+        (
+            "hamster_raft_applied_index",
+            "Index of the last applied entry",
+            raft.applied,
+        ),
+        (
+            "hamster_raft_snapshot_index",
+            "Index of the last entry in a snapshot",
+            raft.snapshot,
+        ),
     ] {
         out.gauge(name, help, &[]).sample(&[], value as f64);
     }
     let apply_busy = raft.apply_busy_us as f64 / 1e6;
     for (name, help, value) in [
-        ("hamster_raft_proposals_total", "Commands proposed", raft.commands as f64),
-        ("hamster_raft_proposals_refused_total", "Commands refused", raft.refused as f64),
-        ("hamster_raft_apply_batches_total", "Batches of entries applied", raft.apply_batches as f64),
-        ("hamster_raft_apply_entries_total", "Entries applied", raft.apply_entries as f64),
-        ("hamster_raft_apply_busy_seconds_total", "Time the apply thread was busy", apply_busy),
-        ("hamster_metadata_store_stalls_total", "Metadata store writes over 10 ms", raft.kv_stalls as f64),
+        (
+            "hamster_raft_proposals_total",
+            "Commands proposed",
+            raft.commands as f64,
+        ),
+        (
+            "hamster_raft_proposals_refused_total",
+            "Commands refused",
+            raft.refused as f64,
+        ),
+        (
+            "hamster_raft_apply_batches_total",
+            "Batches of entries applied",
+            raft.apply_batches as f64,
+        ),
+        (
+            "hamster_raft_apply_entries_total",
+            "Entries applied",
+            raft.apply_entries as f64,
+        ),
+        (
+            "hamster_raft_apply_busy_seconds_total",
+            "Time the apply thread was busy",
+            apply_busy,
+        ),
+        (
+            "hamster_metadata_store_stalls_total",
+            "Metadata store writes over 10 ms",
+            raft.kv_stalls as f64,
+        ),
     ] {
         out.counter(name, help, &[]).sample(&[], value);
     }
     let longest = raft.kv_longest_write_us as f64 / 1e6;
-    out.gauge("hamster_metadata_store_stall_max_seconds", "Longest metadata store write", &[])
-        .sample(&[], longest);
+    out.gauge(
+        "hamster_metadata_store_stall_max_seconds",
+        "Longest metadata store write",
+        &[],
+    )
+    .sample(&[], longest);
 }
 
 fn raft_log(out: &mut Families, registry: &StatsRegistry) {
     let log = registry.raft().wal;
     let waits = "Times the Raft log waited for its next segment to be prepared";
     for (name, help, value) in [
-        ("hamster_raft_log_syncs_total", "Data syncs of the Raft log", log.syncs as f64),
+        (
+            "hamster_raft_log_syncs_total",
+            "Data syncs of the Raft log",
+            log.syncs as f64,
+        ),
         (
             "hamster_raft_log_sync_seconds_total",
             "Time spent writing and syncing the Raft log",
             log.flush_us as f64 / 1e6,
         ),
-        ("hamster_raft_log_written_bytes_total", "Bytes written to the Raft log", log.bytes as f64),
-        ("hamster_raft_log_segment_waits_total", waits, log.segment_waits as f64),
+        (
+            "hamster_raft_log_written_bytes_total",
+            "Bytes written to the Raft log",
+            log.bytes as f64,
+        ),
+        (
+            "hamster_raft_log_segment_waits_total",
+            waits,
+            log.segment_waits as f64,
+        ),
     ] {
         out.counter(name, help, &[]).sample(&[], value);
     }
     let segments = log.segments as f64;
-    out.gauge("hamster_raft_log_segments", "Segments of the Raft log", &[]).sample(&[], segments);
+    out.gauge("hamster_raft_log_segments", "Segments of the Raft log", &[])
+        .sample(&[], segments);
 }
 
 fn keys(out: &mut Families, registry: &StatsRegistry) {
-    let KeyStats { held, record, pending_blobs } = registry.keys();
+    let KeyStats {
+        held,
+        record,
+        pending_blobs,
+    } = registry.keys();
     let missing = record.is_some_and(|record| {
-        [Some(record.master), record.retiring].into_iter().flatten().any(|key| !held.contains(&key))
+        [Some(record.master), record.retiring]
+            .into_iter()
+            .flatten()
+            .any(|key| !held.contains(&key))
     });
     let help = "1 when the cluster encrypts with a master key that this node does not have";
-    out.gauge("hamster_master_key_missing", help, &[]).sample(&[], f64::from(u8::from(missing)));
+    out.gauge("hamster_master_key_missing", help, &[])
+        .sample(&[], f64::from(u8::from(missing)));
     let help = "Blobs that still needed the old master key at the last rotation scan; leader only";
-    out.gauge("hamster_key_rotation_pending_blobs", help, &[]).sample(&[], pending_blobs as f64);
+    out.gauge("hamster_key_rotation_pending_blobs", help, &[])
+        .sample(&[], pending_blobs as f64);
 }
 
 fn node(out: &mut Families, registry: &StatsRegistry) {
     let ready = f64::from(u8::from(registry.waits_for().is_empty()));
-    out.gauge("hamster_ready", "1 when the node is serving", &[]).sample(&[], ready);
+    out.gauge("hamster_ready", "1 when the node is serving", &[])
+        .sample(&[], ready);
     let uptime = registry.uptime().as_secs_f64();
-    out.gauge("hamster_uptime_seconds", "Time since the process started", &[]).sample(&[], uptime);
+    out.gauge(
+        "hamster_uptime_seconds",
+        "Time since the process started",
+        &[],
+    )
+    .sample(&[], uptime);
     let system = registry.system();
-    let family = out.gauge("hamster_disk_fault", "1 when this node's disk is hung or failing", &[]);
+    let family = out.gauge(
+        "hamster_disk_fault",
+        "1 when this node's disk is hung or failing",
+        &[],
+    );
     family.sample(&[], system.disk_fault.is_some().into());
     let help = "Free bytes on the file system of the data directory";
     let family = out.gauge("hamster_disk_available_bytes", help, &[]);
@@ -307,14 +484,20 @@ fn node(out: &mut Families, registry: &StatsRegistry) {
         family.sample(&[], bytes as f64);
     }
     let help = "Bytes reserved for deletes and metadata: with less free space, writes are refused with 507";
-    out.gauge("hamster_disk_reserve_bytes", help, &[]).sample(&[], engine::limits::RESERVE_BYTES as f64);
-    let family = out.gauge("hamster_resident_memory_bytes", "Resident memory of the process", &[]);
+    out.gauge("hamster_disk_reserve_bytes", help, &[])
+        .sample(&[], engine::limits::RESERVE_BYTES as f64);
+    let family = out.gauge(
+        "hamster_resident_memory_bytes",
+        "Resident memory of the process",
+        &[],
+    );
     if let Some(bytes) = system.memory_bytes {
         family.sample(&[], bytes as f64);
     }
     let dropped = registry.access_log_dropped() as f64;
     let help = "Access log lines dropped because the file could not keep up";
-    out.counter("hamster_access_log_dropped_total", help, &[]).sample(&[], dropped);
+    out.counter("hamster_access_log_dropped_total", help, &[])
+        .sample(&[], dropped);
     let counts = crate::telemetry::event_log::counts();
     let help = "Log events, including those suppressed by rate limits";
     let family = out.counter("hamster_log_events_total", help, &["level", "target"]);
@@ -322,7 +505,8 @@ fn node(out: &mut Families, registry: &StatsRegistry) {
         family.sample(&[&level.as_str().to_lowercase(), target], *count as f64);
     }
     let help = "Event log lines dropped because standard error could not keep up";
-    out.counter("hamster_log_dropped_total", help, &[]).sample(&[], counts.dropped as f64);
+    out.counter("hamster_log_dropped_total", help, &[])
+        .sample(&[], counts.dropped as f64);
     let family = out.gauge("hamster_build_info", "The running version", &["version"]);
     family.sample(&[env!("CARGO_PKG_VERSION")], 1.0);
 }
@@ -342,8 +526,15 @@ mod tests {
         registry.publish(
             1,
             CoreStats {
-                requests: vec![RequestCount { operation: "GetObject", status: 206, count: 4 }],
-                latency: vec![Latency { class: "get", histogram: latency }],
+                requests: vec![RequestCount {
+                    operation: "GetObject",
+                    status: 206,
+                    count: 4,
+                }],
+                latency: vec![Latency {
+                    class: "get",
+                    histogram: latency,
+                }],
                 segments: vec![("log", 3)],
                 ..CoreStats::default()
             },
@@ -358,7 +549,10 @@ mod tests {
             "hamster_segments{core=\"1\",class=\"log\"} 3",
             "hamster_ready 0",
         ] {
-            assert!(text.lines().any(|printed| printed == line), "{line} is not in\n{text}");
+            assert!(
+                text.lines().any(|printed| printed == line),
+                "{line} is not in\n{text}"
+            );
         }
         assert!(!text.contains("core=\"0\""), "core 0 published nothing");
     }

@@ -25,15 +25,23 @@ struct Mode {
 }
 
 fn decoder(mode: Mode, length: usize) -> AwsChunked {
-    let trailer = if mode.trailer { "x-amz-trailer: x-amz-checksum-crc32\r\n" } else { "" };
-    let text =
-        format!("PUT / HTTP/1.1\r\nHost: h\r\nx-amz-decoded-content-length: {length}\r\n{trailer}\r\n");
+    let trailer = if mode.trailer {
+        "x-amz-trailer: x-amz-checksum-crc32\r\n"
+    } else {
+        ""
+    };
+    let text = format!(
+        "PUT / HTTP/1.1\r\nHost: h\r\nx-amz-decoded-content-length: {length}\r\n{trailer}\r\n"
+    );
     let mut head = RequestHead::new();
     head.parse(text.as_bytes()).expect("a head").expect("whole");
     let key = SigningKey::derive(&Secret::new(SECRET), &TIMESTAMP[..8], REGION);
     let payload = if mode.signed {
         let chain = Box::new(ChunkVerifier::new(key, TIMESTAMP.as_bytes(), REGION, SEED));
-        PayloadMode::SignedChunks { chain, trailer: mode.trailer }
+        PayloadMode::SignedChunks {
+            chain,
+            trailer: mode.trailer,
+        }
     } else {
         PayloadMode::UnsignedTrailer
     };
@@ -57,11 +65,24 @@ struct Decoded {
 /// into its buffer.
 fn decode(mode: Mode, length: usize, pieces: &[&[u8]], room: usize, bypass: bool) -> Decoded {
     let mut decoder = decoder(mode, length);
-    let mut decoded = Decoded { content: Vec::new(), passed: Vec::new(), left: 0, trailers: Ok(Vec::new()) };
-    let end = feed(&mut decoder, pieces, room, bypass, &mut decoded).and_then(|()| decoder.finish());
-    assert_eq!(decoder.trailers().count(), 0, "trailers were exposed before verification");
+    let mut decoded = Decoded {
+        content: Vec::new(),
+        passed: Vec::new(),
+        left: 0,
+        trailers: Ok(Vec::new()),
+    };
+    let end =
+        feed(&mut decoder, pieces, room, bypass, &mut decoded).and_then(|()| decoder.finish());
+    assert_eq!(
+        decoder.trailers().count(),
+        0,
+        "trailers were exposed before verification"
+    );
     decoded.trailers = match end.and_then(|()| decoder.verify_end()) {
-        Ok(()) => Ok(decoder.trailers().map(|(n, v)| (n.to_owned(), v.to_owned())).collect()),
+        Ok(()) => Ok(decoder
+            .trailers()
+            .map(|(n, v)| (n.to_owned(), v.to_owned()))
+            .collect()),
         Err(error) => Err(error.message().to_owned()),
     };
     decoded
@@ -77,7 +98,9 @@ fn feed(
     let mut hash = Sha256::new();
     for mut piece in pieces.iter().copied() {
         loop {
-            let count = usize::try_from(decoder.content_left()).unwrap_or(usize::MAX).min(piece.len());
+            let count = usize::try_from(decoder.content_left())
+                .unwrap_or(usize::MAX)
+                .min(piece.len());
             if bypass && count > 0 {
                 let content;
                 (content, piece) = piece.split_at(count);
@@ -119,7 +142,10 @@ fn framed(mode: Mode, content: &[u8], sizes: &[u8]) -> Vec<u8> {
     let key = signing_key();
     let mut previous = hex::encode(SEED);
     let mut sign = |kind: &str, rest: String| {
-        let text = format!("AWS4-HMAC-SHA256-{kind}\n{TIMESTAMP}\n{}\n{previous}\n{rest}", scope());
+        let text = format!(
+            "AWS4-HMAC-SHA256-{kind}\n{TIMESTAMP}\n{}\n{previous}\n{rest}",
+            scope()
+        );
         previous = hex::encode(hmac(&key, text.as_bytes()));
         previous.clone()
     };
@@ -153,36 +179,80 @@ fn raw(mode: Mode, source: &mut Source<'_>) {
     let length = usize::from(source.u16());
     let (cuts, room) = (source.short(), usize::from(source.byte()) + 1);
     let body = source.rest();
-    let whole = bounded(32 * body.len() + 16_384, || decode(mode, length, &[body], usize::MAX, false));
-    assert_eq!(decode(mode, length, &pieces(body, cuts), room, cuts.len() % 2 == 1), whole);
-    assert_eq!(decode(mode, length, &pieces(body, &[]), usize::MAX, false), whole, "byte by byte");
+    let whole = bounded(32 * body.len() + 16_384, || {
+        decode(mode, length, &[body], usize::MAX, false)
+    });
+    assert_eq!(
+        decode(mode, length, &pieces(body, cuts), room, cuts.len() % 2 == 1),
+        whole
+    );
+    assert_eq!(
+        decode(mode, length, &pieces(body, &[]), usize::MAX, false),
+        whole,
+        "byte by byte"
+    );
     if whole.trailers.is_ok() {
-        assert_eq!(whole.content.len(), length, "the content length differs from the declared length");
-        assert_eq!(whole.trailers.map_or(0, |trailers| trailers.len()), usize::from(mode.trailer));
+        assert_eq!(
+            whole.content.len(),
+            length,
+            "the content length differs from the declared length"
+        );
+        assert_eq!(
+            whole.trailers.map_or(0, |trailers| trailers.len()),
+            usize::from(mode.trailer)
+        );
     }
 }
 
 /// Checks a valid generated body, then the same body with one byte changed.
 fn made(mode: Mode, source: &mut Source<'_>) {
-    let (sizes, cuts, room) = (source.short(), source.short(), usize::from(source.byte()) + 1);
+    let (sizes, cuts, room) = (
+        source.short(),
+        source.short(),
+        usize::from(source.byte()) + 1,
+    );
     let (at, flip) = (usize::from(source.u16()), source.byte());
     let content = source.rest();
     let mut body = framed(mode, content, sizes);
-    let decoded = decode(mode, content.len(), &pieces(&body, cuts), room, cuts.len() % 2 == 1);
-    assert!(is_verified(&decoded) && decoded.left == 0, "a good body was refused: {:?}", decoded.trailers);
+    let decoded = decode(
+        mode,
+        content.len(),
+        &pieces(&body, cuts),
+        room,
+        cuts.len() % 2 == 1,
+    );
+    assert!(
+        is_verified(&decoded) && decoded.left == 0,
+        "a good body was refused: {:?}",
+        decoded.trailers
+    );
     assert_eq!(decoded.content, content);
     let at = at % body.len();
     body[at] ^= flip;
     let changed = decode(mode, content.len(), &[&body], usize::MAX, false);
     if mode.signed && is_verified(&changed) {
-        assert_eq!(changed.content, decoded.content, "modified content was accepted");
-        assert_eq!(changed.trailers, decoded.trailers, "modified trailers were accepted");
+        assert_eq!(
+            changed.content, decoded.content,
+            "modified content was accepted"
+        );
+        assert_eq!(
+            changed.trailers, decoded.trailers,
+            "modified trailers were accepted"
+        );
     }
 }
 
 fuzz_target!(|data: &[u8]| {
     let mut source = Source(data);
     let choice = source.byte();
-    let mode = Mode { signed: choice & 1 == 1, trailer: choice & 2 == 2, lf: choice & 8 == 8 };
-    if choice & 4 == 4 { raw(mode, &mut source) } else { made(mode, &mut source) }
+    let mode = Mode {
+        signed: choice & 1 == 1,
+        trailer: choice & 2 == 2,
+        lf: choice & 8 == 8,
+    };
+    if choice & 4 == 4 {
+        raw(mode, &mut source)
+    } else {
+        made(mode, &mut source)
+    }
 });

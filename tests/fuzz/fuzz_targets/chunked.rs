@@ -19,7 +19,9 @@ fn decode(pieces: &[&[u8]]) -> (Vec<u8>, End) {
     let (mut content, mut left) = (Vec::new(), 0);
     for mut piece in pieces.iter().copied() {
         while !piece.is_empty() && !decoder.is_done() {
-            let Ok(step) = decoder.feed(piece) else { return (content, End::Refused) };
+            let Ok(step) = decoder.feed(piece) else {
+                return (content, End::Refused);
+            };
             if let Step::Data(range) = &step {
                 assert!(!range.is_empty(), "a step without content");
                 content.extend_from_slice(&piece[range.clone()]);
@@ -28,20 +30,35 @@ fn decode(pieces: &[&[u8]]) -> (Vec<u8>, End) {
         }
         left += piece.len();
     }
-    (content, if decoder.is_done() { End::Done { left } } else { End::NeedsMore })
+    (
+        content,
+        if decoder.is_done() {
+            End::Done { left }
+        } else {
+            End::NeedsMore
+        },
+    )
 }
 
 /// A line without its CR LF, of at most `max` bytes including its CR.
 fn line<'a>(input: &mut Source<'a>, max: usize) -> Result<&'a [u8], End> {
     let Some(end) = input.0.iter().position(|byte| *byte == b'\n') else {
-        return Err(if input.0.len() > max { End::Refused } else { End::NeedsMore });
+        return Err(if input.0.len() > max {
+            End::Refused
+        } else {
+            End::NeedsMore
+        });
     };
     if end > max {
         return Err(End::Refused);
     }
     let line = input.take(end + 1);
     let line = line.strip_suffix(b"\r\n").ok_or(End::Refused)?;
-    if line.contains(&b'\r') { Err(End::Refused) } else { Ok(line) }
+    if line.contains(&b'\r') {
+        Err(End::Refused)
+    } else {
+        Ok(line)
+    }
 }
 
 /// The reference decoder, which takes the whole body.
@@ -57,7 +74,8 @@ fn reference(body: &[u8], content: &mut Vec<u8>) -> Result<usize, End> {
             return Err(End::Refused);
         }
         let digits = std::str::from_utf8(digits).map_err(|_| End::Refused)?;
-        if digits.is_empty() || digits.len() > 15 || !digits.bytes().all(|b| b.is_ascii_hexdigit()) {
+        if digits.is_empty() || digits.len() > 15 || !digits.bytes().all(|b| b.is_ascii_hexdigit())
+        {
             return Err(End::Refused);
         }
         let size = u64::from_str_radix(digits, 16).expect("digits");

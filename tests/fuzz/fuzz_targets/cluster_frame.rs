@@ -11,7 +11,10 @@ use hamster_fuzz::{Source, bounded, crc32c, put_u32};
 use libfuzzer_sys::fuzz_target;
 use prost::Message;
 
-const KIND: record::RecordType = record::RecordType { tag: *b"fuzz", version: 3 };
+const KIND: record::RecordType = record::RecordType {
+    tag: *b"fuzz",
+    version: 3,
+};
 
 /// Reads one frame and its body, as a stream reader would.
 fn read(bytes: &[u8]) -> Result<(RpcKind, &[u8]), Fault> {
@@ -24,7 +27,9 @@ fn read(bytes: &[u8]) -> Result<(RpcKind, &[u8]), Fault> {
 }
 
 fn message<M: Message + Default + PartialEq>(kind: RpcKind, body: &[u8]) {
-    let Ok(message) = bounded(512 * body.len() + 4096, || M::decode(body)) else { return };
+    let Ok(message) = bounded(512 * body.len() + 4096, || M::decode(body)) else {
+        return;
+    };
     let frame = encode(kind, &message);
     if frame.len() > HEAD_BYTES + CALL_BYTES_MAX {
         return;
@@ -46,7 +51,9 @@ fn raw(mut frame: Vec<u8>, at: usize, bit: u8) {
     let sum = crc32c(&[&frame[..12], &frame[HEAD_BYTES..]]);
     put_u32(&mut frame, 12, sum);
     match read(&frame) {
-        Ok((kind, found)) => assert!(found == &frame[HEAD_BYTES..] && kind as u16 == u16::from(frame[6])),
+        Ok((kind, found)) => {
+            assert!(found == &frame[HEAD_BYTES..] && kind as u16 == u16::from(frame[6]))
+        }
         Err(error) => assert!(matches!(error, Fault::Kind(_) | Fault::TooLong(_))),
     }
     let at = at % frame.len();

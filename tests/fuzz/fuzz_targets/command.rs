@@ -17,22 +17,38 @@ use raft::state::index;
 use raft::state::key::{self, RowKey};
 use raft::state::kv::{Batch, Kv, MemoryKv, Reader};
 use raft::state::record::{
-    BlobRecord, BucketRecord, Bytes16, CensusRecord, NullRecord, PartRecord, ReclaimRecord, Record, Totals,
-    UploadRecord, VersionRecord, Versioning,
+    BlobRecord, BucketRecord, Bytes16, CensusRecord, NullRecord, PartRecord, ReclaimRecord, Record,
+    Totals, UploadRecord, VersionRecord, Versioning,
 };
 
 /// A store with a bucket of each kind.
 fn store() -> MemoryKv {
     let kv = MemoryKv::new();
     let mut batch = Batch::default();
-    for (name, versioning) in
-        [("a", Versioning::Unversioned), ("b", Versioning::Enabled), ("c", Versioning::Suspended)]
-    {
-        let record = BucketRecord { name: name.into(), versioning: versioning.into(), ..Default::default() };
+    for (name, versioning) in [
+        ("a", Versioning::Unversioned),
+        ("b", Versioning::Enabled),
+        ("c", Versioning::Suspended),
+    ] {
+        let record = BucketRecord {
+            name: name.into(),
+            versioning: versioning.into(),
+            ..Default::default()
+        };
         batch.put(key::bucket(name).expect("a name"), record.to_row());
     }
-    let totals = Totals { buckets: 3, ..Totals::default() };
-    batch.put(key::census(0), CensusRecord { totals, ..CensusRecord::default() }.to_row());
+    let totals = Totals {
+        buckets: 3,
+        ..Totals::default()
+    };
+    batch.put(
+        key::census(0),
+        CensusRecord {
+            totals,
+            ..CensusRecord::default()
+        }
+        .to_row(),
+    );
     kv.write(batch).expect("memory is written");
     kv
 }
@@ -40,7 +56,11 @@ fn store() -> MemoryKv {
 /// Maps names and ids to a few values, so that commands hit the same rows. Invalid names are left unchanged.
 fn squeeze(command: &mut Command) {
     let name = |text: &mut String| {
-        if let Some(first) = text.bytes().next().filter(|_| !text.contains('\0') && text.len() < 300) {
+        if let Some(first) = text
+            .bytes()
+            .next()
+            .filter(|_| !text.contains('\0') && text.len() < 300)
+        {
             *text = char::from(b'a' + first % 4).into();
         }
     };
@@ -55,10 +75,18 @@ fn squeeze(command: &mut Command) {
         Some(CommandKind::DeleteBucket(c)) => name(&mut c.name),
         Some(CommandKind::ChangeBucket(c)) => name(&mut c.name),
         Some(CommandKind::PutVersion(c)) => {
-            (name(&mut c.bucket), name(&mut c.key), id(&mut c.version.version_id));
+            (
+                name(&mut c.bucket),
+                name(&mut c.key),
+                id(&mut c.version.version_id),
+            );
         }
         Some(CommandKind::DeleteVersion(c)) => {
-            (name(&mut c.bucket), name(&mut c.key), id(&mut c.marker_version_id));
+            (
+                name(&mut c.bucket),
+                name(&mut c.key),
+                id(&mut c.marker_version_id),
+            );
             if let Some(Selector::Id(version)) = &mut c.selector {
                 id(version);
             }
@@ -70,23 +98,49 @@ fn squeeze(command: &mut Command) {
             }
         }
         Some(CommandKind::CreateUpload(c)) => {
-            (name(&mut c.upload.bucket), name(&mut c.upload.key), id(&mut c.upload.upload_id));
+            (
+                name(&mut c.upload.bucket),
+                name(&mut c.upload.key),
+                id(&mut c.upload.upload_id),
+            );
         }
         Some(CommandKind::PutPart(c)) => {
-            (name(&mut c.bucket), name(&mut c.key), id(&mut c.upload_id), id(&mut c.part.md5));
-            c.part.number = if c.part.number < 100 { c.part.number % 4 } else { c.part.number };
+            (
+                name(&mut c.bucket),
+                name(&mut c.key),
+                id(&mut c.upload_id),
+                id(&mut c.part.md5),
+            );
+            c.part.number = if c.part.number < 100 {
+                c.part.number % 4
+            } else {
+                c.part.number
+            };
         }
-        Some(CommandKind::AbortUpload(c)) => (name(&mut c.bucket), name(&mut c.key), id(&mut c.upload_id)).0,
+        Some(CommandKind::AbortUpload(c)) => {
+            (name(&mut c.bucket), name(&mut c.key), id(&mut c.upload_id)).0
+        }
         Some(CommandKind::CompleteUpload(c)) => {
-            (name(&mut c.bucket), name(&mut c.key), id(&mut c.upload_id), id(&mut c.version_id));
+            (
+                name(&mut c.bucket),
+                name(&mut c.key),
+                id(&mut c.upload_id),
+                id(&mut c.version_id),
+            );
             for part in &mut c.parts {
-                part.number = if part.number < 100 { part.number % 4 } else { part.number };
+                part.number = if part.number < 100 {
+                    part.number % 4
+                } else {
+                    part.number
+                };
                 id(&mut part.md5);
             }
         }
-        Some(CommandKind::Reclaimed(c)) => {
-            c.data_ids.iter_mut().chain(&mut c.rows).for_each(|it| *it = data_id(it.to_bytes()[7].into()))
-        }
+        Some(CommandKind::Reclaimed(c)) => c
+            .data_ids
+            .iter_mut()
+            .chain(&mut c.rows)
+            .for_each(|it| *it = data_id(it.to_bytes()[7].into())),
         Some(CommandKind::StartIncarnation(c)) => c.node %= 4,
         Some(CommandKind::Join(c)) => {
             if let Some(member) = &mut c.member {
@@ -107,7 +161,12 @@ fn squeeze(command: &mut Command) {
         Some(CommandKind::ChangeUsage(c)) => name(&mut c.bucket),
         Some(CommandKind::SaveLifecycle(c)) => name(&mut c.bucket),
         Some(CommandKind::Expire(c)) => {
-            (name(&mut c.bucket), name(&mut c.key), id(&mut c.id), id(&mut c.marker_version_id));
+            (
+                name(&mut c.bucket),
+                name(&mut c.key),
+                id(&mut c.id),
+                id(&mut c.marker_version_id),
+            );
         }
         Some(CommandKind::ChangeCa(c)) => c.node %= 4,
         Some(CommandKind::ReportDrives(c)) => c.node %= 4,
@@ -152,8 +211,12 @@ fn name_blobs(commands: &mut [Command]) {
 
 /// The commands in `entry`, after a round trip, without those that would stop the node.
 fn commands(entry: &[u8]) -> Option<Vec<Command>> {
-    let decode =
-        |entry: &[u8]| Proposal::from_bytes(entry.to_vec()).take_commands().ok().map(|entry| entry.commands);
+    let decode = |entry: &[u8]| {
+        Proposal::from_bytes(entry.to_vec())
+            .take_commands()
+            .ok()
+            .map(|entry| entry.commands)
+    };
     let commands = bounded(512 * entry.len() + 4096, || decode(entry))?;
     // Unknown fields are dropped and numbers use their shortest form, so the re-encoded entry stays within the limit.
     let bytes = Proposal::of(u64::MAX, commands.clone()).bytes().to_vec();
@@ -169,10 +232,17 @@ type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
 fn apply_batch(kv: &MemoryKv, applier: &mut Applier, commands: &[Command]) -> Vec<Option<Outcome>> {
     let snapshot = kv.snapshot();
-    let (mut session, mut changes, mut outcomes) = (applier.begin(&snapshot), Vec::new(), Vec::new());
+    let (mut session, mut changes, mut outcomes) =
+        (applier.begin(&snapshot), Vec::new(), Vec::new());
     for command in commands {
-        session.begin_entry(raft::consensus::proposal::Stamp::at(1)).expect("memory is read");
-        outcomes.push(session.apply(command.clone(), &mut changes).expect("apply returns an outcome"));
+        session
+            .begin_entry(raft::consensus::proposal::Stamp::at(1))
+            .expect("memory is read");
+        outcomes.push(
+            session
+                .apply(command.clone(), &mut changes)
+                .expect("apply returns an outcome"),
+        );
     }
     kv.write(session.finish()).expect("memory is written");
     outcomes
@@ -230,10 +300,16 @@ fn check_index(kv: &MemoryKv) {
     let (rows, reader) = (rows(kv), kv.snapshot());
     let (mut blobs, totals) = records(&rows);
     blobs.retain(|(_, blob)| blob.size > 0);
-    assert_eq!(rows.iter().filter(|(row, _)| row[0] == key::TAG_INDEX).count(), blobs.len());
+    assert_eq!(
+        rows.iter()
+            .filter(|(row, _)| row[0] == key::TAG_INDEX)
+            .count(),
+        blobs.len()
+    );
     let mut groups: BTreeMap<Group, BlobCount> = BTreeMap::new();
     for (row, blob) in blobs {
-        let entry = index::find(&reader, blob.partition as u16, blob.data_id).expect("memory is read");
+        let entry =
+            index::find(&reader, blob.partition as u16, blob.data_id).expect("memory is read");
         let entry = entry.expect("the blob is indexed");
         assert_eq!(Some(&entry.group), blob.group().as_ref());
         *groups.entry(entry.group.clone()).or_default() += BlobCount::one(blob.size);
@@ -250,7 +326,9 @@ fn check(rows: &Rows) {
     let (mut nulls, mut older_nulls) = (Vec::new(), Vec::new());
     for (row, value) in rows {
         match key::decode(row).expect("a row of a known kind") {
-            RowKey::Bucket(name) => assert_eq!(BucketRecord::from_row(value).expect("a bucket").name, name),
+            RowKey::Bucket(name) => {
+                assert_eq!(BucketRecord::from_row(value).expect("a bucket").name, name)
+            }
             RowKey::Null(name) => {
                 let record = NullRecord::from_row(value).expect("a null version");
                 nulls.push((name.bucket().to_owned(), name.key().to_owned(), record));
@@ -258,7 +336,10 @@ fn check(rows: &Rows) {
             RowKey::VersionPart(name, id, position) => {
                 blob_lists.extend((position == 1).then(|| name.version_parts(id)));
                 let next_to = name.version_part(id, if position == 0 { 1 } else { position - 1 });
-                assert!(rows.binary_search_by(|(row, _)| row.cmp(&next_to)).is_ok(), "a blob is missing");
+                assert!(
+                    rows.binary_search_by(|(row, _)| row.cmp(&next_to)).is_ok(),
+                    "a blob is missing"
+                );
             }
             found @ (RowKey::Newest(name) | RowKey::Version(name, _)) => {
                 let version = VersionRecord::from_row(value).expect("a version");
@@ -269,15 +350,25 @@ fn check(rows: &Rows) {
                 if let RowKey::Version(_, id) = found {
                     assert_eq!(version.version_id, id);
                     let (in_bucket, of_key, newer) = above.take().expect("a newest version");
-                    assert!((in_bucket, of_key) == (bucket.clone(), key.clone()) && newer.version_id > id);
+                    assert!(
+                        (in_bucket, of_key) == (bucket.clone(), key.clone())
+                            && newer.version_id > id
+                    );
                     if version.null_version {
-                        older_nulls.push((bucket.clone(), key.clone(), NullRecord { version_id: id }));
+                        older_nulls.push((
+                            bucket.clone(),
+                            key.clone(),
+                            NullRecord { version_id: id },
+                        ));
                     }
                 }
                 above = Some((bucket, key, version));
             }
             RowKey::Upload(_, id) => {
-                assert_eq!(UploadRecord::from_row(value).expect("an upload").upload_id, id);
+                assert_eq!(
+                    UploadRecord::from_row(value).expect("an upload").upload_id,
+                    id
+                );
             }
             RowKey::Part(_, _, number) => {
                 let part = PartRecord::from_row(value).expect("a part");
@@ -285,7 +376,10 @@ fn check(rows: &Rows) {
             }
             RowKey::Reclaim(id) => {
                 assert!(
-                    !ReclaimRecord::from_row(value).expect("blobs to reclaim").blobs.is_empty(),
+                    !ReclaimRecord::from_row(value)
+                        .expect("blobs to reclaim")
+                        .blobs
+                        .is_empty(),
                     "{id:?}"
                 );
             }
@@ -293,8 +387,14 @@ fn check(rows: &Rows) {
         }
     }
     apart.sort();
-    assert_eq!(blob_lists, apart, "blob list rows do not match the versions that need them");
-    assert_eq!(nulls, older_nulls, "null-version rows do not match the non-current null versions");
+    assert_eq!(
+        blob_lists, apart,
+        "blob list rows do not match the versions that need them"
+    );
+    assert_eq!(
+        nulls, older_nulls,
+        "null-version rows do not match the non-current null versions"
+    );
 }
 
 fuzz_target!(|data: &[u8]| {
@@ -307,6 +407,14 @@ fuzz_target!(|data: &[u8]| {
     name_blobs(&mut commands);
     let alone = apply(&commands, 1, false);
     check(&alone.1);
-    assert_eq!(apply(&commands, 7, true), alone, "restarts after batches of 7 change the result");
-    assert_eq!(apply(&commands, usize::MAX, false), alone, "a single batch changes the result");
+    assert_eq!(
+        apply(&commands, 7, true),
+        alone,
+        "restarts after batches of 7 change the result"
+    );
+    assert_eq!(
+        apply(&commands, usize::MAX, false),
+        alone,
+        "a single batch changes the result"
+    );
 });

@@ -10,7 +10,12 @@ use s3::request::condition::{Conditions, if_range_holds};
 
 /// The object's ETag, and tags that do not match it.
 const TAG: &str = "d41d8cd98f00b204e9800998ecf8427e-2";
-const OTHERS: [&str; 4] = ["x", "", "d41d8cd98f00b204e9800998ecf8427e", "D41D8CD98F00B204E9800998ECF8427E-2"];
+const OTHERS: [&str; 4] = [
+    "x",
+    "",
+    "d41d8cd98f00b204e9800998ecf8427e",
+    "D41D8CD98F00B204E9800998ECF8427E-2",
+];
 const DATE: &str = "Sun, 06 Nov 1994 08:49:37 GMT";
 /// [`DATE`], seconds since 1970.
 const DATE_S: u64 = 784_111_777;
@@ -41,14 +46,25 @@ fn tags(plan: &mut Source<'_>, name: &str, lines: &mut String) -> Option<Tags> {
     for number in 0..=plan.byte() % 4 {
         let choice = plan.byte();
         let bit = |at: u8| choice >> at & 1 == 1;
-        let tag = if bit(0) { TAG } else { OTHERS[usize::from(choice >> 6)] };
+        let tag = if bit(0) {
+            TAG
+        } else {
+            OTHERS[usize::from(choice >> 6)]
+        };
         strongly |= bit(0) && !bit(1);
         weakly |= bit(0);
         if number > 0 {
-            *lines += &if bit(2) { format!("\r\n{}: ", name.to_ascii_uppercase()) } else { ",".to_owned() };
+            *lines += &if bit(2) {
+                format!("\r\n{}: ", name.to_ascii_uppercase())
+            } else {
+                ",".to_owned()
+            };
         }
-        let (weak, quote, space) =
-            (if bit(1) { "W/" } else { "" }, if bit(3) { "\"" } else { "" }, if bit(4) { " \t" } else { "" });
+        let (weak, quote, space) = (
+            if bit(1) { "W/" } else { "" },
+            if bit(3) { "\"" } else { "" },
+            if bit(4) { " \t" } else { "" },
+        );
         *lines += &format!("{space}{weak}{quote}{tag}{quote}{space}");
     }
     *lines += "\r\n";
@@ -59,7 +75,10 @@ fn tags(plan: &mut Source<'_>, name: &str, lines: &mut String) -> Option<Tags> {
 fn date(plan: &mut Source<'_>, name: &str, lines: &mut String) -> Option<u64> {
     let choice = plan.byte() % 3;
     if choice > 0 {
-        *lines += &format!("{name}: {}\r\n", if choice == 1 { DATE } else { "yesterday" });
+        *lines += &format!(
+            "{name}: {}\r\n",
+            if choice == 1 { DATE } else { "yesterday" }
+        );
     }
     (choice == 1).then_some(DATE_S)
 }
@@ -87,7 +106,9 @@ impl Planned {
         let matched = match self.matches {
             Some(Tags::Any) => true,
             Some(Tags::These { strongly, .. }) => strongly,
-            None => self.unmodified_since.is_none_or(|since| modified_s <= since),
+            None => self
+                .unmodified_since
+                .is_none_or(|since| modified_s <= since),
         };
         let changed = match self.none_match {
             Some(Tags::Any) => false,
@@ -107,7 +128,13 @@ impl Planned {
         match (self.none_match, self.matches, exists) {
             (Some(Tags::Any | Tags::These { weakly: true, .. }), _, true) => 412,
             (_, Some(_), false) => 404,
-            (_, Some(Tags::These { strongly: false, .. }), true) => 412,
+            (
+                _,
+                Some(Tags::These {
+                    strongly: false, ..
+                }),
+                true,
+            ) => 412,
             _ => 200,
         }
     }
@@ -121,29 +148,54 @@ fn planned(plan: &mut Source<'_>) {
     let none_match = tags(plan, &format!("{prefix}if-none-match"), &mut lines);
     let modified_since = date(plan, &format!("{prefix}if-modified-since"), &mut lines);
     let unmodified_since = date(plan, &format!("{prefix}if-unmodified-since"), &mut lines);
-    let planned = Planned { matches, none_match, modified_since, unmodified_since };
+    let planned = Planned {
+        matches,
+        none_match,
+        modified_since,
+        unmodified_since,
+    };
 
     let head = parse(lines.as_bytes()).expect("ours is well-formed");
-    let (own, source) = (Conditions::from_head(&head), Conditions::from_copy_source(&head));
-    let (conditions, unused) = if of_source { (source, own) } else { (own, source) };
+    let (own, source) = (
+        Conditions::from_head(&head),
+        Conditions::from_copy_source(&head),
+    );
+    let (conditions, unused) = if of_source {
+        (source, own)
+    } else {
+        (own, source)
+    };
     assert_eq!(unused, Conditions::default());
     let modified_s = DATE_S + u64::from(offset) - 1;
     let modified_ms = modified_s * 1000 + part_ms;
-    assert_eq!(status(conditions.check_read(TAG, modified_ms)), planned.read(modified_s, 304), "{lines}");
+    assert_eq!(
+        status(conditions.check_read(TAG, modified_ms)),
+        planned.read(modified_s, 304),
+        "{lines}"
+    );
     assert_eq!(
         status(conditions.check_copy_source(TAG, modified_ms)),
         planned.read(modified_s, 412),
         "{lines}"
     );
     for current in [None, Some(TAG)] {
-        assert_eq!(status(conditions.check_write(current)), planned.write(current.is_some()), "{lines}");
+        assert_eq!(
+            status(conditions.check_write(current)),
+            planned.write(current.is_some()),
+            "{lines}"
+        );
     }
 }
 
 fn range(plan: &mut Source<'_>) {
     let (choice, offset, part_ms) = (plan.byte(), plan.byte() % 3, u64::from(plan.u16()) % 1000);
-    let validators =
-        [format!("\"{TAG}\""), DATE.to_owned(), format!("W/\"{TAG}\""), TAG.to_owned(), "\"x\"".to_owned()];
+    let validators = [
+        format!("\"{TAG}\""),
+        DATE.to_owned(),
+        format!("W/\"{TAG}\""),
+        TAG.to_owned(),
+        "\"x\"".to_owned(),
+    ];
     let validator = &validators[usize::from(choice) % validators.len()];
     let line = format!("If-Range: {validator}\r\n");
     let lines = if choice >= 128 { line.repeat(2) } else { line };
@@ -161,14 +213,24 @@ fn range(plan: &mut Source<'_>) {
 /// Checks that arbitrary headers cause no panic, and that the checks agree with each other.
 fn raw(lines: &[u8]) {
     let Some(head) = parse(lines) else { return };
-    for conditions in [Conditions::from_head(&head), Conditions::from_copy_source(&head)] {
+    for conditions in [
+        Conditions::from_head(&head),
+        Conditions::from_copy_source(&head),
+    ] {
         for modified_ms in [0, DATE_S * 1000, u64::MAX] {
-            let (read, copied) =
-                (conditions.check_read(TAG, modified_ms), conditions.check_copy_source(TAG, modified_ms));
+            let (read, copied) = (
+                conditions.check_read(TAG, modified_ms),
+                conditions.check_copy_source(TAG, modified_ms),
+            );
             assert_eq!(read.is_ok(), copied.is_ok());
-            assert!([200, 304, 412].contains(&status(read)) && [200, 412].contains(&status(copied)));
+            assert!(
+                [200, 304, 412].contains(&status(read)) && [200, 412].contains(&status(copied))
+            );
         }
-        let (absent, present) = (conditions.check_write(None), conditions.check_write(Some(TAG)));
+        let (absent, present) = (
+            conditions.check_write(None),
+            conditions.check_write(Some(TAG)),
+        );
         assert!(conditions.forbidden_tags() != Some(&[]) || status(present) == 412);
         assert!(conditions.required_tags().is_none() || absent.is_err());
     }

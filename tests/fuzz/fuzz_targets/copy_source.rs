@@ -12,14 +12,25 @@ type Named = (String, String, Option<String>);
 
 /// Parses `source` with the server's parser; `None` if `source` is not a valid header value.
 fn parsed(source: &[u8]) -> Option<Result<Named, u16>> {
-    let bytes = [b"PUT /b/k HTTP/1.1\r\nHost: h\r\nx-amz-copy-source: ", source, b"\r\n\r\n"].concat();
+    let bytes = [
+        b"PUT /b/k HTTP/1.1\r\nHost: h\r\nx-amz-copy-source: ",
+        source,
+        b"\r\n\r\n",
+    ]
+    .concat();
     let mut head = RequestHead::new();
     // Line feeds in `source` may end the head early or add a second header.
     let whole = head.parse(&bytes).ok().flatten() == Some(bytes.len());
     (whole && head.sent_headers().count() == 2).then(|| {
         let source = bounded(8 * bytes.len() + 4096, || CopySource::from_head(&head));
         source
-            .map(|source| (source.bucket.into_string(), source.key.into_string(), source.version_id))
+            .map(|source| {
+                (
+                    source.bucket.into_string(),
+                    source.key.into_string(),
+                    source.version_id,
+                )
+            })
             .map_err(|error| error.status())
     })
 }
@@ -32,10 +43,15 @@ fn text(raw: &[u8]) -> Option<String> {
 fn reference(source: &[u8]) -> Option<Named> {
     const QUERY: &[u8] = b"?versionId=";
     let source = source.trim_ascii();
-    let query = (0..source.len()).rev().find(|at| source[*at..].starts_with(QUERY));
+    let query = (0..source.len())
+        .rev()
+        .find(|at| source[*at..].starts_with(QUERY));
     let version = match query {
         Some(at) => {
-            let value = source[at + QUERY.len()..].split(|byte| *byte == b'&').next().unwrap_or_default();
+            let value = source[at + QUERY.len()..]
+                .split(|byte| *byte == b'&')
+                .next()
+                .unwrap_or_default();
             Some(text(value).filter(|version| !version.is_empty())?)
         }
         None => None,
@@ -56,7 +72,10 @@ fn written(named: &Named) -> Vec<String> {
         None => String::new(),
     };
     let path = format!("{bucket}/{key}");
-    let (open, closed) = (percent_encode(path.as_bytes(), b"/"), percent_encode(path.as_bytes(), b""));
+    let (open, closed) = (
+        percent_encode(path.as_bytes(), b"/"),
+        percent_encode(path.as_bytes(), b""),
+    );
     vec![
         format!("{open}{query}"),
         format!("/{open}{query}"),
@@ -70,11 +89,20 @@ fuzz_target!(|data: &[u8]| {
     if plan.flag() {
         let source = plan.rest();
         let Some(result) = parsed(source) else { return };
-        assert_eq!(result.clone().ok(), reference(source), "{}", source.escape_ascii());
+        assert_eq!(
+            result.clone().ok(),
+            reference(source),
+            "{}",
+            source.escape_ascii()
+        );
         match result {
             Ok(named) => {
                 for source in written(&named) {
-                    assert_eq!(parsed(source.as_bytes()), Some(Ok(named.clone())), "{source}");
+                    assert_eq!(
+                        parsed(source.as_bytes()),
+                        Some(Ok(named.clone())),
+                        "{source}"
+                    );
                 }
             }
             Err(status) => assert!((400..=501).contains(&status) && status != 500, "{status}"),
@@ -86,8 +114,16 @@ fuzz_target!(|data: &[u8]| {
     if ObjectKey::parse(key.as_str()).is_err() {
         return;
     }
-    let named = ("bucket".to_owned(), key, (!version.is_empty()).then_some(version));
+    let named = (
+        "bucket".to_owned(),
+        key,
+        (!version.is_empty()).then_some(version),
+    );
     for source in written(&named) {
-        assert_eq!(parsed(source.as_bytes()), Some(Ok(named.clone())), "{source}");
+        assert_eq!(
+            parsed(source.as_bytes()),
+            Some(Ok(named.clone())),
+            "{source}"
+        );
     }
 });

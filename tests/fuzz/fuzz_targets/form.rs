@@ -8,7 +8,10 @@ use s3::http::form::{Fields, Form};
 /// Parses a body that arrives `step` bytes at a time. Returns the fields, the file's name and its content.
 fn parse(content_type: &str, body: &[u8], step: usize) -> Option<(Fields, String, Vec<u8>)> {
     let mut form = Form::new(content_type).ok()?;
-    let mut ends = (step..body.len()).step_by(step).chain([body.len()]).peekable();
+    let mut ends = (step..body.len())
+        .step_by(step)
+        .chain([body.len()])
+        .peekable();
     let start = loop {
         match form.parse_fields(&body[..*ends.peek()?]).ok()? {
             Some(start) => break start,
@@ -28,8 +31,12 @@ fn parse(content_type: &str, body: &[u8], step: usize) -> Option<(Fields, String
 fuzz_target!(|data: &[u8]| {
     let mut source = Source(data);
     let (step, rest) = (1 + usize::from(source.byte() % 32), source.rest());
-    let Some(end) = rest.iter().position(|byte| *byte == b'\n') else { return };
+    let Some(end) = rest.iter().position(|byte| *byte == b'\n') else {
+        return;
+    };
     let (content_type, body) = (String::from_utf8_lossy(&rest[..end]), &rest[end + 1..]);
-    let whole = bounded(16 * data.len() + 65_536, || parse(&content_type, body, usize::MAX));
+    let whole = bounded(16 * data.len() + 65_536, || {
+        parse(&content_type, body, usize::MAX)
+    });
     assert_eq!(parse(&content_type, body, step), whole);
 });

@@ -31,30 +31,59 @@ fn in_pieces(input: &[u8], step: usize) -> (RequestHead, Parsed) {
 }
 
 fn parts(head: &RequestHead) -> impl PartialEq + std::fmt::Debug + use<> {
-    let headers: Vec<(Vec<u8>, Vec<u8>)> =
-        head.sent_headers().map(|(n, v)| (n.to_vec(), v.to_vec())).collect();
-    let texts = [head.method_text(), head.path(), head.query().raw(), head.host()].map(<[u8]>::to_vec);
-    (texts, headers, head.content_length(), head.is_chunked(), head.keep_alive(), head.expect_continue())
+    let headers: Vec<(Vec<u8>, Vec<u8>)> = head
+        .sent_headers()
+        .map(|(n, v)| (n.to_vec(), v.to_vec()))
+        .collect();
+    let texts = [
+        head.method_text(),
+        head.path(),
+        head.query().raw(),
+        head.host(),
+    ]
+    .map(<[u8]>::to_vec);
+    (
+        texts,
+        headers,
+        head.content_length(),
+        head.is_chunked(),
+        head.keep_alive(),
+        head.expect_continue(),
+    )
 }
 
 /// Reads an accepted head again, line by line, and compares.
 fn plain_reader(head: &RequestHead, bytes: &[u8]) {
-    let text = bytes.strip_suffix(b"\r\n\r\n").expect("it ends with an empty line");
-    let start = text.iter().position(|byte| !b"\r\n".contains(byte)).expect("it has a request line");
+    let text = bytes
+        .strip_suffix(b"\r\n\r\n")
+        .expect("it ends with an empty line");
+    let start = text
+        .iter()
+        .position(|byte| !b"\r\n".contains(byte))
+        .expect("it has a request line");
     let mut lines: Vec<&[u8]> = text[start..].split(|byte| *byte == b'\n').collect();
     let last = lines.len() - 1;
     for line in &mut lines[..last] {
         *line = line.strip_suffix(b"\r").expect("each line ends with CR LF");
     }
-    assert!(lines.iter().all(|line| !line.contains(&b'\r') && !line.contains(&0)), "a stray CR or a NUL");
+    assert!(
+        lines
+            .iter()
+            .all(|line| !line.contains(&b'\r') && !line.contains(&0)),
+        "a stray CR or a NUL"
+    );
 
     let words: Vec<&[u8]> = lines[0].split(|byte| *byte == b' ').collect();
-    let [method, target, version] = words[..] else { panic!("a request line of {} words", words.len()) };
+    let [method, target, version] = words[..] else {
+        panic!("a request line of {} words", words.len())
+    };
     assert_eq!(head.method_text(), method);
     assert!(matches!(version, b"HTTP/1.1" | b"HTTP/1.0"));
     let rebuilt = [head.path(), b"?", head.query().raw()].concat();
     assert!(
-        [&rebuilt[..], head.path(), b""].iter().any(|end| target.ends_with(end)),
+        [&rebuilt[..], head.path(), b""]
+            .iter()
+            .any(|end| target.ends_with(end)),
         "path or query differs"
     );
 
@@ -62,26 +91,59 @@ fn plain_reader(head: &RequestHead, bytes: &[u8]) {
     let token = |byte: &u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(byte);
     let mut seen = Vec::new();
     for line in &lines[1..] {
-        let colon = line.iter().position(|byte| *byte == b':').expect("a header has a colon");
+        let colon = line
+            .iter()
+            .position(|byte| *byte == b':')
+            .expect("a header has a colon");
         let (name, value) = (&line[..colon], line[colon + 1..].trim_ascii());
-        assert!(!name.is_empty() && name.iter().all(token), "not the name of a header");
-        assert!(value.iter().all(|byte| *byte == b'\t' || !byte.is_ascii_control()), "a control character");
+        assert!(
+            !name.is_empty() && name.iter().all(token),
+            "not the name of a header"
+        );
+        assert!(
+            value
+                .iter()
+                .all(|byte| *byte == b'\t' || !byte.is_ascii_control()),
+            "a control character"
+        );
         seen.push((name.to_ascii_lowercase(), value));
     }
-    let ours: Vec<_> = head.sent_headers().map(|(name, value)| (name.to_ascii_lowercase(), value)).collect();
+    let ours: Vec<_> = head
+        .sent_headers()
+        .map(|(name, value)| (name.to_ascii_lowercase(), value))
+        .collect();
     assert_eq!(ours, seen);
 
-    let all =
-        |name: &str| seen.iter().filter(|(n, _)| n == name.as_bytes()).map(|(_, v)| *v).collect::<Vec<_>>();
-    for name in ["host", "content-length", "transfer-encoding", "x-amz-date", "range", "not-there"] {
+    let all = |name: &str| {
+        seen.iter()
+            .filter(|(n, _)| n == name.as_bytes())
+            .map(|(_, v)| *v)
+            .collect::<Vec<_>>()
+    };
+    for name in [
+        "host",
+        "content-length",
+        "transfer-encoding",
+        "x-amz-date",
+        "range",
+        "not-there",
+    ] {
         assert_eq!(head.header_all(name).collect::<Vec<_>>(), all(name));
     }
     let (lengths, codings) = (all("content-length"), all("transfer-encoding"));
-    assert!(lengths.len() + codings.len() <= 1, "two readers could find different ends of the body");
+    assert!(
+        lengths.len() + codings.len() <= 1,
+        "two readers could find different ends of the body"
+    );
     assert_eq!(head.is_chunked(), !codings.is_empty());
-    let length = lengths.first().map(|text| std::str::from_utf8(text).expect("digits"));
+    let length = lengths
+        .first()
+        .map(|text| std::str::from_utf8(text).expect("digits"));
     assert!(length.is_none_or(|text| text.bytes().all(|byte| byte.is_ascii_digit())));
-    assert_eq!(head.content_length(), length.map(|text| text.parse().expect("a number")));
+    assert_eq!(
+        head.content_length(),
+        length.map(|text| text.parse().expect("a number"))
+    );
     assert!(all("host").len() <= 1 && (version == b"HTTP/1.0" || all("host").len() == 1));
 }
 
@@ -89,27 +151,55 @@ fn plain_reader(head: &RequestHead, bytes: &[u8]) {
 /// object.
 fn use_it(head: &RequestHead) {
     let domains = ["s3.example.com".to_owned(), "h".to_owned()];
-    if let Ok(Route { bucket: Some(bucket), key: Some(key), virtual_host, .. }) = Route::of(head, &domains) {
+    if let Ok(Route {
+        bucket: Some(bucket),
+        key: Some(key),
+        virtual_host,
+        ..
+    }) = Route::of(head, &domains)
+    {
         let key = percent_encode(key.as_str().as_bytes(), b"/");
-        let path = if virtual_host { format!("/{key}") } else { format!("/{}/{key}", bucket.as_str()) };
-        assert_eq!(percent_decode(head.path(), false), percent_decode(path.as_bytes(), false));
+        let path = if virtual_host {
+            format!("/{key}")
+        } else {
+            format!("/{}/{key}", bucket.as_str())
+        };
+        assert_eq!(
+            percent_decode(head.path(), false),
+            percent_decode(path.as_bytes(), false)
+        );
     }
     if let Ok(source) = CopySource::from_head(head) {
         assert!(!source.key.as_str().is_empty() && source.version_id.as_deref() != Some(""));
     }
     if let Ok(stored) = object_headers::stored_headers(head) {
-        let bytes: usize = stored.user_metadata.iter().map(|e| e.name.len() + e.value.len()).sum();
+        let bytes: usize = stored
+            .user_metadata
+            .iter()
+            .map(|e| e.name.len() + e.value.len())
+            .sum();
         assert!(bytes <= object_headers::USER_METADATA_BYTES_MAX);
-        assert!(stored.content_encoding.is_none_or(|coding| !coding.eq_ignore_ascii_case("aws-chunked")));
+        assert!(
+            stored
+                .content_encoding
+                .is_none_or(|coding| !coding.eq_ignore_ascii_case("aws-chunked"))
+        );
     }
-    let owner = Owner { id: "owner", account_id: "123456789012" };
+    let owner = Owner {
+        id: "owner",
+        account_id: "123456789012",
+    };
     let _ = object_headers::refuse_unsupported(head, &[], owner);
 }
 
 fuzz_target!(|input: &[u8]| {
     let mut whole = RequestHead::new();
     let result = bounded(2 * HEAD_BYTES_MAX + 16_384, || plain(whole.parse(input)));
-    let steps = if input.len() < 2000 { [1, 3, 100] } else { [61, 997, 4096] };
+    let steps = if input.len() < 2000 {
+        [1, 3, 100]
+    } else {
+        [61, 997, 4096]
+    };
     for step in steps {
         let (head, again) = in_pieces(input, step);
         assert_eq!(again, result, "in pieces of {step}");

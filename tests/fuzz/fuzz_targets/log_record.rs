@@ -26,23 +26,45 @@ fuzz_target!(|data: &[u8]| {
 
     assert_eq!(frame(salt, &bytes), Some((sequence, bytes.len())));
     let followed = [&bytes[..], &vec![0xaa; behind]].concat();
-    match bounded(64 * data.len() + 4096, || LogRecord::decode(salt, sequence, &followed)) {
+    match bounded(64 * data.len() + 4096, || {
+        LogRecord::decode(salt, sequence, &followed)
+    }) {
         Ok(found) => {
             assert_eq!(found.len, bytes.len());
             let mut again = Vec::new();
-            found.record.encode(salt, sequence, found.ends_batch, &mut again);
+            found
+                .record
+                .encode(salt, sequence, found.ends_batch, &mut again);
             assert_eq!(again.len(), found.record.encoded_len());
             let same = LogRecord::decode(salt, sequence, &again).expect("ours decodes");
-            assert_eq!((same.record, same.ends_batch), (found.record, found.ends_batch));
+            assert_eq!(
+                (same.record, same.ends_batch),
+                (found.record, found.ends_batch)
+            );
         }
         Err(fault) => {
-            assert!(matches!(fault, RecordError::Unknown(_)), "a correct checksum was not recognized")
+            assert!(
+                matches!(fault, RecordError::Unknown(_)),
+                "a correct checksum was not recognized"
+            )
         }
     }
-    assert_eq!(LogRecord::decode(salt + 1, sequence, &bytes), Err(RecordError::Absent));
-    assert_eq!(LogRecord::decode(salt, sequence + 1, &bytes), Err(RecordError::Absent));
+    assert_eq!(
+        LogRecord::decode(salt + 1, sequence, &bytes),
+        Err(RecordError::Absent)
+    );
+    assert_eq!(
+        LogRecord::decode(salt, sequence + 1, &bytes),
+        Err(RecordError::Absent)
+    );
     let at = at % bytes.len();
-    assert_eq!(LogRecord::decode(salt, sequence, &bytes[..at]), Err(RecordError::Absent));
+    assert_eq!(
+        LogRecord::decode(salt, sequence, &bytes[..at]),
+        Err(RecordError::Absent)
+    );
     bytes[at] ^= 1 << bit;
-    assert_eq!(LogRecord::decode(salt, sequence, &bytes), Err(RecordError::Absent));
+    assert_eq!(
+        LogRecord::decode(salt, sequence, &bytes),
+        Err(RecordError::Absent)
+    );
 });

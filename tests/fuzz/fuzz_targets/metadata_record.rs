@@ -7,8 +7,9 @@ use libfuzzer_sys::fuzz_target;
 use raft::fuzz::AppliedState;
 use raft::state::key::{self, RowKey};
 use raft::state::record::{
-    BlobRecord, BucketRecord, CensusRecord, IndexRecord, KeyRecord, MemberRecord, PartRecord, ReclaimRecord,
-    Record, ScrubRecord, SettingsRecord, UploadRecord, UsageRecord, VersionKind, VersionRecord,
+    BlobRecord, BucketRecord, CensusRecord, IndexRecord, KeyRecord, MemberRecord, PartRecord,
+    ReclaimRecord, Record, ScrubRecord, SettingsRecord, UploadRecord, UsageRecord, VersionKind,
+    VersionRecord,
 };
 
 fn record<T: Record + PartialEq>(row: &[u8]) -> Option<T> {
@@ -23,11 +24,32 @@ fn record<T: Record + PartialEq>(row: &[u8]) -> Option<T> {
 }
 
 fn version(row: &[u8]) {
-    let Some(version) = record::<VersionRecord>(row) else { return };
-    let blobs_bytes = version.blobs.iter().map(|blob| u128::from(blob.size)).sum::<u128>();
-    assert_eq!(blobs_bytes, if version.has_blob_list { 0 } else { u128::from(version.size) });
-    assert_eq!(version.is_delete_marker(), version.kind() == VersionKind::DeleteMarker);
-    assert!(version.checksum.as_ref().is_none_or(|checksum| checksum.value().is_some()));
+    let Some(version) = record::<VersionRecord>(row) else {
+        return;
+    };
+    let blobs_bytes = version
+        .blobs
+        .iter()
+        .map(|blob| u128::from(blob.size))
+        .sum::<u128>();
+    assert_eq!(
+        blobs_bytes,
+        if version.has_blob_list {
+            0
+        } else {
+            u128::from(version.size)
+        }
+    );
+    assert_eq!(
+        version.is_delete_marker(),
+        version.kind() == VersionKind::DeleteMarker
+    );
+    assert!(
+        version
+            .checksum
+            .as_ref()
+            .is_none_or(|checksum| checksum.value().is_some())
+    );
 }
 
 fn row_key(row: &[u8]) {
@@ -38,9 +60,9 @@ fn row_key(row: &[u8]) {
         RowKey::Newest(name) => name.newest(),
         RowKey::Version(name, id) => name.version(id),
         RowKey::VersionPart(name, id, position) => name.version_part(id, position),
-        RowKey::Index => {
-            key::decode_index(row).map(|(group, id)| key::index(&group, id)).expect("it was checked")
-        }
+        RowKey::Index => key::decode_index(row)
+            .map(|(group, id)| key::index(&group, id))
+            .expect("it was checked"),
         RowKey::Census(number) => key::census(number),
         RowKey::Null(name) => name.null(),
         RowKey::Upload(name, id) => name.upload(id),
@@ -51,18 +73,25 @@ fn row_key(row: &[u8]) {
     assert_eq!(again, row, "{parts:?}");
     let end = key::prefix_end(row);
     assert!(row < &end[..] && end.len() <= row.len());
-    assert!([row, &[0xff; 3]].concat() < end, "a row with this prefix sorts after the end");
+    assert!(
+        [row, &[0xff; 3]].concat() < end,
+        "a row with this prefix sorts after the end"
+    );
 }
 
 fn mark(row: &[u8]) {
-    let Ok(mark) = bounded(64 * row.len() + 4096, || AppliedState::from_row(row)) else { return };
+    let Ok(mark) = bounded(64 * row.len() + 4096, || AppliedState::from_row(row)) else {
+        return;
+    };
     let written = mark.to_row();
     assert_eq!(AppliedState::from_row(&written).as_ref(), Ok(&mark));
     assert!(AppliedState::from_row(&[&written[..], &[0]].concat()).is_err());
 }
 
 fuzz_target!(|data: &[u8]| {
-    let Some((choice, row)) = data.split_first() else { return };
+    let Some((choice, row)) = data.split_first() else {
+        return;
+    };
     match choice % 15 {
         0 => version(row),
         1 => drop(record::<BlobRecord>(row).map(|blob| (blob.group(), blob.shards().count()))),

@@ -17,22 +17,46 @@ fuzz_target!(|data: &[u8]| {
     if let Ok(policy) = bounded(limit, || PostPolicy::parse(&encoded)) {
         assert!(
             policy
-                .check(&Fields::from([("x-amz-meta-\u{1}never named".to_owned(), String::new())]), 0)
+                .check(
+                    &Fields::from([("x-amz-meta-\u{1}never named".to_owned(), String::new())]),
+                    0
+                )
                 .is_err()
         );
     }
-    let Ok(text) = std::str::from_utf8(data) else { return };
+    let Ok(text) = std::str::from_utf8(data) else {
+        return;
+    };
     let of_key = bounded(limit, || Policy::parse(text, Holder::Key));
-    let Ok(policy) = bounded(limit, || Policy::parse(text, Holder::Bucket("b"))) else { return };
-    assert!(of_key.is_err(), "only the policy of a bucket names principals");
-    let context = &vec![(Key::Header("referer"), "aé*a".repeat(50)), (Key::RequestTagKeys, "1".to_owned())];
-    let bucket = Some(Bucket { record: &Default::default(), policy: Some(&policy) });
-    for (action, resource) in
-        [(Action::GET_OBJECT, "arn:aws:s3:::b/ké"), (Action::LIST_BUCKET, "arn:aws:s3:::b")]
-    {
+    let Ok(policy) = bounded(limit, || Policy::parse(text, Holder::Bucket("b"))) else {
+        return;
+    };
+    assert!(
+        of_key.is_err(),
+        "only the policy of a bucket names principals"
+    );
+    let context = &vec![
+        (Key::Header("referer"), "aé*a".repeat(50)),
+        (Key::RequestTagKeys, "1".to_owned()),
+    ];
+    let bucket = Some(Bucket {
+        record: &Default::default(),
+        policy: Some(&policy),
+    });
+    for (action, resource) in [
+        (Action::GET_OBJECT, "arn:aws:s3:::b/ké"),
+        (Action::LIST_BUCKET, "arn:aws:s3:::b"),
+    ] {
         let principal = &Principal::Anonymous;
-        let decision =
-            Request { principal, action, resource, bucket, object: Object::Missing, context }.decide();
+        let decision = Request {
+            principal,
+            action,
+            resource,
+            bucket,
+            object: Object::Missing,
+            context,
+        }
+        .decide();
         assert!(!decision.is_allowed || policy.is_public());
     }
 });

@@ -16,7 +16,9 @@ fn reference(header: &[u8]) -> Option<(Option<u64>, Option<u64>)> {
     let dash = set.iter().position(|byte| *byte == b'-')?;
     let position = |part: &[u8]| {
         let digits = part.iter().all(u8::is_ascii_digit);
-        let number = part.iter().fold(0u128, |n, b| (n * 10 + u128::from(b & 15)).min(u64::MAX.into()));
+        let number = part.iter().fold(0u128, |n, b| {
+            (n * 10 + u128::from(b & 15)).min(u64::MAX.into())
+        });
         digits.then_some((!part.is_empty()).then_some(number as u64))
     };
     let both = (position(&set[..dash])?, position(&set[dash + 1..])?);
@@ -56,17 +58,27 @@ fuzz_target!(|data: &[u8]| {
         ByteRange::Last(length) => (None, Some(length)),
     });
     assert_eq!(seen, expected);
-    let (Some(range), Some(expected)) = (parsed, expected) else { return };
+    let (Some(range), Some(expected)) = (parsed, expected) else {
+        return;
+    };
 
-    let extent = range.resolve(small).ok().map(|ResolvedRange { start, length }| (start, length));
+    let extent = range
+        .resolve(small)
+        .ok()
+        .map(|ResolvedRange { start, length }| (start, length));
     assert_eq!(extent, count(expected, small));
     if let Ok(ResolvedRange { start, length }) = range.resolve(large) {
-        assert!((length > 0 || large == 0) && u128::from(start) + u128::from(length) <= u128::from(large));
+        assert!(
+            (length > 0 || large == 0)
+                && u128::from(start) + u128::from(length) <= u128::from(large)
+        );
     }
     if let Ok(source_range) = ByteRange::parse_copy_source(header) {
         assert!(header.starts_with(b"bytes=") && source_range == range);
         if let Ok(ResolvedRange { length, .. }) = source_range.resolve_copy_source(large) {
-            let (Some(first), Some(last)) = expected else { panic!("a copy of an open range") };
+            let (Some(first), Some(last)) = expected else {
+                panic!("a copy of an open range")
+            };
             assert!(last < large && length == last - first + 1);
         }
     }

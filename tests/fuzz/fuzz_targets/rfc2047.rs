@@ -10,7 +10,9 @@ use s3::http::rfc2047::{decode, encode};
 const WORD_BYTES_MAX: usize = 75;
 
 fn is_plain(value: &str) -> bool {
-    value.bytes().all(|byte| byte == b'\t' || (b' '..=b'~').contains(&byte))
+    value
+        .bytes()
+        .all(|byte| byte == b'\t' || (b' '..=b'~').contains(&byte))
 }
 
 fn round_trip(value: &str) {
@@ -23,7 +25,9 @@ fn round_trip(value: &str) {
         return;
     }
     for word in encoded.split(' ') {
-        assert!(word.starts_with("=?UTF-8?B?") && word.ends_with("?=") && word.len() <= WORD_BYTES_MAX);
+        assert!(
+            word.starts_with("=?UTF-8?B?") && word.ends_with("?=") && word.len() <= WORD_BYTES_MAX
+        );
         assert!(
             !decode(word).contains(char::REPLACEMENT_CHARACTER)
                 || value.contains(char::REPLACEMENT_CHARACTER)
@@ -50,18 +54,33 @@ fn written(plan: &mut Source<'_>) -> (String, String) {
         let bytes = plan.short();
         if choice.is_multiple_of(4) {
             let blank = choice & 4 != 0;
-            let text = bytes.iter().map(|byte| if blank { ' ' } else { char::from(byte % 0x5f + 0x20) });
+            let text = bytes.iter().map(|byte| {
+                if blank {
+                    ' '
+                } else {
+                    char::from(byte % 0x5f + 0x20)
+                }
+            });
             between.extend(text.filter(|char| *char != '?'));
             continue;
         }
         let text = String::from_utf8_lossy(bytes);
         let utf8 = ["UTF-8", "utf-8", "utf-8*en", "Utf-8"][usize::from(choice >> 6)];
         let (word, meaning) = match choice % 4 {
-            1 => (format!("=?{utf8}?B?{}?=", base64(text.as_bytes())), text.into_owned()),
-            2 => (format!("=?{utf8}?q?{}?=", quoted(text.as_bytes(), choice & 4 != 0)), text.into_owned()),
+            1 => (
+                format!("=?{utf8}?B?{}?=", base64(text.as_bytes())),
+                text.into_owned(),
+            ),
+            2 => (
+                format!("=?{utf8}?q?{}?=", quoted(text.as_bytes(), choice & 4 != 0)),
+                text.into_owned(),
+            ),
             _ => {
                 let latin: String = bytes.iter().map(|byte| char::from(*byte)).collect();
-                (format!("=?ISO-8859-1?Q?{}?=", quoted(bytes, choice & 4 != 0)), latin)
+                (
+                    format!("=?ISO-8859-1?Q?{}?=", quoted(bytes, choice & 4 != 0)),
+                    latin,
+                )
             }
         };
         // Space between two words is not part of the value.

@@ -10,7 +10,10 @@ use engine::segment::{BatchAction, ParsedBatch, decide, later_batch, read_batch}
 use hamster_fuzz::{Source, bounded};
 use libfuzzer_sys::fuzz_target;
 
-const SALT: Salt = Salt { segment: 9, generation: 4 };
+const SALT: Salt = Salt {
+    segment: 9,
+    generation: 4,
+};
 
 /// One generated batch: its byte range, and the entries that its replay must return.
 struct Batch {
@@ -25,9 +28,17 @@ fn record(plan: &mut Source<'_>, number: u32, out: &mut Vec<u8>) -> Vec<SegmentE
     let (kind, extent, last) = (plan.byte() % 3, u16::from(plan.byte()), plan.flag());
     let data_id = DataId(plan.array());
     let tombstones: Vec<Tombstone> = (0..plan.byte() % 4)
-        .map(|more| Tombstone { data_id: DataId([more; 16]), oldest: plan.u32(), newest: plan.u32() })
+        .map(|more| Tombstone {
+            data_id: DataId([more; 16]),
+            oldest: plan.u32(),
+            newest: plan.u32(),
+        })
         .collect();
-    let place = Publish { segment: plan.u32(), offset: 4096 * u64::from(plan.u16()), length: plan.u32() };
+    let place = Publish {
+        segment: plan.u32(),
+        offset: 4096 * u64::from(plan.u16()),
+        length: plan.u32(),
+    };
     let (kind, body) = match kind {
         0 => {
             let length = usize::from(plan.u16() % 6000);
@@ -38,7 +49,12 @@ fn record(plan: &mut Source<'_>, number: u32, out: &mut Vec<u8>) -> Vec<SegmentE
     };
     let header = RecordHeader {
         kind,
-        blob: BlobHeader { data_id, extent, last, ..BlobHeader::default() },
+        blob: BlobHeader {
+            data_id,
+            extent,
+            last,
+            ..BlobHeader::default()
+        },
         body_bytes: body.len() as u32,
         body_crc: crc32c(&body),
         batch: number,
@@ -49,13 +65,25 @@ fn record(plan: &mut Source<'_>, number: u32, out: &mut Vec<u8>) -> Vec<SegmentE
     out.extend_from_slice(&body);
     out.resize(out.len().next_multiple_of(8), 0);
     let record = at as u64;
-    let entry = |kind| vec![SegmentEntry { data_id, shard: 0, extent, last, record, kind }];
+    let entry = |kind| {
+        vec![SegmentEntry {
+            data_id,
+            shard: 0,
+            extent,
+            last,
+            record,
+            kind,
+        }]
+    };
     match kind {
-        RecordKind::Blob => entry(EntryKind::Blob { length: body.len() as u32 }),
+        RecordKind::Blob => entry(EntryKind::Blob {
+            length: body.len() as u32,
+        }),
         RecordKind::Publish => entry(EntryKind::Publish(place)),
-        RecordKind::Delete => {
-            tombstones.into_iter().map(|tombstone| SegmentEntry::tombstone(tombstone, record)).collect()
-        }
+        RecordKind::Delete => tombstones
+            .into_iter()
+            .map(|tombstone| SegmentEntry::tombstone(tombstone, record))
+            .collect(),
     }
 }
 
@@ -65,7 +93,9 @@ fn scan(bytes: &[u8]) -> (Vec<SegmentEntry>, usize, bool) {
     let mut at = PAGE_BYTES;
     while at < bytes.len() {
         let window = &bytes[at..bytes.len().min(at + MAX_BATCH_BYTES)];
-        let Ok(found) = read_batch(window, at as u64, SALT) else { return (entries, damaged, false) };
+        let Ok(found) = read_batch(window, at as u64, SALT) else {
+            return (entries, damaged, false);
+        };
         let above = match &found {
             ParsedBatch::Partial { number: there, .. } => number.max(*there),
             _ => number,
@@ -73,7 +103,12 @@ fn scan(bytes: &[u8]) -> (Vec<SegmentEntry>, usize, bool) {
         let later = bytes.get(at + PAGE_BYTES..);
         let later = later.and_then(|rest| later_batch(rest, (at + PAGE_BYTES) as u64, SALT, above));
         match decide(found, at as u64, SALT.segment, number, later) {
-            BatchAction::Replay { number: there, entries: more, bad, next } => {
+            BatchAction::Replay {
+                number: there,
+                entries: more,
+                bad,
+                next,
+            } => {
                 assert!(next as usize > at, "recovery makes no progress");
                 assert!(there >= number, "batch numbers decrease");
                 (number, at) = (there, next as usize);
@@ -92,16 +127,29 @@ fn run(plan: &mut Source<'_>) {
     for number in 1..=1 + u32::from(plan.byte() % 4) {
         let start = bytes.len();
         let records = 1 + plan.byte() % 4;
-        let entries = (0..records).flat_map(|_| record(plan, number, &mut bytes)).collect();
+        let entries = (0..records)
+            .flat_map(|_| record(plan, number, &mut bytes))
+            .collect();
         bytes.resize(bytes.len().next_multiple_of(PAGE_BYTES), 0);
         let length = (bytes.len() - start) as u32;
         RecordHeader::put_in_batch(&mut bytes[start..], SALT, number, length);
-        batches.push(Batch { start, end: bytes.len(), entries });
+        batches.push(Batch {
+            start,
+            end: bytes.len(),
+            entries,
+        });
     }
     bytes.resize(bytes.len() + PAGE_BYTES * usize::from(plan.byte() % 3), 0);
 
-    let all: Vec<SegmentEntry> = batches.iter().flat_map(|batch| batch.entries.clone()).collect();
-    assert_eq!(scan(&bytes), (all.clone(), 0, false), "an undamaged segment");
+    let all: Vec<SegmentEntry> = batches
+        .iter()
+        .flat_map(|batch| batch.entries.clone())
+        .collect();
+    assert_eq!(
+        scan(&bytes),
+        (all.clone(), 0, false),
+        "an undamaged segment"
+    );
 
     let mut touched = Vec::new();
     for _ in 0..plan.byte() % 4 {
@@ -110,15 +158,24 @@ fn run(plan: &mut Source<'_>) {
         bytes[at] ^= mask;
         touched.extend((mask != 0).then_some(at));
     }
-    let cut = if plan.flag() { plan.u32() as usize % bytes.len() } else { 0 };
+    let cut = if plan.flag() {
+        plan.u32() as usize % bytes.len()
+    } else {
+        0
+    };
     bytes.truncate(bytes.len() - cut);
 
     let (found, _, _) = scan(&bytes);
     let mut rest = all.iter();
-    assert!(found.iter().all(|entry| rest.any(|other| other == entry)), "not what was written: {found:?}");
+    assert!(
+        found.iter().all(|entry| rest.any(|other| other == entry)),
+        "not what was written: {found:?}"
+    );
     for batch in &batches {
-        let whole =
-            batch.end <= bytes.len() && !touched.iter().any(|at| (batch.start..batch.end).contains(at));
+        let whole = batch.end <= bytes.len()
+            && !touched
+                .iter()
+                .any(|at| (batch.start..batch.end).contains(at));
         assert!(
             !whole || batch.entries.iter().all(|entry| found.contains(entry)),
             "an untouched batch is lost"

@@ -11,16 +11,25 @@ use hamster_fuzz::{Source, bounded, crc32c as plain_crc, put_u32};
 use libfuzzer_sys::fuzz_target;
 
 fn record_header(source: &mut Source<'_>) {
-    let salt = Salt { segment: source.u32(), generation: source.u32() };
+    let salt = Salt {
+        segment: source.u32(),
+        generation: source.u32(),
+    };
     let mut bytes: [u8; HEADER_BYTES] = source.array();
     bytes[..4].copy_from_slice(b"HMRC");
     bytes[8..12].fill(0);
-    let sum = plain_crc(&[&bytes, &salt.segment.to_le_bytes(), &salt.generation.to_le_bytes()]);
+    let sum = plain_crc(&[
+        &bytes,
+        &salt.segment.to_le_bytes(),
+        &salt.generation.to_le_bytes(),
+    ]);
     put_u32(&mut bytes, 8, sum);
     match RecordHeader::decode(&bytes, salt) {
         Ok(header) => {
             assert!(header.body_bytes as usize <= MAX_RECORD_BODY_BYTES);
-            assert!(header.batch_bytes as usize <= MAX_BATCH_BYTES && header.batch_bytes % 4096 == 0);
+            assert!(
+                header.batch_bytes as usize <= MAX_BATCH_BYTES && header.batch_bytes % 4096 == 0
+            );
             let mut again = [0; HEADER_BYTES];
             header.encode(salt, &mut again);
             assert_eq!(RecordHeader::decode(&again, salt), Ok(header));
@@ -28,14 +37,26 @@ fn record_header(source: &mut Source<'_>) {
                 assert_eq!(again, bytes);
             }
             body(&header, source.rest());
-            let other = Salt { generation: salt.generation.wrapping_add(1), ..salt };
-            assert_eq!(RecordHeader::decode(&bytes, other), Err(Corrupt::Header.into()));
+            let other = Salt {
+                generation: salt.generation.wrapping_add(1),
+                ..salt
+            };
+            assert_eq!(
+                RecordHeader::decode(&bytes, other),
+                Err(Corrupt::Header.into())
+            );
         }
-        Err(error) => assert!(matches!(error, Error::Unsupported(_) | Error::Corrupt(Corrupt::Field(_)))),
+        Err(error) => assert!(matches!(
+            error,
+            Error::Unsupported(_) | Error::Corrupt(Corrupt::Field(_))
+        )),
     }
     let bit = usize::from(source.byte()) % HEADER_BYTES;
     bytes[bit] ^= 1 << (source.byte() % 8);
-    assert!(matches!(RecordHeader::decode(&bytes, salt), Err(Error::Corrupt(_))));
+    assert!(matches!(
+        RecordHeader::decode(&bytes, salt),
+        Err(Error::Corrupt(_))
+    ));
 }
 
 fn body(header: &RecordHeader, bytes: &[u8]) {
@@ -61,7 +82,10 @@ fn segment_header(source: &mut Source<'_>) {
         Err(error) => assert!(matches!(error, Error::Unsupported(_)) && bytes[4] != 1),
     }
     bytes[usize::from(source.byte()) % SEGMENT_HEADER_BYTES] ^= 1 << (source.byte() % 8);
-    assert!(matches!(SegmentHeader::decode(&bytes), Err(Error::Corrupt(_))));
+    assert!(matches!(
+        SegmentHeader::decode(&bytes),
+        Err(Error::Corrupt(_))
+    ));
 }
 
 fn footer(source: &mut Source<'_>) {
@@ -71,16 +95,30 @@ fn footer(source: &mut Source<'_>) {
     bytes[8..12].fill(0);
     let sum = plain_crc(&[&bytes]);
     put_u32(&mut bytes, 8, sum);
-    let word = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
-    let salt = Salt { segment: word(12), generation: word(16) };
+    let word =
+        |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
+    let salt = Salt {
+        segment: word(12),
+        generation: word(16),
+    };
     match FooterTrailer::decode(&bytes, salt, length) {
         Ok(trailer) => {
-            let end = u128::from(trailer.offset) + u128::from(trailer.entries) * ENTRY_BYTES as u128;
-            assert!(end + PAGE_BYTES as u128 <= u128::from(length), "entries outside the file");
+            let end =
+                u128::from(trailer.offset) + u128::from(trailer.entries) * ENTRY_BYTES as u128;
+            assert!(
+                end + PAGE_BYTES as u128 <= u128::from(length),
+                "entries outside the file"
+            );
             assert!(trailer.offset >= PAGE_BYTES as u64 && trailer.offset % PAGE_BYTES as u64 == 0);
-            assert_eq!(FooterTrailer::decode(&trailer.encode(), salt, length), Ok(trailer));
+            assert_eq!(
+                FooterTrailer::decode(&trailer.encode(), salt, length),
+                Ok(trailer)
+            );
         }
-        Err(error) => assert!(matches!(error, Error::Unsupported(_) | Error::Corrupt(Corrupt::Field(_)))),
+        Err(error) => assert!(matches!(
+            error,
+            Error::Unsupported(_) | Error::Corrupt(Corrupt::Field(_))
+        )),
     }
     bytes[usize::from(source.byte()) % TRAILER_BYTES] ^= 1 << (source.byte() % 8);
     assert!(FooterTrailer::decode(&bytes, salt, length).is_err());
@@ -104,7 +142,11 @@ fn lists(bytes: &[u8]) {
 }
 
 fn block(source: &mut Source<'_>) {
-    let place = BlockId { data_id: DataId(source.array()), shard: source.byte(), block: 0 };
+    let place = BlockId {
+        data_id: DataId(source.array()),
+        shard: source.byte(),
+        block: 0,
+    };
     let (at, bit) = (usize::from(source.u16()), source.byte() % 8);
     let payload = source.rest();
     let mut framed = frame(payload, place.data_id, place.shard);
@@ -113,7 +155,10 @@ fn block(source: &mut Source<'_>) {
     if payload.is_empty() {
         return;
     }
-    assert_eq!(verify_block(&framed, place), Ok(Content { payload, tag: None }));
+    assert_eq!(
+        verify_block(&framed, place),
+        Ok(Content { payload, tag: None })
+    );
     assert!(verify_block(&framed, BlockId { block: 1, ..place }).is_err());
     // With a corrected checksum, a trailer of any content is refused or gives no more than the block holds.
     let trailer = framed.len() - 32;

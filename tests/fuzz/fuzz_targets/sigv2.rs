@@ -52,15 +52,19 @@ const SIGNED: [&str; 33] = [
 
 /// Returns the request's headers, including those in a presigned query.
 fn headers(head: &RequestHead) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let mut all: Vec<_> =
-        head.sent_headers().map(|(name, value)| (name.to_ascii_lowercase(), value.to_vec())).collect();
+    let mut all: Vec<_> = head
+        .sent_headers()
+        .map(|(name, value)| (name.to_ascii_lowercase(), value.to_vec()))
+        .collect();
     for pair in head.query().raw().split(|byte| *byte == b'&') {
         let mut halves = pair.splitn(2, |byte| *byte == b'=');
         let mut half = || percent_decode(halves.next().unwrap_or_default(), true);
-        let (Some(name), Some(value)) = (half(), half()) else { continue };
+        let (Some(name), Some(value)) = (half(), half()) else {
+            continue;
+        };
         let name = name.to_ascii_lowercase();
-        let is_header =
-            name.starts_with(b"x-amz-") || [&b"content-type"[..], b"content-md5"].contains(&&name[..]);
+        let is_header = name.starts_with(b"x-amz-")
+            || [&b"content-type"[..], b"content-md5"].contains(&&name[..]);
         if is_header && !all.iter().any(|(known, _)| *known == name) {
             all.push((name, value.trim_ascii().to_vec()));
         }
@@ -72,20 +76,39 @@ fn headers(head: &RequestHead) -> Vec<(Vec<u8>, Vec<u8>)> {
 fn signature(head: &RequestHead, host_bucket: Option<&str>, expires: &[u8]) -> String {
     let headers = headers(head);
     let first = |name: &str| {
-        headers.iter().find(|(known, _)| known == name.as_bytes()).map_or(&b""[..], |(_, value)| value)
+        headers
+            .iter()
+            .find(|(known, _)| known == name.as_bytes())
+            .map_or(&b""[..], |(_, value)| value)
     };
-    let mut text =
-        [head.method_text(), first("content-md5"), first("content-type"), expires, b""].join(&b'\n');
+    let mut text = [
+        head.method_text(),
+        first("content-md5"),
+        first("content-type"),
+        expires,
+        b"",
+    ]
+    .join(&b'\n');
     let mut amz: BTreeMap<&[u8], Vec<&[u8]>> = BTreeMap::new();
-    for (name, value) in headers.iter().filter(|(name, _)| name.starts_with(b"x-amz-") && name.len() > 6) {
+    for (name, value) in headers
+        .iter()
+        .filter(|(name, _)| name.starts_with(b"x-amz-") && name.len() > 6)
+    {
         amz.entry(name).or_default().push(value);
     }
     for (name, values) in amz {
         text.extend([name, b":", &values.join(&b','), b"\n"].concat());
     }
-    text.extend(host_bucket.map(|bucket| format!("/{bucket}")).unwrap_or_default().into_bytes());
+    text.extend(
+        host_bucket
+            .map(|bucket| format!("/{bucket}"))
+            .unwrap_or_default()
+            .into_bytes(),
+    );
     text.extend(head.path());
-    let present = SIGNED.iter().filter_map(|name| Some((name, parameter(head, name)?)));
+    let present = SIGNED
+        .iter()
+        .filter_map(|name| Some((name, parameter(head, name)?)));
     for (number, (name, value)) in present.enumerate() {
         text.push(if number == 0 { b'?' } else { b'&' });
         text.extend(name.as_bytes());
@@ -94,7 +117,8 @@ fn signature(head: &RequestHead, host_bucket: Option<&str>, expires: &[u8]) -> S
             text.extend(value);
         }
     }
-    let mut mac = Hmac::<Sha1>::new_from_slice(SECRET.as_bytes()).expect("HMAC takes keys of any length");
+    let mut mac =
+        Hmac::<Sha1>::new_from_slice(SECRET.as_bytes()).expect("HMAC takes keys of any length");
     mac.update(&text);
     base64(&mac.finalize().into_bytes())
 }
@@ -106,10 +130,15 @@ fn has_unsigned_selector(head: &RequestHead) -> bool {
 
 /// Whether the value of a signed parameter reads like several parameters in the string to sign.
 fn has_ambiguous_value(head: &RequestHead) -> bool {
-    SIGNED.iter().filter_map(|name| parameter(head, name)).any(|value| {
-        let text = String::from_utf8_lossy(&value).into_owned() + "&";
-        SIGNED.iter().any(|name| text.contains(&format!("&{name}=")) || text.contains(&format!("&{name}&")))
-    })
+    SIGNED
+        .iter()
+        .filter_map(|name| parameter(head, name))
+        .any(|value| {
+            let text = String::from_utf8_lossy(&value).into_owned() + "&";
+            SIGNED.iter().any(|name| {
+                text.contains(&format!("&{name}=")) || text.contains(&format!("&{name}&"))
+            })
+        })
 }
 
 /// Whether the signature is correct, unexpired, and covers the parameters that select the operation.
@@ -135,7 +164,9 @@ fn is_valid(head: &RequestHead, host_bucket: Option<&str>) -> bool {
 fn validate(bytes: &[u8], host_bucket: Option<&str>) -> Option<bool> {
     let head = parse(bytes)?;
     let query = head.query();
-    if query.has("X-Amz-Algorithm") || query.has("X-Amz-Signature") || head.header("authorization").is_some()
+    if query.has("X-Amz-Algorithm")
+        || query.has("X-Amz-Signature")
+        || head.header("authorization").is_some()
     {
         return None;
     }
@@ -154,7 +185,13 @@ fn made(plan: &mut Source<'_>, host_bucket: Option<&str>) -> Option<GeneratedReq
     let own = parse(&made.head())?;
     let collides = |name: &[u8]| {
         let name = name.to_ascii_lowercase();
-        let ours = [&b"awsaccesskeyid"[..], b"expires", b"signature", b"content-type", b"content-md5"];
+        let ours = [
+            &b"awsaccesskeyid"[..],
+            b"expires",
+            b"signature",
+            b"content-type",
+            b"content-md5",
+        ];
         name.contains(&b'%') || name.starts_with(b"x-amz-") || ours.contains(&&name[..])
     };
     if own.query().pairs().any(|(name, _)| collides(name)) {
@@ -164,16 +201,34 @@ fn made(plan: &mut Source<'_>, host_bucket: Option<&str>) -> Option<GeneratedReq
     for _ in 0..plan.byte() % 4 {
         let name = SIGNED[usize::from(plan.byte()) % SIGNED.len()];
         let value = percent_encode(plan.short(), b"");
-        made.query = format!("{}&{name}{}{value}", made.query, if value.is_empty() { "" } else { "=" });
+        made.query = format!(
+            "{}&{name}{}{value}",
+            made.query,
+            if value.is_empty() { "" } else { "=" }
+        );
     }
     if plan.flag() {
-        made.query = format!("{}&x-amz-meta-in-query={}", made.query, percent_encode(plan.short(), b""));
+        made.query = format!(
+            "{}&x-amz-meta-in-query={}",
+            made.query,
+            percent_encode(plan.short(), b"")
+        );
     }
     // The empty signature is not signed, but marks the query as presigned, so that its headers are included.
-    made.query = format!("{}&AWSAccessKeyId={ACCESS_KEY}&Expires={expires}", made.query);
-    let unsigned = GeneratedRequest { query: format!("{}&Signature=", made.query), ..made.clone() };
+    made.query = format!(
+        "{}&AWSAccessKeyId={ACCESS_KEY}&Expires={expires}",
+        made.query
+    );
+    let unsigned = GeneratedRequest {
+        query: format!("{}&Signature=", made.query),
+        ..made.clone()
+    };
     let signature = signature(&parse(&unsigned.head())?, host_bucket, expires.as_bytes());
-    made.query = format!("{}&Signature={}", made.query, percent_encode(signature.as_bytes(), b""));
+    made.query = format!(
+        "{}&Signature={}",
+        made.query,
+        percent_encode(signature.as_bytes(), b"")
+    );
     Some(made)
 }
 
@@ -185,19 +240,40 @@ fuzz_target!(|data: &[u8]| {
         validate(plan.rest(), host_bucket);
         return;
     }
-    let Some(made) = made(&mut plan, host_bucket) else { return };
+    let Some(made) = made(&mut plan, host_bucket) else {
+        return;
+    };
     let mut head = made.head();
-    let Some(right) = validate(&head, host_bucket) else { return };
-    let astray = parse(&head).is_none_or(|head| has_unsigned_selector(&head) || has_ambiguous_value(&head));
-    assert_eq!(right, !astray, "wrong result for a correct signature: {}", head.escape_ascii());
+    let Some(right) = validate(&head, host_bucket) else {
+        return;
+    };
+    let astray =
+        parse(&head).is_none_or(|head| has_unsigned_selector(&head) || has_ambiguous_value(&head));
+    assert_eq!(
+        right,
+        !astray,
+        "wrong result for a correct signature: {}",
+        head.escape_ascii()
+    );
 
     let more = [&head[..head.len() - 2], b"X-Amz-Not-Signed: 1\r\n\r\n"].concat();
-    assert_ne!(validate(&more, host_bucket), Some(true), "a header was added to what was signed");
+    assert_ne!(
+        validate(&more, host_bucket),
+        Some(true),
+        "a header was added to what was signed"
+    );
     let names: Vec<&str> = selecting_parameters().collect();
     let name = names[usize::from(plan.byte()) % names.len()];
     if parse(&head).is_some_and(|head| parameter(&head, name).is_none()) {
-        let more = GeneratedRequest { query: format!("{}&{name}", made.query), ..made.clone() };
-        assert_ne!(validate(&more.head(), host_bucket), Some(true), "{name} was added to what was signed");
+        let more = GeneratedRequest {
+            query: format!("{}&{name}", made.query),
+            ..made.clone()
+        };
+        assert_ne!(
+            validate(&more.head(), host_bucket),
+            Some(true),
+            "{name} was added to what was signed"
+        );
     }
     while !plan.is_empty() {
         let (at, flip) = (usize::from(plan.u16()) % head.len(), plan.byte());

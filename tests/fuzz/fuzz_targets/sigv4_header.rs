@@ -10,12 +10,17 @@ use libfuzzer_sys::fuzz_target;
 fn validate(bytes: &[u8]) -> Option<bool> {
     let head = parse(bytes)?;
     let accepted = verify(&head, None).is_some();
-    let by_query =
-        ["X-Amz-Algorithm", "X-Amz-Signature", "AWSAccessKeyId"].iter().any(|n| head.query().has(n));
+    let by_query = ["X-Amz-Algorithm", "X-Amz-Signature", "AWSAccessKeyId"]
+        .iter()
+        .any(|n| head.query().has(n));
     if by_query {
         return None;
     }
-    assert!(!accepted || header_is_valid(&head), "a wrong signature was accepted: {}", bytes.escape_ascii());
+    assert!(
+        !accepted || header_is_valid(&head),
+        "a wrong signature was accepted: {}",
+        bytes.escape_ascii()
+    );
     Some(accepted)
 }
 
@@ -27,7 +32,8 @@ fn made(plan: &mut Source<'_>) -> Vec<u8> {
         2 => "STREAMING-UNSIGNED-PAYLOAD-TRAILER".to_owned(),
         _ => sha256(b"body"),
     };
-    made.headers.push(("x-amz-content-sha256".into(), payload.clone()));
+    made.headers
+        .push(("x-amz-content-sha256".into(), payload.clone()));
     made.headers.push(("X-Amz-Date".into(), TIMESTAMP.into()));
     made.choose_signed(plan.byte());
     let signature = made.signature(&payload);
@@ -51,7 +57,11 @@ fuzz_target!(|data: &[u8]| {
     let right = validate(&head);
     assert_ne!(right, Some(false), "a correct signature was refused");
     let more = [&head[..head.len() - 2], b"X-Amz-Not-Signed: 1\r\n\r\n"].concat();
-    assert_eq!(validate(&more), right.map(|_| false), "an unsigned x-amz header was accepted");
+    assert_eq!(
+        validate(&more),
+        right.map(|_| false),
+        "an unsigned x-amz header was accepted"
+    );
     while !plan.is_empty() {
         let (at, flip) = (usize::from(plan.u16()) % head.len(), plan.byte());
         head[at] ^= flip;

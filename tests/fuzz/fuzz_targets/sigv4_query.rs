@@ -15,7 +15,11 @@ fn validate(bytes: &[u8]) -> Option<bool> {
     if !query.has("X-Amz-Algorithm") && !query.has("X-Amz-Signature") {
         return None;
     }
-    assert!(!accepted || query_is_valid(&head), "a wrong signature was accepted: {}", bytes.escape_ascii());
+    assert!(
+        !accepted || query_is_valid(&head),
+        "a wrong signature was accepted: {}",
+        bytes.escape_ascii()
+    );
     Some(accepted)
 }
 
@@ -32,7 +36,10 @@ fn made(plan: &mut Source<'_>) -> Option<Vec<u8>> {
     }
     made.choose_signed(plan.byte());
     let expires = 1 + plan.u32() % 604_800;
-    let signed = percent_encode(made.signed.join(";").as_bytes(), if plan.flag() { b";" } else { b"" });
+    let signed = percent_encode(
+        made.signed.join(";").as_bytes(),
+        if plan.flag() { b";" } else { b"" },
+    );
     let credential = percent_encode(format!("{ACCESS_KEY}/{}", scope()).as_bytes(), b"");
     let parameters = [
         "X-Amz-Algorithm=AWS4-HMAC-SHA256".to_owned(),
@@ -59,11 +66,17 @@ fuzz_target!(|data: &[u8]| {
         validate(plan.rest());
         return;
     }
-    let Some(mut head) = made(&mut plan) else { return };
+    let Some(mut head) = made(&mut plan) else {
+        return;
+    };
     let right = validate(&head);
     assert_ne!(right, Some(false), "a correct signature was refused");
     let more = [&head[..head.len() - 2], b"X-Amz-Not-Signed: 1\r\n\r\n"].concat();
-    assert_eq!(validate(&more), right.map(|_| false), "an unsigned x-amz header was accepted");
+    assert_eq!(
+        validate(&more),
+        right.map(|_| false),
+        "an unsigned x-amz header was accepted"
+    );
     while !plan.is_empty() {
         let (at, flip) = (usize::from(plan.u16()) % head.len(), plan.byte());
         head[at] ^= flip;

@@ -54,10 +54,13 @@ fn installed(stream: &[u8]) -> Option<Rows> {
     let kv = store();
     let before = rows(&kv);
     let source = Box::new(Cursor::new(stream.to_vec()));
-    match bounded(MEMORY + 8 * stream.len(), || install(&kv, source, |_| Ok(()))) {
+    match bounded(MEMORY + 8 * stream.len(), || {
+        install(&kv, source, |_| Ok(()))
+    }) {
         Ok(_) => {
             let out = Shared::default();
-            export(&kv.snapshot(), Box::new(out.clone())).expect("what was installed can be exported");
+            export(&kv.snapshot(), Box::new(out.clone()))
+                .expect("what was installed can be exported");
             let exported = std::mem::take(&mut *out.0.lock().expect("not poisoned"));
             assert!(
                 stream.starts_with(&exported) && !exported.is_empty(),
@@ -66,7 +69,11 @@ fn installed(stream: &[u8]) -> Option<Rows> {
             Some(rows(&kv))
         }
         Err(_) => {
-            assert_eq!(rows(&kv), before, "a stream that was refused changed something");
+            assert_eq!(
+                rows(&kv),
+                before,
+                "a stream that was refused changed something"
+            );
             None
         }
     }
@@ -104,7 +111,10 @@ fn made(plan: &mut Source<'_>) {
     let mut stream = written(&planned);
     let found = installed(&stream);
     assert!(found.is_some() || !sorted, "a good stream was refused");
-    assert!(found.is_none_or(|found| found == planned), "the installed rows differ from the stream's");
+    assert!(
+        found.is_none_or(|found| found == planned),
+        "the installed rows differ from the stream's"
+    );
     let at = at % stream.len();
     assert_eq!(installed(&stream[..at]), None, "a truncated stream");
     stream[at] ^= 1 << bit;

@@ -18,9 +18,19 @@ fn recoded(raw: &[u8], set: EncodeSet, plus_is_space: bool) -> Vec<u8> {
 }
 
 fn one_text(raw: &[u8]) {
-    assert_eq!(encoded(raw, EncodeSet::Unreserved), percent_encode(raw, b"").into_bytes());
-    assert_eq!(encoded(raw, EncodeSet::Path), percent_encode(raw, b"/").into_bytes());
-    for set in [EncodeSet::Unreserved, EncodeSet::Path, EncodeSet::ListEncoding] {
+    assert_eq!(
+        encoded(raw, EncodeSet::Unreserved),
+        percent_encode(raw, b"").into_bytes()
+    );
+    assert_eq!(
+        encoded(raw, EncodeSet::Path),
+        percent_encode(raw, b"/").into_bytes()
+    );
+    for set in [
+        EncodeSet::Unreserved,
+        EncodeSet::Path,
+        EncodeSet::ListEncoding,
+    ] {
         for plus_is_space in [false, true] {
             let ours = encoded(raw, set);
             let decoded = decode(&ours, plus_is_space).expect("ours is well-formed");
@@ -31,12 +41,25 @@ fn one_text(raw: &[u8]) {
         let decoded = decode(raw, plus).ok().map(|text| text.into_owned());
         assert_eq!(decoded, percent_decode(raw, plus));
         let text = decode_str(raw, plus).ok().map(|text| text.into_owned());
-        assert_eq!(text, decoded.clone().and_then(|bytes| String::from_utf8(bytes).ok()));
+        assert_eq!(
+            text,
+            decoded
+                .clone()
+                .and_then(|bytes| String::from_utf8(bytes).ok())
+        );
         for set in [EncodeSet::Unreserved, EncodeSet::Path] {
             let once = recoded(raw, set, plus);
-            assert_eq!(recoded(&once, set, plus), once, "the canonical form is not stable");
+            assert_eq!(
+                recoded(&once, set, plus),
+                once,
+                "the canonical form is not stable"
+            );
             if let Some(decoded) = &decoded {
-                assert_eq!(once, encoded(decoded, set), "recoding is not decoding and encoding");
+                assert_eq!(
+                    once,
+                    encoded(decoded, set),
+                    "recoding is not decoding and encoding"
+                );
             }
         }
     }
@@ -45,19 +68,37 @@ fn one_text(raw: &[u8]) {
 /// Reads a query as it was sent.
 fn raw_query(raw: &[u8]) {
     let mut expected = Vec::new();
-    for pair in raw.split(|byte| *byte == b'&').filter(|pair| !pair.is_empty()) {
+    for pair in raw
+        .split(|byte| *byte == b'&')
+        .filter(|pair| !pair.is_empty())
+    {
         let mut halves = pair.splitn(2, |byte| *byte == b'=');
-        expected.push((halves.next().unwrap_or_default(), halves.next().unwrap_or_default()));
+        expected.push((
+            halves.next().unwrap_or_default(),
+            halves.next().unwrap_or_default(),
+        ));
     }
     let query = Query::new(raw);
     assert_eq!(query.pairs().collect::<Vec<_>>(), expected);
     for (name, _) in &expected {
-        let Ok(text) = decode_str(name, true) else { continue };
+        let Ok(text) = decode_str(name, true) else {
+            continue;
+        };
         assert!(name_is(name, &text) && query.has(&text));
-        let first = expected.iter().find(|(other, _)| name_is(other, &text)).expect("at least itself");
+        let first = expected
+            .iter()
+            .find(|(other, _)| name_is(other, &text))
+            .expect("at least itself");
         assert_eq!(query.get_raw(&text), Some(first.1));
         let value = percent_decode(first.1, true).and_then(|value| String::from_utf8(value).ok());
-        assert_eq!(query.get(&text).ok().flatten().map(|value| value.into_owned()), value);
+        assert_eq!(
+            query
+                .get(&text)
+                .ok()
+                .flatten()
+                .map(|value| value.into_owned()),
+            value
+        );
     }
 }
 
@@ -71,14 +112,24 @@ fn written_query(source: &mut Source<'_>) {
     let written: Vec<String> = pairs
         .iter()
         .map(|(name, value)| {
-            format!("{}={}", percent_encode(name.as_bytes(), b""), percent_encode(value.as_bytes(), b""))
+            format!(
+                "{}={}",
+                percent_encode(name.as_bytes(), b""),
+                percent_encode(value.as_bytes(), b"")
+            )
         })
         .collect();
     let written = written.join("&");
     let query = Query::new(written.as_bytes());
     for (name, _) in &pairs {
-        let first = pairs.iter().find(|(other, _)| other == name).map(|(_, value)| value.as_str());
-        assert_eq!(query.get(name).expect("ours is well-formed").as_deref(), first);
+        let first = pairs
+            .iter()
+            .find(|(other, _)| other == name)
+            .map(|(_, value)| value.as_str());
+        assert_eq!(
+            query.get(name).expect("ours is well-formed").as_deref(),
+            first
+        );
     }
 }
 

@@ -21,13 +21,17 @@ fn plainly(location: &str) -> String {
 }
 
 fn raw(document: &[u8]) {
-    let Ok(Some(location)) = bounded(64 * document.len() + 16_384, || create_bucket(document)) else {
+    let Ok(Some(location)) = bounded(64 * document.len() + 16_384, || create_bucket(document))
+    else {
         return;
     };
     assert!(!location.is_empty() && location.trim() == location);
     let plain = plainly(&location);
     if plain.len() <= SETTING_XML_BYTES_MAX {
-        assert_eq!(create_bucket(plain.as_bytes()).ok().flatten(), Some(location));
+        assert_eq!(
+            create_bucket(plain.as_bytes()).ok().flatten(),
+            Some(location)
+        );
     }
 }
 
@@ -43,11 +47,21 @@ fn made(plan: &mut Source<'_>) {
         assert!(found.is_err());
         return;
     }
-    let wanted = wanted.map(|location| location.trim().to_owned()).filter(|location| !location.is_empty());
-    assert_eq!(found.map_err(|error| error.code()), Ok(wanted), "{document}");
+    let wanted = wanted
+        .map(|location| location.trim().to_owned())
+        .filter(|location| !location.is_empty());
+    assert_eq!(
+        found.map_err(|error| error.code()),
+        Ok(wanted),
+        "{document}"
+    );
 }
 
 fuzz_target!(|data: &[u8]| {
     let mut source = Source(data);
-    if source.flag() { raw(source.rest()) } else { made(&mut source) }
+    if source.flag() {
+        raw(source.rest())
+    } else {
+        made(&mut source)
+    }
 });

@@ -20,13 +20,23 @@ fn plainly(delete: &Delete) -> String {
         let fields = [
             ("Key", Some(object.key.clone())),
             ("VersionId", object.version_id.clone()),
-            ("ETag", object.etag.as_ref().map(|etag| format!("\"{etag}\""))),
+            (
+                "ETag",
+                object.etag.as_ref().map(|etag| format!("\"{etag}\"")),
+            ),
             ("Size", object.size.map(|size| size.to_string())),
-            ("LastModifiedTime", object.modified_s.map(|second| iso8601_string(second * 1000))),
+            (
+                "LastModifiedTime",
+                object
+                    .modified_s
+                    .map(|second| iso8601_string(second * 1000)),
+            ),
         ];
         out += "<Object>";
         for (name, text) in fields {
-            out += &text.map_or(String::new(), |text| format!("<{name}>{}</{name}>", escaped(&text)));
+            out += &text.map_or(String::new(), |text| {
+                format!("<{name}>{}</{name}>", escaped(&text))
+            });
         }
         out += "</Object>";
     }
@@ -34,9 +44,14 @@ fn plainly(delete: &Delete) -> String {
 }
 
 fn raw(document: &[u8]) {
-    let Ok(found) = bounded(64 * document.len() + 65_536, || delete(document)) else { return };
+    let Ok(found) = bounded(64 * document.len() + 65_536, || delete(document)) else {
+        return;
+    };
     assert!((1..=1000).contains(&found.objects.len()));
-    assert_eq!(delete(plainly(&found).as_bytes()).ok().as_ref(), Some(&found));
+    assert_eq!(
+        delete(plainly(&found).as_bytes()).ok().as_ref(),
+        Some(&found)
+    );
     for object in &found.objects {
         if let Ok(key) = object.checked_key() {
             assert!((1..=1024).contains(&key.as_str().len()) && !key.as_str().contains('\0'));
@@ -57,7 +72,9 @@ fn made(plan: &mut Source<'_>) {
         objects.push(DeleteObject {
             key: text(plan.short()),
             version_id: token(plan.short()).filter(|_| fields & 1 == 1),
-            etag: token(plan.short()).filter(|_| fields & 2 == 2).map(|tag| tag.replace('"', "'")),
+            etag: token(plan.short())
+                .filter(|_| fields & 2 == 2)
+                .map(|tag| tag.replace('"', "'")),
             size: (fields & 4 == 4).then(|| plan.u64()),
             modified_s: (fields & 8 == 8).then(|| plan.u64() % (LAST_SECOND + 1)),
         });
@@ -88,5 +105,9 @@ fn made(plan: &mut Source<'_>) {
 
 fuzz_target!(|data: &[u8]| {
     let mut source = Source(data);
-    if source.flag() { raw(source.rest()) } else { made(&mut source) }
+    if source.flag() {
+        raw(source.rest())
+    } else {
+        made(&mut source)
+    }
 });

@@ -20,6 +20,10 @@ fuzz_target!(|document: &[u8]| {
         acl::write_block(block, &mut written);
         assert_eq!(block_on(acl::parse_block(&written)), Ok(block));
     }
-    assert!(bounded(limit, || block_on(acl::parse(document))).ok().is_none_or(|acl| acl.grants < 256));
+    assert!(
+        bounded(limit, || block_on(acl::parse(document)))
+            .ok()
+            .is_none_or(|acl| acl.grants < 256)
+    );
     let _ = bounded(limit, || block_on(acl::parse_ownership(document)));
 });

@@ -8,18 +8,24 @@ use super::{Source, assert_none, check_all, line_of, rust_sources, segments_used
 /// not count.
 fn modules_in_cycles(sources: &[Source], directory: &str) -> Vec<String> {
     let mut imports: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
-    for source in sources.iter().filter(|source| !source.path.contains("test")) {
-        let Some(path) = source.path.strip_prefix(directory) else { continue };
+    for source in sources
+        .iter()
+        .filter(|source| !source.path.contains("test"))
+    {
+        let Some(path) = source.path.strip_prefix(directory) else {
+            continue;
+        };
         let module = path.split(['/', '.']).next().unwrap();
         let code = source.code.split("\nmod tests {").next().unwrap();
         let mut used = segments_used(code, "crate");
         if !path.contains('/') || path == format!("{module}/mod.rs") {
             used.extend(segments_used(code, "super"));
         }
-        imports
-            .entry(module)
-            .or_default()
-            .extend(used.into_iter().map(|(_, name)| name).filter(|name| name != module));
+        imports.entry(module).or_default().extend(
+            used.into_iter()
+                .map(|(_, name)| name)
+                .filter(|name| name != module),
+        );
     }
     let reaches_itself = |start: &&&str| {
         let (mut seen, mut next) = (BTreeSet::new(), vec![**start]);
@@ -36,7 +42,10 @@ fn modules_in_cycles(sources: &[Source], directory: &str) -> Vec<String> {
         seen.contains(**start)
     };
     let report = |module: &&str| {
-        format!("{directory}{module} is in an import cycle; it imports {:?}", imports[module])
+        format!(
+            "{directory}{module} is in an import cycle; it imports {:?}",
+            imports[module]
+        )
     };
     imports.keys().filter(reaches_itself).map(report).collect()
 }
@@ -48,7 +57,11 @@ fn uses(source: &Source, word: &str, rule: &str) -> Vec<String> {
 }
 
 fn path_attributes(source: &Source) -> Vec<String> {
-    uses(source, "#[path", "put the module in its usual file, without #[path]")
+    uses(
+        source,
+        "#[path",
+        "put the module in its usual file, without #[path]",
+    )
 }
 
 /// The simulator must run the same code as the binary, so only limits and the I/O backend may differ in it.
@@ -57,7 +70,11 @@ fn simulator_branches(source: &Source) -> Vec<String> {
     if is_allowed {
         Vec::new()
     } else {
-        uses(source, "cfg!(sim)", "cfg!(sim) belongs in limits.rs or engine/io")
+        uses(
+            source,
+            "cfg!(sim)",
+            "cfg!(sim) belongs in limits.rs or engine/io",
+        )
     }
 }
 
@@ -74,7 +91,9 @@ fn modules_have_no_import_cycles() {
     assert_none(modules_in_cycles(&sources, "src/"));
     // The pure modules of `s3` are left out: an error is written as XML, and the XML parser returns errors.
     sources.retain(|source| {
-        !["s3/error", "s3/http", "s3/xml", "s3/request"].iter().any(|pure| source.path.starts_with(pure))
+        !["s3/error", "s3/http", "s3/xml", "s3/request"]
+            .iter()
+            .any(|pure| source.path.starts_with(pure))
     });
     assert_none(modules_in_cycles(&sources, "s3/"));
 }
@@ -87,10 +106,24 @@ fn every_module_is_in_its_usual_file() {
 #[test]
 fn the_detectors_see_cycles_and_path_attributes() {
     let tree = |c: &str| {
-        let files =
-            [("src/a/x.rs", "use crate::b::B;"), ("src/b.rs", "use super::{c, d};"), ("src/c/mod.rs", c)];
+        let files = [
+            ("src/a/x.rs", "use crate::b::B;"),
+            ("src/b.rs", "use super::{c, d};"),
+            ("src/c/mod.rs", c),
+        ];
         modules_in_cycles(&files.map(|(path, text)| Source::new(path, text)), "src/").len()
     };
-    assert_eq!(["", "fn f() { crate::a::g() }", "\nmod tests { use crate::a; }"].map(tree), [0, 3, 0]);
-    assert_eq!(path_attributes(&Source::new("a.rs", "#[path = \"b.rs\"]\nmod c;")).len(), 1);
+    assert_eq!(
+        [
+            "",
+            "fn f() { crate::a::g() }",
+            "\nmod tests { use crate::a; }"
+        ]
+        .map(tree),
+        [0, 3, 0]
+    );
+    assert_eq!(
+        path_attributes(&Source::new("a.rs", "#[path = \"b.rs\"]\nmod c;")).len(),
+        1
+    );
 }

@@ -27,12 +27,25 @@ impl CrashImage {
     pub fn of(machine: &Machine, checks_shards: bool) -> CrashImage {
         let (disk, kv) = (DiskImage::of(machine.id).crashed(), machine.kv().crash(0));
         let image = |drive: &Drive| {
-            if drive.is_system() { disk.clone() } else { DiskImage::of(drive.disk).crashed() }
+            if drive.is_system() {
+                disk.clone()
+            } else {
+                DiskImage::of(drive.disk).crashed()
+            }
         };
-        let intact =
-            machine.drives().into_iter().filter(|drive| checks_shards && drive.loss.get() == Loss::None);
-        let drives = intact.map(|drive| (drive.id, drive.stores, image(&drive))).collect();
-        CrashImage { number: machine.number, disk, kv, drives }
+        let intact = machine
+            .drives()
+            .into_iter()
+            .filter(|drive| checks_shards && drive.loss.get() == Loss::None);
+        let drives = intact
+            .map(|drive| (drive.id, drive.stores, image(&drive)))
+            .collect();
+        CrashImage {
+            number: machine.number,
+            disk,
+            kv,
+            drives,
+        }
     }
 }
 
@@ -40,34 +53,67 @@ impl CrashImage {
 ///
 /// # Errors
 /// A shard or a log entry was not durable.
-pub async fn check(spare: &Machine, rows: &MemoryKv, images: Vec<CrashImage>) -> Result<(), String> {
+pub async fn check(
+    spare: &Machine,
+    rows: &MemoryKv,
+    images: Vec<CrashImage>,
+) -> Result<(), String> {
     let applied = applied_state(rows);
     let mut lacking = Vec::new();
-    for CrashImage { number, disk, kv, drives } in images {
+    for CrashImage {
+        number,
+        disk,
+        kv,
+        drives,
+    } in images
+    {
         let failed = |what: String| format!("audit: after a power loss at node {number}: {what}");
         for (drive, stores, image) in drives {
             image.install(spare.id);
-            let Some(recovered) = index::recover(spare, drive, stores).await else { continue };
-            let left = StopState { settled: false, clean: false };
-            recovered.and_then(|recovered| blobs::check(rows, drive, &recovered, left)).map_err(failed)?;
+            let Some(recovered) = index::recover(spare, drive, stores).await else {
+                continue;
+            };
+            let left = StopState {
+                settled: false,
+                clean: false,
+            };
+            recovered
+                .and_then(|recovered| blobs::check(rows, drive, &recovered, left))
+                .map_err(failed)?;
         }
         disk.install(spare.id);
         let config = spare.group().wal;
-        let opened = async { Wal::open(config, |_| {}).await.map(|wal| (wal.last(), wal.vote())) };
-        let Some(opened) = run_in_process(spare, opened).await else { continue };
+        let opened = async {
+            Wal::open(config, |_| {})
+                .await
+                .map(|wal| (wal.last(), wal.vote()))
+        };
+        let Some(opened) = run_in_process(spare, opened).await else {
+            continue;
+        };
         let (last, vote) = opened.map_err(|error| failed(error.to_string()))?;
         let has_entry = [last, applied_state(&kv).last]
             .into_iter()
             .flatten()
-            .any(|last| applied.last.is_none_or(|applied| last >= applied && last.index >= applied.index));
-        if !has_entry || vote.map(|vote| vote.leader_id) < applied.last.map(|entry| entry.leader_id) {
+            .any(|last| {
+                applied
+                    .last
+                    .is_none_or(|applied| last >= applied && last.index >= applied.index)
+            });
+        if !has_entry || vote.map(|vote| vote.leader_id) < applied.last.map(|entry| entry.leader_id)
+        {
             lacking.push(u64::from(number));
         }
     }
     // During a joint configuration, the entry may have been committed by the second voter set alone.
     let mut sets = applied.membership.membership().get_joint_config().iter();
-    if !sets.any(|voters| 2 * lacking.iter().filter(|node| voters.contains(node)).count() < voters.len()) {
-        return Err(format!("audit: {:?} is applied, but not durable at nodes {lacking:?}", applied.last));
+    if !sets.any(|voters| {
+        2 * lacking.iter().filter(|node| voters.contains(node)).count() < voters.len()
+    }) {
+        return Err(format!(
+            "audit: {:?} is applied, but not durable at nodes {lacking:?}",
+            applied.last
+        ));
     }
     Ok(())
 }

@@ -48,7 +48,8 @@ pub struct Availability {
 impl Availability {
     /// Excuses failures of the requests in flight, and of requests that begin within `duration`.
     pub fn excuse(&self, duration: Duration) {
-        self.excused_until.set(self.excused_until.get().max(now() + duration));
+        self.excused_until
+            .set(self.excused_until.get().max(now() + duration));
     }
 
     /// Whether nothing has excused a failure since this time.
@@ -88,15 +89,23 @@ impl Availability {
         invoked: Instant,
         outcome: &Result<Response, Failed>,
     ) -> Result<(), String> {
-        let is_copy = request.headers.iter().any(|(name, _)| name == "x-amz-copy-source");
-        let lacks_shards =
-            (request.method == "GET" || is_copy) && self.lacked_shards_at.get() + RECOVERY > invoked;
-        if !self.is_steady_since(invoked) || !self.servers.borrow().contains(&server) || lacks_shards {
+        let is_copy = request
+            .headers
+            .iter()
+            .any(|(name, _)| name == "x-amz-copy-source");
+        let lacks_shards = (request.method == "GET" || is_copy)
+            && self.lacked_shards_at.get() + RECOVERY > invoked;
+        if !self.is_steady_since(invoked)
+            || !self.servers.borrow().contains(&server)
+            || lacks_shards
+        {
             return Ok(());
         }
         // A removed node exits at once, and the monitor may not have taken it off the list yet.
         let exit = control::exit_message(crate::machine::machine_at(server));
-        if outcome.is_err() && exit.is_some_and(|message| message.contains("was removed from the cluster")) {
+        if outcome.is_err()
+            && exit.is_some_and(|message| message.contains("was removed from the cluster"))
+        {
             return Ok(());
         }
         let mut owed = self.required.get();
@@ -105,12 +114,12 @@ impl Availability {
             Ok(response) => server_error(response).filter(|message| {
                 let has_timed_out =
                     self.is_flooded.get() && message.contains("outcome of the write is unknown");
-                let is_overload =
-                    matches!(response.status, 200 | 503) && (needs_no_fault(message) || has_timed_out);
+                let is_overload = matches!(response.status, 200 | 503)
+                    && (needs_no_fault(message) || has_timed_out);
                 owed.overloaded += u64::from(is_overload);
                 // The write began on a single node, and would not survive the loss of one of several.
-                let is_outgrown =
-                    message.contains("drives changed") && self.was_alone_at.get() + RECOVERY > invoked;
+                let is_outgrown = message.contains("drives changed")
+                    && self.was_alone_at.get() + RECOVERY > invoked;
                 !is_overload && !is_outgrown && !has_lost_its_spill(message)
             }),
             Err(Failed::TimedOut) => Some("no response".to_owned()),
@@ -121,7 +130,11 @@ impl Availability {
         };
         self.required.set(owed);
         let Request { method, path, .. } = request;
-        failure.map_or(Ok(()), |why| Err(format!("availability: {method} {path} failed at {server}: {why}")))
+        failure.map_or(Ok(()), |why| {
+            Err(format!(
+                "availability: {method} {path} failed at {server}: {why}"
+            ))
+        })
     }
 }
 
@@ -130,7 +143,14 @@ fn server_error(response: &Response) -> Option<String> {
     if response.status >= 500 {
         return Some(response.message());
     }
-    let text = response.header("transfer-encoding").map(|_| response.text())?;
-    let is_servers = matches!(element(&text, "Code")?, "InternalError" | "SlowDown" | "ServiceUnavailable");
-    element(&text, "Message").filter(|_| is_servers).map(str::to_owned)
+    let text = response
+        .header("transfer-encoding")
+        .map(|_| response.text())?;
+    let is_servers = matches!(
+        element(&text, "Code")?,
+        "InternalError" | "SlowDown" | "ServiceUnavailable"
+    );
+    element(&text, "Message")
+        .filter(|_| is_servers)
+        .map(str::to_owned)
 }

@@ -8,7 +8,9 @@ use engine::limits::SMALL_BLOB_BYTES;
 use engine::placement::{DriveId, Profile};
 use raft::state::key::{RowKey, decode};
 use raft::state::kv::MemoryKv;
-use raft::state::record::{BlobRecord, PartRecord, ReclaimRecord, Record, ReleasedBlob, VersionRecord};
+use raft::state::record::{
+    BlobRecord, PartRecord, ReclaimRecord, Record, ReleasedBlob, VersionRecord,
+};
 
 use super::each_row;
 use super::index::Recovered;
@@ -21,9 +23,12 @@ fn referred(kv: &MemoryKv, drive: DriveId, stores: usize) -> Result<BTreeSet<Sha
     let mut referred = BTreeSet::new();
     each_blob(kv, |blob| {
         // An empty part has a record and no bytes, and a short blob leaves some shards empty.
-        let here =
-            blob.shards().enumerate().filter(|(at, it)| it.drive == drive && shard_bytes(blob, *at) > 0);
-        referred.extend(here.map(|(_, shard)| (blob.partition as usize % stores, shard.stored_as.0)));
+        let here = blob
+            .shards()
+            .enumerate()
+            .filter(|(at, it)| it.drive == drive && shard_bytes(blob, *at) > 0);
+        referred
+            .extend(here.map(|(_, shard)| (blob.partition as usize % stores, shard.stored_as.0)));
     })?;
     Ok(referred)
 }
@@ -45,17 +50,25 @@ fn shard_bytes(blob: &BlobRecord, index: usize) -> u64 {
     if blob.size <= SMALL_BLOB_BYTES as u64 {
         return blob.size;
     }
-    let profile = Profile { k: blob.k as u8, m: blob.m as u8 };
-    Layout { profile, size: blob.size }.shard_payload(index as u8)
+    let profile = Profile {
+        k: blob.k as u8,
+        m: blob.m as u8,
+    };
+    Layout {
+        profile,
+        size: blob.size,
+    }
+    .shard_payload(index as u8)
 }
 
 /// Calls `with` for each blob that a version or a part refers to.
 pub fn each_blob(kv: &MemoryKv, mut with: impl FnMut(&BlobRecord)) -> Result<(), String> {
     each_row(kv, |key, value| {
         match decode(key)? {
-            RowKey::Newest(_) | RowKey::Version(..) => {
-                VersionRecord::from_row(value)?.blobs.iter().for_each(&mut with)
-            }
+            RowKey::Newest(_) | RowKey::Version(..) => VersionRecord::from_row(value)?
+                .blobs
+                .iter()
+                .for_each(&mut with),
             RowKey::VersionPart(..) => with(&BlobRecord::from_row(value)?),
             RowKey::Part(..) => with(&PartRecord::from_row(value)?.blob),
             _ => {}
@@ -77,30 +90,52 @@ pub struct StopState {
 ///
 /// # Errors
 /// A shard is missing or orphaned.
-pub fn check(kv: &MemoryKv, drive: DriveId, recovered: &[Recovered], left: StopState) -> Result<(), String> {
+pub fn check(
+    kv: &MemoryKv,
+    drive: DriveId,
+    recovered: &[Recovered],
+    left: StopState,
+) -> Result<(), String> {
     let referred = referred(kv, drive, recovered.len())?;
-    let here = released(kv)?.into_iter().filter(|blob| blob.drives().any(|it| it == drive));
-    let queued: BTreeSet<Shard> =
-        here.map(|blob| (blob.partition as usize % recovered.len(), blob.data_id.to_bytes())).collect();
+    let here = released(kv)?
+        .into_iter()
+        .filter(|blob| blob.drives().any(|it| it == drive));
+    let queued: BTreeSet<Shard> = here
+        .map(|blob| {
+            (
+                blob.partition as usize % recovered.len(),
+                blob.data_id.to_bytes(),
+            )
+        })
+        .collect();
     let of_store = |(store, found): (usize, &Recovered)| -> Vec<Shard> {
         found.blobs.iter().map(|id| (store, *id)).collect()
     };
     let stored: BTreeSet<Shard> = recovered.iter().enumerate().flat_map(of_store).collect();
     if let Some((store, id)) = referred.difference(&stored).next() {
         let id = hex::encode(id);
-        return Err(format!("shard {id} is referenced but missing from store {store} of {drive}"));
+        return Err(format!(
+            "shard {id} is referenced but missing from store {store} of {drive}"
+        ));
     }
     if let Some((_, id)) = referred.intersection(&queued).next() {
-        return Err(format!("shard {} on {drive} is referenced and queued for reclaim", hex::encode(id)));
+        return Err(format!(
+            "shard {} on {drive} is referenced and queued for reclaim",
+            hex::encode(id)
+        ));
     }
     if left.settled && !queued.is_empty() {
-        return Err(format!("{} shards on {drive} are still queued for reclaim", queued.len()));
+        return Err(format!(
+            "{} shards on {drive} are still queued for reclaim",
+            queued.len()
+        ));
     }
     let unknown = |shard: &&Shard| !referred.contains(*shard) && !queued.contains(*shard);
     match stored.iter().find(unknown).filter(|_| left.clean) {
-        Some((store, id)) => {
-            Err(format!("shard {} in store {store} of {drive} is an orphan", hex::encode(id)))
-        }
+        Some((store, id)) => Err(format!(
+            "shard {} in store {store} of {drive} is an orphan",
+            hex::encode(id)
+        )),
         None => Ok(()),
     }
 }

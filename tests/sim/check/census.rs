@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use engine::limits::SMALL_BLOB_BYTES;
 use raft::state::key::{RowKey, decode};
 use raft::state::kv::MemoryKv;
-use raft::state::record::{BlobRecord, CensusRecord, IndexRecord, PartRecord, Record, Totals, VersionRecord};
+use raft::state::record::{
+    BlobRecord, CensusRecord, IndexRecord, PartRecord, Record, Totals, VersionRecord,
+};
 
 use super::each_row;
 
@@ -37,8 +39,13 @@ impl Summary {
     fn add_blob(&mut self, owner: Vec<u8>, blob: &BlobRecord) {
         if blob.size > 0 {
             let group = group_of(blob);
-            let record = IndexRecord { owner, size: blob.size, stored_as: blob.stored_as.clone() };
-            self.index.insert([&group[..], &blob.data_id.to_bytes()].concat(), record);
+            let record = IndexRecord {
+                owner,
+                size: blob.size,
+                stored_as: blob.stored_as.clone(),
+            };
+            self.index
+                .insert([&group[..], &blob.data_id.to_bytes()].concat(), record);
             let (blobs, bytes) = self.counts.entry(group).or_default();
             (*blobs, *bytes) = (*blobs + 1, *bytes + blob.size);
         }
@@ -62,8 +69,16 @@ fn difference<V: PartialEq + std::fmt::Debug>(
     scanned: &BTreeMap<Vec<u8>, V>,
     stored: &BTreeMap<Vec<u8>, V>,
 ) -> Option<String> {
-    let key = scanned.keys().chain(stored.keys()).find(|key| scanned.get(*key) != stored.get(*key))?;
-    Some(format!("{:?} at {}, but a scan finds {:?}", stored.get(key), hex::encode(key), scanned.get(key)))
+    let key = scanned
+        .keys()
+        .chain(stored.keys())
+        .find(|key| scanned.get(*key) != stored.get(*key))?;
+    Some(format!(
+        "{:?} at {}, but a scan finds {:?}",
+        stored.get(key),
+        hex::encode(key),
+        scanned.get(key)
+    ))
 }
 
 /// Checks the rows of one replica, and returns what they hold.
@@ -86,9 +101,15 @@ pub fn check(kv: &MemoryKv) -> Result<Summary, String> {
                     .iter()
                     .for_each(|blob| scanned.add_blob(name.version(version.version_id), blob));
             }
-            RowKey::VersionPart(..) => scanned.add_blob(row.to_vec(), &BlobRecord::from_row(value)?),
+            RowKey::VersionPart(..) => {
+                scanned.add_blob(row.to_vec(), &BlobRecord::from_row(value)?)
+            }
             RowKey::Part(..) => scanned.add_blob(row.to_vec(), &PartRecord::from_row(value)?.blob),
-            RowKey::Index => drop(stored.index.insert(row[1..].to_vec(), IndexRecord::from_row(value)?)),
+            RowKey::Index => drop(
+                stored
+                    .index
+                    .insert(row[1..].to_vec(), IndexRecord::from_row(value)?),
+            ),
             RowKey::Census(_) if !has_ended => {
                 let record = CensusRecord::from_row(value)?;
                 has_ended = *checkpoint.get_or_insert(record.checkpoint) != record.checkpoint;
@@ -108,7 +129,10 @@ pub fn check(kv: &MemoryKv) -> Result<Summary, String> {
         return Err(format!("the census has {what}"));
     }
     if scanned.totals != stored.totals {
-        return Err(format!("the census has {:?}, but a scan finds {:?}", stored.totals, scanned.totals));
+        return Err(format!(
+            "the census has {:?}, but a scan finds {:?}",
+            stored.totals, scanned.totals
+        ));
     }
     Ok(scanned)
 }

@@ -7,7 +7,9 @@ use crate::machine::Machine;
 
 /// Returns the number of reads at a running node that have found corruption.
 pub fn corrupt_reads(machine: &Machine) -> u64 {
-    let Some(registry) = machine.registry() else { return 0 };
+    let Some(registry) = machine.registry() else {
+        return 0;
+    };
     let spans = (0..registry.cores()).filter_map(|core| registry.window(core));
     spans.map(|span| span.latest.corrupt_reads).sum()
 }
@@ -18,9 +20,15 @@ pub fn corrupt_reads(machine: &Machine) -> u64 {
 /// A block differed from what was written, and no fault explains it.
 pub fn check(machine: &Machine) -> Result<(), String> {
     let found = corrupt_reads(machine);
-    let made = Fault::ALL.into_iter().filter(|fault| fault.damages()).map(control::fault_count).sum::<u64>();
+    let made = Fault::ALL
+        .into_iter()
+        .filter(|fault| fault.damages())
+        .map(control::fault_count)
+        .sum::<u64>();
     if found > 0 && made == 0 {
-        return Err(format!("{found} reads found corruption, but none was injected"));
+        return Err(format!(
+            "{found} reads found corruption, but none was injected"
+        ));
     }
     Ok(())
 }

@@ -27,7 +27,9 @@ impl DataIds {
         each_blob(kv, |blob| {
             let id = blob.data_id.to_bytes();
             let shape = (blob.size, blob.partition);
-            if blob.size > 0 && (!referenced.insert(id) || *self.blobs.entry(id).or_insert(shape) != shape) {
+            if blob.size > 0
+                && (!referenced.insert(id) || *self.blobs.entry(id).or_insert(shape) != shape)
+            {
                 reused = Some(blob.clone());
             }
         })?;
@@ -36,9 +38,18 @@ impl DataIds {
         }
         let rows = kv.snapshot();
         for (node, incarnation) in read::incarnations(&rows).expect("the rows are valid") {
-            let record = read::incarnation(&rows, node).expect("the rows are valid").unwrap_or_default();
-            if *self.processes.entry((node, incarnation)).or_insert(record.nonce) != record.nonce {
-                return Err(format!("two processes of node {node} have had the incarnation {incarnation}"));
+            let record = read::incarnation(&rows, node)
+                .expect("the rows are valid")
+                .unwrap_or_default();
+            if *self
+                .processes
+                .entry((node, incarnation))
+                .or_insert(record.nonce)
+                != record.nonce
+            {
+                return Err(format!(
+                    "two processes of node {node} have had the incarnation {incarnation}"
+                ));
             }
         }
         Ok(())

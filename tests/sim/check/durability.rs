@@ -19,12 +19,18 @@ use crate::value::{Contents, ValueId, Values};
 fn identify(values: &Values, key: &str, response: &Response) -> Result<ValueId, String> {
     let etag = response.header("etag").unwrap_or_default();
     let first = values.by_etag(etag);
-    let first =
-        first.ok_or_else(|| format!("{key:?} was returned with the ETag {etag}, which no value has"))?;
-    let found = values.same_etag(first).iter().find(|id| values.get(**id).headers.are_in(response));
-    found
-        .copied()
-        .ok_or_else(|| format!("{key:?} was returned with the wrong headers: {:?}", response.headers))
+    let first = first
+        .ok_or_else(|| format!("{key:?} was returned with the ETag {etag}, which no value has"))?;
+    let found = values
+        .same_etag(first)
+        .iter()
+        .find(|id| values.get(**id).headers.are_in(response));
+    found.copied().ok_or_else(|| {
+        format!(
+            "{key:?} was returned with the wrong headers: {:?}",
+            response.headers
+        )
+    })
 }
 
 /// Checks that a response overrides exactly the headers that its request names in `response-*` parameters.
@@ -32,13 +38,22 @@ fn identify(values: &Values, key: &str, response: &Response) -> Result<ValueId, 
 /// # Errors
 /// An override is missing or was not requested.
 pub fn check_overrides(request: &Request, response: &Response) -> Result<(), String> {
-    let asked =
-        |name: &str| request.query.iter().any(|(other, _)| other.strip_prefix("response-") == Some(name));
-    match OVERRIDABLE.iter().find(|name| asked(name) != (response.header(name) == Some(OVERRIDE))) {
+    let asked = |name: &str| {
+        request
+            .query
+            .iter()
+            .any(|(other, _)| other.strip_prefix("response-") == Some(name))
+    };
+    match OVERRIDABLE
+        .iter()
+        .find(|name| asked(name) != (response.header(name) == Some(OVERRIDE)))
+    {
         None => Ok(()),
-        Some(name) => {
-            Err(format!("{name} is {:?}, but the query was {:?}", response.header(name), request.query))
-        }
+        Some(name) => Err(format!(
+            "{name} is {:?}, but the query was {:?}",
+            response.header(name),
+            request.query
+        )),
     }
 }
 
@@ -60,14 +75,20 @@ pub fn check_checksum(
 ) -> Result<(), String> {
     let value = values.get(id);
     let shown = |algorithm: &ChecksumAlgorithm| response.header(checksum::header(*algorithm));
-    let found = ChecksumAlgorithm::ALL.into_iter().find(|algorithm| shown(algorithm).is_some());
+    let found = ChecksumAlgorithm::ALL
+        .into_iter()
+        .find(|algorithm| shown(algorithm).is_some());
     let right = match found {
         None => !requested || value.etag.contains('-'),
         Some(algorithm) => {
             let is_composite = response.header("x-amz-checksum-type") == Some("COMPOSITE");
             requested
-                && value.headers.algorithm().is_none_or(|chosen| chosen == algorithm)
-                && (is_composite || shown(&algorithm) == Some(&self::checksum(&value.contents, algorithm)))
+                && value
+                    .headers
+                    .algorithm()
+                    .is_none_or(|chosen| chosen == algorithm)
+                && (is_composite
+                    || shown(&algorithm) == Some(&self::checksum(&value.contents, algorithm)))
         }
     };
     let what = || {
@@ -130,7 +151,12 @@ impl Span {
 ///
 /// # Errors
 /// The response matches no value that a client wrote.
-pub fn check_get(values: &Values, key: &str, response: &Response, span: Span) -> Result<ValueId, String> {
+pub fn check_get(
+    values: &Values,
+    key: &str,
+    response: &Response,
+    span: Span,
+) -> Result<ValueId, String> {
     let id = identify(values, key, response)?;
     let whole = values.get(id).contents.bytes();
     let (from, to) = span.of(whole.len());
@@ -143,7 +169,8 @@ pub fn check_get(values: &Values, key: &str, response: &Response, span: Span) ->
             response.body.len()
         ));
     }
-    let place = (span != Span::All).then(|| format!("bytes {from}-{}/{}", to.wrapping_sub(1), whole.len()));
+    let place =
+        (span != Span::All).then(|| format!("bytes {from}-{}/{}", to.wrapping_sub(1), whole.len()));
     if response.header("content-range") != place.as_deref() {
         return Err(format!(
             "{key:?} {span:?} of {} bytes was returned with the Content-Range {:?}",
@@ -159,12 +186,20 @@ pub fn check_get(values: &Values, key: &str, response: &Response, span: Span) ->
 /// # Errors
 /// The received bytes are wrong.
 pub fn check_prefix(values: &Values, partial: &Response) -> Result<(), String> {
-    let Some(value) = partial.header("etag").and_then(|etag| values.by_etag(etag)) else { return Ok(()) };
-    let place =
-        partial.header("content-range").and_then(|place| place.strip_prefix("bytes ")?.split('-').next());
-    let from = place.map_or(Ok(0), str::parse::<usize>).map_err(|error| error.to_string())?;
+    let Some(value) = partial.header("etag").and_then(|etag| values.by_etag(etag)) else {
+        return Ok(());
+    };
+    let place = partial
+        .header("content-range")
+        .and_then(|place| place.strip_prefix("bytes ")?.split('-').next());
+    let from = place
+        .map_or(Ok(0), str::parse::<usize>)
+        .map_err(|error| error.to_string())?;
     let whole = values.get(value).contents.bytes();
-    if whole.get(from..).is_some_and(|rest| rest.starts_with(&partial.body)) {
+    if whole
+        .get(from..)
+        .is_some_and(|rest| rest.starts_with(&partial.body))
+    {
         return Ok(());
     }
     Err(format!(
@@ -182,7 +217,10 @@ pub fn check_head(values: &Values, key: &str, response: &Response) -> Result<Val
     let id = identify(values, key, response)?;
     let length = values.get(id).contents.len().to_string();
     if response.header("content-length") != Some(&length) {
-        return Err(format!("HEAD of {key:?} returned {} with the wrong length", values.get(id).etag));
+        return Err(format!(
+            "HEAD of {key:?} returned {} with the wrong length",
+            values.get(id).etag
+        ));
     }
     Ok(id)
 }
@@ -219,5 +257,9 @@ pub fn check_attributes(values: &Values, key: &str, text: &str) -> Result<Vec<Va
     let first = element(text, "ETag").and_then(|etag| values.by_etag(etag));
     let mut found = first.map_or(Vec::new(), |first| values.same_etag(first).to_vec());
     found.retain(describes);
-    if found.is_empty() { Err(format!("no value has the attributes of {key:?}: {text}")) } else { Ok(found) }
+    if found.is_empty() {
+        Err(format!("no value has the attributes of {key:?}: {text}"))
+    } else {
+        Ok(found)
+    }
 }

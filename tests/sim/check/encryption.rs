@@ -23,7 +23,9 @@ pub fn rotation(kv: &MemoryKv) -> Result<Rotation, String> {
         .map_err(|error| error.to_string())?;
     let new = operator::keys(true).fingerprints().next();
     Ok(match record {
-        Some(EncryptionRecord { retiring: Some(_), .. }) => Rotation::Running,
+        Some(EncryptionRecord {
+            retiring: Some(_), ..
+        }) => Rotation::Running,
         Some(EncryptionRecord { master, .. }) if Some(master) == new => Rotation::Finished,
         _ => Rotation::None,
     })
@@ -34,12 +36,21 @@ pub fn rotation(kv: &MemoryKv) -> Result<Rotation, String> {
 /// # Errors
 /// A blob still needs the old key.
 pub fn check(kv: &MemoryKv) -> Result<(), String> {
-    let Rotation::Finished = rotation(kv)? else { return Ok(()) };
+    let Rotation::Finished = rotation(kv)? else {
+        return Ok(());
+    };
     let (new, mut stale) = (operator::keys(true).fingerprints().next(), None);
     each_blob(kv, |blob| {
-        if blob.key.as_ref().and_then(|key| key.master()).is_some_and(|master| Some(master) != new) {
+        if blob
+            .key
+            .as_ref()
+            .and_then(|key| key.master())
+            .is_some_and(|master| Some(master) != new)
+        {
             stale = Some(blob.clone());
         }
     })?;
-    stale.map_or(Ok(()), |blob| Err(format!("a blob still needs the old master key: {blob:?}")))
+    stale.map_or(Ok(()), |blob| {
+        Err(format!("a blob still needs the old master key: {blob:?}"))
+    })
 }

@@ -23,7 +23,10 @@ pub struct Stored {
 impl Stored {
     /// The sum of two amounts.
     pub fn plus(self, other: Stored) -> Stored {
-        Stored { entries: self.entries + other.entries, extent_bytes: self.extent_bytes + other.extent_bytes }
+        Stored {
+            entries: self.entries + other.entries,
+            extent_bytes: self.extent_bytes + other.extent_bytes,
+        }
     }
 }
 
@@ -37,15 +40,21 @@ pub struct Recovered {
 }
 
 async fn open(drive: DriveId, number: usize, sizes: Sizes) -> Result<Recovered, String> {
-    let config =
-        Config { background: false, sizes, ..Config::new(&DiskSpace::new(drive::path(drive)), number) };
+    let config = Config {
+        background: false,
+        sizes,
+        ..Config::new(&DiskSpace::new(drive::path(drive)), number)
+    };
     let store = Store::open(config)
         .await
         .map_err(|error| format!("store {number} of {drive} can't be opened: {error}"))?;
     let (report, stats) = (store.report(), store.stats());
     Ok(Recovered {
         blobs: store.data_ids().into_iter().map(|id| id.0).collect(),
-        stored: Stored { entries: stats.index_entries as u64, extent_bytes: stats.extent_live_bytes },
+        stored: Stored {
+            entries: stats.index_entries as u64,
+            extent_bytes: stats.extent_live_bytes,
+        },
         damage: (report.damaged > 0).then(|| format!("{:?}", report.damage)),
     })
 }
@@ -76,5 +85,7 @@ pub async fn recover(
 /// Recovery found corruption.
 pub fn check_intact(drive: DriveId, recovered: &[Recovered]) -> Result<(), String> {
     let damage = recovered.iter().find_map(|found| found.damage.as_ref());
-    damage.map_or(Ok(()), |damage| Err(format!("{drive} reports corruption: {damage}")))
+    damage.map_or(Ok(()), |damage| {
+        Err(format!("{drive} reports corruption: {damage}"))
+    })
 }

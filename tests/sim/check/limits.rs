@@ -18,7 +18,9 @@ const LOG_SEGMENTS_MAX: u64 = 40;
 pub const NEXT_REPORT: Duration = Duration::from_secs(11);
 
 fn each(machine: &Machine, check: impl Fn(&CoreStats) -> Result<(), String>) -> Result<(), String> {
-    let Some(registry) = machine.registry() else { return Ok(()) };
+    let Some(registry) = machine.registry() else {
+        return Ok(());
+    };
     for core in 0..registry.cores() {
         if let Some(span) = registry.window(core) {
             check(&span.latest).map_err(|what| format!("limits: core {core}: {what}"))?;
@@ -33,9 +35,16 @@ fn each(machine: &Machine, check: impl Fn(&CoreStats) -> Result<(), String>) -> 
 /// A limit is exceeded.
 pub fn check_busy(machine: &Machine) -> Result<(), String> {
     each(machine, |core| {
-        let segments = core.segments.iter().find(|(kind, _)| *kind == "log").map_or(0, |(_, count)| *count);
-        let (buffers, input, reserved) =
-            (core.buffers_used_bytes, core.input_used_bytes, core.reserved_bytes);
+        let segments = core
+            .segments
+            .iter()
+            .find(|(kind, _)| *kind == "log")
+            .map_or(0, |(_, count)| *count);
+        let (buffers, input, reserved) = (
+            core.buffers_used_bytes,
+            core.input_used_bytes,
+            core.reserved_bytes,
+        );
         let fits = buffers <= BODY_BUDGET_BYTES as u64
             && input <= INPUT_BUDGET_BYTES as u64
             && reserved <= SPACE_BUDGET_BYTES as u64;
@@ -84,11 +93,18 @@ pub async fn check_no_leak(machine: &Machine) -> Result<(), String> {
 /// # Errors
 /// It collected more.
 pub fn check_orphans(machine: &Machine, unknown_writes: u64) -> Result<(), String> {
-    let Some(registry) = machine.registry() else { return Ok(()) };
+    let Some(registry) = machine.registry() else {
+        return Ok(());
+    };
     let spans = (0..registry.cores()).filter_map(|core| registry.window(core));
     let collected: u64 = spans.map(|span| span.latest.orphans_deleted).sum();
     let referenced = placement::blobs(&machine.kv());
-    let released = machine.known_blobs.borrow().iter().filter(|id| !referenced.contains_key(*id)).count();
+    let released = machine
+        .known_blobs
+        .borrow()
+        .iter()
+        .filter(|id| !referenced.contains_key(*id))
+        .count();
     if collected > unknown_writes + released as u64 && !had_disk_fault() {
         return Err(format!(
             "the start collected {collected} orphans, but only {unknown_writes} writes had an unknown outcome"
@@ -102,6 +118,9 @@ pub fn stored(machine: &Machine) -> Option<Stored> {
     let registry = machine.registry()?;
     (0..registry.cores()).try_fold(Stored::default(), |sum, core| {
         let latest = &registry.window(core)?.latest;
-        Some(sum.plus(Stored { entries: latest.index_entries, extent_bytes: latest.extent_live_bytes }))
+        Some(sum.plus(Stored {
+            entries: latest.index_entries,
+            extent_bytes: latest.extent_live_bytes,
+        }))
     })
 }

@@ -44,7 +44,9 @@ pub fn check(history: &History, values: &Values) -> Result<usize, String> {
 
 /// Drops the last reads of a history that is too long. This weakens the check, but keeps it sound.
 fn shortened(mut entries: Vec<Entry>) -> Vec<Entry> {
-    while let Some(last) = entries.iter().rposition(|entry| entry.action.is_read_only())
+    while let Some(last) = entries
+        .iter()
+        .rposition(|entry| entry.action.is_read_only())
         && entries.len() > ENTRIES_MAX
     {
         entries.remove(last);
@@ -96,12 +98,17 @@ fn with_copies(history: &History, entries: &[Entry], values: &Values) -> Vec<Ent
             all.push(entry.clone());
             continue;
         };
-        let flat: BTreeSet<ValueId> =
-            possible(history, source).into_iter().map(|value| values.get(value).copy).collect();
+        let flat: BTreeSet<ValueId> = possible(history, source)
+            .into_iter()
+            .map(|value| values.get(value).copy)
+            .collect();
         let (found, not_found): (Vec<_>, Vec<_>) =
             flat.into_iter().partition(|value| observed.contains(value));
         let possible = found.into_iter().chain(not_found.into_iter().next());
-        all.extend(possible.map(|value| Entry { action: Action::Write(value), ..entry.clone() }));
+        all.extend(possible.map(|value| Entry {
+            action: Action::Write(value),
+            ..entry.clone()
+        }));
     }
     all.sort_by_key(|entry| entry.invoked);
     all
@@ -122,7 +129,11 @@ fn decide(entries: &[Entry]) -> Option<bool> {
         entry.returned.is_some() || written(entry).is_none_or(|value| observed.contains(&value))
     };
     let telling: Vec<Entry> = entries.iter().filter(telling).cloned().collect();
-    if search(&telling) == Some(true) { Some(true) } else { search(entries) }
+    if search(&telling) == Some(true) {
+        Some(true)
+    } else {
+        search(entries)
+    }
 }
 
 fn is_unknown(entry: &Entry) -> bool {
@@ -135,7 +146,10 @@ fn is_unanswered(entry: &Entry) -> bool {
 
 /// Returns the entries that were answered with an error before `time`.
 fn failed_before(entries: &[Entry], time: u64) -> Entries {
-    let failed = entries.iter().enumerate().filter(|(_, entry)| entry.failed.is_some_and(|at| at < time));
+    let failed = entries
+        .iter()
+        .enumerate()
+        .filter(|(_, entry)| entry.failed.is_some_and(|at| at < time));
     failed.fold(0, |all, (at, _)| all | 1 << at)
 }
 
@@ -195,10 +209,20 @@ impl Relations {
                 let (other, entry) = (&entries[*other], &entries[at]);
                 is_unanswered(other) && is_unanswered(entry) && other.action == entry.action
             };
-            (0..at).filter(is_twin).fold(0, |twins, other| twins | 1 << other)
+            (0..at)
+                .filter(is_twin)
+                .fold(0, |twins, other| twins | 1 << other)
         });
-        let failed_before = entries.iter().map(|entry| failed_before(entries, entry.invoked)).collect();
-        Relations { ends, by_state, twins: twins.collect(), failed_before }
+        let failed_before = entries
+            .iter()
+            .map(|entry| failed_before(entries, entry.invoked))
+            .collect();
+        Relations {
+            ends,
+            by_state,
+            twins: twins.collect(),
+            failed_before,
+        }
     }
 
     fn to(&self, state: Option<ValueId>) -> Related {
@@ -207,7 +231,10 @@ impl Relations {
 
     /// Returns the earliest end time among some entries.
     fn first_end(&self, among: Entries) -> Option<u64> {
-        self.ends.iter().find(|(_, entry)| among & entry != 0).map(|(end, _)| *end)
+        self.ends
+            .iter()
+            .find(|(_, entry)| among & entry != 0)
+            .map(|(end, _)| *end)
     }
 }
 
@@ -229,9 +256,17 @@ fn search(entries: &[Entry]) -> Option<bool> {
     let relations = Relations::of(entries);
     let certain = relations.ends.iter().fold(0, |all, (_, entry)| all | entry);
     let mut tried: BTreeSet<SearchState> = BTreeSet::new();
-    let mut open = vec![SearchState { done: 0, held: None, unknown: false }];
+    let mut open = vec![SearchState {
+        done: 0,
+        held: None,
+        unknown: false,
+    }];
     while let Some(place) = open.pop() {
-        let SearchState { done, held, unknown } = place;
+        let SearchState {
+            done,
+            held,
+            unknown,
+        } = place;
         if done & certain == certain {
             return Some(true);
         }
@@ -243,12 +278,16 @@ fn search(entries: &[Entry]) -> Option<bool> {
         }
         let left = !done;
         let end = relations.first_end(left).unwrap_or(u64::MAX);
-        let Related { producers: making, consumers: needing } = relations.to(held);
+        let Related {
+            producers: making,
+            consumers: needing,
+        } = relations.to(held);
         // A state that no remaining entry produces must be kept for the entries that require it.
         let must_wait = |at: usize| left & making == 0 && left & needing & !(1 << at) != 0;
         let may_be_next = |at: &usize| {
             // Of equal operations of unknown outcome, the one that began first is placed first.
-            let is_useless = unknown && entries[*at].action.overwrites() || relations.twins[*at] & left != 0;
+            let is_useless =
+                unknown && entries[*at].action.overwrites() || relations.twins[*at] & left != 0;
             left & 1 << at != 0 && !is_useless
         };
         let begun = (0..entries.len()).take_while(|at| entries[*at].invoked < end);
@@ -256,23 +295,35 @@ fn search(entries: &[Entry]) -> Option<bool> {
         // A read that matches the current state can be placed here without ruling out any order, unless that omits a failed write.
         let looks = |at: &&usize| {
             let action = &entries[**at].action;
-            action.is_read_only() && action.after(held).is_some() && relations.failed_before[**at] & left == 0
+            action.is_read_only()
+                && action.after(held).is_some()
+                && relations.failed_before[**at] & left == 0
         };
         if let Some(at) = next.iter().find(looks) {
-            open.push(SearchState { done: done | 1 << at, held, unknown: false });
+            open.push(SearchState {
+                done: done | 1 << at,
+                held,
+                unknown: false,
+            });
             continue;
         }
         // The most urgent entry is tried first, so pushed last: it ended first, or its effect was observed first.
         let urgency = |at: &usize| {
             let finding = relations.to(written(&entries[*at])).consumers;
-            relations.first_end(left & finding | 1 << at).unwrap_or(u64::MAX)
+            relations
+                .first_end(left & finding | 1 << at)
+                .unwrap_or(u64::MAX)
         };
         next.retain(|at| entries[*at].action.is_read_only() || !must_wait(*at));
         next.sort_by_cached_key(|at| Reverse(urgency(at)));
         for at in next {
             if let Some(held) = entries[at].action.after(held) {
                 let done = done | 1 << at | relations.failed_before[at];
-                open.push(SearchState { done, held, unknown: is_unknown(&entries[at]) });
+                open.push(SearchState {
+                    done,
+                    held,
+                    unknown: is_unknown(&entries[at]),
+                });
             }
         }
     }
@@ -283,10 +334,16 @@ fn describe(key: &str, entries: &[Entry]) -> String {
     let lines = entries.iter().map(|entry| {
         let unknown = entry.failed.map_or("?".to_owned(), |at| format!("{at}?"));
         let returned = entry.returned.map_or(unknown, |at| at.to_string());
-        format!("  {:>5} .. {:>5}  client {}  {:?}", entry.invoked, returned, entry.client, entry.action)
+        format!(
+            "  {:>5} .. {:>5}  client {}  {:?}",
+            entry.invoked, returned, entry.client, entry.action
+        )
     });
     let lines: Vec<String> = lines.collect();
-    format!("the history of key {key:?} is not linearizable:\n{}", lines.join("\n"))
+    format!(
+        "the history of key {key:?} is not linearizable:\n{}",
+        lines.join("\n")
+    )
 }
 
 /// Tests the search on histories that it must accept and histories that it must reject.
@@ -296,32 +353,63 @@ pub fn self_test() {
     let [a, b] = [0, 1].map(|_| values.make(16, &mut random));
     let (write, read) = (Action::Write, Action::Read);
     // A stale read, a lost write, and a value from nowhere.
-    assert_eq!(decide(&[entry(write(a), 1, Some(2)), entry(read(None), 3, Some(4))]), Some(false));
     assert_eq!(
-        decide(&[entry(write(a), 1, Some(2)), entry(write(b), 3, Some(4)), entry(read(Some(a)), 5, Some(6))]),
+        decide(&[entry(write(a), 1, Some(2)), entry(read(None), 3, Some(4))]),
+        Some(false)
+    );
+    assert_eq!(
+        decide(&[
+            entry(write(a), 1, Some(2)),
+            entry(write(b), 3, Some(4)),
+            entry(read(Some(a)), 5, Some(6))
+        ]),
         Some(false)
     );
     assert_eq!(decide(&[entry(read(Some(a)), 1, Some(2))]), Some(false));
     // Two creates of one key.
     assert_eq!(
-        decide(&[entry(Action::Create(a), 1, Some(4)), entry(Action::Create(b), 2, Some(3))]),
+        decide(&[
+            entry(Action::Create(a), 1, Some(4)),
+            entry(Action::Create(b), 2, Some(3))
+        ]),
         Some(false)
     );
     // An operation without a response may have happened, even late, but not before it began.
     assert_eq!(
-        decide(&[entry(write(a), 1, None), entry(read(None), 2, Some(3)), entry(read(Some(a)), 4, Some(5))]),
+        decide(&[
+            entry(write(a), 1, None),
+            entry(read(None), 2, Some(3)),
+            entry(read(Some(a)), 4, Some(5))
+        ]),
         Some(true)
     );
-    assert_eq!(decide(&[entry(read(Some(a)), 1, Some(2)), entry(write(a), 3, None)]), Some(false));
+    assert_eq!(
+        decide(&[entry(read(Some(a)), 1, Some(2)), entry(write(a), 3, None)]),
+        Some(false)
+    );
     // This also holds if its value was never read: some write created the key or replaced its value.
-    assert_eq!(decide(&[entry(write(a), 1, None), entry(Action::Exists, 2, Some(3))]), Some(true));
     assert_eq!(
-        decide(&[entry(write(a), 1, Some(2)), entry(write(b), 3, None), entry(Action::IsNot(a), 4, Some(5))]),
+        decide(&[entry(write(a), 1, None), entry(Action::Exists, 2, Some(3))]),
         Some(true)
     );
-    assert_eq!(decide(&[entry(Action::Exists, 1, Some(2)), entry(write(a), 3, None)]), Some(false));
     assert_eq!(
-        decide(&[entry(write(a), 1, Some(5)), entry(write(b), 2, Some(6)), entry(read(Some(a)), 7, Some(8))]),
+        decide(&[
+            entry(write(a), 1, Some(2)),
+            entry(write(b), 3, None),
+            entry(Action::IsNot(a), 4, Some(5))
+        ]),
+        Some(true)
+    );
+    assert_eq!(
+        decide(&[entry(Action::Exists, 1, Some(2)), entry(write(a), 3, None)]),
+        Some(false)
+    );
+    assert_eq!(
+        decide(&[
+            entry(write(a), 1, Some(5)),
+            entry(write(b), 2, Some(6)),
+            entry(read(Some(a)), 7, Some(8))
+        ]),
         Some(true)
     );
     test_unknown_outcomes(a, b);
@@ -337,20 +425,42 @@ pub fn self_test() {
     history.add("third", entry(read(Some(a)), 6, Some(7)));
     assert_eq!(check(&history, &values), Ok(0));
     history.add("third", entry(read(Some(b)), 8, Some(9)));
-    assert!(check(&history, &values).is_err(), "no client wrote the value that was read");
+    assert!(
+        check(&history, &values).is_err(),
+        "no client wrote the value that was read"
+    );
 }
 
 fn entry(action: Action, invoked: u64, returned: Option<u64>) -> Entry {
-    Entry { action, invoked, returned, failed: None, client: 0 }
+    Entry {
+        action,
+        invoked,
+        returned,
+        failed: None,
+        client: 0,
+    }
 }
 
 /// A write that was answered with an error may have happened, but not after a later write or read.
 fn test_failed_writes(a: ValueId, b: ValueId) {
-    let failed = Entry { failed: Some(2), ..entry(Action::Write(a), 1, None) };
+    let failed = Entry {
+        failed: Some(2),
+        ..entry(Action::Write(a), 1, None)
+    };
     let found = entry(Action::Read(Some(a)), 5, Some(6));
     assert_eq!(decide(&[failed.clone(), found.clone()]), Some(true));
-    assert_eq!(decide(&[failed.clone(), entry(Action::Write(b), 3, Some(4)), found.clone()]), Some(false));
-    assert_eq!(decide(&[failed, entry(Action::Read(None), 3, Some(4)), found]), Some(false));
+    assert_eq!(
+        decide(&[
+            failed.clone(),
+            entry(Action::Write(b), 3, Some(4)),
+            found.clone()
+        ]),
+        Some(false)
+    );
+    assert_eq!(
+        decide(&[failed, entry(Action::Read(None), 3, Some(4)), found]),
+        Some(false)
+    );
 }
 
 fn test_unknown_outcomes(a: ValueId, b: ValueId) {
@@ -395,10 +505,18 @@ fn compare_with_exhaustive(values: &[ValueId], random: &mut Random) {
     for _ in 0..1000 {
         let entries = random_history(values, random);
         let explained = is_linearizable(&entries, 0, None);
-        assert_eq!(decide(&entries), Some(explained), "{}", describe("random", &entries));
+        assert_eq!(
+            decide(&entries),
+            Some(explained),
+            "{}",
+            describe("random", &entries)
+        );
         verdicts[usize::from(explained)] += 1;
     }
-    assert!(verdicts.iter().all(|count| *count > 50), "too few accepted or rejected histories: {verdicts:?}");
+    assert!(
+        verdicts.iter().all(|count| *count > 50),
+        "too few accepted or rejected histories: {verdicts:?}"
+    );
 }
 
 /// Draws up to six overlapping operations.
@@ -425,7 +543,13 @@ fn random_history(values: &[ValueId], random: &mut Random) -> Vec<Entry> {
             let invoked = random.below(8) * 32 + client as u64 * 2;
             let returned = (!unknown).then(|| invoked + 1 + random.below(4) * 32);
             let failed = (unknown && random.one_in(2)).then(|| invoked + 1 + random.below(4) * 32);
-            Entry { action, invoked, returned, failed, client }
+            Entry {
+                action,
+                invoked,
+                returned,
+                failed,
+                client,
+            }
         })
         .collect();
     entries.sort_by_key(|entry| entry.invoked);
@@ -435,11 +559,17 @@ fn random_history(values: &[ValueId], random: &mut Random) -> Vec<Entry> {
 /// Tries every order of the entries that are not `done`.
 fn is_linearizable(entries: &[Entry], done: u32, held: Option<ValueId>) -> bool {
     let left = |at: &usize| done & 1 << at == 0;
-    let end = (0..entries.len()).filter(left).filter_map(|at| entries[at].returned).min();
+    let end = (0..entries.len())
+        .filter(left)
+        .filter_map(|at| entries[at].returned)
+        .min();
     let Some(end) = end else { return true };
-    (0..entries.len()).filter(left).filter(|at| entries[*at].invoked < end).any(|at| {
-        let after = entries[at].action.after(held);
-        let omitted = failed_before(entries, entries[at].invoked) as u32;
-        after.is_some_and(|after| is_linearizable(entries, done | 1 << at | omitted, after))
-    })
+    (0..entries.len())
+        .filter(left)
+        .filter(|at| entries[*at].invoked < end)
+        .any(|at| {
+            let after = entries[at].action.after(held);
+            let omitted = failed_before(entries, entries[at].invoked) as u32;
+            after.is_some_and(|after| is_linearizable(entries, done | 1 << at | omitted, after))
+        })
 }

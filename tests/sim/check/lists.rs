@@ -59,8 +59,12 @@ impl Query {
         match self.api {
             ListApi::V1 => request.query("marker", after),
             ListApi::V2 => {
-                let request = request.query("list-type", "2").query("start-after", self.start);
-                token.into_iter().fold(request, |request, token| request.query("continuation-token", token))
+                let request = request
+                    .query("list-type", "2")
+                    .query("start-after", self.start);
+                token.into_iter().fold(request, |request, token| {
+                    request.query("continuation-token", token)
+                })
             }
             ListApi::Versions => request
                 .query("versions", "")
@@ -90,12 +94,20 @@ impl Query {
             && self.key_in(text, "Delimiter") == delimiter
             && element(text, "MaxKeys") == Some(&self.max.to_string())
             && element(text, "EncodingType") == self.encoded.then_some("url");
-        if is_right { Ok(()) } else { Err(format!("the response to {self:?} echoes wrong values: {text}")) }
+        if is_right {
+            Ok(())
+        } else {
+            Err(format!(
+                "the response to {self:?} echoes wrong values: {text}"
+            ))
+        }
     }
 
     /// Returns the common prefix that a key is rolled up into, if any.
     pub fn common_prefix<'a>(&self, key: &'a str) -> Option<&'a str> {
-        let rest = key.strip_prefix(self.prefix).filter(|_| !self.delimiter.is_empty())?;
+        let rest = key
+            .strip_prefix(self.prefix)
+            .filter(|_| !self.delimiter.is_empty())?;
         let end = rest.find(self.delimiter)? + self.delimiter.len();
         Some(&key[..self.prefix.len() + end])
     }
@@ -134,25 +146,52 @@ impl Page {
             ListApi::Versions => query.key_in(text, "NextKeyMarker"),
         };
         let version = text_of(text, "NextVersionIdMarker");
-        let token = if query.api == ListApi::Versions { version } else { next.clone() };
+        let token = if query.api == ListApi::Versions {
+            version
+        } else {
+            next.clone()
+        };
         let (shown, times, groups) = (BTreeMap::new(), Vec::new(), Vec::new());
         let last = String::new();
-        let mut page = Page { query, listed: shown, times, prefixes: groups, after, last, truncated, token };
+        let mut page = Page {
+            query,
+            listed: shown,
+            times,
+            prefixes: groups,
+            after,
+            last,
+            truncated,
+            token,
+        };
         page.read_keys(text, values)?;
         page.read_prefixes(text)?;
-        page.last = page.listed.keys().chain(&page.prefixes).max().unwrap_or(&page.after).clone();
+        page.last = page
+            .listed
+            .keys()
+            .chain(&page.prefixes)
+            .max()
+            .unwrap_or(&page.after)
+            .clone();
         let count = page.listed.len() + page.prefixes.len();
         if count > query.max || truncated && count < query.max {
-            return Err(format!("a page of {} has {count} entries (truncated: {truncated})", query.max));
+            return Err(format!(
+                "a page of {} has {count} entries (truncated: {truncated})",
+                query.max
+            ));
         }
         if query.api == ListApi::V2 && element(text, "KeyCount") != Some(&count.to_string()) {
-            return Err(format!("a page of {count} entries shows {:?}", element(text, "KeyCount")));
+            return Err(format!(
+                "a page of {count} entries shows {:?}",
+                element(text, "KeyCount")
+            ));
         }
         // ListObjects returns NextMarker only with a delimiter; otherwise the last key is the marker.
         let has_next = truncated && !(query.api == ListApi::V1 && query.delimiter.is_empty());
         let right = query.api == ListApi::V2 || next.as_ref().is_none_or(|next| *next == page.last);
         if has_next != next.is_some() || !right {
-            return Err(format!("a list that is truncated ({truncated}) continues at {next:?}"));
+            return Err(format!(
+                "a list that is truncated ({truncated}) continues at {next:?}"
+            ));
         }
         Ok(page)
     }
@@ -163,11 +202,21 @@ impl Page {
         if !elements(text, "DeleteMarker").is_empty() {
             return Err("a list shows delete markers in a bucket without versions".to_owned());
         }
-        for entry in elements(text, if is_of_versions { "Version" } else { "Contents" }) {
+        for entry in elements(
+            text,
+            if is_of_versions {
+                "Version"
+            } else {
+                "Contents"
+            },
+        ) {
             let key = self.query.key_in(entry, "Key").unwrap_or_default();
-            let etag = element(entry, "ETag").unwrap_or_default().replace("&quot;", "");
-            let mut found =
-                values.by_etag(&etag).map_or(Vec::new(), |first| values.same_etag(first).to_vec());
+            let etag = element(entry, "ETag")
+                .unwrap_or_default()
+                .replace("&quot;", "");
+            let mut found = values
+                .by_etag(&etag)
+                .map_or(Vec::new(), |first| values.same_etag(first).to_vec());
             found.retain(|id| describes(entry, values.get(*id)));
             let owner = element(entry, "Owner").and_then(|owner| element(owner, "ID"));
             let has_owner = self.query.api != ListApi::V2 || self.query.owners;
@@ -176,9 +225,12 @@ impl Page {
                 && owner == has_owner.then_some(s3::OWNER_ID)
                 && element(entry, "VersionId").zip(element(entry, "IsLatest")) == version;
             let is_alone = self.query.common_prefix(&key).is_none();
-            let time = element(entry, "LastModified").and_then(|time| time.parse::<jiff::Timestamp>().ok());
+            let time = element(entry, "LastModified")
+                .and_then(|time| time.parse::<jiff::Timestamp>().ok());
             match time {
-                Some(time) if is_whole && key > last && key.starts_with(self.query.prefix) && is_alone => {
+                Some(time)
+                    if is_whole && key > last && key.starts_with(self.query.prefix) && is_alone =>
+                {
                     last.clone_from(&key);
                     self.listed.insert(key.clone(), found);
                     self.times.push((key, time.as_second()));
@@ -194,9 +246,13 @@ impl Page {
         for entry in elements(text, "CommonPrefixes") {
             let group = self.query.key_in(entry, "Prefix").unwrap_or_default();
             let follows = group > last;
-            if self.query.common_prefix(&group) != Some(&group) || !follows || self.prefixes.contains(&group)
+            if self.query.common_prefix(&group) != Some(&group)
+                || !follows
+                || self.prefixes.contains(&group)
             {
-                return Err(format!("a list after {last:?} shows the common prefix {group:?}"));
+                return Err(format!(
+                    "a list after {last:?} shows the common prefix {group:?}"
+                ));
             }
             last.clone_from(&group);
             self.prefixes.push(group);
@@ -222,18 +278,33 @@ impl Page {
             .filter(|key| key.starts_with(self.query.prefix) && !passed(key, &self.after))
             .filter(|key| !self.truncated || passed(key, &self.last))
             .collect();
-        if let Some(empty) =
-            self.prefixes.iter().find(|shown| !within.iter().any(|key| group(key).as_ref() == Some(*shown)))
+        if let Some(empty) = self
+            .prefixes
+            .iter()
+            .find(|shown| !within.iter().any(|key| group(key).as_ref() == Some(*shown)))
         {
-            return Err(format!("a list shows the common prefix {empty:?}, which no key has"));
+            return Err(format!(
+                "a list shows the common prefix {empty:?}, which no key has"
+            ));
         }
-        let alone =
-            |shown: &String| within.iter().filter(|key| group(key).as_ref() == Some(shown)).count() == 1;
+        let alone = |shown: &String| {
+            within
+                .iter()
+                .filter(|key| group(key).as_ref() == Some(shown))
+                .count()
+                == 1
+        };
         let said = within.iter().filter_map(|key| match group(key) {
             Some(shown) if !self.prefixes.contains(&shown) => Some((*key, Action::Read(None))),
             // A common prefix of several keys does not reveal which of them exist.
             Some(shown) => alone(&shown).then_some((*key, Action::Exists)),
-            None => Some((*key, self.listed.get(*key).cloned().map_or(Action::Read(None), Action::held))),
+            None => Some((
+                *key,
+                self.listed
+                    .get(*key)
+                    .cloned()
+                    .map_or(Action::Read(None), Action::held),
+            )),
         });
         Ok(said.collect())
     }

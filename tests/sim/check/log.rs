@@ -34,7 +34,8 @@ async fn entries(config: WalConfig, from: u64) -> Result<Vec<raft::Entry>, Strin
 pub async fn check(machine: &Machine) -> Result<(), String> {
     let before = machine.kv();
     let after = Arc::new(before.crash(0));
-    let mark = |kv: &MemoryKv| AppliedState::read(&kv.snapshot()).map_err(|error| error.to_string());
+    let mark =
+        |kv: &MemoryKv| AppliedState::read(&kv.snapshot()).map_err(|error| error.to_string());
     let from = mark(&after)?.last.map_or(0, |id| id.index + 1);
     let upto = mark(&before)?.last.map_or(0, |id| id.index);
     let Some(entries) = run_in_process(machine, entries(machine.group().wal, from)).await else {
@@ -42,7 +43,9 @@ pub async fn check(machine: &Machine) -> Result<(), String> {
     };
     let mut entries = entries?;
     entries.retain(|entry| entry.log_id.index <= upto);
-    replay(after.clone(), &entries).await.map_err(|error| format!("the log can't be replayed: {error}"))?;
+    replay(after.clone(), &entries)
+        .await
+        .map_err(|error| format!("the log can't be replayed: {error}"))?;
     if rows(&before)? != rows(&after)? {
         return Err(format!(
             "replaying the log from {from} to {upto} yields rows that differ from the node's"

@@ -42,9 +42,9 @@ pub fn each_row(
     kv: &MemoryKv,
     mut visit: impl FnMut(&[u8], &[u8]) -> raft::Result<()>,
 ) -> Result<(), String> {
-    let scanned = kv
-        .snapshot()
-        .scan(&[0], &[0xff], &mut |key, value| visit(key, value).map(|()| ControlFlow::Continue(())));
+    let scanned = kv.snapshot().scan(&[0], &[0xff], &mut |key, value| {
+        visit(key, value).map(|()| ControlFlow::Continue(()))
+    });
     scanned.map_err(|error| format!("the metadata can't be read: {error}"))
 }
 
@@ -89,9 +89,13 @@ pub async fn stopped_node(
     usage::check(&kv)?;
     let (drives, mut stored) = (machine.drives(), index::Stored::default());
     for drive in &drives {
-        let Some(recovered) = index::recover(machine, drive.id, drive.stores).await else { return Ok(()) };
+        let Some(recovered) = index::recover(machine, drive.id, drive.stores).await else {
+            return Ok(());
+        };
         let recovered = recovered?;
-        stored = recovered.iter().fold(stored, |sum, store| sum.plus(store.stored));
+        stored = recovered
+            .iter()
+            .fold(stored, |sum, store| sum.plus(store.stored));
         if drive.loss.get() == Loss::None {
             index::check_intact(drive.id, &recovered)?;
         }
@@ -102,7 +106,9 @@ pub async fn stopped_node(
     // Recovery may find a batch whose write was reported as failed.
     let is_comparable = left.clean && drives.iter().all(|drive| drive.loss.get() == Loss::None);
     match reported.filter(|reported| is_comparable && *reported != stored) {
-        Some(reported) => Err(format!("the cores had {reported:?}, and recovery finds {stored:?}")),
+        Some(reported) => Err(format!(
+            "the cores had {reported:?}, and recovery finds {stored:?}"
+        )),
         None => Ok(()),
     }
 }

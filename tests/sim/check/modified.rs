@@ -25,7 +25,9 @@ pub fn check(history: &History) -> Result<(), String> {
             let went_back = |later: &&Observation| later.modified_s < earlier.modified_s;
             let mut found = sights.iter().filter(later).filter(went_back);
             if let Some(later) = found.find(|later| !deleted_between(entries, earlier, later)) {
-                return Err(format!("Last-Modified of key {key:?} went back: {earlier:?}, then {later:?}"));
+                return Err(format!(
+                    "Last-Modified of key {key:?} went back: {earlier:?}, then {later:?}"
+                ));
             }
         }
     }
@@ -37,6 +39,8 @@ fn deleted_between(entries: &[Entry], earlier: &Observation, later: &Observation
     entries.iter().any(|entry| {
         matches!(entry.action, Action::Delete | Action::Remove(_))
             && entry.invoked < later.returned
-            && entry.returned.is_none_or(|returned| returned > earlier.invoked)
+            && entry
+                .returned
+                .is_none_or(|returned| returned > earlier.invoked)
     })
 }

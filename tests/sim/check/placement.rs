@@ -25,8 +25,9 @@ type Tolerated = [usize; 3];
 /// The blobs that versions and parts refer to.
 pub fn blobs(kv: &MemoryKv) -> Blobs {
     let mut blobs = Blobs::new();
-    let mut add =
-        |blob: &BlobRecord| blobs.extend((blob.size > 0).then(|| (blob.data_id.to_bytes(), blob.clone())));
+    let mut add = |blob: &BlobRecord| {
+        blobs.extend((blob.size > 0).then(|| (blob.data_id.to_bytes(), blob.clone())))
+    };
     each_blob(kv, &mut add).expect("the rows are valid");
     blobs
 }
@@ -38,7 +39,9 @@ pub fn members(kv: &MemoryKv) -> Vec<Member> {
 
 /// The number of a blob's shards that are on these drives and not known to be damaged.
 pub fn shards_on(blob: &BlobRecord, drives: &[DriveId]) -> u32 {
-    blob.shards().filter(|shard| !shard.is_damaged && drives.contains(&shard.drive)).count() as u32
+    blob.shards()
+        .filter(|shard| !shard.is_damaged && drives.contains(&shard.drive))
+        .count() as u32
 }
 
 /// A drive that was not removed, as the rows describe it.
@@ -54,8 +57,15 @@ pub struct Site {
 impl Site {
     /// The number of failure domains, widest first, that it shares with another: zone, host and node.
     fn shared_domains(&self, other: &Site) -> usize {
-        let shared = [self.zone == other.zone, self.host == other.host, self.id.node() == other.id.node()];
-        shared.into_iter().take_while(|is_shared| *is_shared).count()
+        let shared = [
+            self.zone == other.zone,
+            self.host == other.host,
+            self.id.node() == other.id.node(),
+        ];
+        shared
+            .into_iter()
+            .take_while(|is_shared| *is_shared)
+            .count()
     }
 }
 
@@ -77,17 +87,24 @@ impl Topology {
             let state = record.state();
             if state == MemberState::Joining && record.is_replacement {
                 let numbers = 0..record.expected_drives.max(1);
-                record.drives.extend(numbers.map(|number| DriveRecord { number, ..DriveRecord::default() }));
+                record.drives.extend(numbers.map(|number| DriveRecord {
+                    number,
+                    ..DriveRecord::default()
+                }));
             } else if !record.is_counted() {
                 continue;
             }
-            let present = record.drives.iter().filter(|drive| drive.state() != DriveState::Removed);
+            let present = record
+                .drives
+                .iter()
+                .filter(|drive| drive.state() != DriveState::Removed);
             sites.extend(present.map(|drive| Site {
                 id: DriveId::new(number, drive.number as u16),
                 zone: record.zone.clone(),
                 host: record.host.clone(),
                 is_out: state == MemberState::Out || drive.state() == DriveState::Out,
-                is_draining: state == MemberState::Draining || drive.state() == DriveState::Draining,
+                is_draining: state == MemberState::Draining
+                    || drive.state() == DriveState::Draining,
             }));
         }
         let settings = read::settings(&kv.snapshot()).expect("the rows are valid");
@@ -102,7 +119,11 @@ impl Topology {
 
     /// The drives that are not draining.
     pub fn staying(&self) -> Vec<DriveId> {
-        self.sites.iter().filter(|site| !site.is_draining).map(|site| site.id).collect()
+        self.sites
+            .iter()
+            .filter(|site| !site.is_draining)
+            .map(|site| site.id)
+            .collect()
     }
 
     /// Whether several nodes have drives that are not draining.
@@ -112,14 +133,21 @@ impl Topology {
 
     /// The maximum number of a blob's shards on one node.
     fn node_limit(&self, m: u32) -> usize {
-        if self.has_several_nodes() { m.max(1) as usize } else { usize::MAX }
+        if self.has_several_nodes() {
+            m.max(1) as usize
+        } else {
+            usize::MAX
+        }
     }
 
     /// The number of shards that these drives can hold of a blob with `m` parity shards.
     fn room(&self, drives: &[DriveId], m: u32) -> u32 {
         let nodes = BTreeSet::from_iter(drives.iter().map(|drive| drive.node()));
         let on = |node: &u16| drives.iter().filter(|drive| drive.node() == *node).count();
-        nodes.iter().map(|node| on(node).min(self.node_limit(m)) as u32).sum()
+        nodes
+            .iter()
+            .map(|node| on(node).min(self.node_limit(m)) as u32)
+            .sum()
     }
 
     /// Whether the drives that stay can hold a profile.
@@ -140,13 +168,19 @@ impl Topology {
     /// The profile that follows from the number of nodes, or of a single node's drives.
     fn basic_profile(&self) -> Profile {
         let staying = self.staying();
-        let steps = if self.has_several_nodes() { node_count(&staying) } else { staying.len() };
+        let steps = if self.has_several_nodes() {
+            node_count(&staying)
+        } else {
+            staying.len()
+        };
         [(1, 0), (1, 1), (2, 1), (2, 1), (3, 2), (4, 2)][steps.clamp(1, 6) - 1]
     }
 
     /// The profile with the most parity, and then the most data shards, that fits and has no more of either than this one.
     fn narrow(&self, (k, m): Profile) -> Option<Profile> {
-        let mut narrower = (m.min(1)..=m).rev().flat_map(|m| (1..=k).rev().map(move |k| (k, m)));
+        let mut narrower = (m.min(1)..=m)
+            .rev()
+            .flat_map(|m| (1..=k).rev().map(move |k| (k, m)));
         narrower.find(|profile| self.fits(*profile))
     }
 
@@ -154,16 +188,27 @@ impl Topology {
     pub fn profile(&self) -> Profile {
         let basic = self.basic_profile();
         if self.is_legacy() {
-            return self.pinned.filter(|pinned| self.fits(*pinned)).unwrap_or(basic);
+            return self
+                .pinned
+                .filter(|pinned| self.fits(*pinned))
+                .unwrap_or(basic);
         }
-        if let Some(profile) = self.pinned.or(self.kept).and_then(|profile| self.narrow(profile)) {
+        if let Some(profile) = self
+            .pinned
+            .or(self.kept)
+            .and_then(|profile| self.narrow(profile))
+        {
             return profile;
         }
         let wide = (2 * basic.0, 2);
         if basic.1 != 1 || !self.has_several_nodes() || !self.fits(wide) {
             return basic;
         }
-        if self.is_as_safe(wide, basic) { wide } else { basic }
+        if self.is_as_safe(wide, basic) {
+            wide
+        } else {
+            basic
+        }
     }
 
     /// Checks that new blobs tolerate no fewer failures of drives than they did `before`, unless an operator has agreed to that by
@@ -171,9 +216,14 @@ impl Topology {
     ///
     /// # Errors
     /// They do.
-    pub fn check_parity_kept(&self, before: &Topology, replaced: Option<u16>) -> Result<(), String> {
+    pub fn check_parity_kept(
+        &self,
+        before: &Topology,
+        replaced: Option<u16>,
+    ) -> Result<(), String> {
         let staying = self.staying();
-        let is_given_up = |drive: &DriveId| !staying.contains(drive) && Some(drive.node()) != replaced;
+        let is_given_up =
+            |drive: &DriveId| !staying.contains(drive) && Some(drive.node()) != replaced;
         // `profile auto` ends a kept profile.
         let has_changed_profile =
             self.pinned != before.pinned || before.kept.is_some() && self.kept.is_none();
@@ -186,7 +236,9 @@ impl Topology {
         let has_less_parity = new.1 < old.1 && !is_second_node;
         let has_narrowed = !self.fits(old) || self.pinned.is_some() && new != old;
         if has_less_parity || replaced.is_some() && has_narrowed {
-            return Err(format!("the profile has fallen from {old:?} to {new:?} without consent"));
+            return Err(format!(
+                "the profile has fallen from {old:?} to {new:?} without consent"
+            ));
         }
         Ok(())
     }
@@ -205,7 +257,8 @@ impl Topology {
 
     /// Whether a profile tolerates as many failures of each kind as another.
     fn is_as_safe(&self, profile: Profile, other: Profile) -> bool {
-        let [own, other] = [profile, other].map(|profile| self.best_tolerance(profile, &self.staying()));
+        let [own, other] =
+            [profile, other].map(|profile| self.best_tolerance(profile, &self.staying()));
         own.into_iter().zip(other).all(|(own, other)| own >= other)
     }
 
@@ -215,18 +268,30 @@ impl Topology {
         if let Some(known) = self.best.borrow().get(&key) {
             return *known;
         }
-        let sites: Vec<&Site> = self.sites.iter().filter(|site| drives.contains(&site.id)).collect();
+        let sites: Vec<&Site> = self
+            .sites
+            .iter()
+            .filter(|site| drives.contains(&site.id))
+            .collect();
         let mut placements: Vec<Vec<&Site>> = vec![Vec::new()];
         for node in sites.chunk_by(|one, other| one.id.node() == other.id.node()) {
             let counts = 0..=node.len().min(self.node_limit(m));
             let extend = |shards: &Vec<_>| {
-                Vec::from_iter(counts.clone().map(|count| [shards, &node[..count]].concat()))
+                Vec::from_iter(
+                    counts
+                        .clone()
+                        .map(|count| [shards, &node[..count]].concat()),
+                )
             };
             placements = placements.iter().flat_map(extend).collect();
             placements.retain(|shards| shards.len() as u32 <= k + m);
         }
         placements.retain(|shards| shards.len() as u32 == k + m);
-        let best = placements.iter().map(|shards| tolerated(shards, m)).max().unwrap_or_default();
+        let best = placements
+            .iter()
+            .map(|shards| tolerated(shards, m))
+            .max()
+            .unwrap_or_default();
         self.best.borrow_mut().insert(key, best);
         best
     }
@@ -234,11 +299,20 @@ impl Topology {
     /// The profile of a new blob of this one's size.
     pub fn profile_of(&self, blob: &BlobRecord) -> Profile {
         let (k, m) = self.profile();
-        (if blob.size <= SMALL_BLOB_BYTES as u64 { 1 } else { k }, m)
+        (
+            if blob.size <= SMALL_BLOB_BYTES as u64 {
+                1
+            } else {
+                k
+            },
+            m,
+        )
     }
 
     fn holders(&self, blob: &BlobRecord) -> impl Iterator<Item = &Site> {
-        self.sites.iter().filter(|site| blob.shards().any(|shard| shard.drive == site.id))
+        self.sites
+            .iter()
+            .filter(|site| blob.shards().any(|shard| shard.drive == site.id))
     }
 
     /// Checks that a blob is as redundant and as well spread as the `live` drives allow. Unless the cluster `is_optimized`, it
@@ -252,10 +326,17 @@ impl Topology {
         live: &[DriveId],
         is_optimized: bool,
     ) -> Result<(), String> {
-        let live: Vec<DriveId> = self.staying().into_iter().filter(|drive| live.contains(drive)).collect();
+        let live: Vec<DriveId> = self
+            .staying()
+            .into_iter()
+            .filter(|drive| live.contains(drive))
+            .collect();
         let (own, (k, m)) = ((blob.k, blob.m), self.profile_of(blob));
         let is_weaker = || {
-            !self.is_legacy() && blob.m == m && self.is_as_safe((k, m), own) && !self.is_as_safe(own, (k, m))
+            !self.is_legacy()
+                && blob.m == m
+                && self.is_as_safe((k, m), own)
+                && !self.is_as_safe(own, (k, m))
         };
         let may_keep = !is_optimized
             && !blob.is_provisional
@@ -266,18 +347,31 @@ impl Topology {
         let has_profile = own == (k, m) || may_keep || self.room(&live, m) < k + m;
         let shards = shards_on(blob, &live);
         if !has_profile || shards < (blob.k + blob.m).min(self.room(&live, blob.m)) {
-            return Err(format!("a blob is degraded though {live:?} are healthy at {k}+{m}: {blob:?}"));
+            return Err(format!(
+                "a blob is degraded though {live:?} are healthy at {k}+{m}: {blob:?}"
+            ));
         }
         if shards < blob.k + blob.m {
             return Ok(());
         }
         let chosen: Vec<&Site> = self.holders(blob).collect();
-        let on_node = |of: &Site| chosen.iter().filter(|site| site.id.node() == of.id.node()).count();
+        let on_node = |of: &Site| {
+            chosen
+                .iter()
+                .filter(|site| site.id.node() == of.id.node())
+                .count()
+        };
         let is_free = |site: &&Site| live.contains(&site.id) && shards_on(blob, &[site.id]) == 0;
         let has_room = |site: &&Site| on_node(site) < self.node_limit(blob.m);
         let others: Vec<&Site> = self.sites.iter().filter(is_free).filter(has_room).collect();
-        if !others.is_empty() && chosen.iter().any(|site| on_node(site) > self.node_limit(blob.m)) {
-            return Err(format!("placement: a blob has too many shards at one node: {blob:?}"));
+        if !others.is_empty()
+            && chosen
+                .iter()
+                .any(|site| on_node(site) > self.node_limit(blob.m))
+        {
+            return Err(format!(
+                "placement: a blob has too many shards at one node: {blob:?}"
+            ));
         }
         if self.is_legacy() {
             return check_spread(&chosen, &others)
@@ -304,8 +398,10 @@ fn tolerated(shards: &[&Site], m: u32) -> Tolerated {
     same.map(|same| {
         let mut left = shards.to_vec();
         let mut failures = 0;
-        while let Some(worst) =
-            left.iter().copied().max_by_key(|one| left.iter().filter(|it| same(one, it)).count())
+        while let Some(worst) = left
+            .iter()
+            .copied()
+            .max_by_key(|one| left.iter().filter(|it| same(one, it)).count())
         {
             left.retain(|site| !same(site, worst));
             if shards.len() - left.len() > m as usize {
@@ -324,9 +420,17 @@ pub fn node_count(drives: &[DriveId]) -> usize {
 
 /// Whether the loss of any one node leaves k of a blob's shards on drives that `count`.
 pub fn survives_one_loss(blob: &BlobRecord, counts: impl Fn(DriveId) -> bool) -> bool {
-    let holders: Vec<DriveId> =
-        blob.shards().map(|it| it.drive).filter(|it| *it != DriveId::NONE && counts(*it)).collect();
-    let without = |lost: &DriveId| holders.iter().filter(|drive| drive.node() != lost.node()).count();
+    let holders: Vec<DriveId> = blob
+        .shards()
+        .map(|it| it.drive)
+        .filter(|it| *it != DriveId::NONE && counts(*it))
+        .collect();
+    let without = |lost: &DriveId| {
+        holders
+            .iter()
+            .filter(|drive| drive.node() != lost.node())
+            .count()
+    };
     !holders.is_empty() && holders.iter().all(|lost| without(lost) >= blob.k as usize)
 }
 
@@ -335,7 +439,11 @@ pub fn survives_one_loss(blob: &BlobRecord, counts: impl Fn(DriveId) -> bool) ->
 /// # Errors
 /// Two do.
 pub fn check_distinct(blob: &BlobRecord) -> Result<(), String> {
-    let drives: Vec<DriveId> = blob.shards().map(|it| it.drive).filter(|it| *it != DriveId::NONE).collect();
+    let drives: Vec<DriveId> = blob
+        .shards()
+        .map(|it| it.drive)
+        .filter(|it| *it != DriveId::NONE)
+        .collect();
     if BTreeSet::from_iter(&drives).len() < drives.len() {
         return Err(format!("a blob has two shards on one drive: {blob:?}"));
     }
@@ -347,8 +455,16 @@ pub fn check_distinct(blob: &BlobRecord) -> Result<(), String> {
 /// # Errors
 /// Swapping a chosen site for one of the `others` would spread them better.
 pub fn check_spread(chosen: &[&Site], others: &[&Site]) -> Result<(), String> {
-    let near = |of: &Site, level: usize| chosen.iter().filter(|site| site.shared_domains(of) > level).count();
-    for (one, other) in chosen.iter().flat_map(|one| others.iter().map(move |other| (one, other))) {
+    let near = |of: &Site, level: usize| {
+        chosen
+            .iter()
+            .filter(|site| site.shared_domains(of) > level)
+            .count()
+    };
+    for (one, other) in chosen
+        .iter()
+        .flat_map(|one| others.iter().map(move |other| (one, other)))
+    {
         let level = one.shared_domains(other);
         if near(one, level) > near(other, level) + 1 {
             return Err(format!("{one:?} instead of {other:?}"));

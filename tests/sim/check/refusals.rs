@@ -30,10 +30,13 @@ pub fn check(request: &Request, response: &Response, ago: Duration) -> Result<()
         // A node that loses the tail of its only Raft log cannot detect the loss.
         404 | 400 | 412 if Machine::is_only_log_damaged() => true,
         // A URL may have expired.
-        403 if matches!(&code[..], "RequestTimeTooSkewed" | "AccessDenied" | "") => any(&[Fault::Clock]),
-        400 if matches!(&code[..], "RequestTimeout" | "") => {
-            has_delayed(&[Fault::Stall, Fault::Partition, Fault::Pause, Fault::Crash], ago)
+        403 if matches!(&code[..], "RequestTimeTooSkewed" | "AccessDenied" | "") => {
+            any(&[Fault::Clock])
         }
+        400 if matches!(&code[..], "RequestTimeout" | "") => has_delayed(
+            &[Fault::Stall, Fault::Partition, Fault::Pause, Fault::Crash],
+            ago,
+        ),
         500 => explains_500(request, ago),
         // `availability.rs` decides when a cluster must serve.
         503 if control::nodes() > 1 => true,
@@ -45,7 +48,10 @@ pub fn check(request: &Request, response: &Response, ago: Duration) -> Result<()
     if explained {
         return Ok(());
     }
-    Err(format!("no fault explains the response {} {code}: {message}", response.status))
+    Err(format!(
+        "no fault explains the response {} {code}: {message}",
+        response.status
+    ))
 }
 
 /// Checks that a fault explains why a server stopped responding in an exchange that began `ago`.
@@ -53,7 +59,16 @@ pub fn check(request: &Request, response: &Response, ago: Duration) -> Result<()
 /// # Errors
 /// No such fault was injected at that time.
 pub fn check_timeout(ago: Duration) -> Result<(), String> {
-    if has_delayed(&[Fault::Stall, Fault::Partition, Fault::Pause, Fault::Crash, Fault::SlowDisk], ago) {
+    if has_delayed(
+        &[
+            Fault::Stall,
+            Fault::Partition,
+            Fault::Pause,
+            Fault::Crash,
+            Fault::SlowDisk,
+        ],
+        ago,
+    ) {
         return Ok(());
     }
     Err("the server stopped responding without a fault".to_owned())
@@ -65,7 +80,9 @@ fn has_delayed(faults: &[Fault], ago: Duration) -> bool {
     if control::nodes() > 1 {
         return any(faults);
     }
-    faults.iter().any(|fault| is_recent(*fault, ago + DELAY_MAX))
+    faults
+        .iter()
+        .any(|fault| is_recent(*fault, ago + DELAY_MAX))
 }
 
 fn any(faults: &[Fault]) -> bool {
@@ -80,7 +97,10 @@ fn is_recent(fault: Fault, ago: Duration) -> bool {
 fn explains_500(request: &Request, ago: Duration) -> bool {
     // Corruption is permanent, and data that was unreadable at a start counts as corrupt until the next start. It explains only
     // the failure of a request that reads stored bytes.
-    let is_copy = request.headers.iter().any(|(name, _)| name == "x-amz-copy-source");
+    let is_copy = request
+        .headers
+        .iter()
+        .any(|(name, _)| name == "x-amz-copy-source");
     let reads_an_object = is_copy || request.method == "GET" && request.path[1..].contains('/');
     reads_an_object && any(&[Fault::MisdirectedWrite, Fault::BitRot, Fault::ReadError])
         || [
@@ -122,7 +142,12 @@ fn explains_503(message: &str, ago: Duration) -> bool {
         "the node is stopping" | "the key's core has ended" | "the blob's core has ended" => true,
         "the disk of a node is full" => any(&[Fault::NoSpace]),
         "an earlier sync of the extent's segment failed" => any(&[Fault::SyncError]),
-        SPILL_LOST => any(&[Fault::SyncError, Fault::LostWrite, Fault::MisdirectedWrite, Fault::BitRot]),
+        SPILL_LOST => any(&[
+            Fault::SyncError,
+            Fault::LostWrite,
+            Fault::MisdirectedWrite,
+            Fault::BitRot,
+        ]),
         _ => [Fault::Pause, Fault::SlowDisk, Fault::Crash]
             .into_iter()
             .any(|fault| is_recent(fault, ago + DELAY_MAX)),

@@ -38,13 +38,19 @@ impl Replicas {
     /// The node has diverged.
     pub fn observe(&mut self, machine: &Machine) -> Result<(), String> {
         let (kv, number) = (machine.kv(), machine.number);
-        let Some(last) = applied_state(&kv).last else { return Ok(()) };
+        let Some(last) = applied_state(&kv).last else {
+            return Ok(());
+        };
         if self.seen.insert(number, last.index) == Some(last.index) {
             return Ok(());
         }
         let newest = applied_state(&self.newest).last;
-        if let Some(newest) = newest.filter(|newest| last.cmp(newest) != last.index.cmp(&newest.index)) {
-            return Err(format!("replicas diverge: node {number} has applied {last}, another node {newest}"));
+        if let Some(newest) =
+            newest.filter(|newest| last.cmp(newest) != last.index.cmp(&newest.index))
+        {
+            return Err(format!(
+                "replicas diverge: node {number} has applied {last}, another node {newest}"
+            ));
         }
         if Some(last) > newest {
             self.newest = Arc::new(kv.fork());

@@ -11,8 +11,13 @@ use crate::history::History;
 const BUSY_ALLOWANCE: u64 = 10;
 
 /// Faults that never abort a response.
-const HARMLESS: [Fault; 5] =
-    [Fault::Clock, Fault::NoSpace, Fault::SlowDisk, Fault::HalfClose, Fault::Garbage];
+const HARMLESS: [Fault; 5] = [
+    Fault::Clock,
+    Fault::NoSpace,
+    Fault::SlowDisk,
+    Fault::HalfClose,
+    Fault::Garbage,
+];
 
 /// Checks all responses of a run.
 ///
@@ -20,11 +25,19 @@ const HARMLESS: [Fault; 5] =
 /// More responses failed than faults and memory pressure explain.
 pub fn check(history: &History) -> Result<(), String> {
     let happened = |fault: &Fault| control::fault_count(*fault) > 0;
-    let (busy, all) =
-        (history.responses.get(&503).copied().unwrap_or(0), history.responses.values().sum::<u64>());
+    let (busy, all) = (
+        history.responses.get(&503).copied().unwrap_or(0),
+        history.responses.values().sum::<u64>(),
+    );
     // Each slow disk operation explains one write timeout, but no other 503.
-    let unknown = |(what, _): &(&String, &u64)| what.contains("The outcome of the write is unknown");
-    let unknown: u64 = history.refusals.iter().filter(unknown).map(|(_, count)| *count).sum();
+    let unknown =
+        |(what, _): &(&String, &u64)| what.contains("The outcome of the write is unknown");
+    let unknown: u64 = history
+        .refusals
+        .iter()
+        .filter(unknown)
+        .map(|(_, count)| *count)
+        .sum();
     let unexplained = busy.saturating_sub(unknown.min(control::fault_count(Fault::SlowDisk)));
     if unexplained > BUSY_ALLOWANCE + all / 5 && control::fault_count(Fault::SyncError) == 0 {
         return Err(format!("{busy} of {all} requests were refused with 503"));
@@ -43,9 +56,17 @@ pub fn check(history: &History) -> Result<(), String> {
 ///
 /// # Errors
 /// Too many were refused for overload.
-pub fn check_required(Required { requests, overloaded, .. }: Required) -> Result<(), String> {
+pub fn check_required(
+    Required {
+        requests,
+        overloaded,
+        ..
+    }: Required,
+) -> Result<(), String> {
     if overloaded > BUSY_ALLOWANCE + requests / 5 {
-        return Err(format!("{overloaded} of {requests} requests were refused for overload"));
+        return Err(format!(
+            "{overloaded} of {requests} requests were refused for overload"
+        ));
     }
     Ok(())
 }

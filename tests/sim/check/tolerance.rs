@@ -47,9 +47,18 @@ pub fn fatal_failures(
         let (mut left, mut failed) = (available.to_vec(), Vec::new());
         while shards_on(blob, &left) >= blob.k {
             let held = |domain: &&Vec<DriveId>| {
-                shards_on(blob, &Vec::from_iter(left.iter().copied().filter(|it| domain.contains(it))))
+                shards_on(
+                    blob,
+                    &Vec::from_iter(left.iter().copied().filter(|it| domain.contains(it))),
+                )
             };
-            let Some(worst) = domains.iter().max_by_key(held).filter(|worst| held(worst) > 0) else { break };
+            let Some(worst) = domains
+                .iter()
+                .max_by_key(held)
+                .filter(|worst| held(worst) > 0)
+            else {
+                break;
+            };
             left.retain(|drive| !worst.contains(drive));
             failed.push(worst.clone());
         }

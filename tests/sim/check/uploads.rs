@@ -23,7 +23,12 @@ pub struct Uploads {
 impl Uploads {
     /// Creates the state before the first page.
     pub fn new(query: Query) -> Uploads {
-        Uploads { query, listed: BTreeSet::new(), prefixes: BTreeSet::new(), next: None }
+        Uploads {
+            query,
+            listed: BTreeSet::new(),
+            prefixes: BTreeSet::new(),
+            next: None,
+        }
     }
 
     /// Parses the next page.
@@ -37,8 +42,8 @@ impl Uploads {
         let mut count = 0;
         for entry in elements(text, "Upload") {
             let place = (key(entry, "Key"), id(entry, "UploadId"));
-            let is_alone =
-                place.0.starts_with(self.query.prefix) && self.query.common_prefix(&place.0).is_none();
+            let is_alone = place.0.starts_with(self.query.prefix)
+                && self.query.common_prefix(&place.0).is_none();
             if !is_alone || place.0 < last.0 || !self.listed.insert(place.clone()) {
                 return Err(format!("a list of uploads after {last:?} shows {entry}"));
             }
@@ -46,8 +51,12 @@ impl Uploads {
         }
         for entry in elements(text, "CommonPrefixes") {
             let group = key(entry, "Prefix");
-            if self.query.common_prefix(&group) != Some(&group) || !self.prefixes.insert(group.clone()) {
-                return Err(format!("a list of uploads shows the common prefix {group:?}"));
+            if self.query.common_prefix(&group) != Some(&group)
+                || !self.prefixes.insert(group.clone())
+            {
+                return Err(format!(
+                    "a list of uploads shows the common prefix {group:?}"
+                ));
             }
             last = last.max((group, String::new()));
             count += 1;
@@ -55,7 +64,9 @@ impl Uploads {
         let truncated = check_length(text, count, self.query.max)?;
         let next = (key(text, "NextKeyMarker"), id(text, "NextUploadIdMarker"));
         if truncated && next != last {
-            return Err(format!("a page of uploads that ends with {last:?} continues after {next:?}"));
+            return Err(format!(
+                "a page of uploads that ends with {last:?} continues after {next:?}"
+            ));
         }
         self.next = truncated.then_some(next);
         Ok(())
@@ -64,11 +75,17 @@ impl Uploads {
     /// Returns the observation that all pages together imply for an upload, if any.
     pub fn observation(&self, key: &str, id: &str) -> Option<Action> {
         let group = self.query.common_prefix(key);
-        if !key.starts_with(self.query.prefix) || group.is_some_and(|group| self.prefixes.contains(group)) {
+        if !key.starts_with(self.query.prefix)
+            || group.is_some_and(|group| self.prefixes.contains(group))
+        {
             return None;
         }
         let is_shown = self.listed.contains(&(key.to_owned(), id.to_owned()));
-        Some(if is_shown { Action::Read(Some(ValueId::OPEN)) } else { Action::IsNot(ValueId::OPEN) })
+        Some(if is_shown {
+            Action::Read(Some(ValueId::OPEN))
+        } else {
+            Action::IsNot(ValueId::OPEN)
+        })
     }
 }
 
@@ -76,7 +93,9 @@ impl Uploads {
 fn check_length(text: &str, count: usize, max: usize) -> Result<bool, String> {
     let truncated = element(text, "IsTruncated") == Some("true");
     if count > max || truncated && count < max {
-        return Err(format!("a page of {max} has {count} entries (truncated: {truncated})"));
+        return Err(format!(
+            "a page of {max} has {count} entries (truncated: {truncated})"
+        ));
     }
     Ok(truncated)
 }
@@ -99,12 +118,15 @@ impl Parts {
         let mut last = after;
         for entry in elements(text, "Part") {
             let number = element(entry, "PartNumber").and_then(|number| number.parse().ok());
-            let etag = element(entry, "ETag").unwrap_or_default().replace("&quot;", "");
+            let etag = element(entry, "ETag")
+                .unwrap_or_default()
+                .replace("&quot;", "");
             let value = values.by_etag(&etag).filter(|id| {
                 let size = values.get(*id).contents.len().to_string();
                 element(entry, "Size") == Some(&size)
             });
-            let (Some(number), Some(value)) = (number.filter(|number| *number > last), value) else {
+            let (Some(number), Some(value)) = (number.filter(|number| *number > last), value)
+            else {
                 return Err(format!("a list of parts after {last} shows {entry}"));
             };
             shown.insert(number, value);
@@ -112,9 +134,14 @@ impl Parts {
         }
         let truncated = check_length(text, shown.len(), max)?;
         if truncated && element(text, "NextPartNumberMarker") != Some(&last.to_string()) {
-            return Err(format!("a page of parts that ends with {last} continues elsewhere: {text}"));
+            return Err(format!(
+                "a page of parts that ends with {last} continues elsewhere: {text}"
+            ));
         }
-        Ok(Parts { listed: shown, next: truncated.then_some(last) })
+        Ok(Parts {
+            listed: shown,
+            next: truncated.then_some(last),
+        })
     }
 }
 
@@ -122,14 +149,30 @@ impl Parts {
 ///
 /// # Errors
 /// The status, headers or body do not match the part.
-pub fn check_part(value: &Value, number: usize, response: &Response, is_head: bool) -> Result<(), String> {
+pub fn check_part(
+    value: &Value,
+    number: usize,
+    response: &Response,
+    is_head: bool,
+) -> Result<(), String> {
     let before = value.parts.iter().take_while(|(other, _)| *other != number);
     let from: usize = before.map(|(_, length)| length).sum();
-    let length = value.parts.iter().find(|(other, _)| *other == number).map(|(_, length)| *length);
-    let place = length
-        .filter(|length| *length > 0)
-        .map(|length| format!("bytes {from}-{}/{}", from + length - 1, value.contents.len()));
-    let parts = value.etag.contains('-').then(|| value.parts.len().to_string());
+    let length = value
+        .parts
+        .iter()
+        .find(|(other, _)| *other == number)
+        .map(|(_, length)| *length);
+    let place = length.filter(|length| *length > 0).map(|length| {
+        format!(
+            "bytes {from}-{}/{}",
+            from + length - 1,
+            value.contents.len()
+        )
+    });
+    let parts = value
+        .etag
+        .contains('-')
+        .then(|| value.parts.len().to_string());
     let is_right = match length {
         None => response.status == 416,
         Some(length) => {
@@ -144,5 +187,7 @@ pub fn check_part(value: &Value, number: usize, response: &Response, is_head: bo
         return Ok(());
     }
     let (parts, status, headers) = (&value.parts, response.status, &response.headers);
-    Err(format!("part {number} of {parts:?} returned {status}, {headers:?}"))
+    Err(format!(
+        "part {number} of {parts:?} returned {status}, {headers:?}"
+    ))
 }

@@ -16,7 +16,10 @@ pub fn check(kv: &MemoryKv) -> Result<usize, String> {
     let (mut scanned, mut stored) = (BTreeMap::<String, Usage>::new(), Vec::new());
     each_row(kv, |row, value| {
         if let Some(bucket) = row.strip_prefix(key::USAGES) {
-            stored.push((String::from_utf8_lossy(bucket).into_owned(), UsageRecord::from_row(value)?));
+            stored.push((
+                String::from_utf8_lossy(bucket).into_owned(),
+                UsageRecord::from_row(value)?,
+            ));
         }
         match decode(row)? {
             RowKey::Bucket(name) => drop(scanned.entry(name.to_owned()).or_default()),
@@ -27,28 +30,45 @@ pub fn check(kv: &MemoryKv) -> Result<usize, String> {
                 usage.object_bytes += version.size;
             }
             RowKey::Part(name, ..) => {
-                scanned.entry(name.bucket().to_owned()).or_default().part_bytes +=
-                    PartRecord::from_row(value)?.size;
+                scanned
+                    .entry(name.bucket().to_owned())
+                    .or_default()
+                    .part_bytes += PartRecord::from_row(value)?.size;
             }
             _ => {}
         }
         Ok(())
     })?;
     let mut uncounted = scanned.len();
-    for (bucket, UsageRecord { usage, is_counted, quota }) in stored {
+    for (
+        bucket,
+        UsageRecord {
+            usage,
+            is_counted,
+            quota,
+        },
+    ) in stored
+    {
         // A quota outlives its bucket.
-        if !scanned.contains_key(&bucket) && usage == Usage::default() && quota != Quota::default() {
+        if !scanned.contains_key(&bucket) && usage == Usage::default() && quota != Quota::default()
+        {
             continue;
         }
-        let found = scanned.get(&bucket).ok_or(format!("the deleted bucket {bucket} has a usage"))?;
+        let found = scanned
+            .get(&bucket)
+            .ok_or(format!("the deleted bucket {bucket} has a usage"))?;
         let exceeds = |used, limit| limit > 0 && used > limit;
         if is_counted && usage != *found {
-            return Err(format!("the bucket {bucket} has {usage:?}, but a scan finds {found:?}"));
+            return Err(format!(
+                "the bucket {bucket} has {usage:?}, but a scan finds {found:?}"
+            ));
         }
         if exceeds(found.objects, quota.objects)
             || exceeds(found.object_bytes + found.part_bytes, quota.bytes)
         {
-            return Err(format!("the bucket {bucket} has {found:?}, which exceeds its {quota:?}"));
+            return Err(format!(
+                "the bucket {bucket} has {found:?}, which exceeds its {quota:?}"
+            ));
         }
         uncounted -= usize::from(is_counted);
     }

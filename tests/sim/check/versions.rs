@@ -31,14 +31,20 @@ pub fn check(kv: &MemoryKv) -> Result<(), String> {
                 if version.has_blob_list {
                     apart.insert((name.version_parts(version.version_id), version.size));
                 }
-                let newer = last.take().filter(|_| matches!(decode(row), Ok(RowKey::Version(..))));
+                let newer = last
+                    .take()
+                    .filter(|_| matches!(decode(row), Ok(RowKey::Version(..))));
                 let (newer_id, had_null) = newer.unzip();
                 let had_null = had_null.unwrap_or(false);
-                let follows =
-                    newer_id.is_none_or(|id| id > version.version_id && keeping.contains(name.bucket()));
+                let follows = newer_id
+                    .is_none_or(|id| id > version.version_id && keeping.contains(name.bucket()));
                 if !follows || had_null && version.null_version {
                     wrong.get_or_insert_with(|| {
-                        format!("{}/{} has the unexpected version {version:?}", name.bucket(), name.key())
+                        format!(
+                            "{}/{} has the unexpected version {version:?}",
+                            name.bucket(),
+                            name.key()
+                        )
                     });
                 }
                 last = Some((version.version_id, had_null || version.null_version));
@@ -54,9 +60,13 @@ pub fn check(kv: &MemoryKv) -> Result<(), String> {
         }
         Ok(())
     })?;
-    let lists = lists.into_iter().map(|(row, (_, bytes))| (row, bytes)).collect();
+    let lists = lists
+        .into_iter()
+        .map(|(row, (_, bytes))| (row, bytes))
+        .collect();
     if let Some((row, _)) = apart.symmetric_difference(&lists).next() {
-        wrong.get_or_insert_with(|| format!("the blobs listed in {row:?} do not match its version"));
+        wrong
+            .get_or_insert_with(|| format!("the blobs listed in {row:?} do not match its version"));
     }
     wrong.map_or(Ok(()), Err)
 }

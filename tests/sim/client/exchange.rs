@@ -74,7 +74,10 @@ impl Exchange {
 
     /// Whether the connection can be reused once all responses have arrived.
     pub fn is_reusable(&self) -> bool {
-        self.sent == self.out.len() && !self.broken && !self.pacing.half_close && !self.pacing.truncated
+        self.sent == self.out.len()
+            && !self.broken
+            && !self.pacing.half_close
+            && !self.pacing.truncated
     }
 
     /// Returns the received part of the next response, if its head is complete.
@@ -89,7 +92,12 @@ impl Exchange {
         poll_fn(|cx| self.poll(&mut awaited, last, cx)).await
     }
 
-    fn poll(&mut self, awaited: &mut Awaited, last: bool, cx: &mut Context<'_>) -> Poll<Result<Response>> {
+    fn poll(
+        &mut self,
+        awaited: &mut Awaited,
+        last: bool,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Response>> {
         loop {
             self.send(cx);
             if self.pacing.half_close && self.sent == self.out.len() {
@@ -121,7 +129,11 @@ impl Exchange {
             self.transferred += count;
             if count == 0 {
                 let begun = !self.received.is_empty();
-                let kind = if begun { ErrorKind::UnexpectedEof } else { ErrorKind::ConnectionAborted };
+                let kind = if begun {
+                    ErrorKind::UnexpectedEof
+                } else {
+                    ErrorKind::ConnectionAborted
+                };
                 return Poll::Ready(Err(Error::from(kind)));
             }
             if !self.pacing.read_pause.is_zero() {
@@ -133,10 +145,17 @@ impl Exchange {
     /// Sends as much as the pacing and the socket allow.
     fn send(&mut self, cx: &mut Context<'_>) {
         while !self.broken {
-            let most = if waits(&mut self.continue_timer, cx) { self.head } else { self.out.len() };
+            let most = if waits(&mut self.continue_timer, cx) {
+                self.head
+            } else {
+                self.out.len()
+            };
             let stop = self.pacing.stops.front().copied().unwrap_or(usize::MAX);
             if self.sent < most.min(stop) {
-                match self.stream.poll_write(cx, &self.out[self.sent..most.min(stop)]) {
+                match self
+                    .stream
+                    .poll_write(cx, &self.out[self.sent..most.min(stop)])
+                {
                     Poll::Ready(Ok(count)) => {
                         self.sent += count;
                         self.transferred += count;
@@ -158,7 +177,9 @@ impl Exchange {
 }
 
 fn waits(sleep: &mut Option<Sleep>, cx: &mut Context<'_>) -> bool {
-    let waits = sleep.as_mut().is_some_and(|sleep| Pin::new(sleep).poll(cx).is_pending());
+    let waits = sleep
+        .as_mut()
+        .is_some_and(|sleep| Pin::new(sleep).poll(cx).is_pending());
     if !waits {
         *sleep = None;
     }

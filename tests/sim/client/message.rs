@@ -25,8 +25,15 @@ impl Message {
             0 => Vec::new(),
             length => vec![0, length / 2, length - 1],
         };
-        let seals = places.into_iter().filter_map(|at| Some((at, code?))).collect();
-        Message { bytes: bytes.to_vec(), protected: seals, ..Message::default() }
+        let seals = places
+            .into_iter()
+            .filter_map(|at| Some((at, code?)))
+            .collect();
+        Message {
+            bytes: bytes.to_vec(),
+            protected: seals,
+            ..Message::default()
+        }
     }
 
     /// Adds a piece of framing.
@@ -45,19 +52,32 @@ impl Message {
     pub fn append(&mut self, other: &Message, part: Range<usize>) {
         let start = self.bytes.len();
         let moved = |at: usize| part.contains(&at).then(|| at - part.start + start);
-        self.boundaries.extend(other.boundaries.iter().filter_map(|at| moved(*at)));
-        self.protected.extend(other.protected.iter().filter_map(|(at, code)| Some((moved(*at)?, *code))));
+        self.boundaries
+            .extend(other.boundaries.iter().filter_map(|at| moved(*at)));
+        self.protected.extend(
+            other
+                .protected
+                .iter()
+                .filter_map(|(at, code)| Some((moved(*at)?, *code))),
+        );
         self.add(&other.bytes[part.clone()]);
     }
 
     /// Returns the message in chunks, up to the size line of the final empty chunk. `signature` may sign each chunk.
-    pub fn in_chunks(&self, size: usize, mut signature: impl FnMut(&[u8]) -> Option<String>) -> Message {
+    pub fn in_chunks(
+        &self,
+        size: usize,
+        mut signature: impl FnMut(&[u8]) -> Option<String>,
+    ) -> Message {
         let mut out = Message::default();
         let mut at = 0;
         for chunk in self.bytes.chunks(size).chain([&[][..]]) {
             out.add(format!("{:x}", chunk.len()));
             if let Some(signature) = signature(chunk) {
-                out.add_protected(format!(";chunk-signature={signature}"), "SignatureDoesNotMatch");
+                out.add_protected(
+                    format!(";chunk-signature={signature}"),
+                    "SignatureDoesNotMatch",
+                );
             }
             out.add("\r\n");
             if !chunk.is_empty() {

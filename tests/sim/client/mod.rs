@@ -127,7 +127,11 @@ impl Client {
     pub async fn connect(&mut self) -> bool {
         if self.stream.is_none() {
             // With one server, no random number is drawn, so that old seeds replay unchanged.
-            let place = if self.servers.len() > 1 { self.random.index(self.servers.len()) } else { 0 };
+            let place = if self.servers.len() > 1 {
+                self.random.index(self.servers.len())
+            } else {
+                0
+            };
             let address = self.servers[place];
             self.server = (address, serving(address));
             let connected = timeout(IDLE_TIMEOUT, Stream::connect(address)).await;
@@ -152,7 +156,9 @@ impl Client {
         self.exchange = None;
         self.awaited.clear();
         self.connect().await;
-        let Some(stream) = self.stream.take() else { return };
+        let Some(stream) = self.stream.take() else {
+            return;
+        };
         let mut out = Message::default();
         let mut cut = false;
         for (at, request) in requests.iter().enumerate() {
@@ -165,14 +171,22 @@ impl Client {
                 refusal = Some("");
             }
             let (head_only, expects) = (request.method == "HEAD", request.expect);
-            self.awaited.push_back(Awaited { head_only, expects, refusal });
+            self.awaited.push_back(Awaited {
+                head_only,
+                expects,
+                refusal,
+            });
             out.append(&message, 0..message.bytes.len());
         }
         let manner = self.pacing(&out, cut);
         self.clock = Clock::at(self.server());
         // Some clients time out almost immediately.
         let hasty = self.sabotages() || cut && !manner.half_close;
-        self.timeout = if hasty { Duration::from_millis(self.random.between(1, 200)) } else { IDLE_TIMEOUT };
+        self.timeout = if hasty {
+            Duration::from_millis(self.random.between(1, 200))
+        } else {
+            IDLE_TIMEOUT
+        };
         // A client that pipelines does not wait for 100 Continue.
         let waits = requests.len() == 1 && requests[0].expect;
         self.exchange = Some(Exchange::new(stream, out.bytes, waits, manner));
@@ -180,8 +194,12 @@ impl Client {
 
     /// Receives the response to the oldest outstanding request.
     pub async fn receive(&mut self) -> Result<Response, Failed> {
-        let Some(awaited) = self.awaited.pop_front() else { return Err(Failed::NotSent) };
-        let Some(mut exchange) = self.exchange.take() else { return Err(self.on_close.clone()) };
+        let Some(awaited) = self.awaited.pop_front() else {
+            return Err(Failed::NotSent);
+        };
+        let Some(mut exchange) = self.exchange.take() else {
+            return Err(self.on_close.clone());
+        };
         let last = self.awaited.is_empty();
         let answered = loop {
             let moved = exchange.transferred;
@@ -199,7 +217,9 @@ impl Client {
                     return Err(Failed::TimedOut);
                 }
                 let error = failed.ok().and_then(Result::err);
-                let begun = error.as_ref().is_some_and(|error| error.kind() == ErrorKind::UnexpectedEof);
+                let begun = error
+                    .as_ref()
+                    .is_some_and(|error| error.kind() == ErrorKind::UnexpectedEof);
                 return Err(match awaited.failure(error) {
                     // A server may close a connection on which nothing was sent, and a stopping server may close any.
                     Failed::Aborted if exchange.transferred == 0 => Failed::NotSent,
@@ -220,7 +240,11 @@ impl Client {
             self.on_close = Failed::NotExecuted;
         } else if !last {
             self.exchange = Some(exchange);
-        } else if exchange.is_reusable() && !self.random.one_in(if self.servers.len() > 1 { 3 } else { 20 }) {
+        } else if exchange.is_reusable()
+            && !self
+                .random
+                .one_in(if self.servers.len() > 1 { 3 } else { 20 })
+        {
             self.stream = Some(exchange.stream);
         }
         awaited.validate(response)
@@ -233,7 +257,9 @@ impl Client {
         if before.moves == after.moves
             && !date.is_some_and(|date| (before.unix_s..=after.unix_s).contains(&date))
         {
-            return Err(format!("a response made between {before:?} and {after:?} has the date {date:?}"));
+            return Err(format!(
+                "a response made between {before:?} and {after:?} has the date {date:?}"
+            ));
         }
         let id = response.header("x-amz-request-id").unwrap_or_default();
         let repeated = response.error_element("RequestId");
@@ -261,19 +287,29 @@ impl Client {
         }
         let valid_s = self.random.between(URL_LEFT_S + 1, URL_VALID_S);
         let expired = self.sabotage_one_in.is_some() && self.random.one_in(6);
-        let age_s = if expired { valid_s + 1 } else { self.random.below(valid_s - URL_LEFT_S) };
-        let proof = Auth::Url { age_s: age_s.cast_signed(), valid_s: valid_s.cast_signed() };
+        let age_s = if expired {
+            valid_s + 1
+        } else {
+            self.random.below(valid_s - URL_LEFT_S)
+        };
+        let proof = Auth::Url {
+            age_s: age_s.cast_signed(),
+            valid_s: valid_s.cast_signed(),
+        };
         (request.encode(now_s, proof), expired.then_some(EXPIRED))
     }
 
     /// Draws whether to apply one kind of sabotage.
     fn sabotages(&mut self) -> bool {
-        self.sabotage_one_in.is_some_and(|count| self.random.one_in(count))
+        self.sabotage_one_in
+            .is_some_and(|count| self.random.one_in(count))
     }
 
     /// Changes a protected byte, if there is one. Returns the error code that the server must respond with.
     fn corrupt(&mut self, message: &mut Message) -> Option<Code> {
-        let (at, code) = *message.protected.get(self.random.index(message.protected.len()))?;
+        let (at, code) = *message
+            .protected
+            .get(self.random.index(message.protected.len()))?;
         let byte = &mut message.bytes[at];
         // Hexadecimal and Base64 digits stay valid digits.
         *byte = if *byte == b'a' { b'b' } else { b'a' };
@@ -294,24 +330,43 @@ impl Client {
     /// Draws the pacing for sending `out` and reading the responses.
     fn pacing(&mut self, out: &Message, cut: bool) -> Pacing {
         let length = out.bytes.len();
-        let slow = if self.random.one_in(self.slow_one_in) { self.random.between(1, 800) } else { 0 };
+        let slow = if self.random.one_in(self.slow_one_in) {
+            self.random.between(1, 800)
+        } else {
+            0
+        };
         let (stops, pause_us) = match self.random.below(60) {
             // Byte by byte.
-            0 => ((1..length.min(BYTEWISE_MAX)).collect(), self.random.below(1000)),
+            0 => (
+                (1..length.min(BYTEWISE_MAX)).collect(),
+                self.random.below(1000),
+            ),
             // Within one byte of each framing boundary.
             1..6 => {
                 let (few, beside) = (out.boundaries.len() < 50, self.random.index(3));
                 // A client that stalls there may lose its buffers when they are neither full nor empty.
-                let longest_us = if few && self.random.one_in(4) { 400_000 } else { 2000 };
-                (out.boundaries.iter().map(|seam| seam + beside - 1).collect(), self.random.below(longest_us))
+                let longest_us = if few && self.random.one_in(4) {
+                    400_000
+                } else {
+                    2000
+                };
+                (
+                    out.boundaries
+                        .iter()
+                        .map(|seam| seam + beside - 1)
+                        .collect(),
+                    self.random.below(longest_us),
+                )
             }
             // Takes more than a minute, but never stalls long enough to time out.
-            _ if length > STEADY_BYTES && self.random.one_in(4 * self.slow_one_in) => {
-                ((0..length).step_by(length / STEADY_STOPS).collect(), 1000 * self.random.between(3000, 4000))
-            }
-            _ if self.random.one_in(self.slow_one_in) => {
-                ((0..length).step_by(SLOW_SEND_BYTES).collect(), 1000 * self.random.between(1, 400))
-            }
+            _ if length > STEADY_BYTES && self.random.one_in(4 * self.slow_one_in) => (
+                (0..length).step_by(length / STEADY_STOPS).collect(),
+                1000 * self.random.between(3000, 4000),
+            ),
+            _ if self.random.one_in(self.slow_one_in) => (
+                (0..length).step_by(SLOW_SEND_BYTES).collect(),
+                1000 * self.random.between(1, 400),
+            ),
             _ => (VecDeque::new(), 0),
         };
         let half_closes = self.half_closes && self.random.one_in(4);
@@ -339,7 +394,10 @@ struct Clock {
 impl Clock {
     fn at(server: SocketAddr) -> Clock {
         let (unix_ms, ahead_ms) = control::wall_clock(machine_at(server));
-        Clock { unix_s: (unix_ms / 1000).cast_signed(), moves: (fault_count(Fault::Clock), ahead_ms) }
+        Clock {
+            unix_s: (unix_ms / 1000).cast_signed(),
+            moves: (fault_count(Fault::Clock), ahead_ms),
+        }
     }
 }
 
@@ -347,7 +405,9 @@ impl Awaited {
     /// Classifies a request that got no response, from the I/O error if there was one.
     fn failure(self, error: Option<Error>) -> Failed {
         match error {
-            Some(error) if error.kind() == ErrorKind::InvalidData => Failed::Malformed(error.to_string()),
+            Some(error) if error.kind() == ErrorKind::InvalidData => {
+                Failed::Malformed(error.to_string())
+            }
             // After a clock jump, an expired URL may be valid again.
             _ if self.refusal.is_some_and(|code| code != EXPIRED) => Failed::NotExecuted,
             Some(_) => Failed::Aborted,
@@ -357,16 +417,30 @@ impl Awaited {
 
     /// Returns the response, or `NotExecuted` if it is the error expected for a sabotaged request.
     fn validate(self, response: Response) -> Result<Response, Failed> {
-        let Some(code) = self.refusal else { return Ok(response) };
+        let Some(code) = self.refusal else {
+            return Ok(response);
+        };
         if code == EXPIRED && fault_count(Fault::Clock) > 0 {
             return Ok(response);
         }
         if response.status < 400 {
-            let what = if code.is_empty() { "IncompleteBody" } else { code };
-            return Err(Failed::Malformed(format!("got {} instead of {what}", response.status)));
+            let what = if code.is_empty() {
+                "IncompleteBody"
+            } else {
+                code
+            };
+            return Err(Failed::Malformed(format!(
+                "got {} instead of {what}",
+                response.status
+            )));
         }
-        let fits = code.is_empty() || code == response.code() || self.head_only && response.status == 403;
-        if fits { Err(Failed::NotExecuted) } else { Ok(response) }
+        let fits =
+            code.is_empty() || code == response.code() || self.head_only && response.status == 403;
+        if fits {
+            Err(Failed::NotExecuted)
+        } else {
+            Ok(response)
+        }
     }
 }
 

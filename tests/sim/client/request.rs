@@ -109,15 +109,29 @@ impl Request {
             }
         }
         let (path, query) = (sign::encode_path(&self.path), sign::encode_query(&query));
-        let signed = sign::sign(&self.credential, self.method, &path, &query, &headers, &payload, &time);
+        let signed = sign::sign(
+            &self.credential,
+            self.method,
+            &path,
+            &query,
+            &headers,
+            &payload,
+            &time,
+        );
         let request = if query.is_empty() { "" } else { "?" };
         let mut message = Message::default();
         message.add(format!("{} {path}{request}{query}", self.method));
         if let Auth::Url { .. } = auth {
-            message.add_protected(format!("&X-Amz-Signature={}", signed.signature), "SignatureDoesNotMatch");
+            message.add_protected(
+                format!("&X-Amz-Signature={}", signed.signature),
+                "SignatureDoesNotMatch",
+            );
         }
         message.add(" HTTP/1.1\r\n");
-        let lines: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
+        let lines: String = headers
+            .iter()
+            .map(|(name, value)| format!("{name}: {value}\r\n"))
+            .collect();
         message.add(lines);
         if let Auth::Header = auth {
             let line = format!("authorization: {}", signed.authorization);
@@ -133,13 +147,18 @@ impl Request {
 
     fn signed_headers(&self) -> Vec<(String, String)> {
         let mut headers = self.headers.clone();
-        let coding = headers.iter().position(|(name, _)| name == "content-encoding");
+        let coding = headers
+            .iter()
+            .position(|(name, _)| name == "content-encoding");
         let coding = coding.map(|at| headers.swap_remove(at).1);
         let mut add = |name: &str, value: &str| headers.push((name.to_owned(), value.to_owned()));
         add("host", "s3.example");
         let framed = matches!(self.payload, Payload::SignedChunks | Payload::Trailer);
-        let codings: Vec<&str> =
-            framed.then_some("aws-chunked").into_iter().chain(coding.as_deref()).collect();
+        let codings: Vec<&str> = framed
+            .then_some("aws-chunked")
+            .into_iter()
+            .chain(coding.as_deref())
+            .collect();
         if !codings.is_empty() {
             add("content-encoding", &codings.join(","));
         }
@@ -190,7 +209,8 @@ impl Request {
             }
             Payload::Trailer => {
                 let mut body = content.in_chunks(48 << 10, |_| None);
-                let crc = crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32IsoHdlc, &self.body) as u32;
+                let crc =
+                    crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32IsoHdlc, &self.body) as u32;
                 let crc = STANDARD.encode(crc.to_be_bytes());
                 // Protect the first Base64 character: the last one has unused bits.
                 body.add_protected(format!("x-amz-checksum-crc32:{}", &crc[..1]), "BadDigest");

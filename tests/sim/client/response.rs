@@ -21,7 +21,8 @@ impl Response {
 
     /// Whether the server closes the connection after it.
     pub fn closes(&self) -> bool {
-        self.header("connection").is_some_and(|value| value.contains("close"))
+        self.header("connection")
+            .is_some_and(|value| value.contains("close"))
     }
 
     /// The body as text.
@@ -41,7 +42,11 @@ impl Response {
 
     /// Returns an element of the error document; empty if there is none.
     pub fn error_element(&self, name: &str) -> String {
-        let text = if self.status < 400 { String::new() } else { self.text() };
+        let text = if self.status < 400 {
+            String::new()
+        } else {
+            self.text()
+        };
         element(&text, name).unwrap_or_default().to_owned()
     }
 }
@@ -55,7 +60,11 @@ pub fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
 
 /// Returns the unescaped text of the first element with a name.
 pub fn text_of(xml: &str, name: &str) -> Option<String> {
-    Some(quick_xml::escape::unescape(element(xml, name)?).ok()?.into_owned())
+    Some(
+        quick_xml::escape::unescape(element(xml, name)?)
+            .ok()?
+            .into_owned(),
+    )
 }
 
 /// The texts of all elements with a name.
@@ -85,7 +94,10 @@ pub fn malformed(what: impl Into<String>) -> Error {
 pub fn parse_head(received: &[u8]) -> Result<Option<(Response, usize)>> {
     let mut headers = [httparse::EMPTY_HEADER; 64];
     let mut response = httparse::Response::new(&mut headers);
-    let start = match response.parse(received).map_err(|error| malformed(error.to_string()))? {
+    let start = match response
+        .parse(received)
+        .map_err(|error| malformed(error.to_string()))?
+    {
         httparse::Status::Complete(start) => start,
         httparse::Status::Partial => return Ok(None),
     };
@@ -94,28 +106,48 @@ pub fn parse_head(received: &[u8]) -> Result<Option<(Response, usize)>> {
         return Err(malformed(format!("unexpected interim response {status}")));
     }
     let text = |value: &[u8]| String::from_utf8_lossy(value).into_owned();
-    let headers: Vec<(String, String)> =
-        response.headers.iter().map(|header| (header.name.to_owned(), text(header.value))).collect();
-    Ok(Some((Response { status, headers, body: Vec::new() }, start)))
+    let headers: Vec<(String, String)> = response
+        .headers
+        .iter()
+        .map(|header| (header.name.to_owned(), text(header.value)))
+        .collect();
+    Ok(Some((
+        Response {
+            status,
+            headers,
+            body: Vec::new(),
+        },
+        start,
+    )))
 }
 
 /// Parses the first response in `received`. Returns it with its end offset; `None` until it is complete.
 pub fn parse(received: &[u8], head_only: bool) -> Result<Option<(Response, usize)>> {
-    let Some((mut response, start)) = parse_head(received)? else { return Ok(None) };
+    let Some((mut response, start)) = parse_head(received)? else {
+        return Ok(None);
+    };
     let status = response.status;
     if head_only || status == 204 || status == 304 {
         return Ok(Some((response, start)));
     }
     if response.header("transfer-encoding").is_some() {
-        let Some((body, length)) = dechunked(&received[start..])? else { return Ok(None) };
+        let Some((body, length)) = dechunked(&received[start..])? else {
+            return Ok(None);
+        };
         response.body = body;
         return Ok(Some((response, start + length)));
     }
-    let length = response.header("content-length").and_then(|length| length.parse::<usize>().ok());
+    let length = response
+        .header("content-length")
+        .and_then(|length| length.parse::<usize>().ok());
     let Some(end) = length.map(|length| start + length) else {
-        return Err(malformed(format!("response {status} has no valid Content-Length")));
+        return Err(malformed(format!(
+            "response {status} has no valid Content-Length"
+        )));
     };
-    let Some(body) = received.get(start..end) else { return Ok(None) };
+    let Some(body) = received.get(start..end) else {
+        return Ok(None);
+    };
     response.body = body.to_vec();
     Ok(Some((response, end)))
 }

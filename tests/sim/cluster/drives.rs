@@ -24,7 +24,9 @@ impl Node {
     /// The drives that its process uses and that no fault affects.
     pub(super) fn working_drives(&self) -> Vec<Rc<Drive>> {
         let mut drives = self.drives();
-        drives.retain(|drive| self.is_healthy() && drive.is_healthy() && self.missing_cause(drive).is_none());
+        drives.retain(|drive| {
+            self.is_healthy() && drive.is_healthy() && self.missing_cause(drive).is_none()
+        });
         drives
     }
 
@@ -48,8 +50,14 @@ impl Node {
 impl Cluster {
     /// The working drives that have lost no more than `worst`.
     pub(super) fn working_drives(&self, worst: Loss) -> Vec<DriveId> {
-        let working = self.nodes().into_iter().flat_map(|node| node.working_drives());
-        working.filter(|drive| drive.loss.get() <= worst).map(|drive| drive.id).collect()
+        let working = self
+            .nodes()
+            .into_iter()
+            .flat_map(|node| node.working_drives());
+        working
+            .filter(|drive| drive.loss.get() <= worst)
+            .map(|drive| drive.id)
+            .collect()
     }
 
     /// The drives of all nodes, working or not.
@@ -59,7 +67,10 @@ impl Cluster {
 
     /// Whether at most one node is left once the drains in progress have ended.
     pub(super) fn may_be_alone(&self) -> bool {
-        self.nodes().iter().filter(|node| !node.is_leaving.get()).count()
+        self.nodes()
+            .iter()
+            .filter(|node| !node.is_leaving.get())
+            .count()
             + usize::from(self.lost.get().is_some())
             < 2
     }
@@ -72,15 +83,25 @@ impl Cluster {
         let blobs = placement::blobs(&self.rows());
         self.lost.get().is_none()
             && self.promises.get() == 0
-            && blobs.values().all(|blob| placement::shards_on(blob, &others) >= blob.k)
+            && blobs
+                .values()
+                .all(|blob| placement::shards_on(blob, &others) >= blob.k)
     }
 
     /// Returns the node that may lose data now: the node that already has, or else `wanted`. `None` if a blob depends
     /// on that node or soon may, or a member is lost.
     pub(super) fn expendable(&self, wanted: Rc<Node>) -> Option<Rc<Node>> {
-        let node = self.nodes().into_iter().find(|node| node.damaged.get()).unwrap_or(wanted);
-        let was_alone = self.was_alone.get().is_some_and(|at| now() < at + ALONE_WRITES_END);
-        let is_spare = !self.may_be_alone() && !was_alone && self.can_spare(|it| it.id.node() == node.number);
+        let node = self
+            .nodes()
+            .into_iter()
+            .find(|node| node.damaged.get())
+            .unwrap_or(wanted);
+        let was_alone = self
+            .was_alone
+            .get()
+            .is_some_and(|at| now() < at + ALONE_WRITES_END);
+        let is_spare =
+            !self.may_be_alone() && !was_alone && self.can_spare(|it| it.id.node() == node.number);
         (is_spare && !node.is_gone.get()).then_some(node)
     }
 
@@ -91,13 +112,19 @@ impl Cluster {
         random: &mut Random,
     ) -> Option<(Rc<Node>, Rc<Drive>)> {
         let [node] = &self.nodes()[..] else {
-            return self.expendable(wanted).map(|node| (node.clone(), node.any_drive(random)));
+            return self
+                .expendable(wanted)
+                .map(|node| (node.clone(), node.any_drive(random)));
         };
         let (drives, drive) = (node.drives(), node.any_drive(random));
         // A write in flight has a shard elsewhere only if it found several drives.
-        let has_parity = drives.len() > 1 && drives.iter().all(|drive| drive.stays() && drive.is_healthy());
+        let has_parity = drives.len() > 1
+            && drives
+                .iter()
+                .all(|drive| drive.stays() && drive.is_healthy());
         let is_calm = self.availability.is_steady_since(now()) && !self.is_growing.get();
-        (has_parity && is_calm && self.can_spare(|it| it.id == drive.id)).then_some((node.clone(), drive))
+        (has_parity && is_calm && self.can_spare(|it| it.id == drive.id))
+            .then_some((node.clone(), drive))
     }
 
     /// Waits out a fault that keeps a drive from working. The other drives must serve after [`DISK_RECOVERY`].
@@ -129,7 +156,9 @@ pub async fn inject(cluster: &Cluster, node: Rc<Node>, duration: Duration, rando
             }
         }
         kind => {
-            let Some((node, drive)) = cluster.expendable_drive(node, random) else { return };
+            let Some((node, drive)) = cluster.expendable_drive(node, random) else {
+                return;
+            };
             match kind {
                 4 | 5 if drive.stays() => replace(cluster, &node, &drive, random),
                 6 => corrupt(&node, &drive, 1 + random.index(20), is_segment),
@@ -140,7 +169,9 @@ pub async fn inject(cluster: &Cluster, node: Rc<Node>, duration: Duration, rando
             }
             // A node that has just started must not vouch for shards that it has yet to miss.
             if random.one_in(2) {
-                cluster.shared.verify(promises::take_at_its_word(cluster, random).await);
+                cluster
+                    .shared
+                    .verify(promises::take_at_its_word(cluster, random).await);
             }
         }
     }
@@ -176,7 +207,10 @@ fn add(cluster: &Cluster, node: &Node, random: &mut Random) {
     if drives.len() >= DRIVES_MAX {
         return;
     }
-    control::record_fault(Fault::Drive, &format!("member {} gets another drive", node.number));
+    control::record_fault(
+        Fault::Drive,
+        &format!("member {} gets another drive", node.number),
+    );
     cluster.while_stopped(node, random, |random| {
         node.add_empty_drive(random);
         if let [only] = &drives[..]
@@ -201,9 +235,13 @@ fn replace(cluster: &Cluster, node: &Node, drive: &Drive, random: &mut Random) {
 fn remove_segments(drive: &Drive, random: &mut Random) {
     control::record_fault(Fault::Drive, &format!("{} loses segment files", drive.id));
     control::record_fault(Fault::ReadError, "records still refer to those files");
-    let (kind, one_in) = (["", "extent-", "log-"][random.index(3)], [1, 2, 4][random.index(3)]);
-    let is_lost =
-        |path: &Path| is_segment(path) && path.to_string_lossy().contains(kind) && random.one_in(one_in);
+    let (kind, one_in) = (
+        ["", "extent-", "log-"][random.index(3)],
+        [1, 2, 4][random.index(3)],
+    );
+    let is_lost = |path: &Path| {
+        is_segment(path) && path.to_string_lossy().contains(kind) && random.one_in(one_in)
+    };
     control::remove_files(drive.disk, is_lost);
 }
 
@@ -214,7 +252,8 @@ async fn lose_open_files(cluster: &Cluster, node: &Node, duration: Duration, ran
     remove_segments(&drive, random);
     if drive.is_system() && !node.is_ready() {
         // A start fails if a file of the data directory vanishes between its listing and its opening.
-        node.may_exit_until.set(node.may_exit_until.get().max(now() + DISK_RECOVERY));
+        node.may_exit_until
+            .set(node.may_exit_until.get().max(now() + DISK_RECOVERY));
     }
     cluster.losing.update(|count| count + 1);
     cluster.intermittent(duration, DISK_RECOVERY).await;

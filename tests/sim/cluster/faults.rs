@@ -49,8 +49,15 @@ const TEN_YEARS_MS: u64 = 10 * 365 * 24 * 3600 * 1000;
 pub fn choose(nodes: usize, random: &mut Random) -> Vec<Fault> {
     let count = [1, 2, 3, 5, 10][random.index(5)];
     let mut draw = |from: &[Fault]| from[random.index(from.len())];
-    let mut faults: Vec<Fault> =
-        (0..count).map(|index| draw(if index % 2 == 0 { &FREQUENT } else { &Fault::ALL })).collect();
+    let mut faults: Vec<Fault> = (0..count)
+        .map(|index| {
+            draw(if index % 2 == 0 {
+                &FREQUENT
+            } else {
+                &Fault::ALL
+            })
+        })
+        .collect();
     if nodes == 1 {
         faults.extend([Fault::Drive, draw(&[Fault::Membership, Fault::Operator])]);
     }
@@ -67,7 +74,10 @@ pub async fn round(
 ) -> Result<(), String> {
     let first = faults[random.index(faults.len())];
     if let Some(step) = upgrade.take_if(|_| {
-        matches!(first, Fault::WrongDirectory | Fault::Membership | Fault::BitRot | Fault::DamagedLogEnd)
+        matches!(
+            first,
+            Fault::WrongDirectory | Fault::Membership | Fault::BitRot | Fault::DamagedLogEnd
+        )
     }) {
         step.await;
     }
@@ -83,7 +93,10 @@ pub async fn round(
             let mut strikes = vec![spawn(inject(cluster.clone(), first))];
             for _ in 0..[0, 0, 1, 2][random.index(4)] {
                 sleep(up_to(&[1, 2000, 2000, 30_000], random)).await;
-                strikes.push(spawn(inject(cluster.clone(), faults[random.index(faults.len())])));
+                strikes.push(spawn(inject(
+                    cluster.clone(),
+                    faults[random.index(faults.len())],
+                )));
             }
             for strike in strikes {
                 strike.await;
@@ -125,10 +138,16 @@ pub async fn inject(cluster: Rc<Cluster>, fault: Fault) {
     }
     let short = up_to(&[20, 300, 3000, 3000, 15_000], random);
     // Long enough that the other nodes must serve, and often that this node is marked out and its shards are rebuilt.
-    let any = if random.one_in(4) { Duration::from_millis(random.between(15_000, 40_000)) } else { short };
+    let any = if random.one_in(4) {
+        Duration::from_millis(random.between(15_000, 40_000))
+    } else {
+        short
+    };
     match fault {
         Fault::Crash if random.one_in(5) => shut_down(&cluster, &node, any).await,
-        Fault::Crash | Fault::TornWrite | Fault::LostWrite => crash(&cluster, node, any, random).await,
+        Fault::Crash | Fault::TornWrite | Fault::LostWrite => {
+            crash(&cluster, node, any, random).await
+        }
         Fault::CrashInRecovery => {
             for _ in 0..2 + random.index(3) {
                 control::record_fault(
@@ -157,17 +176,25 @@ pub async fn inject(cluster: Rc<Cluster>, fault: Fault) {
             cluster.shared.history.borrow_mut().end_freeze();
         }
         Fault::BadLink => links::inject(&cluster, node, random).await,
-        Fault::Partition if random.one_in(16) => partition(&cluster, node, LONG_PARTITION, random).await,
+        Fault::Partition if random.one_in(16) => {
+            partition(&cluster, node, LONG_PARTITION, random).await
+        }
         Fault::Partition => partition(&cluster, node, any, random).await,
         Fault::Delay => delay(&cluster, &node, short, random).await,
         Fault::Cut | Fault::Stall => {
             let rate = [300, 3000, 20_000][random.index(3)];
-            let (cut, stall) = if fault == Fault::Cut { (rate, 0) } else { (0, rate) };
+            let (cut, stall) = if fault == Fault::Cut {
+                (rate, 0)
+            } else {
+                (0, rate)
+            };
             control::set_network_rates(NetworkRates { cut, stall });
             cluster.intermittent(short, RECOVERY).await;
             control::set_network_rates(NetworkRates::default());
         }
-        Fault::HungDisk | Fault::ReadOnlyDisk => stop_disk(&cluster, node, fault, any, random).await,
+        Fault::HungDisk | Fault::ReadOnlyDisk => {
+            stop_disk(&cluster, node, fault, any, random).await
+        }
         Fault::SlowDisk => disturb_disk(&cluster, &node, fault, any, random).await,
         Fault::NoSpace | Fault::WriteError | Fault::SyncError => {
             disturb_disk(&cluster, &node, fault, short, random).await
@@ -176,7 +203,11 @@ pub async fn inject(cluster: Rc<Cluster>, fault: Fault) {
             damage_drive(&cluster, node, fault, short, random).await
         }
         Fault::Drive => drives::inject(&cluster, node, any, random).await,
-        Fault::Operator => drop(cluster.shared.verify(verbs::act(&cluster, node, random).await)),
+        Fault::Operator => drop(
+            cluster
+                .shared
+                .verify(verbs::act(&cluster, node, random).await),
+        ),
         // Clients cause the first two throughout a run. The others get a round of their own.
         Fault::HalfClose
         | Fault::Garbage
@@ -191,7 +222,11 @@ impl Cluster {
     pub(super) fn stop(&self, node: &Node, random: &mut Random) {
         self.hold(node);
         self.rows();
-        if random.one_in(3) { node.kill() } else { node.power_off(true, random) }
+        if random.one_in(3) {
+            node.kill()
+        } else {
+            node.power_off(true, random)
+        }
     }
 
     /// Takes control of a node's process until [`Cluster::release`].
@@ -203,7 +238,11 @@ impl Cluster {
     /// Starts a node again, unless another fault keeps it down.
     pub(super) fn release(&self, node: &Node) {
         node.held.update(|count| count - 1);
-        self.availability.excuse(if node.impaired.get() > 0 { DISK_RECOVERY } else { RECOVERY });
+        self.availability.excuse(if node.impaired.get() > 0 {
+            DISK_RECOVERY
+        } else {
+            RECOVERY
+        });
         if node.held.get() == 0 && !control::is_running(node.id) && !node.is_gone.get() {
             node.restart(CORES_MAX);
         }
@@ -211,10 +250,14 @@ impl Cluster {
 
     /// Waits out a fault that keeps `nodes` from serving. The other nodes must serve after `recovery`.
     pub(super) async fn impair(&self, nodes: &[Rc<Node>], duration: Duration, recovery: Duration) {
-        nodes.iter().for_each(|node| node.impaired.update(|count| count + 1));
+        nodes
+            .iter()
+            .for_each(|node| node.impaired.update(|count| count + 1));
         self.availability.excuse(recovery);
         wait_out(duration).await;
-        nodes.iter().for_each(|node| node.impaired.update(|count| count - 1));
+        nodes
+            .iter()
+            .for_each(|node| node.impaired.update(|count| count - 1));
         self.availability.excuse(recovery);
     }
 
@@ -234,7 +277,9 @@ async fn crash(cluster: &Cluster, node: Rc<Node>, duration: Duration, random: &m
         control::record_fault(Fault::Crash, "a node crashes");
         cluster.stop(victim, random);
     }
-    let Some((slowest, others)) = victims.split_last() else { return };
+    let Some((slowest, others)) = victims.split_last() else {
+        return;
+    };
     for victim in others {
         sleep(up_to(&[10, 1000, 5000], random)).await;
         cluster.release(victim);
@@ -249,7 +294,9 @@ async fn shut_down(cluster: &Cluster, node: &Node, duration: Duration) {
     let began = now();
     node.shut_down(SHUTDOWN_TIMEOUT).await;
     if began.elapsed() > SHUTDOWN_TIMEOUT {
-        cluster.shared.violation(format!("liveness: node {} does not shut down", node.number));
+        cluster
+            .shared
+            .violation(format!("liveness: node {} does not shut down", node.number));
     }
     cluster.availability.excuse(RECOVERY);
     wait_out(duration).await;
@@ -260,16 +307,26 @@ async fn shut_down(cluster: &Cluster, node: &Node, duration: Duration) {
 /// clients.
 async fn partition(cluster: &Cluster, node: Rc<Node>, duration: Duration, random: &mut Random) {
     let mut others = cluster.others(&node, random);
-    let outside = if random.one_in(3) { 1 + random.index(others.len()) } else { others.len() };
+    let outside = if random.one_in(3) {
+        1 + random.index(others.len())
+    } else {
+        others.len()
+    };
     let mut group = others.split_off(outside.min(others.len()));
     group.push(node);
     let way = random.index(8);
     if way == 0 || others.is_empty() {
-        control::partition([PartitionKind::ToNodes, PartitionKind::ToClients][random.index(2)], duration / 4);
+        control::partition(
+            [PartitionKind::ToNodes, PartitionKind::ToClients][random.index(2)],
+            duration / 4,
+        );
         return cluster.intermittent(duration / 4, RECOVERY).await;
     }
     let is_partial = way < 3;
-    for (inside, outside) in group.iter().flat_map(|one| others.iter().map(|other| (one.id, other.id))) {
+    for (inside, outside) in group
+        .iter()
+        .flat_map(|one| others.iter().map(|other| (one.id, other.id)))
+    {
         for (from, to, open_in) in [(inside, outside, 3), (outside, inside, 4)] {
             if way != open_in && !(is_partial && random.one_in(2)) {
                 control::partition_one_way(from, to, duration);
@@ -280,7 +337,17 @@ async fn partition(cluster: &Cluster, node: Rc<Node>, duration: Duration, random
     if is_partial || cluster.is_growing.get() {
         return cluster.intermittent(duration, RECOVERY).await;
     }
-    cluster.impair(if group.len() > others.len() { &others } else { &group }, duration, RECOVERY).await;
+    cluster
+        .impair(
+            if group.len() > others.len() {
+                &others
+            } else {
+                &group
+            },
+            duration,
+            RECOVERY,
+        )
+        .await;
 }
 
 /// Delays the messages from a node, or the messages to it.
@@ -288,10 +355,16 @@ async fn delay(cluster: &Cluster, node: &Node, duration: Duration, random: &mut 
     let (latency, outwards) = (up_to(&[100, 500, 1000, 4000], random), random.one_in(2));
     let others = cluster.others(node, random);
     for other in &others[random.index(2) * random.index(others.len())..] {
-        let (from, to) = if outwards { (node.id, other.id) } else { (other.id, node.id) };
+        let (from, to) = if outwards {
+            (node.id, other.id)
+        } else {
+            (other.id, node.id)
+        };
         control::delay(from, to, latency, duration + latency);
     }
-    cluster.intermittent(duration + latency, RECOVERY + latency).await;
+    cluster
+        .intermittent(duration + latency, RECOVERY + latency)
+        .await;
 }
 
 /// Gives every clock a skew of up to a second, or sets one far off for a time.
@@ -320,12 +393,16 @@ async fn move_clock(cluster: &Cluster, node: &Node, duration: Duration, random: 
     cluster.availability.excuse(RECOVERY);
     wait_out(duration).await;
     let nodes = cluster.nodes();
-    let is_outvoted = nodes.len() >= 3 && nodes.iter().all(|node| node.is_healthy()) && by_ms > 60_000;
+    let is_outvoted =
+        nodes.len() >= 3 && nodes.iter().all(|node| node.is_healthy()) && by_ms > 60_000;
     if is_outvoted
         && cluster.availability.is_steady_since(now())
         && cluster.leader() == Some(node.number.into())
     {
-        cluster.shared.violation(format!("node {} leads though its clock is {by_ms} ms off", node.number));
+        cluster.shared.violation(format!(
+            "node {} leads though its clock is {by_ms} ms off",
+            node.number
+        ));
     }
     cluster.availability.excuse(RECOVERY);
     control::reset_clock(node.id);
@@ -337,7 +414,13 @@ fn any_disk(node: &Node, random: &mut Random) -> Option<Rc<Drive>> {
 }
 
 /// Makes a disk hang or refuse all changes. Only the disk of the data directory keeps its node from serving.
-async fn stop_disk(cluster: &Cluster, node: Rc<Node>, fault: Fault, duration: Duration, random: &mut Random) {
+async fn stop_disk(
+    cluster: &Cluster,
+    node: Rc<Node>,
+    fault: Fault,
+    duration: Duration,
+    random: &mut Random,
+) {
     let drive = any_disk(&node, random);
     let disk = drive.as_ref().map_or(node.id, |drive| drive.disk);
     if fault == Fault::HungDisk {
@@ -354,19 +437,33 @@ async fn stop_disk(cluster: &Cluster, node: Rc<Node>, fault: Fault, duration: Du
     }
     if fault == Fault::ReadOnlyDisk {
         // A node that cannot write its Raft log exits. Otherwise it keeps running, and must get no shards.
-        node.may_exit_until.set(node.may_exit_until.get().max(now() + duration + DISK_RECOVERY));
+        node.may_exit_until.set(
+            node.may_exit_until
+                .get()
+                .max(now() + duration + DISK_RECOVERY),
+        );
     }
     cluster.impair(&[node], duration, DISK_RECOVERY).await;
 }
 
 /// Makes a disk full or slow, or makes some of its writes or syncs fail.
-async fn disturb_disk(cluster: &Cluster, node: &Node, fault: Fault, duration: Duration, random: &mut Random) {
+async fn disturb_disk(
+    cluster: &Cluster,
+    node: &Node,
+    fault: Fault,
+    duration: Duration,
+    random: &mut Random,
+) {
     let (drive, duration) = (any_disk(node, random), duration + Duration::from_secs(1));
     let disk = drive.as_ref().map_or(node.id, |drive| drive.disk);
     match drive {
         Some(drive) => drive.may_be_missing.set(true),
         None if fault == Fault::SlowDisk => {}
-        None => node.may_exit_until.set(node.may_exit_until.get().max(now() + duration + DISK_RECOVERY)),
+        None => node.may_exit_until.set(
+            node.may_exit_until
+                .get()
+                .max(now() + duration + DISK_RECOVERY),
+        ),
     }
     match fault {
         Fault::NoSpace => {
@@ -394,7 +491,9 @@ async fn damage_drive(
     duration: Duration,
     random: &mut Random,
 ) {
-    let Some((node, drive)) = cluster.expendable_drive(node, random) else { return };
+    let Some((node, drive)) = cluster.expendable_drive(node, random) else {
+        return;
+    };
     if cluster.may_be_alone() || fault == Fault::BitRot && random.one_in(3) {
         return drives::corrupt(&node, &drive, 1 + random.index(20), is_segment);
     }
@@ -407,7 +506,11 @@ async fn damage_drive(
     } else {
         let duration = duration + Duration::from_secs(1);
         if drive.is_system() {
-            node.may_exit_until.set(node.may_exit_until.get().max(now() + duration + DISK_RECOVERY));
+            node.may_exit_until.set(
+                node.may_exit_until
+                    .get()
+                    .max(now() + duration + DISK_RECOVERY),
+            );
         }
         cluster.intermittent(duration, DISK_RECOVERY).await;
     }
@@ -428,5 +531,8 @@ fn error_rates(node: &Node, fault: Fault, random: &mut Random) -> FaultRates {
         Fault::MisdirectedWrite => &mut rates.misdirected_write,
         _ => &mut rates.bit_rot,
     } = [10_000, 50_000, 300_000][random.index(3)];
-    FaultRates { sync_errors_in: ["", "extent-", "log-"][random.index(3)], ..rates }
+    FaultRates {
+        sync_errors_in: ["", "extent-", "log-"][random.index(3)],
+        ..rates
+    }
 }

@@ -16,7 +16,10 @@ const LINK_RECOVERY: Duration = Duration::from_secs(14);
 /// Gives the links of a node a defect, and returns when it has ended.
 pub async fn inject(cluster: &Cluster, node: Rc<Node>, random: &mut Random) {
     let duration = Duration::from_millis(random.between(5000, 35_000));
-    let leader = cluster.nodes().into_iter().find(|node| Some(node.number.into()) == cluster.leader());
+    let leader = cluster
+        .nodes()
+        .into_iter()
+        .find(|node| Some(node.number.into()) == cluster.leader());
     if let Some(leader) = leader
         && cluster.nodes().len() >= 5
         && random.one_in(2)
@@ -27,7 +30,11 @@ pub async fn inject(cluster: &Cluster, node: Rc<Node>, random: &mut Random) {
     match random.index(4) {
         0 => flap(cluster, &node, duration, random).await,
         1 => {
-            control::damage_links(node.id, LinkDefect::Slow(random.between(10_000, 60_000)), duration);
+            control::damage_links(
+                node.id,
+                LinkDefect::Slow(random.between(10_000, 60_000)),
+                duration,
+            );
             cluster.intermittent(duration, LINK_RECOVERY).await;
         }
         _ => lose_large_packets(cluster, node, duration).await,
@@ -56,24 +63,40 @@ pub fn separate(one: &Node, other: &Node, duration: Duration) {
 
 /// Cuts a node off again and again.
 async fn flap(cluster: &Cluster, node: &Node, duration: Duration, random: &mut Random) {
-    control::record_fault(Fault::BadLink, &format!("the links of member {} flap", node.number));
+    control::record_fault(
+        Fault::BadLink,
+        &format!("the links of member {} flap", node.number),
+    );
     let end = now() + duration;
     while now() < end {
         let down = up_to(&[1500, 3000], random);
         let up = up_to(&[500, 3000], random);
         cluster.availability.excuse(down + up + LINK_RECOVERY);
-        cluster.others(node, random).iter().for_each(|other| separate(node, other, down));
+        cluster
+            .others(node, random)
+            .iter()
+            .for_each(|other| separate(node, other, down));
         sleep(down + up).await;
     }
 }
 
 /// Cuts one node off, and the leader from all others but one. The remaining nodes must elect a leader, although that one still
 /// hears the old.
-pub async fn leave_one_voter(cluster: &Cluster, leader: Rc<Node>, duration: Duration, random: &mut Random) {
+pub async fn leave_one_voter(
+    cluster: &Cluster,
+    leader: Rc<Node>,
+    duration: Duration,
+    random: &mut Random,
+) {
     control::record_fault(Fault::BadLink, "the leader reaches only one member");
     let others = cluster.others(&leader, random);
     let absent = others[0].clone();
-    cluster.others(&absent, random).iter().for_each(|other| separate(&absent, other, duration));
-    others[2..].iter().for_each(|other| separate(&leader, other, duration));
+    cluster
+        .others(&absent, random)
+        .iter()
+        .for_each(|other| separate(&absent, other, duration));
+    others[2..]
+        .iter()
+        .for_each(|other| separate(&leader, other, duration));
     impair(cluster, &[leader, absent], duration).await;
 }

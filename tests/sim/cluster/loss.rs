@@ -23,16 +23,21 @@ const LONG_OUT_DELAY_MS: u64 = 600_000;
 /// cluster must be settled.
 pub async fn check_statement(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     let blobs = placement::blobs(&cluster.rows());
-    let Some(blob) = blobs.values().nth(random.index(blobs.len())) else { return Ok(()) };
+    let Some(blob) = blobs.values().nth(random.index(blobs.len())) else {
+        return Ok(());
+    };
     let mut holders = cluster.drives();
     holders.retain(|drive| placement::shards_on(blob, &[drive.id]) > 0);
     holders.sort_by_cached_key(|drive| (drive.is_system(), random.number()));
-    let Some(removed) = holders.pop() else { return Ok(()) };
+    let Some(removed) = holders.pop() else {
+        return Ok(());
+    };
     holders.retain(|drive| !drive.is_system());
     holders.truncate(blob.m.saturating_sub(random.one_in(4).into()) as usize);
     // Repair would soon make any statement true.
-    let out_delay_ms =
-        raft::state::read::settings(&cluster.rows().snapshot()).expect("the rows are valid").out_delay_ms;
+    let out_delay_ms = raft::state::read::settings(&cluster.rows().snapshot())
+        .expect("the rows are valid")
+        .out_delay_ms;
     set_out_delay(cluster, LONG_OUT_DELAY_MS).await?;
     for drive in &holders {
         drive.detach(Attachment::Unplugged);
@@ -49,14 +54,19 @@ pub async fn check_statement(cluster: &Cluster, random: &mut Random) -> Result<(
 
 async fn set_out_delay(cluster: &Cluster, delay_ms: u64) -> Result<(), String> {
     cluster
-        .demand::<Tune>(&TuneRequest { out_delay_ms: Some(delay_ms), ..TuneRequest::default() })
+        .demand::<Tune>(&TuneRequest {
+            out_delay_ms: Some(delay_ms),
+            ..TuneRequest::default()
+        })
         .await
         .map(drop)
 }
 
 async fn compare(cluster: &Cluster, removed: DriveId, random: &mut Random) -> Result<(), String> {
     let blobs = placement::blobs(&cluster.rows());
-    let held = blobs.values().filter(|blob| placement::shards_on(blob, &[removed]) > 0);
+    let held = blobs
+        .values()
+        .filter(|blob| placement::shards_on(blob, &[removed]) > 0);
     if held.count() < SHARDS_MIN || cluster.drives().len() < 2 {
         return Ok(());
     }
@@ -66,10 +76,13 @@ async fn compare(cluster: &Cluster, removed: DriveId, random: &mut Random) -> Re
         force: true,
         ..ChangeRequest::default()
     };
-    let report =
-        operator::call::<Remove>(&cluster.victim(random), &request).await.map_err(|it| it.to_string())?;
+    let report = operator::call::<Remove>(&cluster.victim(random), &request)
+        .await
+        .map_err(|it| it.to_string())?;
     if report.applied {
-        cluster.shared.violation(format!("{removed} holds shards, and was removed without a question"));
+        cluster.shared.violation(format!(
+            "{removed} holds shards, and was removed without a question"
+        ));
     }
     let lost = lost_without(cluster, &blobs, removed);
     if (report.lost.blobs, report.lost.bytes) != lost {

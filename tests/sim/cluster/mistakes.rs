@@ -25,7 +25,9 @@ pub async fn wrong_directory(cluster: &Cluster, random: &mut Random) -> Result<(
     }
     wait_for_voters(cluster).await?;
     let node = founder_or_any(cluster, random);
-    let is_expendable = cluster.expendable(node.clone()).is_some_and(|other| other.id == node.id);
+    let is_expendable = cluster
+        .expendable(node.clone())
+        .is_some_and(|other| other.id == node.id);
     match random.index(8) {
         0 => move_directory(cluster, &node).await,
         1 => duplicate(cluster, &node).await,
@@ -95,7 +97,9 @@ pub async fn admit_absent_node(cluster: &Cluster) -> Result<(), String> {
 pub async fn corrupt_log(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     wait_for_voters(cluster).await?;
     let expendable = cluster.expendable(cluster.victim(random));
-    let Some(node) = expendable.filter(|_| cluster.nodes().len() >= 3) else { return Ok(()) };
+    let Some(node) = expendable.filter(|_| cluster.nodes().len() >= 3) else {
+        return Ok(());
+    };
     cluster.stop(&node, random);
     // The node cannot detect the loss of its log's tail, so give the others time to replicate their entries.
     sleep(RECOVERY).await;
@@ -128,8 +132,10 @@ pub async fn resync(cluster: &Cluster, loss: LogLoss, random: &mut Random) -> Re
         return Ok(());
     }
     wait_for_voters(cluster).await?;
-    let (node, voters) =
-        (founder_or_any(cluster, random), voters::sets(&cluster.rows()).pop().unwrap_or_default());
+    let (node, voters) = (
+        founder_or_any(cluster, random),
+        voters::sets(&cluster.rows()).pop().unwrap_or_default(),
+    );
     let mut behind = cluster.others(&node, random);
     behind.retain(|other| voters.contains(&other.number.into()));
     behind.truncate(if random.one_in(2) { behind.len() } else { 0 });
@@ -138,8 +144,13 @@ pub async fn resync(cluster: &Cluster, loss: LogLoss, random: &mut Random) -> Re
     sleep(up_to(&[10, 4000], random)).await;
     cluster.probes.write_some(3).await;
 
-    control::record_fault(Fault::WrongDirectory, &format!("member {} resynchronises", node.number));
-    witnesses.iter().for_each(|other| cluster.stop(other, random));
+    control::record_fault(
+        Fault::WrongDirectory,
+        &format!("member {} resynchronises", node.number),
+    );
+    witnesses
+        .iter()
+        .for_each(|other| cluster.stop(other, random));
     if loss == LogLoss::End {
         // Damage that follows a power cut within moments of the last sync cannot be told from a torn write. Clients keep writing,
         // so the node must get no entries, and no acknowledgements, until its marker is durable.
@@ -147,7 +158,9 @@ pub async fn resync(cluster: &Cluster, loss: LogLoss, random: &mut Random) -> Re
         for other in cluster.nodes().iter().filter(|other| other.id != node.id) {
             control::partition_one_way(other.id, node.id, quiet + Duration::from_millis(1));
         }
-        cluster.impair(std::slice::from_ref(&node), quiet, RECOVERY).await;
+        cluster
+            .impair(std::slice::from_ref(&node), quiet, RECOVERY)
+            .await;
     }
     cluster.stop(&node, random);
     node.stale.set(true);
@@ -181,14 +194,20 @@ pub async fn resync(cluster: &Cluster, loss: LogLoss, random: &mut Random) -> Re
 }
 
 fn founder_or_any(cluster: &Cluster, random: &mut Random) -> Rc<Node> {
-    if random.one_in(3) { cluster.nodes()[0].clone() } else { cluster.victim(random) }
+    if random.one_in(3) {
+        cluster.nodes()[0].clone()
+    } else {
+        cluster.victim(random)
+    }
 }
 
 /// Waits until all nodes serve and the voter set has settled.
 pub async fn wait_for_voters(cluster: &Cluster) -> Result<(), String> {
     cluster.wait_until_ready().await?;
     cluster
-        .eventually(|| voters::check_settled(&cluster.rows(), &cluster.machines(), cluster.lost.get()))
+        .eventually(|| {
+            voters::check_settled(&cluster.rows(), &cluster.machines(), cluster.lost.get())
+        })
         .await
 }
 
@@ -199,7 +218,13 @@ fn lose(cluster: &Cluster, node: &Node, random: &mut Random) {
 }
 
 fn mark_lost(cluster: &Cluster, node: &Node) {
-    cluster.set_nodes(cluster.nodes().into_iter().filter(|other| other.id != node.id).collect());
+    cluster.set_nodes(
+        cluster
+            .nodes()
+            .into_iter()
+            .filter(|other| other.id != node.id)
+            .collect(),
+    );
     cluster.lost.set(Some(node.number));
 }
 
@@ -212,7 +237,10 @@ async fn replace_or_grow(cluster: &Cluster) -> Result<(), String> {
 
 /// Replaces a node that is still running with all its connections open. It must commit nothing afterwards.
 async fn replace_running(cluster: &Cluster, node: &Node) -> Result<(), String> {
-    control::record_fault(Fault::Membership, &format!("the running member {} is replaced", node.number));
+    control::record_fault(
+        Fault::Membership,
+        &format!("the running member {} is replaced", node.number),
+    );
     cluster.hold(node);
     let replacement = cluster.admit(Some(node.number)).await?;
     mark_lost(cluster, node);
@@ -221,7 +249,12 @@ async fn replace_running(cluster: &Cluster, node: &Node) -> Result<(), String> {
     cluster.lost.set(None);
     cluster.probes.inspect(0, node.address()).await;
     node.kill();
-    accepted.map_or(Ok(()), |_| Err(format!("the removed node {} acknowledges a write", node.number)))
+    accepted.map_or(Ok(()), |_| {
+        Err(format!(
+            "the removed node {} acknowledges a write",
+            node.number
+        ))
+    })
 }
 
 /// Copies the directory of a stopped node and starts it on the copy, which is current and must serve.
@@ -265,7 +298,12 @@ enum Backup {
 ///
 /// Often some voters miss the writes since the backup, and the other voters are down when the node starts. If the stale
 /// node voted, it would form a quorum that lacks those writes.
-async fn restore(cluster: &Cluster, node: &Node, kind: Backup, random: &mut Random) -> Result<(), String> {
+async fn restore(
+    cluster: &Cluster,
+    node: &Node,
+    kind: Backup,
+    random: &mut Random,
+) -> Result<(), String> {
     let voters = voters::sets(&cluster.rows()).pop().unwrap_or_default();
     let mut behind = cluster.others(node, random);
     behind.retain(|other| voters.contains(&other.number.into()));
@@ -286,7 +324,11 @@ async fn restore(cluster: &Cluster, node: &Node, kind: Backup, random: &mut Rand
     };
     cluster.release(node);
     cluster
-        .eventually(|| node.is_ready().then_some(()).ok_or(format!("node {} does not serve", node.number)))
+        .eventually(|| {
+            node.is_ready()
+                .then_some(())
+                .ok_or(format!("node {} does not serve", node.number))
+        })
         .await?;
     cluster.probes.write_some(3).await;
     sleep(Duration::from_secs(1)).await;
@@ -296,7 +338,9 @@ async fn restore(cluster: &Cluster, node: &Node, kind: Backup, random: &mut Rand
         &format!("member {} is restored from {kind:?}", node.number),
     );
     cluster.stop(node, random);
-    witnesses.iter().for_each(|other| cluster.stop(other, random));
+    witnesses
+        .iter()
+        .for_each(|other| cluster.stop(other, random));
     let current = node.directory();
     node.stale.set(true);
     node.install(backup);
@@ -304,7 +348,9 @@ async fn restore(cluster: &Cluster, node: &Node, kind: Backup, random: &mut Rand
     behind.iter().for_each(|other| cluster.release(other));
     let served = never_serves(node, RECOVERY).await.is_err();
     witnesses.iter().for_each(|other| cluster.release(other));
-    if kind == Backup::LiveFiles && (served || never_serves(node, STALE_EXIT_TIMEOUT).await.is_err()) {
+    if kind == Backup::LiveFiles
+        && (served || never_serves(node, STALE_EXIT_TIMEOUT).await.is_err())
+    {
         node.drives()
             .iter()
             .filter(|drive| drive.is_system())
@@ -330,7 +376,10 @@ pub(super) async fn never_serves(machine: &Machine, duration: Duration) -> Resul
     let end = now() + duration;
     while control::is_running(machine.id) && now() < end {
         if machine.is_ready() {
-            return Err(format!("node {} serves from a stale directory", machine.number));
+            return Err(format!(
+                "node {} serves from a stale directory",
+                machine.number
+            ));
         }
         sleep(Duration::from_millis(20)).await;
     }
@@ -343,7 +392,14 @@ async fn expect_stale_exit(machine: &Machine) -> Result<(), String> {
     match control::exit_message(machine.id) {
         Some(why) if why.contains("stale") => Ok(()),
         // A node that has only its drives left notices that before it asks any peer.
-        Some(why) if why.contains("the log and the metadata store are missing") && has_other_drives => Ok(()),
-        why => Err(format!("node {} does not report that its directory is stale: {why:?}", machine.number)),
+        Some(why)
+            if why.contains("the log and the metadata store are missing") && has_other_drives =>
+        {
+            Ok(())
+        }
+        why => Err(format!(
+            "node {} does not report that its directory is stale: {why:?}",
+            machine.number
+        )),
     }
 }

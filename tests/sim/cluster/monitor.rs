@@ -42,13 +42,19 @@ struct View {
 impl View {
     fn of(rows: Arc<MemoryKv>) -> View {
         let (members, blobs) = (placement::members(&rows), placement::blobs(&rows));
-        View { members, topology: Topology::of(&rows), blobs, rows }
+        View {
+            members,
+            topology: Topology::of(&rows),
+            blobs,
+            rows,
+        }
     }
 }
 
 /// Monitors the cluster until the run ends or finds a violation.
 pub async fn run(cluster: Rc<Cluster>) {
-    let (mut view, mut random, mut working) = (View::of(cluster.rows()), control::random(), Vec::new());
+    let (mut view, mut random, mut working) =
+        (View::of(cluster.rows()), control::random(), Vec::new());
     // The number of intervals since several nodes have had drives.
     let mut several_for = 0;
     // When the profile last had no parity.
@@ -60,29 +66,53 @@ pub async fn run(cluster: Rc<Cluster>) {
         if cluster.is_recovered.get() {
             return;
         }
-        cluster.shared.verify(super::rotation::check_trust(&cluster));
+        cluster
+            .shared
+            .verify(super::rotation::check_trust(&cluster));
         was_out.retain(|_, at| now() - *at < REBUILD_IN_FLIGHT);
-        was_out.extend(view.topology.sites.iter().filter(|site| site.is_out).map(|site| (site.id, now())));
+        was_out.extend(
+            view.topology
+                .sites
+                .iter()
+                .filter(|site| site.is_out)
+                .map(|site| (site.id, now())),
+        );
         let newest = cluster.rows();
         if !Arc::ptr_eq(&view.rows, &newest) {
             let before = std::mem::replace(&mut view, View::of(newest));
             several_for *= u32::from(view.topology.has_several_nodes());
-            cluster.shared.verify(voters::check_change(&before.rows, &view.rows));
+            cluster
+                .shared
+                .verify(voters::check_change(&before.rows, &view.rows));
             // All replicas have the same rows at the same index.
             cluster.shared.verify(check::census::check(&view.rows));
             cluster.shared.verify(check::usage::check(&view.rows));
-            cluster.shared.verify(cluster.data_ids.borrow_mut().observe(&view.rows));
             cluster
                 .shared
-                .verify(view.topology.check_parity_kept(&before.topology, replaced(&before, &view)));
-            let needs_parity = lacked_parity_at.elapsed() > STALE_LAYOUT && view.topology.profile().1 > 0;
+                .verify(cluster.data_ids.borrow_mut().observe(&view.rows));
+            cluster.shared.verify(
+                view.topology
+                    .check_parity_kept(&before.topology, replaced(&before, &view)),
+            );
+            let needs_parity =
+                lacked_parity_at.elapsed() > STALE_LAYOUT && view.topology.profile().1 > 0;
             for (id, blob) in &view.blobs {
                 if needs_parity && blob.m == 0 && !before.blobs.contains_key(id) {
-                    cluster.shared.violation(format!("a blob was written without parity: {blob:?}"));
+                    cluster
+                        .shared
+                        .violation(format!("a blob was written without parity: {blob:?}"));
                 }
-                cluster.shared.verify(check_placed(blob, &before, &view, &was_out, several_for > 10));
+                cluster.shared.verify(check_placed(
+                    blob,
+                    &before,
+                    &view,
+                    &was_out,
+                    several_for > 10,
+                ));
             }
-            cluster.shared.verify(destroy_removed(&cluster, &view, &mut random));
+            cluster
+                .shared
+                .verify(destroy_removed(&cluster, &view, &mut random));
         }
         several_for += 1;
         if view.topology.profile().1 == 0 || view.topology.is_legacy() {
@@ -92,20 +122,27 @@ pub async fn run(cluster: Rc<Cluster>) {
             cluster.was_alone.set(Some(now()));
         }
         for node in &cluster.nodes() {
-            cluster.shared.verify(supervise(&cluster, node, &mut random));
+            cluster
+                .shared
+                .verify(supervise(&cluster, node, &mut random));
         }
-        cluster.shared.verify(watch_drives(&cluster, &mut working, &mut random));
+        cluster
+            .shared
+            .verify(watch_drives(&cluster, &mut working, &mut random));
         cluster.shared.verify(update_availability(&cluster, &view));
     }
 }
 
 /// Returns the member that a replacement, which has not served yet, has taken the place of between two views.
 fn replaced(before: &View, after: &View) -> Option<u16> {
-    let newest = after.members.last().filter(|_| after.members.len() == before.members.len() + 1)?;
+    let newest = after
+        .members
+        .last()
+        .filter(|_| after.members.len() == before.members.len() + 1)?;
     let is_pending = newest.record.state() == MemberState::Joining && newest.record.is_replacement;
     let mut pairs = before.members.iter().zip(&after.members);
-    let (old, _) =
-        pairs.find(|(old, new)| old.record.is_counted() && new.record.state() == MemberState::Removed)?;
+    let (old, _) = pairs
+        .find(|(old, new)| old.record.is_counted() && new.record.state() == MemberState::Removed)?;
     is_pending.then_some(old.number)
 }
 
@@ -123,21 +160,35 @@ fn check_placed(
     }
     placement::check_distinct(blob)?;
     let has_other_profile = |view: &View| (blob.k, blob.m) != view.topology.profile_of(blob);
-    if old.is_none() && !blob.is_provisional && has_other_profile(before) && has_other_profile(after) {
-        return Err(format!("a blob with another profile than the cluster's is not provisional: {blob:?}"));
+    if old.is_none()
+        && !blob.is_provisional
+        && has_other_profile(before)
+        && has_other_profile(after)
+    {
+        return Err(format!(
+            "a blob with another profile than the cluster's is not provisional: {blob:?}"
+        ));
     }
     // The node that gets a shard commits the move, so it is alive even if it is still marked out.
     let is_in = |drive| {
         old.is_some_and(|old| old.shards().all(|shard| shard.drive != drive))
-            || after.topology.sites.iter().all(|site| site.id != drive || !site.is_out)
+            || after
+                .topology
+                .sites
+                .iter()
+                .all(|site| site.id != drive || !site.is_out)
     };
     let was_in = |drive| is_in(drive) && !was_out.contains_key(&drive);
     let is_unsafe = match old {
-        Some(old) => placement::survives_one_loss(old, was_in) && !placement::survives_one_loss(blob, is_in),
+        Some(old) => {
+            placement::survives_one_loss(old, was_in) && !placement::survives_one_loss(blob, is_in)
+        }
         None => !placement::survives_one_loss(blob, |_| true),
     };
     if has_several_nodes && is_unsafe {
-        return Err(format!("a blob has its shards on too few nodes: {blob:?}, formerly {old:?}"));
+        return Err(format!(
+            "a blob has its shards on too few nodes: {blob:?}, formerly {old:?}"
+        ));
     }
     Ok(())
 }
@@ -161,28 +212,50 @@ fn destroy_removed(
             cluster.set_nodes(cluster.others(&node, random));
         }
         let is_removed = |number: u16| {
-            record.drives.iter().any(|it| it.number == u32::from(number) && it.state() == DriveState::Removed)
+            record
+                .drives
+                .iter()
+                .any(|it| it.number == u32::from(number) && it.state() == DriveState::Removed)
         };
-        for drive in node.drives().iter().filter(|drive| is_removed(drive.id.number())) {
+        for drive in node
+            .drives()
+            .iter()
+            .filter(|drive| is_removed(drive.id.number()))
+        {
             control::trace(|| format!("the removed {} is destroyed", drive.id));
             drive.destroy();
             removed.push(drive.clone());
         }
     }
     let is_removed = |drive: DriveId| removed.iter().any(|it| it.id == drive);
-    let needed = blobs.values().find(|blob| blob.shards().any(|shard| is_removed(shard.drive)));
-    needed.map_or(Ok(()), |blob| Err(format!("a drive was removed though it holds a shard of {blob:?}")))
+    let needed = blobs
+        .values()
+        .find(|blob| blob.shards().any(|shard| is_removed(shard.drive)));
+    needed.map_or(Ok(()), |blob| {
+        Err(format!(
+            "a drive was removed though it holds a shard of {blob:?}"
+        ))
+    })
 }
 
 /// Restarts the nodes that do not use a drive which works again, as an operator would. `working` lists the drives that worked
 /// at the last call.
-fn watch_drives(cluster: &Cluster, working: &mut Vec<DriveId>, random: &mut Random) -> Result<(), String> {
+fn watch_drives(
+    cluster: &Cluster,
+    working: &mut Vec<DriveId>,
+    random: &mut Random,
+) -> Result<(), String> {
     let before = std::mem::replace(working, cluster.working_drives(Loss::Silent));
     for node in cluster.nodes().iter().filter(|node| node.is_healthy()) {
         for drive in node.drives().iter().filter(|drive| drive.is_healthy()) {
-            let Some(cause) = node.missing_cause(drive) else { continue };
+            let Some(cause) = node.missing_cause(drive) else {
+                continue;
+            };
             if !drive.may_be_missing.get() {
-                return Err(format!("{} is not used though it had no fault: {cause}", drive.id));
+                return Err(format!(
+                    "{} is not used though it had no fault: {cause}",
+                    drive.id
+                ));
             }
             if before.contains(&drive.id) {
                 cluster.availability.excuse(DISK_RECOVERY);
@@ -200,7 +273,11 @@ fn watch_drives(cluster: &Cluster, working: &mut Vec<DriveId>, random: &mut Rand
 /// Checks a running node, or restarts a node that has exited.
 fn supervise(cluster: &Cluster, node: &Node, random: &mut Random) -> Result<(), String> {
     // The time that a starting node needs grows with the log that it has to apply.
-    let index = |kv: &MemoryKv| check::replicas::applied_state(kv).last.map_or(0, |last| last.index);
+    let index = |kv: &MemoryKv| {
+        check::replicas::applied_state(kv)
+            .last
+            .map_or(0, |last| last.index)
+    };
     let applied = index(&node.kv());
     if node.applied.replace(applied) < applied
         && !node.is_ready()
@@ -211,10 +288,15 @@ fn supervise(cluster: &Cluster, node: &Node, random: &mut Random) -> Result<(), 
     // Recovery reads a segment with read errors page by page.
     let waits_for = |step: &str| {
         control::is_running(node.id)
-            && node.registry().is_some_and(|registry| registry.waits_for().iter().any(|it| it == step))
+            && node
+                .registry()
+                .is_some_and(|registry| registry.waits_for().iter().any(|it| it == step))
     };
     if waits_for("segments")
-        && node.drives().iter().any(|drive| drive.loss.get() != Loss::None || !drive.is_healthy())
+        && node
+            .drives()
+            .iter()
+            .any(|drive| drive.loss.get() != Loss::None || !drive.is_healthy())
     {
         cluster.availability.excuse(RECOVERY);
     }
@@ -231,7 +313,10 @@ fn supervise(cluster: &Cluster, node: &Node, random: &mut Random) -> Result<(), 
     };
     let exit = control::exit_message(node.id).filter(|why| !is_expected(why));
     if let Some(why) = exit.filter(|_| now() > node.may_exit_until.get()) {
-        return Err(format!("node {} exited without a disk fault: {why}", node.number));
+        return Err(format!(
+            "node {} exited without a disk fault: {why}",
+            node.number
+        ));
     }
     if node.impaired.get() == 0 {
         cluster.availability.excuse(RECOVERY);
@@ -251,28 +336,50 @@ fn update_availability(cluster: &Cluster, view: &View) -> Result<(), String> {
     // A change of the voters may be in force before any node has applied it, so any node that is down may be a voter.
     let down = members - healthy.len();
     let has_quorum = voters::sets(rows).iter().all(|voters| {
-        let present = healthy.iter().filter(|node| voters.contains(&node.number.into())).count();
+        let present = healthy
+            .iter()
+            .filter(|node| voters.contains(&node.number.into()))
+            .count();
         2 * present > voters.len() && 2 * down < voters.len()
     });
     let runs = |voter: &&u64| {
-        cluster.nodes().iter().any(|node| **voter == u64::from(node.number) && control::is_running(node.id))
+        cluster
+            .nodes()
+            .iter()
+            .any(|node| **voter == u64::from(node.number) && control::is_running(node.id))
     };
-    let lacks_quorum =
-        voters::sets(rows).iter().all(|voters| 2 * voters.iter().filter(runs).count() <= voters.len());
+    let lacks_quorum = voters::sets(rows)
+        .iter()
+        .all(|voters| 2 * voters.iter().filter(runs).count() <= voters.len());
     let is_ready = |node: &Node| {
-        node.is_ready() && node.registry().is_some_and(|registry| registry.waits_for().is_empty())
+        node.is_ready()
+            && node
+                .registry()
+                .is_some_and(|registry| registry.waits_for().is_empty())
     };
     if lacks_quorum
         && cluster.availability.is_steady_since(now())
-        && let Some(node) = healthy
-            .iter()
-            .find(|node| is_ready(node) && cluster.nodes().iter().all(|other| other.impaired.get() == 0))
+        && let Some(node) = healthy.iter().find(|node| {
+            is_ready(node)
+                && cluster
+                    .nodes()
+                    .iter()
+                    .all(|other| other.impaired.get() == 0)
+        })
     {
-        return Err(format!("node {} reports that it is ready without a quorum", node.number));
+        return Err(format!(
+            "node {} reports that it is ready without a quorum",
+            node.number
+        ));
     }
     healthy.retain(|_| has_quorum);
-    cluster.availability.set_servers(healthy.iter().map(|node| node.address()).collect());
-    for node in healthy.iter().filter(|_| cluster.availability.is_steady_since(now())) {
+    cluster
+        .availability
+        .set_servers(healthy.iter().map(|node| node.address()).collect());
+    for node in healthy
+        .iter()
+        .filter(|_| cluster.availability.is_steady_since(now()))
+    {
         let (number, state) = (node.number, voters::state(rows, node.number.into()));
         let is_in = state == Some(MemberState::Active)
             || node.may_drain.get() && state == Some(MemberState::Draining);
@@ -291,9 +398,16 @@ fn update_availability(cluster: &Cluster, view: &View) -> Result<(), String> {
 /// Excuses failures while too few drives work to read or to write, and while a member gives up its vote.
 fn excuse_by_drives(cluster: &Cluster, view: &View) {
     // A cluster that says what it tolerates has to know of every loss that it could detect.
-    let intact =
-        cluster.working_drives(if cluster.promises.get() > 0 { Loss::Detectable } else { Loss::Repaired });
-    if view.blobs.values().any(|blob| placement::shards_on(blob, &intact) < blob.k) {
+    let intact = cluster.working_drives(if cluster.promises.get() > 0 {
+        Loss::Detectable
+    } else {
+        Loss::Repaired
+    });
+    if view
+        .blobs
+        .values()
+        .any(|blob| placement::shards_on(blob, &intact) < blob.k)
+    {
         cluster.availability.lacked_shards_at.set(now());
     }
     if !view.topology.has_several_nodes() {
@@ -308,8 +422,18 @@ fn excuse_by_drives(cluster: &Cluster, view: &View) {
     };
     let is_whole = |node: &Rc<Node>| node.working_drives().len() == node.drives().len();
     // Without a quorum no node has to serve, but then none may report that it is ready.
-    let lacks_drives = !can_write && !cluster.nodes().iter().filter(|node| node.is_healthy()).all(is_whole);
-    if lacks_drives || view.members.iter().any(|member| member.record.state() == MemberState::Leaving) {
+    let lacks_drives = !can_write
+        && !cluster
+            .nodes()
+            .iter()
+            .filter(|node| node.is_healthy())
+            .all(is_whole);
+    if lacks_drives
+        || view
+            .members
+            .iter()
+            .any(|member| member.record.state() == MemberState::Leaving)
+    {
         cluster.availability.excuse(RECOVERY);
     }
 }
@@ -323,11 +447,19 @@ pub async fn audit(cluster: Rc<Cluster>) {
         if timeout(Duration::from_secs(3), repaired).await.is_ok() {
             sleep(Duration::from_millis(random.below(50))).await;
         } else {
-            let _ = timeout(Duration::from_secs(1), control::reached(reach::ACKNOWLEDGED)).await;
+            let _ = timeout(
+                Duration::from_secs(1),
+                control::reached(reach::ACKNOWLEDGED),
+            )
+            .await;
         }
         let (rows, nodes) = (cluster.rows(), cluster.nodes());
         let current = nodes.iter().filter(|node| !node.stale.get());
-        let remains = current.map(|node| CrashImage::of(node, random.one_in(2))).collect();
-        cluster.shared.verify(check::audit::check(&spare, &rows, remains).await);
+        let remains = current
+            .map(|node| CrashImage::of(node, random.one_in(2)))
+            .collect();
+        cluster
+            .shared
+            .verify(check::audit::check(&spare, &rows, remains).await);
     }
 }

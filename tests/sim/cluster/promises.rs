@@ -43,31 +43,55 @@ struct Promise {
 
 fn tolerated(status: &Status, level: Level) -> usize {
     let tolerates = &status.data.tolerates;
-    [tolerates.drives, tolerates.nodes, tolerates.hosts, tolerates.zones][level as usize] as usize
+    [
+        tolerates.drives,
+        tolerates.nodes,
+        tolerates.hosts,
+        tolerates.zones,
+    ][level as usize] as usize
 }
 
 async fn can_stop(at: &Node, node: &Node) -> Option<bool> {
-    let request = CanStopRequest { node: (at.id != node.id).then(|| node.number.to_string()) };
-    operator::call::<CanStop>(at, &request).await.ok().map(|verdict| verdict.can_stop)
+    let request = CanStopRequest {
+        node: (at.id != node.id).then(|| node.number.to_string()),
+    };
+    operator::call::<CanStop>(at, &request)
+        .await
+        .ok()
+        .map(|verdict| verdict.can_stop)
 }
 
 /// Whether the running voters are a quorum without the nodes of these drives.
 fn keeps_quorum(cluster: &Cluster, victims: &[DriveId]) -> bool {
     let mut left = cluster.nodes();
-    left.retain(|node| control::is_running(node.id) && victims.iter().all(|it| it.node() != node.number));
+    left.retain(|node| {
+        control::is_running(node.id) && victims.iter().all(|it| it.node() != node.number)
+    });
     voters::sets(&cluster.rows()).iter().all(|voters| {
-        2 * left.iter().filter(|node| voters.contains(&node.number.into())).count() > voters.len()
+        2 * left
+            .iter()
+            .filter(|node| voters.contains(&node.number.into()))
+            .count()
+            > voters.len()
     })
 }
 
 /// Returns how many domains may fail, whichever they are, without the loss of the quorum. A drive has no vote.
 fn quorum_tolerates(cluster: &Cluster, level: Level, topology: &Topology) -> usize {
-    let (mut domains, voters) =
-        (level.domains(topology), voters::sets(&cluster.rows()).pop().unwrap_or_default());
-    let votes = |drive: &&DriveId| voters.contains(&drive.node().into()) && cluster.is_running(drive.node());
-    domains
-        .sort_by_key(|it| Reverse(placement::node_count(&Vec::from_iter(it.iter().filter(votes).copied()))));
-    let keeps = |count: &usize| level == Level::Drive || keeps_quorum(cluster, &domains[..*count].concat());
+    let (mut domains, voters) = (
+        level.domains(topology),
+        voters::sets(&cluster.rows()).pop().unwrap_or_default(),
+    );
+    let votes = |drive: &&DriveId| {
+        voters.contains(&drive.node().into()) && cluster.is_running(drive.node())
+    };
+    domains.sort_by_key(|it| {
+        Reverse(placement::node_count(&Vec::from_iter(
+            it.iter().filter(votes).copied(),
+        )))
+    });
+    let keeps =
+        |count: &usize| level == Level::Drive || keeps_quorum(cluster, &domains[..*count].concat());
     (1..=domains.len()).take_while(keeps).count()
 }
 
@@ -83,8 +107,12 @@ async fn ask(
     let count = match victim {
         Some(victim) => can_stop(&at, victim).await.map_or(0, usize::from),
         None => {
-            let status = operator::call::<GetStatus>(&at, &StatusRequest::default()).await.ok();
-            status.filter(|status| status.data.is_current).map_or(0, |status| tolerated(&status, level))
+            let status = operator::call::<GetStatus>(&at, &StatusRequest::default())
+                .await
+                .ok();
+            status
+                .filter(|status| status.data.is_current)
+                .map_or(0, |status| tolerated(&status, level))
         }
     };
     let after = cluster.rows();
@@ -93,24 +121,40 @@ async fn ask(
     if count == 0 || has_changed {
         return Ok(None);
     }
-    let (topology, mut blobs, current) =
-        (Topology::of(&after), placement::blobs(&before), placement::blobs(&after));
+    let (topology, mut blobs, current) = (
+        Topology::of(&after),
+        placement::blobs(&before),
+        placement::blobs(&after),
+    );
     blobs.retain(|id, blob| current.get(id) == Some(blob));
     // A node needs some seconds to notice a failure.
     let has_noticed = cluster.availability.is_steady_since(asked) && at.is_healthy();
-    let running = cluster.nodes().into_iter().filter(|node| control::is_running(node.id));
-    let present: Vec<_> =
-        running.flat_map(|node| node.drives()).filter(|drive| drive.detached.get() == 0).collect();
+    let running = cluster
+        .nodes()
+        .into_iter()
+        .filter(|node| control::is_running(node.id));
+    let present: Vec<_> = running
+        .flat_map(|node| node.drives())
+        .filter(|drive| drive.detached.get() == 0)
+        .collect();
     // A data directory that was replaced as a drive is empty, but present.
     let is_present = |id: &DriveId| {
         id.number() == 0 && cluster.is_running(id.node()) || present.iter().any(|it| it.id == *id)
     };
-    let available: Vec<_> =
-        topology.sites.iter().map(|site| site.id).filter(|id| !has_noticed || is_present(id)).collect();
+    let available: Vec<_> = topology
+        .sites
+        .iter()
+        .map(|site| site.id)
+        .filter(|id| !has_noticed || is_present(id))
+        .collect();
     let mut domains = level.domains(&topology);
     if let Some(victim) = victim {
-        let victims: Vec<_> =
-            topology.sites.iter().map(|site| site.id).filter(|id| id.node() == victim.number).collect();
+        let victims: Vec<_> = topology
+            .sites
+            .iter()
+            .map(|site| site.id)
+            .filter(|id| id.node() == victim.number)
+            .collect();
         blobs.retain(|_, blob| placement::shards_on(blob, &victims) > 0);
         if has_noticed && !keeps_quorum(cluster, &victims) {
             return Err(format!(
@@ -118,9 +162,16 @@ async fn ask(
                 at.number, victim.number
             ));
         }
-        return Ok(Some(Promise { blobs, available, victims, stops_nodes: true }));
+        return Ok(Some(Promise {
+            blobs,
+            available,
+            victims,
+            stops_nodes: true,
+        }));
     }
-    let Some(fatal) = tolerance::fatal_failures(&blobs, &domains, &available) else { return Ok(None) };
+    let Some(fatal) = tolerance::fatal_failures(&blobs, &domains, &available) else {
+        return Ok(None);
+    };
     if fatal.len() <= count {
         return Err(format!(
             "node {} tolerates {count} of {level:?}, but not the loss of {fatal:?}",
@@ -128,12 +179,20 @@ async fn ask(
         ));
     }
     if has_noticed && quorum_tolerates(cluster, level, &topology) < count {
-        return Err(format!("node {} tolerates {count} of {level:?}, which costs the quorum", at.number));
+        return Err(format!(
+            "node {} tolerates {count} of {level:?}, which costs the quorum",
+            at.number
+        ));
     }
     domains.sort_by_cached_key(|_| random.number());
     let victims = if random.one_in(3) { domains } else { fatal }[..count].concat();
     let stops_nodes = level != Level::Drive && keeps_quorum(cluster, &victims);
-    Ok(Some(Promise { blobs, available, victims, stops_nodes }))
+    Ok(Some(Promise {
+        blobs,
+        available,
+        victims,
+        stops_nodes,
+    }))
 }
 
 impl Promise {
@@ -143,14 +202,25 @@ impl Promise {
         let (current, mut left) = (placement::blobs(&cluster.rows()), self.available.clone());
         left.retain(|drive| !self.victims.contains(drive));
         let mut detectable = cluster.drives();
-        detectable.retain(|drive| drive.loss.get() == Loss::Detectable && drive.detached.get() == 0);
+        detectable
+            .retain(|drive| drive.loss.get() == Loss::Detectable && drive.detached.get() == 0);
         for (id, blob) in &self.blobs {
             let mut damaged = blob.damaged;
-            for (at, (old, new)) in blob.shards().zip(current.get(id).unwrap_or(blob).shards()).enumerate() {
-                let was_lost = new.is_damaged && (old.drive, old.stored_as) == (new.drive, new.stored_as);
-                damaged |= u64::from(was_lost && detectable.iter().any(|drive| drive.id == old.drive)) << at;
+            for (at, (old, new)) in blob
+                .shards()
+                .zip(current.get(id).unwrap_or(blob).shards())
+                .enumerate()
+            {
+                let was_lost =
+                    new.is_damaged && (old.drive, old.stored_as) == (new.drive, new.stored_as);
+                damaged |=
+                    u64::from(was_lost && detectable.iter().any(|drive| drive.id == old.drive))
+                        << at;
             }
-            let blob = BlobRecord { damaged, ..blob.clone() };
+            let blob = BlobRecord {
+                damaged,
+                ..blob.clone()
+            };
             if placement::shards_on(&blob, &left) < blob.k {
                 return Err(format!(
                     "{:?} were said to be dispensable, but {left:?} lack {blob:?}",
@@ -168,7 +238,9 @@ impl Promise {
             &format!("{:?} are taken down, as the cluster allows", self.victims),
         );
         let (mut stopped, mut unplugged) = (cluster.nodes(), cluster.drives());
-        unplugged.retain(|drive| self.victims.contains(&drive.id) && !drive.is_system() && !self.stops_nodes);
+        unplugged.retain(|drive| {
+            self.victims.contains(&drive.id) && !drive.is_system() && !self.stops_nodes
+        });
         let stops = |node: &Rc<Node>, id: &DriveId| {
             id.node() == node.number && (self.stops_nodes || id.number() == 0)
         };
@@ -181,7 +253,10 @@ impl Promise {
         let _ = timeout(LONGEST_OUTAGE, cluster.availability.wait_until_steady()).await;
         let mut healthy = cluster.nodes();
         healthy.retain(|node| node.is_healthy());
-        if let Some(node) = healthy.get(random.index(healthy.len())).filter(|_| keeps_quorum(cluster, &[])) {
+        if let Some(node) = healthy
+            .get(random.index(healthy.len()))
+            .filter(|_| keeps_quorum(cluster, &[]))
+        {
             let _judged = cluster.probes.read_all(node.address()).await;
             Worker::fetch_all(&cluster.shared, node.address()).await;
         }
@@ -200,8 +275,14 @@ pub async fn take_at_its_word(cluster: &Cluster, random: &mut Random) -> Result<
     let victim = random.one_in(3).then(|| cluster.victim(random));
     cluster.promises.update(|count| count + 1);
     for _ in 0..QUESTIONS {
-        let level =
-            [Level::Drive, Level::Drive, Level::Node, Level::Node, Level::Host, Level::Zone][random.index(6)];
+        let level = [
+            Level::Drive,
+            Level::Drive,
+            Level::Node,
+            Level::Node,
+            Level::Host,
+            Level::Zone,
+        ][random.index(6)];
         if let Some(promise) = ask(cluster, victim.as_deref(), level, random).await? {
             promise.check(cluster)?;
             promise.test(cluster, random).await?;
@@ -216,23 +297,39 @@ pub async fn take_at_its_word(cluster: &Cluster, random: &mut Random) -> Result<
 /// Checks that a node of a settled cluster reports exactly what a scan of the records finds, and no problem unless a member is
 /// lost.
 pub async fn check_status(cluster: &Cluster, at: &Node, random: &mut Random) -> Result<(), String> {
-    let status =
-        operator::call::<GetStatus>(at, &StatusRequest::default()).await.map_err(|it| it.to_string())?;
+    let status = operator::call::<GetStatus>(at, &StatusRequest::default())
+        .await
+        .map_err(|it| it.to_string())?;
     let victim = cluster.victim(random);
     let verdict = can_stop(at, &victim).await;
     let (rows, data) = (cluster.rows(), &status.data);
-    let (topology, blobs, totals) =
-        (Topology::of(&rows), placement::blobs(&rows), census::check(&rows)?.totals);
+    let (topology, blobs, totals) = (
+        Topology::of(&rows),
+        placement::blobs(&rows),
+        census::check(&rows)?.totals,
+    );
     let is_whole = cluster.lost.get().is_none();
     // Every node has the master keys, though only some runs encrypt.
-    let is_problem =
-        |check: &&Check| check.status() != Severity::Ok && !check.message.contains("encryption is off");
+    let is_problem = |check: &&Check| {
+        check.status() != Severity::Ok && !check.message.contains("encryption is off")
+    };
     let problem = status.health.checks.iter().find(is_problem);
-    if is_whole != problem.is_none() || problem.is_some_and(|it| it.status() > status.health.status()) {
-        return Err(format!("the status is {:?}: {problem:?}", status.health.status()));
+    if is_whole != problem.is_none()
+        || problem.is_some_and(|it| it.status() > status.health.status())
+    {
+        return Err(format!(
+            "the status is {:?}: {problem:?}",
+            status.health.status()
+        ));
     }
     let (k, m) = topology.profile();
-    let counted = [&data.healthy, &data.misplaced, &data.degraded, &data.critical].map(|count| count.blobs);
+    let counted = [
+        &data.healthy,
+        &data.misplaced,
+        &data.degraded,
+        &data.critical,
+    ]
+    .map(|count| count.blobs);
     let is_exact = (data.buckets, data.objects, data.object_bytes)
         == (totals.buckets, totals.objects, totals.object_bytes)
         && data.profile == format!("{k}+{m}")
@@ -245,17 +342,24 @@ pub async fn check_status(cluster: &Cluster, at: &Node, random: &mut Random) -> 
     }
     let available = cluster.working_drives(Loss::Silent);
     for level in Level::ALL {
-        let (said, of_quorum) = (tolerated(&status, level), quorum_tolerates(cluster, level, &topology));
-        let found =
-            tolerance::tolerated(&blobs, &level.domains(&topology), &available).map(|it| it.min(of_quorum));
+        let (said, of_quorum) = (
+            tolerated(&status, level),
+            quorum_tolerates(cluster, level, &topology),
+        );
+        let found = tolerance::tolerated(&blobs, &level.domains(&topology), &available)
+            .map(|it| it.min(of_quorum));
         if found.is_some_and(|found| found != said) {
-            return Err(format!("the status tolerates {said} of {level:?}, but the records {found:?}"));
+            return Err(format!(
+                "the status tolerates {said} of {level:?}, but the records {found:?}"
+            ));
         }
     }
     let (own, others): (Vec<DriveId>, Vec<DriveId>) =
         available.iter().partition(|it| it.node() == victim.number);
     let is_safe = keeps_quorum(cluster, &own)
-        && blobs.values().all(|blob| placement::shards_on(blob, &others) >= blob.k);
+        && blobs
+            .values()
+            .all(|blob| placement::shards_on(blob, &others) >= blob.k);
     if verdict != Some(is_safe) {
         return Err(format!(
             "can-stop says {verdict:?} of node {}, but the records {is_safe}",

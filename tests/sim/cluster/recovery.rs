@@ -28,15 +28,22 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
         Fault::Membership,
         &format!("the cluster is recovered on member {}", survivor.number),
     );
-    let (others, had_voters) = (cluster.others(&survivor, random), voters::sets(&cluster.rows())[0].len());
+    let (others, had_voters) = (
+        cluster.others(&survivor, random),
+        voters::sets(&cluster.rows())[0].len(),
+    );
     if had_voters >= 3 && !random.one_in(3) {
         leave_behind(cluster, &survivor, &others, random).await?;
     }
     cluster.is_recovered.set(true);
     cluster.availability.set_servers(Vec::new());
-    cluster.nodes().iter().for_each(|node| node.power_off(true, random));
+    cluster
+        .nodes()
+        .iter()
+        .for_each(|node| node.power_off(true, random));
     let mut identity = survivor.identity();
-    (identity.record.lineage, identity.record.members) = (random.number().max(1), Default::default());
+    (identity.record.lineage, identity.record.members) =
+        (random.number().max(1), Default::default());
     survivor.set_identity(identity);
     if random.one_in(2) {
         let _interrupted = timeout(up_to(&[1, 20, 200], random), refound(&survivor)).await;
@@ -57,7 +64,9 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
         cluster.check_data_ids()?;
     }
     cluster.demand::<ConfirmRecovery>(&Empty {}).await?;
-    cluster.availability.set_servers(cluster.nodes().iter().map(|node| node.address()).collect());
+    cluster
+        .availability
+        .set_servers(cluster.nodes().iter().map(|node| node.address()).collect());
     cluster.probes.write_some(4).await;
     Ok(())
 }
@@ -74,7 +83,11 @@ async fn leave_behind(
     cluster.stop(survivor, random);
     cluster.stop(restarted, random);
     cluster.release(restarted);
-    let _cut_short = timeout(LAG_MAX, write_to_be_lost(&cluster.shared, restarted.address())).await;
+    let _cut_short = timeout(
+        LAG_MAX,
+        write_to_be_lost(&cluster.shared, restarted.address()),
+    )
+    .await;
     survivor.held.update(|count| count - 1);
     cluster.check_data_ids()
 }
@@ -84,24 +97,48 @@ async fn refound(node: &Rc<Node>) -> Result<(), String> {
     let (config, kv, id) = (node.group().wal, node.kv(), node.number.into());
     let apply = async move {
         // After an interruption the log may be gone, and the store has all of it.
-        offline::read_tail(&config, &*kv, id).await?.unwrap_or_default().apply(&kv).await?;
+        offline::read_tail(&config, &*kv, id)
+            .await?
+            .unwrap_or_default()
+            .apply(&kv)
+            .await?;
         kv.persist()
     };
     let failed = |error: raft::Error| format!("the recovery fails: {error}");
-    run_in_process(node, apply).await.ok_or("the recovery ends its process")?.map_err(failed)?;
+    run_in_process(node, apply)
+        .await
+        .ok_or("the recovery ends its process")?
+        .map_err(failed)?;
     node.delete_log(false);
     let (config, kv) = (node.group().wal, node.kv());
-    let own =
-        placement::members(&kv).into_iter().find(|member| member.number == node.number).expect("a member");
+    let own = placement::members(&kv)
+        .into_iter()
+        .find(|member| member.number == node.number)
+        .expect("a member");
     let write = async move { offline::refound(&config, &*kv, &own).await };
-    run_in_process(node, write).await.ok_or("the recovery ends its process")?.map_err(failed)
+    run_in_process(node, write)
+        .await
+        .ok_or("the recovery ends its process")?
+        .map_err(failed)
 }
 
 async fn readmit(cluster: &Cluster, issuer: &Node, node: Rc<Node>) -> Result<(), String> {
-    let member = || placement::members(&cluster.rows()).into_iter().find(|it| it.number == node.number);
-    let (token_id, record) =
-        ((1000 + u128::from(node.number)).to_be_bytes().into(), member().map(|it| it.record));
-    let join = Join { token_id, expires_ms: u64::MAX, member: record, readmit: true, ..Join::default() };
+    let member = || {
+        placement::members(&cluster.rows())
+            .into_iter()
+            .find(|it| it.number == node.number)
+    };
+    let (token_id, record) = (
+        (1000 + u128::from(node.number)).to_be_bytes().into(),
+        member().map(|it| it.record),
+    );
+    let join = Join {
+        token_id,
+        expires_ms: u64::MAX,
+        member: record,
+        readmit: true,
+        ..Join::default()
+    };
     let admitted = async {
         while member().is_some_and(|Member { record, .. }| record.is_detached) {
             let _retried = timeout(Duration::from_secs(5), propose(issuer, join.clone())).await;

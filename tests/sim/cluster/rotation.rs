@@ -17,7 +17,9 @@ use crate::operator;
 pub fn members(cluster: &Cluster) -> Vec<Rc<Node>> {
     let (mut nodes, members) = (cluster.nodes(), placement::members(&cluster.rows()));
     nodes.retain(|node| {
-        !members.iter().any(|it| it.number == node.number && it.record.state() == MemberState::Removed)
+        !members
+            .iter()
+            .any(|it| it.number == node.number && it.record.state() == MemberState::Removed)
     });
     nodes
 }
@@ -26,7 +28,10 @@ pub fn members(cluster: &Cluster) -> Vec<Rc<Node>> {
 pub async fn rotate(cluster: Rc<Cluster>) {
     let random = &mut control::random();
     while !cluster.shared.stop.get() {
-        if operator::call::<RotateCa>(&cluster.victim(random), &verbs::job(JobAction::Start)).await.is_ok() {
+        if operator::call::<RotateCa>(&cluster.victim(random), &verbs::job(JobAction::Start))
+            .await
+            .is_ok()
+        {
             control::record_fault(Fault::Operator, "the CA is rotated");
         }
         sleep(up_to(&[5000, 30_000], random)).await;
@@ -35,8 +40,14 @@ pub async fn rotate(cluster: Rc<Cluster>) {
 
 /// Checks that any two members could connect if they crashed now: each trusts the CA of the other's certificate.
 pub fn check_trust(cluster: &Cluster) -> Result<(), String> {
-    let identities: Vec<_> = members(cluster).iter().map(|node| node.identity()).collect();
-    for (one, other) in identities.iter().flat_map(|one| identities.iter().map(move |other| (one, other))) {
+    let identities: Vec<_> = members(cluster)
+        .iter()
+        .map(|node| node.identity())
+        .collect();
+    for (one, other) in identities
+        .iter()
+        .flat_map(|one| identities.iter().map(move |other| (one, other)))
+    {
         if !other.trusted().any(|ca| Some(ca) == one.trusted().next()) {
             return Err(format!(
                 "member {} does not trust the certificate of member {}",
@@ -49,11 +60,14 @@ pub fn check_trust(cluster: &Cluster) -> Result<(), String> {
 
 /// Checks that no rotation runs, and that every member trusts only the latest CA and has its key.
 pub fn check_finished(cluster: &Cluster) -> Result<(), String> {
-    let ca = raft::state::read::ca(&cluster.rows().snapshot()).map_err(|error| error.to_string())?;
+    let ca =
+        raft::state::read::ca(&cluster.rows().snapshot()).map_err(|error| error.to_string())?;
     let is_current = |node: &Rc<Node>| {
         let identity = node.identity();
         identity.ca_certificate == ca.certificate && identity.ca_of(&ca.certificate).is_some()
     };
     let is_finished = !ca.is_requested && (ca.round == 0 || cluster.nodes().iter().all(is_current));
-    is_finished.then_some(()).ok_or(format!("the rotation of the CA does not finish: {ca:?}"))
+    is_finished
+        .then_some(())
+        .ok_or(format!("the rotation of the CA does not finish: {ca:?}"))
 }

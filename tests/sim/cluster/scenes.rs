@@ -23,9 +23,16 @@ const SHORT_LOG_ENTRIES: u64 = 20;
 
 /// Plays a random scene that the cluster has enough voters for. `may_encrypt` says that nobody else changes the encryption
 /// settings in this run.
-pub async fn play(cluster: &Rc<Cluster>, may_encrypt: bool, random: &mut Random) -> Result<(), String> {
+pub async fn play(
+    cluster: &Rc<Cluster>,
+    may_encrypt: bool,
+    random: &mut Random,
+) -> Result<(), String> {
     mistakes::wait_for_voters(cluster).await?;
-    let leader = cluster.nodes().into_iter().find(|node| Some(node.number.into()) == cluster.leader());
+    let leader = cluster
+        .nodes()
+        .into_iter()
+        .find(|node| Some(node.number.into()) == cluster.leader());
     let Some(leader) = leader else { return Ok(()) };
     let voters = voters::sets(&cluster.rows()).pop().unwrap_or_default();
     let mut followers = cluster.others(&leader, random);
@@ -34,7 +41,8 @@ pub async fn play(cluster: &Rc<Cluster>, may_encrypt: bool, random: &mut Random)
     if !sentinel.put(leader.address()).await {
         return Ok(());
     }
-    if followers.len() >= 2 && cluster.setup.snapshot_every <= SHORT_LOG_ENTRIES && random.one_in(2) {
+    if followers.len() >= 2 && cluster.setup.snapshot_every <= SHORT_LOG_ENTRIES && random.one_in(2)
+    {
         learn_from_snapshots(cluster, &leader, &followers[0], may_encrypt).await;
         return Ok(());
     }
@@ -69,11 +77,15 @@ async fn check_answer_is_final(
     duration: Duration,
 ) -> Result<(), String> {
     let end = now() + duration;
-    let Some(status) = sentinel.delete(writer.address()).await else { return Ok(()) };
+    let Some(status) = sentinel.delete(writer.address()).await else {
+        return Ok(());
+    };
     let existed = sentinel.exists(reader.address()).await;
     sleep(end + Duration::from_secs(1) - now()).await;
     if existed == Some(true) && sentinel.exists(reader.address()).await == Some(false) {
-        return Err(format!("late write: a delete took effect after its answer {status} and a later read"));
+        return Err(format!(
+            "late write: a delete took effect after its answer {status} and a later read"
+        ));
     }
     Ok(())
 }
@@ -139,14 +151,21 @@ async fn freeze_the_leader(
     fault.await;
     cluster.shared.history.borrow_mut().end_freeze();
     if is_deleted && exists == Some(true) {
-        return Err("stale read: a leader that was paused returns an object that its successor has deleted"
-            .to_owned());
+        return Err(
+            "stale read: a leader that was paused returns an object that its successor has deleted"
+                .to_owned(),
+        );
     }
     Ok(())
 }
 
 /// Lets a follower learn the outcome of its own write, and then that the cluster encrypts, only from snapshots.
-async fn learn_from_snapshots(cluster: &Rc<Cluster>, leader: &Node, follower: &Rc<Node>, may_encrypt: bool) {
+async fn learn_from_snapshots(
+    cluster: &Rc<Cluster>,
+    leader: &Node,
+    follower: &Rc<Node>,
+    may_encrypt: bool,
+) {
     /// A key of the probes that hardly ever changes.
     const KEY: usize = 16;
     // By then the first requests of the other clients, whose commands would be mistaken for this one, have mostly ended.
@@ -166,10 +185,17 @@ async fn learn_from_snapshots(cluster: &Rc<Cluster>, leader: &Node, follower: &R
 /// Makes a follower deaf just when it has forwarded a command, until the entries that it lacks are purged.
 async fn fall_behind_the_log(cluster: &Rc<Cluster>, leader: &Node, follower: &Rc<Node>) {
     const CUT_OFF: Duration = Duration::from_secs(8);
-    if timeout(RECOVERY, control::reached("commands-forwarded")).await.is_err() {
+    if timeout(RECOVERY, control::reached("commands-forwarded"))
+        .await
+        .is_err()
+    {
         return;
     }
-    for other in cluster.nodes().iter().filter(|other| other.id != follower.id) {
+    for other in cluster
+        .nodes()
+        .iter()
+        .filter(|other| other.id != follower.id)
+    {
         control::partition_one_way(other.id, follower.id, CUT_OFF);
     }
     let fill_log = async {
@@ -177,6 +203,10 @@ async fn fall_behind_the_log(cluster: &Rc<Cluster>, leader: &Node, follower: &Rc
             Sentinel(cluster.shared.clone()).put(leader.address()).await;
         }
     };
-    zip(cluster.impair(std::slice::from_ref(follower), CUT_OFF, RECOVERY), fill_log).await;
+    zip(
+        cluster.impair(std::slice::from_ref(follower), CUT_OFF, RECOVERY),
+        fill_log,
+    )
+    .await;
     sleep(RECOVERY).await;
 }

@@ -12,7 +12,9 @@ use hamster::admin::api::{
 };
 
 use super::faults::SHUTDOWN_TIMEOUT;
-use super::{CONVERGE_TIMEOUT, Cluster, Node, drives, loss, promises, recovery, rotation, upgrade, verbs};
+use super::{
+    CONVERGE_TIMEOUT, Cluster, Node, drives, loss, promises, recovery, rotation, upgrade, verbs,
+};
 use crate::check::availability::DISK_RECOVERY;
 use crate::check::blobs::StopState;
 use crate::check::limits::NEXT_REPORT;
@@ -51,9 +53,13 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     upgrade::finish(cluster).await?;
     let (machines, lost) = (cluster.machines(), cluster.lost.get());
     if lost.is_none() {
-        cluster.eventually(|| rotation::check_finished(cluster)).await?;
+        cluster
+            .eventually(|| rotation::check_finished(cluster))
+            .await?;
     }
-    cluster.eventually(|| voters::check_settled(&cluster.rows(), &machines, lost)).await?;
+    cluster
+        .eventually(|| voters::check_settled(&cluster.rows(), &machines, lost))
+        .await?;
     if Topology::of(&cluster.rows()).ignores_pin() {
         cluster.demand::<ChangeProfile>(&auto_profile()).await?;
     }
@@ -74,7 +80,9 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     if lost.is_none() && random.one_in(4) {
         loss::check_statement(cluster, random).await?;
         cluster.eventually(|| check_drives_used(cluster)).await?;
-        cluster.eventually(|| check_redundancy(cluster, false)).await?;
+        cluster
+            .eventually(|| check_redundancy(cluster, false))
+            .await?;
         cluster.availability.wait_until_steady().await;
     }
     match random.index(6) {
@@ -86,7 +94,14 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
         1 | 2 => cluster.probes.stampede().await?,
         _ => {}
     }
-    cluster.eventually(|| cluster.nodes().iter().try_for_each(|node| check_idle(node, lost))).await?;
+    cluster
+        .eventually(|| {
+            cluster
+                .nodes()
+                .iter()
+                .try_for_each(|node| check_idle(node, lost))
+        })
+        .await?;
     if lost.is_none() && operator::wait_for_rotation(&machines).await? {
         restart_without_old_key(cluster).await?;
     }
@@ -105,18 +120,34 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     if lost.is_none() && random.one_in(4) {
         // A shard that moves in an entry which the survivor lacks would be lost, as it may be in a real recovery.
         sleep(SETTLE_TIME).await;
-        cluster.eventually(|| check_redundancy(cluster, false)).await?;
+        cluster
+            .eventually(|| check_redundancy(cluster, false))
+            .await?;
         recovery::run(cluster, random).await?;
-        cluster.eventually(|| voters::check_settled(&cluster.rows(), &machines, None)).await?;
+        cluster
+            .eventually(|| voters::check_settled(&cluster.rows(), &machines, None))
+            .await?;
         check_reads(cluster).await?;
     }
     sleep(SETTLE_TIME).await;
     cluster.eventually(|| check_drives_used(cluster)).await?;
-    cluster.eventually(|| check_redundancy(cluster, false)).await?;
+    cluster
+        .eventually(|| check_redundancy(cluster, false))
+        .await?;
     cluster.eventually(|| check_collected(cluster)).await?;
     let newest = applied_state(&cluster.rows()).last;
-    let agrees = || machines.iter().all(|machine| applied_state(&machine.kv()).last >= newest);
-    cluster.eventually(|| agrees().then_some(()).ok_or("a node does not apply the log".to_owned())).await?;
+    let agrees = || {
+        machines
+            .iter()
+            .all(|machine| applied_state(&machine.kv()).last >= newest)
+    };
+    cluster
+        .eventually(|| {
+            agrees()
+                .then_some(())
+                .ok_or("a node does not apply the log".to_owned())
+        })
+        .await?;
     cluster.check_data_ids()?;
     shut_down(cluster).await
 }
@@ -137,21 +168,34 @@ async fn heal(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     cluster.wait_until_ready().await?;
     cluster.availability.wait_until_steady().await;
     scrub(cluster).await?;
-    cluster.eventually(|| check_redundancy(cluster, false)).await?;
+    cluster
+        .eventually(|| check_redundancy(cluster, false))
+        .await?;
     for node in cluster.nodes() {
         node.damaged.set(false);
-        node.drives().iter().for_each(|drive| drive.loss.set(drive.loss.get().min(Loss::Repaired)));
+        node.drives()
+            .iter()
+            .for_each(|drive| drive.loss.set(drive.loss.get().min(Loss::Repaired)));
     }
     Ok(())
 }
 
 /// Scrubs all nodes that are up, and returns the report.
 async fn scrub(cluster: &Cluster) -> Result<ScrubReport, String> {
-    let mut report = cluster.demand::<Scrub>(&verbs::job(JobAction::Start)).await?;
+    let mut report = cluster
+        .demand::<Scrub>(&verbs::job(JobAction::Start))
+        .await?;
     retry(cluster, async || {
-        report = cluster.demand::<Scrub>(&verbs::job(JobAction::Show)).await?;
-        let finished = report.nodes.iter().filter(|node| node.finished && node.reachable).count();
-        let is_done = report.progress.state() == ProgressState::Done || cluster.lost.get().is_some();
+        report = cluster
+            .demand::<Scrub>(&verbs::job(JobAction::Show))
+            .await?;
+        let finished = report
+            .nodes
+            .iter()
+            .filter(|node| node.finished && node.reachable)
+            .count();
+        let is_done =
+            report.progress.state() == ProgressState::Done || cluster.lost.get().is_some();
         (is_done && finished == cluster.nodes().len())
             .then_some(())
             .ok_or(format!("the scrub does not end: {report:?}"))
@@ -178,34 +222,53 @@ pub(super) async fn retry(
 /// Pins the profile 1+1, so that blobs are re-encoded twice on their way back to the default. Returns whether it fits.
 async fn pin_two_copies(cluster: &Cluster) -> Result<bool, String> {
     control::record_fault(Fault::Operator, "profile 1+1");
-    let request = ProfileRequest { profile: Some("1+1".to_owned()), confirmed: true };
+    let request = ProfileRequest {
+        profile: Some("1+1".to_owned()),
+        confirmed: true,
+    };
     Ok(cluster.insist::<ChangeProfile>(&request).await?.is_ok())
 }
 
 /// Re-encodes all blobs to the cluster's profile, and checks that they have it once the cluster says so.
 async fn optimize(cluster: &Cluster) -> Result<(), String> {
-    cluster.demand::<Optimize>(&verbs::job(JobAction::Start)).await?;
-    retry(cluster, async || match cluster.demand::<Optimize>(&verbs::job(JobAction::Show)).await? {
-        progress if progress.state() == ProgressState::Done => Ok(()),
-        progress => Err(format!("optimize does not end: {progress:?}")),
+    cluster
+        .demand::<Optimize>(&verbs::job(JobAction::Start))
+        .await?;
+    retry(cluster, async || {
+        match cluster
+            .demand::<Optimize>(&verbs::job(JobAction::Show))
+            .await?
+        {
+            progress if progress.state() == ProgressState::Done => Ok(()),
+            progress => Err(format!("optimize does not end: {progress:?}")),
+        }
     })
     .await?;
     let rows = cluster.rows();
     let (topology, blobs) = (Topology::of(&rows), placement::blobs(&rows));
-    if let Some(blob) = blobs.values().find(|blob| (blob.k, blob.m) != topology.profile_of(blob)) {
+    if let Some(blob) = blobs
+        .values()
+        .find(|blob| (blob.k, blob.m) != topology.profile_of(blob))
+    {
         return Err(format!("optimize has left out {blob:?}"));
     }
     cluster.eventually(|| check_redundancy(cluster, true)).await
 }
 
 fn auto_profile() -> ProfileRequest {
-    ProfileRequest { profile: Some("auto".to_owned()), confirmed: true }
+    ProfileRequest {
+        profile: Some("auto".to_owned()),
+        confirmed: true,
+    }
 }
 
 /// Checks that each node comes to report the true state of the cluster.
 async fn check_statuses(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     for node in cluster.nodes() {
-        let checked = retry(cluster, async || promises::check_status(cluster, &node, random).await).await;
+        let checked = retry(cluster, async || {
+            promises::check_status(cluster, &node, random).await
+        })
+        .await;
         checked.map_err(|what| format!("{what}, at node {}", node.number))?;
     }
     Ok(())
@@ -213,16 +276,24 @@ async fn check_statuses(cluster: &Cluster, random: &mut Random) -> Result<(), St
 
 fn check_drives_used(cluster: &Cluster) -> Result<(), String> {
     let all_work = cluster.working_drives(Loss::Silent).len() == cluster.drives().len();
-    all_work.then_some(()).ok_or("a drive is not used".to_owned())
+    all_work
+        .then_some(())
+        .ok_or("a drive is not used".to_owned())
 }
 
 fn check_redundancy(cluster: &Cluster, is_optimized: bool) -> Result<(), String> {
     let (rows, live) = (cluster.rows(), live_drives(cluster));
     let topology = Topology::of(&rows);
-    if let Some(site) = topology.sites.iter().find(|site| site.is_draining && cluster.lost.get().is_none()) {
+    if let Some(site) = topology
+        .sites
+        .iter()
+        .find(|site| site.is_draining && cluster.lost.get().is_none())
+    {
         return Err(format!("{} is still draining", site.id));
     }
-    placement::blobs(&rows).values().try_for_each(|blob| topology.check_settled(blob, &live, is_optimized))
+    placement::blobs(&rows)
+        .values()
+        .try_for_each(|blob| topology.check_settled(blob, &live, is_optimized))
 }
 
 fn live_drives(cluster: &Cluster) -> Vec<DriveId> {
@@ -233,11 +304,21 @@ fn live_drives(cluster: &Cluster) -> Vec<DriveId> {
 fn check_collected(cluster: &Cluster) -> Result<(), String> {
     let lost = cluster.lost.get();
     let released = check::blobs::released(&cluster.rows())?;
-    if let Some(blob) = released.iter().find(|blob| blob.drives().any(|drive| Some(drive.node()) != lost)) {
+    if let Some(blob) = released
+        .iter()
+        .find(|blob| blob.drives().any(|drive| Some(drive.node()) != lost))
+    {
         return Err(format!("{blob:?} stays in the reclaim queue"));
     }
-    match cluster.nodes().iter().find(|node| lost.is_none() && !node.has_collected_orphans()) {
-        Some(node) => Err(format!("node {} does not finish collecting orphans", node.number)),
+    match cluster
+        .nodes()
+        .iter()
+        .find(|node| lost.is_none() && !node.has_collected_orphans())
+    {
+        Some(node) => Err(format!(
+            "node {} does not finish collecting orphans",
+            node.number
+        )),
         None => Ok(()),
     }
 }
@@ -245,8 +326,13 @@ fn check_collected(cluster: &Cluster) -> Result<(), String> {
 /// Checks that a node holds no resources, is ready, and reports no degraded blob unless a member is lost.
 fn check_idle(node: &Node, lost: Option<u16>) -> Result<(), String> {
     check::limits::check_idle(node).map_err(|what| format!("node {}: {what}", node.number))?;
-    let Some(registry) = node.registry() else { return Ok(()) };
-    let degraded: u64 = registry.redundancy().states[1..].iter().map(|count| count.blobs).sum();
+    let Some(registry) = node.registry() else {
+        return Ok(());
+    };
+    let degraded: u64 = registry.redundancy().states[1..]
+        .iter()
+        .map(|count| count.blobs)
+        .sum();
     let waits_for = registry.waits_for();
     if degraded > 0 && lost.is_none() || !waits_for.is_empty() {
         return Err(format!(
@@ -268,7 +354,10 @@ async fn check_reads(cluster: &Cluster) -> Result<(), String> {
         let mut worker = Worker::new(shared.clone(), 0, control::random());
         for key in shared.keys.clone() {
             if !can_get(&mut worker, key).await {
-                return Err(format!("liveness: {key:?} can't be read at node {}", node.number));
+                return Err(format!(
+                    "liveness: {key:?} can't be read at node {}",
+                    node.number
+                ));
             }
         }
         worker.check_versions().await;
@@ -286,8 +375,13 @@ async fn check_new_blobs(cluster: &Cluster) -> Result<(), String> {
     cluster.probes.write_some(5).await;
     let (rows, live) = (cluster.rows(), live_drives(cluster));
     let topology = Topology::of(&rows);
-    for (_, blob) in placement::blobs(&rows).iter().filter(|(id, _)| !before.contains_key(*id)) {
-        topology.check_settled(blob, &live, true).map_err(|what| format!("when it is new, {what}"))?;
+    for (_, blob) in placement::blobs(&rows)
+        .iter()
+        .filter(|(id, _)| !before.contains_key(*id))
+    {
+        topology
+            .check_settled(blob, &live, true)
+            .map_err(|what| format!("when it is new, {what}"))?;
     }
     Ok(())
 }
@@ -306,20 +400,37 @@ async fn restart_without_old_key(cluster: &Cluster) -> Result<(), String> {
 
 /// Checks that every key can be read with as many nodes down as its shards and the voters allow. This reads parity and rebuilt shards, which may be unread so
 /// far.
-async fn check_node_loss(cluster: &Cluster, node: &Node, random: &mut Random) -> Result<(), String> {
+async fn check_node_loss(
+    cluster: &Cluster,
+    node: &Node,
+    random: &mut Random,
+) -> Result<(), String> {
     let others = cluster.others(node, random);
     let rows = cluster.rows();
     let domains = Level::Node.domains(&Topology::of(&rows));
     let tolerated = tolerance::tolerated(&placement::blobs(&rows), &domains, &live_drives(cluster));
-    let count = tolerated.unwrap_or(1).clamp(1, (voters::voter_count(others.len() + 1) - 1) / 2);
+    let count = tolerated
+        .unwrap_or(1)
+        .clamp(1, (voters::voter_count(others.len() + 1) - 1) / 2);
     let (victims, left) = others.split_at(count - 1);
-    let victims: Vec<&Node> = victims.iter().map(|victim| &**victim).chain([node]).collect();
+    let victims: Vec<&Node> = victims
+        .iter()
+        .map(|victim| &**victim)
+        .chain([node])
+        .collect();
     control::record_fault(Fault::Crash, "as many nodes crash as the profile tolerates");
-    victims.iter().for_each(|victim| cluster.stop(victim, random));
+    victims
+        .iter()
+        .for_each(|victim| cluster.stop(victim, random));
     check_reads(cluster).await?;
     // A read must not give up on a slow shard that has no substitute.
-    let (latency, duration) = (Duration::from_millis(random.between(10, 120)), Duration::from_secs(3));
-    left[1..].iter().for_each(|holder| control::delay(holder.id, left[0].id, latency, duration));
+    let (latency, duration) = (
+        Duration::from_millis(random.between(10, 120)),
+        Duration::from_secs(3),
+    );
+    left[1..]
+        .iter()
+        .for_each(|holder| control::delay(holder.id, left[0].id, latency, duration));
     cluster.probes.read_all(left[0].address()).await?;
     victims.iter().for_each(|victim| cluster.release(victim));
     cluster.wait_until_ready().await
@@ -327,12 +438,18 @@ async fn check_node_loss(cluster: &Cluster, node: &Node, random: &mut Random) ->
 
 fn corrupt_large_blobs(victim: &Node) {
     for drive in victim.drives() {
-        drives::corrupt(victim, &drive, FLIPPED_BITS, |path| path.to_string_lossy().contains("extent-"));
+        drives::corrupt(victim, &drive, FLIPPED_BITS, |path| {
+            path.to_string_lossy().contains("extent-")
+        });
     }
 }
 
 fn corrupt_reads(cluster: &Cluster) -> u64 {
-    cluster.machines().iter().map(|machine| check::corruption::corrupt_reads(machine)).sum()
+    cluster
+        .machines()
+        .iter()
+        .map(|machine| check::corruption::corrupt_reads(machine))
+        .sum()
 }
 
 /// Corrupts large blobs at one node. Checks that a scrub and repair leave no corruption for clients to find.
@@ -345,13 +462,19 @@ async fn check_scrub(cluster: &Cluster, victim: &Node, random: &mut Random) -> R
     sleep(NEXT_REPORT).await;
     match corrupt_reads(cluster) - before {
         0 => Ok(()),
-        found => Err(format!("{found} reads find corruption after a scrub and repair")),
+        found => Err(format!(
+            "{found} reads find corruption after a scrub and repair"
+        )),
     }
 }
 
 /// Gives a drive bad sectors that it retries for so long that it counts as hung. Checks that their shards are recorded as damaged
 /// and rebuilt all the same, so that a scrub comes to skip nothing.
-async fn check_stalling_sectors(cluster: &Cluster, victim: &Node, random: &mut Random) -> Result<(), String> {
+async fn check_stalling_sectors(
+    cluster: &Cluster,
+    victim: &Node,
+    random: &mut Random,
+) -> Result<(), String> {
     let drive = victim.any_drive(random);
     if drive.is_system() {
         return Ok(());
@@ -361,17 +484,25 @@ async fn check_stalling_sectors(cluster: &Cluster, victim: &Node, random: &mut R
     cluster.availability.excuse(DISK_RECOVERY);
     control::set_retry_time(drive.disk, SECTOR_RETRY_TIME);
     for _ in 0..STALLING_SECTORS {
-        control::spoil_page(drive.disk, |path| path.to_string_lossy().contains("extent-"));
+        control::spoil_page(drive.disk, |path| {
+            path.to_string_lossy().contains("extent-")
+        });
     }
     let mut passes = 0;
     loop {
         let report = scrub(cluster).await?;
-        if report.nodes.iter().all(|node| node.skipped + node.damaged == 0) {
+        if report
+            .nodes
+            .iter()
+            .all(|node| node.skipped + node.damaged == 0)
+        {
             break;
         }
         passes += 1;
         if passes == STALLING_PASSES_MAX {
-            return Err(format!("liveness: shards on stalling sectors are not repaired: {report:?}"));
+            return Err(format!(
+                "liveness: shards on stalling sectors are not repaired: {report:?}"
+            ));
         }
         sleep(2 * SETTLE_TIME).await;
     }
@@ -401,7 +532,10 @@ async fn check_read_repair(cluster: &Cluster, victim: &Node) -> Result<(), Strin
 /// Shuts the leader down, and checks that another node leads sooner than an election timeout would allow.
 async fn check_handover(cluster: &Cluster) -> Result<(), String> {
     let old = cluster.leader();
-    let leader = cluster.nodes().into_iter().find(|node| Some(node.number.into()) == old);
+    let leader = cluster
+        .nodes()
+        .into_iter()
+        .find(|node| Some(node.number.into()) == old);
     let Some(leader) = leader else { return Ok(()) };
     if cluster.lost.get().is_some() || voters::sets(&cluster.rows())[0].len() < 3 {
         return Ok(());
@@ -411,7 +545,10 @@ async fn check_handover(cluster: &Cluster) -> Result<(), String> {
     leader.shut_down(SHUTDOWN_TIMEOUT).await;
     while cluster.leader() == old {
         if began.elapsed() > HANDOVER_TIME {
-            return Err(format!("the leader {} has stopped without handing over", leader.number));
+            return Err(format!(
+                "the leader {} has stopped without handing over",
+                leader.number
+            ));
         }
         sleep(Duration::from_millis(20)).await;
     }
@@ -430,8 +567,13 @@ async fn shut_down(cluster: &Cluster) -> Result<(), String> {
     for node in cluster.nodes() {
         let failed = |what| format!("node {}: {what}", node.number);
         // A shard is known to be an orphan only if its writer confirms it or has been removed.
-        let left = StopState { settled: true, clean: cluster.lost.get().is_none() };
-        check::stopped_node(&node, None, left).await.map_err(failed)?;
+        let left = StopState {
+            settled: true,
+            clean: cluster.lost.get().is_none(),
+        };
+        check::stopped_node(&node, None, left)
+            .await
+            .map_err(failed)?;
         check::log::check(&node).await.map_err(failed)?;
     }
     Ok(())

@@ -18,7 +18,9 @@ use crate::workload::{BUCKET, Tenants};
 
 /// The cluster's generation according to the newest rows.
 pub fn generation(cluster: &Cluster) -> u32 {
-    raft::state::read::settings(&cluster.rows().snapshot()).expect("the rows are valid").generation()
+    raft::state::read::settings(&cluster.rows().snapshot())
+        .expect("the rows are valid")
+        .generation()
 }
 
 /// Restarts some nodes, one after the other: mostly with the new version, and sometimes with the old one again.
@@ -30,10 +32,17 @@ pub async fn step(cluster: Rc<Cluster>) {
         if generation(&cluster) == GENERATION || rolls_back && !random.one_in(3) {
             continue;
         }
-        control::record_fault(Fault::Operator, &format!("member {} changes its version", node.number));
+        control::record_fault(
+            Fault::Operator,
+            &format!("member {} changes its version", node.number),
+        );
         cluster.generation.set(GENERATION);
         cluster.stop(&node, random);
-        node.generation.set(if rolls_back { FIRST_GENERATION } else { GENERATION });
+        node.generation.set(if rolls_back {
+            FIRST_GENERATION
+        } else {
+            GENERATION
+        });
         node.is_rolled_back.set(rolls_back);
         sleep(up_to(&[10, 3000], random)).await;
         cluster.release(&node);
@@ -45,12 +54,23 @@ pub async fn step(cluster: Rc<Cluster>) {
 pub async fn then_serve_tenants(cluster: Rc<Cluster>) {
     while generation(&cluster) < GENERATION && !cluster.shared.stop.get() {
         // The gate must refuse this command.
-        let no_quota = QuotaRequest { bucket: BUCKET.to_owned(), bytes: Some(0), objects: None };
-        let _ = operator::call::<ChangeQuota>(&cluster.victim(&mut control::random()), &no_quota).await;
+        let no_quota = QuotaRequest {
+            bucket: BUCKET.to_owned(),
+            bytes: Some(0),
+            objects: None,
+        };
+        let _ =
+            operator::call::<ChangeQuota>(&cluster.victim(&mut control::random()), &no_quota).await;
         sleep(Duration::from_secs(2)).await;
     }
     let (shared, availability) = (cluster.shared.clone(), cluster.availability.clone());
-    Tenants { shared, availability, machines: Box::new(move || cluster.machines()) }.run().await;
+    Tenants {
+        shared,
+        availability,
+        machines: Box::new(move || cluster.machines()),
+    }
+    .run()
+    .await;
 }
 
 /// Whether a node has exited because the upgrade ended while it was rolled back. It then gets the new version again.
@@ -65,7 +85,11 @@ pub fn is_too_old(cluster: &Cluster, node: &Node, exit: &str) -> bool {
 /// Upgrades the remaining nodes if an upgrade has begun, and checks that the generation rises and the old buckets are counted.
 pub async fn finish(cluster: &Cluster) -> Result<(), String> {
     let wanted = cluster.generation.get();
-    for node in cluster.nodes().iter().filter(|node| node.generation.get() < wanted) {
+    for node in cluster
+        .nodes()
+        .iter()
+        .filter(|node| node.generation.get() < wanted)
+    {
         cluster.stop(node, &mut control::random());
         node.generation.set(wanted);
         cluster.release(node);
@@ -75,11 +99,17 @@ pub async fn finish(cluster: &Cluster) -> Result<(), String> {
     // A lost member counts with its last generation.
     let has_risen = || generation(cluster) == wanted || cluster.lost.get().is_some();
     cluster
-        .eventually(|| has_risen().then_some(()).ok_or(format!("the generation does not become {wanted}")))
+        .eventually(|| {
+            has_risen()
+                .then_some(())
+                .ok_or(format!("the generation does not become {wanted}"))
+        })
         .await?;
     cluster
         .eventually(|| match usage::check(&cluster.rows())? {
-            left @ 1.. if generation(cluster) == GENERATION => Err(format!("{left} buckets are not counted")),
+            left @ 1.. if generation(cluster) == GENERATION => {
+                Err(format!("{left} buckets are not counted"))
+            }
             _ => Ok(()),
         })
         .await

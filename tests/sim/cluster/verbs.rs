@@ -7,8 +7,8 @@ use std::time::Duration;
 use engine::io::sim::{Fault, Random, control};
 use engine::io::{now, sleep};
 use hamster::admin::api::{
-    ChangeProfile, ChangeRequest, Drain, GetRemovalProgress, JobAction, JobRequest, Operation, Optimize,
-    ProfileRequest, ProgressState, Remove, Scrub, Target, Tune, TuneRequest, Undrain,
+    ChangeProfile, ChangeRequest, Drain, GetRemovalProgress, JobAction, JobRequest, Operation,
+    Optimize, ProfileRequest, ProgressState, Remove, Scrub, Target, Tune, TuneRequest, Undrain,
 };
 use hamster::cluster::{ErrorCode, RpcResult};
 use raft::state::record::{DriveState, MemberState};
@@ -31,7 +31,9 @@ impl Cluster {
         let (began, mut random) = (now(), control::random());
         loop {
             match operator::call::<O>(&self.victim(&mut random), request).await {
-                Err(error) if matches!(error.code(), ErrorCode::Unavailable | ErrorCode::Removed) => {
+                Err(error)
+                    if matches!(error.code(), ErrorCode::Unavailable | ErrorCode::Removed) =>
+                {
                     if began.elapsed() > CONVERGE_TIMEOUT || self.has_failed() {
                         return Err(format!("liveness: no node answers {}: {error}", O::NAME));
                     }
@@ -46,31 +48,45 @@ impl Cluster {
     }
 
     /// Calls an operation that the cluster has no reason to refuse.
-    pub(super) async fn demand<O: Operation>(&self, request: &O::Request) -> Result<O::Response, String> {
-        self.insist::<O>(request).await?.map_err(|error| format!("{} is refused: {error}", O::NAME))
+    pub(super) async fn demand<O: Operation>(
+        &self,
+        request: &O::Request,
+    ) -> Result<O::Response, String> {
+        self.insist::<O>(request)
+            .await?
+            .map_err(|error| format!("{} is refused: {error}", O::NAME))
     }
 
     /// Makes repair so fast that it delays nothing.
     pub(super) async fn hurry(&self) -> Result<(), String> {
-        let request =
-            TuneRequest { repair_rate: Some(FAST_REPAIR), scrub_rate: Some(0), ..TuneRequest::default() };
+        let request = TuneRequest {
+            repair_rate: Some(FAST_REPAIR),
+            scrub_rate: Some(0),
+            ..TuneRequest::default()
+        };
         self.demand::<Tune>(&request).await.map(drop)
     }
 
     /// Whether the rows show a node or a drive as removed.
     fn is_removed(&self, Target { node, drive }: Target) -> bool {
         let mut members = placement::members(&self.rows()).into_iter();
-        members.find(|member| u32::from(member.number) == node).is_some_and(|member| {
-            let mut drives = member.record.drives.iter();
-            member.record.state() == MemberState::Removed
-                || drives.any(|it| Some(it.number) == drive && it.state() == DriveState::Removed)
-        })
+        members
+            .find(|member| u32::from(member.number) == node)
+            .is_some_and(|member| {
+                let mut drives = member.record.drives.iter();
+                member.record.state() == MemberState::Removed
+                    || drives
+                        .any(|it| Some(it.number) == drive && it.state() == DriveState::Removed)
+            })
     }
 }
 
 /// Names a node, or a drive of it.
 pub fn target(node: u16, drive: Option<u16>) -> Target {
-    Target { node: node.into(), drive: drive.map(u32::from) }
+    Target {
+        node: node.into(),
+        drive: drive.map(u32::from),
+    }
 }
 
 fn change(target: Target) -> ChangeRequest {
@@ -85,19 +101,30 @@ fn change(target: Target) -> ChangeRequest {
 
 /// Builds the request that starts or cancels a job.
 pub fn job(action: JobAction) -> JobRequest {
-    JobRequest { action: action.into(), confirmed: true }
+    JobRequest {
+        action: action.into(),
+        confirmed: true,
+    }
 }
 
 /// Uses one verb, and returns when a drain that it began has ended.
 pub async fn act(cluster: &Cluster, node: Rc<Node>, random: &mut Random) -> Result<(), String> {
-    let action = job(if random.one_in(4) { JobAction::Cancel } else { JobAction::Start });
+    let action = job(if random.one_in(4) {
+        JobAction::Cancel
+    } else {
+        JobAction::Start
+    });
     match (random.index(12), cluster.lost.get()) {
         (0..4, _) => promises::take_at_its_word(cluster, random).await,
         (4..8, Some(lost)) if !cluster.is_growing.get() => remove_lost(cluster, lost, random).await,
         // The drives that are left may have no room for the shards.
         (4..8, Some(_)) => Ok(()),
         (4 | 5, None) => {
-            let more = if random.one_in(4) { cluster.others(&node, random) } else { Vec::new() };
+            let more = if random.one_in(4) {
+                cluster.others(&node, random)
+            } else {
+                Vec::new()
+            };
             for node in [node].into_iter().chain(more) {
                 drain_node(cluster, &node, random).await?;
             }
@@ -105,9 +132,13 @@ pub async fn act(cluster: &Cluster, node: Rc<Node>, random: &mut Random) -> Resu
         }
         (6 | 7, None) => drain_drive(cluster, &node, random).await,
         (8, _) => {
-            let profile = ["auto", "1+1", "2+1", "1+2", "2+2", "3+1", "3+2", "4+2"][random.index(8)];
+            let profile =
+                ["auto", "1+1", "2+1", "1+2", "2+2", "3+1", "3+2", "4+2"][random.index(8)];
             control::record_fault(Fault::Operator, &format!("profile {profile}"));
-            let request = ProfileRequest { profile: Some(profile.to_owned()), confirmed: true };
+            let request = ProfileRequest {
+                profile: Some(profile.to_owned()),
+                confirmed: true,
+            };
             cluster.insist::<ChangeProfile>(&request).await.map(drop)
         }
         (9, _) => cluster.insist::<Optimize>(&action).await.map(drop),
@@ -131,7 +162,9 @@ async fn tune(cluster: &Cluster, node: &Node, random: &mut Random) -> Result<(),
     }
     control::record_fault(Fault::Operator, &format!("{request:?}"));
     match cluster.insist::<Tune>(&request).await? {
-        Err(error) if error.code() != ErrorCode::NotFound => Err(format!("{request:?} is refused: {error}")),
+        Err(error) if error.code() != ErrorCode::NotFound => {
+            Err(format!("{request:?} is refused: {error}"))
+        }
         _ => Ok(()),
     }
 }
@@ -139,7 +172,10 @@ async fn tune(cluster: &Cluster, node: &Node, random: &mut Random) -> Result<(),
 /// Whether every drive that the test has created is on record.
 fn knows_all_drives(cluster: &Cluster) -> bool {
     let sites = Topology::of(&cluster.rows()).sites;
-    cluster.drives().iter().all(|drive| sites.iter().any(|site| site.id == drive.id))
+    cluster
+        .drives()
+        .iter()
+        .all(|drive| sites.iter().any(|site| site.id == drive.id))
 }
 
 async fn drain_node(cluster: &Cluster, node: &Node, random: &mut Random) -> Result<(), String> {
@@ -148,7 +184,8 @@ async fn drain_node(cluster: &Cluster, node: &Node, random: &mut Random) -> Resu
     }
     node.is_leaving.set(true);
     // The last node must neither lose data nor have a wrong clock.
-    let is_unsafe = cluster.losing.get() > 0 || now() <= cluster.availability.wrong_clock_until.get();
+    let is_unsafe =
+        cluster.losing.get() > 0 || now() <= cluster.availability.wrong_clock_until.get();
     let mut has_left = false;
     if !(cluster.may_be_alone() && is_unsafe) {
         node.may_drain.set(true);
@@ -156,15 +193,30 @@ async fn drain_node(cluster: &Cluster, node: &Node, random: &mut Random) -> Resu
     }
     node.is_leaving.set(has_left);
     let is_settled = || node.is_gone.get() == has_left;
-    cluster.eventually(|| is_settled().then_some(()).ok_or("a removed node stays".to_owned())).await
+    cluster
+        .eventually(|| {
+            is_settled()
+                .then_some(())
+                .ok_or("a removed node stays".to_owned())
+        })
+        .await
 }
 
 async fn drain_drive(cluster: &Cluster, node: &Node, random: &mut Random) -> Result<(), String> {
-    let (drive, staying) =
-        (node.any_drive(random), node.drives().iter().filter(|drive| drive.stays()).count());
+    let (drive, staying) = (
+        node.any_drive(random),
+        node.drives().iter().filter(|drive| drive.stays()).count(),
+    );
     if drive.stays() && staying > 1 && knows_all_drives(cluster) {
         drive.is_leaving.set(true);
-        drive.is_leaving.set(drain(cluster, target(node.number, Some(drive.id.number())), random).await?);
+        drive.is_leaving.set(
+            drain(
+                cluster,
+                target(node.number, Some(drive.id.number())),
+                random,
+            )
+            .await?,
+        );
     }
     Ok(())
 }
@@ -185,7 +237,10 @@ async fn drain(cluster: &Cluster, target: Target, random: &mut Random) -> Result
     sleep(2 * monitor::INTERVAL + up_to(&[10, 1000, 5000], random)).await;
     if !is_hasty && random.one_in(3) {
         control::record_fault(Fault::Operator, &format!("{target:?} is undrained"));
-        return cluster.insist::<Undrain>(&change(target)).await.map(|_| false);
+        return cluster
+            .insist::<Undrain>(&change(target))
+            .await
+            .map(|_| false);
     }
     remove(cluster, target, false, random).await.map(|()| true)
 }
@@ -212,9 +267,14 @@ pub async fn remove(
                 progress => format!("{progress:?}"),
             }
         } else {
-            let request = ChangeRequest { force: force && !has_hurried, confirmed: true, ..change(target) };
+            let request = ChangeRequest {
+                force: force && !has_hurried,
+                confirmed: true,
+                ..change(target)
+            };
             let answer = cluster.insist::<Remove>(&request).await?;
-            is_accepted = answer.as_ref().is_ok_and(|report| report.applied) || is_leaving(cluster, target);
+            is_accepted =
+                answer.as_ref().is_ok_and(|report| report.applied) || is_leaving(cluster, target);
             format!("{answer:?}")
         };
         if began.elapsed() > CONVERGE_TIMEOUT || cluster.has_failed() {
@@ -226,7 +286,9 @@ pub async fn remove(
         sleep(up_to(&[100, 2000], random)).await;
     }
     let is_removed = cluster.is_removed(target);
-    is_removed.then_some(()).ok_or(format!("the removal of {target:?} is reported as done too early"))
+    is_removed.then_some(()).ok_or(format!(
+        "the removal of {target:?} is reported as done too early"
+    ))
 }
 
 /// Drains and removes the member that is lost.
@@ -234,7 +296,10 @@ pub async fn remove_lost(cluster: &Cluster, lost: u16, random: &mut Random) -> R
     if cluster.is_removing_lost.replace(true) {
         return Ok(());
     }
-    control::record_fault(Fault::Operator, &format!("the lost member {lost} is drained and removed"));
+    control::record_fault(
+        Fault::Operator,
+        &format!("the lost member {lost} is drained and removed"),
+    );
     cluster.demand::<Drain>(&change(target(lost, None))).await?;
     remove(cluster, target(lost, None), random.one_in(3), random).await?;
     cluster.lost.set(None);
@@ -246,8 +311,13 @@ pub async fn remove_lost(cluster: &Cluster, lost: u16, random: &mut Random) -> R
 pub async fn tidy_up(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     for member in placement::members(&cluster.rows()) {
         let (number, record) = (member.number, member.record);
-        let draining = record.drives.iter().filter(|it| it.state() == DriveState::Draining && !it.is_retired);
-        let mut targets: Vec<Target> = draining.map(|it| target(number, Some(it.number as u16))).collect();
+        let draining = record
+            .drives
+            .iter()
+            .filter(|it| it.state() == DriveState::Draining && !it.is_retired);
+        let mut targets: Vec<Target> = draining
+            .map(|it| target(number, Some(it.number as u16)))
+            .collect();
         match record.state() {
             MemberState::Removed => continue,
             MemberState::Joining => remove(cluster, target(number, None), false, random).await?,

@@ -33,15 +33,22 @@ impl Worker {
 
     async fn create_bucket(&mut self) {
         let invoked = self.shared.tick();
-        let (outcome, _) = self.call(&Request::new("PUT", BUCKET.to_owned()), &[OK]).await;
+        let (outcome, _) = self
+            .call(&Request::new("PUT", BUCKET.to_owned()), &[OK])
+            .await;
         self.record(BUCKET, Action::Write(ValueId::OPEN), invoked, outcome);
     }
 
     async fn delete_bucket(&mut self) {
         let invoked = self.shared.tick();
         let request = Request::new("DELETE", BUCKET.to_owned());
-        let (outcome, response) = self.call(&request, &[NO_CONTENT, NO_BUCKET, NOT_EMPTY]).await;
-        match response.filter(|_| outcome == Outcome::Done).map(|response| response.status) {
+        let (outcome, response) = self
+            .call(&request, &[NO_CONTENT, NO_BUCKET, NOT_EMPTY])
+            .await;
+        match response
+            .filter(|_| outcome == Outcome::Done)
+            .map(|response| response.status)
+        {
             Some(404) => self.record(BUCKET, Action::Read(None), invoked, outcome),
             Some(409) => {
                 self.record(BUCKET, Action::Read(Some(ValueId::OPEN)), invoked, outcome);
@@ -58,7 +65,9 @@ impl Worker {
 
     async fn head_bucket(&mut self) {
         let invoked = self.shared.tick();
-        let (outcome, response) = self.call(&Request::new("HEAD", BUCKET.to_owned()), &[OK, NO_BUCKET]).await;
+        let (outcome, response) = self
+            .call(&Request::new("HEAD", BUCKET.to_owned()), &[OK, NO_BUCKET])
+            .await;
         let exists = response.is_some_and(|response| response.status == 200);
         self.record_exists(exists, invoked, outcome);
     }
@@ -70,14 +79,20 @@ impl Worker {
         let listed = elements(&text, "Name");
         self.record_exists(listed.contains(&"other"), invoked, outcome);
         if outcome == Outcome::Done && !listed.contains(&super::BUCKET) {
-            self.shared.violation(format!("a list of all buckets shows only {listed:?}"));
+            self.shared
+                .violation(format!("a list of all buckets shows only {listed:?}"));
         }
     }
 
     /// Records whether a response showed that the bucket exists.
     fn record_exists(&self, exists: bool, invoked: u64, outcome: Outcome) {
         if outcome == Outcome::Done {
-            self.record(BUCKET, Action::Read(exists.then_some(ValueId::OPEN)), invoked, outcome);
+            self.record(
+                BUCKET,
+                Action::Read(exists.then_some(ValueId::OPEN)),
+                invoked,
+                outcome,
+            );
         }
     }
 
@@ -89,7 +104,12 @@ impl Worker {
     }
 
     async fn delete_inside(&mut self) {
-        self.change(&Request::new("DELETE", KEY.to_owned()), Action::Delete, NO_CONTENT).await;
+        self.change(
+            &Request::new("DELETE", KEY.to_owned()),
+            Action::Delete,
+            NO_CONTENT,
+        )
+        .await;
     }
 
     /// Changes the key, if the bucket exists.
@@ -107,10 +127,13 @@ impl Worker {
         let invoked = self.shared.tick();
         let request = Request::new("GET", KEY.to_owned());
         let (outcome, response) = self.call(&request, &[OK, NO_KEY, NO_BUCKET]).await;
-        let Some(response) = response.filter(|_| outcome == Outcome::Done) else { return };
+        let Some(response) = response.filter(|_| outcome == Outcome::Done) else {
+            return;
+        };
         let mut found = None;
         if response.status == 200 {
-            let read = durability::check_get(&self.shared.values.borrow(), KEY, &response, Span::All);
+            let read =
+                durability::check_get(&self.shared.values.borrow(), KEY, &response, Span::All);
             found = self.shared.verify(read);
         }
         let exists = response.code() != NO_BUCKET.1;

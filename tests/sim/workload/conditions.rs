@@ -4,8 +4,8 @@
 use engine::io::sim::control;
 
 use super::{
-    CONFLICT, Expected, FAILED_CONDITION, NO_CONTENT, NO_KEY, NOT_MODIFIED, OK, Outcome, Worker, object,
-    quoted,
+    CONFLICT, Expected, FAILED_CONDITION, NO_CONTENT, NO_KEY, NOT_MODIFIED, OK, Outcome, Worker,
+    object, quoted,
 };
 use crate::check::durability::{self, Span};
 use crate::check::modified::ORDINARY_SKEW;
@@ -88,7 +88,14 @@ impl Worker {
     /// Draws a condition on the value last seen at a key; `None` if none was seen.
     pub(super) fn condition(&mut self, key: &'static str) -> Option<Condition> {
         let known = self.shared.seen.borrow().get(key).copied()?;
-        let time = self.shared.history.borrow().observations.get(key)?.last()?.modified_s;
+        let time = self
+            .shared
+            .history
+            .borrow()
+            .observations
+            .get(key)?
+            .last()?
+            .modified_s;
         Some(match self.random.below(4) {
             0 => Condition::Is(known),
             1 => Condition::IsNot(known, time),
@@ -107,15 +114,21 @@ impl Worker {
 
     /// Deletes a key if it still holds the value last seen there.
     pub(super) async fn delete_if_match(&mut self, key: &'static str) {
-        let Some(known) = self.shared.seen.borrow().get(key).copied() else { return };
+        let Some(known) = self.shared.seen.borrow().get(key).copied() else {
+            return;
+        };
         let (request, varies) = {
             let values = self.shared.values.borrow();
             let request = Request::new("DELETE", object(key));
-            (Condition::Is(known).add_to(request, "", &values), values.varies(known))
+            (
+                Condition::Is(known).add_to(request, "", &values),
+                values.varies(known),
+            )
         };
         let invoked = self.shared.tick();
-        let (outcome, response) =
-            self.call(&request, &[NO_CONTENT, NO_KEY, FAILED_CONDITION, CONFLICT]).await;
+        let (outcome, response) = self
+            .call(&request, &[NO_CONTENT, NO_KEY, FAILED_CONDITION, CONFLICT])
+            .await;
         let action = match response.map(|response| response.status) {
             Some(404) => Action::Read(None),
             Some(409) => self.conflicted(Some(known)),
@@ -146,7 +159,9 @@ impl Worker {
         let refusal = condition.map_or(OK, Condition::refusal);
         let invoked = self.shared.tick();
         let (outcome, response) = self.call(&request, &[OK, NO_KEY, refusal]).await;
-        let Some(response) = response.filter(|_| outcome == Outcome::Done) else { return };
+        let Some(response) = response.filter(|_| outcome == Outcome::Done) else {
+            return;
+        };
         let action = match (response.status, condition) {
             (404, _) => Action::Read(None),
             (200, _) => Action::Read(self.verify_read(key, &request, &response, invoked)),
@@ -160,7 +175,9 @@ impl Worker {
             && !(response.status == 200 && condition.may_be_ignored())
         {
             let (status, headers) = (response.status, &response.headers);
-            self.shared.violation(format!("{key:?} returned {status} under {condition:?}: {headers:?}"));
+            self.shared.violation(format!(
+                "{key:?} returned {status} under {condition:?}: {headers:?}"
+            ));
         }
         self.record(key, action, invoked, Outcome::Done);
     }
@@ -173,12 +190,15 @@ impl Worker {
             .header("x-amz-object-attributes", WANTED.to_owned());
         let invoked = self.shared.tick();
         let (outcome, response) = self.call(&request, &[OK, NO_KEY]).await;
-        let Some(response) = response.filter(|_| outcome == Outcome::Done) else { return };
+        let Some(response) = response.filter(|_| outcome == Outcome::Done) else {
+            return;
+        };
         if response.status != 200 {
             return self.record(key, Action::Read(None), invoked, Outcome::Done);
         }
         self.record_modified(key, &response, invoked);
-        let found = durability::check_attributes(&self.shared.values.borrow(), key, &response.text());
+        let found =
+            durability::check_attributes(&self.shared.values.borrow(), key, &response.text());
         if let Some(found) = self.shared.verify(found) {
             self.record(key, Action::held(found), invoked, Outcome::Done);
         }
@@ -195,10 +215,18 @@ impl Worker {
         self.record_modified(key, response, invoked);
         let found = match request.method {
             "GET" => self.verify_body(key, response, Span::All)?,
-            _ => self.shared.verify(durability::check_head(&self.shared.values.borrow(), key, response))?,
+            _ => self.shared.verify(durability::check_head(
+                &self.shared.values.borrow(),
+                key,
+                response,
+            ))?,
         };
-        self.shared.verify(durability::check_overrides(request, response));
-        let is_summed = request.headers.iter().any(|(name, _)| name == "x-amz-checksum-mode");
+        self.shared
+            .verify(durability::check_overrides(request, response));
+        let is_summed = request
+            .headers
+            .iter()
+            .any(|(name, _)| name == "x-amz-checksum-mode");
         self.shared.verify(durability::check_checksum(
             &self.shared.values.borrow(),
             found,

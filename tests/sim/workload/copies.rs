@@ -43,7 +43,10 @@ impl Worker {
             let values = self.shared.values.borrow();
             values.get(values.get(*id).copy).varies
         };
-        if let Some(known) = known.filter(varies).filter(|_| source == key || self.random.one_in(2)) {
+        if let Some(known) = known
+            .filter(varies)
+            .filter(|_| source == key || self.random.one_in(2))
+        {
             let copy = self.with_new_headers(source, request, known);
             return self.send_copy(key, copy).await;
         }
@@ -55,11 +58,22 @@ impl Worker {
         let condition = self.condition(source).filter(|_| self.random.one_in(3));
         let (request, target) = match condition {
             None => self.with_target(key, request),
-            Some(condition) => {
-                (condition.add_to(request, PREFIX, &self.shared.values.borrow()), Target::Anything)
-            }
+            Some(condition) => (
+                condition.add_to(request, PREFIX, &self.shared.values.borrow()),
+                Target::Anything,
+            ),
         };
-        self.send_copy(key, Copy { source, request, target, condition, value: None }).await;
+        self.send_copy(
+            key,
+            Copy {
+                source,
+                request,
+                target,
+                condition,
+                value: None,
+            },
+        )
+        .await;
     }
 
     /// Sometimes adds a precondition: the destination is absent, or holds the value last seen there.
@@ -82,24 +96,47 @@ impl Worker {
         let value = values.with_other_headers(known, &mut self.random);
         let headers = values.get(value).headers;
         let condition = Condition::Is(known);
-        let mut request =
-            condition.add_to(request, PREFIX, &values).header("x-amz-metadata-directive", "REPLACE");
+        let mut request = condition
+            .add_to(request, PREFIX, &values)
+            .header("x-amz-metadata-directive", "REPLACE");
         request.headers.extend(headers.sent());
         if let Some(algorithm) = headers.algorithm() {
-            request = request.header("x-amz-checksum-algorithm", s3::request::checksum::name(algorithm));
+            request = request.header(
+                "x-amz-checksum-algorithm",
+                s3::request::checksum::name(algorithm),
+            );
         }
-        Copy { source, request, target: Target::Anything, condition: Some(condition), value: Some(value) }
+        Copy {
+            source,
+            request,
+            target: Target::Anything,
+            condition: Some(condition),
+            value: Some(value),
+        }
     }
 
     async fn send_copy(&mut self, key: &'static str, copy: Copy) {
-        let Copy { source, request, target, condition, value } = copy;
+        let Copy {
+            source,
+            request,
+            target,
+            condition,
+            value,
+        } = copy;
         let is_free = condition.is_none() && matches!(target, Target::Anything);
         let refusal = if is_free { OK } else { FAILED_CONDITION };
-        let conflict = if matches!(target, Target::Is(_)) { CONFLICT } else { OK };
+        let conflict = if matches!(target, Target::Is(_)) {
+            CONFLICT
+        } else {
+            OK
+        };
         let invoked = self.shared.tick();
         let (outcome, response) = self.call(&request, &[OK, NO_KEY, refusal, conflict]).await;
         let response = response.filter(|_| outcome == Outcome::Done);
-        let text = response.as_ref().map(|response| response.text()).unwrap_or_default();
+        let text = response
+            .as_ref()
+            .map(|response| response.text())
+            .unwrap_or_default();
         let unknown = value.map_or(Action::CopyOf(source.to_owned()), Action::Write);
         let refused = match (response.map(|response| response.status), condition) {
             // The response does not say whether the source or the destination is absent.
@@ -119,7 +156,13 @@ impl Worker {
                 let Some(etag) = element(&text, "ETag") else {
                     return self.record(key, unknown, invoked, Outcome::Unknown);
                 };
-                return self.record_copy(key, source, (target, value), &etag.replace("&quot;", ""), invoked);
+                return self.record_copy(
+                    key,
+                    source,
+                    (target, value),
+                    &etag.replace("&quot;", ""),
+                    invoked,
+                );
             }
             (None, _) => return self.record(key, unknown, invoked, outcome),
         };
@@ -137,10 +180,15 @@ impl Worker {
     ) {
         let values = self.shared.values.borrow();
         let sources = values.copied_as(etag);
-        let copies: BTreeSet<ValueId> = sources.iter().map(|source| values.get(*source).copy).collect();
+        let copies: BTreeSet<ValueId> = sources
+            .iter()
+            .map(|source| values.get(*source).copy)
+            .collect();
         let is_right = value.is_none_or(|value| values.get(value).etag == etag);
         if sources.is_empty() || !is_right {
-            return self.shared.violation(format!("a copy of {source:?} has the ETag {etag}"));
+            return self
+                .shared
+                .violation(format!("a copy of {source:?} has the ETag {etag}"));
         }
         match value.or_else(|| copies.first().copied().filter(|_| copies.len() == 1)) {
             Some(value) => {
@@ -153,7 +201,12 @@ impl Worker {
                 self.record(key, action, invoked, Outcome::Done);
             }
             // It is one of several values with the same ETag.
-            None => self.record(key, Action::CopyOf(source.to_owned()), invoked, Outcome::Unknown),
+            None => self.record(
+                key,
+                Action::CopyOf(source.to_owned()),
+                invoked,
+                Outcome::Unknown,
+            ),
         }
         self.record(source, Action::held(sources), invoked, Outcome::Done);
     }

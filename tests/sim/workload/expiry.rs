@@ -76,7 +76,11 @@ struct Key {
 
 impl Key {
     fn new(rule: Rule, number: usize) -> Key {
-        Key { rule, name: format!("{}/{number}", rule.prefix()), versions: Vec::new() }
+        Key {
+            rule,
+            name: format!("{}/{number}", rule.prefix()),
+            versions: Vec::new(),
+        }
     }
 
     fn request(&self, method: &'static str) -> Request {
@@ -114,7 +118,10 @@ impl Key {
         }
         for version in std::mem::take(&mut self.versions) {
             if listed.iter().any(|(id, _)| *id == version.id) {
-                self.versions.push(Version { may_be_gone: false, ..version });
+                self.versions.push(Version {
+                    may_be_gone: false,
+                    ..version
+                });
             } else if !version.may_be_gone {
                 return Err(format!(
                     "{} was removed at the age of {:?}",
@@ -139,7 +146,8 @@ impl Tenants {
     /// Runs until the clients stop.
     pub(super) async fn watch_versions_expire(self: Rc<Self>) {
         let bucket = Request::new("PUT", BUCKET.to_owned());
-        self.insist(bucket.header("x-amz-bucket-object-lock-enabled", "true")).await;
+        self.insist(bucket.header("x-amz-bucket-object-lock-enabled", "true"))
+            .await;
         self.set_lifecycle(BUCKET, RULES).await;
         let mut random = control::random();
         let mut keys = Rule::ALL.map(|rule| Key::new(rule, 0));
@@ -147,7 +155,9 @@ impl Tenants {
         while self.pause(1000).await {
             let key = &mut keys[random.index(keys.len())];
             let outcome = match random.below(8) {
-                0..4 if key.versions.len() < VERSIONS_MAX => self.add_version(key, &mut random).await,
+                0..4 if key.versions.len() < VERSIONS_MAX => {
+                    self.add_version(key, &mut random).await
+                }
                 4..6 if !key.versions.is_empty() => self.change_version(key, &mut random).await,
                 _ => self.list_versions(key).await,
             };
@@ -164,7 +174,11 @@ impl Tenants {
         let is_tagged = !is_marker && !random.one_in(3);
         let mut request = key.request("DELETE");
         if !is_marker {
-            request = Request { body: Rc::from(*b"aging"), ..key.request("PUT") }.with_md5();
+            request = Request {
+                body: Rc::from(*b"aging"),
+                ..key.request("PUT")
+            }
+            .with_md5();
         }
         if is_held {
             request = request.header("x-amz-object-lock-legal-hold", "ON");
@@ -174,7 +188,10 @@ impl Tenants {
         }
         let written = now();
         let (outcome, response) = self.worker().call(&request, &[OK, NO_CONTENT]).await;
-        let Some(id) = response.as_ref().and_then(|response| response.header("x-amz-version-id")) else {
+        let Some(id) = response
+            .as_ref()
+            .and_then(|response| response.header("x-amz-version-id"))
+        else {
             return outcome;
         };
         key.mark_expired();
@@ -182,8 +199,15 @@ impl Tenants {
             current.replaced.get_or_insert(written);
         }
         let id = id.to_owned();
-        let version =
-            Version { id, is_marker, is_held, is_tagged, written, replaced: None, may_be_gone: false };
+        let version = Version {
+            id,
+            is_marker,
+            is_held,
+            is_tagged,
+            written,
+            replaced: None,
+            may_be_gone: false,
+        };
         key.versions.insert(0, version);
         outcome
     }
@@ -204,12 +228,23 @@ impl Tenants {
                 format!("<LegalHold><Status>{status}</Status></LegalHold>"),
             )
         } else {
-            let tag = if version.is_tagged { "" } else { "<Tag><Key>expires</Key><Value>yes</Value></Tag>" };
-            with_xml(key.request("PUT"), "tagging", format!("<Tagging><TagSet>{tag}</TagSet></Tagging>"))
+            let tag = if version.is_tagged {
+                ""
+            } else {
+                "<Tag><Key>expires</Key><Value>yes</Value></Tag>"
+            };
+            with_xml(
+                key.request("PUT"),
+                "tagging",
+                format!("<Tagging><TagSet>{tag}</TagSet></Tagging>"),
+            )
         };
         let request = request.query("versionId", version.id.as_str());
         let deleted = if version.is_held { LOCKED } else { NO_CONTENT };
-        let (outcome, response) = self.worker().call(&request, &[OK, deleted, NO_VERSION]).await;
+        let (outcome, response) = self
+            .worker()
+            .call(&request, &[OK, deleted, NO_VERSION])
+            .await;
         key.mark_expired();
         let version = &mut key.versions[place];
         match response.map(|response| response.status) {
@@ -221,7 +256,10 @@ impl Tenants {
                 version.is_tagged ^= !changes_hold;
             }
             Some(404) if !version.may_be_gone => {
-                self.shared.violation(format!("lifecycle: {} of {} was removed early", version.id, key.name));
+                self.shared.violation(format!(
+                    "lifecycle: {} of {} was removed early",
+                    version.id, key.name
+                ));
             }
             _ => {}
         }
@@ -229,29 +267,43 @@ impl Tenants {
     }
 
     async fn list_versions(&self, key: &mut Key) -> Outcome {
-        let request =
-            Request::new("GET", BUCKET.to_owned()).query("versions", "").query("prefix", key.name.as_str());
+        let request = Request::new("GET", BUCKET.to_owned())
+            .query("versions", "")
+            .query("prefix", key.name.as_str());
         let (Outcome::Done, Some(response)) = self.worker().call(&request, &[OK]).await else {
             return Outcome::NotDone;
         };
         key.mark_expired();
         if let Err(what) = compare(key, &response) {
-            self.shared.violation(format!("lifecycle: of the versions of {}, {what}", key.name));
+            self.shared.violation(format!(
+                "lifecycle: of the versions of {}, {what}",
+                key.name
+            ));
         }
         Outcome::Done
     }
 }
 
 fn with_xml(request: Request, subresource: &str, xml: String) -> Request {
-    Request { body: xml.into_bytes().into(), ..request }.query(subresource, "").with_md5()
+    Request {
+        body: xml.into_bytes().into(),
+        ..request
+    }
+    .query(subresource, "")
+    .with_md5()
 }
 
 fn compare(key: &mut Key, response: &Response) -> Result<(), String> {
     let text = response.text();
     let mut listed = Vec::new();
-    let entries = text.split_inclusive("</Version>").flat_map(|part| part.split_inclusive("</DeleteMarker>"));
+    let entries = text
+        .split_inclusive("</Version>")
+        .flat_map(|part| part.split_inclusive("</DeleteMarker>"));
     for entry in entries.filter(|entry| element(entry, "Key") == Some(&key.name)) {
-        listed.push((element(entry, "VersionId").unwrap_or_default(), entry.ends_with("</DeleteMarker>")));
+        listed.push((
+            element(entry, "VersionId").unwrap_or_default(),
+            entry.ends_with("</DeleteMarker>"),
+        ));
     }
     key.compare(&listed)
 }

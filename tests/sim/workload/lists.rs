@@ -23,13 +23,23 @@ impl Worker {
             let request = query.request(BUCKET, &after, token.as_deref());
             let invoked = self.shared.tick();
             let (outcome, response) = self.call(&request, &[OK]).await;
-            let Some(response) = response.filter(|_| outcome == Outcome::Done) else { return };
+            let Some(response) = response.filter(|_| outcome == Outcome::Done) else {
+                return;
+            };
             let page = Page::read(&response.text(), query, after, &self.shared.values.borrow());
-            let Some(page) = self.shared.verify(page) else { return };
+            let Some(page) = self.shared.verify(page) else {
+                return;
+            };
             for (key, modified_s) in &page.times {
-                self.shared.history.borrow_mut().add_modified(key, *modified_s, invoked);
+                self.shared
+                    .history
+                    .borrow_mut()
+                    .add_modified(key, *modified_s, invoked);
             }
-            for (key, action) in self.shared.verify(page.observations(&self.shared.keys)).unwrap_or_default()
+            for (key, action) in self
+                .shared
+                .verify(page.observations(&self.shared.keys))
+                .unwrap_or_default()
             {
                 if self.shared.has_room(key) {
                     self.record(key, action, invoked, Outcome::Done);
@@ -47,6 +57,7 @@ impl Worker {
             }
             (after, token) = (page.last, page.token);
         }
-        self.shared.violation("a list of a few keys does not end after 20 pages".to_owned());
+        self.shared
+            .violation("a list of a few keys does not end after 20 pages".to_owned());
     }
 }

@@ -8,8 +8,8 @@ use engine::limits::LOCATED_PARTS;
 
 use super::uploads::{NUMBER_MAX, Upload};
 use super::{
-    CONFLICT, Expected, FAILED_CONDITION, NO_CONTENT, NO_KEY, NO_PART, NO_UPLOAD, OK, Outcome, Worker,
-    near_boundary, object, quoted,
+    CONFLICT, Expected, FAILED_CONDITION, NO_CONTENT, NO_KEY, NO_PART, NO_UPLOAD, OK, Outcome,
+    Worker, near_boundary, object, quoted,
 };
 use crate::check::durability;
 use crate::client::{Request, Response, element};
@@ -52,11 +52,24 @@ impl Worker {
         request.headers.extend(headers.sent());
         let (_, response) = self.call(&request, &[OK]).await;
         let text = response.map(|response| response.text()).unwrap_or_default();
-        let Some(id) = element(&text, "UploadId").map(str::to_owned) else { return };
+        let Some(id) = element(&text, "UploadId").map(str::to_owned) else {
+            return;
+        };
         let shared = self.random.one_in(2);
-        let upload =
-            Rc::new(Upload { id, key, headers, shared, parts: RefCell::default(), ended: Cell::default() });
-        self.record(&upload.name(), Action::Write(ValueId::OPEN), invoked, Outcome::Done);
+        let upload = Rc::new(Upload {
+            id,
+            key,
+            headers,
+            shared,
+            parts: RefCell::default(),
+            ended: Cell::default(),
+        });
+        self.record(
+            &upload.name(),
+            Action::Write(ValueId::OPEN),
+            invoked,
+            Outcome::Done,
+        );
         self.shared.uploads.borrow_mut().push(upload.clone());
         let mut number = 0;
         for _ in 0..1 + self.random.index(3) {
@@ -98,17 +111,23 @@ impl Worker {
     ) -> (u64, Reply) {
         let expected = [&[OK, NO_UPLOAD], expected].concat();
         let invoked = self.shared.tick();
-        let (outcome, response) = self.call(&request.query("uploadId", upload.id.clone()), &expected).await;
+        let (outcome, response) = self
+            .call(&request.query("uploadId", upload.id.clone()), &expected)
+            .await;
         let text = response.as_ref().map(Response::text).unwrap_or_default();
         // The request may fail after its response has begun.
         let code = element(&text, "Code").unwrap_or_default();
         if code == "NoSuchUpload" {
             self.observe(&upload.name(), Action::IsNot(ValueId::OPEN), invoked);
-            upload.ended.set(upload.ended.get().or(Some(ValueId::ABORTED)));
+            upload
+                .ended
+                .set(upload.ended.get().or(Some(ValueId::ABORTED)));
         }
         let said = match (outcome, response) {
             (Outcome::Done, Some(response)) if code.is_empty() => Reply::Done(response),
-            (Outcome::Done, _) if expected.iter().any(|(_, name)| *name == code) => Reply::Refused(text),
+            (Outcome::Done, _) if expected.iter().any(|(_, name)| *name == code) => {
+                Reply::Refused(text)
+            }
             (Outcome::NotDone, _) => Reply::Refused(text),
             _ => Reply::Unknown,
         };
@@ -132,25 +151,42 @@ impl Worker {
             _ => PART_BYTES_MIN + self.random.index(200 << 10),
         };
         // A client that sends a part again often sends the same bytes.
-        let before = upload.parts.borrow().get(&number).copied().filter(|_| self.random.one_in(2));
-        let make = || self.shared.values.borrow_mut().make(length, &mut self.random);
+        let before = upload
+            .parts
+            .borrow()
+            .get(&number)
+            .copied()
+            .filter(|_| self.random.one_in(2));
+        let make = || {
+            self.shared
+                .values
+                .borrow_mut()
+                .make(length, &mut self.random)
+        };
         let part = before.unwrap_or_else(make);
         if self.random.one_in(4) {
             // Other clients may name the part in a Complete before it has arrived.
             upload.parts.borrow_mut().insert(number, part);
         }
         let body = self.shared.values.borrow().get(part).contents.bytes();
-        let request =
-            self.body_request("PUT", object(upload.key), body).query("partNumber", number.to_string());
+        let request = self
+            .body_request("PUT", object(upload.key), body)
+            .query("partNumber", number.to_string());
         match self.call_upload(upload, request, &[]).await {
             (invoked, Reply::Done(response)) => {
                 let etag = self.shared.values.borrow().get(part).etag.clone();
-                self.shared.verify(durability::check_etag(upload.key, &etag, &response));
+                self.shared
+                    .verify(durability::check_etag(upload.key, &etag, &response));
                 self.record_part(upload, number, part, invoked);
             }
             (_, Reply::Refused(_)) => {}
             (invoked, Reply::Unknown) => {
-                self.record(&upload.part(number), Action::Write(part), invoked, Outcome::Unknown);
+                self.record(
+                    &upload.part(number),
+                    Action::Write(part),
+                    invoked,
+                    Outcome::Unknown,
+                );
             }
         }
     }
@@ -162,20 +198,33 @@ impl Worker {
             upload.parts.borrow_mut().insert(number, part);
         }
         self.observe(&upload.name(), Action::Read(Some(ValueId::OPEN)), invoked);
-        self.record(&upload.part(number), Action::Write(part), invoked, Outcome::Done);
+        self.record(
+            &upload.part(number),
+            Action::Write(part),
+            invoked,
+            Outcome::Done,
+        );
     }
 
     /// Copies a part from a key that other clients may be replacing: its last seen value, or a range of that value.
     async fn copy_part(&mut self, upload: &Upload, number: usize) {
         let source = self.shared.keys[self.random.index(self.shared.keys.len())];
-        let Some(whole) = self.shared.seen.borrow().get(source).copied() else { return };
+        let Some(whole) = self.shared.seen.borrow().get(source).copied() else {
+            return;
+        };
         let (length, etag) = {
             let values = self.shared.values.borrow();
-            (values.get(whole).contents.len(), quoted(&values.get(whole).etag))
+            (
+                values.get(whole).contents.len(),
+                quoted(&values.get(whole).etag),
+            )
         };
         let mut request = Request::new("PUT", object(upload.key))
             .query("partNumber", number.to_string())
-            .header("x-amz-copy-source", crate::sign::encode_path(&object(source)))
+            .header(
+                "x-amz-copy-source",
+                crate::sign::encode_path(&object(source)),
+            )
             .header("x-amz-copy-source-if-match", etag);
         let mut range = 0..length;
         if length > 0 && self.random.one_in(2) {
@@ -187,10 +236,14 @@ impl Worker {
             request = request.header("x-amz-copy-source-range", named);
         }
         let part = self.shared.values.borrow_mut().slice(whole, range);
-        let (invoked, said) = self.call_upload(upload, request, &[NO_KEY, FAILED_CONDITION]).await;
+        let (invoked, said) = self
+            .call_upload(upload, request, &[NO_KEY, FAILED_CONDITION])
+            .await;
         match said {
             Reply::Done(response) => {
-                let etag = element(&response.text(), "ETag").unwrap_or_default().replace("&quot;", "");
+                let etag = element(&response.text(), "ETag")
+                    .unwrap_or_default()
+                    .replace("&quot;", "");
                 if self.shared.values.borrow().get(part).etag != etag {
                     let what = format!("a part copied from {source:?} has the ETag {etag}");
                     return self.shared.violation(what);
@@ -201,11 +254,18 @@ impl Worker {
             }
             Reply::Refused(text) => match element(&text, "Code") {
                 Some("NoSuchKey") => self.observe(source, Action::Read(None), invoked),
-                Some("PreconditionFailed") => self.observe(source, Action::HoldsAnother(whole), invoked),
+                Some("PreconditionFailed") => {
+                    self.observe(source, Action::HoldsAnother(whole), invoked)
+                }
                 _ => {}
             },
             Reply::Unknown => {
-                self.record(&upload.part(number), Action::Write(part), invoked, Outcome::Unknown);
+                self.record(
+                    &upload.part(number),
+                    Action::Write(part),
+                    invoked,
+                    Outcome::Unknown,
+                );
             }
         }
     }
@@ -218,7 +278,12 @@ impl Worker {
             Reply::Refused(_) => return,
             Reply::Unknown => Outcome::Unknown,
         };
-        self.record(&upload.name(), Action::Replace(ValueId::OPEN, ValueId::ABORTED), invoked, outcome);
+        self.record(
+            &upload.name(),
+            Action::Replace(ValueId::OPEN, ValueId::ABORTED),
+            invoked,
+            outcome,
+        );
         if outcome == Outcome::Done {
             upload.ended.set(Some(ValueId::ABORTED));
         }
@@ -238,7 +303,11 @@ impl Worker {
         if parts.is_empty() {
             return;
         }
-        let value = self.shared.values.borrow_mut().of_parts(&upload.id, upload.headers, &parts);
+        let value = self
+            .shared
+            .values
+            .borrow_mut()
+            .of_parts(&upload.id, upload.headers, &parts);
         let Some(value) = value else { return };
         if !upload.shared && upload.ended.get().is_none() && self.random.one_in(4) {
             return self.complete_on_condition(upload, &parts, value).await;
@@ -260,11 +329,14 @@ impl Worker {
             let (invoked, said) = self.call_upload(upload, request, &[NO_PART]).await;
             match said {
                 Reply::Done(response) => {
-                    let etag = element(&response.text(), "ETag").unwrap_or_default().replace("&quot;", "");
+                    let etag = element(&response.text(), "ETag")
+                        .unwrap_or_default()
+                        .replace("&quot;", "");
                     if self.shared.values.borrow().by_etag(&etag) != Some(value) {
                         let key = upload.key;
-                        self.shared
-                            .violation(format!("the upload to {key:?} was completed with the ETag {etag}"));
+                        self.shared.violation(format!(
+                            "the upload to {key:?} was completed with the ETag {etag}"
+                        ));
                     }
                     outcome = Outcome::Done;
                     break;
@@ -292,7 +364,12 @@ impl Worker {
         self.record(upload.key, Action::Write(value), begun, outcome);
         if outcome != Outcome::NotDone {
             // Perhaps another client's Complete of the same parts came first.
-            self.record(&upload.name(), Action::Replace(ValueId::OPEN, value), begun, Outcome::Unknown);
+            self.record(
+                &upload.name(),
+                Action::Replace(ValueId::OPEN, value),
+                begun,
+                Outcome::Unknown,
+            );
         }
         if outcome == Outcome::Done {
             self.observe(&upload.name(), Action::Read(Some(value)), begun);
@@ -305,17 +382,35 @@ impl Worker {
     }
 
     /// Completes an upload on condition that its key is absent, or holds the value last seen there.
-    async fn complete_on_condition(&mut self, upload: &Upload, parts: &[(usize, ValueId)], value: ValueId) {
-        let known = self.shared.seen.borrow().get(upload.key).copied().filter(|_| self.random.one_in(2));
+    async fn complete_on_condition(
+        &mut self,
+        upload: &Upload,
+        parts: &[(usize, ValueId)],
+        value: ValueId,
+    ) {
+        let known = self
+            .shared
+            .seen
+            .borrow()
+            .get(upload.key)
+            .copied()
+            .filter(|_| self.random.one_in(2));
         let request = self.complete_request(upload, parts);
         let (request, action, refused) = match known {
-            None => (request.header("if-none-match", "*"), Action::Create(value), Action::Exists),
+            None => (
+                request.header("if-none-match", "*"),
+                Action::Create(value),
+                Action::Exists,
+            ),
             Some(known) => {
                 let values = self.shared.values.borrow();
                 let known_value = values.get(known);
                 // Of values with the same ETag, any may have been replaced.
-                let action =
-                    if values.varies(known) { Action::Write(value) } else { Action::Replace(known, value) };
+                let action = if values.varies(known) {
+                    Action::Write(value)
+                } else {
+                    Action::Replace(known, value)
+                };
                 let request = request.header("if-match", quoted(&known_value.etag));
                 (request, action, Action::HoldsAnother(known))
             }
@@ -338,7 +433,12 @@ impl Worker {
             }
         };
         self.record(upload.key, action, invoked, outcome);
-        self.record(&upload.name(), Action::Replace(ValueId::OPEN, value), invoked, outcome);
+        self.record(
+            &upload.name(),
+            Action::Replace(ValueId::OPEN, value),
+            invoked,
+            outcome,
+        );
         if outcome == Outcome::Done {
             upload.ended.set(Some(value));
             self.shared.seen.borrow_mut().insert(upload.key, value);
@@ -352,17 +452,31 @@ impl Worker {
             format!("<Part><PartNumber>{number}</PartNumber><ETag>&quot;{etag}&quot;</ETag></Part>")
         });
         let named: String = named.collect();
-        let body = format!("<CompleteMultipartUpload>{named}</CompleteMultipartUpload>").into_bytes();
-        Request { body: body.into(), ..Request::new("POST", object(upload.key)) }
+        let body =
+            format!("<CompleteMultipartUpload>{named}</CompleteMultipartUpload>").into_bytes();
+        Request {
+            body: body.into(),
+            ..Request::new("POST", object(upload.key))
+        }
     }
 
     /// Records that an open upload did not have one of these parts.
-    fn record_invalid(&self, upload: &Upload, parts: &[(usize, ValueId)], error: &str, invoked: u64) {
+    fn record_invalid(
+        &self,
+        upload: &Upload,
+        parts: &[(usize, ValueId)],
+        error: &str,
+        invoked: u64,
+    ) {
         self.observe(&upload.name(), Action::Read(Some(ValueId::OPEN)), invoked);
         let number = element(error, "PartNumber").and_then(|number| number.parse().ok());
         match parts.iter().find(|(other, _)| Some(*other) == number) {
-            Some((number, part)) => self.observe(&upload.part(*number), Action::IsNot(*part), invoked),
-            None => self.shared.violation(format!("InvalidPart names a part not in the request: {error}")),
+            Some((number, part)) => {
+                self.observe(&upload.part(*number), Action::IsNot(*part), invoked)
+            }
+            None => self.shared.violation(format!(
+                "InvalidPart names a part not in the request: {error}"
+            )),
         }
     }
 }

@@ -45,11 +45,21 @@ impl Worker {
             self.unanswered_at = self.shared.tick();
         }
         if let Some(begun) = self.client.partial.take() {
-            self.shared.verify(durability::check_prefix(&self.shared.values.borrow(), &begun));
+            self.shared.verify(durability::check_prefix(
+                &self.shared.values.borrow(),
+                &begun,
+            ));
         }
-        let (status, code) =
-            response.as_ref().map_or((0, String::new()), |response| (response.status, response.code()));
-        *self.shared.history.borrow_mut().responses.entry(status).or_default() += 1;
+        let (status, code) = response.as_ref().map_or((0, String::new()), |response| {
+            (response.status, response.code())
+        });
+        *self
+            .shared
+            .history
+            .borrow_mut()
+            .responses
+            .entry(status)
+            .or_default() += 1;
         control::trace(|| {
             let outcome = match &response {
                 Ok(response) => format!("{status} {code} {}", response.message()),
@@ -66,9 +76,15 @@ impl Worker {
             )
         });
         if let Some(availability) = &self.shared.availability {
-            self.shared.verify(availability.check(self.client.server(), request, invoked, &response));
+            self.shared.verify(availability.check(
+                self.client.server(),
+                request,
+                invoked,
+                &response,
+            ));
         }
-        let settles = |it: &Response| it.status < 500 && element(&it.text(), "Code") != Some("InternalError");
+        let settles =
+            |it: &Response| it.status < 500 && element(&it.text(), "Code") != Some("InternalError");
         if ["PUT", "POST"].contains(&request.method) && !response.as_ref().is_ok_and(settles) {
             self.shared.history.borrow_mut().unknown_writes += 1;
         }
@@ -82,16 +98,37 @@ impl Worker {
                 (Outcome::Done, Some(response))
             }
             Ok(response) => {
-                let refusal = format!("{} {}", if is_head { "HEAD" } else { &code }, response.message());
-                *self.shared.history.borrow_mut().refusals.entry(refusal).or_default() += 1;
+                let refusal = format!(
+                    "{} {}",
+                    if is_head { "HEAD" } else { &code },
+                    response.message()
+                );
+                *self
+                    .shared
+                    .history
+                    .borrow_mut()
+                    .refusals
+                    .entry(refusal)
+                    .or_default() += 1;
                 if self.shared.is_idle.get() && status == 503 {
-                    self.shared.violation(format!("an idle node returned {status}: {}", response.message()));
+                    self.shared.violation(format!(
+                        "an idle node returned {status}: {}",
+                        response.message()
+                    ));
                 }
                 if let Err(what) = refusals::check(request, &response, now() - invoked) {
-                    self.shared.violation(format!("{} {}: {what}", request.method, request.path));
+                    self.shared
+                        .violation(format!("{} {}: {what}", request.method, request.path));
                 }
                 let is_refusal = (400..500).contains(&status);
-                (if is_refusal { Outcome::NotDone } else { Outcome::Unknown }, Some(response))
+                (
+                    if is_refusal {
+                        Outcome::NotDone
+                    } else {
+                        Outcome::Unknown
+                    },
+                    Some(response),
+                )
             }
             Err(Failed::NotSent) => {
                 // The server is down. Come back later rather than use up the operations of this run.
@@ -101,12 +138,14 @@ impl Worker {
             Err(Failed::NotExecuted) => (Outcome::NotDone, None),
             Err(Failed::Lost) => (Outcome::Unknown, None),
             Err(Failed::Malformed(what)) => {
-                self.shared.violation(format!("{} {}: {what}", request.method, request.path));
+                self.shared
+                    .violation(format!("{} {}: {what}", request.method, request.path));
                 (Outcome::Unknown, None)
             }
             Err(Failed::TimedOut) => {
                 if let Err(what) = refusals::check_timeout(now() - invoked) {
-                    self.shared.violation(format!("{} {}: {what}", request.method, request.path));
+                    self.shared
+                        .violation(format!("{} {}: {what}", request.method, request.path));
                 }
                 (Outcome::Unknown, None)
             }

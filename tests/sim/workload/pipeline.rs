@@ -27,7 +27,11 @@ impl Worker {
             let (request, action, expected) = match self.random.below(8) {
                 0..3 => (Request::new("GET", object(key)), None, [OK, NO_KEY]),
                 3 => (Request::new("HEAD", object(key)), None, [OK, NO_KEY]),
-                4 => (Request::new("DELETE", object(key)), Some(Action::Delete), [NO_CONTENT; 2]),
+                4 => (
+                    Request::new("DELETE", object(key)),
+                    Some(Action::Delete),
+                    [NO_CONTENT; 2],
+                ),
                 kind => {
                     let value = self.value();
                     let body = self.shared.values.borrow().get(value).contents.bytes();
@@ -42,12 +46,22 @@ impl Worker {
                 }
             };
             requests.push(request);
-            steps.push(Step { key, action, expected, invoked: self.shared.tick() });
+            steps.push(Step {
+                key,
+                action,
+                expected,
+                invoked: self.shared.tick(),
+            });
         }
         let began = now();
         self.send(&requests).await;
         for (step, request) in steps.into_iter().zip(&requests) {
-            let Step { key, action, expected, invoked } = step;
+            let Step {
+                key,
+                action,
+                expected,
+                invoked,
+            } = step;
             let (outcome, response) = self.receive(request, &expected, began).await;
             let action = match (action, response) {
                 (Some(_), Some(response)) if response.status == 412 => Action::Exists,

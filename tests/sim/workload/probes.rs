@@ -68,20 +68,36 @@ fn uses_sse_c(key: usize) -> bool {
 fn with_sse_c(request: Request, secret: [u8; 32]) -> Request {
     request
         .header("x-amz-server-side-encryption-customer-algorithm", "AES256")
-        .header("x-amz-server-side-encryption-customer-key", STANDARD.encode(secret))
-        .header("x-amz-server-side-encryption-customer-key-md5", STANDARD.encode(Md5::digest(secret)))
+        .header(
+            "x-amz-server-side-encryption-customer-key",
+            STANDARD.encode(secret),
+        )
+        .header(
+            "x-amz-server-side-encryption-customer-key-md5",
+            STANDARD.encode(Md5::digest(secret)),
+        )
 }
 
 fn request(method: &'static str, key: usize) -> Request {
     let request = Request::new(method, path(key));
-    if uses_sse_c(key) { with_sse_c(request, [100 + key as u8; 32]) } else { request }
+    if uses_sse_c(key) {
+        with_sse_c(request, [100 + key as u8; 32])
+    } else {
+        request
+    }
 }
 
 impl Probes {
     /// Creates probes whose keys are all absent.
     pub fn new(shared: &Rc<Shared>, availability: &Rc<Availability>) -> Rc<Probes> {
-        let absent =
-            || Write { length: 0, invoked: 0, began: now(), unix_ms: 0, visible: Some(0), failed: None };
+        let absent = || Write {
+            length: 0,
+            invoked: 0,
+            began: now(),
+            unix_ms: 0,
+            visible: Some(0),
+            failed: None,
+        };
         let writes = std::array::from_fn(|_| RefCell::new(vec![absent()]));
         Rc::new(Probes {
             shared: shared.clone(),
@@ -93,8 +109,13 @@ impl Probes {
 
     /// Creates their bucket.
     pub async fn create_bucket(&self) -> Result<(), String> {
-        let mut worker = Worker::plain(&self.shared, self.shared.any_address(&mut control::random()));
-        let (outcome, _) = worker.call(&Request::new("PUT", BUCKET.to_owned()), &[OK]).await;
+        let mut worker = Worker::plain(
+            &self.shared,
+            self.shared.any_address(&mut control::random()),
+        );
+        let (outcome, _) = worker
+            .call(&Request::new("PUT", BUCKET.to_owned()), &[OK])
+            .await;
         (outcome == Outcome::Done)
             .then_some(())
             .ok_or_else(|| "CreateBucket failed on a new cluster".to_owned())
@@ -143,7 +164,12 @@ impl Probes {
     }
 
     async fn write(&self, key: usize, is_large: bool) -> Option<usize> {
-        self.write_at(self.shared.any_address(&mut control::random()), key, is_large).await
+        self.write_at(
+            self.shared.any_address(&mut control::random()),
+            key,
+            is_large,
+        )
+        .await
     }
 
     /// Writes a new value at a node. Returns its length if the write was acknowledged.
@@ -155,19 +181,35 @@ impl Probes {
             (false, odd) => (odd * (32 << 10), 1000),
         };
         let mut length = least + 1 + worker.random.index(spread);
-        while self.writes[key].borrow().iter().any(|write| write.length == length) {
+        while self.writes[key]
+            .borrow()
+            .iter()
+            .any(|write| write.length == length)
+        {
             length += 1;
         }
         let invoked = self.shared.tick();
-        let write = Write { length, invoked, began: now(), unix_ms: unix_ms(), visible: None, failed: None };
+        let write = Write {
+            length,
+            invoked,
+            began: now(),
+            unix_ms: unix_ms(),
+            visible: None,
+            failed: None,
+        };
         let index = self.writes[key].borrow().len();
         self.writes[key].borrow_mut().push(write);
-        let request = Request { body: body(key, length).into(), ..request("PUT", key) };
+        let request = Request {
+            body: body(key, length).into(),
+            ..request("PUT", key)
+        };
         if worker.call(&request, &[OK]).await.0 != Outcome::Done {
             self.writes[key].borrow_mut()[index].failed = worker.over_at(invoked);
             return None;
         }
-        self.writes[key].borrow_mut()[index].visible.get_or_insert(self.shared.tick());
+        self.writes[key].borrow_mut()[index]
+            .visible
+            .get_or_insert(self.shared.tick());
         Some(length)
     }
 
@@ -178,7 +220,11 @@ impl Probes {
         let request = match worker.random.index(10) {
             0 if uses_sse_c(key) => return drop(worker.call(&keyless, &[INVALID, NO_KEY]).await),
             1 if uses_sse_c(key) => {
-                return drop(worker.call(&with_sse_c(keyless, [0; 32]), &[LOCKED, NO_KEY]).await);
+                return drop(
+                    worker
+                        .call(&with_sse_c(keyless, [0; 32]), &[LOCKED, NO_KEY])
+                        .await,
+                );
             }
             2..4 => Request::new("GET", BUCKET.to_owned()).query("prefix", format!("{key:02}")),
             4..7 => request("HEAD", key),
@@ -201,10 +247,15 @@ impl Probes {
     /// Sends a GET, a HEAD or a listing of one key, and validates the response. Returns whether the request succeeded.
     async fn read(&self, worker: &mut Worker, key: usize, request: &Request) -> bool {
         let invoked = self.shared.tick();
-        let (Outcome::Done, Some(response)) = worker.call(request, &[OK, NO_KEY]).await else { return false };
+        let (Outcome::Done, Some(response)) = worker.call(request, &[OK, NO_KEY]).await else {
+            return false;
+        };
         if let Err(what) = self.validate(key, request, &response, invoked) {
             let server = worker.client.server();
-            self.shared.violation(format!("{} {} at {server}: {what}", request.method, request.path));
+            self.shared.violation(format!(
+                "{} {} at {server}: {what}",
+                request.method, request.path
+            ));
         }
         true
     }
@@ -237,18 +288,27 @@ impl Probes {
         {
             // A leader whose clocks have stood still is behind until it hears from its peers.
             let was_frozen = self.shared.history.borrow().was_frozen_since(found.invoked);
-            let slack_s = if was_frozen { ORDINARY_SKEW.as_secs() } else { 2 };
-            let possible = found.unix_ms / 1000 - slack_s..=unix_ms() / 1000 + ORDINARY_SKEW.as_secs() + 2;
+            let slack_s = if was_frozen {
+                ORDINARY_SKEW.as_secs()
+            } else {
+                2
+            };
+            let possible =
+                found.unix_ms / 1000 - slack_s..=unix_ms() / 1000 + ORDINARY_SKEW.as_secs() + 2;
             if !possible.contains(&modified_s.cast_unsigned()) {
-                return Err(format!("Last-Modified is {modified_s}, outside {possible:?}"));
+                return Err(format!(
+                    "Last-Modified is {modified_s}, outside {possible:?}"
+                ));
             }
         }
-        let replaced =
-            |write: &&Write| write.invoked > visible && write.visible.is_some_and(|at| at < invoked);
+        let replaced = |write: &&Write| {
+            write.invoked > visible && write.visible.is_some_and(|at| at < invoked)
+        };
         match writes.iter().rfind(replaced) {
-            Some(newer) => {
-                Err(format!("stale read: {length} bytes, which {} bytes had replaced", newer.length))
-            }
+            Some(newer) => Err(format!(
+                "stale read: {length} bytes, which {} bytes had replaced",
+                newer.length
+            )),
             None => Ok(()),
         }
     }
@@ -257,7 +317,10 @@ impl Probes {
     pub async fn stampede(&self) -> Result<(), String> {
         let mut random = control::random();
         let (key, server) = (random.index(KEYS), self.shared.any_address(&mut random));
-        let length = self.write(key, true).await.ok_or("liveness: a write to an idle cluster failed")?;
+        let length = self
+            .write(key, true)
+            .await
+            .ok_or("liveness: a write to an idle cluster failed")?;
         let whole: Rc<[u8]> = body(key, length).into();
         let mut readers = Vec::new();
         for reader in 0..STAMPEDE {
@@ -277,7 +340,9 @@ impl Probes {
         }
         for reader in readers {
             if reader.await != Some(true) {
-                return Err(format!("liveness: one of {STAMPEDE} concurrent range reads fails at {server}"));
+                return Err(format!(
+                    "liveness: one of {STAMPEDE} concurrent range reads fails at {server}"
+                ));
             }
         }
         Ok(())

@@ -36,16 +36,24 @@ pub async fn race(shared: &Rc<Shared>) -> Result<(), String> {
             }
         }
         if winners.len() > 1 || winners.is_empty() && is_sure {
-            return Err(format!("expected one of {WRITERS} racing creates to win, got: {winners:?}"));
+            return Err(format!(
+                "expected one of {WRITERS} racing creates to win, got: {winners:?}"
+            ));
         }
         if let [winner] = winners.as_slice() {
             let (outcome, response) = checker.call(&Request::new("GET", object(KEY)), &[OK]).await;
-            let found = response.filter(|_| outcome == Outcome::Done).map(|response| response.text());
+            let found = response
+                .filter(|_| outcome == Outcome::Done)
+                .map(|response| response.text());
             if found.as_ref().is_some_and(|found| found != winner) {
-                return Err(format!("client {winner} has created a key, which holds {found:?}"));
+                return Err(format!(
+                    "client {winner} has created a key, which holds {found:?}"
+                ));
             }
         }
-        checker.call(&Request::new("DELETE", object(KEY)), &[NO_CONTENT]).await;
+        checker
+            .call(&Request::new("DELETE", object(KEY)), &[NO_CONTENT])
+            .await;
     }
     Ok(())
 }
@@ -54,8 +62,12 @@ impl Worker {
     /// Creates the key. Returns whether it was the first; `None` if that is unknown.
     async fn try_create(&mut self) -> Option<bool> {
         let body: Rc<[u8]> = self.number.to_string().into_bytes().into();
-        let request = self.body_request("PUT", object(KEY), body).header("if-none-match", "*");
+        let request = self
+            .body_request("PUT", object(KEY), body)
+            .header("if-none-match", "*");
         let (outcome, response) = self.call(&request, &[OK, FAILED_CONDITION]).await;
-        response.filter(|_| outcome == Outcome::Done).map(|response| response.status == 200)
+        response
+            .filter(|_| outcome == Outcome::Done)
+            .map(|response| response.status == 200)
     }
 }

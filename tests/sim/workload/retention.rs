@@ -35,12 +35,21 @@ struct Retention {
 
 impl Retention {
     fn draw(random: &mut Random) -> Retention {
-        let seconds = if random.one_in(5) { 3600 } else { random.between(3, 20) };
-        Retention { mode: ["COMPLIANCE", "GOVERNANCE"][random.index(2)], until_s: unix_ms() / 1000 + seconds }
+        let seconds = if random.one_in(5) {
+            3600
+        } else {
+            random.between(3, 20)
+        };
+        Retention {
+            mode: ["COMPLIANCE", "GOVERNANCE"][random.index(2)],
+            until_s: unix_ms() / 1000 + seconds,
+        }
     }
 
     fn date(self) -> String {
-        jiff::Timestamp::from_second(self.until_s.cast_signed()).unwrap_or_default().to_string()
+        jiff::Timestamp::from_second(self.until_s.cast_signed())
+            .unwrap_or_default()
+            .to_string()
     }
 }
 
@@ -56,42 +65,68 @@ pub async fn test_retention(shared: Rc<Shared>, availability: Rc<Availability>) 
     while !shared.stop.get() {
         let mut worker = Worker::plain(&shared, shared.any_address(&mut random));
         if !has_bucket {
-            let create =
-                Request::new("PUT", BUCKET.to_owned()).header("x-amz-bucket-object-lock-enabled", "true");
+            let create = Request::new("PUT", BUCKET.to_owned())
+                .header("x-amz-bucket-object-lock-enabled", "true");
             has_bucket = worker.call(&create, &[OK, OWNED]).await.0 == Outcome::Done;
         } else if versions.len() < VERSIONS {
             versions.extend(worker.put_locked().await);
         } else {
             let version = versions.swap_remove(random.index(VERSIONS));
             // Occasionally drop a version, so that long retentions do not occupy every slot.
-            versions.extend(worker.try_modify(version, &availability).await.filter(|_| !random.one_in(30)));
+            versions.extend(
+                worker
+                    .try_modify(version, &availability)
+                    .await
+                    .filter(|_| !random.one_in(30)),
+            );
         }
-        sleep(Duration::from_millis(random.below(if versions.len() < VERSIONS { 200 } else { 1200 }))).await;
+        sleep(Duration::from_millis(
+            random.below(if versions.len() < VERSIONS { 200 } else { 1200 }),
+        ))
+        .await;
     }
 }
 
 impl Worker {
     async fn put_locked(&mut self) -> Option<Locked> {
-        let (path, retention) =
-            (format!("{BUCKET}/{}", self.random.below(4)), Retention::draw(&mut self.random));
-        let request = Request { body: Rc::from(*b"locked"), ..Request::new("PUT", path.clone()) }
-            .header("x-amz-object-lock-mode", retention.mode)
-            .header("x-amz-object-lock-retain-until-date", retention.date());
+        let (path, retention) = (
+            format!("{BUCKET}/{}", self.random.below(4)),
+            Retention::draw(&mut self.random),
+        );
+        let request = Request {
+            body: Rc::from(*b"locked"),
+            ..Request::new("PUT", path.clone())
+        }
+        .header("x-amz-object-lock-mode", retention.mode)
+        .header("x-amz-object-lock-retain-until-date", retention.date());
         let (_, response) = self.call(&request.with_md5(), &[OK, PAST_DATE]).await;
-        Some(Locked { path, id: response?.header("x-amz-version-id")?.to_owned(), retention })
+        Some(Locked {
+            path,
+            id: response?.header("x-amz-version-id")?.to_owned(),
+            retention,
+        })
     }
 
     /// Tries to delete a version or to change its retention. Returns the version if it is still there in a known state.
     async fn try_modify(&mut self, version: Locked, availability: &Availability) -> Option<Locked> {
-        let (old, new) =
-            (version.retention, self.random.one_in(3).then(|| Retention::draw(&mut self.random)));
-        let mut request = Request::new("DELETE", version.path.clone()).query("versionId", &version.id);
+        let (old, new) = (
+            version.retention,
+            self.random
+                .one_in(3)
+                .then(|| Retention::draw(&mut self.random)),
+        );
+        let mut request =
+            Request::new("DELETE", version.path.clone()).query("versionId", &version.id);
         if let Some(new) = new {
             let (mode, date) = (new.mode, new.date());
             let body = format!(
                 "<Retention><Mode>{mode}</Mode><RetainUntilDate>{date}</RetainUntilDate></Retention>"
             );
-            request = Request { method: "PUT", body: body.into_bytes().into(), ..request };
+            request = Request {
+                method: "PUT",
+                body: body.into_bytes().into(),
+                ..request
+            };
             request = request.query("retention", "").with_md5();
         }
         let bypasses = self.random.one_in(4);
@@ -101,9 +136,14 @@ impl Worker {
         let extends = new.is_some_and(|new| new.mode == old.mode && new.until_s >= old.until_s);
         let is_allowed = extends || bypasses && old.mode == "GOVERNANCE";
         let (began, has_ended) = (now(), unix_ms() / 1000 > old.until_s + LATE_S);
-        let (outcome, response) = self.call(&request, &[OK, NO_CONTENT, LOCKED, PAST_DATE]).await;
-        let status = response.filter(|_| outcome == Outcome::Done).map(|response| response.status);
-        let is_calm = availability.is_steady_since(began) && began > availability.wrong_clock_until.get();
+        let (outcome, response) = self
+            .call(&request, &[OK, NO_CONTENT, LOCKED, PAST_DATE])
+            .await;
+        let status = response
+            .filter(|_| outcome == Outcome::Done)
+            .map(|response| response.status);
+        let is_calm =
+            availability.is_steady_since(began) && began > availability.wrong_clock_until.get();
         let now_s = unix_ms() / 1000;
         let is_wrong = match status {
             Some(200 | 204) => !is_allowed && now_s + EARLY_S < old.until_s,
@@ -117,7 +157,10 @@ impl Worker {
             ));
         }
         match status {
-            Some(200 | 204) => new.map(|retention| Locked { retention, ..version }),
+            Some(200 | 204) => new.map(|retention| Locked {
+                retention,
+                ..version
+            }),
             _ => (outcome != Outcome::Unknown).then_some(version),
         }
     }

@@ -19,14 +19,19 @@ pub struct Sentinel(pub Rc<Shared>);
 impl Sentinel {
     /// Creates the object. Returns whether that was acknowledged.
     pub async fn put(&self, server: SocketAddr) -> bool {
-        let request = Request { body: vec![1].into(), ..Request::new("PUT", PATH.to_owned()) };
+        let request = Request {
+            body: vec![1].into(),
+            ..Request::new("PUT", PATH.to_owned())
+        };
         Worker::plain(&self.0, server).call(&request, &[OK]).await.0 == Outcome::Done
     }
 
     /// Deletes the object. Returns the status of the response, if there was one.
     pub async fn delete(&self, server: SocketAddr) -> Option<u16> {
         let request = Request::new("DELETE", PATH.to_owned());
-        let (_, response) = Worker::plain(&self.0, server).call(&request, &[NO_CONTENT]).await;
+        let (_, response) = Worker::plain(&self.0, server)
+            .call(&request, &[NO_CONTENT])
+            .await;
         Some(response?.status)
     }
 
@@ -34,8 +39,9 @@ impl Sentinel {
     pub async fn exists(&self, server: SocketAddr) -> Option<bool> {
         let request = Request::new("HEAD", PATH.to_owned());
         for _ in 0..ATTEMPTS {
-            if let (Outcome::Done, Some(response)) =
-                Worker::plain(&self.0, server).call(&request, &[OK, NO_KEY]).await
+            if let (Outcome::Done, Some(response)) = Worker::plain(&self.0, server)
+                .call(&request, &[OK, NO_KEY])
+                .await
             {
                 return Some(response.status == 200);
             }

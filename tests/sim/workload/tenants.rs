@@ -13,8 +13,8 @@ use std::time::Duration;
 use engine::io::sim::{Random, control};
 use engine::io::{Instant, now, sleep, spawn};
 use hamster::admin::api::{
-    ChangeQuota, CreateKey, KeyName, KeyRequest, Operation, Pair, Permissions, QuotaRequest, RevokeKey,
-    RotateAccessKey, RotateRequest,
+    ChangeQuota, CreateKey, KeyName, KeyRequest, Operation, Pair, Permissions, QuotaRequest,
+    RevokeKey, RotateAccessKey, RotateRequest,
 };
 use hamster::cluster::{ErrorCode, RpcResult};
 use raft::limits::LIFECYCLE_DAY_MS;
@@ -45,7 +45,8 @@ const RULES: &str = "<LifecycleConfiguration>\
     <AbortIncompleteMultipartUpload><DaysAfterInitiation>1</DaysAfterInitiation></AbortIncompleteMultipartUpload></Rule>\
     </LifecycleConfiguration>";
 const LIMITED: &str = "/limited";
-const VERSIONING: &str = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
+const VERSIONING: &str =
+    "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
 const CLEANING_RULES: &str = "<LifecycleConfiguration><Rule><Status>Enabled</Status><Filter><Prefix></Prefix></Filter>\
     <NoncurrentVersionExpiration><NoncurrentDays>1</NoncurrentDays></NoncurrentVersionExpiration>\
     <AbortIncompleteMultipartUpload><DaysAfterInitiation>1</DaysAfterInitiation></AbortIncompleteMultipartUpload>\
@@ -76,7 +77,10 @@ impl Tenants {
     }
 
     pub(super) fn worker(&self) -> Worker {
-        Worker::plain(&self.shared, self.shared.any_address(&mut control::random()))
+        Worker::plain(
+            &self.shared,
+            self.shared.any_address(&mut control::random()),
+        )
     }
 
     async fn admin<O: Operation>(&self, request: &O::Request) -> RpcResult<O::Response> {
@@ -92,11 +96,16 @@ impl Tenants {
 
     /// Repeats a request until it succeeds or the clients stop.
     pub(super) async fn insist(&self, request: Request) {
-        while self.pause(500).await && self.worker().call(&request, &[OK, OWNED]).await.0 != Outcome::Done {}
+        while self.pause(500).await
+            && self.worker().call(&request, &[OK, OWNED]).await.0 != Outcome::Done
+        {}
     }
 
     pub(super) async fn set_lifecycle(&self, bucket: &str, rules: &str) {
-        let request = Request { body: rules.as_bytes().into(), ..Request::new("PUT", bucket.to_owned()) };
+        let request = Request {
+            body: rules.as_bytes().into(),
+            ..Request::new("PUT", bucket.to_owned())
+        };
         self.insist(request.query("lifecycle", "").with_md5()).await;
     }
 
@@ -105,7 +114,10 @@ impl Tenants {
         let mut number = 0;
         while self.pause(3000).await {
             number += 1;
-            let key = Credential { id: format!("key{number}"), secret: format!("secret-{number}") };
+            let key = Credential {
+                id: format!("key{number}"),
+                secret: format!("secret-{number}"),
+            };
             let create = KeyRequest {
                 name: key.id.clone(),
                 permissions: Some(Permissions {
@@ -113,7 +125,10 @@ impl Tenants {
                     write: vec!["shared".to_owned()],
                     ..Permissions::default()
                 }),
-                pair: Some(Pair { access_key_id: key.id.clone(), secret_access_key: key.secret.clone() }),
+                pair: Some(Pair {
+                    access_key_id: key.id.clone(),
+                    secret_access_key: key.secret.clone(),
+                }),
                 ..KeyRequest::default()
             };
             if self.admin::<CreateKey>(&create).await.is_err() {
@@ -124,13 +139,23 @@ impl Tenants {
                 self.shared.access_keys.borrow_mut().push((key, true));
                 continue;
             }
-            let rotate = RotateRequest { name: key.id.clone(), grace_ms: 0 };
+            let rotate = RotateRequest {
+                name: key.id.clone(),
+                grace_ms: 0,
+            };
             if control::random().one_in(3) && self.admin::<RotateAccessKey>(&rotate).await.is_ok() {
                 self.try_key(&key, false).await;
             }
             while self.pause(1000).await {
-                let revoked = self.admin::<RevokeKey>(&KeyName { name: key.id.clone() }).await;
-                if revoked.err().is_none_or(|error| error.code() == ErrorCode::NotFound) {
+                let revoked = self
+                    .admin::<RevokeKey>(&KeyName {
+                        name: key.id.clone(),
+                    })
+                    .await;
+                if revoked
+                    .err()
+                    .is_none_or(|error| error.code() == ErrorCode::NotFound)
+                {
                     self.try_key(&key, false).await;
                     self.shared.access_keys.borrow_mut().push((key, false));
                     break;
@@ -143,7 +168,12 @@ impl Tenants {
     async fn try_key(&self, key: &Credential, is_valid: bool) {
         let mut tasks = Vec::new();
         for address in self.shared.addresses.borrow().iter() {
-            tasks.push(spawn(check_key(self.shared.clone(), *address, key.clone(), is_valid)));
+            tasks.push(spawn(check_key(
+                self.shared.clone(),
+                *address,
+                key.clone(),
+                is_valid,
+            )));
         }
         for task in tasks {
             task.await;
@@ -151,34 +181,43 @@ impl Tenants {
     }
 
     async fn watch_expiry(self: Rc<Self>) {
-        self.insist(Request::new("PUT", "/expiring".to_owned())).await;
+        self.insist(Request::new("PUT", "/expiring".to_owned()))
+            .await;
         self.set_lifecycle("/expiring", RULES).await;
         // Each path has the start of its last acknowledged write, and whether a later one may be in flight.
-        let mut objects = ["old/1", "old/2", "kept"].map(|key| (format!("/expiring/{key}"), None, false));
+        let mut objects =
+            ["old/1", "old/2", "kept"].map(|key| (format!("/expiring/{key}"), None, false));
         let mut random = control::random();
         while self.pause(1200).await {
-            let (path, written, is_uncertain): &mut (_, Option<Instant>, _) = &mut objects[random.index(3)];
+            let (path, written, is_uncertain): &mut (_, Option<Instant>, _) =
+                &mut objects[random.index(3)];
             let began = now();
             let Some(since) = written.filter(|_| !random.one_in(12)) else {
-                let is_done = self.worker().call(&put(path, &mut random), &[OK]).await.0 == Outcome::Done;
-                (*written, *is_uncertain) =
-                    (is_done.then_some(began).or(*written), *is_uncertain || !is_done);
+                let is_done =
+                    self.worker().call(&put(path, &mut random), &[OK]).await.0 == Outcome::Done;
+                (*written, *is_uncertain) = (
+                    is_done.then_some(began).or(*written),
+                    *is_uncertain || !is_done,
+                );
                 continue;
             };
             let head = Request::new("HEAD", path.clone());
-            let (Outcome::Done, Some(response)) = self.worker().call(&head, &[OK, MISSING]).await else {
+            let (Outcome::Done, Some(response)) = self.worker().call(&head, &[OK, MISSING]).await
+            else {
                 continue;
             };
             let (age, expires) = (now() - since, path.contains("old/"));
-            let is_calm =
-                self.availability.is_steady_since(since) && since > self.availability.wrong_clock_until.get();
+            let is_calm = self.availability.is_steady_since(since)
+                && since > self.availability.wrong_clock_until.get();
             let is_wrong = match response.status {
                 200 => expires && is_calm && !*is_uncertain && began - since > AGE_MAX,
                 _ => !expires || age + SKEW < DAY,
             };
             if is_wrong {
-                self.shared
-                    .violation(format!("lifecycle: {path} got {} at the age of {age:?}", response.status));
+                self.shared.violation(format!(
+                    "lifecycle: {path} got {} at the age of {age:?}",
+                    response.status
+                ));
             }
             *written = written.filter(|_| response.status == 200);
         }
@@ -187,7 +226,8 @@ impl Tenants {
     /// Keeps an upload open that only a disabled rule covers.
     async fn watch_kept_upload(self: Rc<Self>) {
         const PATH: &str = "/expiring/kept";
-        self.insist(Request::new("PUT", "/expiring".to_owned())).await;
+        self.insist(Request::new("PUT", "/expiring".to_owned()))
+            .await;
         let create = Request::new("POST", PATH.to_owned()).query("uploads", "");
         let mut id = None;
         while self.pause(4000).await {
@@ -199,9 +239,9 @@ impl Tenants {
             let list = Request::new("GET", PATH.to_owned()).query("uploadId", id.as_str());
             let (_, response) = self.worker().call(&list, &[OK, NO_UPLOAD]).await;
             if response.is_some_and(|response| response.status == NO_UPLOAD.0) {
-                return self
-                    .shared
-                    .violation("lifecycle: an upload that no enabled rule covers was aborted".to_owned());
+                return self.shared.violation(
+                    "lifecycle: an upload that no enabled rule covers was aborted".to_owned(),
+                );
             }
         }
     }
@@ -213,29 +253,45 @@ impl Tenants {
         self.insist(Request::new("PUT", BUCKET.to_owned())).await;
         for (status, body) in [("Enabled", "older"), ("Suspended", "null")] {
             let setting = VERSIONING.replace("Enabled", status).into_bytes();
-            let request = Request { body: setting.into(), ..Request::new("PUT", BUCKET.to_owned()) };
+            let request = Request {
+                body: setting.into(),
+                ..Request::new("PUT", BUCKET.to_owned())
+            };
             self.insist(request.query("versioning", "")).await;
-            self.insist(Request { body: body.as_bytes().into(), ..Request::new("PUT", path.clone()) }).await;
+            self.insist(Request {
+                body: body.as_bytes().into(),
+                ..Request::new("PUT", path.clone())
+            })
+            .await;
         }
         self.set_lifecycle(BUCKET, RULES).await;
         while self.pause(4000).await {
-            let (_, response) = self.worker().call(&Request::new("GET", path.clone()), &[OK, MISSING]).await;
+            let (_, response) = self
+                .worker()
+                .call(&Request::new("GET", path.clone()), &[OK, MISSING])
+                .await;
             if response.is_some_and(|response| response.body == b"older") {
-                return self
-                    .shared
-                    .violation("lifecycle: an expiry has made an older version current".to_owned());
+                return self.shared.violation(
+                    "lifecycle: an expiry has made an older version current".to_owned(),
+                );
             }
         }
     }
 
     async fn fill_quota(self: &Rc<Self>) {
         self.insist(Request::new("PUT", LIMITED.to_owned())).await;
-        let quota = QuotaRequest { bucket: LIMITED[1..].to_owned(), bytes: Some(5000), objects: Some(3) };
+        let quota = QuotaRequest {
+            bucket: LIMITED[1..].to_owned(),
+            bytes: Some(5000),
+            objects: Some(3),
+        };
         while self.pause(500).await && self.admin::<ChangeQuota>(&quota).await.is_err() {}
         let mut random = control::random();
         if random.one_in(2) {
-            let enable =
-                Request { body: VERSIONING.as_bytes().into(), ..Request::new("PUT", LIMITED.to_owned()) };
+            let enable = Request {
+                body: VERSIONING.as_bytes().into(),
+                ..Request::new("PUT", LIMITED.to_owned())
+            };
             self.insist(enable.query("versioning", "")).await;
         }
         self.set_lifecycle(LIMITED, CLEANING_RULES).await;
@@ -256,14 +312,17 @@ impl Tenants {
                 3 => {
                     // An object cannot be copied onto itself unchanged.
                     let source = (number + 1 + random.below(5)) % 6;
-                    Request::new("PUT", path).header("x-amz-copy-source", format!("{LIMITED}/{source}"))
+                    Request::new("PUT", path)
+                        .header("x-amz-copy-source", format!("{LIMITED}/{source}"))
                 }
                 _ => {
                     self.upload(&path, &mut random).await;
                     continue;
                 }
             };
-            self.worker().call(&request, &[OK, NO_CONTENT, OVER_QUOTA, MISSING]).await;
+            self.worker()
+                .call(&request, &[OK, NO_CONTENT, OVER_QUOTA, MISSING])
+                .await;
         }
     }
 
@@ -271,16 +330,23 @@ impl Tenants {
     async fn upload(&self, path: &str, random: &mut Random) {
         let began = now();
         let create = Request::new("POST", path.to_owned()).query("uploads", "");
-        let (Outcome::Done, Some(created)) = self.worker().call(&create, &[OK, OVER_QUOTA]).await else {
+        let (Outcome::Done, Some(created)) = self.worker().call(&create, &[OK, OVER_QUOTA]).await
+        else {
             return;
         };
-        let Some(id) = text_of(&created.text(), "UploadId") else { return };
+        let Some(id) = text_of(&created.text(), "UploadId") else {
+            return;
+        };
         let mut last_part = None;
         for _ in 0..1 + random.index(3) {
             let number = 1 + random.below(2);
-            let part =
-                put(path, random).query("uploadId", id.as_str()).query("partNumber", number.to_string());
-            let (_, response) = self.worker().call(&part, &[OK, OVER_QUOTA, NO_UPLOAD]).await;
+            let part = put(path, random)
+                .query("uploadId", id.as_str())
+                .query("partNumber", number.to_string());
+            let (_, response) = self
+                .worker()
+                .call(&part, &[OK, OVER_QUOTA, NO_UPLOAD])
+                .await;
             let Some(response) = response else { continue };
             if response.status == NO_UPLOAD.0 && began.elapsed() + SKEW < DAY {
                 self.shared.violation(format!(
@@ -289,22 +355,30 @@ impl Tenants {
                 ));
             }
             if let Some(etag) = response.header("etag") {
-                last_part =
-                    Some(format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>"));
+                last_part = Some(format!(
+                    "<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>"
+                ));
             }
             // A long pause lets the rule race with the next request.
-            self.pause([100, 100, 2 * LIFECYCLE_DAY_MS][random.index(3)]).await;
+            self.pause([100, 100, 2 * LIFECYCLE_DAY_MS][random.index(3)])
+                .await;
         }
         let end = match last_part {
             _ if random.one_in(4) => return,
             Some(part) if !random.one_in(4) => {
                 let list = format!("<CompleteMultipartUpload>{part}</CompleteMultipartUpload>");
-                Request { body: list.into_bytes().into(), ..Request::new("POST", path.to_owned()) }
+                Request {
+                    body: list.into_bytes().into(),
+                    ..Request::new("POST", path.to_owned())
+                }
             }
             _ => Request::new("DELETE", path.to_owned()),
         };
         self.worker()
-            .call(&end.query("uploadId", id), &[OK, NO_CONTENT, OVER_QUOTA, NO_UPLOAD, NO_PART])
+            .call(
+                &end.query("uploadId", id),
+                &[OK, NO_CONTENT, OVER_QUOTA, NO_UPLOAD, NO_PART],
+            )
             .await;
     }
 }
@@ -327,16 +401,27 @@ async fn check_key(shared: Rc<Shared>, address: SocketAddr, key: Credential, is_
         1 => put("/shared/object", &mut random),
         _ => Request::new("DELETE", "/shared/object".to_owned()),
     };
-    let request = Request { credential: key.clone(), ..request };
-    let answer = Worker::plain(&shared, address).call(&request, &[OK, NO_CONTENT, UNKNOWN_KEY]).await;
+    let request = Request {
+        credential: key.clone(),
+        ..request
+    };
+    let answer = Worker::plain(&shared, address)
+        .call(&request, &[OK, NO_CONTENT, UNKNOWN_KEY])
+        .await;
     if let (Outcome::Done, Some(response)) = answer
         && (response.status != UNKNOWN_KEY.0) != is_valid
     {
         let state = if is_valid { "created" } else { "revoked" };
-        shared.violation(format!("keys: the {state} {} got {} at {address}", key.id, response.status));
+        shared.violation(format!(
+            "keys: the {state} {} got {} at {address}",
+            key.id, response.status
+        ));
     }
 }
 
 fn put(path: &str, random: &mut Random) -> Request {
-    Request { body: vec![7; random.index(3000)].into(), ..Request::new("PUT", path.to_owned()) }
+    Request {
+        body: vec![7; random.index(3000)].into(),
+        ..Request::new("PUT", path.to_owned())
+    }
 }

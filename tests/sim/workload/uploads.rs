@@ -9,7 +9,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use super::multipart::Reply;
-use super::{BUCKET, FAILED_CONDITION, NO_KEY, NO_PART_NUMBER, OK, Outcome, PARTIAL, Worker, object, quoted};
+use super::{
+    BUCKET, FAILED_CONDITION, NO_KEY, NO_PART_NUMBER, OK, Outcome, PARTIAL, Worker, object, quoted,
+};
 use crate::check::lists::{ListApi, Query};
 use crate::check::uploads::{self, Parts, Uploads};
 use crate::client::Request;
@@ -78,12 +80,15 @@ impl Worker {
             let request = Request::new("GET", object(upload.key))
                 .query("max-parts", max.to_string())
                 .query("part-number-marker", after.to_string());
-            let (invoked, Reply::Done(response)) = self.call_upload(upload, request, &[]).await else {
+            let (invoked, Reply::Done(response)) = self.call_upload(upload, request, &[]).await
+            else {
                 return;
             };
             self.observe(&upload.name(), Action::Read(Some(ValueId::OPEN)), invoked);
             let page = Parts::read(&response.text(), after, max, &self.shared.values.borrow());
-            let Some(page) = self.shared.verify(page) else { return };
+            let Some(page) = self.shared.verify(page) else {
+                return;
+            };
             for number in after + 1..=page.next.unwrap_or(NUMBER_MAX) {
                 let found = page.listed.get(&number).copied();
                 let name = upload.part(number);
@@ -120,7 +125,9 @@ impl Worker {
                 .query("upload-id-marker", id)
                 .query("encoding-type", if query.encoded { "url" } else { "" });
             let (outcome, response) = self.call(&request, &[OK]).await;
-            let Some(response) = response.filter(|_| outcome == Outcome::Done) else { return };
+            let Some(response) = response.filter(|_| outcome == Outcome::Done) else {
+                return;
+            };
             if self.shared.verify(pages.add(&response.text())).is_none() {
                 return;
             }
@@ -139,8 +146,9 @@ impl Worker {
     pub(super) async fn get_part(&mut self) {
         let (key, known, etag, number) = {
             let (seen, values) = (self.shared.seen.borrow(), self.shared.values.borrow());
-            let (several, whole): (Vec<_>, Vec<_>) =
-                seen.iter().partition(|(_, value)| values.get(**value).parts.len() > 1);
+            let (several, whole): (Vec<_>, Vec<_>) = seen
+                .iter()
+                .partition(|(_, value)| values.get(**value).parts.len() > 1);
             let known = if several.is_empty() { whole } else { several };
             if known.is_empty() {
                 return;
@@ -148,7 +156,11 @@ impl Worker {
             let (key, known) = known[self.random.index(known.len())];
             let value = values.get(*known);
             let (number, _) = value.parts[self.random.index(value.parts.len())];
-            let number = if self.random.one_in(8) { number + 1 } else { number };
+            let number = if self.random.one_in(8) {
+                number + 1
+            } else {
+                number
+            };
             (*key, *known, quoted(&value.etag), number)
         };
         let is_head = self.random.one_in(4);
@@ -158,14 +170,21 @@ impl Worker {
         let invoked = self.shared.tick();
         let expected = [OK, PARTIAL, NO_KEY, FAILED_CONDITION, NO_PART_NUMBER];
         let (outcome, response) = self.call(&request, &expected).await;
-        let Some(response) = response.filter(|_| outcome == Outcome::Done) else { return };
+        let Some(response) = response.filter(|_| outcome == Outcome::Done) else {
+            return;
+        };
         let found = match response.status {
             404 => Action::Read(None),
             412 => Action::HoldsAnother(known),
             _ => {
-                let checked =
-                    uploads::check_part(self.shared.values.borrow().get(known), number, &response, is_head);
-                self.shared.verify(checked.map_err(|what| format!("{key:?}: {what}")));
+                let checked = uploads::check_part(
+                    self.shared.values.borrow().get(known),
+                    number,
+                    &response,
+                    is_head,
+                );
+                self.shared
+                    .verify(checked.map_err(|what| format!("{key:?}: {what}")));
                 Action::held(self.shared.values.borrow().same_etag(known).to_vec())
             }
         };
@@ -176,7 +195,10 @@ impl Worker {
     pub async fn finish_uploads(&mut self) {
         self.list_uploads().await;
         let uploads = self.shared.uploads.borrow().clone();
-        let open = uploads.iter().rev().filter(|upload| upload.ended.get().is_none());
+        let open = uploads
+            .iter()
+            .rev()
+            .filter(|upload| upload.ended.get().is_none());
         for upload in open.take(FINAL_UPLOADS_MAX) {
             self.list_parts(upload).await;
             if self.shared.has_room(upload.key) {

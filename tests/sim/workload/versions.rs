@@ -66,7 +66,10 @@ impl VersionedBucket {
     /// Returns the indices of the versions that are not delete markers.
     fn objects(&self, key: &str) -> Vec<usize> {
         let versions = self.versions(key).iter().enumerate();
-        versions.filter(|(_, version)| version.value.is_some()).map(|(place, _)| place).collect()
+        versions
+            .filter(|(_, version)| version.value.is_some())
+            .map(|(place, _)| place)
+            .collect()
     }
 
     fn versions(&self, key: &str) -> &[Version] {
@@ -74,7 +77,9 @@ impl VersionedBucket {
     }
 
     fn has_object(&self, key: &str) -> bool {
-        self.versions(key).first().is_some_and(|newest| newest.value.is_some())
+        self.versions(key)
+            .first()
+            .is_some_and(|newest| newest.value.is_some())
     }
 
     /// Returns the version id that reads report: none while the bucket is unversioned.
@@ -83,18 +88,38 @@ impl VersionedBucket {
     }
 
     /// Adds the version that a response acknowledged with this id.
-    fn add(&mut self, key: &'static str, id: Option<&str>, value: Option<ValueId>) -> Result<(), String> {
+    fn add(
+        &mut self,
+        key: &'static str,
+        id: Option<&str>,
+        value: Option<ValueId>,
+    ) -> Result<(), String> {
         let keeps = self.state == Versioning::Enabled;
         let versions = self.keys.entry(key).or_default();
         // Only the response to a delete reports the id `null`.
         let known = id.filter(|id| *id != "null" || value.is_some());
-        if known.is_some() != keeps || versions.iter().any(|version| Some(version.id.as_str()) == known) {
-            return Err(format!("a new version of {key:?} got the id {id:?} while {:?}", self.state));
+        if known.is_some() != keeps
+            || versions
+                .iter()
+                .any(|version| Some(version.id.as_str()) == known)
+        {
+            return Err(format!(
+                "a new version of {key:?} got the id {id:?} while {:?}",
+                self.state
+            ));
         }
         let id = known.unwrap_or("null").to_owned();
         versions.retain(|version| version.id != id);
         let is_locked = self.locks == Locks::All && value.is_some();
-        versions.insert(0, Version { id, value, is_locked, tags: 0 });
+        versions.insert(
+            0,
+            Version {
+                id,
+                value,
+                is_locked,
+                tags: 0,
+            },
+        );
         Ok(())
     }
 }
@@ -167,7 +192,10 @@ impl Worker {
 
     fn short_value(&mut self) -> ValueId {
         let length = self.length().min(VERSION_BYTES_MAX);
-        self.shared.values.borrow_mut().make(length, &mut self.random)
+        self.shared
+            .values
+            .borrow_mut()
+            .make(length, &mut self.random)
     }
 
     fn add_version(
@@ -199,21 +227,37 @@ impl Worker {
         }
         if locks == Locks::All {
             let body = RETAIN_ALL.as_bytes().into();
-            let request = self.body_request("PUT", path.clone(), body).query("object-lock", "");
+            let request = self
+                .body_request("PUT", path.clone(), body)
+                .query("object-lock", "");
             if self.call(&request, &[OK]).await.0 != Outcome::Done {
                 return None;
             }
         }
-        let state = if locks == Locks::None { Versioning::Unversioned } else { Versioning::Enabled };
-        Some(VersionedBucket { path, state, locks, keys: BTreeMap::new(), deleted: None })
+        let state = if locks == Locks::None {
+            Versioning::Unversioned
+        } else {
+            Versioning::Enabled
+        };
+        Some(VersionedBucket {
+            path,
+            state,
+            locks,
+            keys: BTreeMap::new(),
+            deleted: None,
+        })
     }
 
     async fn change_versioning(&mut self, bucket: &mut VersionedBucket) -> bool {
-        let (state, name) =
-            [(Versioning::Enabled, "Enabled"), (Versioning::Suspended, "Suspended")][self.random.index(2)];
-        let body = format!("<VersioningConfiguration><Status>{name}</Status></VersioningConfiguration>");
-        let request =
-            self.body_request("PUT", bucket.path.clone(), body.into_bytes().into()).query("versioning", "");
+        let (state, name) = [
+            (Versioning::Enabled, "Enabled"),
+            (Versioning::Suspended, "Suspended"),
+        ][self.random.index(2)];
+        let body =
+            format!("<VersioningConfiguration><Status>{name}</Status></VersioningConfiguration>");
+        let request = self
+            .body_request("PUT", bucket.path.clone(), body.into_bytes().into())
+            .query("versioning", "");
         let (outcome, _) = self.call(&request, &[OK]).await;
         if outcome == Outcome::Done {
             bucket.state = state;
@@ -221,7 +265,10 @@ impl Worker {
             if let (Outcome::Done, Some(response)) = self.call(&request, &[OK]).await
                 && element(&response.text(), "Status") != Some(name)
             {
-                self.mismatch(format!("versioning was {name}, and is shown as {}", response.text()));
+                self.mismatch(format!(
+                    "versioning was {name}, and is shown as {}",
+                    response.text()
+                ));
             }
         }
         outcome != Outcome::Unknown
@@ -236,8 +283,9 @@ impl Worker {
             request = request.header("if-none-match", "*");
         }
         let is_refused = creates && bucket.has_object(key);
-        let (outcome, response) =
-            self.call(&request, &[if is_refused { FAILED_CONDITION } else { OK }]).await;
+        let (outcome, response) = self
+            .call(&request, &[if is_refused { FAILED_CONDITION } else { OK }])
+            .await;
         if let Some(response) = response.filter(|_| outcome == Outcome::Done && !is_refused) {
             self.add_version(bucket, key, &response, Some(value));
         }
@@ -248,22 +296,31 @@ impl Worker {
     /// *`.
     async fn upload_version(&mut self, bucket: &mut VersionedBucket, key: &'static str) -> bool {
         let begin = Request::new("POST", bucket.object(key)).query("uploads", "");
-        let (Outcome::Done, Some(begun)) = self.call(&begin, &[OK]).await else { return true };
-        let id = element(&begun.text(), "UploadId").unwrap_or_default().to_owned();
+        let (Outcome::Done, Some(begun)) = self.call(&begin, &[OK]).await else {
+            return true;
+        };
+        let id = element(&begun.text(), "UploadId")
+            .unwrap_or_default()
+            .to_owned();
         let part = self.short_value();
         let body = self.shared.values.borrow().get(part).contents.bytes();
         let put = self
             .body_request("PUT", bucket.object(key), body)
             .query("uploadId", &id)
             .query("partNumber", "1");
-        let (Outcome::Done, Some(stored)) = self.call(&put, &[OK]).await else { return true };
+        let (Outcome::Done, Some(stored)) = self.call(&put, &[OK]).await else {
+            return true;
+        };
         let etag = stored.header("etag").unwrap_or_default();
         let list = format!(
             "<CompleteMultipartUpload><Part><PartNumber>1</PartNumber><ETag>{etag}</ETag></Part></CompleteMultipartUpload>"
         );
         let body = list.into_bytes().into();
-        let mut complete =
-            Request { body, ..Request::new("POST", bucket.object(key)) }.query("uploadId", &id);
+        let mut complete = Request {
+            body,
+            ..Request::new("POST", bucket.object(key))
+        }
+        .query("uploadId", &id);
         let had_object = bucket.has_object(key);
         if self.random.one_in(3) && !self.delete_current(bucket, key).await {
             return false;
@@ -292,7 +349,11 @@ impl Worker {
             self.call(&abort, &[NO_CONTENT]).await;
             return true;
         }
-        let value = self.shared.values.borrow_mut().of_parts(&id, Headers::NONE, &[(1, part)]);
+        let value = self
+            .shared
+            .values
+            .borrow_mut()
+            .of_parts(&id, Headers::NONE, &[(1, part)]);
         // Another upload may have the same ETag.
         let Some(value) = value else { return false };
         self.add_version(bucket, key, &response, Some(value));
@@ -302,7 +363,8 @@ impl Worker {
     /// Puts a legal hold on a version, or lifts it.
     async fn hold_version(&mut self, bucket: &mut VersionedBucket, key: &'static str) -> bool {
         let objects: Vec<usize> = bucket.objects(key);
-        let Some(place) = any_of(&objects, &mut self.random).filter(|_| bucket.locks == Locks::LegalHold)
+        let Some(place) =
+            any_of(&objects, &mut self.random).filter(|_| bucket.locks == Locks::LegalHold)
         else {
             return true;
         };
@@ -321,15 +383,19 @@ impl Worker {
 
     async fn tag_version(&mut self, bucket: &mut VersionedBucket, key: &'static str) -> bool {
         let objects: Vec<usize> = bucket.objects(key);
-        let Some(place) = any_of(&objects, &mut self.random) else { return true };
+        let Some(place) = any_of(&objects, &mut self.random) else {
+            return true;
+        };
         let version = &mut bucket.keys.entry(key).or_default()[*place];
         let count = self.random.index(4);
         let tag = |number| format!("<Tag><Key>k{number}</Key><Value>v</Value></Tag>");
         let tags: String = (0..count).map(tag).collect();
         let body = format!("<Tagging><TagSet>{tags}</TagSet></Tagging>").into_bytes();
         let path = format!("{}/{key}", bucket.path);
-        let request =
-            self.body_request("PUT", path, body.into()).query("tagging", "").query("versionId", &version.id);
+        let request = self
+            .body_request("PUT", path, body.into())
+            .query("tagging", "")
+            .query("versionId", &version.id);
         let (outcome, _) = self.call(&request, &[OK]).await;
         if outcome == Outcome::Done {
             version.tags = count;
@@ -339,11 +405,16 @@ impl Worker {
 
     /// Deletes a key without a version id, which adds a delete marker unless the bucket is unversioned.
     async fn delete_current(&mut self, bucket: &mut VersionedBucket, key: &'static str) -> bool {
-        let (outcome, response) = self.call(&Request::new("DELETE", bucket.object(key)), &[NO_CONTENT]).await;
+        let (outcome, response) = self
+            .call(&Request::new("DELETE", bucket.object(key)), &[NO_CONTENT])
+            .await;
         if let Some(response) = response.filter(|_| outcome == Outcome::Done) {
             let marks = response.header("x-amz-delete-marker") == Some("true");
             if marks != (bucket.state != Versioning::Unversioned) {
-                self.mismatch(format!("a delete while {:?} returned {:?}", bucket.state, response.headers));
+                self.mismatch(format!(
+                    "a delete while {:?} returned {:?}",
+                    bucket.state, response.headers
+                ));
             }
             if marks {
                 self.add_version(bucket, key, &response, None);
@@ -358,16 +429,33 @@ impl Worker {
     async fn delete_version(&mut self, bucket: &mut VersionedBucket, key: &'static str) -> bool {
         let version = any_of(bucket.versions(key), &mut self.random).cloned();
         let Some(version) = version else { return true };
-        let request = Request::new("DELETE", bucket.object(key)).query("versionId", version.id.as_str());
-        let (outcome, response) =
-            self.call(&request, &[if version.is_locked { LOCKED } else { NO_CONTENT }]).await;
-        if let Some(response) = response.filter(|_| outcome == Outcome::Done && !version.is_locked) {
+        let request =
+            Request::new("DELETE", bucket.object(key)).query("versionId", version.id.as_str());
+        let (outcome, response) = self
+            .call(
+                &request,
+                &[if version.is_locked {
+                    LOCKED
+                } else {
+                    NO_CONTENT
+                }],
+            )
+            .await;
+        if let Some(response) = response.filter(|_| outcome == Outcome::Done && !version.is_locked)
+        {
             let marked = response.header("x-amz-delete-marker").is_some();
             let id = response.header("x-amz-version-id");
             if marked != version.value.is_none() || id != Some(&version.id) {
-                self.mismatch(format!("the delete of {} returned {:?}", version.id, response.headers));
+                self.mismatch(format!(
+                    "the delete of {} returned {:?}",
+                    version.id, response.headers
+                ));
             }
-            bucket.keys.entry(key).or_default().retain(|other| other.id != version.id);
+            bucket
+                .keys
+                .entry(key)
+                .or_default()
+                .retain(|other| other.id != version.id);
             bucket.deleted = Some((key, version.id)).filter(|(_, id)| id != "null");
         }
         outcome != Outcome::Unknown
@@ -376,9 +464,16 @@ impl Worker {
     /// Copies an older version, which becomes the newest.
     async fn restore_version(&mut self, bucket: &mut VersionedBucket, key: &'static str) -> bool {
         let objects = bucket.objects(key);
-        let Some(place) = any_of(&objects, &mut self.random) else { return true };
-        let Version { id, value, tags, .. } = bucket.versions(key)[*place].clone();
-        let source = format!("{}?versionId={id}", crate::sign::encode_path(&bucket.object(key)));
+        let Some(place) = any_of(&objects, &mut self.random) else {
+            return true;
+        };
+        let Version {
+            id, value, tags, ..
+        } = bucket.versions(key)[*place].clone();
+        let source = format!(
+            "{}?versionId={id}",
+            crate::sign::encode_path(&bucket.object(key))
+        );
         let request = Request::new("PUT", bucket.object(key)).header("x-amz-copy-source", source);
         let value = value.map(|value| self.shared.values.borrow().get(value).copy);
         let (outcome, response) = self.call(&request, &[OK]).await;
@@ -390,7 +485,9 @@ impl Worker {
         if is_done {
             // Unlike a PUT, a copy reports the id `null` while versioning is suspended.
             let is_suspended = bucket.state == Versioning::Suspended;
-            let id = response.header("x-amz-version-id").filter(|id| !is_suspended || *id != "null");
+            let id = response
+                .header("x-amz-version-id")
+                .filter(|id| !is_suspended || *id != "null");
             if let Err(what) = bucket.add(key, id, value) {
                 self.mismatch(what);
             }
@@ -403,7 +500,8 @@ impl Worker {
     async fn read_version(&mut self, bucket: &VersionedBucket, key: &'static str) {
         match (self.random.below(4), &bucket.deleted) {
             (0, Some((key, id))) => {
-                let request = Request::new("GET", bucket.object(key)).query("versionId", id.as_str());
+                let request =
+                    Request::new("GET", bucket.object(key)).query("versionId", id.as_str());
                 self.call(&request, &[NO_VERSION]).await;
             }
             (1, _) => self.get_version(bucket, key, None).await,
@@ -415,7 +513,12 @@ impl Worker {
     }
 
     /// Reads a version by its id, or the current object, and validates the response.
-    async fn get_version(&mut self, bucket: &VersionedBucket, key: &'static str, by_id: Option<&Version>) {
+    async fn get_version(
+        &mut self,
+        bucket: &VersionedBucket,
+        key: &'static str,
+        by_id: Option<&Version>,
+    ) {
         let mut request = Request::new("GET", bucket.object(key));
         if let Some(version) = by_id {
             request = request.query("versionId", version.id.as_str());
@@ -427,17 +530,24 @@ impl Worker {
             _ => NO_KEY,
         };
         let (outcome, response) = self.call(&request, &[expected]).await;
-        let (Some(response), Some(version)) = (response.filter(|_| outcome == Outcome::Done), named) else {
+        let (Some(response), Some(version)) =
+            (response.filter(|_| outcome == Outcome::Done), named)
+        else {
             return;
         };
         let is_marked = response.header("x-amz-delete-marker") == Some("true");
         if response.header("x-amz-version-id") != bucket.reported_id(&version.id)
             || is_marked != version.value.is_none()
         {
-            self.mismatch(format!("{key:?} {} returned {:?}", version.id, response.headers));
+            self.mismatch(format!(
+                "{key:?} {} returned {:?}",
+                version.id, response.headers
+            ));
         }
         if let Some(value) = version.value {
-            let tags = response.header("x-amz-tagging-count").map_or(Ok(0), str::parse);
+            let tags = response
+                .header("x-amz-tagging-count")
+                .map_or(Ok(0), str::parse);
             let has_lock = response.header("x-amz-object-lock-mode") == Some("COMPLIANCE");
             if tags != Ok(version.tags) || has_lock != (bucket.locks == Locks::All) {
                 self.mismatch(format!(
@@ -445,10 +555,21 @@ impl Worker {
                     version.id, response.headers
                 ));
             }
-            let read = durability::check_get(&self.shared.values.borrow(), key, &response, Span::All);
+            let read =
+                durability::check_get(&self.shared.values.borrow(), key, &response, Span::All);
             let found = self.shared.verify(read);
-            if found.is_some_and(|found| !self.shared.values.borrow().same_etag(value).contains(&found)) {
-                self.mismatch(format!("{key:?} {} holds {found:?} instead of {value:?}", version.id));
+            if found.is_some_and(|found| {
+                !self
+                    .shared
+                    .values
+                    .borrow()
+                    .same_etag(value)
+                    .contains(&found)
+            }) {
+                self.mismatch(format!(
+                    "{key:?} {} holds {found:?} instead of {value:?}",
+                    version.id
+                ));
             }
         }
     }
@@ -457,13 +578,23 @@ impl Worker {
     async fn list_keys(&mut self, bucket: &VersionedBucket) {
         let request = Request::new("GET", bucket.path.clone()).query("list-type", "2");
         let (outcome, response) = self.call(&request, &[OK]).await;
-        let Some(response) = response.filter(|_| outcome == Outcome::Done) else { return };
+        let Some(response) = response.filter(|_| outcome == Outcome::Done) else {
+            return;
+        };
         let text = response.text();
-        let expected: Vec<&str> = KEYS.into_iter().filter(|key| bucket.has_object(key)).collect();
-        let listed: Vec<&str> =
-            elements(&text, "Contents").iter().filter_map(|entry| element(entry, "Key")).collect();
+        let expected: Vec<&str> = KEYS
+            .into_iter()
+            .filter(|key| bucket.has_object(key))
+            .collect();
+        let listed: Vec<&str> = elements(&text, "Contents")
+            .iter()
+            .filter_map(|entry| element(entry, "Key"))
+            .collect();
         if listed != expected {
-            self.mismatch(format!("{} has objects under {expected:?}, and lists {listed:?}", bucket.path));
+            self.mismatch(format!(
+                "{} has objects under {expected:?}, and lists {listed:?}",
+                bucket.path
+            ));
         }
     }
 
@@ -474,7 +605,9 @@ impl Worker {
         for (key, versions) in &bucket.keys {
             for (place, version) in versions.iter().enumerate() {
                 // The first value with an ETag represents all values with that ETag.
-                let value = version.value.map(|value| self.shared.values.borrow().same_etag(value)[0]);
+                let value = version
+                    .value
+                    .map(|value| self.shared.values.borrow().same_etag(value)[0]);
                 expected.push((*key, version.id.clone(), place == 0, value));
             }
         }
@@ -486,12 +619,17 @@ impl Worker {
                 .query("key-marker", markers.0)
                 .query("version-id-marker", markers.1);
             let (outcome, response) = self.call(&request, &[OK]).await;
-            let Some(response) = response.filter(|_| outcome == Outcome::Done) else { return };
+            let Some(response) = response.filter(|_| outcome == Outcome::Done) else {
+                return;
+            };
             let text = response.text();
             let page = self.entries(&text);
             let wanted = &expected[listed.min(expected.len())..(listed + max).min(expected.len())];
             if !page.iter().eq(wanted) {
-                return self.mismatch(format!("{} holds {wanted:?}, and lists {text}", bucket.path));
+                return self.mismatch(format!(
+                    "{} holds {wanted:?}, and lists {text}",
+                    bucket.path
+                ));
             }
             listed += page.len();
             if element(&text, "IsTruncated") != Some("true") {
@@ -501,7 +639,10 @@ impl Worker {
             markers = (marker("NextKeyMarker"), marker("NextVersionIdMarker"));
         }
         if listed != expected.len() {
-            self.mismatch(format!("{} lists {listed} versions of {expected:?}", bucket.path));
+            self.mismatch(format!(
+                "{} lists {listed} versions of {expected:?}",
+                bucket.path
+            ));
         }
     }
 
@@ -521,7 +662,10 @@ impl Worker {
         };
         let ends = ["</Version>", "</DeleteMarker>"];
         let entries = ends.iter().fold(vec![text], |parts, end| {
-            parts.into_iter().flat_map(|part| part.split_inclusive(end)).collect()
+            parts
+                .into_iter()
+                .flat_map(|part| part.split_inclusive(end))
+                .collect()
         });
         entries
             .into_iter()

@@ -28,7 +28,11 @@ pub async fn connect(
     config: Arc<ClientConfig>,
     name: ServerName<'static>,
 ) -> io::Result<Session> {
-    run(UnbufferedClientConnection::new(config, name).map_err(invalid)?, socket).await
+    run(
+        UnbufferedClientConnection::new(config, name).map_err(invalid)?,
+        socket,
+    )
+    .await
 }
 
 /// Performs the server side of a handshake.
@@ -36,7 +40,11 @@ pub async fn accept(
     socket: &mut (impl AsyncRead + AsyncWrite + Unpin),
     config: Arc<ServerConfig>,
 ) -> io::Result<Session> {
-    run(UnbufferedServerConnection::new(config).map_err(invalid)?, socket).await
+    run(
+        UnbufferedServerConnection::new(config).map_err(invalid)?,
+        socket,
+    )
+    .await
 }
 
 /// The methods that rustls has for both sides, but in no common trait.
@@ -65,8 +73,16 @@ macro_rules! side {
     };
 }
 
-side!(UnbufferedClientConnection, ClientConnectionData, KeySchedule::Client);
-side!(UnbufferedServerConnection, ServerConnectionData, KeySchedule::Server);
+side!(
+    UnbufferedClientConnection,
+    ClientConnectionData,
+    KeySchedule::Client
+);
+side!(
+    UnbufferedServerConnection,
+    ServerConnectionData,
+    KeySchedule::Server
+);
 
 async fn run<C: Side>(
     mut connection: C,
@@ -79,7 +95,9 @@ async fn run<C: Side>(
             Ok(false) => {}
             Err(error) => {
                 // Only fetch the queued alert: rustls may panic if it parses input again after an error.
-                while connection.wants_write() && step(&mut connection, &mut input, &mut output).is_ok() {}
+                while connection.wants_write()
+                    && step(&mut connection, &mut input, &mut output).is_ok()
+                {}
                 // The alert only tells the peer why, so a failure to send it must not hide the error.
                 socket.write_all(&output).await.ok();
                 return Err(invalid(error));
@@ -98,16 +116,25 @@ async fn run<C: Side>(
         let (start, length) = (input.len(), record_bytes(&header).map_err(invalid)?);
         received += length;
         if received > HANDSHAKE_BYTES {
-            return Err(invalid(rustls::InvalidMessage::HandshakePayloadTooLarge.into()));
+            return Err(invalid(
+                rustls::InvalidMessage::HandshakePayloadTooLarge.into(),
+            ));
         }
         input.extend(header);
         input.resize(start + length, 0);
-        socket.read_exact(&mut input[start + HEADER_BYTES..]).await?;
+        socket
+            .read_exact(&mut input[start + HEADER_BYTES..])
+            .await?;
     }
     if !input.is_empty() || connection.protocol_version() != Some(ProtocolVersion::TLSv1_3) {
-        return Err(invalid(rustls::PeerMisbehaved::KeyEpochWithPendingFragment.into()));
+        return Err(invalid(
+            rustls::PeerMisbehaved::KeyEpochWithPendingFragment.into(),
+        ));
     }
-    let peer_certificate = connection.peer_certificates().and_then(<[_]>::first).cloned();
+    let peer_certificate = connection
+        .peer_certificates()
+        .and_then(<[_]>::first)
+        .cloned();
     let protocol = connection.alpn_protocol().map(<[u8]>::to_vec);
     let (ExtractedSecrets { tx, rx }, schedule) = connection.finish().map_err(invalid)?;
     let incoming = Incoming {
@@ -118,9 +145,20 @@ async fn run<C: Side>(
         empty_records: 0,
         end: None,
     };
-    let outgoing =
-        Outgoing { keys: Keys::new(tx)?, buf: Buf::empty(), sent: 0, owes_update: false, is_closed: false };
-    Ok(Session { peer_certificate, protocol, schedule: C::SCHEDULE(schedule), incoming, outgoing })
+    let outgoing = Outgoing {
+        keys: Keys::new(tx)?,
+        buf: Buf::empty(),
+        sent: 0,
+        owes_update: false,
+        is_closed: false,
+    };
+    Ok(Session {
+        peer_certificate,
+        protocol,
+        schedule: C::SCHEDULE(schedule),
+        incoming,
+        outgoing,
+    })
 }
 
 /// Lets rustls consume some of `input`, or append a record to `output`. Returns false if it needs more input, or the handshake is
@@ -136,7 +174,9 @@ fn step(
             let start = output.len();
             if let Err(EncodeError::InsufficientSize(size)) = record.encode(&mut []) {
                 output.resize(start + size.required_size, 0);
-                record.encode(&mut output[start..]).map_err(|_| rustls::Error::EncryptError)?;
+                record
+                    .encode(&mut output[start..])
+                    .map_err(|_| rustls::Error::EncryptError)?;
             }
             true
         }

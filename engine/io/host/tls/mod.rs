@@ -17,7 +17,8 @@ use std::task::{Context, Poll, ready};
 
 use futures_lite::{AsyncRead, AsyncWrite};
 use record::{
-    ALERT, APPLICATION_DATA, HANDSHAKE, HEADER_BYTES, Keys, OVERHEAD_BYTES, PLAINTEXT_BYTES, invalid,
+    ALERT, APPLICATION_DATA, HANDSHAKE, HEADER_BYTES, Keys, OVERHEAD_BYTES, PLAINTEXT_BYTES,
+    invalid,
 };
 use rustls::client::ClientConnectionData;
 use rustls::kernel::KernelConnection;
@@ -32,7 +33,11 @@ const BUFFER_BYTES: usize = 260 << 10;
 /// and 4 (glibc bug 30994).
 const SEND_OFFSET: usize = 128;
 /// Records that are sent with one key: half the limit of AES-GCM (RFC 8446, section 5.5). Fewer in the builds that tests use.
-const RECORDS_PER_KEY: u64 = if cfg!(debug_assertions) { 1 << 9 } else { 1 << 23 };
+const RECORDS_PER_KEY: u64 = if cfg!(debug_assertions) {
+    1 << 9
+} else {
+    1 << 23
+};
 /// Maximum number of consecutive records without data, so that a peer cannot keep the core busy with them.
 const EMPTY_RECORDS_MAX: u8 = 32;
 
@@ -102,7 +107,12 @@ struct Outgoing {
 impl Session {
     /// Whether a read can make progress without the socket.
     pub fn has_input(&self) -> bool {
-        let Incoming { plaintext, ciphertext, end, .. } = &self.incoming;
+        let Incoming {
+            plaintext,
+            ciphertext,
+            end,
+            ..
+        } = &self.incoming;
         !plaintext.is_empty() || !ciphertext.is_empty() || end.is_some()
     }
 
@@ -133,7 +143,12 @@ impl Session {
     ) -> Poll<io::Result<usize>> {
         let mut filled = 0;
         loop {
-            let Incoming { buf, plaintext, end, .. } = &mut self.incoming;
+            let Incoming {
+                buf,
+                plaintext,
+                end,
+                ..
+            } = &mut self.incoming;
             let count = plaintext.len().min(into.len() - filled);
             into[filled..][..count].copy_from_slice(&buf[plaintext.start..][..count]);
             plaintext.start += count;
@@ -155,20 +170,33 @@ impl Session {
 
     /// Decrypts and processes the next record. Returns false if it has not arrived completely.
     fn decrypt_next(&mut self) -> Result<bool, rustls::Error> {
-        let Incoming { keys, buf, plaintext, ciphertext, empty_records, end } = &mut self.incoming;
+        let Incoming {
+            keys,
+            buf,
+            plaintext,
+            ciphertext,
+            empty_records,
+            end,
+        } = &mut self.incoming;
         let Some((kind, length, record_bytes)) = keys.decrypt(&mut buf[ciphertext.clone()])? else {
             return Ok(false);
         };
         let content = ciphertext.start + HEADER_BYTES..ciphertext.start + HEADER_BYTES + length;
         ciphertext.start += record_bytes;
-        *empty_records = if kind == APPLICATION_DATA && length > 0 { 0 } else { *empty_records + 1 };
+        *empty_records = if kind == APPLICATION_DATA && length > 0 {
+            0
+        } else {
+            *empty_records + 1
+        };
         if *empty_records > EMPTY_RECORDS_MAX {
             return Err(rustls::PeerMisbehaved::TooManyEmptyFragments.into());
         }
         match (kind, &buf[content.clone()]) {
             (APPLICATION_DATA, _) => *plaintext = content,
             (ALERT, [_, 0]) => *end = Some(Ok(())),
-            (ALERT, [_, description]) => return Err(rustls::Error::AlertReceived((*description).into())),
+            (ALERT, [_, description]) => {
+                return Err(rustls::Error::AlertReceived((*description).into()));
+            }
             (HANDSHAKE, [KEY_UPDATE, 0, 0, 1, requested @ (0 | 1)]) => {
                 self.outgoing.owes_update |= *requested == 1;
                 *keys = self
@@ -177,7 +205,8 @@ impl Session {
                     .map_err(|error| rustls::Error::General(error.to_string()))?;
             }
             // Earlier versions send tickets, all in one record. Sessions are never resumed.
-            (HANDSHAKE, [NEW_SESSION_TICKET, ..]) if matches!(self.schedule, KeySchedule::Client(_)) => {}
+            (HANDSHAKE, [NEW_SESSION_TICKET, ..])
+                if matches!(self.schedule, KeySchedule::Client(_)) => {}
             _ => return Err(rustls::InvalidMessage::InvalidContentType.into()),
         }
         Ok(true)

@@ -63,8 +63,13 @@ impl Keys {
             Secrets::Chacha20Poly1305 { key, iv } => (&CHACHA20_POLY1305, key, iv),
             _ => return Err(unsupported()),
         };
-        let key = LessSafeKey::new(UnboundKey::new(algorithm, key.as_ref()).map_err(|_| unsupported())?);
-        Ok(Keys { key, iv: iv.as_ref().try_into().map_err(|_| unsupported())?, sequence })
+        let key =
+            LessSafeKey::new(UnboundKey::new(algorithm, key.as_ref()).map_err(|_| unsupported())?);
+        Ok(Keys {
+            key,
+            iv: iv.as_ref().try_into().map_err(|_| unsupported())?,
+            sequence,
+        })
     }
 
     /// The number of records that this key has protected.
@@ -74,7 +79,10 @@ impl Keys {
 
     fn next_nonce(&mut self) -> Nonce {
         let mut nonce = self.iv;
-        nonce[NONCE_LEN - 8..].iter_mut().zip(self.sequence.to_be_bytes()).for_each(|(iv, byte)| *iv ^= byte);
+        nonce[NONCE_LEN - 8..]
+            .iter_mut()
+            .zip(self.sequence.to_be_bytes())
+            .for_each(|(iv, byte)| *iv ^= byte);
         self.sequence += 1;
         Nonce::assume_unique_for_key(nonce)
     }
@@ -87,9 +95,11 @@ impl Keys {
         out.extend_from_slice(content);
         out.extend_from_slice(&[kind]);
         let nonce = self.next_nonce();
-        let Ok(tag) =
-            self.key.seal_in_place_separate_tag(nonce, Aad::from(header), &mut out[start + HEADER_BYTES..])
-        else {
+        let Ok(tag) = self.key.seal_in_place_separate_tag(
+            nonce,
+            Aad::from(header),
+            &mut out[start + HEADER_BYTES..],
+        ) else {
             out.set_len(start);
             return Err(invalid(rustls::Error::EncryptError));
         };
@@ -102,10 +112,17 @@ impl Keys {
     ///
     /// # Errors
     /// The record is too long, is not authentic, or has no content type.
-    pub fn decrypt(&mut self, bytes: &mut [u8]) -> Result<Option<(u8, usize, usize)>, rustls::Error> {
-        let Some(header) = bytes.first_chunk().copied() else { return Ok(None) };
+    pub fn decrypt(
+        &mut self,
+        bytes: &mut [u8],
+    ) -> Result<Option<(u8, usize, usize)>, rustls::Error> {
+        let Some(header) = bytes.first_chunk().copied() else {
+            return Ok(None);
+        };
         let length = record_bytes(&header)?;
-        let Some(ciphertext) = bytes.get_mut(HEADER_BYTES..length) else { return Ok(None) };
+        let Some(ciphertext) = bytes.get_mut(HEADER_BYTES..length) else {
+            return Ok(None);
+        };
         let nonce = self.next_nonce();
         let inner = self
             .key

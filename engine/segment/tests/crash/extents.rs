@@ -7,12 +7,20 @@ use super::*;
 fn an_extent_segment_of_length_0_grows_when_needed() {
     run(async |data| {
         open(data).await.shutdown().await;
-        File::create(&core_dir(data, 3).join("extent-000000f0.seg")).await.expect("creates");
+        File::create(&core_dir(data, 3).join("extent-000000f0.seg"))
+            .await
+            .expect("creates");
         let store = open(data).await;
         put_large(&store, 1, 2, 70_000).await;
         assert_eq!(store.locate(id(1), 0).expect("placed")[0].segment, 0xf0);
         let store = reopen(store, data).await;
-        assert_eq!((store.report().damaged, get(&store, 1).await.map(|b| b.len())), (0, Some(140_000)));
+        assert_eq!(
+            (
+                store.report().damaged,
+                get(&store, 1).await.map(|b| b.len())
+            ),
+            (0, Some(140_000))
+        );
         store.shutdown().await;
     });
 }
@@ -24,12 +32,21 @@ fn whole_extents_of_a_truncated_segment_are_read_and_the_others_fail() {
         let store = open(data).await;
         put_large(&store, 1, 1, 70_000).await;
         put_large(&store, 2, 1, 70_000).await;
-        let (first, second) =
-            (store.locate(id(1), 0).expect("placed")[0], store.locate(id(2), 0).expect("placed")[0]);
-        assert_eq!((first.segment, first.offset < second.offset), (second.segment, true));
+        let (first, second) = (
+            store.locate(id(1), 0).expect("placed")[0],
+            store.locate(id(2), 0).expect("placed")[0],
+        );
+        assert_eq!(
+            (first.segment, first.offset < second.offset),
+            (second.segment, true)
+        );
         store.shutdown().await;
-        let file = File::open(&segment_path(data, 3, Class::Extent, first.segment)).await.expect("open");
-        file.truncate(second.offset + 4096).await.expect("truncates");
+        let file = File::open(&segment_path(data, 3, Class::Extent, first.segment))
+            .await
+            .expect("open");
+        file.truncate(second.offset + 4096)
+            .await
+            .expect("truncates");
         let store = open(data).await;
         let report = store.report();
         assert_eq!((report.damaged, report.damage[0].data_id), (1, Some(id(2))));
@@ -75,11 +92,28 @@ fn a_blob_without_its_last_extent_cannot_be_read_and_is_deleted_as_an_orphan() {
         let store = open(data).await;
         let at = store.reserve(8192).await.expect("reserve");
         write_extent(&store, at, &body(1, 8000)).await;
-        let first = BlobHeader { extent: 0, last: false, ..blob(1) };
-        store.publish(&[PublishItem { blob: first, at, length: 8000 }]).await.expect("publish");
+        let first = BlobHeader {
+            extent: 0,
+            last: false,
+            ..blob(1)
+        };
+        store
+            .publish(&[PublishItem {
+                blob: first,
+                at,
+                length: 8000,
+            }])
+            .await
+            .expect("publish");
         let store = reopen(store, data).await;
-        assert_eq!(store.locate(id(1), 0), Err(Error::Corrupt(Corrupt::Field("extents"))));
-        store.delete_orphans(&store.unmarked().await).await.expect("deletes");
+        assert_eq!(
+            store.locate(id(1), 0),
+            Err(Error::Corrupt(Corrupt::Field("extents")))
+        );
+        store
+            .delete_orphans(&store.unmarked().await)
+            .await
+            .expect("deletes");
         assert_eq!(store.reserve(8192).await, Ok(at), "its space is free again");
         store.shutdown().await;
     });
@@ -92,7 +126,9 @@ fn a_lost_extent_segment_is_reported_and_its_blobs_fail_rather_than_vanish() {
         put_large(&store, 1, 2, 70_000).await;
         let segment = store.locate(id(1), 0).expect("placed")[0].segment;
         store.shutdown().await;
-        io::remove_file(&segment_path(data, 3, Class::Extent, segment)).await.expect("remove");
+        io::remove_file(&segment_path(data, 3, Class::Extent, segment))
+            .await
+            .expect("remove");
         let store = open(data).await;
         assert_eq!(store.report().damaged, 2);
         let places = store.locate(id(1), 0).expect("still indexed");
@@ -114,13 +150,29 @@ fn a_publish_that_a_later_one_overlaps_is_dropped() {
         let at = store.reserve(8192).await.expect("reserve");
         write_extent(&store, at, &body(1, 8000)).await;
         store.shared().fail.set(Some(Fail::Sync));
-        assert!(store.publish(&[PublishItem { blob: blob(1), at, length: 8000 }]).await.is_err());
+        assert!(
+            store
+                .publish(&[PublishItem {
+                    blob: blob(1),
+                    at,
+                    length: 8000
+                }])
+                .await
+                .is_err()
+        );
         // Its record is on disk. Give its space to another blob, which never happens without a restart.
         store.shared().state.borrow_mut().extents.forget(at);
         let again = store.reserve(8192).await.expect("reserve");
         assert_eq!(again.offset, at.offset);
         write_extent(&store, again, &body(2, 8000)).await;
-        store.publish(&[PublishItem { blob: blob(2), at: again, length: 8000 }]).await.expect("publish");
+        store
+            .publish(&[PublishItem {
+                blob: blob(2),
+                at: again,
+                length: 8000,
+            }])
+            .await
+            .expect("publish");
         let store = reopen(store, data).await;
         assert_eq!(get(&store, 1).await, None);
         expect(&store, 2, 8000).await;
@@ -151,7 +203,10 @@ fn a_large_blob_survives_a_start_that_can_not_read_its_record() {
         let store = open(data).await;
         assert!(store.mark(id(1)) && store.mark(id(2)) && !store.withholds_space());
         for n in 1..=2 {
-            assert!(get(&store, n).await == Some(body(n, 70_000).repeat(2)), "blob {n}");
+            assert!(
+                get(&store, n).await == Some(body(n, 70_000).repeat(2)),
+                "blob {n}"
+            );
         }
         store.shutdown().await;
     });

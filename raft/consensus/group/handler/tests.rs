@@ -20,7 +20,11 @@ fn on_node<F: Future<Output = ()> + 'static>(
     id: u64,
     test: impl Fn(RpcHandler) -> F + Clone + Send + 'static,
 ) -> Vec<String> {
-    on_node_with_peers(id, || NoPeers, move |starting, _| test(starting.rpc_handler()))
+    on_node_with_peers(
+        id,
+        || NoPeers,
+        move |starting, _| test(starting.rpc_handler()),
+    )
 }
 
 /// Like [`on_node`], with the peers that `peers` makes.
@@ -33,17 +37,39 @@ fn on_node_with_peers<P: Peers + 'static, F: Future<Output = ()> + 'static>(
     let fatal = Arc::new(Mutex::new(Vec::new()));
     let reported = fatal.clone();
     let on_fatal = Arc::new(move |why: &str| reported.lock().expect("lock").push(why.to_owned()));
-    let mut config =
-        GroupConfig::new(id, directory.path().join("raft"), DiskSpace::new(directory.path()), 1, on_fatal);
+    let mut config = GroupConfig::new(
+        id,
+        directory.path().join("raft"),
+        DiskSpace::new(directory.path()),
+        1,
+        on_fatal,
+    );
     (config.founds, config.wal.segment_bytes) = (id == 1, 256 << 10);
-    let init = Arc::new(Mutex::new(Some(assemble(config, Arc::new(MemoryKv::new())).expect("assembles").0)));
+    let init = Arc::new(Mutex::new(Some(
+        assemble(config, Arc::new(MemoryKv::new()))
+            .expect("assembles")
+            .0,
+    )));
     let executors = run_executors(1, move |_| {
-        let (init, test) = (init.lock().expect("lock").take().expect("one core"), test.clone());
+        let (init, test) = (
+            init.lock().expect("lock").take().expect("one core"),
+            test.clone(),
+        );
         async move {
             let peers = Rc::new(peers());
-            let starting = init.open(async { Ok(()) }, peers.clone()).await.expect("opens");
+            let starting = init
+                .open(async { Ok(()) }, peers.clone())
+                .await
+                .expect("opens");
             test(&starting, peers).await;
-            starting.rpc_handler().0.raft.group.is_initialized().await.expect("Raft still runs");
+            starting
+                .rpc_handler()
+                .0
+                .raft
+                .group
+                .is_initialized()
+                .await
+                .expect("Raft still runs");
             starting.node().stop().await.expect("stops");
         }
     });
@@ -58,13 +84,27 @@ fn on_node_with_peers<P: Peers + 'static, F: Future<Output = ()> + 'static>(
 /// Opens the node's fence by reporting member 3 as the only voter, with this term and log.
 fn open_fence(handler: &RpcHandler, term: u64, last: Option<LogId>) {
     let (vote, voters) = (Vote::new(term, 3).into(), vec![Voters { members: vec![3] }]);
-    let state =
-        PeerState { vote, voters, last: last.map(Into::into), confirmed: true, ..PeerState::default() };
-    handler.0.raft.shared.fence.try_open(&BTreeMap::from([(3, state)]));
+    let state = PeerState {
+        vote,
+        voters,
+        last: last.map(Into::into),
+        confirmed: true,
+        ..PeerState::default()
+    };
+    handler
+        .0
+        .raft
+        .shared
+        .fence
+        .try_open(&BTreeMap::from([(3, state)]));
 }
 
 async fn is_granted(handler: &RpcHandler, term: u64, last: Option<LogId>) -> bool {
-    let request = message(RpcKind::Vote, &RequestVote::from(VoteRequest::new(Vote::new(term, 3), last)), &[]);
+    let request = message(
+        RpcKind::Vote,
+        &RequestVote::from(VoteRequest::new(Vote::new(term, 3), last)),
+        &[],
+    );
     let response = handler.handle(3, request).await.expect("answers");
     VoteResponse::from(decode::<VoteReply>(&response.body).expect("reads")).vote_granted
 }
@@ -75,7 +115,12 @@ fn append(
     entries: Vec<Entry>,
     leader_commit: Option<LogId>,
 ) -> Message {
-    let (head, entries) = Append::encode(&AppendEntriesRequest { vote, prev_log_id, entries, leader_commit });
+    let (head, entries) = Append::encode(&AppendEntriesRequest {
+        vote,
+        prev_log_id,
+        entries,
+        leader_commit,
+    });
     message(RpcKind::Append, &head, &entries)
 }
 
@@ -95,7 +140,10 @@ fn an_unconfirmed_member_acts_as_if_it_had_the_vote_and_the_log_of_its_peers() {
     on_node(2, async |handler| {
         let (short, long) = (Some(log_id(1, 3, 8)), Some(log_id(1, 3, 9)));
         let follows = async |term| {
-            handler.handle(3, append(Vote::new_committed(term, 3), None, vec![], None)).await.is_ok()
+            handler
+                .handle(3, append(Vote::new_committed(term, 3), None, vec![], None))
+                .await
+                .is_ok()
         };
         sleep(VOTE_DELAY).await;
         assert!(!is_granted(&handler, 6, long).await && !follows(6).await);
@@ -114,11 +162,26 @@ fn a_follower_stops_when_the_leader_replaces_a_committed_entry() {
     on_node(2, async |handler| {
         open_fence(&handler, 0, None);
         let first_entry = |term| {
-            let entry = Entry { log_id: log_id(term, 3, 0), payload: Payload::Blank };
-            append(Vote::new_committed(term, 3), None, vec![entry], Some(log_id(term, 3, 0)))
+            let entry = Entry {
+                log_id: log_id(term, 3, 0),
+                payload: Payload::Blank,
+            };
+            append(
+                Vote::new_committed(term, 3),
+                None,
+                vec![entry],
+                Some(log_id(term, 3, 0)),
+            )
         };
         handler.handle(3, first_entry(1)).await.expect("appends");
-        handler.0.raft.group.wait(None).applied_index(Some(0), "applied").await.expect("applies");
+        handler
+            .0
+            .raft
+            .group
+            .wait(None)
+            .applied_index(Some(0), "applied")
+            .await
+            .expect("applies");
         let error = handler.handle(3, first_entry(2)).await.expect_err("stops");
         assert!(error.to_string().contains("diverged"), "{error}");
     });
@@ -132,10 +195,20 @@ fn a_cancelled_append_still_binds_its_leader() {
         open_fence(&handler, 0, None);
         let leader = Vote::new_committed(2, 3);
         let entries = [log_id(1, 3, 0), log_id(1, 3, 1), log_id(2, 3, 2)];
-        let entries = entries.map(|log_id| Entry { log_id, payload: Payload::Blank });
-        assert!(poll_once(handler.handle(3, append(leader, None, entries.into(), None))).await.is_none());
+        let entries = entries.map(|log_id| Entry {
+            log_id,
+            payload: Payload::Blank,
+        });
+        assert!(
+            poll_once(handler.handle(3, append(leader, None, entries.into(), None)))
+                .await
+                .is_none()
+        );
         let contradiction = append(leader, None, Vec::new(), Some(log_id(2, 3, 1)));
-        let error = handler.handle(3, contradiction).await.expect_err("is refused");
+        let error = handler
+            .handle(3, contradiction)
+            .await
+            .expect_err("is refused");
         assert!(error.to_string().contains("contradicts"), "{error}");
     });
 }
@@ -148,11 +221,21 @@ impl Peers for ReadIndexLeader {
         if request.kind != RpcKind::Read as u16 {
             return NoPeers.call(member, request);
         }
-        let response = message(RpcKind::ReadIndex, &ReadIndex { index: Some(self.0.get()) }, &[]);
+        let response = message(
+            RpcKind::ReadIndex,
+            &ReadIndex {
+                index: Some(self.0.get()),
+            },
+            &[],
+        );
         Box::pin(async { Ok(response) })
     }
 
-    fn send(&self, member: u64, request: Message) -> BoxedLocal<io::Result<crate::PendingResponse>> {
+    fn send(
+        &self,
+        member: u64,
+        request: Message,
+    ) -> BoxedLocal<io::Result<crate::PendingResponse>> {
         NoPeers.send(member, request)
     }
 
@@ -178,10 +261,25 @@ fn on_lagging_learner<F: Future<Output = ()> + 'static>(
             async move {
                 open_fence(&handler, 0, None);
                 let members = Membership::new_with_defaults(vec![BTreeSet::from([3])], [2]);
-                let entry = Entry { log_id: log_id(1, 3, 0), payload: Payload::Membership(members) };
-                let request = append(Vote::new_committed(1, 3), None, vec![entry], Some(log_id(1, 3, 0)));
+                let entry = Entry {
+                    log_id: log_id(1, 3, 0),
+                    payload: Payload::Membership(members),
+                };
+                let request = append(
+                    Vote::new_committed(1, 3),
+                    None,
+                    vec![entry],
+                    Some(log_id(1, 3, 0)),
+                );
                 handler.handle(3, request).await.expect("appends");
-                handler.0.raft.group.wait(None).applied_index(Some(0), "applied").await.expect("applies");
+                handler
+                    .0
+                    .raft
+                    .group
+                    .wait(None)
+                    .applied_index(Some(0), "applied")
+                    .await
+                    .expect("applies");
                 test(node, handler.0.monitor.clone(), leader).await;
             }
         },
@@ -194,7 +292,11 @@ fn a_node_is_behind_until_it_has_applied_the_lowest_read_index() {
     on_lagging_learner(|_, monitor, leader| async move {
         assert_eq!(monitor.test_quorum().await, Some(100));
         sleep(Duration::from_secs(6)).await;
-        for (index, state) in [(100, Some(Unavailable::Behind)), (50, Some(Unavailable::Behind)), (0, None)] {
+        for (index, state) in [
+            (100, Some(Unavailable::Behind)),
+            (50, Some(Unavailable::Behind)),
+            (0, None),
+        ] {
             leader.0.set(index);
             assert_eq!(monitor.test_quorum().await, Some(index));
             assert_eq!(monitor.unavailable(), state, "at the read index {index}");
@@ -209,7 +311,10 @@ fn a_starting_node_renews_a_read_index_that_the_log_does_not_reach() {
         let mut barrier = std::pin::pin!(node.read_barrier());
         assert!(timeout(Duration::from_secs(1), &mut barrier).await.is_err());
         leader.0.set(0);
-        timeout(Duration::from_secs(30), barrier).await.expect("ends").expect("passes");
+        timeout(Duration::from_secs(30), barrier)
+            .await
+            .expect("ends")
+            .expect("passes");
     });
 }
 
@@ -224,13 +329,25 @@ impl Generator {
 
     /// Returns `value` most of the time, otherwise an adjacent or extreme value.
     fn near(&mut self, value: u64) -> u64 {
-        let others = [0, value.saturating_add(1), value.saturating_sub(1), u64::MAX];
-        others.get(self.below(60) as usize).copied().unwrap_or(value)
+        let others = [
+            0,
+            value.saturating_add(1),
+            value.saturating_sub(1),
+            u64::MAX,
+        ];
+        others
+            .get(self.below(60) as usize)
+            .copied()
+            .unwrap_or(value)
     }
 
     fn id(&mut self, like: Option<LogId>) -> Option<LogId> {
         let like = like.filter(|_| self.below(20) > 0)?;
-        Some(log_id(self.near(like.leader_id.term), self.near(like.leader_id.node_id), self.near(like.index)))
+        Some(log_id(
+            self.near(like.leader_id.term),
+            self.near(like.leader_id.node_id),
+            self.near(like.index),
+        ))
     }
 
     fn damage(&mut self, bytes: &mut [u8]) {
@@ -250,9 +367,15 @@ impl Generator {
         });
         all.push(Command::default());
         let mut command = all.swap_remove(self.below(all.len() as u64) as usize);
-        let origin = Origin { node: self.near(3) as u16, incarnation: 0, core: self.below(4) as u16 };
+        let origin = Origin {
+            node: self.near(3) as u16,
+            incarnation: 0,
+            core: self.below(4) as u16,
+        };
         command.command_id = origin.id(self.0).into();
-        let mut entry = Proposal::of(self.near(1000), vec![command]).bytes().to_vec();
+        let mut entry = Proposal::of(self.near(1000), vec![command])
+            .bytes()
+            .to_vec();
         self.damage(&mut entry);
         entry
     }
@@ -261,8 +384,9 @@ impl Generator {
         match self.below(4) {
             0 => Payload::Blank,
             1 => {
-                let nodes: BTreeMap<_, _> =
-                    (1..=4).map(|node| (node, openraft::BasicNode::default())).collect();
+                let nodes: BTreeMap<_, _> = (1..=4)
+                    .map(|node| (node, openraft::BasicNode::default()))
+                    .collect();
                 let voters: BTreeSet<u64> = (1..=4).filter(|_| self.below(3) > 0).collect();
                 Payload::Membership(Membership::new(vec![voters], nodes).unwrap_or_default())
             }
@@ -273,7 +397,10 @@ impl Generator {
     /// Generates a message from member 3 to a node in this state.
     fn message(&mut self, state: &PeerState) -> Message {
         let term = self.near(Vote::from(state.vote).leader_id.term.max(1));
-        let (leader, last) = (Vote::new_committed(term, self.near(3)), self.id(state.last.map(LogId::from)));
+        let (leader, last) = (
+            Vote::new_committed(term, self.near(3)),
+            self.id(state.last.map(LogId::from)),
+        );
         let mut message = match self.below(12) {
             0..=5 => {
                 let next = last.map_or(0, |last| last.index.wrapping_add(1));
@@ -286,10 +413,17 @@ impl Generator {
                 append(leader, last, entries, self.id(last))
             }
             kind @ (6 | 7) => {
-                let request =
-                    VoteRequest { vote: Vote::new(term, 3), last_log_id: last, leadership_transfer: true };
+                let request = VoteRequest {
+                    vote: Vote::new(term, 3),
+                    last_log_id: last,
+                    leadership_transfer: true,
+                };
                 message(
-                    if kind == 6 { RpcKind::Vote } else { RpcKind::PreVote },
+                    if kind == 6 {
+                        RpcKind::Vote
+                    } else {
+                        RpcKind::PreVote
+                    },
                     &RequestVote::from(request),
                     &[],
                 )
@@ -334,13 +468,25 @@ impl Generator {
 #[test]
 fn no_forwarded_command_stops_the_leader() {
     let fatal = on_node(1, async |handler| {
-        handler.0.raft.group.wait(None).current_leader(1, "leads").await.expect("leads");
+        handler
+            .0
+            .raft
+            .group
+            .wait(None)
+            .current_leader(1, "leads")
+            .await
+            .expect("leads");
         let (mut generator, mut committed, mut refused) = (Generator(1), 0, 0);
         for _ in 0..1500 {
-            match handler.handle(3, message(RpcKind::Propose, &(), &generator.commands())).await {
+            match handler
+                .handle(3, message(RpcKind::Propose, &(), &generator.commands()))
+                .await
+            {
                 Ok(response) => {
                     assert_eq!(
-                        decode::<ProposeReply>(&response.body).expect("reads").result(),
+                        decode::<ProposeReply>(&response.body)
+                            .expect("reads")
+                            .result(),
                         ProposalResult::Committed
                     );
                     committed += 1;
@@ -348,7 +494,10 @@ fn no_forwarded_command_stops_the_leader() {
                 Err(_) => refused += 1,
             }
         }
-        assert!(committed > 500 && refused > 50, "{committed} committed, {refused} refused");
+        assert!(
+            committed > 500 && refused > 50,
+            "{committed} committed, {refused} refused"
+        );
     });
     assert!(fatal.is_empty(), "{fatal:?}");
 }
@@ -382,30 +531,55 @@ fn an_installed_snapshot_is_acknowledged_again_with_the_current_vote() {
     on_node(2, async |handler| {
         use crate::state::kv::{Batch, Kv};
         open_fence(&handler, 1, None);
-        let (last, voters) =
-            (Some(log_id(1, 3, 9)), Membership::new_with_defaults(vec![BTreeSet::from([3])], [2]));
-        let applied =
-            AppliedState { last, membership: crate::consensus::types::StoredMembership::new(last, voters) }
-                .to_row();
+        let (last, voters) = (
+            Some(log_id(1, 3, 9)),
+            Membership::new_with_defaults(vec![BTreeSet::from([3])], [2]),
+        );
+        let applied = AppliedState {
+            last,
+            membership: crate::consensus::types::StoredMembership::new(last, voters),
+        }
+        .to_row();
         let (kv, mut batch) = (MemoryKv::new(), Batch::default());
         batch.put(crate::state::key::APPLIED, applied.clone());
         kv.write(batch).expect("written");
-        let file = engine::io::Spool::create(&handler.0.dir).await.expect("created");
+        let file = engine::io::Spool::create(&handler.0.dir)
+            .await
+            .expect("created");
         snapshot::export(&kv.snapshot(), Box::new(file.clone())).expect("exported");
-        let (rows, [old, new]) =
-            (file.read_at(0, 1 << 20).await.expect("read"), [1, 2].map(|term| Vote::new_committed(term, 3)));
-        let chunk =
-            SnapshotChunk { vote: old.into(), number: 7, applied, length: rows.len() as u64, offset: 0 };
+        let (rows, [old, new]) = (
+            file.read_at(0, 1 << 20).await.expect("read"),
+            [1, 2].map(|term| Vote::new_committed(term, 3)),
+        );
+        let chunk = SnapshotChunk {
+            vote: old.into(),
+            number: 7,
+            applied,
+            length: rows.len() as u64,
+            offset: 0,
+        };
         let vote_after = async |bytes: &[u8]| {
-            let response =
-                handler.handle(3, message(RpcKind::Snapshot, &chunk, bytes)).await.expect("answers");
-            decode::<SnapshotAck>(&response.body).expect("reads").vote.map(Vote::from)
+            let response = handler
+                .handle(3, message(RpcKind::Snapshot, &chunk, bytes))
+                .await
+                .expect("answers");
+            decode::<SnapshotAck>(&response.body)
+                .expect("reads")
+                .vote
+                .map(Vote::from)
         };
         assert_eq!(
-            [vote_after(&[]).await, vote_after(&rows).await, vote_after(&[]).await],
+            [
+                vote_after(&[]).await,
+                vote_after(&rows).await,
+                vote_after(&[]).await
+            ],
             [None, Some(old), Some(old)]
         );
-        handler.handle(3, append(new, last, Vec::new(), None)).await.expect("answers");
+        handler
+            .handle(3, append(new, last, Vec::new(), None))
+            .await
+            .expect("answers");
         assert_eq!(vote_after(&[]).await, Some(new));
     });
 }

@@ -40,8 +40,10 @@ impl Peers for Member {
         let (sender, response) = oneshot();
         self.unanswered.borrow_mut().push(sender);
         Box::pin(async {
-            Ok(Box::pin(async { response.await.map_err(|_| io::ErrorKind::BrokenPipe.into()) })
-                as PendingResponse)
+            Ok(
+                Box::pin(async { response.await.map_err(|_| io::ErrorKind::BrokenPipe.into()) })
+                    as PendingResponse,
+            )
         })
     }
 
@@ -60,38 +62,57 @@ type Results = stream::BoxedLocal<AppendResult>;
 fn with_member(round_trip: Duration, test: impl AsyncFnOnce(&Member, &dyn Fn(u64), &mut Results)) {
     let directory = tempfile::tempdir().expect("temporary directory");
     block_on(async {
-        let member = Rc::new(Member { round_trip, unanswered: RefCell::default() });
-        let fence =
-            Fence::open(directory.path().to_owned(), false, Arc::new(|why| panic!("{why}"))).expect("opens");
+        let member = Rc::new(Member {
+            round_trip,
+            unanswered: RefCell::default(),
+        });
+        let fence = Fence::open(
+            directory.path().to_owned(),
+            false,
+            Arc::new(|why| panic!("{why}")),
+        )
+        .expect("opens");
         let progress = Arc::new(crate::metadata::feed::Progress::new(1));
         let shared = Shared::new(member.clone(), Arc::default(), progress, fence, 1);
         let (queue, requests) = flume::unbounded();
         let request = |index| {
             let (vote, prev_log_id) = (Vote::new_committed(1, 1), Some(log_id(1, 1, index)));
             queue
-                .send(Request { vote, prev_log_id, entries: Vec::new(), leader_commit: None })
+                .send(Request {
+                    vote,
+                    prev_log_id,
+                    entries: Vec::new(),
+                    leader_commit: None,
+                })
                 .expect("queued");
         };
-        test(&member, &request, &mut pipeline(Rc::new(shared), 2, requests.into_stream()).boxed_local())
-            .await;
+        test(
+            &member,
+            &request,
+            &mut pipeline(Rc::new(shared), 2, requests.into_stream()).boxed_local(),
+        )
+        .await;
     })
     .expect("executor");
 }
 
 #[test]
 fn results_keep_their_order_and_end_at_the_first_conflict() {
-    with_member(2 * ROUND_TRIP_PER_APPEND, async |member, request, results| {
-        (1..=3).for_each(request);
-        assert!(poll_once(results.next()).await.is_none());
-        assert_eq!(member.count(), 3);
-        member.answer(2, AppendEntriesResponse::Success);
-        member.answer(1, AppendEntriesResponse::Conflict);
-        assert!(poll_once(results.next()).await.is_none());
-        member.answer(0, AppendEntriesResponse::Success);
-        assert!(matches!(results.next().await, Some(Ok(Ok(Some(id)))) if id.index == 1));
-        assert!(matches!(results.next().await, Some(Ok(Err(_)))));
-        assert!(results.next().await.is_none());
-    });
+    with_member(
+        2 * ROUND_TRIP_PER_APPEND,
+        async |member, request, results| {
+            (1..=3).for_each(request);
+            assert!(poll_once(results.next()).await.is_none());
+            assert_eq!(member.count(), 3);
+            member.answer(2, AppendEntriesResponse::Success);
+            member.answer(1, AppendEntriesResponse::Conflict);
+            assert!(poll_once(results.next()).await.is_none());
+            member.answer(0, AppendEntriesResponse::Success);
+            assert!(matches!(results.next().await, Some(Ok(Ok(Some(id)))) if id.index == 1));
+            assert!(matches!(results.next().await, Some(Ok(Err(_)))));
+            assert!(results.next().await.is_none());
+        },
+    );
 }
 
 #[test]

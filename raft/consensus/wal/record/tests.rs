@@ -4,11 +4,19 @@ use super::*;
 use crate::consensus::types::StoredMembership;
 
 fn entry(index: u64, payload: Payload) -> LogRecord {
-    LogRecord::Entry(Entry { log_id: log_id(3, 1, index), payload })
+    LogRecord::Entry(Entry {
+        log_id: log_id(3, 1, index),
+        payload,
+    })
 }
 
 fn members() -> Membership {
-    let nodes = BTreeMap::from([(1, openraft::BasicNode { addr: "a:1".to_owned() })]);
+    let nodes = BTreeMap::from([(
+        1,
+        openraft::BasicNode {
+            addr: "a:1".to_owned(),
+        },
+    )]);
     Membership::new(vec![BTreeSet::from([1])], nodes).expect("a voter that is a node")
 }
 
@@ -23,9 +31,21 @@ fn encoded(record: &LogRecord) -> Vec<u8> {
 fn the_bytes_of_every_kind_are_frozen() {
     let golden = [
         (entry(5, Payload::Blank), GOLDEN[0]),
-        (entry(6, Payload::Normal(Proposal::from_bytes(b"cmd".to_vec()))), GOLDEN[1]),
+        (
+            entry(6, Payload::Normal(Proposal::from_bytes(b"cmd".to_vec()))),
+            GOLDEN[1],
+        ),
         (entry(7, Payload::Membership(members())), GOLDEN[2]),
-        (LogRecord::Vote(Vote { leader_id: LeaderId { term: 3, node_id: 1 }, committed: true }), GOLDEN[3]),
+        (
+            LogRecord::Vote(Vote {
+                leader_id: LeaderId {
+                    term: 3,
+                    node_id: 1,
+                },
+                committed: true,
+            }),
+            GOLDEN[3],
+        ),
         (LogRecord::Committed(Some(log_id(3, 1, 5))), GOLDEN[4]),
         (LogRecord::Committed(None), GOLDEN[5]),
         (LogRecord::Truncate(Some(log_id(3, 1, 5))), GOLDEN[6]),
@@ -41,14 +61,25 @@ fn the_bytes_of_every_kind_are_frozen() {
 
 #[test]
 fn a_record_of_another_segment_or_batch_or_with_a_changed_bit_is_absent() {
-    let bytes = encoded(&entry(6, Payload::Normal(Proposal::from_bytes(b"cmd".to_vec()))));
+    let bytes = encoded(&entry(
+        6,
+        Payload::Normal(Proposal::from_bytes(b"cmd".to_vec())),
+    ));
     assert_eq!(LogRecord::decode(8, 9, &bytes), Err(RecordError::Absent));
     assert_eq!(LogRecord::decode(7, 8, &bytes), Err(RecordError::Absent));
     for byte in 0..bytes.len() {
         let mut changed = bytes.clone();
         changed[byte] ^= 1;
-        assert_eq!(LogRecord::decode(7, 9, &changed), Err(RecordError::Absent), "byte {byte}");
-        assert_eq!(LogRecord::decode(7, 9, &bytes[..byte]), Err(RecordError::Absent), "cut at {byte}");
+        assert_eq!(
+            LogRecord::decode(7, 9, &changed),
+            Err(RecordError::Absent),
+            "byte {byte}"
+        );
+        assert_eq!(
+            LogRecord::decode(7, 9, &bytes[..byte]),
+            Err(RecordError::Absent),
+            "cut at {byte}"
+        );
     }
 }
 
@@ -59,7 +90,10 @@ fn a_record_of_a_later_version_or_kind_is_distinguished_from_a_torn_one() {
         bytes[byte] = value;
         let crc = checksum(7, &bytes);
         bytes[12..16].copy_from_slice(&crc.to_le_bytes());
-        assert!(matches!(LogRecord::decode(7, 9, &bytes), Err(RecordError::Unknown(_))));
+        assert!(matches!(
+            LogRecord::decode(7, 9, &bytes),
+            Err(RecordError::Unknown(_))
+        ));
     }
 }
 
@@ -68,7 +102,10 @@ fn an_empty_membership_round_trips() {
     let empty = StoredMembership::default();
     let mut out = Vec::new();
     put_membership(&mut out, empty.membership());
-    assert_eq!(take_membership(&mut Cursor(&out)).as_ref(), Some(empty.membership()));
+    assert_eq!(
+        take_membership(&mut Cursor(&out)).as_ref(),
+        Some(empty.membership())
+    );
 }
 
 proptest! {

@@ -8,7 +8,13 @@ use crate::state::record::{KeyPair, PublicAccessBlock, Tag, Tags};
 /// A cluster of this generation with the buckets `b` and `source`, and the key `app`.
 fn cluster(generation: u32) -> World {
     let mut world = World::new();
-    world.start(1, MemberRecord { generation, ..MemberRecord::default() });
+    world.start(
+        1,
+        MemberRecord {
+            generation,
+            ..MemberRecord::default()
+        },
+    );
     run_as(&mut world, 1, create_bucket("b"));
     run_as(&mut world, 2, create_bucket("source"));
     run_as(&mut world, 3, create_key());
@@ -20,26 +26,46 @@ fn run_as(world: &mut World, number: u64, kind: CommandKind) {
     let snapshot = world.kv.snapshot();
     let mut session = world.applier.begin(&snapshot);
     session.begin_entry(Stamp::at(world.at_ms)).unwrap();
-    let outcome = session.apply(Command::new(id(number), kind), &mut Vec::new()).unwrap();
+    let outcome = session
+        .apply(Command::new(id(number), kind), &mut Vec::new())
+        .unwrap();
     assert_eq!(outcome, Some(Outcome::Done));
     world.kv.write(session.finish()).unwrap();
 }
 
 fn create_bucket(name: &str) -> CommandKind {
-    CommandKind::CreateBucket(CreateBucket { name: name.into(), ..CreateBucket::default() })
+    CommandKind::CreateBucket(CreateBucket {
+        name: name.into(),
+        ..CreateBucket::default()
+    })
 }
 
 fn change_bucket(name: &str, setting: Setting) -> CommandKind {
-    CommandKind::ChangeBucket(ChangeBucket { name: name.into(), setting: Some(setting) })
+    CommandKind::ChangeBucket(ChangeBucket {
+        name: name.into(),
+        setting: Some(setting),
+    })
 }
 
 fn create_key() -> CommandKind {
-    let new = KeyRecord { name: "app".into(), pairs: vec![KeyPair::default()], ..KeyRecord::default() };
-    CommandKind::ChangeKey(Box::new(ChangeKey { name: "app".into(), old: None, new: Some(new) }))
+    let new = KeyRecord {
+        name: "app".into(),
+        pairs: vec![KeyPair::default()],
+        ..KeyRecord::default()
+    };
+    CommandKind::ChangeKey(Box::new(ChangeKey {
+        name: "app".into(),
+        old: None,
+        new: Some(new),
+    }))
 }
 
 fn revoke_key() -> CommandKind {
-    CommandKind::ChangeKey(Box::new(ChangeKey { name: "app".into(), old: None, new: None }))
+    CommandKind::ChangeKey(Box::new(ChangeKey {
+        name: "app".into(),
+        old: None,
+        new: None,
+    }))
 }
 
 /// The authority of a copy by `app` from `source` to `b`, by the current rows.
@@ -49,26 +75,54 @@ fn authority(world: &World) -> Authority {
         ["b", "source"].map(|name| read::bucket(&rows, name).unwrap().unwrap().access_version);
     let key = read::keys(&rows).unwrap().remove(0);
     Authority {
-        keys: vec![AccessVersion { name: key.name, version: key.access_version }],
+        keys: vec![AccessVersion {
+            name: key.name,
+            version: key.access_version,
+        }],
         bucket,
-        source: Some(AccessVersion { name: "source".into(), version: source }),
+        source: Some(AccessVersion {
+            name: "source".into(),
+            version: source,
+        }),
         expires_ms: None,
     }
 }
 
 #[test]
 fn a_write_is_handed_back_with_its_blob_if_a_record_that_allowed_it_has_changed() {
-    let delete_bucket =
-        CommandKind::DeleteBucket(DeleteBucket { name: "b".into(), ..DeleteBucket::default() });
-    let block = PublicAccessBlock { block_acls: true, ..PublicAccessBlock::default() };
-    let tags = Tags { all: vec![Tag { key: "a".into(), value: "b".into() }] };
+    let delete_bucket = CommandKind::DeleteBucket(DeleteBucket {
+        name: "b".into(),
+        ..DeleteBucket::default()
+    });
+    let block = PublicAccessBlock {
+        block_acls: true,
+        ..PublicAccessBlock::default()
+    };
+    let tags = Tags {
+        all: vec![Tag {
+            key: "a".into(),
+            value: "b".into(),
+        }],
+    };
     for (between, is_stale) in [
         (vec![], false),
         (vec![change_bucket("b", Setting::Tags(tags))], false),
-        (vec![change_bucket("b", Setting::Policy(String::new()))], false),
-        (vec![change_bucket("b", Setting::Policy("deny".into()))], true),
-        (vec![change_bucket("b", Setting::PublicAccessBlock(block))], true),
-        (vec![change_bucket("source", Setting::Policy("deny".into()))], true),
+        (
+            vec![change_bucket("b", Setting::Policy(String::new()))],
+            false,
+        ),
+        (
+            vec![change_bucket("b", Setting::Policy("deny".into()))],
+            true,
+        ),
+        (
+            vec![change_bucket("b", Setting::PublicAccessBlock(block))],
+            true,
+        ),
+        (
+            vec![change_bucket("source", Setting::Policy("deny".into()))],
+            true,
+        ),
         (vec![delete_bucket, create_bucket("b")], true),
         (vec![revoke_key()], true),
         (vec![revoke_key(), create_key()], true),
@@ -84,7 +138,11 @@ fn a_write_is_handed_back_with_its_blob_if_a_record_that_allowed_it_has_changed(
                 world.applier.reset();
             }
             let outcome = world.run(write);
-            assert_eq!(outcome == Outcome::Stale(Box::new(put("k", 1, None))), is_stale, "{between:?}");
+            assert_eq!(
+                outcome == Outcome::Stale(Box::new(put("k", 1, None))),
+                is_stale,
+                "{between:?}"
+            );
             assert_eq!(world.versions("k").is_empty(), is_stale);
             assert_eq!(world.reclaimed_now(), []);
         }
@@ -94,20 +152,36 @@ fn a_write_is_handed_back_with_its_blob_if_a_record_that_allowed_it_has_changed(
 #[test]
 fn a_write_is_refused_once_a_quorum_of_clocks_has_passed_the_expiry_of_its_credentials() {
     let mut world = cluster(SAFEGUARD_GENERATION);
-    let authority = Authority { expires_ms: Some(5000), ..authority(&world) };
-    let early = Stamp { passed_ms: 4999, ..Stamp::at(9000) };
+    let authority = Authority {
+        expires_ms: Some(5000),
+        ..authority(&world)
+    };
+    let early = Stamp {
+        passed_ms: 4999,
+        ..Stamp::at(9000)
+    };
     let outcome = world.run_stamped(early, put("k", 1, None).under(Some(authority.clone())));
     assert!(matches!(outcome, Some(Outcome::Written { .. })));
     world.at_ms = 5000;
-    assert_eq!(world.run(put("k", 2, None).under(Some(authority))), Outcome::CredentialsExpired);
+    assert_eq!(
+        world.run(put("k", 2, None).under(Some(authority))),
+        Outcome::CredentialsExpired
+    );
     assert_eq!(world.reclaimed_now(), [id(2)]);
 }
 
 #[test]
 fn records_get_no_access_version_while_a_member_would_not_store_it() {
     let mut world = cluster(SAFEGUARD_GENERATION - 1);
-    run_as(&mut world, 10, change_bucket("b", Setting::Policy("deny".into())));
+    run_as(
+        &mut world,
+        10,
+        change_bucket("b", Setting::Policy("deny".into())),
+    );
     let authority = authority(&world);
     assert_eq!([authority.bucket, authority.keys[0].version], [None, None]);
-    assert_eq!(put("k", 1, None).under(Some(authority)).generation(), SAFEGUARD_GENERATION);
+    assert_eq!(
+        put("k", 1, None).under(Some(authority)).generation(),
+        SAFEGUARD_GENERATION
+    );
 }

@@ -9,21 +9,43 @@ fn create(name: &str, owner: &str) -> CommandKind {
 }
 
 fn remove(name: &str) -> CommandKind {
-    CommandKind::DeleteBucket(DeleteBucket { name: name.into(), ..Default::default() })
+    CommandKind::DeleteBucket(DeleteBucket {
+        name: name.into(),
+        ..Default::default()
+    })
 }
 
 #[test]
 fn a_bucket_is_created_once_and_deleted_once() {
     let mut world = World::new();
     assert_eq!(world.run(create("x", "o")), Outcome::Done);
-    let Change::Bucket { name, record: Some(record) } = &world.changes[0] else {
+    let Change::Bucket {
+        name,
+        record: Some(record),
+    } = &world.changes[0]
+    else {
         panic!("{:?}", world.changes)
     };
-    assert_eq!((name.as_str(), record.created_ms, record.owner.as_str()), ("x", 1000, "o"));
-    assert_eq!(world.run(create("x", "o")), Outcome::BucketAlreadyExists { same_owner: true });
-    assert_eq!(world.run(create("x", "p")), Outcome::BucketAlreadyExists { same_owner: false });
+    assert_eq!(
+        (name.as_str(), record.created_ms, record.owner.as_str()),
+        ("x", 1000, "o")
+    );
+    assert_eq!(
+        world.run(create("x", "o")),
+        Outcome::BucketAlreadyExists { same_owner: true }
+    );
+    assert_eq!(
+        world.run(create("x", "p")),
+        Outcome::BucketAlreadyExists { same_owner: false }
+    );
     assert_eq!(world.run(remove("x")), Outcome::Done);
-    assert_eq!(world.changes, [Change::Bucket { name: "x".into(), record: None }]);
+    assert_eq!(
+        world.changes,
+        [Change::Bucket {
+            name: "x".into(),
+            record: None
+        }]
+    );
     assert_eq!(world.run(remove("x")), Outcome::NoSuchBucket);
     assert_eq!(world.rows(key::TAG_BUCKET), 0);
 }
@@ -31,14 +53,22 @@ fn a_bucket_is_created_once_and_deleted_once() {
 #[test]
 fn commands_of_one_batch_see_each_other() {
     let mut world = World::new();
-    let outcomes = world.run_all(vec![create("b", "o"), put("k", 1, None), remove("b"), put("k", 2, None)]);
+    let outcomes = world.run_all(vec![
+        create("b", "o"),
+        put("k", 1, None),
+        remove("b"),
+        put("k", 2, None),
+    ]);
     assert_eq!(outcomes[0], Outcome::Done);
     assert_eq!(written(&outcomes[1]).version_id, id(1));
     assert_eq!(outcomes[2], Outcome::BucketNotEmpty);
     assert_eq!(written(&outcomes[3]).version_id, id(2));
     assert_eq!(world.versions("k"), "2n");
-    let outcomes =
-        world.run_all(vec![delete("k", Selector::Current(true), 9), remove("b"), put("k", 3, None)]);
+    let outcomes = world.run_all(vec![
+        delete("k", Selector::Current(true), 9),
+        remove("b"),
+        put("k", 3, None),
+    ]);
     assert_eq!(outcomes[1..], [Outcome::Done, Outcome::NoSuchBucket]);
     assert_eq!(world.rows(key::TAG_RECLAIM), 3, "nothing is left behind");
 }
@@ -52,8 +82,15 @@ fn names_that_cannot_be_in_row_keys_are_refused() {
     }
     for key in ["", "k\0", &"k".repeat(1025)] {
         assert_eq!(world.put(key, 1), Outcome::InvalidKey);
-        assert_eq!(world.reclaimed_now(), [id(1)], "a refused write leaves nothing behind");
-        assert_eq!(world.run(delete(key, Selector::Current(true), 2)), Outcome::InvalidKey);
+        assert_eq!(
+            world.reclaimed_now(),
+            [id(1)],
+            "a refused write leaves nothing behind"
+        );
+        assert_eq!(
+            world.run(delete(key, Selector::Current(true), 2)),
+            Outcome::InvalidKey
+        );
     }
 }
 
@@ -80,17 +117,35 @@ fn deleting_a_bucket_ends_its_uploads() {
         world.run(CommandKind::CreateUpload(Box::new(CreateUpload { upload })));
         let part = PartRecord {
             number: 1,
-            blob: BlobRecord { data_id: id(number), ..blob(0, 1) },
+            blob: BlobRecord {
+                data_id: id(number),
+                ..blob(0, 1)
+            },
             size: 1,
             ..Default::default()
         };
-        let put = PutPart { bucket: bucket.into(), key: "k".into(), upload_id: id(number), part };
-        assert_eq!(world.run(CommandKind::PutPart(Box::new(put))), Outcome::Done);
+        let put = PutPart {
+            bucket: bucket.into(),
+            key: "k".into(),
+            upload_id: id(number),
+            part,
+        };
+        assert_eq!(
+            world.run(CommandKind::PutPart(Box::new(put))),
+            Outcome::Done
+        );
     }
     assert_eq!(world.run(remove("b")), Outcome::Done);
     assert_eq!(world.reclaimed_now(), [id(1)]);
-    assert!(world.changes.contains(&Change::Upload { upload_id: id(1), open: false }));
-    assert_eq!(world.rows(key::TAG_UPLOAD), 2, "those of the other bucket stay");
+    assert!(world.changes.contains(&Change::Upload {
+        upload_id: id(1),
+        open: false
+    }));
+    assert_eq!(
+        world.rows(key::TAG_UPLOAD),
+        2,
+        "those of the other bucket stay"
+    );
 }
 
 #[test]
@@ -98,10 +153,22 @@ fn a_command_of_an_unknown_kind_stops_the_node() {
     let mut world = World::new();
     let snapshot = world.kv.snapshot();
     let mut session = world.applier.begin(&snapshot);
-    let command = Command { kind: None, ..Default::default() };
-    assert!(matches!(session.apply(command, &mut Vec::new()), Err(Error::Refused(_))));
-    let command = Command::new([0; 16], CommandKind::DeleteVersion(DeleteVersion::default()));
-    assert!(matches!(session.apply(command, &mut Vec::new()), Err(Error::Refused(_))));
+    let command = Command {
+        kind: None,
+        ..Default::default()
+    };
+    assert!(matches!(
+        session.apply(command, &mut Vec::new()),
+        Err(Error::Refused(_))
+    ));
+    let command = Command::new(
+        [0; 16],
+        CommandKind::DeleteVersion(DeleteVersion::default()),
+    );
+    assert!(matches!(
+        session.apply(command, &mut Vec::new()),
+        Err(Error::Refused(_))
+    ));
     assert!(session.finish().is_empty());
 }
 
@@ -113,23 +180,45 @@ fn a_corrupt_row_is_an_error_not_an_outcome() {
     world.kv.write(batch).unwrap();
     let snapshot = world.kv.snapshot();
     let command = Command::new([0; 16], put("k", 1, None));
-    let result = world.applier.begin(&snapshot).apply(command, &mut Vec::new());
+    let result = world
+        .applier
+        .begin(&snapshot)
+        .apply(command, &mut Vec::new());
     assert!(matches!(result, Err(crate::Error::Corrupt { .. })));
 }
 
 #[test]
 fn versioning_can_be_suspended_but_not_undone() {
     let mut world = World::new();
-    assert_eq!(world.run(change_versioning("b", Versioning::Enabled)), Outcome::NoSuchBucket);
+    assert_eq!(
+        world.run(change_versioning("b", Versioning::Enabled)),
+        Outcome::NoSuchBucket
+    );
     world.run(create("b", "o"));
     world.put("k", 1);
     for state in [Versioning::Enabled, Versioning::Suspended] {
         assert_eq!(world.run(change_versioning("b", state)), Outcome::Done);
-        let [Change::Bucket { record: Some(record), .. }] = &world.changes[..] else {
+        let [
+            Change::Bucket {
+                record: Some(record),
+                ..
+            },
+        ] = &world.changes[..]
+        else {
             panic!("{:?}", world.changes)
         };
-        assert_eq!((record.versioning(), record.owner.as_str(), record.created_ms), (state, "o", 1000));
+        assert_eq!(
+            (
+                record.versioning(),
+                record.owner.as_str(),
+                record.created_ms
+            ),
+            (state, "o", 1000)
+        );
     }
-    assert_eq!(world.run(change_versioning("b", Versioning::Unversioned)), Outcome::InvalidRecord);
+    assert_eq!(
+        world.run(change_versioning("b", Versioning::Unversioned)),
+        Outcome::InvalidRecord
+    );
     assert_eq!(world.versions("k"), "1n");
 }

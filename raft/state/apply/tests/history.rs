@@ -27,9 +27,16 @@ pub(super) fn run_bounded(world: &mut World, kind: CommandKind) -> Outcome {
     let reader = Counting(world.kv.snapshot(), Cell::new(0));
     let mut session = world.applier.begin(&reader);
     world.changes.clear();
-    let outcome = session.apply(Command::new([0; 16], kind), &mut world.changes).unwrap().unwrap();
+    let outcome = session
+        .apply(Command::new([0; 16], kind), &mut world.changes)
+        .unwrap()
+        .unwrap();
     world.kv.write(session.finish()).unwrap();
-    assert!(reader.1.get() <= 12, "{} rows read for {outcome:?}", reader.1.get());
+    assert!(
+        reader.1.get() <= 12,
+        "{} rows read for {outcome:?}",
+        reader.1.get()
+    );
     outcome
 }
 
@@ -54,14 +61,21 @@ fn fence(number: u64) -> CommandKind {
 }
 
 fn delete_bucket(fence: u64) -> CommandKind {
-    CommandKind::DeleteBucket(DeleteBucket { name: "b".into(), fence: Some(id(fence)), uploads: Vec::new() })
+    CommandKind::DeleteBucket(DeleteBucket {
+        name: "b".into(),
+        fence: Some(id(fence)),
+        uploads: Vec::new(),
+    })
 }
 
 /// Deleting newest first was quadratic: each delete stepped over the tombstones of all earlier ones.
 #[test]
 fn versions_and_then_their_bucket_are_deleted_in_any_order() {
-    let orders: [Vec<u64>; 3] =
-        [(1..=100).rev().collect(), (1..=100).collect(), (2..=100).chain([1]).collect()];
+    let orders: [Vec<u64>; 3] = [
+        (1..=100).rev().collect(),
+        (1..=100).collect(),
+        (2..=100).chain([1]).collect(),
+    ];
     for order in orders {
         let mut world = with_versions(100);
         remove(&mut world, order);
@@ -75,7 +89,11 @@ fn versions_and_then_their_bucket_are_deleted_in_any_order() {
 fn a_repeated_complete_skips_deleted_versions() {
     let mut world = with_versions(100);
     remove(&mut world, 2..100);
-    let complete = CompleteUpload { bucket: "b".into(), key: "k".into(), ..Default::default() };
+    let complete = CompleteUpload {
+        bucket: "b".into(),
+        key: "k".into(),
+        ..Default::default()
+    };
     assert_eq!(
         run_bounded(&mut world, CommandKind::CompleteUpload(Box::new(complete))),
         Outcome::NoSuchUpload
@@ -90,25 +108,47 @@ fn versions_stored_without_links_mix_with_linked_ones() {
     batch.put(name.newest(), version(100).to_row());
     world.kv.write(batch).unwrap();
     run_bounded(&mut world, put("k", 101, None));
-    remove(&mut world, (1..40).chain([99, 100, 101]).chain((42..99).rev()));
+    remove(
+        &mut world,
+        (1..40).chain([99, 100, 101]).chain((42..99).rev()),
+    );
     assert_eq!(world.versions("k"), "41 40");
 }
 
 #[test]
 fn a_write_after_the_emptiness_check_keeps_the_bucket() {
-    let upload = UploadRecord { bucket: "b".into(), key: "k".into(), ..Default::default() };
+    let upload = UploadRecord {
+        bucket: "b".into(),
+        key: "k".into(),
+        ..Default::default()
+    };
     let upload = CommandKind::CreateUpload(Box::new(CreateUpload { upload }));
-    for write in [put("k", 1, None), delete("k", Selector::Current(true), 1), upload] {
+    for write in [
+        put("k", 1, None),
+        delete("k", Selector::Current(true), 1),
+        upload,
+    ] {
         let outcomes = with_versions(0).run_all(vec![fence(1), write, fence(2), delete_bucket(1)]);
         assert_eq!(outcomes[3], Outcome::Superseded);
     }
-    assert_eq!(with_versions(0).run_all(vec![fence(1), fence(2), delete_bucket(1)])[2], Outcome::Done);
+    assert_eq!(
+        with_versions(0).run_all(vec![fence(1), fence(2), delete_bucket(1)])[2],
+        Outcome::Done
+    );
 }
 
 #[test]
 fn a_version_id_that_the_client_knows_is_kept_or_the_write_is_refused() {
-    let known =
-        |number| put("k", number, Some(Precondition { keeps_version_id: true, ..Default::default() }));
+    let known = |number| {
+        put(
+            "k",
+            number,
+            Some(Precondition {
+                keeps_version_id: true,
+                ..Default::default()
+            }),
+        )
+    };
     let mut world = with_versions(1);
     assert_eq!(written(&world.run(known(5))).version_id, id(5));
     assert_eq!(world.run(known(4)), Outcome::Superseded);

@@ -17,8 +17,15 @@ fn apply(world: &mut World, incarnation: u32, number: u64, kind: CommandKind) ->
     let mut session = world.applier.begin(&snapshot);
     world.changes.clear();
     session.begin_entry(Stamp::at(5)).unwrap();
-    let id = Origin { node: 1, incarnation, core: 2 }.id(number);
-    let outcome = session.apply(Command::new(id, kind), &mut world.changes).unwrap();
+    let id = Origin {
+        node: 1,
+        incarnation,
+        core: 2,
+    }
+    .id(number);
+    let outcome = session
+        .apply(Command::new(id, kind), &mut world.changes)
+        .unwrap();
     let batch = session.finish();
     world.kv.write(batch).unwrap();
     outcome
@@ -37,7 +44,11 @@ fn a_repeated_command_does_not_bring_back_a_blob_whose_bytes_are_gone() {
         &mut world,
         1,
         2,
-        CommandKind::Reclaimed(Reclaimed { data_ids: vec![id(1)], rows: vec![id(1)], node: 0 }),
+        CommandKind::Reclaimed(Reclaimed {
+            data_ids: vec![id(1)],
+            rows: vec![id(1)],
+            node: 0,
+        }),
     )
     .unwrap();
     for restarted in [false, true] {
@@ -45,21 +56,34 @@ fn a_repeated_command_does_not_bring_back_a_blob_whose_bytes_are_gone() {
             world.applier.reset();
         }
         assert_eq!(apply(&mut world, 1, 0, put("k", 1, None)), None);
-        assert_eq!((world.versions("k").as_str(), world.changes.len()), ("2n", 0));
+        assert_eq!(
+            (world.versions("k").as_str(), world.changes.len()),
+            ("2n", 0)
+        );
     }
 }
 
 #[test]
 fn a_command_of_a_superseded_incarnation_is_ignored() {
     let mut world = World::with_bucket(Versioning::Unversioned);
-    assert_eq!(apply(&mut world, 1, 0, put("k", 1, None)), None, "the incarnation has not started");
+    assert_eq!(
+        apply(&mut world, 1, 0, put("k", 1, None)),
+        None,
+        "the incarnation has not started"
+    );
     start(&mut world, 7);
     start(&mut world, 7);
     written(&apply(&mut world, 1, 0, put("k", 1, None)).expect("the incarnation started once"));
     start(&mut world, 8);
     assert_eq!(apply(&mut world, 1, 1, put("k", 2, None)), None);
     written(&apply(&mut world, 2, 0, put("k", 3, None)).unwrap());
-    assert_eq!(crate::state::read::incarnation(&world.kv.snapshot(), 1).unwrap().unwrap().incarnation, 2);
+    assert_eq!(
+        crate::state::read::incarnation(&world.kv.snapshot(), 1)
+            .unwrap()
+            .unwrap()
+            .incarnation,
+        2
+    );
 }
 
 /// The log in such a directory may lack entries that the node has acknowledged.
@@ -77,7 +101,11 @@ fn an_incarnation_on_an_emptied_or_older_data_directory_is_refused() {
         world.run(CommandKind::StartIncarnation(start))
     };
     assert_eq!(start(5, &[]), Outcome::Done, "the first start");
-    assert_eq!(start(5, &[]), Outcome::Done, "a retry after a lost response");
+    assert_eq!(
+        start(5, &[]),
+        Outcome::Done,
+        "a retry after a lost response"
+    );
     assert_eq!(start(6, &[]), Outcome::PreconditionFailed, "emptied");
     assert_eq!(start(7, &[4, 5]), Outcome::Done);
     assert_eq!(start(8, &[5]), Outcome::PreconditionFailed, "an older copy");
@@ -87,10 +115,22 @@ fn an_incarnation_on_an_emptied_or_older_data_directory_is_refused() {
 /// jumped back, made an object look older than the one it replaced, and If-Modified-Since hid it.
 #[test]
 fn last_modified_goes_back_only_after_a_wrong_clock() {
-    for versioning in [Versioning::Unversioned, Versioning::Enabled, Versioning::Suspended] {
+    for versioning in [
+        Versioning::Unversioned,
+        Versioning::Enabled,
+        Versioning::Suspended,
+    ] {
         let mut world = World::with_bucket(versioning);
         let mut times = Vec::new();
-        for (number, at_ms) in [(1, 1000), (2, 900), (3, 1000), (4, 1200), (5, 0), (6, 900_000), (7, 1300)] {
+        for (number, at_ms) in [
+            (1, 1000),
+            (2, 900),
+            (3, 1000),
+            (4, 1200),
+            (5, 0),
+            (6, 900_000),
+            (7, 1300),
+        ] {
             world.at_ms = at_ms;
             times.push(written(&world.put("k", number)).modified_ms);
             world.applier.reset();

@@ -39,37 +39,65 @@ impl World {
     }
 
     fn step(&mut self, node: u32, round: u32, step: CaStep) -> Outcome {
-        self.run(CommandKind::ChangeCa(ChangeCa { step: Some(step), round, node }))
+        self.run(CommandKind::ChangeCa(ChangeCa {
+            step: Some(step),
+            round,
+            node,
+        }))
     }
 
     /// Lets these members complete the current phase, and returns the phase after that.
     fn complete(&mut self, nodes: &[u32]) -> CaPhase {
         let CaRecord { round, phase, .. } = self.ca();
-        nodes
-            .iter()
-            .for_each(|node| assert_eq!(self.step(*node, round, CaStep::Complete(phase)), Outcome::Done));
+        nodes.iter().for_each(|node| {
+            assert_eq!(
+                self.step(*node, round, CaStep::Complete(phase)),
+                Outcome::Done
+            )
+        });
         self.ca().phase()
     }
 
     fn expel(&mut self, number: u32) {
         let (from, to) = (MemberState::Active.into(), MemberState::Removed.into());
-        assert_eq!(self.run(CommandKind::ChangeMember(ChangeMember { number, from, to })), Outcome::Done);
+        assert_eq!(
+            self.run(CommandKind::ChangeMember(ChangeMember { number, from, to })),
+            Outcome::Done
+        );
     }
 }
 
 fn new_node(number: u64, generation: u32) -> MemberRecord {
-    MemberRecord { node_id: id(number), name: number.to_string(), generation, ..MemberRecord::default() }
+    MemberRecord {
+        node_id: id(number),
+        name: number.to_string(),
+        generation,
+        ..MemberRecord::default()
+    }
 }
 
 #[test]
 fn the_generation_is_the_lowest_of_the_members_and_never_falls() {
     let mut world = World::with_members(&[1, 1, 1]);
     for (node, generation) in [(1, 6), (2, 5), (3, 5), (2, 6), (1, 5), (3, 6)] {
-        assert_eq!((world.start_with(node, generation), world.generation()), (Outcome::Done, 5));
+        assert_eq!(
+            (world.start_with(node, generation), world.generation()),
+            (Outcome::Done, 5)
+        );
     }
-    let replaces = Join { replaces: Some(id(1)), ..Join::default() };
-    assert_eq!(world.join_with(1, new_node(4, 5), replaces), Outcome::Joined { number: 4 });
-    assert_eq!(world.generation(), 5, "an old node has replaced the last old one");
+    let replaces = Join {
+        replaces: Some(id(1)),
+        ..Join::default()
+    };
+    assert_eq!(
+        world.join_with(1, new_node(4, 5), replaces),
+        Outcome::Joined { number: 4 }
+    );
+    assert_eq!(
+        world.generation(),
+        5,
+        "an old node has replaced the last old one"
+    );
     world.start_with(4, 7);
     assert_eq!(world.generation(), 6);
     assert_eq!(world.start_with(2, 5), Outcome::PreconditionFailed);
@@ -84,23 +112,53 @@ fn the_generation_is_the_lowest_of_the_members_and_never_falls() {
 
 #[test]
 fn each_phase_of_a_rotation_waits_for_all_members_and_a_removal_causes_another_round() {
-    let (mut world, introduce) = (World::with_members(&[1; 4]), || CaStep::Introduce("pem".into()));
-    assert_eq!(world.step(1, 1, introduce()), Outcome::PreconditionFailed, "not requested");
+    let (mut world, introduce) = (World::with_members(&[1; 4]), || {
+        CaStep::Introduce("pem".into())
+    });
+    assert_eq!(
+        world.step(1, 1, introduce()),
+        Outcome::PreconditionFailed,
+        "not requested"
+    );
     world.step(0, 0, CaStep::Request(true));
     world.step(1, 1, introduce());
-    assert_eq!(world.step(2, 1, introduce()), Outcome::PreconditionFailed, "a deposed leader");
+    assert_eq!(
+        world.step(2, 1, introduce()),
+        Outcome::PreconditionFailed,
+        "a deposed leader"
+    );
     assert_eq!(world.complete(&[1, 2, 2, 4]), CaPhase::Trust);
     world.expel(4);
-    assert_eq!(world.ca().phase(), CaPhase::Idle, "the removed node has the new key");
+    assert_eq!(
+        world.ca().phase(),
+        CaPhase::Idle,
+        "the removed node has the new key"
+    );
     world.step(1, 2, introduce());
-    assert_eq!(world.step(3, 1, CaStep::Complete(CaPhase::Trust.into())), Outcome::PreconditionFailed);
-    assert_eq!([world.complete(&[1, 2, 3]), world.complete(&[1, 2])], [CaPhase::Reissue; 2]);
-    assert_eq!(world.step(1, 3, introduce()), Outcome::PreconditionFailed, "certificates are in use");
+    assert_eq!(
+        world.step(3, 1, CaStep::Complete(CaPhase::Trust.into())),
+        Outcome::PreconditionFailed
+    );
+    assert_eq!(
+        [world.complete(&[1, 2, 3]), world.complete(&[1, 2])],
+        [CaPhase::Reissue; 2]
+    );
+    assert_eq!(
+        world.step(1, 3, introduce()),
+        Outcome::PreconditionFailed,
+        "certificates are in use"
+    );
     world.expel(3);
-    assert_eq!((world.ca().phase(), world.complete(&[1, 2])), (CaPhase::Drop, CaPhase::Idle));
+    assert_eq!(
+        (world.ca().phase(), world.complete(&[1, 2])),
+        (CaPhase::Drop, CaPhase::Idle)
+    );
     assert!(world.ca().is_requested && world.ca().is_exposed);
     world.step(2, 3, introduce());
-    assert_eq!([(); 3].map(|()| world.complete(&[1, 2])), [CaPhase::Reissue, CaPhase::Drop, CaPhase::Idle]);
+    assert_eq!(
+        [(); 3].map(|()| world.complete(&[1, 2])),
+        [CaPhase::Reissue, CaPhase::Drop, CaPhase::Idle]
+    );
     assert!(!world.ca().is_requested && !world.ca().is_exposed);
 }
 
@@ -110,26 +168,56 @@ fn a_recovery_detaches_the_other_members_and_skips_their_incarnations_until_they
     let rows = world.kv.snapshot();
     world
         .kv
-        .write(recovery::refound(&rows, &read::members(&rows).unwrap()[1], 9, (1, 1)).unwrap().0)
+        .write(
+            recovery::refound(&rows, &read::members(&rows).unwrap()[1], 9, (1, 1))
+                .unwrap()
+                .0,
+        )
         .unwrap();
     world.applier.reset();
     let first = |world: &World| {
-        let record = read::members(&world.kv.snapshot()).unwrap().remove(0).record;
+        let record = read::members(&world.kv.snapshot())
+            .unwrap()
+            .remove(0)
+            .record;
         (record.state(), record.is_detached, record.public_key)
     };
-    let undrain =
-        ChangeTopology { node: 1, change: TopologyChange::Undrain.into(), ..ChangeTopology::default() };
+    let undrain = ChangeTopology {
+        node: 1,
+        change: TopologyChange::Undrain.into(),
+        ..ChangeTopology::default()
+    };
     world.run(CommandKind::ChangeTopology(undrain));
     assert_eq!(first(&world), (MemberState::Draining, true, vec![]));
-    assert!(read::incarnations(&world.kv.snapshot()).unwrap().values().all(|number| *number > 60_000));
+    assert!(
+        read::incarnations(&world.kv.snapshot())
+            .unwrap()
+            .values()
+            .all(|number| *number > 60_000)
+    );
 
-    let readmit = || Join { readmit: true, ..Join::default() };
-    let with_key = |key| MemberRecord { public_key: vec![key], ..new_node(1, 0) };
-    assert_eq!(world.join_with(1, new_node(3, 0), readmit()), Outcome::JoinRefused(JoinRefusal::NotAMember));
+    let readmit = || Join {
+        readmit: true,
+        ..Join::default()
+    };
+    let with_key = |key| MemberRecord {
+        public_key: vec![key],
+        ..new_node(1, 0)
+    };
+    assert_eq!(
+        world.join_with(1, new_node(3, 0), readmit()),
+        Outcome::JoinRefused(JoinRefusal::NotAMember)
+    );
     for _retry in 0..2 {
-        assert_eq!(world.join_with(1, with_key(7), readmit()), Outcome::Joined { number: 1 });
+        assert_eq!(
+            world.join_with(1, with_key(7), readmit()),
+            Outcome::Joined { number: 1 }
+        );
     }
-    assert_eq!(world.join_with(1, with_key(8), readmit()), Outcome::JoinRefused(JoinRefusal::TokenUsed));
+    assert_eq!(
+        world.join_with(1, with_key(8), readmit()),
+        Outcome::JoinRefused(JoinRefusal::TokenUsed)
+    );
     assert_eq!(first(&world), (MemberState::Active, false, vec![7]));
 }
 
@@ -137,9 +225,18 @@ fn a_recovery_detaches_the_other_members_and_skips_their_incarnations_until_they
 fn a_member_that_returns_with_a_new_key_has_lost_its_copy_of_the_ca_key() {
     let mut world = World::with_members(&[1, 1]);
     for (token, key, is_exposed) in [(1, vec![], false), (2, vec![7], true)] {
-        let member = MemberRecord { public_key: key, ..new_node(1, 0) };
-        let readmit = Join { readmit: true, ..Join::default() };
-        assert_eq!(world.join_with(token, member, readmit), Outcome::Joined { number: 1 });
+        let member = MemberRecord {
+            public_key: key,
+            ..new_node(1, 0)
+        };
+        let readmit = Join {
+            readmit: true,
+            ..Join::default()
+        };
+        assert_eq!(
+            world.join_with(token, member, readmit),
+            Outcome::Joined { number: 1 }
+        );
         assert_eq!(world.ca().is_exposed, is_exposed);
     }
 }

@@ -3,7 +3,11 @@ use crate::state::record::{MemberRecord, MemberState, SigningRecord};
 
 /// Joins node `node` with token `token`, which expires at 5000.
 fn join(world: &mut World, token: u64, node: u64, name: &str) -> Outcome {
-    let member = MemberRecord { node_id: id(node), name: name.into(), ..MemberRecord::default() };
+    let member = MemberRecord {
+        node_id: id(node),
+        name: name.into(),
+        ..MemberRecord::default()
+    };
     let (token_id, replaces) = (id(token), None);
     world.run(CommandKind::Join(Join {
         token_id,
@@ -19,7 +23,11 @@ fn a_node_takes_the_place_and_the_name_of_the_member_that_it_replaces() {
     let mut world = World::new();
     join(&mut world, 1, 10, "a");
     let mut replace = |token: u64, node: u64, replaced: u64| {
-        let member = Some(MemberRecord { node_id: id(node), name: "a".into(), ..MemberRecord::default() });
+        let member = Some(MemberRecord {
+            node_id: id(node),
+            name: "a".into(),
+            ..MemberRecord::default()
+        });
         let replaces = Some(id(replaced));
         world.run(CommandKind::Join(Join {
             token_id: id(token),
@@ -29,7 +37,10 @@ fn a_node_takes_the_place_and_the_name_of_the_member_that_it_replaces() {
             ..Join::default()
         }))
     };
-    assert_eq!(replace(2, 11, 12), Outcome::JoinRefused(JoinRefusal::ReplacesNonMember));
+    assert_eq!(
+        replace(2, 11, 12),
+        Outcome::JoinRefused(JoinRefusal::ReplacesNonMember)
+    );
     assert_eq!(replace(2, 11, 10), Outcome::Joined { number: 2 });
     assert_eq!(
         replace(3, 12, 10),
@@ -45,12 +56,29 @@ fn a_node_takes_the_place_and_the_name_of_the_member_that_it_replaces() {
 fn a_token_admits_one_node_once_and_in_time() {
     let mut world = World::new();
     assert_eq!(join(&mut world, 1, 10, "a"), Outcome::Joined { number: 1 });
-    assert_eq!(join(&mut world, 1, 10, "a"), Outcome::Joined { number: 1 }, "a retry after a lost response");
-    assert_eq!(join(&mut world, 1, 11, "b"), Outcome::JoinRefused(JoinRefusal::TokenUsed));
-    assert_eq!(join(&mut world, 2, 11, "a"), Outcome::JoinRefused(JoinRefusal::NameTaken));
-    assert_eq!(join(&mut world, 2, 11, "b"), Outcome::Joined { number: 2 }, "a refusal does not use it up");
+    assert_eq!(
+        join(&mut world, 1, 10, "a"),
+        Outcome::Joined { number: 1 },
+        "a retry after a lost response"
+    );
+    assert_eq!(
+        join(&mut world, 1, 11, "b"),
+        Outcome::JoinRefused(JoinRefusal::TokenUsed)
+    );
+    assert_eq!(
+        join(&mut world, 2, 11, "a"),
+        Outcome::JoinRefused(JoinRefusal::NameTaken)
+    );
+    assert_eq!(
+        join(&mut world, 2, 11, "b"),
+        Outcome::Joined { number: 2 },
+        "a refusal does not use it up"
+    );
     world.at_ms = 5000;
-    assert_eq!(join(&mut world, 3, 12, "c"), Outcome::JoinRefused(JoinRefusal::TokenExpired));
+    assert_eq!(
+        join(&mut world, 3, 12, "c"),
+        Outcome::JoinRefused(JoinRefusal::TokenExpired)
+    );
 }
 
 #[test]
@@ -59,21 +87,41 @@ fn a_members_state_changes_only_from_the_expected_one_and_its_number_is_never_gi
     join(&mut world, 1, 10, "a");
     serve(&mut world, 1, 0);
     let change = |world: &mut World, from: MemberState, to: MemberState| {
-        world.run(CommandKind::ChangeMember(ChangeMember { number: 1, from: from.into(), to: to.into() }))
+        world.run(CommandKind::ChangeMember(ChangeMember {
+            number: 1,
+            from: from.into(),
+            to: to.into(),
+        }))
     };
     let (active, out, removed) = (MemberState::Active, MemberState::Out, MemberState::Removed);
     assert_eq!(change(&mut world, active, out), Outcome::Done);
     assert_eq!(change(&mut world, active, out), Outcome::PreconditionFailed);
     assert_eq!(change(&mut world, out, removed), Outcome::Done);
-    assert_eq!(change(&mut world, removed, active), Outcome::PreconditionFailed);
-    assert_eq!(join(&mut world, 2, 10, "a"), Outcome::JoinRefused(JoinRefusal::Removed));
-    assert_eq!(join(&mut world, 3, 11, "a"), Outcome::Joined { number: 2 }, "its name is free");
+    assert_eq!(
+        change(&mut world, removed, active),
+        Outcome::PreconditionFailed
+    );
+    assert_eq!(
+        join(&mut world, 2, 10, "a"),
+        Outcome::JoinRefused(JoinRefusal::Removed)
+    );
+    assert_eq!(
+        join(&mut world, 3, 11, "a"),
+        Outcome::Joined { number: 2 },
+        "its name is free"
+    );
 }
 
 /// Starts a member with a root credential.
 fn serve(world: &mut World, node: u32, credential: u64) {
-    let signing = Some(SigningRecord { credential, region: "r".into() });
-    let member = Some(MemberRecord { signing, ..MemberRecord::default() });
+    let signing = Some(SigningRecord {
+        credential,
+        region: "r".into(),
+    });
+    let member = Some(MemberRecord {
+        signing,
+        ..MemberRecord::default()
+    });
     world.run(CommandKind::StartIncarnation(StartIncarnation {
         node,
         nonce: 1,
@@ -85,8 +133,18 @@ fn serve(world: &mut World, node: u32, credential: u64) {
 /// A request of node `node` with the one-byte key `key`.
 fn request(token: u64, node: u64, key: u8) -> Join {
     let (name, public_key) = (node.to_string(), vec![key]);
-    let member = Some(MemberRecord { node_id: id(node), name, public_key, ..MemberRecord::default() });
-    Join { token_id: id(token), expires_ms: 5000, member, ..Join::default() }
+    let member = Some(MemberRecord {
+        node_id: id(node),
+        name,
+        public_key,
+        ..MemberRecord::default()
+    });
+    Join {
+        token_id: id(token),
+        expires_ms: 5000,
+        member,
+        ..Join::default()
+    }
 }
 
 /// Regression: with a used token and a member's id, an attacker could obtain that member's certificate.
@@ -97,22 +155,48 @@ fn a_members_id_is_admitted_only_with_its_key() {
     assert_eq!(join(1, 10, 1), Outcome::Joined { number: 1 });
     assert_eq!(join(1, 10, 9), Outcome::JoinRefused(JoinRefusal::TokenUsed));
     assert_eq!(join(2, 10, 9), Outcome::JoinRefused(JoinRefusal::IdTaken));
-    assert_eq!(join(2, 10, 1), Outcome::Joined { number: 1 }, "a retry with a new token");
+    assert_eq!(
+        join(2, 10, 1),
+        Outcome::Joined { number: 1 },
+        "a retry with a new token"
+    );
     assert_eq!(join(2, 11, 2), Outcome::JoinRefused(JoinRefusal::TokenUsed));
 }
 
 #[test]
 fn the_tokens_and_commands_of_a_removed_member_are_refused() {
     let mut world = World::with_bucket(Versioning::Unversioned);
-    let from = |proposer| Stamp { proposer, ..Stamp::at(1000) };
+    let from = |proposer| Stamp {
+        proposer,
+        ..Stamp::at(1000)
+    };
     world.run(CommandKind::Join(request(1, 10, 1)));
     assert!(world.run_stamped(from(1), put("k", 1, None)).is_some());
-    let replacement = Join { replaces: Some(id(10)), issuer: vec![1], force: true, ..request(2, 11, 2) };
-    assert_eq!(world.run(CommandKind::Join(replacement)), Outcome::Joined { number: 2 });
-    let late = Join { issuer: vec![1], ..request(3, 12, 3) };
-    assert_eq!(world.run(CommandKind::Join(late)), Outcome::JoinRefused(JoinRefusal::IssuerRemoved));
+    let replacement = Join {
+        replaces: Some(id(10)),
+        issuer: vec![1],
+        force: true,
+        ..request(2, 11, 2)
+    };
+    assert_eq!(
+        world.run(CommandKind::Join(replacement)),
+        Outcome::Joined { number: 2 }
+    );
+    let late = Join {
+        issuer: vec![1],
+        ..request(3, 12, 3)
+    };
+    assert_eq!(
+        world.run(CommandKind::Join(late)),
+        Outcome::JoinRefused(JoinRefusal::IssuerRemoved)
+    );
     for (proposer, is_executed) in [(1, false), (7, false), (2, true)] {
-        assert_eq!(world.run_stamped(from(proposer), put("k", 2, None)).is_some(), is_executed);
+        assert_eq!(
+            world
+                .run_stamped(from(proposer), put("k", 2, None))
+                .is_some(),
+            is_executed
+        );
     }
 }
 

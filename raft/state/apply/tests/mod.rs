@@ -40,7 +40,10 @@ fn id(number: u64) -> Bytes16 {
 
 fn change_versioning(bucket: &str, state: Versioning) -> CommandKind {
     let setting = Some(Setting::Versioning(state.into()));
-    CommandKind::ChangeBucket(ChangeBucket { name: bucket.into(), setting })
+    CommandKind::ChangeBucket(ChangeBucket {
+        name: bucket.into(),
+        setting,
+    })
 }
 
 /// A store and an applier over it.
@@ -54,7 +57,12 @@ struct World {
 
 impl World {
     fn new() -> Self {
-        Self { kv: MemoryKv::new(), applier: Applier::new(), at_ms: 1000, changes: Vec::new() }
+        Self {
+            kv: MemoryKv::new(),
+            applier: Applier::new(),
+            at_ms: 1000,
+            changes: Vec::new(),
+        }
     }
 
     /// Creates a world with bucket `b` in this versioning state.
@@ -65,8 +73,15 @@ impl World {
     }
 
     fn set_bucket(&mut self, name: &str, versioning: Versioning) {
-        self.run(CommandKind::CreateBucket(CreateBucket { name: name.into(), ..CreateBucket::default() }));
-        let record = BucketRecord { name: name.into(), versioning: versioning.into(), ..Default::default() };
+        self.run(CommandKind::CreateBucket(CreateBucket {
+            name: name.into(),
+            ..CreateBucket::default()
+        }));
+        let record = BucketRecord {
+            name: name.into(),
+            versioning: versioning.into(),
+            ..Default::default()
+        };
         let mut batch = Batch::default();
         batch.put(key::bucket(name).unwrap(), record.to_row());
         self.kv.write(batch).unwrap();
@@ -90,11 +105,18 @@ impl World {
         self.changes.clear();
         let mut outcomes = Vec::new();
         for (at_ms, kind) in commands {
-            let entry = Proposal::of(at_ms, vec![Command::new([0; 16], kind)]).bytes().to_vec();
+            let entry = Proposal::of(at_ms, vec![Command::new([0; 16], kind)])
+                .bytes()
+                .to_vec();
             let entry = Proposal::from_bytes(entry).take_commands().unwrap();
             session.begin_entry(Stamp::at(entry.at_ms)).unwrap();
             for command in entry.commands {
-                outcomes.push(session.apply(command, &mut self.changes).unwrap().expect("is new"));
+                outcomes.push(
+                    session
+                        .apply(command, &mut self.changes)
+                        .unwrap()
+                        .expect("is new"),
+                );
             }
         }
         let batch = session.finish();
@@ -111,7 +133,9 @@ impl World {
         let snapshot = self.kv.snapshot();
         let mut session = self.applier.begin(&snapshot);
         session.begin_entry(stamp).unwrap();
-        let outcome = session.apply(Command::new([0; 16], kind), &mut self.changes).unwrap();
+        let outcome = session
+            .apply(Command::new([0; 16], kind), &mut self.changes)
+            .unwrap();
         self.kv.write(session.finish()).unwrap();
         outcome
     }
@@ -120,17 +144,40 @@ impl World {
     fn with_members(drives: &[u32]) -> Self {
         let mut world = Self::with_bucket(Versioning::Unversioned);
         for (node, count) in (1..).zip(drives) {
-            let drives = (0..*count).map(|number| DriveRecord { number, ..DriveRecord::default() }).collect();
-            world.start(node, MemberRecord { drives, ..MemberRecord::default() });
+            let drives = (0..*count)
+                .map(|number| DriveRecord {
+                    number,
+                    ..DriveRecord::default()
+                })
+                .collect();
+            world.start(
+                node,
+                MemberRecord {
+                    drives,
+                    ..MemberRecord::default()
+                },
+            );
         }
         world
     }
 
     /// Starts a node, which reports this record.
     fn start(&mut self, node: u32, reported: MemberRecord) {
-        let member = Some(MemberRecord { node_id: id(node.into()), name: node.to_string(), ..reported });
-        let start = StartIncarnation { node, nonce: 1, member, ..StartIncarnation::default() };
-        assert_eq!(self.run(CommandKind::StartIncarnation(start)), Outcome::Done);
+        let member = Some(MemberRecord {
+            node_id: id(node.into()),
+            name: node.to_string(),
+            ..reported
+        });
+        let start = StartIncarnation {
+            node,
+            nonce: 1,
+            member,
+            ..StartIncarnation::default()
+        };
+        assert_eq!(
+            self.run(CommandKind::StartIncarnation(start)),
+            Outcome::Done
+        );
     }
 
     fn all_rows(&self) -> BTreeMap<Vec<u8>, Vec<u8>> {
@@ -151,14 +198,24 @@ impl World {
 
     /// The key's versions as listed: id, `n` for null, `d` for a delete marker.
     fn versions(&self, key: &str) -> String {
-        let query = list::Query { prefix: key, max: 1000, ..Default::default() };
-        let page =
-            list::run_to_end(|cursor| list::versions(&self.kv.snapshot(), "b", query, None, cursor)).unwrap();
+        let query = list::Query {
+            prefix: key,
+            max: 1000,
+            ..Default::default()
+        };
+        let page = list::run_to_end(|cursor| {
+            list::versions(&self.kv.snapshot(), "b", query, None, cursor)
+        })
+        .unwrap();
         let text = |entry: &list::Listed<list::ListedVersion>| match entry {
             list::Listed::Row(row) => {
                 let number = u128::from_be_bytes(row.version.version_id.to_bytes());
                 let null = if row.version.null_version { "n" } else { "" };
-                let marker = if row.version.is_delete_marker() { "d" } else { "" };
+                let marker = if row.version.is_delete_marker() {
+                    "d"
+                } else {
+                    ""
+                };
                 format!("{number}{null}{marker}")
             }
             list::Listed::CommonPrefix(_) => unreachable!("there is no delimiter"),
@@ -184,14 +241,22 @@ fn version(number: u64) -> VersionRecord {
         version_id: id(number),
         size: 10,
         md5: id(number),
-        blobs: vec![BlobRecord { data_id: id(number), ..blob(0, 10) }],
+        blobs: vec![BlobRecord {
+            data_id: id(number),
+            ..blob(0, 10)
+        }],
         ..VersionRecord::default()
     }
 }
 
 fn put(key: &str, number: u64, precondition: Option<Precondition>) -> CommandKind {
     let (bucket, key) = ("b".to_owned(), key.to_owned());
-    CommandKind::PutVersion(Box::new(PutVersion { bucket, key, version: version(number), precondition }))
+    CommandKind::PutVersion(Box::new(PutVersion {
+        bucket,
+        key,
+        version: version(number),
+        precondition,
+    }))
 }
 
 /// Writes a small blob with a copy on each of these drives.
@@ -206,14 +271,27 @@ fn put_on(key: &str, number: u64, drives: &[DriveId]) -> CommandKind {
 
 fn change_blob(row: &[u8], old: &BlobRecord, new: &BlobRecord) -> CommandKind {
     let name = key::object_name(row).expect("a row with a blob");
-    let (bucket, key, row) = (name.bucket().to_owned(), name.key().to_owned(), row.to_vec());
-    CommandKind::ChangeBlob(Box::new(ChangeBlob { bucket, key, row, old: old.clone(), new: new.clone() }))
+    let (bucket, key, row) = (
+        name.bucket().to_owned(),
+        name.key().to_owned(),
+        row.to_vec(),
+    );
+    CommandKind::ChangeBlob(Box::new(ChangeBlob {
+        bucket,
+        key,
+        row,
+        old: old.clone(),
+        new: new.clone(),
+    }))
 }
 
 /// Removes a drive, whatever it holds.
 fn force_remove(drive: DriveId) -> CommandKind {
-    let (node, drive, change) =
-        (drive.node().into(), Some(drive.number().into()), TopologyChange::Remove.into());
+    let (node, drive, change) = (
+        drive.node().into(),
+        Some(drive.number().into()),
+        TopologyChange::Remove.into(),
+    );
     CommandKind::ChangeTopology(ChangeTopology {
         node,
         drive,
@@ -260,8 +338,10 @@ fn check_invariants(reader: &impl Reader) -> Vec<Shard> {
     let mut above: BTreeMap<(String, String), VersionRecord> = BTreeMap::new();
     let (mut nulls, mut older_nulls) = (BTreeMap::new(), BTreeMap::new());
     let (mut apart, mut blob_lists) = (Vec::new(), BTreeMap::new());
-    let mut shards: Vec<Shard> =
-        referenced_blobs(reader).iter().flat_map(|(_, blob)| shards_of(blob)).collect();
+    let mut shards: Vec<Shard> = referenced_blobs(reader)
+        .iter()
+        .flat_map(|(_, blob)| shards_of(blob))
+        .collect();
     reader
         .scan(&[0], &[0xff], &mut |row, value| {
             let names = |name: Name<'_>| (name.bucket().to_owned(), name.key().to_owned());
@@ -282,20 +362,33 @@ fn check_invariants(reader: &impl Reader) -> Vec<Shard> {
                         let newer = newer.expect("a newest version above it");
                         assert!(
                             newer.version_id > id
-                                && !(1..=60_000)
-                                    .contains(&version.modified_ms.saturating_sub(newer.modified_ms))
+                                && !(1..=60_000).contains(
+                                    &version.modified_ms.saturating_sub(newer.modified_ms)
+                                )
                         );
-                        assert_eq!((newer.older, version.newer), (Some(id), Some(newer.version_id)), "links");
+                        assert_eq!(
+                            (newer.older, version.newer),
+                            (Some(id), Some(newer.version_id)),
+                            "links"
+                        );
                         if version.null_version {
                             let record = NullRecord { version_id: id };
-                            assert_eq!(older_nulls.insert(names(name), record), None, "one null version");
+                            assert_eq!(
+                                older_nulls.insert(names(name), record),
+                                None,
+                                "one null version"
+                            );
                         }
                     }
                     name.bucket().to_owned()
                 }
                 RowKey::VersionPart(name, id, position) => {
                     let count: &mut u16 = blob_lists.entry((names(name), id)).or_default();
-                    assert_eq!(std::mem::replace(count, position + 1), position, "no position is skipped");
+                    assert_eq!(
+                        std::mem::replace(count, position + 1),
+                        position,
+                        "no position is skipped"
+                    );
                     name.bucket().to_owned()
                 }
                 RowKey::Null(name) => {
@@ -316,21 +409,36 @@ fn check_invariants(reader: &impl Reader) -> Vec<Shard> {
                     let released = ReclaimRecord::from_row(value)?.blobs;
                     assert!(!released.is_empty(), "row {data_id:?}");
                     shards.extend(
-                        released.iter().flat_map(|blob| blob.drives().map(|drive| (blob.data_id, drive))),
+                        released
+                            .iter()
+                            .flat_map(|blob| blob.drives().map(|drive| (blob.data_id, drive))),
                     );
                     return Ok(ControlFlow::Continue(()));
                 }
                 _ => return Ok(ControlFlow::Continue(())),
             };
-            assert!(crate::state::read::bucket(reader, &bucket)?.is_some(), "rows without a bucket");
+            assert!(
+                crate::state::read::bucket(reader, &bucket)?.is_some(),
+                "rows without a bucket"
+            );
             Ok(ControlFlow::Continue(()))
         })
         .unwrap();
-    assert_eq!(nulls, older_nulls, "each older null version has an `n/` row");
+    assert_eq!(
+        nulls, older_nulls,
+        "each older null version has an `n/` row"
+    );
     apart.sort();
     assert!(blob_lists.values().all(|count| *count > 1));
-    assert_eq!(Vec::from_iter(blob_lists.into_keys()), apart, "blobs are listed where there are several");
+    assert_eq!(
+        Vec::from_iter(blob_lists.into_keys()),
+        apart,
+        "blobs are listed where there are several"
+    );
     shards.sort();
-    assert!(shards.windows(2).all(|pair| pair[0] != pair[1]), "each shard is referenced once");
+    assert!(
+        shards.windows(2).all(|pair| pair[0] != pair[1]),
+        "each shard is referenced once"
+    );
     shards
 }

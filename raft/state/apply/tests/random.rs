@@ -129,11 +129,21 @@ impl Model {
         if null {
             list.retain(|version| !version.null);
         }
-        list.insert(0, ModelVersion { marker: blobs.is_empty(), blobs, null });
+        list.insert(
+            0,
+            ModelVersion {
+                marker: blobs.is_empty(),
+                blobs,
+                null,
+            },
+        );
     }
 
     fn has_object(&self, key: &str) -> bool {
-        self.keys.get(key).and_then(|list| list.first()).is_some_and(|version| !version.marker)
+        self.keys
+            .get(key)
+            .and_then(|list| list.first())
+            .is_some_and(|version| !version.marker)
     }
 
     /// An id that no other version has, from a clock that is ahead by `clock` steps.
@@ -149,10 +159,17 @@ impl Model {
     /// Writes the two copies of a new blob. Also returns whether its drives still exist.
     fn write(&mut self, content: u64, size: u64) -> (BlobRecord, bool) {
         let drives = [0, 1].map(|copy| drive((self.number % 4) as u8 + copy));
-        let mut blob = BlobRecord { data_id: id(content), m: 1, ..blob(0, size) };
+        let mut blob = BlobRecord {
+            data_id: id(content),
+            m: 1,
+            ..blob(0, size)
+        };
         blob.set_drives(&drives);
         self.introduced.extend(shards_of(&blob));
-        (blob, !drives.iter().any(|drive| self.removed.contains(drive)))
+        (
+            blob,
+            !drives.iter().any(|drive| self.removed.contains(drive)),
+        )
     }
 
     fn put(&mut self, key: &str, content: u64, if_absent: bool) -> CommandKind {
@@ -160,8 +177,14 @@ impl Model {
         if has_drives && !(if_absent && self.has_object(key)) {
             self.add(key, vec![content]);
         }
-        let precondition = Some(Precondition { if_none_match_any: if_absent, ..Default::default() });
-        let version = VersionRecord { blobs: vec![blob], ..version(content) };
+        let precondition = Some(Precondition {
+            if_none_match_any: if_absent,
+            ..Default::default()
+        });
+        let version = VersionRecord {
+            blobs: vec![blob],
+            ..version(content)
+        };
         CommandKind::PutVersion(Box::new(PutVersion {
             bucket: "b".into(),
             key: key.into(),
@@ -171,7 +194,11 @@ impl Model {
     }
 
     fn change(&mut self, nth: u8, age: usize, how: How) -> Option<CommandKind> {
-        let blobs = self.seen.iter().nth_back(age).filter(|blobs| !blobs.is_empty())?;
+        let blobs = self
+            .seen
+            .iter()
+            .nth_back(age)
+            .filter(|blobs| !blobs.is_empty())?;
         let (row, old) = blobs[usize::from(nth) % blobs.len()].clone();
         self.number += 1;
         let fresh = number_of(old.data_id) / ID_STEP * ID_STEP + self.number;
@@ -184,16 +211,22 @@ impl Model {
                     DataId(id(fresh).to_bytes()),
                 )
             }
-            How::Damage { shard } => BlobRecord { damaged: old.damaged ^ 1 << shard, ..old.clone() },
+            How::Damage { shard } => BlobRecord {
+                damaged: old.damaged ^ 1 << shard,
+                ..old.clone()
+            },
             How::Reencode => self.write(fresh, old.size).0,
         };
-        self.introduced.extend(shards_of(&new).filter(|(stored_as, _)| *stored_as == id(fresh)));
+        self.introduced
+            .extend(shards_of(&new).filter(|(stored_as, _)| *stored_as == id(fresh)));
         Some(change_blob(&row, &old, &new))
     }
 
     /// Confirms that a node has deleted its shards in the first rows of the queue.
     fn reclaim(&mut self, node: u16, world: &World) -> CommandKind {
-        let mut queue = crate::state::read::reclaim_queue(&world.kv.snapshot(), None, usize::MAX).unwrap().0;
+        let mut queue = crate::state::read::reclaim_queue(&world.kv.snapshot(), None, usize::MAX)
+            .unwrap()
+            .0;
         let last = queue.get(3).map(|released| released.row);
         queue.retain(|released| {
             released.blob.is_held_by(node) && last.is_none_or(|last| released.row <= last)
@@ -203,8 +236,15 @@ impl Model {
                 self.introduced.remove(&(blob.data_id, drive));
             }
         }
-        let (data_ids, rows) = queue.iter().map(|released| (released.blob.data_id, released.row)).unzip();
-        CommandKind::Reclaimed(Reclaimed { data_ids, rows, node: node.into() })
+        let (data_ids, rows) = queue
+            .iter()
+            .map(|released| (released.blob.data_id, released.row))
+            .unzip();
+        CommandKind::Reclaimed(Reclaimed {
+            data_ids,
+            rows,
+            node: node.into(),
+        })
     }
 
     fn delete(&mut self, key: &str) -> CommandKind {
@@ -219,7 +259,10 @@ impl Model {
 
     /// Finds the version by the id in the store, since apply may have moved the proposed one.
     fn delete_nth(&mut self, key: &str, nth: u8, world: &World) -> Option<CommandKind> {
-        let list = self.keys.get_mut(key).filter(|list| usize::from(nth) < list.len())?;
+        let list = self
+            .keys
+            .get_mut(key)
+            .filter(|list| usize::from(nth) < list.len())?;
         let seen = list.remove(nth.into());
         if seen.null {
             return Some(super::delete(key, Selector::Null(true), 1));
@@ -228,7 +271,11 @@ impl Model {
             list::versions(
                 &world.kv.snapshot(),
                 "b",
-                list::Query { prefix: key, max: 1000, ..Default::default() },
+                list::Query {
+                    prefix: key,
+                    max: 1000,
+                    ..Default::default()
+                },
                 None,
                 cursor,
             )
@@ -266,7 +313,9 @@ impl Model {
         let content = self.next(0);
         let at = self.upload(upload)?;
         let (key, upload, parts) = self.uploads[at].clone();
-        let numbers: Vec<u32> = (1..=4).filter(|number| chosen & (1 << (number - 1)) != 0).collect();
+        let numbers: Vec<u32> = (1..=4)
+            .filter(|number| chosen & (1 << (number - 1)) != 0)
+            .collect();
         if !numbers.is_empty() && numbers.iter().all(|number| parts.contains_key(number)) {
             self.uploads.remove(at);
             self.add(&key, numbers.iter().map(|number| parts[number]).collect());
@@ -290,13 +339,20 @@ impl Model {
     fn command(&mut self, op: &Op, world: &mut World) -> Option<CommandKind> {
         let name = |key: u8| format!("k{key}");
         match *op {
-            Op::Put { key, clock, if_absent } => {
+            Op::Put {
+                key,
+                clock,
+                if_absent,
+            } => {
                 let content = self.next(clock);
                 Some(self.put(&name(key), content, if_absent))
             }
             Op::Delete { key } => Some(self.delete(&name(key))),
             Op::DeleteNull { key } => {
-                self.keys.entry(name(key)).or_default().retain(|version| !version.null);
+                self.keys
+                    .entry(name(key))
+                    .or_default()
+                    .retain(|version| !version.null);
                 Some(delete(&name(key), Selector::Null(true), 1))
             }
             Op::DeleteNth { key, nth } => self.delete_nth(&name(key), nth, world),
@@ -313,13 +369,19 @@ impl Model {
                     key: name(key),
                     ..Default::default()
                 };
-                Some(CommandKind::CreateUpload(Box::new(CreateUpload { upload: record })))
+                Some(CommandKind::CreateUpload(Box::new(CreateUpload {
+                    upload: record,
+                })))
             }
             Op::PutPart { upload, number } => self.put_part(upload, number),
             Op::Complete { upload, parts } => self.complete(upload, parts),
             Op::Abort { upload } => {
                 let (key, upload, _) = self.uploads.remove(self.upload(upload)?);
-                Some(CommandKind::AbortUpload(AbortUpload { bucket: "b".into(), key, upload_id: id(upload) }))
+                Some(CommandKind::AbortUpload(AbortUpload {
+                    bucket: "b".into(),
+                    key,
+                    upload_id: id(upload),
+                }))
             }
             Op::Reclaim { node } => Some(self.reclaim(node, world)),
             Op::Change { nth, age, how } => self.change(nth, age, how),
@@ -338,18 +400,37 @@ impl Model {
 fn stored(world: &World) -> BTreeMap<String, Vec<ModelVersion>> {
     let rows = world.kv.snapshot();
     let page = list::run_to_end(|cursor| {
-        list::versions(&rows, "b", list::Query { max: 100_000, ..Default::default() }, None, cursor)
+        list::versions(
+            &rows,
+            "b",
+            list::Query {
+                max: 100_000,
+                ..Default::default()
+            },
+            None,
+            cursor,
+        )
     });
     let mut keys: BTreeMap<String, Vec<ModelVersion>> = BTreeMap::new();
     for entry in page.unwrap().entries {
-        let list::Listed::Row(list::ListedVersion { key, version, is_latest }) = entry else {
+        let list::Listed::Row(list::ListedVersion {
+            key,
+            version,
+            is_latest,
+        }) = entry
+        else {
             unreachable!()
         };
-        let version = crate::state::read::with_blobs(&rows, Name::new("b", &key).unwrap(), version).unwrap();
+        let version =
+            crate::state::read::with_blobs(&rows, Name::new("b", &key).unwrap(), version).unwrap();
         let list = keys.entry(key).or_default();
         assert_eq!(is_latest, list.is_empty());
         let seen = ModelVersion {
-            blobs: version.blobs.iter().map(|blob| number_of(blob.data_id) / ID_STEP * ID_STEP).collect(),
+            blobs: version
+                .blobs
+                .iter()
+                .map(|blob| number_of(blob.data_id) / ID_STEP * ID_STEP)
+                .collect(),
             null: version.null_version,
             marker: version.is_delete_marker(),
         };

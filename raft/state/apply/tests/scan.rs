@@ -50,13 +50,30 @@ pub(super) fn check_index(reader: &impl Reader, applier: &Applier) {
     let (mut blobs, totals) = scan(reader);
     blobs.retain(|(_, blob)| blob.size > 0);
     let all = ([key::TAG_INDEX], [key::TAG_INDEX + 1]);
-    let budget = ScanBudget { rows_left: usize::MAX };
-    assert_eq!(index::entries(reader, (&all.0, &all.1), budget, |_| true).unwrap().0.len(), blobs.len());
+    let budget = ScanBudget {
+        rows_left: usize::MAX,
+    };
+    assert_eq!(
+        index::entries(reader, (&all.0, &all.1), budget, |_| true)
+            .unwrap()
+            .0
+            .len(),
+        blobs.len()
+    );
     let mut groups: BTreeMap<Group, BlobCount> = BTreeMap::new();
     for (row, blob) in blobs {
-        let entry = index::find(reader, blob.partition as u16, blob.data_id).unwrap().expect("it is indexed");
-        assert_eq!((Some(&entry.group), entry.record.size), (blob.group().as_ref(), blob.size));
-        assert!(blob.shards().enumerate().all(|(index, shard)| entry.shard(index) == shard));
+        let entry = index::find(reader, blob.partition as u16, blob.data_id)
+            .unwrap()
+            .expect("it is indexed");
+        assert_eq!(
+            (Some(&entry.group), entry.record.size),
+            (blob.group().as_ref(), blob.size)
+        );
+        assert!(
+            blob.shards()
+                .enumerate()
+                .all(|(index, shard)| entry.shard(index) == shard)
+        );
         *groups.entry(entry.group.clone()).or_default() += BlobCount::one(blob.size);
         assert_eq!(entry.resolve(reader), Ok((row, blob)));
     }

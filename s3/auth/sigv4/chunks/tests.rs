@@ -49,7 +49,12 @@ fn unsigned(length: &str, trailers: &str) -> Result<AwsChunked, S3Error> {
 }
 
 fn chunk(data: &[u8], signature: &str) -> Vec<u8> {
-    [format!("{:x};chunk-signature={signature}\r\n", data.len()).as_bytes(), data, b"\r\n"].concat()
+    [
+        format!("{:x};chunk-signature={signature}\r\n", data.len()).as_bytes(),
+        data,
+        b"\r\n",
+    ]
+    .concat()
 }
 
 fn example_body(signatures: [&str; 3]) -> Vec<u8> {
@@ -83,7 +88,9 @@ fn decode(decoder: &mut AwsChunked, pieces: &[&[u8]]) -> Result<(Vec<u8>, usize)
                     content.extend_from_slice(&piece[range.clone()]);
                     hash.update(&piece[range.clone()]);
                 }
-                Step::ChunkEnd(_) => decoder.verify_chunk(&std::mem::take(&mut hash).finalize().into())?,
+                Step::ChunkEnd(_) => {
+                    decoder.verify_chunk(&std::mem::take(&mut hash).finalize().into())?
+                }
                 Step::NeedMore => break,
                 Step::Done(used) => {
                     left += piece.len() - used;
@@ -117,7 +124,10 @@ fn awss_example_of_signed_chunks_with_a_trailer_verifies() {
         let body = [example_body(WITH_TRAILER), trailer.into_bytes()].concat();
         let mut decoder = signed(true);
         assert_eq!(decode(&mut decoder, &[&body]).unwrap().0.len(), 66560);
-        assert_eq!(decoder.trailers().collect::<Vec<_>>(), [("x-amz-checksum-crc32c", "sOO8/Q==")]);
+        assert_eq!(
+            decoder.trailers().collect::<Vec<_>>(),
+            [("x-amz-checksum-crc32c", "sOO8/Q==")]
+        );
     }
 }
 
@@ -129,21 +139,45 @@ fn tampered_signed_chunks_are_refused() {
     body[1000] ^= 1;
     assert_eq!(code(&body), Code::SignatureDoesNotMatch);
     assert_eq!(
-        code(&[example_body([PLAIN[1], PLAIN[0], PLAIN[2]]), b"\r\n".to_vec()].concat()),
+        code(
+            &[
+                example_body([PLAIN[1], PLAIN[0], PLAIN[2]]),
+                b"\r\n".to_vec()
+            ]
+            .concat()
+        ),
         Code::SignatureDoesNotMatch
     );
     assert_eq!(
-        code(&[example_body([PLAIN[0], PLAIN[1], PLAIN[1]]), b"\r\n".to_vec()].concat()),
+        code(
+            &[
+                example_body([PLAIN[0], PLAIN[1], PLAIN[1]]),
+                b"\r\n".to_vec()
+            ]
+            .concat()
+        ),
         Code::SignatureDoesNotMatch
     );
     assert_eq!(code(b"10000\r\n"), Code::InvalidRequest);
     assert_eq!(code(b"10000;chunk-signature=00\r\n"), Code::InvalidRequest);
     assert_eq!(code(&good[..good.len() - 100]), Code::IncompleteBody);
-    assert_eq!(code(&good[..70000.min(good.len() - 200)]), Code::IncompleteBody);
-    assert_eq!(code(&chunk(&[b'a'; 66561], PLAIN[0])), Code::IncompleteBody);
-    assert_eq!(code(format!("0;chunk-signature={}\r\n\r\n", PLAIN[0]).as_bytes()), Code::IncompleteBody);
     assert_eq!(
-        code(&[example_body(PLAIN), b"x-amz-checksum-crc32c:AAAA\r\n\r\n".to_vec()].concat()),
+        code(&good[..70000.min(good.len() - 200)]),
+        Code::IncompleteBody
+    );
+    assert_eq!(code(&chunk(&[b'a'; 66561], PLAIN[0])), Code::IncompleteBody);
+    assert_eq!(
+        code(format!("0;chunk-signature={}\r\n\r\n", PLAIN[0]).as_bytes()),
+        Code::IncompleteBody
+    );
+    assert_eq!(
+        code(
+            &[
+                example_body(PLAIN),
+                b"x-amz-checksum-crc32c:AAAA\r\n\r\n".to_vec()
+            ]
+            .concat()
+        ),
         Code::MalformedTrailerError
     );
 }
@@ -151,15 +185,26 @@ fn tampered_signed_chunks_are_refused() {
 #[test]
 fn tampered_trailers_are_refused() {
     let code = |trailers: &str| {
-        decode(&mut signed(true), &[&[&example_body(WITH_TRAILER), trailers.as_bytes()].concat()])
-            .unwrap_err()
-            .code()
+        decode(
+            &mut signed(true),
+            &[&[&example_body(WITH_TRAILER), trailers.as_bytes()].concat()],
+        )
+        .unwrap_err()
+        .code()
     };
     let signature = format!("x-amz-trailer-signature:{TRAILER_SIGNATURE}\r\n\r\n");
-    assert_eq!(code(&format!("x-amz-checksum-crc32c:sOO8/A==\r\n{signature}")), Code::SignatureDoesNotMatch);
-    assert_eq!(code("x-amz-checksum-crc32c:sOO8/Q==\r\n\r\n\r\n"), Code::MalformedTrailerError);
     assert_eq!(
-        code(&format!("x-amz-checksum-crc32c:sOO8/Q==\r\n\r\n{signature}")),
+        code(&format!("x-amz-checksum-crc32c:sOO8/A==\r\n{signature}")),
+        Code::SignatureDoesNotMatch
+    );
+    assert_eq!(
+        code("x-amz-checksum-crc32c:sOO8/Q==\r\n\r\n\r\n"),
+        Code::MalformedTrailerError
+    );
+    assert_eq!(
+        code(&format!(
+            "x-amz-checksum-crc32c:sOO8/Q==\r\n\r\n{signature}"
+        )),
         Code::MalformedTrailerError
     );
     assert_eq!(
@@ -167,7 +212,10 @@ fn tampered_trailers_are_refused() {
         Code::MalformedTrailerError
     );
     assert_eq!(code(&signature), Code::MalformedTrailerError);
-    assert_eq!(code(&format!("x-amz-meta-a:sOO8/Q==\r\n{signature}")), Code::MalformedTrailerError);
+    assert_eq!(
+        code(&format!("x-amz-meta-a:sOO8/Q==\r\n{signature}")),
+        Code::MalformedTrailerError
+    );
 }
 
 /// A body as an SDK sent it, recorded in front of the server, with the key pair that all tests use.
@@ -293,7 +341,10 @@ impl Recorded {
                 let key = SigningKey::derive(&secret, &date[..8], "us-east-1");
                 let seed = hex32(seed.as_bytes()).unwrap();
                 let chain = Box::new(ChunkVerifier::new(key, date.as_bytes(), "us-east-1", seed));
-                PayloadMode::SignedChunks { chain, trailer: !self.trailer.is_empty() }
+                PayloadMode::SignedChunks {
+                    chain,
+                    trailer: !self.trailer.is_empty(),
+                }
             }
         };
         decoder_of(mode, &head).unwrap()
@@ -305,22 +356,52 @@ impl Recorded {
 #[test]
 fn the_framing_of_each_sdk_decodes_however_it_is_split() {
     for recorded in RECORDED {
-        let Recorded { sdk, trailer, content, body, .. } = recorded;
+        let Recorded {
+            sdk,
+            trailer,
+            content,
+            body,
+            ..
+        } = recorded;
         let bytes = body.as_bytes();
         let whole = decode(&mut recorded.decoder(), &[bytes]);
-        assert_eq!(whole.map_err(|e| e.to_string()), Ok((content.as_bytes().to_vec(), 0)), "{sdk}");
+        assert_eq!(
+            whole.map_err(|e| e.to_string()),
+            Ok((content.as_bytes().to_vec(), 0)),
+            "{sdk}"
+        );
         let each: Vec<&[u8]> = bytes.chunks(1).collect();
         let mut decoder = recorded.decoder();
-        assert_eq!(decode(&mut decoder, &each).unwrap(), (content.as_bytes().to_vec(), 0), "{sdk}");
-        assert_eq!(decoder.trailers().map(|(name, _)| name).collect::<String>(), *trailer, "{sdk}");
+        assert_eq!(
+            decode(&mut decoder, &each).unwrap(),
+            (content.as_bytes().to_vec(), 0),
+            "{sdk}"
+        );
+        assert_eq!(
+            decoder.trailers().map(|(name, _)| name).collect::<String>(),
+            *trailer,
+            "{sdk}"
+        );
         // Bytes after the end are not consumed, whatever they look like.
-        for behind in ["\r\n", "\n", "x-amz-checksum-crc32:AAAAAA==\r\n\r\n", "GET / HTTP/1.1\r\n\r\n"] {
+        for behind in [
+            "\r\n",
+            "\n",
+            "x-amz-checksum-crc32:AAAAAA==\r\n\r\n",
+            "GET / HTTP/1.1\r\n\r\n",
+        ] {
             let longer = [bytes, behind.as_bytes()].concat();
-            assert_eq!(decode(&mut recorded.decoder(), &[&longer]).unwrap().1, behind.len(), "{sdk}");
+            assert_eq!(
+                decode(&mut recorded.decoder(), &[&longer]).unwrap().1,
+                behind.len(),
+                "{sdk}"
+            );
         }
         // Nothing may be missing at the end either, except the last empty line if there are no trailers.
         for end in 0..bytes.len() - if trailer.is_empty() { 2 } else { 0 } {
-            assert!(decode(&mut recorded.decoder(), &[&bytes[..end]]).is_err(), "{sdk} up to {end}");
+            assert!(
+                decode(&mut recorded.decoder(), &[&bytes[..end]]).is_err(),
+                "{sdk} up to {end}"
+            );
         }
     }
 }
@@ -329,8 +410,14 @@ fn the_framing_of_each_sdk_decodes_however_it_is_split() {
 fn unsigned_chunks_with_a_trailer_decode() {
     let mut decoder = unsigned("5", "x-amz-checksum-crc32").unwrap();
     let body = b"3\r\nhel\r\n2\r\nlo\r\n0\r\nx-amz-checksum-crc32:NhCmhg==\r\n\r\n";
-    assert_eq!(decode(&mut decoder, &[body]).unwrap(), (b"hello".to_vec(), 0));
-    assert_eq!(decoder.trailers().next(), Some(("x-amz-checksum-crc32", "NhCmhg==")));
+    assert_eq!(
+        decode(&mut decoder, &[body]).unwrap(),
+        (b"hello".to_vec(), 0)
+    );
+    assert_eq!(
+        decoder.trailers().next(),
+        Some(("x-amz-checksum-crc32", "NhCmhg=="))
+    );
     assert!(decode(&mut unsigned("0", "").unwrap(), &[b"0\r\n\r\n"]).is_ok());
 }
 
@@ -344,8 +431,14 @@ fn malformed_unsigned_bodies_are_refused() {
         (b"4\r\nhell\r\n", Code::IncompleteBody),
         (b"0\r\n\r\n", Code::IncompleteBody),
         (b"3\r\nhel\r\n0\r\n\r\n", Code::MalformedTrailerError),
-        (b"3\r\nhel\r\n0\r\nx-amz-checksum-sha1:x\r\n\r\n", Code::MalformedTrailerError),
-        (b"3\r\nhel\r\n0\r\na:b\r\na:b\r\n\r\n", Code::MalformedTrailerError),
+        (
+            b"3\r\nhel\r\n0\r\nx-amz-checksum-sha1:x\r\n\r\n",
+            Code::MalformedTrailerError,
+        ),
+        (
+            b"3\r\nhel\r\n0\r\na:b\r\na:b\r\n\r\n",
+            Code::MalformedTrailerError,
+        ),
         (b"3\r\nhel\r\n0\r\na\r\n\r\n", Code::MalformedTrailerError),
         (b"3\r\nhel\r\n0\r\na:b\r\n", Code::IncompleteBody),
         // Only a trailer may end in LF; the CR LF after it is not the end.
@@ -358,11 +451,22 @@ fn malformed_unsigned_bodies_are_refused() {
         (b"", Code::IncompleteBody),
     ] {
         let result = decode(&mut unsigned("3", "A").unwrap(), &[body]);
-        assert_eq!(result.unwrap_err().code(), code, "{:?}", body.escape_ascii().to_string());
+        assert_eq!(
+            result.unwrap_err().code(),
+            code,
+            "{:?}",
+            body.escape_ascii().to_string()
+        );
     }
     assert_eq!(unsigned("x", "").unwrap_err().code(), Code::InvalidArgument);
-    let missing = decoder_of(PayloadMode::UnsignedTrailer, &head("PUT / HTTP/1.1\r\nHost: h"));
-    assert_eq!(missing.map(|_| ()).unwrap_err().code(), Code::MissingContentLength);
+    let missing = decoder_of(
+        PayloadMode::UnsignedTrailer,
+        &head("PUT / HTTP/1.1\r\nHost: h"),
+    );
+    assert_eq!(
+        missing.map(|_| ()).unwrap_err().code(),
+        Code::MissingContentLength
+    );
     let endless = [b"3\r\nhel\r\n0\r\na:".as_slice(), &[b'x'; 20_000]].concat();
     assert!(decode(&mut unsigned("3", "A").unwrap(), &[&endless]).is_err());
 }
@@ -381,7 +485,10 @@ fn content_is_not_trusted_before_all_chunks_are_verified() {
     }
     assert_eq!(decoder.pending(), 3);
     decoder.finish().unwrap();
-    assert_eq!(decoder.verify_end().unwrap_err().code(), Code::InternalError);
+    assert_eq!(
+        decoder.verify_end().unwrap_err().code(),
+        Code::InternalError
+    );
     for data in [&[b'a'; 65536][..], &[b'a'; 1024], b""] {
         decoder.verify_chunk(&Sha256::digest(data).into()).unwrap();
     }

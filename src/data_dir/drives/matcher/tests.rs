@@ -28,8 +28,12 @@ enum Step {
 fn step() -> impl Strategy<Value = Step> {
     let place = || 0..PATHS + 2;
     let given = prop::sample::subsequence((0..PATHS).collect::<Vec<_>>(), 0..=PATHS);
-    let flags =
-        (given, prop::option::weighted(0.3, 0..6_u32), prop::bool::weighted(0.1), prop::bool::weighted(0.1));
+    let flags = (
+        given,
+        prop::option::weighted(0.3, 0..6_u32),
+        prop::bool::weighted(0.1),
+        prop::bool::weighted(0.1),
+    );
     prop_oneof![
         3 => (place(), place()).prop_map(|(one, other)| Step::Swap(one, other)),
         1 => (place(), place()).prop_map(|(from, to)| Step::Copy(from, to)),
@@ -56,50 +60,85 @@ impl Machine {
     fn start(&mut self, wishes: Wishes<'_>) -> Option<Matching> {
         let paths = paths_to_examine(&self.record, wishes);
         loop {
-            let findings: Vec<_> =
-                paths.iter().map(|path| (path.clone(), self.disks[path].clone())).collect();
+            let findings: Vec<_> = paths
+                .iter()
+                .map(|path| (path.clone(), self.disks[path].clone()))
+                .collect();
             match match_drives(&self.record, wishes, &findings).ok()? {
                 Decision::Matched(matching) => return Some(matching),
                 Decision::Format { path, number } => {
                     self.check_format(wishes, &path, number);
                     self.nonces += 1;
-                    self.disks.insert(path, Finding::Own { number, nonce: self.nonces });
+                    self.disks.insert(
+                        path,
+                        Finding::Own {
+                            number,
+                            nonce: self.nonces,
+                        },
+                    );
                 }
             }
         }
     }
 
     fn holds(&self, path: &str, known: &Known) -> bool {
-        self.disks[path] == Finding::Own { number: known.number, nonce: known.nonce }
+        self.disks[path]
+            == Finding::Own {
+                number: known.number,
+                nonce: known.nonce,
+            }
     }
 
     fn check_format(&self, wishes: Wishes<'_>, path: &String, number: u32) {
-        assert_eq!(self.disks[path], Finding::Empty, "only an empty directory that exists is written");
+        assert_eq!(
+            self.disks[path],
+            Finding::Empty,
+            "only an empty directory that exists is written"
+        );
         assert!(wishes.given.contains(path) && number > self.record.last_number);
         if let Some(known) = self.record.drives.iter().rfind(|known| known.path == *path) {
             // A drive that has traded places with this one may be the one that is replaced.
-            let has_moved =
-                paths_to_examine(&self.record, wishes).iter().any(|other| self.holds(other, known));
+            let has_moved = paths_to_examine(&self.record, wishes)
+                .iter()
+                .any(|other| self.holds(other, known));
             let is_replaced =
                 wishes.replaces.contains(&known.number) || has_moved && !wishes.replaces.is_empty();
             assert!(is_replaced, "{path} may be a bare mount point");
         }
     }
 
-    fn check(&self, wishes: Wishes<'_>, Matching { record, whereabouts, .. }: &Matching) {
-        let identities =
-            |record: &DrivesRecord| Vec::from_iter(record.drives.iter().map(|it| (it.number, it.nonce)));
-        assert!(identities(record).starts_with(&identities(&self.record)), "a drive was forgotten");
+    fn check(
+        &self,
+        wishes: Wishes<'_>,
+        Matching {
+            record,
+            whereabouts,
+            ..
+        }: &Matching,
+    ) {
+        let identities = |record: &DrivesRecord| {
+            Vec::from_iter(record.drives.iter().map(|it| (it.number, it.nonce)))
+        };
+        assert!(
+            identities(record).starts_with(&identities(&self.record)),
+            "a drive was forgotten"
+        );
         let numbers: BTreeSet<u32> = record.drives.iter().map(|known| known.number).collect();
         assert_eq!(numbers.len(), record.drives.len());
         let examined = paths_to_examine(&self.record, wishes);
-        for (known, whereabouts) in
-            record.drives.iter().zip(whereabouts).filter(|(it, _)| !it.path.is_empty())
+        for (known, whereabouts) in record
+            .drives
+            .iter()
+            .zip(whereabouts)
+            .filter(|(it, _)| !it.path.is_empty())
         {
             let is_usable = !wishes.removed.contains(&known.number)
                 && examined.iter().any(|path| self.holds(path, known));
             assert_eq!(*whereabouts == Whereabouts::Present, is_usable, "{known:?}");
-            assert!(!is_usable || self.holds(&known.path, known), "{known:?} is at another path");
+            assert!(
+                !is_usable || self.holds(&known.path, known),
+                "{known:?} is at another path"
+            );
         }
         let newly_retired = record
             .drives
@@ -108,7 +147,10 @@ impl Machine {
             .filter(|(new, old)| new.is_retired && !old.is_retired && !new.is_default);
         for (count, (known, _)) in newly_retired.enumerate() {
             assert!(wishes.replaces.contains(&known.number));
-            assert!(count < record.drives.len() - self.record.drives.len(), "nothing replaces {known:?}");
+            assert!(
+                count < record.drives.len() - self.record.drives.len(),
+                "nothing replaces {known:?}"
+            );
         }
     }
 }

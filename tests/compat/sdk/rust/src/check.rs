@@ -19,8 +19,19 @@ pub type Error = Box<dyn std::error::Error + Send + Sync>;
 pub type Result<T> = std::result::Result<T, Error>;
 
 /// Sizes around which framings change, in bytes.
-pub const SIZES: [usize; 11] =
-    [0, 1, 4096, 65_535, 65_536, 65_537, 131_071, 131_072, 131_073, 1 << 20, (5 << 20) + 1];
+pub const SIZES: [usize; 11] = [
+    0,
+    1,
+    4096,
+    65_535,
+    65_536,
+    65_537,
+    131_071,
+    131_072,
+    131_073,
+    1 << 20,
+    (5 << 20) + 1,
+];
 /// Keys of what is escaped in paths, in queries, in XML, or in none of them.
 pub const KEYS: [&str; 14] = [
     "plain",
@@ -83,20 +94,30 @@ pub fn value(size: usize) -> Vec<u8> {
 }
 
 pub fn equal<T: PartialEq + std::fmt::Debug>(what: &str, got: T, want: T) -> Result<()> {
-    if got == want { Ok(()) } else { Err(format!("{what} is {got:?}, not {want:?}").into()) }
+    if got == want {
+        Ok(())
+    } else {
+        Err(format!("{what} is {got:?}, not {want:?}").into())
+    }
 }
 
 /// Like `equal`, for content that nobody wants to read.
 pub fn same(got: &[u8], want: &[u8]) -> Result<()> {
     equal("length", got.len(), want.len())?;
-    if got == want { Ok(()) } else { Err("what was read differs".into()) }
+    if got == want {
+        Ok(())
+    } else {
+        Err("what was read differs".into())
+    }
 }
 
 /// A body whose content the SDK cannot know beforehand, in pieces that no framing is made of.
 pub fn stream(body: &[u8]) -> ByteStream {
     let body = body.to_vec();
     // A retry starts it again.
-    ByteStream::new(SdkBody::retryable(move || SdkBody::from_body_1_x(Pieces(Bytes::from(body.clone())))))
+    ByteStream::new(SdkBody::retryable(move || {
+        SdkBody::from_body_1_x(Pieces(Bytes::from(body.clone())))
+    }))
 }
 
 struct Pieces(Bytes);
@@ -138,7 +159,10 @@ pub fn fetch(request: &PresignedRequest, body: &[u8]) -> Result<Vec<u8>> {
         request.method(),
         body.len()
     );
-    for (name, value) in request.headers().filter(|(name, _)| *name != "host" && *name != "content-length") {
+    for (name, value) in request
+        .headers()
+        .filter(|(name, _)| *name != "host" && *name != "content-length")
+    {
         head += &format!("{name}: {value}\r\n");
     }
     head += "Connection: close\r\n\r\n";
@@ -149,9 +173,16 @@ pub fn fetch(request: &PresignedRequest, body: &[u8]) -> Result<Vec<u8>> {
     } else {
         exchange(socket, &message)?
     };
-    let end = answer.windows(4).position(|four| four == b"\r\n\r\n").ok_or("no head")?;
+    let end = answer
+        .windows(4)
+        .position(|four| four == b"\r\n\r\n")
+        .ok_or("no head")?;
     let status = String::from_utf8_lossy(&answer[..end]).into_owned();
-    if status.starts_with("HTTP/1.1 200 ") { Ok(answer[end + 4..].to_vec()) } else { Err(status.into()) }
+    if status.starts_with("HTTP/1.1 200 ") {
+        Ok(answer[end + 4..].to_vec())
+    } else {
+        Err(status.into())
+    }
 }
 
 fn exchange(mut socket: impl Read + Write, message: &[u8]) -> Result<Vec<u8>> {
@@ -164,8 +195,15 @@ fn exchange(mut socket: impl Read + Write, message: &[u8]) -> Result<Vec<u8>> {
 
 fn secure(host: &str) -> Result<rustls::ClientConnection> {
     let mut roots = rustls::RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_slice(&authority().ok_or("no SDK_CA")?)?)?;
-    let config = rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    roots.add(CertificateDer::from_pem_slice(
+        &authority().ok_or("no SDK_CA")?,
+    )?)?;
+    let config = rustls::ClientConfig::builder()
+        .with_root_certificates(roots)
+        .with_no_client_auth();
     let name = host.split(':').next().unwrap_or(host).to_owned();
-    Ok(rustls::ClientConnection::new(Arc::new(config), ServerName::try_from(name)?)?)
+    Ok(rustls::ClientConnection::new(
+        Arc::new(config),
+        ServerName::try_from(name)?,
+    )?)
 }

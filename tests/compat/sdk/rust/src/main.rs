@@ -33,15 +33,26 @@ fn settings(endpoint: &str, attempts: u32, secret: &str) -> Builder {
         None => http.build_http(),
         Some(pem) => {
             let trusted = TrustStore::empty().with_pem_certificate(pem);
-            let context = TlsContext::builder().with_trust_store(trusted).build().expect("an authority");
-            http.tls_provider(Provider::Rustls(CryptoMode::Ring)).tls_context(context).build_https()
+            let context = TlsContext::builder()
+                .with_trust_store(trusted)
+                .build()
+                .expect("an authority");
+            http.tls_provider(Provider::Rustls(CryptoMode::Ring))
+                .tls_context(context)
+                .build_https()
         }
     };
     aws_sdk_s3::config::Config::builder()
         .behavior_version_latest()
         .endpoint_url(endpoint)
         .region(Region::new(setting("SDK_REGION")))
-        .credentials_provider(Credentials::new(setting("SDK_ACCESS_KEY"), secret, None, None, "test"))
+        .credentials_provider(Credentials::new(
+            setting("SDK_ACCESS_KEY"),
+            secret,
+            None,
+            None,
+            "test",
+        ))
         .force_path_style(true)
         .retry_config(RetryConfig::standard().with_max_attempts(attempts))
         .http_client(http)
@@ -49,7 +60,10 @@ fn settings(endpoint: &str, attempts: u32, secret: &str) -> Builder {
 
 impl App {
     fn new(settings: Builder) -> Self {
-        Self { client: Client::from_conf(settings.build()), bucket: setting("SDK_BUCKET") }
+        Self {
+            client: Client::from_conf(settings.build()),
+            bucket: setting("SDK_BUCKET"),
+        }
     }
 
     async fn read(&self, key: &str, body: &[u8]) -> Result<()> {
@@ -74,7 +88,13 @@ impl App {
     }
 
     async fn put(&self, key: &str, body: &[u8]) -> Result<()> {
-        self.client.put_object().bucket(&self.bucket).key(key).body(body.to_vec().into()).send().await?;
+        self.client
+            .put_object()
+            .bucket(&self.bucket)
+            .key(key)
+            .body(body.to_vec().into())
+            .send()
+            .await?;
         self.read(key, body).await
     }
 }
@@ -96,8 +116,9 @@ async fn forms(
     algorithm: Option<ChecksumAlgorithm>,
 ) -> Result<()> {
     let body = std::fs::read(file)?;
-    for (form, signed) in
-        ["bytes", "stream", "file"].into_iter().flat_map(|form| [(form, true), (form, false)])
+    for (form, signed) in ["bytes", "stream", "file"]
+        .into_iter()
+        .flat_map(|form| [(form, true), (form, false)])
     {
         let name = format!("size={} {name} {form} signed={signed}", body.len());
         step(&name, async {
@@ -106,9 +127,17 @@ async fn forms(
                 "stream" => stream(&body),
                 _ => ByteStream::from_path(file).await?,
             };
-            let put = by.put_object().bucket(&app.bucket).key("body").body(content);
+            let put = by
+                .put_object()
+                .bucket(&app.bucket)
+                .key("body")
+                .body(content);
             let put = put.set_checksum_algorithm(algorithm.clone()).customize();
-            let put = if signed { put } else { put.disable_payload_signing() };
+            let put = if signed {
+                put
+            } else {
+                put.disable_payload_signing()
+            };
             put.send().await?;
             app.read("body", &body).await
         })
@@ -120,13 +149,28 @@ async fn forms(
 async fn bodies(app: &App) -> Result<()> {
     use ChecksumAlgorithm::{Crc32, Crc32C, Crc64Nvme, Sha1, Sha256};
     let required = RequestChecksumCalculation::WhenRequired;
-    let plain =
-        App::new(settings(&setting("SDK_ENDPOINT"), 1, &secret()).request_checksum_calculation(required));
+    let plain = App::new(
+        settings(&setting("SDK_ENDPOINT"), 1, &secret()).request_checksum_calculation(required),
+    );
     let file = std::env::temp_dir().join(format!("hamster-sdk-rust-{}", std::process::id()));
     for size in SIZES {
         std::fs::write(&file, value(size))?;
-        for algorithm in [None, Some(Crc32), Some(Crc32C), Some(Crc64Nvme), Some(Sha1), Some(Sha256)] {
-            forms(app, &app.client, &format!("{algorithm:?}"), &file, algorithm).await?;
+        for algorithm in [
+            None,
+            Some(Crc32),
+            Some(Crc32C),
+            Some(Crc64Nvme),
+            Some(Sha1),
+            Some(Sha256),
+        ] {
+            forms(
+                app,
+                &app.client,
+                &format!("{algorithm:?}"),
+                &file,
+                algorithm,
+            )
+            .await?;
         }
         // An algorithm would be announced without its checksum, which AWS refuses as well.
         forms(app, &plain.client, "without a checksum", &file, None).await?;
@@ -142,14 +186,30 @@ async fn upload(
 ) -> Result<()> {
     let (client, bucket, body) = (&app.client, &app.bucket, value((15 << 20) + 1));
     let begin = client.create_multipart_upload().bucket(bucket).key("parts");
-    let begun = begin.set_checksum_algorithm(algorithm.clone()).set_checksum_type(kind).send().await?;
+    let begun = begin
+        .set_checksum_algorithm(algorithm.clone())
+        .set_checksum_type(kind)
+        .send()
+        .await?;
     let id = begun.upload_id().ok_or("no upload id")?;
     let mut parts = CompletedMultipartUpload::builder();
     for (piece, number) in body.chunks(5 << 20).zip(1..) {
-        let content = if streamed { stream(piece) } else { piece.to_vec().into() };
-        let part =
-            client.upload_part().bucket(bucket).key("parts").upload_id(id).part_number(number).body(content);
-        let done = part.set_checksum_algorithm(algorithm.clone()).send().await?;
+        let content = if streamed {
+            stream(piece)
+        } else {
+            piece.to_vec().into()
+        };
+        let part = client
+            .upload_part()
+            .bucket(bucket)
+            .key("parts")
+            .upload_id(id)
+            .part_number(number)
+            .body(content);
+        let done = part
+            .set_checksum_algorithm(algorithm.clone())
+            .send()
+            .await?;
         parts = parts.parts(
             CompletedPart::builder()
                 .part_number(number)
@@ -161,36 +221,84 @@ async fn upload(
                 .build(),
         );
     }
-    let complete = client.complete_multipart_upload().bucket(bucket).key("parts").upload_id(id);
+    let complete = client
+        .complete_multipart_upload()
+        .bucket(bucket)
+        .key("parts")
+        .upload_id(id);
     complete.multipart_upload(parts.build()).send().await?;
     app.read("parts", &body).await
 }
 
 async fn multipart(app: &App) {
-    let composite =
-        [None, Some(ChecksumAlgorithm::Crc32C), Some(ChecksumAlgorithm::Sha256)].map(|a| (a, None));
+    let composite = [
+        None,
+        Some(ChecksumAlgorithm::Crc32C),
+        Some(ChecksumAlgorithm::Sha256),
+    ]
+    .map(|a| (a, None));
     let whole = [ChecksumAlgorithm::Crc64Nvme, ChecksumAlgorithm::Crc32]
         .map(|a| (Some(a), Some(ChecksumType::FullObject)));
     for (algorithm, kind) in composite.into_iter().chain(whole) {
         for streamed in [false, true] {
             let name = format!("multipart {algorithm:?} {kind:?} streamed={streamed}");
-            step(&name, upload(app, algorithm.clone(), kind.clone(), streamed)).await;
+            step(
+                &name,
+                upload(app, algorithm.clone(), kind.clone(), streamed),
+            )
+            .await;
         }
     }
     let (client, bucket, key) = (&app.client, &app.bucket, "aborted");
     step("an upload that is listed and aborted", async {
-        let begun = client.create_multipart_upload().bucket(bucket).key(key).send().await?;
+        let begun = client
+            .create_multipart_upload()
+            .bucket(bucket)
+            .key(key)
+            .send()
+            .await?;
         let id = begun.upload_id().ok_or("no upload id")?;
         let source = format!("{bucket}/parts");
-        let copy = client.upload_part_copy().bucket(bucket).key(key).upload_id(id).part_number(1);
-        let copied = copy.copy_source(source).copy_source_range("bytes=1-70000").send().await?;
-        let parts = client.list_parts().bucket(bucket).key(key).upload_id(id).send().await?;
+        let copy = client
+            .upload_part_copy()
+            .bucket(bucket)
+            .key(key)
+            .upload_id(id)
+            .part_number(1);
+        let copied = copy
+            .copy_source(source)
+            .copy_source_range("bytes=1-70000")
+            .send()
+            .await?;
+        let parts = client
+            .list_parts()
+            .bucket(bucket)
+            .key(key)
+            .upload_id(id)
+            .send()
+            .await?;
         let etag = copied.copy_part_result().and_then(|part| part.e_tag());
         equal("etag", parts.parts()[0].e_tag(), etag)?;
-        let uploads = client.list_multipart_uploads().bucket(bucket).send().await?;
+        let uploads = client
+            .list_multipart_uploads()
+            .bucket(bucket)
+            .send()
+            .await?;
         equal("uploads", uploads.uploads().len(), 1)?;
-        client.abort_multipart_upload().bucket(bucket).key(key).upload_id(id).send().await?;
-        let gone = client.list_parts().bucket(bucket).key(key).upload_id(id).send().await;
+        client
+            .abort_multipart_upload()
+            .bucket(bucket)
+            .key(key)
+            .upload_id(id)
+            .send()
+            .await?;
+        let gone = client
+            .list_parts()
+            .bucket(bucket)
+            .key(key)
+            .upload_id(id)
+            .send()
+            .await;
         equal("list", code(gone)?, "NoSuchUpload".into())
     })
     .await;
@@ -208,25 +316,48 @@ async fn keys(app: &App) {
             let (key, body) = (format!("keys/{key}"), key.as_bytes());
             app.put(&key, body).await?;
             let source = format!("{bucket}/{}", escaped(&key));
-            client.copy_object().bucket(bucket).key("copy").copy_source(source).send().await?;
+            client
+                .copy_object()
+                .bucket(bucket)
+                .key("copy")
+                .copy_source(source)
+                .send()
+                .await?;
             app.read("copy", body).await
         })
         .await;
     }
     step("all keys are listed and deleted at once", async {
-        let mut pages =
-            client.list_objects_v2().bucket(bucket).prefix("keys/").max_keys(3).into_paginator().send();
+        let mut pages = client
+            .list_objects_v2()
+            .bucket(bucket)
+            .prefix("keys/")
+            .max_keys(3)
+            .into_paginator()
+            .send();
         let mut found = Vec::new();
         while let Some(page) = pages.next().await {
-            found.extend(page?.contents().iter().filter_map(|object| object.key().map(str::to_owned)));
+            found.extend(
+                page?
+                    .contents()
+                    .iter()
+                    .filter_map(|object| object.key().map(str::to_owned)),
+            );
         }
         let mut wanted = KEYS.map(|key| format!("keys/{key}"));
         wanted.sort();
         equal("keys", &found[..], &wanted[..])?;
-        let objects: std::result::Result<_, _> =
-            found.iter().map(|key| ObjectIdentifier::builder().key(key).build()).collect();
+        let objects: std::result::Result<_, _> = found
+            .iter()
+            .map(|key| ObjectIdentifier::builder().key(key).build())
+            .collect();
         let delete = Delete::builder().set_objects(Some(objects?)).build()?;
-        let deleted = client.delete_objects().bucket(bucket).delete(delete).send().await?;
+        let deleted = client
+            .delete_objects()
+            .bucket(bucket)
+            .delete(delete)
+            .send()
+            .await?;
         equal("deleted", deleted.deleted().len(), KEYS.len())
     })
     .await;
@@ -234,7 +365,13 @@ async fn keys(app: &App) {
         for key in ["d/1", "d/ä/2", "d/ä/3", "d/é/4"] {
             app.put(key, b"").await?;
         }
-        let page = client.list_objects_v2().bucket(bucket).prefix("d/").delimiter("/").send().await?;
+        let page = client
+            .list_objects_v2()
+            .bucket(bucket)
+            .prefix("d/")
+            .delimiter("/")
+            .send()
+            .await?;
         equal("objects", page.contents().len(), 1)?;
         equal("prefixes", page.common_prefixes().len(), 2)
     })
@@ -244,27 +381,62 @@ async fn keys(app: &App) {
 async fn applications(app: &App) {
     let (client, bucket, body) = (&app.client, &app.bucket, value(100_000));
     step("metadata", async {
-        let put =
-            client.put_object().bucket(bucket).key("meta").body(body.clone().into()).content_type("text/x");
-        put.content_encoding("gzip, br").cache_control("no-cache").metadata("plain", "a b").send().await?;
-        let head = client.head_object().bucket(bucket).key("meta").send().await?;
-        equal("metadata", head.metadata().and_then(|all| all.get("plain")).map(String::as_str), Some("a b"))?;
+        let put = client
+            .put_object()
+            .bucket(bucket)
+            .key("meta")
+            .body(body.clone().into())
+            .content_type("text/x");
+        put.content_encoding("gzip, br")
+            .cache_control("no-cache")
+            .metadata("plain", "a b")
+            .send()
+            .await?;
+        let head = client
+            .head_object()
+            .bucket(bucket)
+            .key("meta")
+            .send()
+            .await?;
+        equal(
+            "metadata",
+            head.metadata()
+                .and_then(|all| all.get("plain"))
+                .map(String::as_str),
+            Some("a b"),
+        )?;
         equal("type", head.content_type(), Some("text/x"))?;
         equal("encoding", head.content_encoding(), Some("gzip, br"))?;
         equal("cache", head.cache_control(), Some("no-cache"))
     })
     .await;
     step("a streamed body with an encoding of its own", async {
-        let put =
-            client.put_object().bucket(bucket).key("encoded").body(stream(&body)).content_encoding("gzip");
+        let put = client
+            .put_object()
+            .bucket(bucket)
+            .key("encoded")
+            .body(stream(&body))
+            .content_encoding("gzip");
         put.send().await?;
-        let head = client.head_object().bucket(bucket).key("encoded").send().await?;
+        let head = client
+            .head_object()
+            .bucket(bucket)
+            .key("encoded")
+            .send()
+            .await?;
         equal("encoding", head.content_encoding(), Some("gzip"))?;
         app.read("encoded", &body).await
     })
     .await;
     step("ranges", async {
-        let get = |range: &str| client.get_object().bucket(bucket).key("meta").range(range).send();
+        let get = |range: &str| {
+            client
+                .get_object()
+                .bucket(bucket)
+                .key("meta")
+                .range(range)
+                .send()
+        };
         for (range, want) in [
             ("bytes=0-0", &body[..1]),
             ("bytes=5-70000", &body[5..70_001]),
@@ -273,7 +445,11 @@ async fn applications(app: &App) {
         ] {
             same(&get(range).await?.body.collect().await?.into_bytes(), want)?;
         }
-        equal("a range behind the end", code(get("bytes=100000-").await)?, "InvalidRange".into())
+        equal(
+            "a range behind the end",
+            code(get("bytes=100000-").await)?,
+            "InvalidRange".into(),
+        )
     })
     .await;
     step("presigned URLs", async {
@@ -286,14 +462,25 @@ async fn applications(app: &App) {
             .presigned(minute.clone())
             .await?;
         fetch(&put, &body)?;
-        let get = client.get_object().bucket(bucket).key("presigned ä").presigned(minute).await?;
+        let get = client
+            .get_object()
+            .bucket(bucket)
+            .key("presigned ä")
+            .presigned(minute)
+            .await?;
         same(&fetch(&get, b"")?, &body)
     })
     .await;
     step("SlowDown is tried again", async {
         let slow = settings(&setting("SDK_SLOW_ENDPOINT"), 5, &secret());
         let slow = App::new(slow);
-        slow.client.put_object().bucket(bucket).key("slow").body(stream(&body)).send().await?;
+        slow.client
+            .put_object()
+            .bucket(bucket)
+            .key("slow")
+            .body(stream(&body))
+            .send()
+            .await?;
         app.read("slow", &body).await
     })
     .await;
@@ -301,18 +488,56 @@ async fn applications(app: &App) {
 
 async fn errors(app: &App) -> Result<()> {
     let (client, bucket, nowhere) = (&app.client, &app.bucket, format!("{}-none", app.bucket));
-    let head = client.head_object().bucket(bucket).key("none").send().await.expect_err("no such object");
+    let head = client
+        .head_object()
+        .bucket(bucket)
+        .key("none")
+        .send()
+        .await
+        .expect_err("no such object");
     equal("head", head.into_service_error().is_not_found(), true)?;
-    let get = client.get_object().bucket(bucket).key("none").send().await.expect_err("no such object");
+    let get = client
+        .get_object()
+        .bucket(bucket)
+        .key("none")
+        .send()
+        .await
+        .expect_err("no such object");
     equal("get", get.into_service_error().is_no_such_key(), true)?;
-    let list = client.list_objects_v2().bucket(&nowhere).send().await.expect_err("no such bucket");
+    let list = client
+        .list_objects_v2()
+        .bucket(&nowhere)
+        .send()
+        .await
+        .expect_err("no such bucket");
     equal("list", list.into_service_error().is_no_such_bucket(), true)?;
-    let gone = client.head_bucket().bucket(&nowhere).send().await.expect_err("no such bucket");
-    equal("head of a bucket", gone.into_service_error().is_not_found(), true)?;
-    let put = client.put_object().bucket(&nowhere).key("none").body(stream(&value(100_000))).send().await;
+    let gone = client
+        .head_bucket()
+        .bucket(&nowhere)
+        .send()
+        .await
+        .expect_err("no such bucket");
+    equal(
+        "head of a bucket",
+        gone.into_service_error().is_not_found(),
+        true,
+    )?;
+    let put = client
+        .put_object()
+        .bucket(&nowhere)
+        .key("none")
+        .body(stream(&value(100_000)))
+        .send()
+        .await;
     equal("put without bucket", code(put)?, "NoSuchBucket".into())?;
-    let twice =
-        client.put_object().bucket(bucket).key("meta").if_none_match("*").body(stream(b"x")).send().await;
+    let twice = client
+        .put_object()
+        .bucket(bucket)
+        .key("meta")
+        .if_none_match("*")
+        .body(stream(b"x"))
+        .send()
+        .await;
     equal("put twice", code(twice)?, "PreconditionFailed".into())?;
     equal(
         "a full bucket's end",
@@ -320,7 +545,11 @@ async fn errors(app: &App) -> Result<()> {
         "BucketNotEmpty".into(),
     )?;
     let wrong = App::new(settings(&setting("SDK_ENDPOINT"), 1, "wrong"));
-    equal("a wrong secret", code(wrong.client.list_buckets().send().await)?, "SignatureDoesNotMatch".into())
+    equal(
+        "a wrong secret",
+        code(wrong.client.list_buckets().send().await)?,
+        "SignatureDoesNotMatch".into(),
+    )
 }
 
 async fn run() -> std::result::Result<(), Error> {
@@ -337,10 +566,19 @@ async fn run() -> std::result::Result<(), Error> {
     applications(&app).await;
     step("errors", errors(&app)).await;
     step("the bucket's end", async {
-        let mut pages = client.list_objects_v2().bucket(bucket).into_paginator().send();
+        let mut pages = client
+            .list_objects_v2()
+            .bucket(bucket)
+            .into_paginator()
+            .send();
         while let Some(page) = pages.next().await {
             for key in page?.contents().iter().filter_map(|object| object.key()) {
-                client.delete_object().bucket(bucket).key(key).send().await?;
+                client
+                    .delete_object()
+                    .bucket(bucket)
+                    .key(key)
+                    .send()
+                    .await?;
             }
         }
         client.delete_bucket().bucket(bucket).send().await?;
@@ -351,7 +589,12 @@ async fn run() -> std::result::Result<(), Error> {
 }
 
 fn main() {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    runtime.block_on(run()).expect("a bucket and a temporary file");
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .expect("a runtime");
+    runtime
+        .block_on(run())
+        .expect("a bucket and a temporary file");
     check::done();
 }
