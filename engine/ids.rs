@@ -163,7 +163,8 @@ impl Origin {
     /// Returns the origin and sequence number of an id; `None` if it is not a UUIDv8.
     pub fn of(id: [u8; 16]) -> Option<(Origin, u64)> {
         let value = u128::from_be_bytes(id);
-        let (high, low) = ((value >> 64) as u64, value as u64);
+        let high = (value >> 64) as u64;
+        let low = value as u64;
         let origin = Origin {
             node: (high >> 48) as u16,
             incarnation: (high >> 16) as u32,

@@ -74,7 +74,8 @@ impl<V: Clone> LruCache<V> {
         if let Some(entry) = self.young.find_mut(hash, |entry| *entry.key == *key) {
             if replaces(&entry.value) {
                 self.young_bytes = self.young_bytes + bytes - entry.bytes;
-                (entry.value, entry.bytes) = (value, bytes);
+                entry.value = value;
+                entry.bytes = bytes;
                 self.rotate_if_full();
             }
             return;
@@ -89,9 +90,8 @@ impl<V: Clone> LruCache<V> {
 
     /// Removes a key's value if `matches` returns true for it.
     pub fn remove_if(&mut self, key: &[u8], matches: impl Fn(&V) -> bool) {
-        let (hash, is_it) = (hash(key), |entry: &Item<V>| {
-            *entry.key == *key && matches(&entry.value)
-        });
+        let hash = hash(key);
+        let is_it = |entry: &Item<V>| *entry.key == *key && matches(&entry.value);
         if let Ok(found) = self.young.find_entry(hash, is_it) {
             self.young_bytes -= found.remove().0.bytes;
         } else if let Ok(found) = self.old.find_entry(hash, is_it) {

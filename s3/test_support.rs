@@ -189,7 +189,8 @@ impl Client {
     pub fn signed_head(&self, line: &str, headers: &[(&str, &str)], length: usize) -> String {
         let (method, target) = line.split_once(' ').unwrap();
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
-        let (time, length) = (amz_date(unix_ms() / 1000), length.to_string());
+        let time = amz_date(unix_ms() / 1000);
+        let length = length.to_string();
         let time = std::str::from_utf8(&time).unwrap();
         let mut headers = headers.to_vec();
         headers.extend([

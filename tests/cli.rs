@@ -433,7 +433,8 @@ fn token(data: &Path, more: &[&str]) -> (String, String) {
         .args(more)
         .output()
         .unwrap();
-    let (token, notes) = (text(&output.stdout), text(&output.stderr));
+    let token = text(&output.stdout);
+    let notes = text(&output.stderr);
     assert!(
         output.status.success() && token.lines().count() == 1,
         "{token}{notes}"

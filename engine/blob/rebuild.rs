@@ -133,14 +133,14 @@ async fn write_extents(
     }
     .shard_payload(*index);
     let mut writer = ShardWriter::new(drive, blob.partition, *index, Some(framed_len(payload)));
-    let (holder, stripes, k) = (
-        bytes.budget().background_holder(),
-        block_count(payload),
-        usize::from(blob.profile.k),
-    );
+    let holder = bytes.budget().background_holder();
+    let stripes = block_count(payload);
+    let k = usize::from(blob.profile.k);
     // A power of two, so that no step crosses an extent boundary.
     let step = (REBUILD_BLOCKS / k.div_ceil(4).next_power_of_two()).max(1) as u64;
-    let (mut next, mut written, mut reading) = (0, 0, VecDeque::new());
+    let mut next = 0;
+    let mut written = 0;
+    let mut reading = VecDeque::new();
     while written < stripes {
         while next < stripes && reading.len() < REBUILD_STEPS_IN_FLIGHT {
             let range = next..stripes.min(next + step);
@@ -169,10 +169,8 @@ async fn write_extents(
             break;
         };
         let blocks = read.await.ok_or(Error::Closed)??;
-        let (len, extent_bytes) = (
-            blocks.buf.len(),
-            holder.extent_bytes(written * BLOCK_BYTES as u64),
-        );
+        let len = blocks.buf.len();
+        let extent_bytes = holder.extent_bytes(written * BLOCK_BYTES as u64);
         writer.append(&holder, extent_bytes, blocks, len).await?;
         written += step;
     }
@@ -224,7 +222,8 @@ impl Sources {
 
     /// Returns the new shard's framed blocks in these stripes.
     async fn step(&self, stripes: Range<u64>) -> Result<Buf> {
-        let (mut runs, mut untried) = (Vec::new(), &self.shards[..]);
+        let mut runs = Vec::new();
+        let mut untried = &self.shards[..];
         let mut failed = Error::from(Corrupt::Block(stripes.start as u32));
         let mut out = Buf::with_capacity((stripes.end - stripes.start) as usize * BLOCK_BYTES);
         out.set_len((stripes.end - stripes.start) as usize * BLOCK_BYTES);

@@ -46,23 +46,19 @@ impl Run {
         stripes: Range<u64>,
     ) -> Result<()> {
         let (buf, start) = reader.read(stripes.clone()).await?;
-        let (layout, mut result) = (
-            Layout {
-                profile: blob.profile,
-                size: blob.size,
-            },
-            Ok(()),
-        );
+        let layout = Layout {
+            profile: blob.profile,
+            size: blob.size,
+        };
+        let mut result = Ok(());
         for (stripe, from) in stripes.zip((start..).step_by(BLOCK_BYTES)) {
             let payload = layout.payload(Position { shard, stripe });
-            let (range, id) = (
-                from..from + block_len(payload),
-                BlockId {
-                    data_id: blob.data_id,
-                    shard,
-                    block: stripe as u32,
-                },
-            );
+            let range = from..from + block_len(payload);
+            let id = BlockId {
+                data_id: blob.data_id,
+                shard,
+                block: stripe as u32,
+            };
             match buf.get(range.clone()).map(|block| verify_block(block, id)) {
                 Some(Ok(content)) if content.payload.len() == payload => {
                     self.blocks.push((stripe, self.buffers.len(), range))
@@ -108,7 +104,8 @@ pub(super) async fn read_run(
     index: u8,
     stripes: Range<u64>,
 ) -> Result<Run> {
-    let (mut run, shard) = (Run::default(), blob.shard_at(index));
+    let mut run = Run::default();
+    let shard = blob.shard_at(index);
     let stripes = stripes.start..stripes.end.min(blocks_of_shard(&blob, index));
     if stripes.is_empty() {
         return Ok(run);
@@ -156,9 +153,11 @@ pub async fn verify_shard(
     index: u8,
     limiter: Option<&RateLimiter>,
 ) -> Result<Verdict> {
-    let (blocks, mut total) = (blocks_of_shard(&blob, index), 0);
+    let blocks = blocks_of_shard(&blob, index);
+    let mut total = 0;
     let open = || ShardReader::new(holder, blob, index, Hold::All, None);
-    let (mut reader, memory) = (open(), bytes.budget().background_holder());
+    let mut reader = open();
+    let memory = bytes.budget().background_holder();
     let step = REBUILD_BLOCKS.max(4);
     for stripes in (0..blocks)
         .step_by(step)
@@ -168,10 +167,8 @@ pub async fn verify_shard(
         if let Some(limiter) = limiter {
             limiter.acquire(len.max(io::ALIGNMENT)).await;
         }
-        let (held, began) = (
-            memory.acquire(Class::Large, len + io::ALIGNMENT).await?,
-            io::now(),
-        );
+        let held = memory.acquire(Class::Large, len + io::ALIGNMENT).await?;
+        let began = io::now();
         for attempt in 1.. {
             match Run::default()
                 .read(&reader, blob, blob.shard_at(index), stripes.clone())

@@ -260,8 +260,10 @@ impl Budget {
         let (free, waiting, free_input, share, space, threshold) = {
             let ledger = self.0.ledger.borrow();
             let waiting = ledger.waiting(Class::Small) + ledger.waiting(Class::Large);
-            let (free, free_input) = (ledger.free(Class::Small), ledger.free(Class::Input));
-            let (space, threshold) = (ledger.held(Class::Space), self.space_threshold());
+            let free = ledger.free(Class::Small);
+            let free_input = ledger.free(Class::Input);
+            let space = ledger.held(Class::Space);
+            let threshold = self.space_threshold();
             (
                 free,
                 waiting,

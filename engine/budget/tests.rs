@@ -96,7 +96,8 @@ fn background_work_defers_to_clients() {
 fn background_work_times_out_before_a_client_does() {
     block_on(async {
         let budget = Budget::new();
-        let (client, work) = (budget.holder(), budget.background_holder());
+        let client = budget.holder();
+        let work = budget.background_holder();
         let read = work
             .try_acquire(Class::Large, BODY_BUDGET_BYTES / 2)
             .expect("memory");
@@ -149,7 +150,8 @@ fn longest_stalled_holders_are_evicted_if_shrinking_is_not_enough() {
 fn acquire_times_out() {
     block_on(async {
         let budget = Budget::new();
-        let (busy, other) = (budget.holder(), budget.holder());
+        let busy = budget.holder();
+        let other = budget.holder();
         let all = busy
             .try_acquire(Class::Large, BODY_BUDGET_BYTES - SMALL_RESERVE_BYTES)
             .expect("all");
@@ -205,7 +207,8 @@ fn a_waiter_that_gives_up_leaves_the_queue_and_keeps_nothing() {
 fn the_address_that_holds_most_is_evicted_first() {
     block_on(async {
         let budget = Budget::new();
-        let (modest, greedy) = (budget.holder(), budget.holder());
+        let modest = budget.holder();
+        let greedy = budget.holder();
         modest.set_account(Account {
             credential: 1,
             address: 1,

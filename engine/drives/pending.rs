@@ -77,7 +77,8 @@ impl Arrivals {
 
     /// Returns the shards whose writes ended at least `age` ago, in order.
     pub fn older_than(&self, age: Duration) -> Vec<UnconfirmedShard> {
-        let (mut found, now) = (Vec::new(), now());
+        let mut found = Vec::new();
+        let now = now();
         for table in &self.0 {
             for (&(drive, data_id), &(partition, ended)) in lock(table).iter() {
                 if ended.is_some_and(|ended| now - ended >= age) {

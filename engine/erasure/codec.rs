@@ -85,7 +85,8 @@ fn xor(out: &mut [u8], bytes: &[u8]) {
 }
 
 fn encode_with_library(data: &[&[u8]], parity: &mut [&mut [u8]], length: usize) -> Result<()> {
-    let (k, m) = (data.len(), parity.len());
+    let k = data.len();
+    let m = parity.len();
     ENCODER.with_borrow_mut(|kept| {
         let encoder = match kept {
             Some(encoder) => {
@@ -159,7 +160,8 @@ fn add_product(out: &mut [u8], bytes: &[u8], log: GfElement) {
         .chunks_mut(CHUNK * CHUNKS)
         .zip(bytes.chunks(CHUNK * CHUNKS))
     {
-        let (end, half) = (out.len() / CHUNK * CHUNK, out.len() % CHUNK / 2);
+        let end = out.len() / CHUNK * CHUNK;
+        let half = out.len() % CHUNK / 2;
         let flat = product.as_flattened_mut();
         flat[..bytes.len()].copy_from_slice(bytes);
         flat[bytes.len()..].fill(0);
@@ -222,7 +224,8 @@ impl Factors {
 // The decoder keeps a table of 128 KiB on the stack. Inlined, every read of a block would probe the pages for it.
 #[inline(never)]
 fn decode(profile: Profile, known: &[(u8, &[u8])], wanted: u8) -> Result<Vec<u8>> {
-    let (k, m) = (usize::from(profile.k), usize::from(profile.m));
+    let k = usize::from(profile.k);
+    let m = usize::from(profile.m);
     let length = known.first().map_or(0, |(_, bytes)| bytes.len());
     let mut decoder = ReedSolomonDecoder::new(k, m, length).map_err(failed)?;
     for (shard, bytes) in known {
@@ -330,7 +333,8 @@ mod tests {
         #[test]
         fn any_k_shards_restore_every_other(nodes in 3usize..7, length in 1usize..700, short in 0usize..700, seed: u64) {
             let profile = Profile::for_nodes(nodes);
-            let (k, length) = (usize::from(profile.k), length * 8);
+            let k = usize::from(profile.k);
+            let length = length * 8;
             let byte = |shard: usize, at: usize| (seed.wrapping_mul(at as u64 + 1) >> (8 * shard % 57)) as u8;
             let mut shards: Vec<Vec<u8>> = (0..k).map(|shard| (0..length).map(|at| byte(shard, at)).collect()).collect();
             shards[k - 1].truncate(length.saturating_sub(short));

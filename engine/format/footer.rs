@@ -181,7 +181,9 @@ pub fn decode_entries(bytes: &[u8]) -> Result<Vec<SegmentEntry>> {
 }
 
 fn decode_entry(bytes: &[u8]) -> Result<SegmentEntry> {
-    let (length, a, b) = (u32_at(bytes, 28), u32_at(bytes, 32), u32_at(bytes, 36));
+    let length = u32_at(bytes, 28);
+    let a = u32_at(bytes, 32);
+    let b = u32_at(bytes, 36);
     let kind = match bytes[16] {
         1 => EntryKind::Blob { length },
         2 => EntryKind::Tombstone {

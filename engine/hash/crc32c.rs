@@ -94,7 +94,8 @@ mod x86 {
 
     /// x^n modulo the polynomial, bits reversed.
     const fn power(n: usize) -> i64 {
-        let (mut value, mut i) = (1u32 << 31, 0);
+        let mut value = 1u32 << 31;
+        let mut i = 0;
         while i < n {
             value = (value >> 1) ^ (0x82f6_3b78 * (value & 1));
             i += 1;
@@ -123,7 +124,8 @@ mod x86 {
         while let Some((three, rest)) = bytes.split_at_checked(3 * PART) {
             let (first, others) = three.as_chunks::<LINE>().0.split_at(PART / LINE);
             let (second, third) = others.split_at(PART / LINE);
-            let (mut b, mut c) = (0, 0);
+            let mut b = 0;
+            let mut c = 0;
             // Each iteration takes a cache line of each part. A loop over single words was a fifth slower in builds
             // that placed its code across two cache lines.
             for ((x, y), z) in first.iter().zip(second).zip(third) {

@@ -267,8 +267,10 @@ pub(super) mod x86 {
                         let r1 = $rows(inputs, at, 1, part);
                         let r2 = $rows(inputs, at, 2, part);
                         let r3 = $rows(inputs, at, 3, part);
-                        let (a, b) = ($lo32(r0, r1), $hi32(r0, r1));
-                        let (c, d) = ($lo32(r2, r3), $hi32(r2, r3));
+                        let a = $lo32(r0, r1);
+                        let b = $hi32(r0, r1);
+                        let c = $lo32(r2, r3);
+                        let d = $hi32(r2, r3);
                         message[part * 4] = $name($lo64(a, c));
                         message[part * 4 + 1] = $name($hi64(a, c));
                         message[part * 4 + 2] = $name($lo64(b, d));
@@ -418,7 +420,8 @@ pub(super) mod x86 {
             // SAFETY: see rotate.
             unsafe {
                 let odd = _mm512_set1_epi32(0x00ff_00ff);
-                let (left, right) = (_mm512_rol_epi32::<8>(self.0), _mm512_ror_epi32::<8>(self.0));
+                let left = _mm512_rol_epi32::<8>(self.0);
+                let right = _mm512_ror_epi32::<8>(self.0);
                 Avx512(odd).choose(Avx512(left), Avx512(right))
             }
         }

@@ -242,7 +242,8 @@ fn advance(vectors: Vectors, states: &mut [[u32; 4]], inputs: &[&[[u8; BLOCK]]])
 fn advance_vectors(vectors: Vectors, states: &mut [[u32; 4]], inputs: &[&[[u8; BLOCK]]]) {
     #[cfg(target_arch = "x86_64")]
     if vectors >= Vectors::Avx2 {
-        let (streams, first) = (states.len(), inputs[0]);
+        let streams = states.len();
+        let first = inputs[0];
         let blocks = first.len();
         // Unused lanes hash the first stream's input, and their results are discarded.
         let mut all_states = [Function::INITIAL; MAX_STREAMS];

@@ -119,7 +119,8 @@ impl Checksum {
 
     /// Takes the value from the last bytes of `digest`: a CRC-32 may come as a wider number.
     fn from_suffix(algorithm: ChecksumAlgorithm, digest: &[u8]) -> Checksum {
-        let (mut bytes, len) = ([0; VALUE_BYTES_MAX], algorithm.value_len());
+        let mut bytes = [0; VALUE_BYTES_MAX];
+        let len = algorithm.value_len();
         bytes[..len].copy_from_slice(&digest[digest.len() - len..]);
         Checksum { algorithm, bytes }
     }

@@ -122,7 +122,8 @@ impl HashService {
         BodyHash {
             service: self.clone(),
             lane: (plan.md5 || sha256 || plan.chunks).then(|| {
-                let (md5, sha256) = (plan.md5.then(Md5::new), sha256.then(Sha256::new));
+                let md5 = plan.md5.then(Md5::new);
+                let sha256 = sha256.then(Sha256::new);
                 let chunks = plan.chunks.then(Chunks::new);
                 Rc::new(RefCell::new(Lane {
                     md5,
@@ -278,7 +279,8 @@ fn advance(lanes: &[SharedLane]) -> bool {
         return false;
     }
     add_chunks(&mut held);
-    let (mut md5s, mut sha256s) = (Streams::default(), Streams::default());
+    let mut md5s = Streams::default();
+    let mut sha256s = Streams::default();
     let mut more = false;
     for lane in &mut held {
         let Lane {
@@ -330,7 +332,8 @@ fn add_stitched(lanes: &mut [RefMut<'_, Lane>]) -> bool {
         else {
             continue;
         };
-        (job.hashed, job.chunked) = (job.ranges.len(), true);
+        job.hashed = job.ranges.len();
+        job.chunked = true;
         let parts = job.ranges.iter().map(|range| &job.buf[range.clone()]);
         bodies.push(match chunks {
             Some(chunks) => {
@@ -414,14 +417,17 @@ impl Chunks {
 
     /// Opens the chunks that begin in the consecutive `parts`, and returns the pieces of each open chunk.
     fn split<'a>(&mut self, parts: impl Iterator<Item = &'a [u8]>) -> Split<'a> {
-        let (mut split, mut chunk) = (SmallVec::new(), Pieces::new());
-        let (mut ends, mut passed) = (self.ends.iter().copied().peekable(), 0);
+        let mut split = SmallVec::new();
+        let mut chunk = Pieces::new();
+        let mut ends = self.ends.iter().copied().peekable();
+        let mut passed = 0;
         for mut part in parts {
             while let Some(end) = ends.next_if(|end| *end <= passed + part.len()) {
                 let (last, rest) = part.split_at(end - passed);
                 chunk.push(last);
                 split.push(take(&mut chunk));
-                (part, passed) = (rest, end);
+                part = rest;
+                passed = end;
             }
             chunk.push(part);
             passed += part.len();

@@ -129,7 +129,8 @@ unsafe fn extend<L: Lanes>(mut message: [L; 16], schedule: &mut Schedule) {
             let at = |ahead: usize| (round + ahead) % 16;
             let word = message[round % 16];
             word.add(L::splat(K[round])).store(words);
-            let (next, last) = (message[at(1)], message[at(14)]);
+            let next = message[at(1)];
+            let last = message[at(14)];
             let sigma0 = next
                 .rotate::<25, 7>()
                 .parity(next.rotate::<14, 18>(), next.shift::<3>());

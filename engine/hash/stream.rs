@@ -212,7 +212,8 @@ mod tests {
     fn every_length_around_the_padding_is_right() {
         let bytes: Vec<u8> = (0..200).collect();
         for len in 0..bytes.len() {
-            let (mut md5, mut sha256) = (Md5::new(), Sha256::new());
+            let mut md5 = Md5::new();
+            let mut sha256 = Sha256::new();
             md5.update(&bytes[..len]);
             sha256.update(&bytes[..len]);
             assert_eq!(

@@ -55,10 +55,8 @@ fn crcs_of_parts_combine_into_the_crc_of_the_whole() {
         ChecksumAlgorithm::Crc32c,
         ChecksumAlgorithm::Crc64Nvme,
     ] {
-        let (first, second) = (
-            Checksum::of(algorithm, b"first part, "),
-            Checksum::of(algorithm, b"second"),
-        );
+        let first = Checksum::of(algorithm, b"first part, ");
+        let second = Checksum::of(algorithm, b"second");
         assert_eq!(
             first.followed_by(&second, 6),
             Some(Checksum::of(algorithm, b"first part, second"))

@@ -82,7 +82,8 @@ impl Pacer {
     /// Waits until the target number of records is queued or [`Pacer::time_left`] has elapsed. `queued` is the number
     /// queued so far. Call it when there is something to write.
     pub async fn wait(&self, queued: usize) {
-        let (wanted, time_left) = (self.target_records(), self.time_left());
+        let wanted = self.target_records();
+        let time_left = self.time_left();
         if queued >= wanted || time_left.is_zero() {
             return;
         }

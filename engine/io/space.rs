@@ -200,7 +200,8 @@ mod tests {
         let space = DiskSpace::new(directory.path());
         let free = block_on(space.measure());
         // Other processes use the disk too, so the claims are orders of magnitude larger than their likely usage.
-        let (step, reserve) = (free / 16, free / 2);
+        let step = free / 16;
+        let reserve = free / 2;
         let claims: Vec<_> = std::thread::scope(|threads| {
             let cores: Vec<_> = (0..12)
                 .map(|_| threads.spawn(|| block_on(space.claim(step, reserve))))

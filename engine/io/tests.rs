@@ -245,7 +245,9 @@ fn a_stream_carries_more_than_the_kernel_buffers_both_ways() {
         });
         let mut stream = Stream::connect(address).await.expect("connect");
         let sent: Vec<u8> = (0..TOTAL).map(|at| (at % 251) as u8).collect();
-        let (mut written, mut back, mut closed) = (0, Vec::new(), false);
+        let mut written = 0;
+        let mut back = Vec::new();
+        let mut closed = false;
         std::future::poll_fn(|cx| {
             let mut bytes = [0; 30_000];
             while written < TOTAL
@@ -366,7 +368,9 @@ fn an_executor_drops_its_unfinished_tasks() {
     run(async {
         let listener = Listener::bind("127.0.0.1:0".parse().expect("address")).expect("bind");
         let counter = || CountsDrops(ended.clone());
-        let (a, b, c) = (counter(), counter(), counter());
+        let a = counter();
+        let b = counter();
+        let c = counter();
         spawn(async move {
             let _counter = a;
             let _ = listener.accept().await;

@@ -16,7 +16,8 @@ pub(super) fn profile(k: u8, m: u8) -> Profile {
 
 /// An active drive whose node is a machine of its own.
 pub(super) fn drive(node: u16, number: u16, zone: &str) -> LayoutDrive {
-    let (id, host) = (DriveId::new(node, number), format!("host {node}"));
+    let id = DriveId::new(node, number);
+    let host = format!("host {node}");
     LayoutDrive {
         id,
         weight: 1 << 40,
@@ -228,7 +229,8 @@ impl GroupSeed {
             profile
         };
         let mut free: Vec<DriveId> = layout.drives().iter().map(|drive| drive.id).collect();
-        let (mut drives, mut damaged) = (DriveIds::new(), 0);
+        let mut drives = DriveIds::new();
+        let mut damaged = 0;
         for (shard, (pick, fate)) in (0..).zip(&self.shards[..profile.shards()]) {
             damaged |= u64::from(*fate > 27) << shard;
             drives.push(match fate {

@@ -58,7 +58,8 @@ impl SubAssign for BlobCount {
 impl Group {
     /// The lowest group of a partition, as a bound of ranges. No blob is in it.
     pub fn first_of(partition: Partition) -> Group {
-        let (profile, drives) = (Profile { k: 0, m: 0 }, DriveIds::new());
+        let profile = Profile { k: 0, m: 0 };
+        let drives = DriveIds::new();
         Group {
             partition,
             profile,
@@ -124,7 +125,8 @@ impl Group {
     /// Decodes the group at the start of `bytes`, and returns the bytes after it; `None` if they are malformed.
     pub fn decode(bytes: &[u8]) -> Option<(Group, &[u8])> {
         let (&[high, low, k, m, flags], rest) = bytes.split_first_chunk()?;
-        let (partition, profile) = (u16::from_be_bytes([high, low]), Profile { k, m });
+        let partition = u16::from_be_bytes([high, low]);
+        let profile = Profile { k, m };
         if partition >= PARTITIONS || !profile.is_valid() || flags & !(SMALL | PROVISIONAL) != 0 {
             return None;
         }
@@ -172,8 +174,10 @@ mod tests {
         )
             .prop_map(
                 |(partition, k, m, (is_small, is_provisional, damaged), drives)| {
-                    let (profile, shards) = (Profile { k, m }, usize::from(k + m));
-                    let (damaged, drives) = (damaged >> (64 - shards), drives[..shards].into());
+                    let profile = Profile { k, m };
+                    let shards = usize::from(k + m);
+                    let damaged = damaged >> (64 - shards);
+                    let drives = drives[..shards].into();
                     Group {
                         partition,
                         profile,

@@ -509,7 +509,8 @@ impl Planner<'_> {
             ..
         } = self.group;
         (0..drives.len()).rev().find_map(|shard| {
-            let (from, others) = (self.layout.position(drives[shard])?, self.others(shard));
+            let from = self.layout.position(drives[shard])?;
+            let others = self.others(shard);
             let to = self
                 .layout
                 .best(*partition, *profile, &others, |at| self.accepts_shards(at))?;
@@ -537,7 +538,8 @@ impl Planner<'_> {
         (0..drives.len())
             .filter(|shard| !own.contains(&drives[*shard]))
             .find_map(|shard| {
-                let (from, others) = (self.layout.position(drives[shard])?, self.others(shard));
+                let from = self.layout.position(drives[shard])?;
+                let others = self.others(shard);
                 let is_own = |at: usize| {
                     self.accepts_shards(at) && own.contains(&self.layout.drives()[at].id)
                 };

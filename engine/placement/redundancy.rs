@@ -114,12 +114,12 @@ impl Redundancy {
         if assessment.has_other_profile {
             self.other_profile += count;
         }
-        let (all, own) = (
-            self.tolerance.get_or_insert(assessment.tolerance),
-            assessment.tolerance,
-        );
-        (all.drives, all.nodes) = (all.drives.min(own.drives), all.nodes.min(own.nodes));
-        (all.hosts, all.zones) = (all.hosts.min(own.hosts), all.zones.min(own.zones));
+        let all = self.tolerance.get_or_insert(assessment.tolerance);
+        let own = assessment.tolerance;
+        all.drives = all.drives.min(own.drives);
+        all.nodes = all.nodes.min(own.nodes);
+        all.hosts = all.hosts.min(own.hosts);
+        all.zones = all.zones.min(own.zones);
         for drive in group.drives.iter().filter(|drive| **drive != DriveId::NONE) {
             *self.drives.entry(*drive).or_default() += BlobCount {
                 bytes: group.shard_bytes(count),

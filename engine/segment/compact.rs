@@ -103,7 +103,8 @@ impl Shared {
             .borrow_mut()
             .extents
             .take_for_punching(keep, low_space);
-        let (mut any, mut tails) = (false, Vec::new());
+        let mut any = false;
+        let mut tails = Vec::new();
         for at in ranges {
             let punch = async {
                 let file = self
@@ -376,7 +377,8 @@ impl Shared {
         let mut room = Some(self.room.acquire(MAX_QUEUED_BYTES).await);
         let tombstones: Vec<Tombstone> = tombstones.iter().filter(needed).copied().collect();
         // The records are queued together, so that they share batches. The last one keeps the room until it is durable.
-        let (mut chunks, mut outcomes) = (tombstones.chunks(MAX_DELETES_PER_RECORD), Vec::new());
+        let mut chunks = tombstones.chunks(MAX_DELETES_PER_RECORD);
+        let mut outcomes = Vec::new();
         while let Some(chunk) = chunks.next() {
             let body = encode_tombstones(chunk);
             let record = NewRecord {

@@ -118,7 +118,8 @@ impl Extents {
     /// Changes whether a segment is usable, and moves its free ranges accordingly.
     fn change(&mut self, id: u32, change: impl FnOnce(&mut Segment)) {
         let FreeSpace { backed, sparse } = self.free_space(id);
-        let (backed, sparse) = (backed.take_segment(id), sparse.take_segment(id));
+        let backed = backed.take_segment(id);
+        let sparse = sparse.take_segment(id);
         self.segments.get_mut(&id).map(change);
         backed.into_iter().for_each(|at| self.add_backed(at));
         sparse.into_iter().for_each(|at| self.add_sparse(at));

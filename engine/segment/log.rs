@@ -334,7 +334,8 @@ async fn write(
     let Some(into) = active.as_mut().filter(|active| active.fits(batch)) else {
         return Err(Error::Invalid("the batch is larger than a log segment"));
     };
-    let (offset, bytes) = (into.tail, batch.bytes());
+    let offset = into.tail;
+    let bytes = batch.bytes();
     let buf = batch.finish(into.salt(), into.batch + 1);
     match write_synced(shared, &into.file, buf, offset).await {
         Ok(()) => {

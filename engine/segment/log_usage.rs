@@ -112,12 +112,12 @@ impl Logs {
         let Some(segment) = self.segments.get_mut(&id) else {
             return;
         };
-        let (used, needed, rank) = (segment.used, segment.needed(), segment.rank());
+        let used = segment.used;
+        let needed = segment.needed();
+        let rank = segment.rank();
         change(segment);
-        (self.used, self.needed) = (
-            self.used - used + segment.used,
-            self.needed - needed + segment.needed(),
-        );
+        self.used = self.used - used + segment.used;
+        self.needed = self.needed - needed + segment.needed();
         if segment.rank() != rank {
             rank.map(|rank| self.ranked.remove(&(rank, id)));
             self.ranked.extend(segment.rank().map(|rank| (rank, id)));
@@ -358,7 +358,8 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn the_running_totals_equal_a_recount(steps in proptest::collection::vec((0..4, 1_u32..9, 1_u32..9, 0_u32..4), 0..60)) {
-            let (mut logs, mut tombstones) = (logs(&[1, 2, 3, 4, 5, 6, 7, 8]), Vec::new());
+            let mut logs = logs(&[1, 2, 3, 4, 5, 6, 7, 8]);
+            let mut tombstones = Vec::new();
             for (kind, id, oldest, width) in steps {
                 if kind == 0 {
                     logs.remove(id);

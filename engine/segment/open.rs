@@ -77,7 +77,8 @@ pub(super) struct LoadedSegment {
 impl LoadedSegment {
     /// Creates the contents of a segment that has no entries and whose batches end at `tail`.
     fn empty(tail: u64) -> LoadedSegment {
-        let (entries, bad) = (Vec::new(), Vec::new());
+        let entries = Vec::new();
+        let bad = Vec::new();
         LoadedSegment {
             entries,
             tail,
@@ -254,7 +255,8 @@ impl Replay<'_> {
                 footer_torn,
                 ..
             } = loaded;
-            let (generation, length) = (header.generation, header.length);
+            let generation = header.generation;
+            let length = header.length;
             self.unsealed.push((
                 ActiveSegment {
                     id,

@@ -118,7 +118,8 @@ pub fn read_batch(bytes: &[u8], offset: u64, salt: Salt) -> Result<ParsedBatch> 
     let Some(first) = first_header(bytes, salt)? else {
         return Ok(ParsedBatch::Nothing);
     };
-    let (number, length) = (first.batch, u64::from(first.batch_bytes));
+    let number = first.batch;
+    let length = u64::from(first.batch_bytes);
     let mut entries = Vec::new();
     let mut bad = Vec::new();
     let complete = (length as usize).min(bytes.len());
@@ -213,7 +214,10 @@ pub(super) fn entries_of(
         RecordKind::Publish => EntryKind::Publish(Publish::decode(body)?),
     };
     let blob = &header.blob;
-    let (data_id, shard, extent, last) = (blob.data_id, blob.shard, blob.extent, blob.last);
+    let data_id = blob.data_id;
+    let shard = blob.shard;
+    let extent = blob.extent;
+    let last = blob.last;
     Ok(vec![SegmentEntry {
         data_id,
         shard,

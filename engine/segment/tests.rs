@@ -640,10 +640,12 @@ fn the_pool_is_not_starved_once_a_segment_was_available() {
 fn background_tasks_never_run_in_their_caller_and_shutdown_waits_for_all() {
     run(async |data| {
         let store = open(data).await;
-        let (done, gate) = (Rc::new(Cell::new(0)), io::Semaphore::new(1));
+        let done = Rc::new(Cell::new(0));
+        let gate = io::Semaphore::new(1);
         let shut = gate.try_acquire(1);
         for n in 0..100 {
-            let (done, gate) = (done.clone(), gate.clone());
+            let done = done.clone();
+            let gate = gate.clone();
             let task = async move {
                 drop(gate.acquire(1).await);
                 done.set(done.get() + 1);

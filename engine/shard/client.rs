@@ -265,7 +265,8 @@ impl RemoteWriter {
         self.drive
             .wait_for_write(pin!(send(&mut channel, blocks)))
             .await?;
-        (self.channel, self.sending) = (Some(channel), held);
+        self.channel = Some(channel);
+        self.sending = held;
         Ok(())
     }
 

@@ -42,7 +42,8 @@ impl ByteStore {
     /// Logs and counts a failed read of a shard, and asks the shard's node to verify it. The client may not notice the
     /// failure if another shard replaces it.
     pub(crate) fn note_failed_read(&self, shard: &ShardReader, error: &Error) {
-        let (drive, blob) = (shard.drive(), shard.blob().data_id);
+        let drive = shard.drive();
+        let blob = shard.blob().data_id;
         match error {
             Error::Corrupt(_) => {
                 self.0.corrupt_reads.set(self.0.corrupt_reads.get() + 1);

@@ -34,7 +34,8 @@ pub(super) async fn wait<F: Future>(
         }
         loop {
             ready!(Pin::new(timer.get_or_insert_with(|| sleep(CHECK_INTERVAL))).poll(cx));
-            (timer, limit) = (None, limit.saturating_sub(CHECK_INTERVAL));
+            timer = None;
+            limit = limit.saturating_sub(CHECK_INTERVAL);
             if limit.is_zero() || should_abort() {
                 return Poll::Ready(None);
             }

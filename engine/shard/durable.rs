@@ -128,8 +128,9 @@ impl Drop for Durable {
     fn drop(&mut self) {
         if !self.kept {
             crate::reach!("stored-blob-dropped");
-            let (placement, blob, guard) =
-                (self.placement.clone(), self.blob, self.in_flight.take());
+            let placement = self.placement.clone();
+            let blob = self.blob;
+            let guard = self.in_flight.take();
             io::spawn(async move {
                 delete(&placement, blob).await;
                 drop(guard);

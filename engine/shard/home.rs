@@ -129,7 +129,8 @@ impl Home {
                 self.locate(data_id, shard, hold).map(Reply::Located),
             ));
         }
-        let (home, disk) = (self.clone(), self.0.store.disk().clone());
+        let home = self.clone();
+        let disk = self.0.store.disk().clone();
         if disk.is_hung() {
             return replier.send(MeshResponse::Bytes(Err(deadline::DISK_STALLED)));
         }

@@ -84,10 +84,8 @@ mod tests {
 
     #[test]
     fn a_blob_is_in_flight_until_released_and_permanently_if_kept() {
-        let (writes, [one, two]) = (
-            InFlightWrites::default(),
-            [1, 2].map(|first| DataId([first; 16])),
-        );
+        let writes = InFlightWrites::default();
+        let [one, two] = [1, 2].map(|first| DataId([first; 16]));
         let held = writes.track(one);
         drop(writes.track(one));
         writes.track(two).keep();
@@ -98,10 +96,8 @@ mod tests {
 
     #[test]
     fn blobs_below_the_watermark_stay_in_flight() {
-        let (writes, made) = (
-            InFlightWrites::default(),
-            [0, 1, 2].map(|count| DataId(Origin::default().id(count))),
-        );
+        let writes = InFlightWrites::default();
+        let made = [0, 1, 2].map(|count| DataId(Origin::default().id(count)));
         writes.raise_watermark(made[1]);
         writes.raise_watermark(made[0]);
         assert_eq!(writes.filter(made.to_vec()), made[..2]);

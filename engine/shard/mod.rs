@@ -344,8 +344,10 @@ impl ByteStore {
         let ByteStoreInit { mesh: init, memory } = init;
         crate::buf::limit_pool(memory.buffer_pool);
         let slots = Rc::new(slots::Slots::open(drives.clone(), init.core(), configure).await?);
-        let (server, handler) = (slots.clone(), Rc::<OnceCell<RequestHandler>>::default());
-        let (shared_handler, in_flight) = (handler.clone(), InFlightWrites::default());
+        let server = slots.clone();
+        let handler = Rc::<OnceCell<RequestHandler>>::default();
+        let shared_handler = handler.clone();
+        let in_flight = InFlightWrites::default();
         let held = in_flight.clone();
         let mesh = init.start(move |request, replier| match request {
             MeshRequest::Bytes(StoreId { slot, store }, request) => {
@@ -486,7 +488,8 @@ impl ByteStore {
     /// [`Error::Busy`] if another incarnation of this node created any of them. Its last commands may still be
     /// committed until the Raft group learns of its successor.
     pub(crate) async fn filter_in_flight(&self, blobs: Vec<DataId>) -> Result<Vec<DataId>> {
-        let (mut held, mut by_core) = (Vec::new(), vec![Vec::new(); self.cores()]);
+        let mut held = Vec::new();
+        let mut by_core = vec![Vec::new(); self.cores()];
         for blob in blobs {
             let origin = Origin::of(blob.0)
                 .map(|(origin, _)| origin)

@@ -164,10 +164,8 @@ impl Pins {
                 }
             })
         };
-        let (tasks, deadline) = (
-            by_drive.into_iter().map(start).collect::<Vec<_>>(),
-            now() + PIN_TIMEOUT,
-        );
+        let tasks = by_drive.into_iter().map(start).collect::<Vec<_>>();
+        let deadline = now() + PIN_TIMEOUT;
         for task in tasks {
             if timeout(deadline - now(), task).await.is_err() {
                 break;

@@ -483,7 +483,8 @@ async fn store(drive: &LocalDrive, header: BlobHeader, framed: Buf) -> Result<()
 
 /// Writes a shard. If the other node drops the channel before the shard is complete, the shard is discarded.
 async fn write(bytes: &ByteStore, channel: &mut Channel, write: Write) -> Result<()> {
-    let (partition, shard) = (partition_of(write.partition)?, shard_of(write.shard)?);
+    let partition = partition_of(write.partition)?;
+    let shard = shard_of(write.shard)?;
     let drive = drive_of(bytes, write.drive)?;
     drive.check_disk()?;
     let mut writer = LocalWriter::new(&drive, partition, shard, write.total);

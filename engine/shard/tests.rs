@@ -51,7 +51,8 @@ fn a_piece_may_cross_the_end_of_an_extent() {
             );
         }
         let mut writer = LocalWriter::new(&bytes.first_drive(), 5, 0, None);
-        let (holder, piece) = (bytes.budget().holder(), PIECE_BLOCKS * BLOCK_BYTES);
+        let holder = bytes.budget().holder();
+        let piece = PIECE_BLOCKS * BLOCK_BYTES;
         let (first, rest) = framed.split_at(piece / 4);
         for part in std::iter::once(first).chain(rest.chunks(piece)) {
             let mut buf = Buf::with_capacity(part.len());
@@ -191,7 +192,8 @@ fn an_incarnation_refuses_in_flight_queries_about_another() {
                 .id(count),
             )
         };
-        let (held, released) = (id(2, 0), id(2, 1));
+        let held = id(2, 0);
+        let released = id(2, 1);
         let _guard = bytes.0.in_flight.track(held);
         assert_eq!(
             bytes.filter_in_flight(vec![held, released]).await,

@@ -70,7 +70,8 @@ impl LocalWriter {
         shard: u8,
         total: Option<u64>,
     ) -> LocalWriter {
-        let (extents, writes) = (Vec::new(), VecDeque::new());
+        let extents = Vec::new();
+        let writes = VecDeque::new();
         LocalWriter {
             drive: drive.clone(),
             partition,
@@ -180,7 +181,8 @@ impl LocalWriter {
             .extents
             .last()
             .unwrap_or_else(|| unreachable!("opened above"));
-        let (file, place) = (extent.file.clone(), extent.lease.clone());
+        let file = extent.file.clone();
+        let place = extent.lease.clone();
         let position = place.at.offset + extent.framed + from as u64;
         let disk = self.drive.disk().clone();
         let write = io::spawn(async move {
@@ -261,7 +263,8 @@ impl LocalWriter {
         if extent.framed + buf.len() as u64 > extent.lease.at.length {
             return Err(EXCEEDS_DECLARED);
         }
-        let (file, place) = (extent.file.clone(), extent.lease.clone());
+        let file = extent.file.clone();
+        let place = extent.lease.clone();
         let position = place.at.offset + extent.framed;
         extent.framed += len as u64;
         extent

@@ -104,7 +104,8 @@ impl Client {
                 .parse(|bytes| httparse::parse_chunk_size(bytes).map_err(malformed))
                 .await?;
             self.skip(size.saturating_add(2)).await?;
-            (response.body_bytes, has_more) = (response.body_bytes + size, size > 0);
+            response.body_bytes += size;
+            has_more = size > 0;
         }
         Ok(response)
     }

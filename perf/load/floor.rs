@@ -73,7 +73,8 @@ fn per_byte(bytes: usize, mut step: impl FnMut()) -> Result<f64> {
 }
 
 fn hash(piece: &[u8], streams: usize) -> Result<f64> {
-    let (mut md5s, mut sha256s) = (vec![Md5::new(); streams], vec![Sha256::new(); streams]);
+    let mut md5s = vec![Md5::new(); streams];
+    let mut sha256s = vec![Sha256::new(); streams];
     let in_lanes = per_byte(streams * piece.len(), || {
         update_many(
             &mut md5s.iter_mut().collect::<Vec<_>>(),
@@ -117,10 +118,8 @@ fn encrypt() -> Result<f64> {
 /// Returns the CPU seconds of the sender and of the receiver for messages of `size` bytes that are each answered. Up to `batch`
 /// connections are served in turn, as on a busy server that does not sleep between requests.
 fn transfer(size: usize, batch: usize) -> Result<(f64, f64)> {
-    let (listener, count) = (
-        TcpListener::bind("127.0.0.1:0")?,
-        ((512 << 20) / size).min(20_000) / batch + 1,
-    );
+    let listener = TcpListener::bind("127.0.0.1:0")?;
+    let count = ((512 << 20) / size).min(20_000) / batch + 1;
     let connect = |_| {
         let pair = (
             TcpStream::connect(listener.local_addr()?)?,
@@ -182,11 +181,9 @@ async fn disk(directory: PathBuf, length: usize, batch: usize) -> Result<(f64, f
     let write = cost(FILE_BYTES / PIECE_BYTES, |piece| {
         file.write_all_at(&buf, (piece * PIECE_BYTES) as u64)
     })?;
-    let (reader, count, before) = (
-        std::rc::Rc::new(reader?),
-        (FILE_BYTES / length).min(8192) / batch,
-        thread_seconds(),
-    );
+    let reader = std::rc::Rc::new(reader?);
+    let count = (FILE_BYTES / length).min(8192) / batch;
+    let before = thread_seconds();
     let read = |task: usize| {
         let reader = reader.clone();
         engine::io::spawn(async move {
@@ -215,10 +212,12 @@ pub async fn run(
         streams,
     }: Flags,
 ) -> Result<Report> {
-    let (size, streams) = (size as usize, usize::from(streams));
-    let (piece, bytes) = (vec![1; size.min(64 << 10)], size as f64);
-    let ((send, receive), (bulk_send, bulk_receive)) =
-        (transfer(size, streams)?, transfer(PIECE_BYTES, 2)?);
+    let size = size as usize;
+    let streams = usize::from(streams);
+    let piece = vec![1; size.min(64 << 10)];
+    let bytes = size as f64;
+    let (send, receive) = transfer(size, streams)?;
+    let (bulk_send, bulk_receive) = transfer(PIECE_BYTES, 2)?;
     let (write, read) = disk(
         directory,
         size.min(PIECE_BYTES).next_multiple_of(4096),

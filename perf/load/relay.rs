@@ -70,7 +70,8 @@ pub async fn run(
         delay_us,
     }: Flags,
 ) -> Result<()> {
-    let (listener, delay) = (Listener::bind(listen)?, Duration::from_micros(delay_us));
+    let listener = Listener::bind(listen)?;
+    let delay = Duration::from_micros(delay_us);
     writeln!(std::io::stdout(), "listening on {}", listener.local_addr()?)?;
     loop {
         let near = RefCell::new(listener.accept().await?);

@@ -107,15 +107,13 @@ fn cpu_seconds() -> f64 {
 impl Run {
     /// Waits for the next request's turn. Returns its number and the time from which its latency counts; `None` at the end.
     async fn next(&self) -> Option<(u64, Instant)> {
-        let (
-            number,
-            Flags {
-                seconds,
-                requests,
-                rate,
-                ..
-            },
-        ) = (self.count.replace(self.count.get() + 1), &self.flags);
+        let number = self.count.replace(self.count.get() + 1);
+        let Flags {
+            seconds,
+            requests,
+            rate,
+            ..
+        } = &self.flags;
         let due = rate.map_or_else(now, |rate| {
             self.began + Duration::from_secs_f64(number as f64 / rate as f64)
         });
@@ -217,10 +215,8 @@ impl Run {
 
 /// Creates the bucket. A refusal is ignored: the bucket may exist, and otherwise every write will fail.
 async fn create_bucket(flags: &Flags, signer: &mut Signer) -> Result<()> {
-    let (mut client, empty) = (
-        Client::connect(flags.endpoint).await?,
-        Body::new(0, Signing::Whole),
-    );
+    let mut client = Client::connect(flags.endpoint).await?;
+    let empty = Body::new(0, Signing::Whole);
     client
         .send(
             &signer.head("PUT", &format!("/{}", flags.bucket), "", &empty),
@@ -254,7 +250,8 @@ pub async fn run(operation: Operation, flags: Flags) -> Result<Report> {
     }
     let latencies_us =
         RefCell::new(Histogram::new_with_max(3_600_000_000, 3).map_err(Error::other)?);
-    let (cpu_before, (count, bytes, errors)) = (cpu_seconds(), Default::default());
+    let cpu_before = cpu_seconds();
+    let (count, bytes, errors) = Default::default();
     let run = Rc::new(Run {
         operation,
         flags,

@@ -306,7 +306,8 @@ impl<K: Kv> ApplyThread<K> {
     /// Sends every core the current members and encryption settings. After this, cores receive only changes.
     async fn publish_cluster_state(&mut self) -> crate::Result<()> {
         let rows = self.kv.snapshot();
-        let (members, encryption) = (Arc::new(read::members(&rows)?), read::encryption(&rows)?);
+        let members = Arc::new(read::members(&rows)?);
+        let encryption = read::encryption(&rows)?;
         self.progress.digests.load(&rows)?;
         let settings = read::settings(&rows)?;
         self.generation.enter(&settings)?;
@@ -323,7 +324,9 @@ impl<K: Kv> ApplyThread<K> {
     /// Persists the store on a separate thread, so that apply continues. Concurrent writes may become durable early,
     /// which is harmless.
     fn persist(&self, reply: Reply<AppliedState>, on_fatal: &OnFatal) -> Option<crate::Error> {
-        let (kv, state, on_fatal) = (self.kv.clone(), self.applied.clone(), on_fatal.clone());
+        let kv = self.kv.clone();
+        let state = self.applied.clone();
+        let on_fatal = on_fatal.clone();
         let persist = async move || {
             preemption_point().await;
             let persisted = kv.persist();
@@ -362,7 +365,8 @@ impl<K: Kv> ApplyThread<K> {
         let Some(last) = entries.last() else {
             return Ok(());
         };
-        let (started, disk) = (now(), self.drives.system.clone());
+        let started = now();
+        let disk = self.drives.system.clone();
         let uses_disk = disk.watch(IoSource::Metadata);
         let cores = self.feeds.len();
         let mut updates: Vec<Applied> = (0..cores).map(|_| Applied::default()).collect();
@@ -475,7 +479,8 @@ impl<K: Kv> ApplyThread<K> {
     }
 
     fn record_stats(&self, entries: usize, write_us: u128, all_us: u128) {
-        let (entries, write_us) = (entries as u64, u64::try_from(write_us).unwrap_or(u64::MAX));
+        let entries = entries as u64;
+        let write_us = u64::try_from(write_us).unwrap_or(u64::MAX);
         let stats = &self.stats;
         stats.batches.fetch_add(1, Ordering::Relaxed);
         stats.entries.fetch_add(entries, Ordering::Relaxed);
@@ -536,8 +541,10 @@ impl<K: Kv> ApplyThread<K> {
 pub async fn replay<K: Kv>(kv: Arc<K>, entries: &[Entry]) -> crate::Result<()> {
     let applied = AppliedState::read(&kv.snapshot())?;
     // The receiver is dropped, so updates are discarded.
-    let (feeds, progress) = (vec![mailbox(1).0], Arc::new(Progress::new(1)));
-    let (applier, stats) = (apply::Applier::new(), Arc::default());
+    let feeds = vec![mailbox(1).0];
+    let progress = Arc::new(Progress::new(1));
+    let applier = apply::Applier::new();
+    let stats = Arc::default();
     progress.digests.load(&kv.snapshot())?;
     let mut thread = ApplyThread {
         drives: NodeDrives::single(0, 1, engine::io::DiskSpace::new("")),

@@ -19,7 +19,8 @@ const EARLY_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(10);
 /// When large entries have filled the log, takes a snapshot early and purges all entries before it.
 pub async fn compact_log(raft: RaftHandle, wal: Wal, outbox: Outbox, kept_entries: u64) {
     let group = &raft.group;
-    let (mut last_early, mut purged) = (now(), 0);
+    let mut last_early = now();
+    let mut purged = 0;
     while group.metrics().borrow_watched().running_state.is_ok() {
         sleep(PURGE_INTERVAL).await;
         let log = wal.stats();

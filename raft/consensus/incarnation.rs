@@ -78,10 +78,8 @@ impl History {
     /// # Errors
     /// An I/O error.
     pub async fn write(mut self, dir: &Path) -> io::Result<()> {
-        let (temp, path) = (
-            dir.join(FILE_NAME).with_extension("tmp"),
-            dir.join(FILE_NAME),
-        );
+        let temp = dir.join(FILE_NAME).with_extension("tmp");
+        let path = dir.join(FILE_NAME);
         let file = File::create(&temp).await?;
         self.file = Some(file_identity(&temp)?.to_be_bytes().into());
         let message = self.encode_to_vec();

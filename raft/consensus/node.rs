@@ -148,7 +148,8 @@ pub fn assemble<K: Kv>(config: GroupConfig, kv: Arc<K>) -> Result<(NodeInit, Vec
         nonce: random_u64().max(1),
         number: OnceLock::new(),
     });
-    let (drives, on_fatal) = (config.drives.clone(), config.on_fatal.clone());
+    let drives = config.drives.clone();
+    let on_fatal = config.on_fatal.clone();
     let (applier, store) = applier::start(
         drives,
         kv.clone(),
@@ -326,7 +327,8 @@ impl NodeInit {
             ));
         }
         let machine = StateMachine::new(self.applier.clone(), self.store.applied.clone());
-        let (id, dir) = (self.config.node_id, self.config.wal.directory.clone());
+        let id = self.config.node_id;
+        let dir = self.config.wal.directory.clone();
         let outbox = Outbox::new(self.applier.clone(), dir.clone());
         let fence = Fence::open(
             dir.clone(),
@@ -380,7 +382,8 @@ impl NodeInit {
                 .map_err(|error| raft_error(&error))?;
         }
         let monitor = Monitor::start(raft.clone(), self.config.wal.disk.clone());
-        let (applier, readers) = (self.applier.clone(), self.readers.clone());
+        let applier = self.applier.clone();
+        let readers = self.readers.clone();
         let handler = RpcHandler::new(raft.clone(), monitor.clone(), readers.clone(), dir);
         let node = Node(Rc::new(Inner {
             raft,
@@ -565,10 +568,13 @@ impl Node {
             ..
         }: &NodeInit,
     ) -> Result<()> {
-        let (raft, node, nonce) = (&self.0.raft, process.node, process.nonce);
+        let raft = &self.0.raft;
+        let node = process.node;
+        let nonce = process.nonce;
         let fence = &raft.shared.fence;
         self.read_barrier().await?;
-        let (known_nonces, check_known) = (fence.record_start(nonce).await?, fence.knows_starts());
+        let known_nonces = fence.record_start(nonce).await?;
+        let check_known = fence.knows_starts();
         let member = Some(MemberRecord {
             generation: config.generation.supported,
             ..config.member.clone()

@@ -139,13 +139,15 @@ pub async fn read_tail<K: Kv>(config: &WalConfig, kv: &K, id: u64) -> Result<Res
 /// # Errors
 /// The store or the log fails.
 pub async fn refound<K: Kv>(config: &WalConfig, kv: &K, survivor: &Member) -> Result<()> {
-    let (rows, id) = (kv.snapshot(), u64::from(survivor.number));
+    let rows = kv.snapshot();
+    let id = u64::from(survivor.number);
     let (term, index) = AppliedState::read(&rows)?
         .last
         .map_or((0, 0), |last| (last.leader_id.term, last.index));
     let (mut batch, incarnation) =
         recovery::refound(&rows, survivor, random_u64().max(1), (term, index))?;
-    let (vote, last) = (Vote::new(term + 1, id), log_id(term + 1, id, index + 1));
+    let vote = Vote::new(term + 1, id);
+    let last = log_id(term + 1, id, index + 1);
     let nodes = BTreeMap::from([(
         id,
         BasicNode {

@@ -104,7 +104,8 @@ impl Metadata {
         kind: CommandKind,
         cancellation: CancellationToken,
     ) -> Result<Outcome> {
-        let (data_id, drive) = (blob.header.data_id, self.0.bytes.drive(drive));
+        let data_id = blob.header.data_id;
+        let drive = self.0.bytes.drive(drive);
         let found = drive
             .as_ref()
             .and_then(|drive| Some((drive, drive.home(blob.header.partition)?)));

@@ -226,7 +226,8 @@ impl Metadata {
     /// # Errors
     /// The store can't be read.
     pub async fn initial_usage(&self, bucket: &str) -> Result<Usage> {
-        let (row, mut sum) = (key::usage(bucket), Usage::default());
+        let row = key::usage(bucket);
+        let mut sum = Usage::default();
         let mut ranges = [key::TAG_VERSION, key::TAG_UPLOAD]
             .map(|tag| key::in_bucket(tag, bucket))
             .map(|start| (key::prefix_end(&start), start))

@@ -65,7 +65,8 @@ impl Metadata {
         let fence @ Some(_) = bucket.delete_fence else {
             return Ok(Outcome::Superseded);
         };
-        let (mut marker, mut after) = (String::new(), None);
+        let mut marker = String::new();
+        let mut after = None;
         loop {
             let page = self
                 .list_uploads(

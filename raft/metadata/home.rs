@@ -187,7 +187,9 @@ impl Metadata {
         } else if let Some(known) = self.cached(name, selector) {
             return Ok(Some(known));
         }
-        let (bucket, key, selector) = (bucket.to_owned(), key.to_owned(), selector.clone());
+        let bucket = bucket.to_owned();
+        let key = key.to_owned();
+        let selector = selector.clone();
         let read = move |view: &super::reader_pool::View<'_>| {
             read::version(view, Name::new(&bucket, &key)?, &selector)
         };
@@ -195,12 +197,14 @@ impl Metadata {
     }
 
     async fn current(&self, name: Name<'_>) -> Result<Option<Arc<VersionRecord>>> {
-        let (bucket, key) = (name.bucket(), name.key());
+        let bucket = name.bucket();
+        let key = name.key();
         if let Some(known) = with_cache_key(bucket, key, |key| self.0.rows.borrow_mut().get(key)) {
             return Ok(known);
         }
         with_cache_key(bucket, key, |key| self.0.rows.borrow_mut().begin_read(key));
-        let (owned_bucket, owned_key) = (bucket.to_owned(), key.to_owned());
+        let owned_bucket = bucket.to_owned();
+        let owned_key = key.to_owned();
         let read = move |view: &super::reader_pool::View<'_>| {
             read::current(view, Name::new(&owned_bucket, &owned_key)?)
         };

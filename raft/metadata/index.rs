@@ -73,7 +73,8 @@ impl Metadata {
             })
         };
         let (view, (entries, next)) = self.0.readers.background_in(held, chunk).await?;
-        (cursor.view, cursor.next) = (next.is_some().then_some(view), next.or(after));
+        cursor.view = next.is_some().then_some(view);
+        cursor.next = next.or(after);
         Ok(Some(entries))
     }
 
@@ -89,12 +90,10 @@ impl Metadata {
         end: Partition,
     ) -> Result<(Vec<IndexEntry>, Option<Vec<u8>>)> {
         let chunk = move |view: &View<'_>| {
-            let (end, budget) = (
-                key::index_of_partition(end),
-                ScanBudget {
-                    rows_left: JOB_BATCH,
-                },
-            );
+            let end = key::index_of_partition(end);
+            let budget = ScanBudget {
+                rows_left: JOB_BATCH,
+            };
             index::entries(view, (&start, &end), budget, |group| {
                 group.drives.contains(&drive)
             })
@@ -114,12 +113,10 @@ impl Metadata {
     ) -> Result<(Vec<(IndexEntry, ReferencedBlob)>, Option<Vec<u8>>)> {
         let prefix = key::index_of_group(group);
         let chunk = move |view: &View<'_>| {
-            let (end, budget) = (
-                key::prefix_end(&prefix),
-                ScanBudget {
-                    rows_left: JOB_BATCH,
-                },
-            );
+            let end = key::prefix_end(&prefix);
+            let budget = ScanBudget {
+                rows_left: JOB_BATCH,
+            };
             let (entries, next) =
                 index::entries(view, (&start.unwrap_or(prefix), &end), budget, |_| true)?;
             let resolve = |entry: IndexEntry| entry.resolve(view).map(|blob| (entry, blob));
@@ -196,7 +193,8 @@ fn referenced_blobs(
                 .pop(),
         );
     }
-    let (mut rows, mut next) = (0, None);
+    let mut rows = 0;
+    let mut next = None;
     reader.scan_with_tombstones(start, &[TAG_VERSION_PART + 1], &mut |row, value| {
         let found = match key::decode(row)? {
             _ if value.is_empty() => None,

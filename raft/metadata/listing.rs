@@ -93,7 +93,8 @@ impl Metadata {
         after: u32,
         max: usize,
     ) -> Result<Option<PartsPage>> {
-        let (bucket, key) = (bucket.to_owned(), key.to_owned());
+        let bucket = bucket.to_owned();
+        let key = key.to_owned();
         self.scan_store(move |view| {
             list::parts(view, Name::new(&bucket, &key)?, upload_id, after, max).map(Some)
         })
@@ -111,7 +112,8 @@ impl Metadata {
         marker: &str,
         max: usize,
     ) -> Result<(Vec<BucketRecord>, bool)> {
-        let (prefix, marker) = (prefix.to_owned(), marker.to_owned());
+        let prefix = prefix.to_owned();
+        let marker = marker.to_owned();
         let mut cursor = Cursor::default();
         self.scan_store(move |view| list::buckets(view, &prefix, &marker, max, &mut cursor))
             .await

@@ -634,7 +634,8 @@ impl Metadata {
         key: &str,
         id: Bytes16,
     ) -> Result<Option<Arc<UploadRecord>>> {
-        let (bucket, key) = (bucket.to_owned(), key.to_owned());
+        let bucket = bucket.to_owned();
+        let key = key.to_owned();
         let found = self
             .read_store(move |view| read::upload(view, Name::new(&bucket, &key)?, id))
             .await?;
@@ -654,7 +655,8 @@ impl Metadata {
         if let Some(upload) = self.upload(bucket, key, id).await? {
             return Ok(Some(UploadState::Open(Arc::unwrap_or_clone(upload))));
         }
-        let (bucket, key) = (bucket.to_owned(), key.to_owned());
+        let bucket = bucket.to_owned();
+        let key = key.to_owned();
         self.scan_store(move |view| {
             read::upload_state(view, Name::new(&bucket, &key)?, id).map(Some)
         })

@@ -142,7 +142,8 @@ impl Pool {
     fn start<K: Kv>(kv: &Arc<K>, name: &str, threads: usize) -> Result<Pool> {
         let (jobs, queue) = flume::bounded::<Job>(READ_QUEUE);
         for number in 0..threads {
-            let (kv, queue) = (kv.clone(), queue.clone());
+            let kv = kv.clone();
+            let queue = queue.clone();
             let run = async move || {
                 while let Ok(job) = queue.recv_async().await {
                     preemption_point().await;
@@ -196,10 +197,11 @@ mod tests {
         let kv = Arc::new(MemoryKv::new());
         let readers = start(kv.clone(), 1).unwrap();
         let test = async {
-            let ((began, running), (release, blocked)) =
-                (flume::unbounded(), flume::unbounded::<()>());
+            let (began, running) = flume::unbounded();
+            let (release, blocked) = flume::unbounded::<()>();
             let scans = [(); 2].map(|()| {
-                let (readers, mut gate) = (readers.clone(), Some((began.clone(), blocked.clone())));
+                let readers = readers.clone();
+                let mut gate = Some((began.clone(), blocked.clone()));
                 let turn = move |view: &View<'_>| {
                     let Some((began, blocked)) = gate.take() else {
                         return view.get(b"k").map(Some);

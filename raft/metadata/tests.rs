@@ -115,8 +115,10 @@ fn on_a_node_with_late_cores<F>(
     );
     let shared: Arc<Mutex<Seeds>> = Arc::new(Mutex::new((Some(node), seeds)));
     run_executors(CORES, move |core| {
-        let (shared, test, drives, late) =
-            (shared.clone(), test.clone(), drives.clone(), late.clone());
+        let shared = shared.clone();
+        let test = test.clone();
+        let drives = drives.clone();
+        let late = late.clone();
         async move {
             let (mut seed, mesh) = shared.lock().expect("lock").1[core]
                 .take()
@@ -207,7 +209,8 @@ async fn overwrite_concurrently(core: usize, metadata: &Metadata) {
     for round in 1..50 {
         let writers: Vec<_> = (0..4)
             .map(|n| {
-                let (metadata, command) = (metadata.clone(), put(&key, round * 10 + n));
+                let metadata = metadata.clone();
+                let command = put(&key, round * 10 + n);
                 spawn(async move { metadata.commit(command).await.expect("commits") })
             })
             .collect();
@@ -352,7 +355,8 @@ fn a_restart_finds_everything_acknowledged_even_if_the_store_lost_what_was_not_p
     // Core 1 must live for as long as core 0 sends it requests.
     let done = Arc::new(std::sync::atomic::AtomicUsize::new(0));
     let both = move |core, node, metadata| {
-        let (write, done) = (write, done.clone());
+        let write = write;
+        let done = done.clone();
         async move {
             write(core, node, metadata).await;
             barrier(&done, 2).await;
@@ -464,7 +468,8 @@ fn blobs_released_during_a_backlog_scan_are_reclaimed_too() {
                 barrier(&at, 2).await;
                 // Partition 7 belongs to core 1.
                 if core == 1 {
-                    let (calls, writer) = (Cell::new(0), metadata.clone());
+                    let calls = Cell::new(0);
+                    let writer = metadata.clone();
                     metadata.start_reclaim(Box::new(move |records| {
                         let first = calls.replace(calls.get() + 1) == 0;
                         let writer = writer.clone();
@@ -520,10 +525,12 @@ fn a_blob_is_reclaimed_once_every_core_knows() {
         move |core, node, metadata| {
             let at = at.clone();
             async move {
-                let (reclaimed, responder) = (Rc::new(Cell::new(0)), metadata.clone());
+                let reclaimed = Rc::new(Cell::new(0));
+                let responder = metadata.clone();
                 let count = reclaimed.clone();
                 metadata.start_reclaim(Box::new(move |records| {
-                    let (count, metadata) = (count.clone(), responder.clone());
+                    let count = count.clone();
+                    let metadata = responder.clone();
                     Box::pin(async move {
                         let ids: Vec<Bytes16> =
                             records.iter().map(|record| record.data_id).collect();
@@ -577,7 +584,8 @@ fn a_bucket_that_one_core_shows_exists_on_all() {
                 assert_eq!(metadata.bucket("b").await.expect("reads"), None);
                 barrier(&at, 2).await;
                 if core == 0 {
-                    let (metadata, command) = (metadata.clone(), create_bucket());
+                    let metadata = metadata.clone();
+                    let command = create_bucket();
                     drop(spawn(async move {
                         metadata.commit(command).await.expect("commits")
                     }));

@@ -47,14 +47,16 @@ impl Census {
             if census.rows > 0 && record.checkpoint != census.checkpoint {
                 return Ok(ControlFlow::Break(()));
             }
-            (census.checkpoint, census.totals, census.rows) =
-                (record.checkpoint, record.totals, census.rows + 1);
+            census.checkpoint = record.checkpoint;
+            census.totals = record.totals;
+            census.rows += 1;
             let mut rest = &record.counts[..];
             while !rest.is_empty() {
                 let (group, count, after) = decode_count(rest)
                     .ok_or(corrupt(CensusRecord::NAME, "a count is malformed"))?;
                 set(&mut census.groups, group, count);
-                (rest, census.counts) = (after, census.counts + 1);
+                rest = after;
+                census.counts += 1;
             }
             Ok(ControlFlow::Continue(()))
         })?;
@@ -91,7 +93,9 @@ impl Census {
         let counts: Vec<(&Group, &BlobCount)> =
             if written > COUNTS_PER_GROUP * self.groups.len() + CENSUS_ROW_COUNTS {
                 engine::reach!("census-checkpoint");
-                (self.checkpoint, self.rows, self.counts) = (self.checkpoint + 1, 0, 0);
+                self.checkpoint += 1;
+                self.rows = 0;
+                self.counts = 0;
                 self.groups.iter().collect()
             } else {
                 changed
@@ -115,7 +119,8 @@ impl Census {
                 record.counts.extend_from_slice(&count.bytes.to_be_bytes());
             }
             rows.push((key::census(self.rows), record.to_row()));
-            (self.rows, self.counts) = (self.rows + 1, self.counts + some.len());
+            self.rows += 1;
+            self.counts += some.len();
         }
         rows
     }

@@ -151,10 +151,8 @@ pub fn find(
     partition: Partition,
     data_id: Bytes16,
 ) -> Result<Option<IndexEntry>> {
-    let (mut start, end) = (
-        key::index_of_partition(partition),
-        key::index_of_partition(partition + 1),
-    );
+    let mut start = key::index_of_partition(partition);
+    let end = key::index_of_partition(partition + 1);
     loop {
         let mut next = None;
         reader.scan_with_tombstones(&start, &end, &mut |row, _| {

@@ -319,7 +319,8 @@ pub fn buckets(
     max: usize,
     cursor: &mut Cursor<BucketRecord>,
 ) -> Result<Option<(Vec<BucketRecord>, bool)>> {
-    let (found, mut budget) = (&mut cursor.entries, cursor.budget);
+    let found = &mut cursor.entries;
+    let mut budget = cursor.budget;
     let mut truncated = false;
     let mut first = vec![key::TAG_BUCKET];
     first.extend_from_slice(prefix.as_bytes());
@@ -392,7 +393,8 @@ impl BucketScan<'_> {
             marker,
             max,
         } = self.query;
-        let (entries, mut budget) = (&mut cursor.entries, cursor.budget);
+        let entries = &mut cursor.entries;
+        let mut budget = cursor.budget;
         if max == 0 || prefix.contains('\0') || key::check_bucket(self.bucket).is_err() {
             return Ok(Some((Vec::new(), false)));
         }

@@ -306,7 +306,9 @@ pub fn reclaim_queue(
     after: Option<Bytes16>,
     max: usize,
 ) -> Result<(Vec<ReclaimEntry>, Option<Bytes16>)> {
-    let (mut out, mut tombstones, mut next) = (Vec::new(), 0, None);
+    let mut out = Vec::new();
+    let mut tombstones = 0;
+    let mut next = None;
     let start = after.map_or(vec![key::TAG_RECLAIM], |id| {
         key::prefix_end(&key::reclaim(id))
     });

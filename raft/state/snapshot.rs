@@ -143,7 +143,8 @@ pub fn verify(source: &mut Source) -> Result<AppliedState> {
 /// # Errors
 /// The stream is damaged, or of a later generation.
 pub fn summary(source: &mut Source) -> Result<MemoryKv> {
-    let (mut batch, kv) = (Batch::default(), MemoryKv::new());
+    let mut batch = Batch::default();
+    let kv = MemoryKv::new();
     for row in Rows::start(source)? {
         let (key, value) = row?;
         if matches!(key[0], key::TAG_CLUSTER | key::TAG_CENSUS) {
@@ -212,10 +213,8 @@ impl<'a> Rows<'a> {
     }
 
     fn row(&mut self) -> Result<Option<(Vec<u8>, Vec<u8>)>> {
-        let (key, value) = (
-            u32::from_le_bytes(self.bytes()?),
-            u32::from_le_bytes(self.bytes()?),
-        );
+        let key = u32::from_le_bytes(self.bytes()?);
+        let value = u32::from_le_bytes(self.bytes()?);
         if key == u32::MAX && value == u32::MAX {
             let count = u64::from_le_bytes(self.bytes()?);
             let crc = self.crc.finish();
@@ -225,7 +224,8 @@ impl<'a> Rows<'a> {
             return Ok(None);
         }
         self.count += 1;
-        let (key, value) = (self.field(key)?, self.field(value)?);
+        let key = self.field(key)?;
+        let value = self.field(value)?;
         // Export writes only ascending keys in this range. Any other row would be invisible or would hide another.
         if !(FIRST_KEY..END_OF_KEYS).contains(&&key[..]) || key <= self.last_key {
             return Err(corrupt("keys are out of order or range"));

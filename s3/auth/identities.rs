@@ -242,8 +242,8 @@ impl Identities {
     }
 
     fn key(&self, access_key: &str) -> S3Result<(Secret, Identity, usize)> {
-        let ((secret, _), (identity, bytes)) =
-            (self.secret(access_key)?, self.identity(access_key)?);
+        let (secret, _) = self.secret(access_key)?;
+        let (identity, bytes) = self.identity(access_key)?;
         Ok((secret, identity, bytes))
     }
 
@@ -305,7 +305,8 @@ impl Identities {
         identity
             .records
             .extend(other.into_iter().flat_map(|caller| caller.records));
-        (identity.access_key, identity.expires_ms) = (token.access_key_id.into(), expires_ms);
+        identity.access_key = token.access_key_id.into();
+        identity.expires_ms = expires_ms;
         let secret = Zeroizing::new(hex::encode(&sign(&key[..], b"secret")[..20]));
         Ok((Secret::new(secret.as_str()), identity, bytes + text.len()))
     }

@@ -16,7 +16,8 @@ fn cipher(root: &Secret) -> Aes256Gcm {
 
 /// Returns a random nonce, the encrypted secret and its tag. The result is bound to the access key id.
 pub fn encrypt(root: &Secret, access_key_id: &str, secret: &Secret) -> Vec<u8> {
-    let (mut nonce, mut bytes) = ([0; NONCE_BYTES], secret.expose().to_vec());
+    let mut nonce = [0; NONCE_BYTES];
+    let mut bytes = secret.expose().to_vec();
     engine::io::fill_random(&mut nonce);
     let tag = cipher(root).encrypt_inout_detached(
         &nonce.into(),
@@ -53,7 +54,8 @@ mod tests {
 
     #[test]
     fn a_secret_decrypts_only_with_its_root_credential_and_its_access_key_id() {
-        let (root, secret) = (Secret::new("root secret"), Secret::new("the key's secret"));
+        let root = Secret::new("root secret");
+        let secret = Secret::new("the key's secret");
         let pair = KeyPair {
             access_key_id: "ID".into(),
             encrypted_secret: encrypt(&root, "ID", &secret),

@@ -135,7 +135,8 @@ pub fn verify(trust: &WebIdentity, token: &str, now_ms: u64) -> S3Result<String>
     let header = jsonwebtoken::decode_header(token).map_err(|error| invalid(&error))?;
     let mut validation = Validation::new(header.alg);
     // The library would read the system's clock.
-    (validation.validate_exp, validation.validate_nbf) = (false, false);
+    validation.validate_exp = false;
+    validation.validate_nbf = false;
     validation.set_required_spec_claims(&["exp", "iss", "aud", "sub"]);
     validation.set_issuer(&[&trust.issuer]);
     validation.set_audience(&[&trust.audience]);
@@ -146,7 +147,8 @@ pub fn verify(trust: &WebIdentity, token: &str, now_ms: u64) -> S3Result<String>
                 .map_err(|error| invalid(&error));
         }
     }
-    let (Claims { sub, exp, nbf, .. }, now_s) = (claims?.claims, now_ms as f64 / 1000.0);
+    let Claims { sub, exp, nbf, .. } = claims?.claims;
+    let now_s = now_ms as f64 / 1000.0;
     if exp + LEEWAY_S < now_s {
         return Err(Code::ExpiredTokenException.into());
     }

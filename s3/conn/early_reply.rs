@@ -71,7 +71,8 @@ impl EarlyReply {
         if self.has_begun() {
             return self.headers == headers;
         }
-        (self.state, self.headers) = (State::Waiting, headers);
+        self.state = State::Waiting;
+        self.headers = headers;
         true
     }
 

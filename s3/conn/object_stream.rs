@@ -95,7 +95,9 @@ impl ObjectStream {
         }
         let left = range.end - range.start;
         let located = located.into_iter().map(Some).collect();
-        let (bytes, cluster, holder) = (bytes.clone(), cluster.clone(), holder.clone());
+        let bytes = bytes.clone();
+        let cluster = cluster.clone();
+        let holder = holder.clone();
         let mut stream = ObjectStream {
             bytes,
             cluster,
@@ -160,8 +162,9 @@ impl ObjectStream {
         };
         engine::reach!("download-follows-a-move");
         if let Some((_, left @ 1..)) = self.reader.take() {
-            (self.next_blob, self.offset, self.left) =
-                (self.next_blob - 1, self.reader_end - left, self.left + left);
+            self.next_blob -= 1;
+            self.offset = self.reader_end - left;
+            self.left += left;
         }
         self.version = version;
         self.located.clear();
@@ -229,7 +232,8 @@ impl ObjectStream {
             let next = self.unlocated.clone().take(LOCATE_CONCURRENCY.min(room));
             let find = |index| {
                 let record: &BlobRecord = &self.version.blobs[index];
-                let (here, blob) = (self.whole_here(record), blob_ref(record)?);
+                let here = self.whole_here(record);
+                let blob = blob_ref(record)?;
                 Ok(spawn(async move {
                     let Some((drive, stored_as)) = here else {
                         return Ok(None);
@@ -350,7 +354,8 @@ impl ObjectStream {
         if let Some(key) = self.key_resolver.data_key(blob)? {
             reader = reader.decrypt(key);
         }
-        (self.reader, self.reader_end) = (Some((reader, length)), self.offset + length);
+        self.reader = Some((reader, length));
+        self.reader_end = self.offset + length;
         self.left -= length;
         self.offset = 0;
         self.next_blob += 1;

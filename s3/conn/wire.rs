@@ -239,7 +239,9 @@ impl Wire {
         } else {
             room
         };
-        let (stream, input, holder) = (&mut self.stream, &mut self.input, &self.holder);
+        let stream = &mut self.stream;
+        let input = &mut self.input;
+        let holder = &self.holder;
         let moved = self
             .deadline
             .guard(|cx| {
@@ -283,7 +285,8 @@ impl Wire {
 
     /// Begins a request with a head of `head_bytes`, and resets the rate meters.
     pub(crate) fn begin(&mut self, head_bytes: usize) -> io::Result<()> {
-        (self.rate_in, self.rate_out) = (RateMeter::default(), RateMeter::default());
+        self.rate_in = RateMeter::default();
+        self.rate_out = RateMeter::default();
         self.holder.reset_stall();
         self.head_bytes = head_bytes;
         self.charge_input()
@@ -312,7 +315,8 @@ impl Wire {
     /// Waits until the socket is readable, without allocating a buffer.
     pub(crate) async fn readable(&mut self) -> io::Result<()> {
         self.set_body_deadline(&self.rate_in);
-        let (stream, holder) = (&mut self.stream, &self.holder);
+        let stream = &mut self.stream;
+        let holder = &self.holder;
         let ready = self.deadline.guard(|cx| {
             let polled = stream.poll_readable(cx).map(|()| Ok(0));
             or_shrink(polled, holder, false, cx)
@@ -326,7 +330,8 @@ impl Wire {
     /// Waits until the socket is writable, without allocating a buffer. Returns `Bytes(0)` when it is.
     pub(crate) async fn writable(&mut self) -> io::Result<Transfer> {
         self.set_body_deadline(&self.rate_out);
-        let (stream, holder) = (&mut self.stream, &self.holder);
+        let stream = &mut self.stream;
+        let holder = &self.holder;
         let ready = self.deadline.guard(|cx| {
             let polled = stream.poll_writable(cx).map(|()| Ok(0));
             or_shrink(polled, holder, true, cx)
@@ -390,7 +395,8 @@ impl Wire {
         }
         self.maybe_yield().await;
         self.set_body_deadline(&self.rate_in);
-        let (stream, holder) = (&mut self.stream, &self.holder);
+        let stream = &mut self.stream;
+        let holder = &self.holder;
         let mut header = [0; SIGNED_CHUNK_HEADER_BYTES];
         let read = self.deadline.guard(|cx| {
             let polled = if ends_chunk {
@@ -423,7 +429,8 @@ impl Wire {
     ) -> io::Result<Transfer> {
         self.maybe_yield().await;
         self.set_body_deadline(&self.rate_out);
-        let (stream, holder) = (&mut self.stream, &self.holder);
+        let stream = &mut self.stream;
+        let holder = &self.holder;
         let written = self.deadline.guard(|cx| {
             or_shrink(
                 stream.poll_write_vectored(cx, bytes),

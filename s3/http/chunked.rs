@@ -130,7 +130,8 @@ mod tests {
     /// Decodes a body given in pieces; returns the content and the number of bytes left after its end.
     fn decode(pieces: &[&[u8]]) -> Result<(Vec<u8>, usize, bool), S3Error> {
         let mut decoder = ChunkedDecoder::new();
-        let (mut content, mut left) = (Vec::new(), 0);
+        let mut content = Vec::new();
+        let mut left = 0;
         for mut piece in pieces.iter().copied() {
             while !piece.is_empty() && !decoder.is_done() {
                 let step = decoder.feed(piece)?;

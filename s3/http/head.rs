@@ -293,7 +293,8 @@ impl RequestHead {
                     .field("MaxHeadersAllowed", HEADERS_MAX.to_string()));
             }
             self.name_filter |= name_bit(&name);
-            let (name, value) = (self.append(&name), self.append(value.trim_ascii()));
+            let name = self.append(&name);
+            let value = self.append(value.trim_ascii());
             self.headers.push((name, value));
         }
         Ok(())

@@ -70,7 +70,9 @@ pub fn decode(value: &str) -> String {
 /// Decodes the word at the start of `text`; also returns its length.
 fn split_word(text: &str) -> Option<(String, usize)> {
     let mut parts = text.strip_prefix("=?")?.splitn(3, '?');
-    let (charset, encoding, rest) = (parts.next()?, parts.next()?, parts.next()?);
+    let charset = parts.next()?;
+    let encoding = parts.next()?;
+    let rest = parts.next()?;
     // The encoded text has no `?` (RFC 2047, 2). So the search stops before the next word, and decoding takes linear time.
     let end = rest.find('?')?;
     let body = &rest[..end];

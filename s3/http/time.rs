@@ -24,10 +24,12 @@ struct Civil {
 /// day comes last.
 fn civil(unix_s: u64) -> Civil {
     let unix_s = unix_s.min(LAST_SECOND);
-    let (days, rest) = ((unix_s / 86_400) as u32, (unix_s % 86_400) as u32);
+    let days = (unix_s / 86_400) as u32;
+    let rest = (unix_s % 86_400) as u32;
     // There are 719,468 days between 0000-03-01 and 1970-01-01; an era is 400 years.
     let shifted = days + 719_468;
-    let (era, day_of_era) = (shifted / 146_097, shifted % 146_097);
+    let era = shifted / 146_097;
+    let day_of_era = shifted % 146_097;
     let year_of_era =
         (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
     let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
@@ -223,7 +225,9 @@ pub fn parse_http_date(text: &[u8]) -> Option<u64> {
         // RFC 850: Sunday, 06-Nov-94 08:49:37 GMT
         [_, date, t, zone] if utc(zone) => {
             let mut fields = date.split(|b| *b == b'-');
-            let (d, m, y) = (fields.next()?, fields.next()?, fields.next()?);
+            let d = fields.next()?;
+            let m = fields.next()?;
+            let y = fields.next()?;
             let y = number(y)?;
             let year = if y < 70 {
                 y + 2000

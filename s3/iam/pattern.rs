@@ -125,7 +125,9 @@ impl Pattern {
     /// Whether it matches all of `text`. A variable without a value matches nothing.
     pub(super) fn matches(&self, text: &str, context: &dyn Context) -> bool {
         // Only the last `*` is ever extended, so the time is at most the product of both lengths.
-        let (mut at, mut rest, mut last_star) = (0, text, None);
+        let mut at = 0;
+        let mut rest = text;
+        let mut last_star = None;
         // The values of the variables that were reached, by position. Backtracking reaches them again and again.
         let mut values: SmallVec<[(usize, Cow<'_, str>); 2]> = SmallVec::new();
         loop {

@@ -305,7 +305,8 @@ impl Statement {
 
 /// Keys have no trust policy, so `*` and `NotAction` never allow `sts:AssumeRole`: it would undo every limit of the policy.
 fn parse_actions((json, is_negated): (&Json, bool), allows: bool) -> Result<ActionSet, String> {
-    let (mut all, mut names_sts) = (0, false);
+    let mut all = 0;
+    let mut names_sts = false;
     for pattern in json.texts("Action")? {
         all |= match (pattern.len() <= 64).then(|| ActionSet::matching(pattern)) {
             Some(ActionSet(some @ 1..)) => some,

@@ -247,7 +247,8 @@ impl Principal {
 
     /// Returns the value of a condition key that describes the caller.
     pub fn get(&self, key: CallerKey) -> Value<'_> {
-        let (name, session) = (self.name(), self.session());
+        let name = self.name();
+        let session = self.session();
         let web = session.and_then(|session| session.web_identity.as_ref());
         match key {
             CallerKey::Name => name.into(),

@@ -55,7 +55,8 @@ fn decide(
         .iter()
         .map(|(key, value)| (Key::parse(key).unwrap(), value.to_string()))
         .collect();
-    let (action, resource) = (Action::named(action).unwrap(), &format!("{S3_ARN}{path}"));
+    let action = Action::named(action).unwrap();
+    let resource = &format!("{S3_ARN}{path}");
     let decision = Request {
         principal,
         action,
@@ -304,11 +305,9 @@ fn a_wildcard_in_the_value_of_a_variable_grants_nothing() {
 
 #[test]
 fn a_bucket_policy_decides_together_with_the_policies_of_the_caller() {
-    let (root, nobody, ann) = (
-        Principal::Root("id".into()),
-        Principal::Anonymous,
-        key("ann", None),
-    );
+    let root = Principal::Root("id".into());
+    let nobody = Principal::Anonymous;
+    let ann = key("ann", None);
     let bob = key("bob", Some(statement(json!({}))));
     let user =
         |name: &str| json!({"AWS": format!("arn:aws:iam::{}:user/{name}", crate::ACCOUNT_ID)});
@@ -526,7 +525,8 @@ proptest! {
         let request = iam_rs::IAMRequest::new_with_context(caller, action, resource, context);
         let statements = Json::from(statements);
         let theirs = iam_rs::evaluate_policy(&iam_rs::IAMPolicy::from_json(&document(&statements)).unwrap(), &request);
-        let (max_keys, is_secure) = (max_keys.to_string(), is_secure.to_string());
+        let max_keys = max_keys.to_string();
+        let is_secure = is_secure.to_string();
         let context = [("aws:Referer", referer), ("aws:SourceIp", address), ("s3:max-keys", &max_keys), ("aws:SecureTransport", &is_secure)];
         let ours = match decide(&key("ann", Some(statements)), None, (action, path), &context) {
             (true, _) => iam_rs::Decision::Allow,

@@ -82,7 +82,8 @@ impl Access {
 
     /// Takes the caller from a result of [`Service::authenticate`](crate::service::Service::authenticate).
     pub(crate) fn adopt(&mut self, verified: &Verified) {
-        (self.principal, self.signature) = (verified.principal.clone(), verified.signature);
+        self.principal = verified.principal.clone();
+        self.signature = verified.signature;
         self.is_fresh.set(!self.principal.is_root());
     }
 }
@@ -132,23 +133,19 @@ impl Exchange<'_, '_> {
         resource: &str,
         then: impl FnOnce(&Request<'_>) -> T,
     ) -> T {
-        let (
-            Check {
-                action,
-                object,
-                details,
-                ..
-            },
-            principal,
-        ) = (*check, &self.access.principal);
-        let (bucket, context) = (
-            check.bucket.map(LoadedBucket::borrowed),
-            &RequestContext {
-                ex: self,
-                action,
-                details,
-            },
-        );
+        let Check {
+            action,
+            object,
+            details,
+            ..
+        } = *check;
+        let principal = &self.access.principal;
+        let bucket = check.bucket.map(LoadedBucket::borrowed);
+        let context = &RequestContext {
+            ex: self,
+            action,
+            details,
+        };
         then(&Request {
             principal,
             action,

@@ -79,19 +79,15 @@ pub(super) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         .head
         .header_str("x-amz-object-ownership")
         .map(|name| xml::acl::ownership_named(name).ok_or_else(unknown));
-    let (ownership, Acl { grants, .. }) = (
-        ownership.transpose()?,
-        Acl::from_head(ex.head)?.unwrap_or_default(),
-    );
+    let ownership = ownership.transpose()?;
+    let Acl { grants, .. } = Acl::from_head(ex.head)?.unwrap_or_default();
     // A cluster that is being upgraded has no other ownership, and cannot store the choice.
     let is_implied = |it: &Ownership| {
         *it == Ownership::BucketOwnerEnforced
             && ex.service.metadata.generation() < TENANCY_GENERATION
     };
-    let (owner, ownership) = (
-        OWNER.id.to_owned(),
-        ownership.filter(|it| !is_implied(it)).map(Into::into),
-    );
+    let owner = OWNER.id.to_owned();
+    let ownership = ownership.filter(|it| !is_implied(it)).map(Into::into);
     let create = CreateBucket {
         name,
         owner,

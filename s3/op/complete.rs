@@ -82,7 +82,8 @@ pub(super) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     if has_no_algorithm {
         value.take_if(|(value, _)| Some(value.algorithm()) != spec.algorithm());
     }
-    let (bucket, key) = (ex.bucket()?.to_owned(), ex.key()?.to_owned());
+    let bucket = ex.bucket()?.to_owned();
+    let key = ex.key()?.to_owned();
     let command = CompleteUpload {
         bucket: bucket.clone(),
         key: key.clone(),

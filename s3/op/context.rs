@@ -95,7 +95,8 @@ impl Context for RequestContext<'_, '_, '_> {
             head_values,
             ..
         } = self.ex;
-        let (operation, signature) = (route.operation, access.signature);
+        let operation = route.operation;
+        let signature = access.signature;
         let header = |name| head.header(name).map(String::from_utf8_lossy);
         let continues_upload = matches!(
             operation,

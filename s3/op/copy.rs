@@ -311,7 +311,8 @@ async fn find_source(
     name: &CopySource,
     customer_key: Option<&CustomerKey>,
 ) -> S3Result<Arc<VersionRecord>> {
-    let (bucket, key) = (name.bucket.as_str(), name.key.as_str());
+    let bucket = name.bucket.as_str();
+    let key = name.key.as_str();
     let selector = name
         .version_id
         .as_deref()
@@ -390,7 +391,9 @@ impl Source {
     ) -> S3Result<Source> {
         let bytes = &ex.service.bytes;
         let key = ex.customer_key(&encryption::SOURCE_KEY_HEADERS)?;
-        let (mut reclaimed, mut acquired, mut chosen) = (Reclaimed::default(), None, None);
+        let mut reclaimed = Reclaimed::default();
+        let mut acquired = None;
+        let mut chosen = None;
         loop {
             // Resolve first, so that an invalid or missing source fails without waiting for a permit. After a wait, the
             // key may resolve to another version.

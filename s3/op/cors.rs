@@ -85,10 +85,8 @@ fn matches(pattern: &str, text: &str) -> bool {
 
 /// Returns the header lines for a request from another origin; `None` if no rule allows it.
 pub(crate) fn headers(cors: &Cors, head: &RequestHead) -> Option<Vec<u8>> {
-    let (origin, method) = (
-        head.header_str("origin")?,
-        head.header(REQUEST_METHOD).unwrap_or(head.method_text()),
-    );
+    let origin = head.header_str("origin")?;
+    let method = head.header(REQUEST_METHOD).unwrap_or(head.method_text());
     let announced = head
         .header_all("access-control-request-headers")
         .filter(|_| head.method() == Method::Options);

@@ -102,7 +102,8 @@ async fn find(
     version: &Option<Selector>,
     with_location: bool,
 ) -> S3Result<FoundObject> {
-    let (bucket, key) = (ex.bucket()?, ex.key()?);
+    let bucket = ex.bucket()?;
+    let key = ex.key()?;
     let selector = version.clone().unwrap_or(Selector::Current(true));
     let metadata = &ex.service.metadata;
     ex.read_barrier().await?;

@@ -86,7 +86,8 @@ pub(super) fn reveals_etag(precondition: &Precondition) -> bool {
 /// Parses the precondition of a write without checking it; the state machine checks it.
 pub(super) fn parse_precondition(ex: &Exchange<'_, '_>) -> Option<Precondition> {
     let conditions = Conditions::from_head(ex.head);
-    let (required, forbidden) = (conditions.required_tags(), conditions.forbidden_tags());
+    let required = conditions.required_tags();
+    let forbidden = conditions.forbidden_tags();
     let is_any = |tags: Option<&[String]>| tags.is_some_and(<[String]>::is_empty);
     let precondition = Precondition {
         if_match_any: is_any(required),
@@ -101,7 +102,8 @@ pub(super) fn parse_precondition(ex: &Exchange<'_, '_>) -> Option<Precondition> 
 /// A version's checksum in the form that clients read.
 pub(super) fn checksum_of(version: &VersionRecord) -> Option<xml::Checksum> {
     let stored = version.checksum.as_ref()?;
-    let (value, kind) = (stored.value()?, stored.kind());
+    let value = stored.value()?;
+    let kind = stored.kind();
     let text = checksum::text(&value, kind, version.part_count);
     Some(xml::Checksum {
         algorithm: value.algorithm(),

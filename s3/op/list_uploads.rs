@@ -60,7 +60,8 @@ pub(super) async fn parts(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
                 .with("Argument part-number-marker must be an integer between 0 and 2147483647")
         })?,
     };
-    let (bucket, key) = (ex.bucket()?, ex.key()?);
+    let bucket = ex.bucket()?;
+    let key = ex.key()?;
     let found = ex
         .scan(
             ex.service

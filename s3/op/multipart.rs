@@ -30,7 +30,8 @@ pub(super) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     }
     let lock = ex.new_object_lock().await?;
     let grants = ex.authorise_new_object(tags.as_ref(), lock).await?;
-    let (bucket, key) = (ex.bucket()?.to_owned(), ex.key()?.to_owned());
+    let bucket = ex.bucket()?.to_owned();
+    let key = ex.key()?.to_owned();
     let upload_id = import::upload_id(ex)?;
     let mut policy_headers = None;
     if ex.service.metadata.generation() >= SAFEGUARD_GENERATION {
@@ -170,7 +171,8 @@ pub(super) async fn upload_part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 /// Handles AbortMultipartUpload.
 pub(super) async fn abort(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let id = upload_id(ex).await?;
-    let (bucket, key) = (ex.bucket()?.to_owned(), ex.key()?.to_owned());
+    let bucket = ex.bucket()?.to_owned();
+    let key = ex.key()?.to_owned();
     commit(
         ex,
         CommandKind::AbortUpload(AbortUpload {

@@ -287,7 +287,9 @@ fn respond(
     version: &VersionRecord,
     stored: &Reply,
 ) -> S3Result<Reply> {
-    let (bucket, key, etag) = (ex.bucket()?, ex.key()?, version.etag());
+    let bucket = ex.bucket()?;
+    let key = ex.key()?;
+    let etag = version.etag();
     let mut location = complete::location(ex, bucket, key).into_bytes();
     let redirect = fields
         .get("success_action_redirect")

@@ -315,7 +315,8 @@ impl Received {
             },
             ..VersionRecord::default()
         };
-        let (bucket, key) = (ex.bucket()?.to_owned(), ex.key()?.to_owned());
+        let bucket = ex.bucket()?.to_owned();
+        let key = ex.key()?.to_owned();
         let put = CommandKind::PutVersion(Box::new(PutVersion {
             bucket,
             key,
@@ -349,7 +350,8 @@ impl Received {
             checksum: blob.checksum.clone(),
             blob,
         };
-        let (bucket, key) = (ex.bucket()?.to_owned(), ex.key()?.to_owned());
+        let bucket = ex.bucket()?.to_owned();
+        let key = ex.key()?.to_owned();
         let put = PutPart {
             bucket,
             key,

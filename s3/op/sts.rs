@@ -262,10 +262,8 @@ fn issue(ex: &mut Exchange<'_, '_>, action: &str, token: &SessionToken) -> S3Res
     })?;
     // The access log then shows who obtained the new access key id.
     ex.access.principal = signer.principal;
-    let (principal, name) = (
-        &ex.access.principal,
-        ex.access.principal.name().unwrap_or_default(),
-    );
+    let principal = &ex.access.principal;
+    let name = ex.access.principal.name().unwrap_or_default();
     Ok(reply(action, |xml| {
         xml.open("Credentials");
         xml.text("AccessKeyId", &token.access_key_id);

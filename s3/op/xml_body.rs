@@ -164,7 +164,8 @@ mod tests {
     #[test]
     fn a_long_document_does_not_wait_for_memory_while_it_holds_some() {
         on_a_node(async |service, address| {
-            let (budget, mut others) = (service.bytes.budget(), Vec::new());
+            let budget = service.bytes.budget();
+            let mut others = Vec::new();
             others.extend(std::iter::from_fn(|| {
                 budget.holder().try_acquire(Class::Large, 256 << 10)
             }));

@@ -267,7 +267,9 @@ pub fn new_data_key(
         (None, None) => return Ok(None),
     };
     let (encryptor, bytes) = wrapping.new_data_key(blob);
-    let (bytes, by, by_client) = (bytes.to_vec(), wrapping.fingerprint(), client.is_some());
+    let bytes = bytes.to_vec();
+    let by = wrapping.fingerprint();
+    let by_client = client.is_some();
     Ok(Some((
         encryptor,
         Box::new(WrappedKey {
@@ -300,7 +302,8 @@ pub fn rewrap(ring: &KeyRing, master: u64, blob: &mut BlobRecord) {
     if let (Some(old), Some(new)) = (ring.get(key.by), ring.get(master))
         && let Some(bytes) = old.rewrap(id, &key.bytes, new)
     {
-        (key.bytes, key.by) = (bytes.to_vec(), master);
+        key.bytes = bytes.to_vec();
+        key.by = master;
     }
 }
 

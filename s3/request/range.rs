@@ -35,7 +35,8 @@ impl ByteRange {
             ("", last) => Some(ByteRange::Last(number(last)?)),
             (first, "") => Some(ByteRange::From(number(first)?)),
             (first, last) => {
-                let (first, last) = (number(first)?, number(last)?);
+                let first = number(first)?;
+                let last = number(last)?;
                 (first <= last).then_some(ByteRange::FromTo(first, last))
             }
         }

@@ -77,7 +77,8 @@ pub fn from_head(head: &RequestHead) -> Result<Option<Tags>, S3Error> {
                 .map(|text| text.into_owned())
                 .map_err(|_| invalid())
         };
-        let (key, value) = (decode(key)?, decode(value)?);
+        let key = decode(key)?;
+        let value = decode(value)?;
         if tags.all.iter().any(|tag| tag.key == key) {
             return Err(invalid());
         }

@@ -153,7 +153,8 @@ fn hosts_name_buckets_below_the_domains() {
             route.operation,
         )
     };
-    let (bucket, key) = (Some("bu.cket".to_string()), Some("a//b".to_string()));
+    let bucket = Some("bu.cket".to_string());
+    let key = Some("a//b".to_string());
     assert_eq!(
         at("bu.cket.s3.example", "/a//b"),
         (bucket.clone(), key.clone(), Operation::GetObject)

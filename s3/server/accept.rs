@@ -39,13 +39,11 @@ pub struct Forwarded {
 
 /// Serves a forwarded connection on this core, or closes it if the core is full or draining.
 pub fn serve_forwarded(service: &Rc<Service>, Forwarded { socket, peer }: Forwarded) {
-    let (permit, counters) = (
-        service
-            .balancer
-            .acquire_own()
-            .filter(|_| !service.draining()),
-        &service.counters,
-    );
+    let permit = service
+        .balancer
+        .acquire_own()
+        .filter(|_| !service.draining());
+    let counters = &service.counters;
     let (Some(permit), Ok(stream)) = (permit, Stream::adopt(socket)) else {
         return counters.connections_refused.update(|refused| refused + 1);
     };

@@ -245,7 +245,8 @@ async fn answer(
     );
     let _request = io::begin_request();
     let request_id = service.next_request_id();
-    let (bytes_in, bytes_out) = (wire.bytes_in, wire.bytes_out);
+    let bytes_in = wire.bytes_in;
+    let bytes_out = wire.bytes_out;
     let mut record = RequestRecord::begin(head, client, &request_id);
     let mut rest = UnreadBody::from_head(head);
     let mut early_reply = EarlyReply::new(service, head, &request_id);
@@ -280,7 +281,8 @@ async fn answer(
     wire.holder().reset_stall();
     let (sent, close) = match early_reply.finish(result, head.path(), wire).await {
         Completion::Ended { sent, error, close } => {
-            (record.status, record.error) = (200, error);
+            record.status = 200;
+            record.error = error;
             (sent, close)
         }
         Completion::NotBegun(result) => {
@@ -387,7 +389,8 @@ async fn handle(
     let holder = wire.holder().clone();
     holder.set_account(account(&access.principal, record.peer));
     let (mut body, payload) = Body::new(wire, head, payload)?;
-    let (holder, body) = (&holder, &mut body);
+    let holder = &holder;
+    let body = &mut body;
     let head_values = HeadValues::default();
     let mut exchange = Exchange {
         service,

@@ -61,7 +61,8 @@ async fn expect_reply_after_abort(service: &Rc<Service>, line: &str, body: &str)
     ));
     let (first, second) = body.split_at(body.len() / 2);
     client.send_text(first).await;
-    let (mut out, budget) = (Vec::new(), service.bytes.budget());
+    let mut out = Vec::new();
+    let budget = service.bytes.budget();
     let mut served = pin!(serve_request(service, &mut wire, &head, PEER, &mut out));
     let mut polls_while_reading = 0;
     while polls_while_reading < 10 {
@@ -226,7 +227,8 @@ fn a_node_that_drains_is_live_but_not_ready() {
     on_a_node(async |service, _| {
         let check = async |requested: Probe| {
             let (mut wire, mut client) = connected(&service, limits::STALL_TIMEOUT).await;
-            let (head, mut out) = (crate::test_support::head(""), Vec::new());
+            let head = crate::test_support::head("");
+            let mut out = Vec::new();
             let answered = probe::respond(&service, &mut wire, &head, requested, &mut out);
             future::zip(answered, client.head()).await.1
         };

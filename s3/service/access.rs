@@ -40,10 +40,8 @@ pub async fn authenticate(
     verifier: &RefCell<Verifier>,
     verify: impl Fn(&mut Verifier) -> S3Result<Verified>,
 ) -> S3Result<Verified> {
-    let (version, verified) = (
-        metadata.keys().version(),
-        verify(&mut verifier.borrow_mut()),
-    );
+    let version = metadata.keys().version();
+    let verified = verify(&mut verifier.borrow_mut());
     let depends_on_keys = match &verified {
         Ok(verified) => !verified.principal.is_root(),
         Err(error) => matches!(error.code(), Code::InvalidAccessKeyId | Code::ExpiredToken),

@@ -248,7 +248,8 @@ mod tests {
     #[test]
     fn a_full_class_sheds_alone_and_a_request_that_waits_for_its_client_makes_room() {
         on_a_node(async |service, _| {
-            let (admission, client) = (&service.admission, service.bytes.budget().holder());
+            let admission = &service.admission;
+            let client = service.bytes.budget().holder();
             let mut working = Vec::new();
             for _ in 0..WORKING_REQUESTS {
                 working.push(
@@ -272,10 +273,8 @@ mod tests {
             );
             assert_eq!(admission.shed.each_ref().map(Cell::get), [0, 1, 0, 0, 0]);
 
-            let (handler, cx) = (
-                pin!(std::future::pending::<()>()),
-                &mut Context::from_waker(Waker::noop()),
-            );
+            let handler = pin!(std::future::pending::<()>());
+            let cx = &mut Context::from_waker(Waker::noop());
             let mut upload = pin!(working.pop().unwrap().run(&client, handler));
             assert!(client.poll_demand(cx).is_pending() && upload.as_mut().poll(cx).is_pending());
             working.push(

@@ -73,14 +73,12 @@ impl Loads {
 fn choose(loads: &[(usize, usize)], own: usize, connections_max: usize) -> Option<usize> {
     let with_room = (0..loads.len()).filter(|core| loads[*core].1 < connections_max);
     let weighted = |core: usize| {
-        let (weight, (active, all)) = (
-            if core == 0 {
-                (loads.len() / 2).clamp(1, RAFT_CORE_WEIGHT)
-            } else {
-                1
-            },
-            loads[core],
-        );
+        let weight = if core == 0 {
+            (loads.len() / 2).clamp(1, RAFT_CORE_WEIGHT)
+        } else {
+            1
+        };
+        let (active, all) = loads[core];
         ((active + 1) * weight, all)
     };
     with_room.min_by_key(|core| (weighted(*core), *core != own))

@@ -46,7 +46,8 @@ fn parse_rule(rule: &Element) -> S3Result<CorsRule> {
         };
         rule.all(name).map(checked).collect::<S3Result<Vec<_>>>()
     };
-    let (origins, methods) = (list("AllowedOrigin", 1)?, list("AllowedMethod", 1)?);
+    let origins = list("AllowedOrigin", 1)?;
+    let methods = list("AllowedMethod", 1)?;
     if origins.is_empty() || methods.is_empty() {
         return Err(malformed());
     }
@@ -58,7 +59,8 @@ fn parse_rule(rule: &Element) -> S3Result<CorsRule> {
             "Found unsupported HTTP method in CORS config. Unsupported method is {method}"
         )));
     }
-    let (headers, exposed) = (list("AllowedHeader", 1)?, list("ExposeHeader", 0)?);
+    let headers = list("AllowedHeader", 1)?;
+    let exposed = list("ExposeHeader", 0)?;
     Ok(CorsRule {
         id: rule.text_of("ID")?,
         origins,

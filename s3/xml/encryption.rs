@@ -36,7 +36,8 @@ pub async fn check_default(document: &[u8]) -> Result<(), S3Error> {
 }
 
 async fn check_rule(elements: &mut Elements<'_>) -> Result<(), S3Error> {
-    let (mut algorithm, mut has_key_id) = (None, false);
+    let mut algorithm = None;
+    let mut has_key_id = false;
     while let Some(name) = elements.child().await? {
         match name.as_str() {
             "ApplyServerSideEncryptionByDefault" => {

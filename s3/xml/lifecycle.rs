@@ -168,10 +168,8 @@ fn parse_filter(filter: &Element, rule: &mut LifecycleRule) -> S3Result<()> {
     }
     let predicates = filter.child("And")?.unwrap_or(filter).only(&PREDICATES)?;
     let tag = |tag: &Element| {
-        let (key, value) = (
-            tag.only(&["Key", "Value"])?.text_of("Key")?,
-            tag.text_of("Value")?,
-        );
+        let key = tag.only(&["Key", "Value"])?.text_of("Key")?;
+        let value = tag.text_of("Value")?;
         Ok(Tag {
             key: key.ok_or_else(malformed)?,
             value: value.unwrap_or_default(),

@@ -18,7 +18,8 @@ const YEARS_MAX: i64 = 100;
 pub async fn parse_configuration(document: &[u8]) -> Result<BucketLock, S3Error> {
     let mut elements = bounded_parser(document, SETTING_XML_BYTES_MAX)?;
     elements.root("ObjectLockConfiguration").await?;
-    let (mut enabled, mut rule) = (None, None);
+    let mut enabled = None;
+    let mut rule = None;
     while let Some(name) = elements.child().await? {
         match name.as_str() {
             "ObjectLockEnabled" => set_once(&mut enabled, elements.text().await?)?,
@@ -45,7 +46,9 @@ async fn parse_rule(elements: &mut Elements<'_>) -> Result<DefaultRetention, S3E
 }
 
 async fn parse_default(elements: &mut Elements<'_>) -> Result<DefaultRetention, S3Error> {
-    let (mut mode, mut days, mut years) = (None, None, None);
+    let mut mode = None;
+    let mut days = None;
+    let mut years = None;
     while let Some(name) = elements.child().await? {
         let text = elements.text().await?;
         let text = text.trim();
@@ -107,7 +110,8 @@ pub fn write_configuration(lock: &BucketLock, out: &mut Vec<u8>) {
 pub async fn parse_retention(document: &[u8]) -> Result<Option<Retention>, S3Error> {
     let mut elements = bounded_parser(document, SETTING_XML_BYTES_MAX)?;
     elements.root("Retention").await?;
-    let (mut mode, mut until_ms) = (None, None);
+    let mut mode = None;
+    let mut until_ms = None;
     while let Some(name) = elements.child().await? {
         let text = elements.text().await?;
         let text = text.trim().as_bytes();

@@ -38,7 +38,8 @@ pub async fn create_bucket(document: &[u8]) -> Result<(Option<String>, Option<Ta
     }
     let mut elements = bounded_parser(document, SETTING_XML_BYTES_MAX)?;
     elements.root("CreateBucketConfiguration").await?;
-    let (mut location, mut tags) = (None, None);
+    let mut location = None;
+    let mut tags = None;
     while let Some(name) = elements.child().await? {
         match name.as_str() {
             "LocationConstraint" => {
@@ -63,7 +64,8 @@ pub async fn create_bucket(document: &[u8]) -> Result<(Option<String>, Option<Ta
 pub async fn versioning(document: &[u8]) -> Result<bool, S3Error> {
     let mut elements = bounded_parser(document, SETTING_XML_BYTES_MAX)?;
     elements.root("VersioningConfiguration").await?;
-    let (mut enabled, mut mfa_delete) = (None, None);
+    let mut enabled = None;
+    let mut mfa_delete = None;
     while let Some(name) = elements.child().await? {
         let text = elements.text().await?;
         match (name.as_str(), text.trim()) {
@@ -120,7 +122,8 @@ impl DeleteObject {
 pub async fn delete(document: &[u8]) -> Result<Delete, S3Error> {
     let mut elements = bounded_parser(document, DELETE_XML_BYTES_MAX)?;
     elements.root("Delete").await?;
-    let (mut objects, mut quiet) = (Vec::new(), None);
+    let mut objects = Vec::new();
+    let mut quiet = None;
     while let Some(name) = elements.child().await? {
         match name.as_str() {
             "Quiet" => set_once(&mut quiet, boolean(&elements.text().await?)?)?,
@@ -141,8 +144,11 @@ pub async fn delete(document: &[u8]) -> Result<Delete, S3Error> {
 }
 
 async fn delete_object(elements: &mut Elements<'_>) -> Result<DeleteObject, S3Error> {
-    let (mut key, mut version_id, mut etag, mut size, mut modified_s) =
-        (None, None, None, None, None);
+    let mut key = None;
+    let mut version_id = None;
+    let mut etag = None;
+    let mut size = None;
+    let mut modified_s = None;
     while let Some(name) = elements.child().await? {
         let text = elements.text().await?;
         match name.as_str() {
@@ -201,7 +207,9 @@ pub async fn complete(document: &[u8]) -> Result<Vec<CompletePart>, S3Error> {
 }
 
 async fn complete_part(elements: &mut Elements<'_>) -> Result<CompletePart, S3Error> {
-    let (mut number, mut etag, mut found) = (None, None, None);
+    let mut number = None;
+    let mut etag = None;
+    let mut found = None;
     while let Some(name) = elements.child().await? {
         let text = elements.text().await?;
         match name.as_str() {

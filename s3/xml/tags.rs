@@ -31,7 +31,8 @@ pub(super) async fn parse_set(elements: &mut Elements<'_>) -> Result<Tags, S3Err
         if name != "Tag" {
             return Err(malformed());
         }
-        let (mut key, mut value) = (None, None);
+        let mut key = None;
+        let mut value = None;
         while let Some(name) = elements.child().await? {
             match name.as_str() {
                 "Key" => set_once(&mut key, elements.text().await?)?,

@@ -36,7 +36,8 @@ fn too_many_elements() -> S3Error {
 impl Element {
     /// Parses a document of at most `max` bytes with this root.
     pub(super) async fn parse(document: &[u8], root: &str, max: usize) -> S3Result<Element> {
-        let (mut elements, mut open) = (bounded_parser(document, max)?, vec![Element::default()]);
+        let mut elements = bounded_parser(document, max)?;
+        let mut open = vec![Element::default()];
         debug_assert!(max <= DOCUMENT_BYTES_MAX);
         let mut elements_left = max / BYTES_PER_ELEMENT;
         loop {

@@ -310,7 +310,8 @@ async fn run<O: Operation>(
     handler: impl AsyncFnOnce(O::Request) -> RpcResult<O::Response>,
 ) -> RpcResult<Vec<u8>> {
     let request = O::Request::decode(body)?;
-    let (operation, arguments) = (O::NAME, format!("{request:?}"));
+    let operation = O::NAME;
+    let arguments = format!("{request:?}");
     let Caller {
         description: caller,
         level,

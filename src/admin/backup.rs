@@ -87,13 +87,11 @@ async fn start(admin: &Admin) -> RpcResult<u64> {
             "{EXPORTS_MAX} backups are running at this node: try again later"
         )));
     }
-    let (id, export) = (
-        random_u64().max(1),
-        Rc::new(Export {
-            file: OnceCell::new(),
-            asked: Cell::new(now()),
-        }),
-    );
+    let id = random_u64().max(1);
+    let export = Rc::new(Export {
+        file: OnceCell::new(),
+        asked: Cell::new(now()),
+    });
     admin.backups.0.borrow_mut().insert(id, export.clone());
     let admin = admin.clone();
     spawn(async move {

@@ -50,7 +50,8 @@ fn waits_for(admin: &Admin, ca: &CaRecord) -> String {
 }
 
 pub(super) fn status(admin: &Admin) -> CaStatus {
-    let (ca, identity) = (admin.ca.borrow(), admin.cluster_keys.identity());
+    let ca = admin.ca.borrow();
+    let identity = admin.cluster_keys.identity();
     let trusted = certificates(identity.ca_certificate.as_bytes()).unwrap_or_default();
     CaStatus {
         trusted: trusted

@@ -97,10 +97,8 @@ impl HttpClient {
             .limit(REPLY_BYTES_MAX as u64)
             .read_to_vec()
             .map_err(unreachable)?;
-        let (status, kind) = (
-            response.status().as_u16(),
-            response.headers().get("content-type"),
-        );
+        let status = response.status().as_u16();
+        let kind = response.headers().get("content-type");
         if status == 200 && kind.is_some_and(|kind| kind == PROTOBUF) {
             return Ok(body);
         }

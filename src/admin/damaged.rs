@@ -128,7 +128,8 @@ pub(super) async fn list(
         }
     };
     admin.metadata.census().for_each(|_| true, visit).await;
-    let (mut lookups, mut next) = (Vec::new(), None);
+    let mut lookups = Vec::new();
+    let mut next = None;
     let deadline = now() + EXAMINATION_TIME;
     let exists = |drive| topology.layout.position(drive).is_some();
     let is_available = |drive| topology.is_available(drive);
@@ -207,7 +208,8 @@ async fn describe(metadata: Metadata, owner: Vec<u8>, damage: Damage) -> RpcResu
             return Err(ErrorCode::Internal.with("an entry of the placement index names no object"));
         }
     };
-    let (bucket, key) = (name.bucket().to_owned(), name.key().to_owned());
+    let bucket = name.bucket().to_owned();
+    let key = name.key().to_owned();
     Ok(DamagedObject {
         bucket,
         key,

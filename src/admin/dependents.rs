@@ -38,7 +38,8 @@ pub struct Dependents {
 
 impl fmt::Display for Dependents {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (count, examples) = (Count::from(self.count), Vec::from_iter(&self.examples));
+        let count = Count::from(self.count);
+        let examples = Vec::from_iter(&self.examples);
         let bound = if self.unexamined.blobs > 0 {
             "up to "
         } else {

@@ -58,10 +58,8 @@ pub(super) async fn predict(
     targets.sort_unstable_by_key(|target| (target.node, target.drive));
     targets.dedup();
     admin.wait_for_start().await?;
-    let (status, before) = (
-        status::with_peers(admin).await,
-        admin.current_topology().await?,
-    );
+    let status = status::with_peers(admin).await;
+    let before = admin.current_topology().await?;
     for Target { node, drive } in &targets {
         let member = status.members.iter().find(|member| member.number == *node);
         if !member.is_some_and(|it| {

@@ -148,7 +148,8 @@ fn log_drive_faults(admin: &Admin, logged: &mut BTreeMap<DriveId, Option<DiskFau
         if logged.insert(id, status.fault).flatten() == status.fault {
             continue;
         }
-        let (node, drive) = (id.node(), id.number());
+        let node = id.node();
+        let drive = id.number();
         match status.fault {
             Some(fault) => tracing::warn!(
                 node,

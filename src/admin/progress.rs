@@ -168,10 +168,8 @@ impl AsRef<Progress> for ScrubReport {
 
 pub(super) async fn drain(admin: &Admin, target: Target) -> RpcResult<Progress> {
     admin.wait_for_start().await?;
-    let (topology, command) = (
-        admin.current_topology().await?,
-        target.command(TopologyChange::Drain),
-    );
+    let topology = admin.current_topology().await?;
+    let command = target.command(TopologyChange::Drain);
     let is_there = |drive| command.concerns(drive) && topology.layout.position(drive).is_some();
     let mut drives = topology
         .layout
@@ -272,7 +270,9 @@ async fn check_optimize(admin: &Admin) -> RpcResult<()> {
 
 /// Reports the planner's progress with the groups that are `left`.
 async fn planned(admin: &Admin, topology: &Topology, is_left: impl Fn(&Group) -> bool) -> Progress {
-    let (mut left, mut has_step, mut is_readable) = (BlobCount::default(), false, false);
+    let mut left = BlobCount::default();
+    let mut has_step = false;
+    let mut is_readable = false;
     let visit = |group: Group, count| {
         if is_left(&group) {
             left += count;
@@ -326,9 +326,11 @@ pub(super) async fn scrub(admin: &Admin, request: JobRequest) -> RpcResult<Scrub
             .await?;
     }
     admin.metadata.read_barrier().await?;
-    let (settings, records) = (admin.metadata.settings(), admin.metadata.scrubs().await?);
+    let settings = admin.metadata.settings();
+    let records = admin.metadata.scrubs().await?;
     let status = status::with_peers(admin).await;
-    let (mut nodes, mut left) = (Vec::new(), BlobCount::default());
+    let mut nodes = Vec::new();
+    let mut left = BlobCount::default();
     for member in status.members.iter().filter(|member| member.is_counted()) {
         let record = records
             .get(&(member.number as u16))

@@ -215,7 +215,8 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         check_labels(admin, member.number, zone.as_ref(), host.as_ref())?;
     }
     if trust_clock {
-        let (saved, now_ms) = (admin.metadata.saved_clock().await?, engine::io::unix_ms());
+        let saved = admin.metadata.saved_clock().await?;
+        let now_ms = engine::io::unix_ms();
         let clock = ClockRecord {
             seen_ms: now_ms,
             paused_until_ms: 0,
@@ -344,10 +345,8 @@ fn check(request: &TuneRequest) -> Result<(), String> {
 pub(super) async fn profile(admin: &Admin, request: ProfileRequest) -> RpcResult<ProfileReport> {
     let wanted = request.profile.as_deref().map(parse_profile).transpose()?;
     admin.wait_for_start().await?;
-    let (before, settings) = (
-        admin.current_topology().await?.layout,
-        admin.metadata.settings(),
-    );
+    let before = admin.current_topology().await?.layout;
+    let settings = admin.metadata.settings();
     if let Some(profile) = wanted.flatten().filter(|profile| !before.allows(*profile)) {
         return Err(refused(
             TopologyRefusal::ProfileDoesNotFit,
@@ -366,8 +365,9 @@ pub(super) async fn profile(admin: &Admin, request: ProfileRequest) -> RpcResult
         ..settings
     };
     let after = Rc::new(layout(&admin.metadata.members(), &settings));
-    let (mut now, mut later, profile) =
-        (BlobCount::default(), BlobCount::default(), after.profile());
+    let mut now = BlobCount::default();
+    let mut later = BlobCount::default();
+    let profile = after.profile();
     let visit = |group: Group, count| match reencode_reason(&after, &group) {
         Some(Reason::Repair | Reason::Drain | Reason::Optimize) => now += count,
         _ if group.profile != group.wanted(profile) => later += count,

@@ -57,7 +57,8 @@ pub(super) async fn read(admin: &Admin, request: TraceRequest) -> RpcResult<Trac
             "the trace's filter has {values} buckets and statuses: give at most {FILTER_VALUES_MAX}"
         )));
     }
-    let (peers, name) = (&admin.peers, &admin.record.node_name);
+    let peers = &admin.peers;
+    let name = &admin.record.node_name;
     let started = Vec::from_iter((!admin.tracer.is_running(request.id)).then(|| name.clone()));
     let (mut requests, dropped) =
         admin
@@ -82,7 +83,8 @@ pub(super) async fn read(admin: &Admin, request: TraceRequest) -> RpcResult<Trac
         ..request.clone()
     };
     let start_call = |Member { number, record }| {
-        let (dialler, name) = (peers.dialler(), record.name.clone());
+        let dialler = peers.dialler();
+        let name = record.name.clone();
         let message = wire::encode(ReadTrace::KIND, |out| forwarded.encode_raw(out));
         let call = async move {
             dialler

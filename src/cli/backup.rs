@@ -43,12 +43,11 @@ pub fn run(Flags { file, remote }: &Flags, out: Out<'_>) -> Result<()> {
         fetch(remote, &draft).and_then(|size| Ok((size, BackupFile::open(&draft)?.read()?.1)));
     let (size, summary) = fetched.or_else(|error| files::remove(&draft).and(Err(error)))?;
     files::rename(&draft, file)?;
-    let (totals, (_, index)) = (summary.totals, summary.end.unwrap_or_default());
+    let totals = summary.totals;
+    let (_, index) = summary.end.unwrap_or_default();
     let report = serde_json::json!({ "bytes": size, "buckets": totals.buckets, "objects": totals.objects, "log_index": index });
-    let (buckets, objects) = (
-        counted(totals.buckets, "bucket"),
-        counted(totals.objects, "object"),
-    );
+    let buckets = counted(totals.buckets, "bucket");
+    let objects = counted(totals.objects, "object");
     let text = format!(
         "wrote {} ({}): the metadata of {buckets} and {objects}, up to log entry {index}",
         file.display(),

@@ -18,7 +18,8 @@ pub struct Flags {
 
 /// Prints one line for each object version or open upload.
 pub fn run(Flags { remote, limit }: Flags, out: Out<'_>) -> Result<()> {
-    let (mut found, mut cursor) = (DamagedSet::default(), Vec::new());
+    let mut found = DamagedSet::default();
+    let mut cursor = Vec::new();
     loop {
         let page = remote.call::<ListDamaged>(&DamagedRequest { cursor })?;
         page.objects
@@ -29,7 +30,8 @@ pub fn run(Flags { remote, limit }: Flags, out: Out<'_>) -> Result<()> {
             break;
         }
     }
-    let (truncated, mut objects) = (found.count() > limit, found.into_objects());
+    let truncated = found.count() > limit;
+    let mut objects = found.into_objects();
     objects.truncate(limit);
     let mut lines: Vec<String> = objects.iter().map(line).collect();
     if truncated {

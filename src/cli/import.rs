@@ -99,13 +99,16 @@ fn importer(flags: &Flags, events: flume::Sender<Event>) -> Result<Importer> {
 /// Runs the import.
 pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     let (sender, events) = flume::bounded(EVENTS_MAX);
-    let (importer, buckets, (done, result)) =
-        (importer(&flags, sender)?, flags.buckets, flume::bounded(1));
+    let importer = importer(&flags, sender)?;
+    let buckets = flags.buckets;
+    let (done, result) = flume::bounded(1);
     spawn_thread("import", move || drop(done.send(importer.run(buckets))))
         .map_err(|error| Error::refused(format!("cannot start a thread: {error}")))?;
-    let (mut summary, mut bucket, mut shown) =
-        (Summary::default(), "all buckets".to_owned(), (now(), 0));
-    let (mut advanced, mut problem) = (now(), String::new());
+    let mut summary = Summary::default();
+    let mut bucket = "all buckets".to_owned();
+    let mut shown = (now(), 0);
+    let mut advanced = now();
+    let mut problem = String::new();
     loop {
         let event = match events.recv_timeout(PROGRESS_INTERVAL) {
             Err(RecvTimeoutError::Disconnected) => break,

@@ -164,7 +164,8 @@ fn parse_expiry(text: &str) -> std::result::Result<u64, String> {
 
 /// Reads a file that goes into a request; `-` is standard input.
 fn read(path: &Path) -> Result<String> {
-    let (limit, mut text) = (CALL_BYTES_MAX as u64 / 2, String::new());
+    let limit = CALL_BYTES_MAX as u64 / 2;
+    let mut text = String::new();
     let source: Box<dyn Read> = match path.to_str() {
         Some("-") => Box::new(std::io::stdin()),
         _ => Box::new(
@@ -194,10 +195,8 @@ impl Settings {
             is_admin: self.admin,
             is_read_only_admin: self.read_only_admin,
         };
-        let (ca, jwks) = (
-            file(self.oidc_ca)?.unwrap_or_default(),
-            file(self.oidc_keys)?.unwrap_or_default(),
-        );
+        let ca = file(self.oidc_ca)?.unwrap_or_default();
+        let jwks = file(self.oidc_keys)?.unwrap_or_default();
         let trust = |(issuer, audience)| WebIdentity {
             issuer,
             audience,

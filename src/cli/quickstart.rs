@@ -35,7 +35,8 @@ fn parse_bucket(name: &str) -> std::result::Result<String, &'static str> {
 
 /// Creates the cluster if there is none, and serves.
 pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
-    let (config, buckets) = (serve::config(flags.serve)?, flags.bucket);
+    let config = serve::config(flags.serve)?;
+    let buckets = flags.bucket;
     if config.s3.is_empty() {
         return Err(Error::usage(
             "quickstart needs the S3 port: omit --no-s3, or run `hamster serve`",
@@ -71,14 +72,10 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
         None => credentials::quickstart(data.path())?,
     };
     // The output of a container often goes to a log, so a secret that the operator knows already is not printed.
-    let (shown, region) = (
-        (!is_given).then(|| credentials.clone()),
-        config.settings.region.clone(),
-    );
-    let (encrypted, bucket) = (
-        config.tls.is_some(),
-        buckets.first().cloned().unwrap_or_default(),
-    );
+    let shown = (!is_given).then(|| credentials.clone());
+    let region = config.settings.region.clone();
+    let encrypted = config.tls.is_some();
+    let bucket = buckets.first().cloned().unwrap_or_default();
     let console_scheme = if config.admin_tls.is_some() {
         "https"
     } else {

@@ -141,7 +141,10 @@ impl Remote {
         out: Out<'_>,
         poll: impl Fn() -> Result<R>,
     ) -> Result<R> {
-        let (mut answered, mut advanced, mut left, mut shown) = (now(), now(), None, None);
+        let mut answered = now();
+        let mut advanced = now();
+        let mut left = None;
+        let mut shown = None;
         loop {
             match poll() {
                 Ok(response) => {
@@ -221,7 +224,8 @@ impl Remote {
 }
 
 fn ask(question: &str) -> Result<()> {
-    let (input, mut answer) = (std::io::stdin(), String::new());
+    let input = std::io::stdin();
+    let mut answer = String::new();
     if !input.is_terminal() {
         return Err(Error::failed(format!(
             "{question} Nothing was changed: to agree without a terminal, give --yes"

@@ -76,11 +76,10 @@ pub fn drain(
     }: DrainFlags,
     out: Out<'_>,
 ) -> Result<()> {
-    let (report, remote) = (
-        target.change::<api::Drain>(out, false, yes)?,
-        &target.remote,
-    );
-    let (name, flags) = (&report.name, target.to_flags());
+    let report = target.change::<api::Drain>(out, false, yes)?;
+    let remote = &target.remote;
+    let name = &report.name;
+    let flags = target.to_flags();
     if no_wait {
         return remote.print(
             out,
@@ -116,10 +115,8 @@ pub fn undrain(UndrainFlags { target, yes }: UndrainFlags, out: Out<'_>) -> Resu
 
 /// Removes a node or drive, and waits until that is complete.
 pub fn remove(RemoveFlags { target, force, yes }: RemoveFlags, out: Out<'_>) -> Result<()> {
-    let (report, remote) = (
-        target.change::<api::Remove>(out, force, yes)?,
-        &target.remote,
-    );
+    let report = target.change::<api::Remove>(out, force, yes)?;
+    let remote = &target.remote;
     let poll = || match remote.call::<api::GetRemovalProgress>(&report.target) {
         // The process of a node exits when the node is removed.
         Err(_) if report.is_local && remote.connection.is_stopped() => Ok(Progress {
@@ -129,15 +126,14 @@ pub fn remove(RemoveFlags { target, force, yes }: RemoveFlags, out: Out<'_>) -> 
         Err(error) if report.is_local => Err(Error::refused(error.to_string())),
         polled => polled,
     };
-    let (name, progress) = (&report.name, &remote.watch(out, poll)?);
+    let name = &report.name;
+    let progress = &remote.watch(out, poll)?;
     let next = match report.target.drive {
         Some(_) => "take it out of the node's --drive flags",
         None => "its process exits, and its data directory cannot be used again",
     };
-    let (what, done) = (
-        format!("the removal of {name}"),
-        format!("{name} was removed: {next}"),
-    );
+    let what = format!("the removal of {name}");
+    let done = format!("{name} was removed: {next}");
     remote.conclude(
         out,
         &Watched {

@@ -75,11 +75,9 @@ pub fn run(
         filter,
         local_only: false,
     };
-    let (mut polled, mut missing, mut left) = (
-        Ok(remote.call::<ReadTrace>(&request)?),
-        Vec::new(),
-        count.unwrap_or(usize::MAX),
-    );
+    let mut polled = Ok(remote.call::<ReadTrace>(&request)?);
+    let mut missing = Vec::new();
+    let mut left = count.unwrap_or(usize::MAX);
     while left > 0 {
         let page = match polled {
             Err(Error::Refused(cause)) => crate::admin::api::TracePage {

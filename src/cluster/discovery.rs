@@ -94,10 +94,8 @@ pub(super) struct NodeState {
 pub(super) fn ask(address: &str, secret: &ClusterSecret) -> io::Result<(Vec<u8>, NodeState)> {
     let socket = dial(address)?.within(EXCHANGE_TIMEOUT);
     let mut connection = Connection::new(socket, tls::discovering_client()?, NodeId::default())?;
-    let (key, nonce) = (
-        connection.peer_key(),
-        engine::io::random_u128().to_le_bytes().to_vec(),
-    );
+    let key = connection.peer_key();
+    let nonce = engine::io::random_u128().to_le_bytes().to_vec();
     let mac = secret
         .mac(RpcKind::Discover, &key, &nonce, address.as_bytes())
         .finalize()
@@ -131,17 +129,12 @@ pub(super) fn answer(
     state: impl FnOnce(String) -> Result<NodeState>,
 ) -> RpcResult<Vec<u8>> {
     let internal = |error: Error| ErrorCode::Internal.with(error.to_string());
-    let (
-        Discover {
-            nonce,
-            address,
-            mac,
-        },
-        key,
-    ) = (
-        Discover::decode(request)?,
-        identity.public_key().map_err(internal)?,
-    );
+    let Discover {
+        nonce,
+        address,
+        mac,
+    } = Discover::decode(request)?;
+    let key = identity.public_key().map_err(internal)?;
     let verified = secret
         .mac(RpcKind::Discover, &key, &nonce, address.as_bytes())
         .verify_slice(&mac);

@@ -200,7 +200,8 @@ pub fn form(
         is_empty: AtomicBool::new(owner.is_none()),
         is_stopped: AtomicBool::new(false),
     });
-    let (listening, mut logged) = (listen(&responder, record.listen_address())?, String::new());
+    let listening = listen(&responder, record.listen_address())?;
+    let mut logged = String::new();
     let formed = loop {
         if is_cancelled() {
             break Ok(false);
@@ -280,7 +281,8 @@ fn readmission_advice(data: &DataDir, record: &NodeRecord, paths: &[PathBuf]) ->
 
 fn listen(responder: &Arc<Responder>, address: SocketAddr) -> Result<std::thread::JoinHandle<()>> {
     let start = || {
-        let (listener, responder) = (TcpListener::bind(address)?, responder.clone());
+        let listener = TcpListener::bind(address)?;
+        let responder = responder.clone();
         listener.set_nonblocking(true)?;
         spawn_thread("discovery", move || responder.listen(&listener))
     };

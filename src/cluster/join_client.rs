@@ -68,7 +68,8 @@ pub fn join(
         },
     )?;
     // The first request is never forced, so that a loss is stated before it happens.
-    let (mut call, mut stated) = (request(&applicant, text)?, None);
+    let mut call = request(&applicant, text)?;
+    let mut stated = None;
     if let Replaces::Member { node, .. } = replaces {
         call.replaces = Some(node.to_owned());
     }
@@ -95,7 +96,8 @@ pub fn join(
                 Replaces::Member { force: true, .. } | Replaces::FormerSelf { force: true, .. },
             ) if !call.force => {
                 note(format_args!("{error}; continuing because of --force"));
-                (stated, call.force) = (Some(error.to_string()), true);
+                stated = Some(error.to_string());
+                call.force = true;
             }
             (Some(ErrorCode::DataLoss), _) => {
                 let advice = "start the nodes that are down and wait for repair, or accept the loss with --force";
@@ -170,13 +172,16 @@ pub fn readmit(
         capacity_bytes,
         ..
     } = &mut applicant.record;
-    (*node_name, *host, *zone, *capacity_bytes) =
-        (own.name, own.host, own.zone, own.capacity_bytes);
+    *node_name = own.name;
+    *host = own.host;
+    *zone = own.zone;
+    *capacity_bytes = own.capacity_bytes;
     finish(applicant, joined)
 }
 
 fn request(applicant: &Applicant<'_>, token: &str) -> Result<Join> {
-    let (token, node) = (token.to_owned(), Some(applicant.record.clone()));
+    let token = token.to_owned();
+    let node = Some(applicant.record.clone());
     Ok(Join {
         token,
         node,
@@ -213,8 +218,10 @@ fn finish(mut applicant: Applicant<'_>, joined: Joined) -> Result<NodeRecord> {
     };
     let members: Vec<Member> = joined.members.into_iter().filter_map(member).collect();
     let record = &mut applicant.record;
-    (record.number, record.lineage) = (joined.number, joined.lineage);
-    (record.cluster_name, record.members) = (joined.cluster_name, NodeRecord::roster(&members));
+    record.number = joined.number;
+    record.lineage = joined.lineage;
+    record.cluster_name = joined.cluster_name;
+    record.members = NodeRecord::roster(&members);
     applicant.finish(
         joined.certificate,
         joined.ca_certificate,

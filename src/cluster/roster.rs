@@ -90,7 +90,8 @@ mod tests {
             (2, MemberState::Removed),
             (2, MemberState::Active),
         ] {
-            let (node_id, public_key) = ([byte; 16].into(), vec![byte]);
+            let node_id = [byte; 16].into();
+            let public_key = vec![byte];
             roster.update(
                 byte.into(),
                 &MemberRecord {

@@ -250,10 +250,8 @@ fn a_peer_without_a_certificate_can_only_request_to_join() {
             purpose: PURPOSE_CONTROL,
             ..Hello::default()
         };
-        let (hello, join) = (
-            encode(RpcKind::Hello, &hello),
-            encode(RpcKind::Join, &Join::default()),
-        );
+        let hello = encode(RpcKind::Hello, &hello);
+        let join = encode(RpcKind::Join, &Join::default());
         assert!(send(&config, &hello).contains("members only"));
         assert!(send(&config, &join).contains("invalid or incomplete token"));
         // A message above the size limit, and a message of another protocol.
@@ -290,7 +288,8 @@ fn a_node_joins_and_connects_to_members() {
             1,
         );
         let pretender = Dialler::new(keys, &founder.record, 0, 3, 1);
-        let (node, address) = (founder.record.node_id(), &address.to_string());
+        let node = founder.record.node_id();
+        let address = &address.to_string();
         let public_key = founder.public_key().unwrap();
         let member = &MemberRecord {
             node_id: node.0.into(),
@@ -424,7 +423,8 @@ fn a_parked_connection_resumes_without_losing_bytes() {
     let keys = ClusterKeys::new(identity, Box::new(|_| Ok(()))).unwrap();
     block_on(async move {
         let listener = Listener::bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        let (address, client) = (listener.local_addr().unwrap(), keys.client());
+        let address = listener.local_addr().unwrap();
+        let client = keys.client();
         let sent: Vec<u8> = (0..100_000).map(|at| (at % 251) as u8).collect();
         let mut received = vec![0; sent.len()];
         let expected = sent.clone();
@@ -468,7 +468,8 @@ fn a_truncated_tls_record_is_an_error_not_a_clean_close() {
     let keys = ClusterKeys::new(identity, Box::new(|_| Ok(()))).unwrap();
     block_on(async move {
         let listener = Listener::bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        let (address, client) = (listener.local_addr().unwrap(), keys.client());
+        let address = listener.local_addr().unwrap();
+        let client = keys.client();
         let near = spawn_thread("near", move || {
             let mut socket = std::net::TcpStream::connect(address).unwrap();
             let mut session = rustls::ClientConnection::new(client, name).unwrap();
@@ -494,7 +495,8 @@ fn a_truncated_tls_record_is_an_error_not_a_clean_close() {
             .await
             .unwrap();
         near.join().unwrap();
-        let (mut received, mut buffer) = (0, vec![0; 100_000]);
+        let mut received = 0;
+        let mut buffer = vec![0; 100_000];
         while received < 40_000 {
             received += far.read(&mut buffer).await.unwrap();
         }

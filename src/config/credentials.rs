@@ -113,10 +113,8 @@ pub(crate) fn read_pair(
     variable: &impl Fn(&str) -> Option<String>,
     [id_name, secret_name]: [&str; 2],
 ) -> Result<Option<Credentials>> {
-    let (id, secret) = (
-        variable_or_file(variable, id_name)?,
-        variable_or_file(variable, secret_name)?,
-    );
+    let id = variable_or_file(variable, id_name)?;
+    let secret = variable_or_file(variable, secret_name)?;
     match (id, secret) {
         (Some(id), Some(secret)) => Credentials::new(&id, secret).map(Some).map_err(|error| {
             Error::usage(

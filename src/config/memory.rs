@@ -35,7 +35,8 @@ impl MemoryPlan {
     /// # Errors
     /// `given` or the machine has too little for this many cores, or `given` is more than the machine has.
     pub fn new(given: Option<u64>, cores: u16, machine: Option<u64>) -> Result<MemoryPlan> {
-        let (cores, machine) = (u64::from(cores), machine.unwrap_or(u64::MAX));
+        let cores = u64::from(cores);
+        let machine = machine.unwrap_or(u64::MAX);
         let least = OVERHEAD_BYTES + METADATA_MIN_BYTES + cores * CoreMemory::MIN_BYTES as u64;
         let total = match given {
             Some(given) if given < least => {

@@ -217,7 +217,8 @@ mod tests {
     #[test]
     fn new_and_existing_directories_become_private() {
         let dir = tempfile::tempdir().unwrap();
-        let (new, old) = (dir.path().join("new"), dir.path().join("old"));
+        let new = dir.path().join("new");
+        let old = dir.path().join("old");
         fs::create_dir(&old).unwrap();
         fs::set_permissions(&old, fs::Permissions::from_mode(0o755)).unwrap();
         for path in [new, old] {

@@ -45,9 +45,8 @@ pub fn request_resync(data_dir: &Path, keeps_history: bool) -> Result<()> {
 
 /// Renames `replaced/` to the first free name of `replaced.1/`, `replaced.2/`, and so on.
 fn archive(data_dir: &Path) -> Result<()> {
-    let (current, name) = (data_dir.join(REPLACED_DIR), |number| {
-        data_dir.join(format!("{REPLACED_DIR}.{number}"))
-    });
+    let current = data_dir.join(REPLACED_DIR);
+    let name = |number| data_dir.join(format!("{REPLACED_DIR}.{number}"));
     match (1..u32::MAX).map(name).find(|path| !path.exists()) {
         Some(free)
             if [METADATA_DIR, LOG_DIR]
@@ -101,10 +100,8 @@ impl DataDir {
 
     /// Moves the log's or the store's directory to `replaced/`. If an earlier step has done that, deletes the newer one.
     pub fn set_aside(&self, name: &str) -> Result<()> {
-        let (current, aside) = (
-            self.path.join(name),
-            self.path.join(REPLACED_DIR).join(name),
-        );
+        let current = self.path.join(name);
+        let aside = self.path.join(REPLACED_DIR).join(name);
         if aside.exists() || !current.exists() {
             return files::remove(&current);
         }
@@ -126,7 +123,8 @@ impl DataDir {
     /// Undoes a resynchronisation that has not ended, and keeps the node from starting until [`DataDir::end_recovery`].
     pub fn begin_recovery(&self) -> Result<()> {
         for name in [METADATA_DIR, LOG_DIR] {
-            let (before, current) = (self.before_resync(name), self.path.join(name));
+            let before = self.before_resync(name);
+            let current = self.path.join(name);
             if before != current {
                 files::remove(&current)?;
                 files::rename(&before, &current)?;

@@ -81,10 +81,8 @@ impl<'a> Applicant<'a> {
         let invalid = |_| {
             Error::failed("the cluster sent an invalid certificate or CA key: try the join again")
         };
-        let (ca, next_ca_key) = (
-            Some(Ca::new(&ca_certificate, ca_key).map_err(invalid)?),
-            None,
-        );
+        let ca = Some(Ca::new(&ca_certificate, ca_key).map_err(invalid)?);
+        let next_ca_key = None;
         let identity = Identity {
             record: self.record,
             ca_certificate,

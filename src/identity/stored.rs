@@ -70,7 +70,8 @@ impl Contents {
 
 /// Replaces the files of an existing identity. After a crash, [`load`] returns the old identity or the new one.
 pub fn save(data_dir: &Path, identity: &Identity) -> Result<()> {
-    let (directory, contents) = (identity_dir(data_dir), Contents::of(identity));
+    let directory = identity_dir(data_dir);
+    let contents = Contents::of(identity);
     files::replace_secret(
         &directory.join(UPDATE),
         &Zeroizing::new(record::encode(UPDATE_RECORD, &contents)),

@@ -338,7 +338,8 @@ fn an_unfinished_join_is_discarded_if_damaged_or_for_another_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let data = DataDir::lock(dir.path()).unwrap();
     let node = |cluster| admitted(&data, cluster).0.record.node;
-    let (first, second) = (node(&clusters[0]), node(&clusters[1]));
+    let first = node(&clusters[0]);
+    let second = node(&clusters[1]);
     assert_ne!(first, second, "I12: another cluster");
     fs::write(joining_dir(dir.path()).join(NODE_KEY), "rubbish").unwrap();
     assert_ne!(second, node(&clusters[1]), "damaged");
@@ -359,10 +360,8 @@ fn an_invalid_join_response_is_not_stored() {
         &["invalid"],
     );
     let (applicant, _) = admitted(&data, &clusters[0]);
-    let (certificate, ca) = (
-        clusters[0].node_certificate.clone(),
-        clusters[0].ca_certificate.clone(),
-    );
+    let certificate = clusters[0].node_certificate.clone();
+    let ca = clusters[0].ca_certificate.clone();
     refused(
         "another node's certificate",
         applicant.finish(certificate, ca, &key(0)),
@@ -378,7 +377,8 @@ fn a_new_advertised_address_is_stored() {
     let mut record = init(&data, &new_node()).unwrap();
     fs::write(identity_dir(dir.path()).join("node.new"), "I14: half").unwrap();
     assert_eq!(load(dir.path()).unwrap().record, record);
-    let (listen, address) = (record.listen_address(), "node.example:1");
+    let listen = record.listen_address();
+    let address = "node.example:1";
     assert_eq!(record.advertised(listen), listen.to_string());
     record.advertise = address.to_owned();
     save(
@@ -436,7 +436,8 @@ fn an_interrupted_update_loads_as_the_new_identity() {
     use raft::state::record::CaPhase;
     let dir = tempfile::tempdir().unwrap();
     init(&DataDir::lock(dir.path()).unwrap(), &new_node()).unwrap();
-    let (old, directory) = (load(dir.path()).unwrap(), identity_dir(dir.path()));
+    let old = load(dir.path()).unwrap();
+    let directory = identity_dir(dir.path());
     let ca = Ca::generate(old.record.cluster_id()).unwrap();
     let new = old
         .after(CaPhase::Trust, &ca)

@@ -37,7 +37,8 @@ pub fn compare<'a>(source: &'a [Version], target: &'a [Version]) -> Comparison<'
             .or_default()
             .push_back(index)
     });
-    let (mut comparison, mut has_copy) = (Comparison::default(), vec![false; source.len()]);
+    let mut comparison = Comparison::default();
+    let mut has_copy = vec![false; source.len()];
     for copy in target {
         let original = unpaired.get_mut(&identity(copy)).and_then(|candidates| {
             // The ETag tells versions of the same second apart, but does not survive every copy.
@@ -77,7 +78,8 @@ mod tests {
     /// Each word is a version: its time, then its ETag, or `-` for a delete marker.
     fn history(text: &str) -> Vec<Version> {
         let version = |word: &str| {
-            let (modified_ms, etag) = (word[..1].parse().unwrap(), word[1..].to_owned());
+            let modified_ms = word[..1].parse().unwrap();
+            let etag = word[1..].to_owned();
             Version {
                 id: word.to_owned(),
                 modified_ms,
@@ -100,7 +102,8 @@ mod tests {
             ("1a 2b", "1x", ["2b", "", ""]),
             ("", "1a", ["", "", "1a"]),
         ] {
-            let (source, target) = (history(source), history(target));
+            let source = history(source);
+            let target = history(target);
             let Comparison {
                 new, gaps, extra, ..
             } = compare(&source, &target);

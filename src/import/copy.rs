@@ -167,15 +167,13 @@ impl Bucket<'_> {
                 .send()?;
             return Ok(id_of(marked.headers()));
         }
-        let (copy, mut notes) = (
-            Copy {
-                bucket: self,
-                key,
-                version,
-                import,
-            },
-            Vec::new(),
-        );
+        let copy = Copy {
+            bucket: self,
+            key,
+            version,
+            import,
+        };
+        let mut notes = Vec::new();
         let parts = split_etag(&version.etag).and_then(|(_, parts)| parts);
         let (original, stored, etag) = match parts.is_some() || version.size > OBJECT_PUT_BYTES_MAX
         {
@@ -206,7 +204,8 @@ impl Bucket<'_> {
 
     /// Returns the key and id of the open uploads that imports have begun, of one key or of all.
     fn uploads(&self, only: Option<&str>) -> Outcome<Vec<Upload>> {
-        let (mut found, mut last) = (Vec::new(), Upload::default());
+        let mut found = Vec::new();
+        let mut last = Upload::default();
         loop {
             let query = [
                 ("uploads", ""),
@@ -418,7 +417,9 @@ impl Copy<'_> {
             one => one.filter(|_| size <= OBJECT_PUT_BYTES_MAX),
         };
         let (upload_id, mut present) = self.open_upload(self.describe(&original, notes)?)?;
-        let (mut offset, mut digests, mut list) = (0, Md5::new(), String::new());
+        let mut offset = 0;
+        let mut digests = Md5::new();
+        let mut list = String::new();
         let total = count.unwrap_or(size.div_ceil(PART_BYTES).max(1) as u32);
         for number in 1..=total {
             let (length, md5) = match present.remove(&number) {
@@ -527,7 +528,8 @@ impl Copy<'_> {
         count: Option<u32>,
         offset: u64,
     ) -> Outcome<(u64, [u8; 16])> {
-        let (text, left) = (number.to_string(), self.version.size.saturating_sub(offset));
+        let text = number.to_string();
+        let left = self.version.size.saturating_sub(offset);
         let put = self.target("PUT", &[("partNumber", &text), ("uploadId", upload_id)]);
         let get = match count {
             _ if left == 0 => return put.send().map(|_| (0, Md5::digest([]).into())),
@@ -539,10 +541,8 @@ impl Copy<'_> {
             )]),
         };
         let response = get.transferring(left.min(OBJECT_PUT_BYTES_MAX)).send()?;
-        let (length, range) = (
-            length_of(response.headers())?,
-            header(response.headers(), "content-range"),
-        );
+        let length = length_of(response.headers())?;
+        let range = header(response.headers(), "content-range");
         if range.map_or(offset > 0, |range| {
             !range.starts_with(&format!("bytes {offset}-"))
         }) {

@@ -343,7 +343,8 @@ impl Bucket<'_> {
         if original.is_marker {
             return Ok(Update::Unchanged);
         }
-        let (source, target) = (&self.importer.source, &self.importer.target);
+        let source = &self.importer.source;
+        let target = &self.importer.target;
         let has_same_parts = original.etag.split('-').nth(1) == copy.etag.split('-').nth(1);
         if original.etag != copy.etag
             && has_same_parts

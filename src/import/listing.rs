@@ -157,7 +157,8 @@ impl<'a> Lister<'a> {
                 .map_err(|_| Failure::Invalid(format!("{text} is not UTF-8"))),
             false => Ok(text),
         };
-        let (mut next, mut is_truncated) = (Vec::new(), None);
+        let mut next = Vec::new();
+        let mut is_truncated = None;
         for element in elements {
             let is_marker = matches!(element, Element::DeleteMarker(_));
             match element {
@@ -259,7 +260,8 @@ struct BucketName {
 
 /// Returns the names of all buckets.
 pub fn buckets(client: &Client) -> Outcome<Vec<String>> {
-    let (mut names, mut token) = (Vec::new(), None);
+    let mut names = Vec::new();
+    let mut token = None;
     loop {
         let query = Vec::from_iter(token.as_deref().map(|token| ("continuation-token", token)));
         let page: BucketList = parse(&client.call("GET", "", "", &query).fetch()?.1)?;

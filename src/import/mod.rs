@@ -103,7 +103,8 @@ impl Importer {
 
 impl Bucket<'_> {
     fn import(&self) -> Outcome<()> {
-        let (Importer { source, target, .. }, mut seen) = (self.importer, BTreeSet::new());
+        let Importer { source, target, .. } = self.importer;
+        let mut seen = BTreeSet::new();
         let keys = Lister::new(source, self.name, self.is_versioned).inspect(|listed| {
             seen.extend(
                 listed

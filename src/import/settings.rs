@@ -63,7 +63,8 @@ impl Bucket<'_> {
 
     /// Creates the bucket, with the settings that its versions need.
     pub(super) fn prepare(&mut self) -> Outcome<()> {
-        let (source, target) = (&self.importer.source, &self.importer.target);
+        let source = &self.importer.source;
+        let target = &self.importer.target;
         let versioning = self.setting(source, ("versioning", "<Status>"))?;
         if versioning
             .as_ref()
@@ -81,7 +82,8 @@ impl Bucket<'_> {
             .transpose()?
             .and_then(|it| it.status);
         let lock = self.setting(source, ("object-lock", "<ObjectLockEnabled>"))?;
-        (self.is_versioned, self.has_lock) = (status.is_some(), lock.is_some());
+        self.is_versioned = status.is_some();
+        self.has_lock = lock.is_some();
         match target.call("PUT", self.name, "", &[]).fetch() {
             Err(failure) if !failure.is("BucketAlreadyOwnedByYou") => return Err(failure),
             _ => {}
@@ -155,7 +157,8 @@ impl Bucket<'_> {
 
     /// Copies one setting. Returns the reason if it is left out.
     fn copy_setting(&self, setting @ (name, _): (&str, &str)) -> Outcome<Option<&'static str>> {
-        let (source, target) = (&self.importer.source, &self.importer.target);
+        let source = &self.importer.source;
+        let target = &self.importer.target;
         match self.setting(source, setting)? {
             Some(_) if name == "acl" => {
                 Ok(Some("it has grants to groups; replace them with a policy"))

@@ -41,7 +41,8 @@ impl Roots {
 
     /// Returns the secret of the root credential that all members have; `None` if this node lacks it.
     pub async fn agreed(&self) -> raft::Result<Option<Secret>> {
-        let (signing, table) = (self.group.signing().await?, self.table());
+        let signing = self.group.signing().await?;
+        let table = self.table();
         let is_agreed = |(id, secret): &(&str, &Secret)| {
             signing.as_ref().is_none_or(|signing| {
                 signing.credential == fingerprint(&self.cluster, id, secret.expose())
@@ -92,7 +93,8 @@ impl Job for KeySecrets {
     const NAME: &'static str = "key-secrets";
 
     async fn step(&mut self, _: &Arc<JobProgress>) -> Result<Next, JobError> {
-        let (version, members) = (self.metadata.keys().version(), self.metadata.members());
+        let version = self.metadata.keys().version();
+        let members = self.metadata.members();
         if self
             .idle_at
             .as_ref()
@@ -100,8 +102,9 @@ impl Job for KeySecrets {
         {
             return Ok(Next::Idle);
         }
-        let (keys, table, mut unusable) =
-            (self.metadata.keys().all(), self.roots.table(), Vec::new());
+        let keys = self.metadata.keys().all();
+        let table = self.roots.table();
+        let mut unusable = Vec::new();
         let agreed = if keys.is_empty() {
             None
         } else {

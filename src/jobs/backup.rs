@@ -191,7 +191,8 @@ impl Job for Backup {
         let Context {
             metadata, bytes, ..
         } = &self.context;
-        let (settings, interval) = (metadata.settings(), metadata.settings().backup_interval());
+        let settings = metadata.settings();
+        let interval = metadata.settings().backup_interval();
         let is_outdated = self.is_outdated();
         let is_recent = |ms: Option<u64>| {
             !is_outdated
@@ -218,10 +219,13 @@ impl Job for Backup {
         if is_recent(self.latest_ms) || metadata.read_barrier().await.is_err() {
             return Ok(Next::Idle);
         }
-        let (_busy, backup) = (progress.busy(), describe(&self.node));
-        let (taken_ms, moves) = (backup.taken_ms, metadata.census().versions().moves);
+        let _busy = progress.busy();
+        let backup = describe(&self.node);
+        let taken_ms = backup.taken_ms;
+        let moves = metadata.census().versions().moves;
         progress.add(BlobCount::one(self.write(drives, backup).await?));
-        (self.latest_ms, self.moves) = (Some(taken_ms), moves);
+        self.latest_ms = Some(taken_ms);
+        self.moves = moves;
         Ok(Next::Idle)
     }
 }

@@ -77,10 +77,8 @@ impl IdentityUpkeep {
         let Context {
             metadata, cluster, ..
         } = &self.context;
-        let (request, members) = (
-            encode(RpcKind::GetCaKey, &state.certificate),
-            metadata.members(),
-        );
+        let request = encode(RpcKind::GetCaKey, &state.certificate);
+        let members = metadata.members();
         for member in members
             .iter()
             .filter(|it| it.number != cluster.number() && cluster.is_reachable(it.number))
@@ -110,10 +108,8 @@ impl Job for IdentityUpkeep {
     const NAME: &'static str = "identity";
 
     async fn step(&mut self, _: &Arc<JobProgress>) -> Result<Next, JobError> {
-        let (metadata, own) = (
-            &self.context.metadata,
-            u32::from(self.context.cluster.number()),
-        );
+        let metadata = &self.context.metadata;
+        let own = u32::from(self.context.cluster.number());
         let members = NodeRecord::roster(metadata.members().iter());
         if members != self.keys.identity().record.members {
             let record = |old: &Identity| NodeRecord {

@@ -67,7 +67,9 @@ impl DriveState {
             self.drive.unmarked().await?
         };
         let (orphans, others): (Vec<_>, Vec<_>) = unmarked.into_iter().partition(is_orphan);
-        let (drive, missing, blobs) = (self.drive.id(), findings.missing, orphans.len() as u64);
+        let drive = self.drive.id();
+        let missing = findings.missing;
+        let blobs = orphans.len() as u64;
         self.drive.delete_orphans(orphans).await?;
         progress.add(BlobCount { blobs, bytes: 0 });
         self.withholds_space = self
@@ -247,10 +249,8 @@ async fn mark_entries(
     findings: &mut Findings,
 ) -> Result<Vec<UnconfirmedShard>, JobError> {
     let shard_of = |entry: &'_ IndexEntry| {
-        let (index, blob) = (
-            entry.group.drives.iter().position(|it| *it == drive.id())?,
-            entry.blob(),
-        );
+        let index = entry.group.drives.iter().position(|it| *it == drive.id())?;
+        let blob = entry.blob();
         // A blob of a few blocks leaves some shards empty.
         let is_stored = Layout {
             profile: blob.profile,

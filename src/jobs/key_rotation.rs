@@ -52,7 +52,8 @@ impl KeyRotation {
         let Some(record) = record.filter(|record| before != Some(*record)) else {
             return;
         };
-        (self.scan, self.pending) = (None, 0);
+        self.scan = None;
+        self.pending = 0;
         if before.is_none_or(|before| before.master != record.master)
             && self.keys.get(record.master).is_none()
         {
@@ -79,7 +80,8 @@ impl KeyRotation {
     ) {
         let start = |(row, mut blob): ReferencedBlob| {
             s3::request::encryption::rewrap(&self.keys, master, &mut blob);
-            let (metadata, size) = (self.context.metadata.clone(), blob.size);
+            let metadata = self.context.metadata.clone();
+            let size = blob.size;
             spawn(async move {
                 let (Some(name), Some(key)) = (
                     object_name(&row),
@@ -94,7 +96,8 @@ impl KeyRotation {
                     data_id: blob.data_id,
                     key: *key,
                 };
-                let (bucket, key) = (name.bucket().to_owned(), name.key().to_owned());
+                let bucket = name.bucket().to_owned();
+                let key = name.key().to_owned();
                 let change = CommandKind::RewrapKeys(Box::new(RewrapKeys {
                     bucket,
                     key,
@@ -123,10 +126,8 @@ impl Job for KeyRotation {
     const NAME: &'static str = "key-rotation";
 
     async fn step(&mut self, progress: &Arc<JobProgress>) -> Result<Next, JobError> {
-        let (metadata, record) = (
-            self.context.metadata.clone(),
-            self.context.metadata.encryption(),
-        );
+        let metadata = self.context.metadata.clone();
+        let record = self.context.metadata.encryption();
         self.observe(record);
         let held = self.keys.fingerprints().collect();
         self.context.registry.publish_keys(KeyStats {
@@ -139,7 +140,8 @@ impl Job for KeyRotation {
             retiring: Some(old),
         }) = record.filter(|_| self.group.is_leader())
         else {
-            (self.scan, self.pending) = (None, 0);
+            self.scan = None;
+            self.pending = 0;
             return Ok(Next::Idle);
         };
         let (start, found) = self.scan.clone().unzip();

@@ -95,7 +95,8 @@ fn backoff(failures: u32, longest: Duration) -> Duration {
 pub fn start<J: Job>(registry: &StatsRegistry, mut job: J) {
     let progress = registry.job(J::NAME);
     spawn(async move {
-        let (mut failures, mut busy) = (0, None);
+        let mut failures = 0;
+        let mut busy = None;
         loop {
             let next = job.step(&progress).await;
             if matches!(next, Ok(Next::Idle)) {

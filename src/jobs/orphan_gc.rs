@@ -26,7 +26,8 @@ impl Context {
         ids: impl Iterator<Item = DataId>,
     ) -> Result<BTreeSet<DataId>, JobError> {
         let incarnations = self.metadata.incarnations().await?;
-        let (mut ended, mut by_node) = (BTreeSet::new(), BTreeMap::<u16, Vec<DataId>>::new());
+        let mut ended = BTreeSet::new();
+        let mut by_node = BTreeMap::<u16, Vec<DataId>>::new();
         for id in ids {
             match Origin::of(id.0)
                 .filter(|(origin, _)| incarnations.get(&origin.node) == Some(&origin.incarnation))
@@ -87,9 +88,11 @@ impl Job for OrphanGc {
                 Next::Idle
             });
         }
-        let (context, arrivals) = (&self.context, &self.context.bytes.node_drives().arrivals);
+        let context = &self.context;
+        let arrivals = &self.context.bytes.node_drives().arrivals;
         let shards = arrivals.older_than(ORPHAN_GC_INTERVAL);
-        (self.checked, self.is_waiting) = (now(), !shards.is_empty());
+        self.checked = now();
+        self.is_waiting = !shards.is_empty();
         if shards.is_empty() {
             return Ok(Next::Idle);
         }

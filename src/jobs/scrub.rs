@@ -83,17 +83,16 @@ fn is_requested(record: &ScrubRecord) -> bool {
 }
 
 fn begin_pass(record: &mut ScrubRecord) {
-    (record.cursor, record.started_ms, record.current) =
-        (Vec::new(), unix_ms(), ScrubFindings::default());
+    record.cursor = Vec::new();
+    record.started_ms = unix_ms();
+    record.current = ScrubFindings::default();
     record.drive_cursors.clear();
 }
 
 /// Follows the operator's requests. Returns the partition up to which the pass is due (exclusive).
 fn schedule(record: &mut ScrubRecord, settings: &SettingsRecord) -> Partition {
-    let (interval_ms, partitions) = (
-        settings.scrub_interval().as_millis(),
-        u128::from(PARTITIONS),
-    );
+    let interval_ms = settings.scrub_interval().as_millis();
+    let partitions = u128::from(PARTITIONS);
     if record.started_request < settings.scrub_request {
         begin_pass(record);
         record.started_request = settings.scrub_request;
@@ -144,7 +143,8 @@ impl Scrub {
             registry,
             ..
         } = &self.context;
-        let (settings, redundancy) = (metadata.settings(), registry.redundancy());
+        let settings = metadata.settings();
+        let redundancy = registry.redundancy();
         let own = redundancy
             .drives
             .iter()
@@ -335,7 +335,8 @@ impl Scrub {
             } = record.current;
             tracing::info!(shards, bytes, damaged, skipped, "scrub finished");
             engine::reach!("scrub-finished");
-            (record.last, record.last_finished_ms) = (record.current, unix_ms());
+            record.last = record.current;
+            record.last_finished_ms = unix_ms();
             record.finished_request = record.started_request;
             begin_pass(record);
             self.passes.clear();
@@ -352,8 +353,10 @@ impl Scrub {
 }
 
 fn add(sum: &mut ScrubFindings, more: ScrubFindings) {
-    (sum.shards, sum.bytes) = (sum.shards + more.shards, sum.bytes + more.bytes);
-    (sum.damaged, sum.skipped) = (sum.damaged + more.damaged, sum.skipped + more.skipped);
+    sum.shards += more.shards;
+    sum.bytes += more.bytes;
+    sum.damaged += more.damaged;
+    sum.skipped += more.skipped;
 }
 
 /// Reads the shards of one drive.
@@ -517,7 +520,8 @@ mod tests {
     #[test]
     fn a_pass_that_has_no_start_or_one_in_the_future_starts_now() {
         for started_ms in [0, unix_ms() + 9000 * HOUR_MS] {
-            let (mut record, before) = (at(0, started_ms), unix_ms());
+            let mut record = at(0, started_ms);
+            let before = unix_ms();
             assert_eq!(schedule(&mut record, &hourly()), 0);
             assert!((before..=unix_ms()).contains(&record.started_ms));
         }
@@ -525,13 +529,11 @@ mod tests {
 
     #[test]
     fn each_request_starts_one_whole_pass_and_a_cancelled_one_goes_on_slowly() {
-        let (mut record, mut settings) = (
-            at(500, unix_ms()),
-            SettingsRecord {
-                scrub_request: 1,
-                ..hourly()
-            },
-        );
+        let mut record = at(500, unix_ms());
+        let mut settings = SettingsRecord {
+            scrub_request: 1,
+            ..hourly()
+        };
         assert_eq!(schedule(&mut record, &settings), PARTITIONS);
         assert!(record.cursor.is_empty() && record.current.shards == 0);
         record.cursor = key::index_of_partition(900);
@@ -547,7 +549,8 @@ mod tests {
             (schedule(&mut record, &settings), is_requested(&record)),
             (900, false)
         );
-        (settings.scrub_request, settings.is_scrub_cancelled) = (2, false);
+        settings.scrub_request = 2;
+        settings.is_scrub_cancelled = false;
         assert_eq!(
             (schedule(&mut record, &settings), record.cursor.len()),
             (PARTITIONS, 0)

@@ -42,11 +42,9 @@ impl Assessor {
             .filter(|(of, _)| of == topology)
             .map(|(_, known)| known)
             .unwrap_or_default();
-        let (healthy, mut redundancy, mut groups) = (
-            Topology::healthy(topology.layout.clone()),
-            Redundancy::default(),
-            0,
-        );
+        let healthy = Topology::healthy(topology.layout.clone());
+        let mut redundancy = Redundancy::default();
+        let mut groups = 0;
         let add = |group: Group, count| {
             let assessment = known.get(&group).copied().unwrap_or_else(|| {
                 *known

@@ -36,7 +36,8 @@ impl Job for Scripted {
 
 #[test]
 fn a_job_goes_on_after_errors_which_are_counted_and_is_busy_until_it_is_idle() {
-    let (registry, steps) = (StatsRegistry::new(1), Rc::<RefCell<Vec<_>>>::default());
+    let registry = StatsRegistry::new(1);
+    let steps = Rc::<RefCell<Vec<_>>>::default();
     let ran = block_on(async {
         start(
             &registry,
@@ -53,7 +54,8 @@ fn a_job_goes_on_after_errors_which_are_counted_and_is_busy_until_it_is_idle() {
         timeout(Duration::from_secs(60), five_steps).await.is_ok()
     });
     assert!(ran.unwrap());
-    let (steps, stats) = (steps.take(), registry.job(Scripted::NAME).stats());
+    let steps = steps.take();
+    let stats = registry.job(Scripted::NAME).stats();
     assert_eq!(
         steps[..5]
             .iter()

@@ -121,7 +121,8 @@ impl Job for Upkeep {
     const NAME: &'static str = "upkeep";
 
     async fn step(&mut self, _: &Arc<JobProgress>) -> Result<Next, JobError> {
-        let (metadata, mut commands) = (self.context.metadata.clone(), Vec::new());
+        let metadata = self.context.metadata.clone();
+        let mut commands = Vec::new();
         let members = metadata.members();
         for member in members.iter().filter(|member| member.record.is_counted()) {
             for drive in &member.record.drives {

@@ -53,16 +53,16 @@ impl Job for BucketUsage {
     const NAME: &'static str = "usage";
 
     async fn step(&mut self, progress: &Arc<JobProgress>) -> Result<Next, JobError> {
-        let (
-            Context {
-                metadata, registry, ..
-            },
-            began,
-        ) = (&self.context, now());
+        let Context {
+            metadata, registry, ..
+        } = &self.context;
+        let began = now();
         if began < self.due || metadata.generation() < TENANCY_GENERATION {
             return Ok(Next::Idle);
         }
-        let (mut shown, mut uncounted, mut after) = (Vec::new(), Vec::new(), String::new());
+        let mut shown = Vec::new();
+        let mut uncounted = Vec::new();
+        let mut after = String::new();
         loop {
             let page = metadata.bucket_states(&after).await?;
             let Some(last) = page.last() else { break };
@@ -81,10 +81,8 @@ impl Job for BucketUsage {
         self.due = now() + INTERVAL.max(began.elapsed() * PAUSE_FACTOR);
         for bucket in uncounted.into_iter().filter(|_| self.group.is_leader()) {
             engine::reach!("bucket-counted");
-            let (_busy, initial) = (
-                progress.busy(),
-                Some(metadata.initial_usage(&bucket).await?),
-            );
+            let _busy = progress.busy();
+            let initial = Some(metadata.initial_usage(&bucket).await?);
             metadata
                 .commit(CommandKind::ChangeUsage(ChangeUsage {
                     bucket,

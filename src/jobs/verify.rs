@@ -77,7 +77,8 @@ impl Context {
             if self.metadata.commit(change_blob(&row, old, new)).await? != Outcome::Done {
                 continue;
             }
-            let (object, drive) = (object_of(&row), shard.drive);
+            let object = object_of(&row);
+            let drive = shard.drive;
             engine::reach!("damaged-blob-found", is_damaged);
             match verdict {
                 Verdict::Damaged(error) => {
@@ -107,7 +108,8 @@ impl Context {
         let mut results = Vec::with_capacity(shards.len());
         for some in shards.chunks(VERIFY_CONCURRENCY) {
             let start = |shard: &UnconfirmedShard| {
-                let (context, shard) = (self.clone(), *shard);
+                let context = self.clone();
+                let shard = *shard;
                 spawn(async move { context.verify(shard).await })
             };
             for task in some.iter().map(start).collect::<Vec<_>>() {

@@ -45,7 +45,8 @@ where
             );
             evicted.notify();
         }
-        let (held, evicted) = (Rc::new(()), Rc::new(Event::new()));
+        let held = Rc::new(());
+        let evicted = Rc::new(Event::new());
         slots.push_back((Rc::downgrade(&held), evicted.clone()));
         let connection = serve(stream, HandshakeSlot { _held: held });
         drop(spawn_urgent(future::or(connection, async move {

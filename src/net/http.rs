@@ -160,7 +160,8 @@ pub enum Signing<'a> {
 impl Signer {
     /// Creates a signer. `token` is the session token of temporary credentials.
     pub fn new(pair: &Credentials, token: Option<&str>, region: &str) -> Signer {
-        let (id, secret) = (pair.access_key_id.as_str(), pair.secret_access_key.as_str());
+        let id = pair.access_key_id.as_str();
+        let secret = pair.secret_access_key.as_str();
         let credentials = aws_credential_types::Credentials::new(
             id,
             secret,
@@ -195,17 +196,15 @@ impl Signer {
                 ("s3", SignableBody::UnsignedPayload)
             }
             Signing::S3Url(lifetime) => {
-                (settings.signature_location, settings.expires_in) =
-                    (SignatureLocation::QueryParams, Some(lifetime));
+                settings.signature_location = SignatureLocation::QueryParams;
+                settings.expires_in = Some(lifetime);
                 ("s3", SignableBody::UnsignedPayload)
             }
             Signing::Service(name, body) => (name, SignableBody::Bytes(body)),
         };
         let failed = |error: &dyn std::fmt::Display| format!("cannot sign the request: {error}");
-        let (identity, time) = (
-            self.credentials.clone().into(),
-            UNIX_EPOCH + Duration::from_millis(engine::io::unix_ms()),
-        );
+        let identity = self.credentials.clone().into();
+        let time = UNIX_EPOCH + Duration::from_millis(engine::io::unix_ms());
         let params = SigningParams::builder()
             .identity(&identity)
             .region(&self.region)

@@ -279,7 +279,8 @@ fn is_listened_on(port: u16) -> bool {
             Err(error) => error.kind() != ErrorKind::NotFound,
             Ok(table) => table.lines().skip(1).any(|line| {
                 let mut fields = line.split_whitespace().skip(1);
-                let (local, state) = (fields.next(), fields.nth(1));
+                let local = fields.next();
+                let state = fields.nth(1);
                 let local_port = local
                     .and_then(|local| local.rsplit_once(':'))
                     .map(|(_, port)| port);

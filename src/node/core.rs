@@ -98,11 +98,9 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
         &bytes,
         metadata.nonce(),
     );
-    let (pool, limiter, default_rate) = (
-        peer_pool.clone(),
-        shared.repair_limiter.clone(),
-        shared.default_repair_rate,
-    );
+    let pool = peer_pool.clone();
+    let limiter = shared.repair_limiter.clone();
+    let default_rate = shared.default_repair_rate;
     metadata.watch_members(move |members, settings| {
         pool.update_members(members, settings);
         if core == 0 {
@@ -113,7 +111,8 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
             });
         }
     });
-    let (cluster, registry) = (peer_pool.cluster.clone(), shared.plan.registry.clone());
+    let cluster = peer_pool.cluster.clone();
+    let registry = shared.plan.registry.clone();
     let context = Context {
         metadata: metadata.clone(),
         bytes: bytes.clone(),
@@ -208,7 +207,8 @@ async fn close(shared: &NodeContext, bytes: &ByteStore, group: Option<raft::Node
             )));
         }
     };
-    let (mut closed, deadline) = (pin!(closed), io::now() + CLOSE_TIMEOUT);
+    let mut closed = pin!(closed);
+    let deadline = io::now() + CLOSE_TIMEOUT;
     while timeout(CLOSE_CHECK_INTERVAL, &mut closed).await.is_err() {
         if io::now() > deadline || shared.drives.system.is_hung() {
             fatal::exit(&Error::failed(
@@ -220,7 +220,8 @@ async fn close(shared: &NodeContext, bytes: &ByteStore, group: Option<raft::Node
 
 /// Starts the jobs that need no Raft node. Those that run once per node go to the last core, since core 0 runs Raft.
 fn start_jobs(shared: &NodeContext, context: &Context) {
-    let (registry, bytes) = (&context.registry, context.bytes.clone());
+    let registry = &context.registry;
+    let bytes = context.bytes.clone();
     context.metadata.start_reclaim(Box::new(move |records| {
         Box::pin(reclaim(bytes.clone(), records))
     }));
@@ -248,10 +249,12 @@ async fn start_raft(
     context: &Context,
     peer_pool: &Rc<PeerPool>,
 ) -> raft::Result<raft::Node> {
-    let (metadata, assessor) = (&context.metadata, Assessor::new(context.metadata.clone()));
+    let metadata = &context.metadata;
+    let assessor = Assessor::new(context.metadata.clone());
     let starting = init.open(check_no_blobs(shared), peer_pool.peers()).await?;
     peer_pool.set_raft_handler(starting.rpc_handler());
-    let (plan, ca) = (&shared.plan, Rc::<RefCell<_>>::default());
+    let plan = &shared.plan;
+    let ca = Rc::<RefCell<_>>::default();
     let roots = Roots {
         credentials: plan.credentials.clone(),
         cluster: plan.identity.record.cluster.clone(),
@@ -284,10 +287,8 @@ async fn start_raft(
         &plan.config.settings.region,
         shared.has_wrong_credential.clone(),
     );
-    let (record, keys) = (
-        plan.identity.record.clone(),
-        plan.identity.cluster_tls.clone(),
-    );
+    let record = plan.identity.record.clone();
+    let keys = plan.identity.cluster_tls.clone();
     let server = Server {
         record,
         cores: plan.registry.cores(),
@@ -326,7 +327,8 @@ async fn start_raft(
     jobs::start(&plan.registry, Survey::new(context.clone(), assessor));
     jobs::start(&plan.registry, drive_keeper);
     start_group_jobs(plan, context, roots);
-    let (group, dialler) = (node.clone(), peer_pool.dialler());
+    let group = node.clone();
+    let dialler = peer_pool.dialler();
     jobs::start(
         &plan.registry,
         IdentityUpkeep {
@@ -342,12 +344,10 @@ async fn start_raft(
 
 /// Starts the jobs of core 0 that need only the Raft node.
 fn start_group_jobs(plan: &Plan, context: &Context, roots: Roots) {
-    let (
-        Context {
-            metadata, registry, ..
-        },
-        node,
-    ) = (context, roots.group.clone());
+    let Context {
+        metadata, registry, ..
+    } = context;
+    let node = roots.group.clone();
     jobs::start(registry, Upkeep::new(context.clone(), node.clone()));
     jobs::start(
         registry,
@@ -417,11 +417,9 @@ fn open_s3(
         .iter()
         .map(|address| bind("S3", *address))
         .collect();
-    let (tls, logger, registry) = (
-        plan.s3_tls.clone(),
-        plan.logger.clone(),
-        plan.registry.clone(),
-    );
+    let tls = plan.s3_tls.clone();
+    let logger = plan.logger.clone();
+    let registry = plan.registry.clone();
     let tracer = shared.tracer.clone();
     let log = move |request: &RequestRecord<'_>| {
         stats::log_request(logger.as_ref(), request);

@@ -54,7 +54,8 @@ pub(super) fn open(
     cores: u16,
     rows: &impl Reader,
 ) -> Result<OpenDrives> {
-    let (record, system) = (&plan.identity.record, DiskSpace::new(data.path()));
+    let record = &plan.identity.record;
+    let system = DiskSpace::new(data.path());
     let members = read::members(rows)
         .map_err(|error| Error::refused(format!("cannot read the members: {error}")))?;
     let own = members
@@ -66,7 +67,8 @@ pub(super) fn open(
         .filter(|it| it.state() == DriveState::Removed)
         .map(|it| it.number)
         .collect();
-    let (paths, replaces) = (&plan.config.drives[..], &plan.config.replaces_drives[..]);
+    let paths = &plan.config.drives[..];
+    let replaces = &plan.config.replaces_drives[..];
     let drives = data.open_drives(Request {
         node: &record.node,
         cores,

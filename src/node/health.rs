@@ -327,7 +327,8 @@ impl HealthCheck {
     }
 
     fn log_clock_jump(&mut self) {
-        let (wall_ms, at) = (unix_ms(), now());
+        let wall_ms = unix_ms();
+        let at = now();
         let Some((before_ms, before)) = self.logged.clock.replace((wall_ms, at)) else {
             return;
         };

@@ -154,7 +154,8 @@ impl NodeContext {
     /// # Errors
     /// The store can't be read, or no thread can be started.
     pub fn assemble<K: Kv>(plan: Plan, group: GroupConfig, kv: Arc<K>) -> Result<Arc<NodeContext>> {
-        let (cores, drives) = (group.cores, group.drives.clone());
+        let cores = group.cores;
+        let drives = group.drives.clone();
         let (raft_init, metadata) =
             raft::assemble(group, kv).map_err(|error| Error::refused(error.to_string()))?;
         let (opener, group_started) = latch::latch();
@@ -339,7 +340,8 @@ pub fn run(startup: Startup) -> Result<()> {
 
     let closed = watch_exit(cores, shared.drives.clone())?;
     let run_core = move |core| {
-        let (shared, closed) = (shared.clone(), closed.clone());
+        let shared = shared.clone();
+        let closed = closed.clone();
         async move {
             core::run(core, shared).await;
             let _ = closed.send(());

@@ -245,10 +245,8 @@ impl<'a> Recovery<'a> {
             return Err(self.needs_backup("it has no identity"));
         }
         self.node_id()?;
-        let (log, id) = (
-            log_at(&self.data.before_resync(LOG_DIR)),
-            self.node.number().into(),
-        );
+        let log = log_at(&self.data.before_resync(LOG_DIR));
+        let id = self.node.number().into();
         let store = open_store(&self.data.before_resync(METADATA_DIR), Default::default())?;
         let tail = match &store {
             Ok(kv) => offline_work(offline::read_tail(&log, kv, id))?,
@@ -401,7 +399,8 @@ impl<'a> Recovery<'a> {
 
     /// Carries the recovery out, and returns the summary of the result. After a crash, plan and run it again.
     pub fn run(self) -> Result<Summary> {
-        let (data, store) = (self.data, self.data.path().join(METADATA_DIR));
+        let data = self.data;
+        let store = self.data.path().join(METADATA_DIR);
         data.begin_recovery()?;
         let record = NodeRecord {
             lineage: random_u64().max(1),
@@ -424,10 +423,8 @@ impl<'a> Recovery<'a> {
             Source::Local { .. } => offline_work(self.tail.apply(&kv))?,
         }
         kv.persist().map_err(failed)?;
-        let (identity, members) = (
-            identity::load(data.path())?,
-            Summary::of(&kv.snapshot())?.members,
-        );
+        let identity = identity::load(data.path())?;
+        let members = Summary::of(&kv.snapshot())?.members;
         let mut survivor = members.into_iter().find(|member| member.number == identity.record.number()).ok_or_else(|| {
             Error::refused("this node was removed, or its metadata is older than its join: recover on another member")
         })?;

@@ -94,7 +94,8 @@ pub fn prepare(
             .transpose()?,
     };
     let keys = Arc::new(master_keys::load(&config.keys, &record.cluster)?);
-    let (public_key, data_dir) = (identity.public_key()?, data.path().to_owned());
+    let public_key = identity.public_key()?;
+    let data_dir = data.path().to_owned();
     let cluster_tls = ClusterKeys::new(
         identity,
         Box::new(move |identity| identity::save(&data_dir, identity)),

@@ -175,7 +175,8 @@ pub fn log_damage(store: &Store) {
 /// Writes the access log line for a finished request, and one for each object that a DeleteObjects lists.
 pub fn log_request(logger: Option<&Logger>, request: &RequestRecord<'_>) {
     let Some(logger) = logger else { return };
-    let (head, name) = (request.head, request.principal.name());
+    let head = request.head;
+    let name = request.principal.name();
     let session = name
         .zip(request.principal.session())
         .map(|(name, it)| format!("{name}/{}/{}", it.name, it.caller));

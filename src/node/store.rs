@@ -22,11 +22,10 @@ pub fn open(
     keys: &Arc<ClusterKeys>,
     memory: StoreMemory,
 ) -> Result<(FjallKv, bool)> {
-    let (mut resyncs, record) = (data.prepare_resync()?, keys.identity().record.clone());
-    let (path, may_resync) = (
-        data.path().join(METADATA_DIR),
-        record.has_peers() && data.has_started(),
-    );
+    let mut resyncs = data.prepare_resync()?;
+    let record = keys.identity().record.clone();
+    let path = data.path().join(METADATA_DIR);
+    let may_resync = record.has_peers() && data.has_started();
     let mut opened = open_store(&path, memory)?;
     if let Some(kv) = opened.as_ref().ok().filter(|_| may_resync) {
         let tail = offline_work(offline::read_tail(
@@ -51,7 +50,8 @@ pub fn open(
             path.display()
         ))
     })?;
-    let (data_dir, keys) = (data.path().to_owned(), keys.clone());
+    let data_dir = data.path().to_owned();
+    let keys = keys.clone();
     // A single node goes on, because it can still serve the other rows.
     let on_damage = move |damage: &raft::Error| {
         if keys.identity().record.has_peers() {

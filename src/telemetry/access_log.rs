@@ -603,7 +603,9 @@ mod tests {
         }
         let line = text(&entry);
         // Fields are separated by spaces outside quotes.
-        let (mut quoted, mut escaped, mut words) = (false, false, 1);
+        let mut quoted = false;
+        let mut escaped = false;
+        let mut words = 1;
         for character in line.trim_end().chars() {
             words += usize::from(character == ' ' && !quoted);
             quoted ^= character == '"' && !escaped;

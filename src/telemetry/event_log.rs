@@ -191,7 +191,8 @@ impl RateLimiter {
     /// Returns the number of lines suppressed since the last written line, or `None` to suppress this line too.
     fn admit(&mut self, (lines, period): (u32, Duration), now: Instant) -> Option<u64> {
         if now >= self.period_ends {
-            (self.period_ends, self.written) = (now + period, 0);
+            self.period_ends = now + period;
+            self.written = 0;
         }
         if self.written >= lines {
             self.suppressed += 1;
@@ -248,7 +249,8 @@ impl<S: Subscriber> Layer<S> for &'static EventLog {
         }
         let bridged = event.normalized_metadata();
         let metadata = bridged.as_ref().unwrap_or(event.metadata());
-        let (level, target) = (*metadata.level(), metadata.target());
+        let level = *metadata.level();
+        let target = metadata.target();
         let limit = match level {
             Level::DEBUG | Level::TRACE => DEBUG_LIMIT,
             Level::WARN if !OWN_CRATES.iter().any(|name| target.starts_with(name)) => LIBRARY_LIMIT,
@@ -269,7 +271,8 @@ impl<S: Subscriber> Layer<S> for &'static EventLog {
                 .admit(limit, now())
         };
         let Some(suppressed) = admitted else { return };
-        let (mut message, mut fields) = (String::new(), Map::new());
+        let mut message = String::new();
+        let mut fields = Map::new();
         event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
             let mut value = format!("{value:?}");
             value.truncate(value.floor_char_boundary(FIELD_BYTES));

@@ -239,7 +239,8 @@ mod tests {
 
     #[test]
     fn a_request_must_meet_every_given_condition() {
-        let (photos, second) = ("photos".to_owned(), Duration::from_secs(1));
+        let photos = "photos".to_owned();
+        let second = Duration::from_secs(1);
         assert!(Filter::default().matches(None, 200, Duration::ZERO));
         let filter = Filter {
             buckets: vec![photos.clone()],

@@ -229,10 +229,8 @@ fn level_of(principal: &Principal) -> Option<Level> {
 
 /// Converts a request's head to the form that the verifier reads.
 fn to_head(request: &Parts) -> ApiResult<RequestHead> {
-    let (mut text, mut head) = (
-        format!("{} {} HTTP/1.1\r\n", request.method, request.uri).into_bytes(),
-        RequestHead::new(),
-    );
+    let mut text = format!("{} {} HTTP/1.1\r\n", request.method, request.uri).into_bytes();
+    let mut head = RequestHead::new();
     for (name, value) in &request.headers {
         text.extend([name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"].concat());
     }

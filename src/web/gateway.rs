@@ -79,14 +79,12 @@ impl Gateway {
             ))
         };
         let verifier = admin.roots.credentials.clone().map(verifier);
-        let (backend, calls) = (
-            Rc::new(Backend {
-                admin,
-                verifier,
-                has_wrong_credential,
-            }),
-            self.calls.1.clone(),
-        );
+        let backend = Rc::new(Backend {
+            admin,
+            verifier,
+            has_wrong_credential,
+        });
+        let calls = self.calls.1.clone();
         spawn_urgent(async move {
             while let Ok(call) = calls.recv_async().await {
                 spawn_urgent(call(backend.clone()));

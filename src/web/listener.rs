@@ -96,15 +96,13 @@ async fn accept(
                 continue;
             }
         };
-        let (client, tls, router) = (
-            Client {
-                address,
-                is_tls: false,
-                key: Arc::default(),
-            },
-            tls.clone(),
-            router.clone(),
-        );
+        let client = Client {
+            address,
+            is_tls: false,
+            key: Arc::default(),
+        };
+        let tls = tls.clone();
+        let router = router.clone();
         let known = client.clone();
         let task = tokio::spawn(async move {
             // An I/O error or a timeout affects only this client.
@@ -208,7 +206,8 @@ mod tests {
     /// Regression: a restricted key could open connections until the administrator's uploads were cut off.
     #[test]
     fn a_key_with_many_connections_displaces_only_its_own() {
-        let (root, greedy) = ("root".to_owned(), "greedy".to_owned());
+        let root = "root".to_owned();
+        let greedy = "greedy".to_owned();
         let keys = |count| {
             [Some(&root), None]
                 .into_iter()

@@ -96,7 +96,8 @@ fn parameters(request: &Parts) -> ApiResult<Vec<(String, String)>> {
 /// Forwards a request. The bucket and the key are parameters, because browsers remove `..` from paths.
 pub(super) async fn forward(State(app): State<Arc<App>>, request: Request) -> ApiResult<Response> {
     let (request, body) = request.into_parts();
-    let ((pair, _), parameters) = (app.session(&request).await?, parameters(&request)?);
+    let (pair, _) = app.session(&request).await?;
+    let parameters = parameters(&request)?;
     let pairs = parameters
         .iter()
         .map(|(name, value)| (name.as_str(), value.as_str()));
@@ -229,10 +230,8 @@ async fn send(
         .map_err(|error| failed(&error))?;
     let (head, body) = response.map_err(|error| failed(&error))?.into_parts();
 
-    let (mut response, mut headers) = (
-        Response::new(Body::new(body)),
-        select(&head.headers, &RESPONSE_HEADERS),
-    );
+    let mut response = Response::new(Body::new(body));
+    let mut headers = select(&head.headers, &RESPONSE_HEADERS);
     headers.extend(head.headers.get(header::CONTENT_TYPE).map(|kind| {
         (
             header::HeaderName::from_static("x-content-type"),
@@ -251,6 +250,7 @@ async fn send(
         header::CONTENT_SECURITY_POLICY,
         HeaderValue::from_static("sandbox allow-downloads; default-src 'none'"),
     );
-    (*response.status_mut(), *response.headers_mut()) = (head.status, headers);
+    *response.status_mut() = head.status;
+    *response.headers_mut() = headers;
     Ok(response)
 }

@@ -73,10 +73,8 @@ pub(super) fn document() -> Value {
         add_levels(&mut route, row);
         paths[api::path(row.name)] = json!({ "post": route });
     }
-    let (session, link) = (
-        Some(types.subschema_for::<SessionReport>()),
-        Some(types.subschema_for::<Link>()),
-    );
+    let session = Some(types.subschema_for::<SessionReport>());
+    let link = Some(types.subschema_for::<Link>());
     let forwarded = route(
         "Forwards an S3 request for the parameters `bucket` and `key`, with all other parameters.",
         None,

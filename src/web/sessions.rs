@@ -105,7 +105,8 @@ impl Sessions {
 
     /// Returns a ticket with which a session downloads `target` once.
     pub(super) fn issue_ticket(&mut self, token: &str, target: String) -> Option<String> {
-        let (token, ticket) = (hash(token), new_token());
+        let token = hash(token);
+        let ticket = new_token();
         let tickets = &mut self
             .current()
             .find(|session| session.token == token)?
@@ -168,10 +169,8 @@ fn report(
     }: Caller,
     token: Option<String>,
 ) -> Response {
-    let (s3_port, s3_tls) = (
-        app.port.addresses.s3.first().map(|address| address.port()),
-        app.port.s3_has_tls,
-    );
+    let s3_port = app.port.addresses.s3.first().map(|address| address.port());
+    let s3_tls = app.port.s3_has_tls;
     json(&SessionReport {
         token,
         name,
@@ -218,7 +217,8 @@ pub(super) async fn describe(State(app): State<Arc<App>>, request: Parts) -> Api
 
 pub(super) async fn sign_out(State(app): State<Arc<App>>, request: Parts) -> ApiResult<StatusCode> {
     // The key is not verified, so that a session can end without a quorum.
-    let (token, sessions) = (bearer(&request).map(hash), &mut lock(&app.sessions).0);
+    let token = bearer(&request).map(hash);
+    let sessions = &mut lock(&app.sessions).0;
     sessions.remove(
         sessions
             .iter()
@@ -235,7 +235,8 @@ mod tests {
 
     #[test]
     fn many_sessions_of_one_key_displace_only_its_own() {
-        let (mut sessions, greedy) = (Sessions::default(), random());
+        let mut sessions = Sessions::default();
+        let greedy = random();
         let other = sessions.open(random());
         let own: Vec<String> = (0..=SESSIONS_MAX.0)
             .map(|_| sessions.open(greedy.clone()))

@@ -11,16 +11,14 @@ fn serve(registry: Arc<StatsRegistry>) -> SocketAddr {
         .unwrap()
         .local_addr()
         .unwrap();
-    let (addresses, settings, gateway) = (
-        Addresses {
-            s3: Vec::new(),
-            listen: admin,
-            admin,
-            metrics: None,
-        },
-        Arc::default(),
-        Gateway::default(),
-    );
+    let addresses = Addresses {
+        s3: Vec::new(),
+        listen: admin,
+        admin,
+        metrics: None,
+    };
+    let settings = Arc::default();
+    let gateway = Gateway::default();
     start(Port {
         addresses,
         tls: None,
@@ -35,7 +33,8 @@ fn serve(registry: Arc<StatsRegistry>) -> SocketAddr {
 
 /// Sends a request line with further headers, and returns the response.
 fn send(address: SocketAddr, line: &str, headers: &str) -> String {
-    let (mut socket, mut reply) = (TcpStream::connect(address).unwrap(), Vec::new());
+    let mut socket = TcpStream::connect(address).unwrap();
+    let mut reply = Vec::new();
     // The server may respond and close before it has read all of a long head.
     let _ = write!(
         socket,
@@ -75,10 +74,8 @@ fn metrics_are_served_and_head_has_the_length_without_the_body() {
 
 #[test]
 fn other_methods_paths_and_heads_are_refused() {
-    let (address, long) = (
-        serve(StatsRegistry::new(1)),
-        format!("x: {}\r\n", "y".repeat(200_000)),
-    );
+    let address = serve(StatsRegistry::new(1));
+    let long = format!("x: {}\r\n", "y".repeat(200_000));
     for (line, headers, status) in [
         ("POST /metrics", "", 405),
         ("GET /secret", "", 404),
@@ -96,7 +93,8 @@ fn other_methods_paths_and_heads_are_refused() {
 
 #[test]
 fn every_route_but_sign_in_refuses_a_caller_without_credentials() {
-    let (address, document) = (serve(StatsRegistry::new(1)), openapi::document());
+    let address = serve(StatsRegistry::new(1));
+    let document = openapi::document();
     let paths = document["paths"].as_object().unwrap();
     assert!(paths.len() > TABLE.len());
     for (path, methods) in paths.iter().filter(|(path, _)| *path != sessions::SIGN_IN) {

@@ -108,11 +108,9 @@ pub fn header_is_valid(head: &RequestHead) -> bool {
 pub fn query_is_valid(head: &RequestHead) -> bool {
     let check = || {
         let get = |name: &str| parameter(head, name);
-        let (credential, signed, signature) = (
-            get("X-Amz-Credential")?,
-            get("X-Amz-SignedHeaders")?,
-            get("X-Amz-Signature")?,
-        );
+        let credential = get("X-Amz-Credential")?;
+        let signed = get("X-Amz-SignedHeaders")?;
+        let signature = get("X-Amz-Signature")?;
         let date = get("X-Amz-Date")?;
         let time = parse_amz_date(&date)?;
         let expires: u64 = String::from_utf8(get("X-Amz-Expires")?)

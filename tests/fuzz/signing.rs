@@ -100,7 +100,8 @@ impl Request<'_> {
         {
             let mut halves = pair.splitn(2, |byte| *byte == b'=');
             let mut half = || recoded(halves.next().unwrap_or_default(), true, b"");
-            let (name, value) = (half(), half());
+            let name = half();
+            let value = half();
             if name != "X-Amz-Signature" {
                 *sorted.entry((name, value)).or_default() += 1;
             }

@@ -11,7 +11,8 @@ pub struct Writer<'p, 'a> {
 
 impl<'p, 'a> Writer<'p, 'a> {
     pub fn new(plan: &'p mut Source<'a>) -> Writer<'p, 'a> {
-        let (mark, declaration) = (plan.flag(), plan.flag());
+        let mark = plan.flag();
+        let declaration = plan.flag();
         let prefix = ["", "s3:", "x:"][usize::from(plan.byte() % 3)];
         let mut out = String::from(if mark { "\u{feff}" } else { "" });
         out += if declaration {

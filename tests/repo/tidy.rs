@@ -143,12 +143,15 @@ fn comment_end(bytes: &[u8], at: usize) -> Option<usize> {
     if !bytes[at..].starts_with(b"/*") {
         return None;
     }
-    let (mut depth, mut end) = (0, at);
+    let mut depth = 0;
+    let mut end = at;
     while end < bytes.len() {
         if bytes[end..].starts_with(b"/*") {
-            (depth, end) = (depth + 1, end + 2);
+            depth += 1;
+            end += 2;
         } else if bytes[end..].starts_with(b"*/") {
-            (depth, end) = (depth - 1, end + 2);
+            depth -= 1;
+            end += 2;
             if depth == 0 {
                 return Some(end);
             }
@@ -245,10 +248,8 @@ fn long_functions(source: &Source) -> Vec<String> {
                 _ => depth,
             };
             if depth == 0 {
-                let (first, last) = (
-                    line_of(&source.code, at),
-                    line_of(&source.code, open + offset),
-                );
+                let first = line_of(&source.code, at);
+                let last = line_of(&source.code, open + offset);
                 let lines = last - first + 1;
                 if lines > FUNCTION_LINES_MAX {
                     found.push(format!(
@@ -302,7 +303,8 @@ fn segments_used(code: &str, name: &str) -> Vec<(usize, String)> {
             found.push((at, first(rest)));
             continue;
         }
-        let (mut depth, mut start) = (0, 1);
+        let mut depth = 0;
+        let mut start = 1;
         for (offset, byte) in rest.bytes().enumerate() {
             depth += i32::from(byte == b'{') - i32::from(byte == b'}');
             if (byte == b',' && depth == 1) || depth == 0 {

@@ -316,7 +316,8 @@ impl Cluster {
 
     /// Adds a new machine as a member, optionally replacing a lost member, without starting it.
     async fn admit(&self, replaces: Option<u16>) -> Result<Machine, String> {
-        let (number, mut random) = (self.last.get() + 1, control::random());
+        let number = self.last.get() + 1;
+        let mut random = control::random();
         self.last.set(number);
         // A founder that may stay alone needs several drives for any redundancy.
         let least_drives = if number == 1 && self.most_drives == 3 {

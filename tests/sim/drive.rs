@@ -137,7 +137,8 @@ impl Drive {
 
     /// Describes it to a process that is about to start, whose data directory is on `system`.
     pub fn open(&self, system: &Arc<DiskSpace>) -> (DriveConfig, DriveRecord) {
-        let (number, path) = (self.id.number(), path(self.id));
+        let number = self.id.number();
+        let path = path(self.id);
         let disk = if self.is_system() {
             system.clone()
         } else {

@@ -131,7 +131,8 @@ impl Headers {
         if self.number == 0 {
             return Vec::new();
         }
-        let (number, mut random) = (self.number, Random::new(self.number.into()));
+        let number = self.number;
+        let mut random = Random::new(self.number.into());
         let texts = [
             format!("text/x-{number}; charset=utf-8"),
             format!("private, max-age={number}"),

@@ -198,7 +198,8 @@ impl Machine {
             ca_certificate,
             ..
         } = issuer.identity();
-        let (lineage, members) = (issuer.lineage, NodeRecord::roster(members));
+        let lineage = issuer.lineage;
+        let members = NodeRecord::roster(members);
         let enrolled = ca.expect("a key").enrol(NodeRecord {
             lineage,
             members,
@@ -240,10 +241,8 @@ impl Machine {
 
     /// Creates a machine with this many drives besides its data directory, which is a drive only if there is no other.
     pub fn with_drives(setup: Setup, number: u16, count: u16) -> Machine {
-        let (id, stores) = (
-            control::add_node(setup.disk_bytes),
-            setup.cores.div_ceil(count.max(1).into()),
-        );
+        let id = control::add_node(setup.disk_bytes);
+        let stores = setup.cores.div_ceil(count.max(1).into());
         let drive = |drive| {
             Rc::new(Drive::new(
                 id,
@@ -286,7 +285,8 @@ impl Machine {
 
     /// Updates [`Machine::known_blobs`] and the end of a resynchronisation. The rows of a process that has not served may lack some.
     fn note_known_blobs(&self) {
-        let (kv, mut known) = (self.kv(), self.known_blobs.borrow_mut());
+        let kv = self.kv();
+        let mut known = self.known_blobs.borrow_mut();
         if self
             .running
             .borrow()
@@ -419,7 +419,8 @@ impl Machine {
         group.wal.cache_bytes = 64 << 10;
         group.snapshot_every = self.setup.snapshot_every;
         group.row_cache_bytes = self.setup.row_cache_bytes;
-        (group.generation.supported, group.resyncs) = (self.generation.get(), self.resyncs.get());
+        group.generation.supported = self.generation.get();
+        group.resyncs = self.resyncs.get();
         group
     }
 
@@ -442,9 +443,12 @@ impl Machine {
         let board = StatsRegistry::new(self.cores.get() as u16);
         let shown = board.clone();
         let (opener, shutdown) = latch::latch();
-        let (setup, id, number) = (self.setup, self.id, self.number);
-        let (zone, host, capacity_bytes) =
-            (self.zone.clone(), self.host.clone(), self.capacity_bytes);
+        let setup = self.setup;
+        let id = self.id;
+        let number = self.number;
+        let zone = self.zone.clone();
+        let host = self.host.clone();
+        let capacity_bytes = self.capacity_bytes;
         let record = NodeRecord {
             zone,
             host,
@@ -584,7 +588,8 @@ impl Machine {
     /// Shuts the process down gracefully. Returns false if it times out or dies during the shutdown.
     pub async fn shut_down(&self, timeout: Duration) -> bool {
         self.mark_stopped();
-        let (end, had_collected) = (engine::io::now() + timeout, self.has_collected_orphans());
+        let end = engine::io::now() + timeout;
+        let had_collected = self.has_collected_orphans();
         if let Some(running) = self.running.borrow_mut().as_mut() {
             running.shutdown = None;
         }

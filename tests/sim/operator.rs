@@ -40,7 +40,8 @@ pub fn keys(without_old: bool) -> Arc<KeyRing> {
 
 /// Connects to a node with the node's own identity, as CLI commands do.
 pub async fn connect(at: &Machine, purpose: u32) -> std::io::Result<Stream> {
-    let (record, keys) = (at.identity().record, at.keys());
+    let record = at.identity().record;
+    let keys = at.keys();
     let stream = Stream::connect(address(at.id, CLUSTER)).await?;
     let mut stream = stream
         .connect_tls(keys.client(), tls::name(record.node_id())?)

@@ -119,7 +119,8 @@ fn message(payload: &dyn Any) -> String {
 
 /// Runs one seed.
 fn run(seed: u64, flags: &Flags, planted: Option<&'static str>, trace: Trace) -> Outcome {
-    let (only, long) = (flags.fault, flags.long);
+    let only = flags.fault;
+    let long = flags.long;
     let ran = catch_unwind(AssertUnwindSafe(|| {
         if let Some(nodes) = flags.nodes {
             return control::run(

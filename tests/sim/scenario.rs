@@ -107,10 +107,8 @@ fn choose(random: &mut Random, only: Option<Fault>, long: bool) -> Params {
         row_cache_bytes: [2 << 10, 64 << 10, 1 << 20][random.index(3)],
     };
     let all = Fault::SINGLE_NODE;
-    let (any, telling) = (
-        all[random.index(all.len())],
-        REVEALING_FAULTS[random.index(REVEALING_FAULTS.len())],
-    );
+    let any = all[random.index(all.len())];
+    let telling = REVEALING_FAULTS[random.index(REVEALING_FAULTS.len())];
     let faults = match (only, random.below(8)) {
         (Some(fault), _) => BTreeSet::from([fault]),
         (None, 0) => BTreeSet::new(),

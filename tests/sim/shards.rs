@@ -135,13 +135,15 @@ impl Rig {
         };
         let bytes =
             ByteStore::open(mesh_inits(1).pop().ok_or(Error::Closed)?, drives, configure).await?;
-        let (mut by_disk, mut all_opened) = (Vec::from_iter(bytes.drives()), true);
+        let mut by_disk = Vec::from_iter(bytes.drives());
+        let mut all_opened = true;
         for disk in 0..by_disk.len() {
             if by_disk[disk].disk().missing_cause().is_some() {
                 if !self.has_failed(disk) {
                     return Err(Error::Busy("a drive that has not failed is missing"));
                 }
-                (by_disk[disk], all_opened) = (by_disk[self.disks.len() - 1].clone(), false);
+                by_disk[disk] = by_disk[self.disks.len() - 1].clone();
+                all_opened = false;
             }
         }
         Ok(Stores {
@@ -327,7 +329,8 @@ async fn check_ciphertext(
         None,
         0..blob.size,
     );
-    let (mut reader, mut blocks) = (reader.as_stored(None), Vec::new());
+    let mut reader = reader.as_stored(None);
+    let mut blocks = Vec::new();
     // Only the readable blocks are checked.
     while let Ok(Some((tag, block))) = reader.next_as_stored().await {
         blocks.push((tag.unwrap_or_default(), block.to_vec()));
@@ -529,7 +532,8 @@ pub async fn run() -> Report {
         rig.violation("without faults, the last process timed out".to_owned());
     }
     control::kill(rig.machine);
-    let (operations, violations) = (rig.operations.get(), rig.violations.take());
+    let operations = rig.operations.get();
+    let violations = rig.violations.take();
     Report {
         operations,
         violations,

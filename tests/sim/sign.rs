@@ -153,7 +153,8 @@ pub fn sign(
 impl Signed {
     /// The signature of the next chunk (AWS, "Transferring Payload in Multiple Chunks").
     pub fn chunk(&self, previous: &str, chunk: &[u8]) -> String {
-        let (time, scope) = (&self.time, &self.scope);
+        let time = &self.time;
+        let scope = &self.scope;
         let text = format!(
             "AWS4-HMAC-SHA256-PAYLOAD\n{time}\n{scope}\n{previous}\n{}\n{}",
             sha256(""),

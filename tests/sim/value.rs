@@ -134,7 +134,9 @@ impl Values {
 
     /// Adds the value of an object written by a single PUT.
     fn single(&mut self, contents: Contents, headers: Headers, varies: bool) -> ValueId {
-        let (etag, upload, parts) = (contents.md5_hex(), String::new(), vec![(1, contents.len())]);
+        let etag = contents.md5_hex();
+        let upload = String::new();
+        let parts = vec![(1, contents.len())];
         let value = Value {
             contents,
             etag,
@@ -307,7 +309,8 @@ impl Contents {
             }
             recent.truncate(RECENT - 1);
             let bytes = self.generate();
-            let (runs, md5) = (self.runs.clone(), self.md5.clone());
+            let runs = self.runs.clone();
+            let md5 = self.md5.clone();
             recent.push_front(Generated {
                 runs,
                 bytes: bytes.clone(),
@@ -343,13 +346,16 @@ impl Run {
         // One random 4 KiB piece is repeated, which is cheap; a counter makes each repetition unique.
         let mut piece = [0; 4096];
         Random::new(self.seed).fill(&mut piece);
-        let (mut at, mut rest) = (self.from, bytes);
+        let mut at = self.from;
+        let mut rest = bytes;
         while !rest.is_empty() {
-            let (number, skipped) = (at / piece.len(), at % piece.len());
+            let number = at / piece.len();
+            let skipped = at % piece.len();
             piece[..8].copy_from_slice(&(self.number << 32 | number as u64).to_le_bytes());
             let (chunk, after) = rest.split_at_mut(rest.len().min(piece.len() - skipped));
             chunk.copy_from_slice(&piece[skipped..skipped + chunk.len()]);
-            (at, rest) = (at + chunk.len(), after);
+            at += chunk.len();
+            rest = after;
         }
     }
 }

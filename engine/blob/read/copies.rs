@@ -58,7 +58,8 @@ impl Copies {
         let reader = |(index, holder): &(u8, Holder)| {
             ShardReader::new(holder, blob, *index, Hold::Extents, None)
         };
-        let (mut reads, mut untried) = (Reads::default(), (0..self.untried.len()).rev());
+        let mut reads = Reads::default();
+        let mut untried = (0..self.untried.len()).rev();
         loop {
             if let Some(at) = untried.next() {
                 reads.start(at as u8, Rc::new(reader(&self.untried[at])), blocks.clone());

@@ -44,7 +44,8 @@ pub(super) enum Event {
 impl Reads {
     /// Adds a read of the shard with this index. It makes progress during [`Reads::next`].
     pub(super) fn start(&mut self, index: u8, shard: Rc<ShardReader>, stripes: Range<u64>) {
-        let (late_at, wanted) = (Some(now() + shard.hedge_delay()), stripes.clone());
+        let late_at = Some(now() + shard.hedge_delay());
+        let wanted = stripes.clone();
         let blocks = Box::pin(async move { shard.read(wanted).await });
         self.0.push(Read {
             index,

@@ -223,7 +223,8 @@ impl BlobReader {
         let mut left = count;
         self.verified.retain(|(_, bytes)| {
             let consumed = left.min(bytes.len());
-            (bytes.start, left) = (bytes.start + consumed, left - consumed);
+            bytes.start += consumed;
+            left -= consumed;
             bytes.start < bytes.end
         });
         debug_assert_eq!(left, 0, "more than was returned");
@@ -247,8 +248,10 @@ impl BlobReader {
             return;
         }
         crate::reach!("read-buffer-released", !self.verified.is_empty());
-        (self.piece, self.ahead, self.verified, self.window) =
-            (None, VecDeque::new(), SmallVec::new(), 1);
+        self.piece = None;
+        self.ahead = VecDeque::new();
+        self.verified = SmallVec::new();
+        self.window = 1;
     }
 
     /// Frees the last buffer and returns its memory reservation.
@@ -366,8 +369,8 @@ impl BlobReader {
             .piece
             .as_mut()
             .unwrap_or_else(|| unreachable!("the block is loaded"));
-        let (Slot { buf, start }, expected) =
-            (piece.slot(block), payload_of_block(self.blob.size, block));
+        let Slot { buf, start } = piece.slot(block);
+        let expected = payload_of_block(self.blob.size, block);
         let framed = piece
             .framed(block, block_len(expected))
             .ok_or(Corrupt::Short)?;
@@ -465,7 +468,8 @@ impl BlobReader {
         let wanted = blocks.clone();
         let read = match &self.source {
             Source::Whole(shard) => {
-                let (shard, held) = (shard.clone(), acquire(buffer_bytes(&self.blob, &blocks))?);
+                let shard = shard.clone();
+                let held = acquire(buffer_bytes(&self.blob, &blocks))?;
                 io::spawn(async move {
                     Ok(Piece::contiguous(
                         wanted.clone(),
@@ -476,7 +480,8 @@ impl BlobReader {
             }
             Source::Sharded(sharded) => {
                 let held = acquire(sharded.buffer_bytes(&blocks))?;
-                let (sharded, bytes) = (sharded.clone(), self.bytes.clone());
+                let sharded = sharded.clone();
+                let bytes = self.bytes.clone();
                 io::spawn(async move { sharded.read(&bytes, wanted, false, held).await })
             }
         };

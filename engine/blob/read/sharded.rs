@@ -69,7 +69,8 @@ impl ShardedReader {
         let mut order: SmallVec<[u8; 8]> = self.indexes().collect();
         order.sort_by_key(|index| self.shard(*index).is_avoided());
         for index in order {
-            let (shard, is_empty) = (self.shard(index), self.layout().shard_payload(index) == 0);
+            let shard = self.shard(index);
+            let is_empty = self.layout().shard_payload(index) == 0;
             pinned += u8::from(
                 is_empty || matches!(io::timeout(PIN_TIMEOUT, shard.hold()).await, Ok(Ok(()))),
             );
@@ -208,7 +209,8 @@ impl ShardedReader {
                     .div_ceil(k)
                     .min(block_count(self.layout().shard_payload(index)))
         };
-        let (mut reads, mut runs) = (Reads::default(), Runs::new());
+        let mut reads = Reads::default();
+        let mut runs = Runs::new();
         // `requested` and `complete` count only reads of all the stripes.
         let [
             mut wanted,
@@ -221,7 +223,8 @@ impl ShardedReader {
         for index in self.indexes() {
             let stripe_from = |block: u64| block.saturating_sub(index.into()).div_ceil(k);
             let own = stripe_from(blocks.start)..stripe_from(blocks.end);
-            let (is_wanted, bit) = (u64::from(index) < k && !own.is_empty(), 1 << index);
+            let is_wanted = u64::from(index) < k && !own.is_empty();
+            let bit = 1 << index;
             wanted |= ShardSet::from(is_wanted) << index;
             if stripes(index).is_empty() {
                 complete |= bit;
@@ -232,10 +235,8 @@ impl ShardedReader {
                 reads.start(index, self.shard(index).clone(), own);
             }
         }
-        let (is_enough, mut unavailable) = (
-            |set: ShardSet| u64::from(set.count_ones()) >= k,
-            ShardSet::MIN,
-        );
+        let is_enough = |set: ShardSet| u64::from(set.count_ones()) >= k;
+        let mut unavailable = ShardSet::MIN;
         while wanted != 0 && !is_enough(complete) {
             while wanted & (slow | failed) != 0
                 && !is_enough(complete | (requested & !slow & !failed))
@@ -338,7 +339,9 @@ impl ShardedReader {
             );
         }
         let has_responded = (piece.delivered | piece.missing) >> lost.shard & 1 == 1;
-        let (mut reads, mut runs, mut failed) = (Reads::default(), Runs::new(), Error::NotFound);
+        let mut reads = Reads::default();
+        let mut runs = Runs::new();
+        let mut failed = Error::NotFound;
         // The block's own shard may only have been late.
         for shard in self
             .indexes()

@@ -286,7 +286,8 @@ fn blobs_of_other_cores_are_written_and_read_through_local_handles() {
         let init = inits.lock().expect("not poisoned")[core]
             .take()
             .expect("once");
-        let (drives, done) = (drives.clone(), counted.clone());
+        let drives = drives.clone();
+        let done = counted.clone();
         async move {
             let bytes = open(init, drives).await;
             for (step, len) in [5_000, 3 << 20, 130_000, 9 << 20].into_iter().enumerate() {
@@ -337,7 +338,8 @@ fn a_released_reader_holds_nothing_and_continues_where_it_was() {
             let payload = pattern(len);
             let blob = stored(&bytes, 3, (len % 251) as u8, &payload).await;
             let mut reader = reader(&bytes, blob, 1000..u64::MAX);
-            let (mut back, mut step) = (Vec::new(), 1);
+            let mut back = Vec::new();
+            let mut step = 1;
             loop {
                 let slice = reader.fill().await.expect("read");
                 let count = slice.len().min(step);

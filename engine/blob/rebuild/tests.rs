@@ -30,15 +30,14 @@ pub(crate) async fn rebuild(
     index: u8,
     drive: &LocalDrive,
 ) -> Result<(Holder, u64)> {
-    let (stored_as, read) = (new_id(), Rc::new(Cell::new(0)));
-    let (target, counter) = (
-        Target {
-            index,
-            drive: Drive::Local(drive.clone()),
-            stored_as,
-        },
-        read.clone(),
-    );
+    let stored_as = new_id();
+    let read = Rc::new(Cell::new(0));
+    let target = Target {
+        index,
+        drive: Drive::Local(drive.clone()),
+        stored_as,
+    };
+    let counter = read.clone();
     let on_read = Rc::new(move |bytes| counter.set(counter.get() + bytes as u64));
     rebuild_shard(
         bytes,
@@ -92,11 +91,14 @@ fn on_drives(count: u16, test: impl AsyncFnOnce(ByteStore)) {
 
 impl Stored {
     async fn write(bytes: &ByteStore, (k, m): (u8, u8), len: usize, is_encrypted: bool) -> Stored {
-        let (profile, id, payload) = (Profile { k, m }, new_id(), pattern(len));
+        let profile = Profile { k, m };
+        let id = new_id();
+        let payload = pattern(len);
         let drives = || bytes.drives().map(Drive::Local);
         let placement =
             Placement::over(bytes, profile, drives().take(profile.shards())).expect("placed");
-        let (holder, size) = (bytes.budget().holder(), Some(len as u64));
+        let holder = bytes.budget().holder();
+        let size = Some(len as u64);
         let mut writer = BlobWriter::new(
             bytes,
             placement,
@@ -140,10 +142,8 @@ impl Stored {
 
     /// Corrupts one block of a shard that has not moved.
     async fn corrupt(&self, index: usize, stripe: usize) {
-        let (drive, shard) = (
-            self.bytes.drives().nth(index).expect("a drive"),
-            self.blob.shard_at(index as u8),
-        );
+        let drive = self.bytes.drives().nth(index).expect("a drive");
+        let shard = self.blob.shard_at(index as u8);
         let located = drive
             .locate(PARTITION, self.blob.data_id, shard, Hold::All)
             .await
@@ -274,7 +274,8 @@ fn wide_profiles_are_written_read_and_rebuilt() {
             for (len, is_encrypted) in [(1000, false), (200_000, true), (6_000_001, k == 8)] {
                 let mut stored = Stored::write(&bytes, (k, m), len, is_encrypted).await;
                 stored.assert_readable().await;
-                let (m, shards) = (usize::from(m), stored.shards.len());
+                let m = usize::from(m);
+                let shards = stored.shards.len();
                 (0..m).for_each(|index| stored.lose(index));
                 stored.assert_readable().await;
                 for index in 0..m {
@@ -342,7 +343,8 @@ fn a_stripe_with_too_few_good_blocks_fails_the_rebuild_and_leaves_nothing() {
         assert_eq!(reported, [1, 3], "the lost shard and the corrupt one");
         stored.spare().unmark().await.expect("unmarked");
         assert_eq!(stored.spare().unmarked().await, Ok(Vec::new()));
-        let (all, blob) = (&stored.shards[..], stored.blob);
+        let all = &stored.shards[..];
+        let blob = stored.blob;
         for (shards, blob, index) in [
             (all, blob, 3),
             (&all[1..], blob, 0),
@@ -381,15 +383,14 @@ fn a_shard_rebuilt_on_its_own_drive_outlives_the_delete_of_the_old_one() {
 fn a_new_shard_that_is_not_kept_is_deleted_and_the_old_one_is_not() {
     on_drives(2, async |bytes| {
         let stored = Stored::write(&bytes, (1, 1), 1_000_000, false).await;
-        let (drive, stored_as) = (bytes.first_drive(), new_id());
-        let (target, limiter) = (
-            Target {
-                index: 0,
-                drive: Drive::Local(drive.clone()),
-                stored_as,
-            },
-            RateLimiter::new(u64::MAX),
-        );
+        let drive = bytes.first_drive();
+        let stored_as = new_id();
+        let target = Target {
+            index: 0,
+            drive: Drive::Local(drive.clone()),
+            stored_as,
+        };
+        let limiter = RateLimiter::new(u64::MAX);
         let new = rebuild_shard(
             &bytes,
             &stored.shards,

@@ -20,13 +20,11 @@ fn writer(
     let master = WrappingKey::new(&[9; 32]);
     let (encryptor, wrapped) = master.new_data_key(id);
     let placement = place(profile, stores).expect("one node per shard");
-    let (plan, holder) = (
-        Plan {
-            md5: true,
-            ..Plan::default()
-        },
-        stores[0].budget().holder(),
-    );
+    let plan = Plan {
+        md5: true,
+        ..Plan::default()
+    };
+    let holder = stores[0].budget().holder();
     let mut writer =
         BlobWriter::new(&stores[0], placement, &holder, PARTITION, id, size, plan).expect("writer");
     writer.encrypt(encryptor);
@@ -135,8 +133,9 @@ fn decrypted_blocks_are_joined_and_a_release_among_them_loses_no_byte() {
             for step in [50_000, BLOCK_PAYLOAD_BYTES, 150_000] {
                 let reader =
                     harness::reader(&stores[0], blob, range.start as u64..range.end as u64);
-                let (mut reader, mut found, mut longest) =
-                    (reader.decrypt(key.clone()), Vec::new(), 0);
+                let mut reader = reader.decrypt(key.clone());
+                let mut found = Vec::new();
+                let mut longest = 0;
                 for turn in 1.. {
                     reader.fill().await.expect("read");
                     let run = reader.slices().collect::<Vec<_>>().concat();
@@ -192,7 +191,8 @@ fn a_damaged_encrypted_block_spoils_none_before_it_and_is_restored_if_there_is_p
                     (block * BLOCK_BYTES + offset) as u64,
                 )
                 .await;
-                let (mut reader, mut found) = (reader(&stores, blob).decrypt(key), Vec::new());
+                let mut reader = reader(&stores, blob).decrypt(key);
+                let mut found = Vec::new();
                 while let Ok(Some(run)) = reader.next().await {
                     found.extend_from_slice(run);
                 }
@@ -241,7 +241,8 @@ fn a_copy_with_wrong_bytes_and_the_right_checksum_is_not_copied() {
             .expect("written");
         keep(forger.finish().await.expect("finished").0).await;
         let stored = async |nodes: &[ByteStore], key: Option<DataKey>| {
-            let (mut reader, mut all) = (reader(nodes, blob).as_stored(key), Vec::new());
+            let mut reader = reader(nodes, blob).as_stored(key);
+            let mut all = Vec::new();
             while let Some((_, block)) = reader.next_as_stored().await.expect("read") {
                 all.extend_from_slice(block);
             }
@@ -287,13 +288,12 @@ fn an_encrypted_blob_is_rebuilt_and_reencoded_without_its_key() {
             let found = read(rebuilt.decrypt(key.clone())).await.expect("read");
             assert!(found == payload, "{length} bytes rebuilt");
 
-            let (fewer, new_id) = (Profile::for_nodes(3), DataId([id + 10; 16]));
+            let fewer = Profile::for_nodes(3);
+            let new_id = DataId([id + 10; 16]);
             let placement = place(fewer, &stores[..3]).expect("one node per shard");
-            let (size, plan, holder) = (
-                Some(blob.size),
-                Plan::default(),
-                stores[0].budget().holder(),
-            );
+            let size = Some(blob.size);
+            let plan = Plan::default();
+            let holder = stores[0].budget().holder();
             let mut writer = BlobWriter::new(
                 &stores[0], placement, &holder, PARTITION, new_id, size, plan,
             )

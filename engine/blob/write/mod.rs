@@ -304,7 +304,8 @@ impl BlobWriter {
             _ => self.next_blocks(),
         };
         // Buffers hold whole stripes.
-        let (k, kept) = (usize::from(self.blob.k), start / BLOCK_BYTES);
+        let k = usize::from(self.blob.k);
+        let kept = start / BLOCK_BYTES;
         let limit = (blocks / k).max(kept / k + 1).min(self.shards[0].room()) * k * BLOCK_BYTES;
         let (class, limit, wanted) = match self.size {
             // A small blob stays in one buffer.
@@ -674,7 +675,8 @@ impl BlobWriter {
         }
         self.flush().await?;
         let profile = self.profile();
-        let (mut written, mut unhashed) = (SmallVec::<[Result<ShardWriter>; 1]>::new(), None);
+        let mut written = SmallVec::<[Result<ShardWriter>; 1]>::new();
+        let mut unhashed = None;
         for (index, mut shard) in take(&mut self.shards).into_iter().enumerate() {
             let is_lost = self.lost & 1 << index != 0;
             let result = if is_lost {

@@ -124,7 +124,8 @@ impl BlobWriter {
             return Ok(());
         }
         filling.start -= start;
-        let (fill, limit) = (filling.fill, filling.limit);
+        let fill = filling.fill;
+        let limit = filling.limit;
         let mut buf = Buf::with_capacity(start + block_len(fill));
         buf.extend_from_slice(&filling.buf[filling.start..][..start + fill]);
         buf.set_len(buf.capacity());
@@ -155,15 +156,19 @@ impl BlobWriter {
         let Some(filling) = &mut self.filling else {
             return Ok(());
         };
-        let (start, fill, limit) = (filling.start, filling.fill, filling.limit);
+        let start = filling.start;
+        let fill = filling.fill;
+        let limit = filling.limit;
         let mut spilled = filling.spilled.take().unwrap_or_else(Spilled::empty);
-        let (from, to) = (spilled.bytes, align_down(fill as u64) as usize);
+        let from = spilled.bytes;
+        let to = align_down(fill as u64) as usize;
         let copy = |range: Range<usize>| {
             let mut copy = Buf::with_capacity(range.len());
             copy.extend_from_slice(&filling.buf[start + range.start..start + range.end]);
             copy
         };
-        let (pages, rest) = ((to > from).then(|| copy(from..to)), copy(to..fill));
+        let pages = (to > from).then(|| copy(from..to));
+        let rest = copy(to..fill);
         let mut held = filling.held.split(to - from + rest.capacity());
         self.handing_off = true;
         self.flush().await?;
@@ -181,7 +186,8 @@ impl BlobWriter {
         }
         self.handing_off = false;
         held.shrink(rest.capacity());
-        let (unhashed, spilled) = (Ranges::new(), Some(spilled));
+        let unhashed = Ranges::new();
+        let spilled = Some(spilled);
         self.filling = (fill > 0).then_some(Filling {
             buf: rest,
             held,

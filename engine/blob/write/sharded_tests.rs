@@ -150,7 +150,8 @@ fn a_blob_that_one_node_cannot_store_is_deleted_at_the_others() {
         let payload = pattern(3_000_000);
         let writer = async |id, size: usize| {
             let placement = place(profile, &stores).expect("one node per shard");
-            let (bytes, id, size) = (&stores[0], DataId([id; 16]), Some(size as u64));
+            let bytes = &stores[0];
+            let id = DataId([id; 16]);
             let holder = bytes.budget().holder();
             let writer = BlobWriter::new(
                 bytes,
@@ -158,17 +159,13 @@ fn a_blob_that_one_node_cannot_store_is_deleted_at_the_others() {
                 &holder,
                 PARTITION,
                 id,
-                size,
+                Some(size as u64),
                 Plan::default(),
             );
             let mut writer = writer.expect("writer");
-            fill(
-                &mut writer,
-                &payload[..size.unwrap_or(0) as usize],
-                usize::MAX,
-            )
-            .await
-            .expect("written");
+            fill(&mut writer, &payload[..size], usize::MAX)
+                .await
+                .expect("written");
             writer
         };
         let large = writer(1, payload.len()).await;

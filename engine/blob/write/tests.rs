@@ -440,7 +440,9 @@ fn many_slow_writers_and_readers_share_the_budget_and_all_finish() {
         let least = Rc::new(Cell::new(usize::MAX));
         let mut tasks = Vec::new();
         for id in 1..=CLIENTS {
-            let (bytes, payload, least) = (bytes.clone(), payload.clone(), least.clone());
+            let bytes = bytes.clone();
+            let payload = payload.clone();
+            let least = least.clone();
             tasks.push(io::spawn(async move {
                 let mut writer = writer(&bytes, id, Some(1_000_000), Plan::default());
                 for piece in payload.chunks(40_000) {

@@ -423,7 +423,8 @@ impl DiskSpace {
                 }
                 file => {
                     let file = file?;
-                    let (read, closed) = (file.read_at(0, ALIGNMENT).await, file.close().await);
+                    let read = file.read_at(0, ALIGNMENT).await;
+                    let closed = file.close().await;
                     if closed.and(read)?[..] == expected[..] {
                         return Ok(());
                     }
@@ -603,7 +604,9 @@ impl DiskSpace {
 
     async fn probe(self: Arc<DiskSpace>, system: Arc<DiskSpace>) {
         let path = self.path().join(PROBE_FILE);
-        let (mut open, mut was_failing, mut streak) = (None, false, 0);
+        let mut open = None;
+        let mut was_failing = false;
+        let mut streak = 0;
         loop {
             sleep(PROBE_INTERVAL).await;
             if !self.is_in_use() {
@@ -656,7 +659,8 @@ mod tests {
 
     #[test]
     fn a_disk_is_slow_after_three_slow_probes_in_a_row_until_three_fast_ones() {
-        let (disk, mut streak) = (DiskSpace::new(""), 0);
+        let disk = DiskSpace::new("");
+        let mut streak = 0;
         let states = [1, 1, 0, 1, 1, 1, 0, 0, 1, 0, 0, 0].map(|seconds| {
             disk.note_probe(Duration::from_secs(seconds), &mut streak);
             u8::from(disk.is_slow())
@@ -675,10 +679,8 @@ mod tests {
         ];
         for (contents, cause) in found {
             let directory = crate::shard::harness::directory();
-            let (disk, marker) = (
-                DiskSpace::new(directory.path()),
-                directory.path().join("drive"),
-            );
+            let disk = DiskSpace::new(directory.path());
+            let marker = directory.path().join("drive");
             disk.expect_marker("drive", b"drive 1".to_vec());
             contents.inspect(|contents| std::fs::write(&marker, contents).expect("written"));
             crate::io::block_on(disk.check_marker())

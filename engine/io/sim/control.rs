@@ -139,7 +139,8 @@ pub fn write_file(disk: NodeId, path: &Path, pages: &[u8]) -> std::io::Result<()
         |World {
              nodes, random, now, ..
          }| {
-            let (disk, directory) = (&mut nodes[disk].disk, path.parent().unwrap_or(path));
+            let disk = &mut nodes[disk].disk;
+            let directory = path.parent().unwrap_or(path);
             disk.make_directory(directory);
             let file = disk.open(path, disk.find(path).is_none(), *now)?;
             let write = disk.begin_write(file, 0, pages.into())?;
@@ -161,7 +162,8 @@ pub fn remove_files(disk: NodeId, mut filter: impl FnMut(&Path) -> bool) {
             .filter(|(path, _)| filter(path))
         {
             world.trace(|| format!("disk {disk} loses {}", path.display()));
-            let (disk, directory) = (&mut world.nodes[disk].disk, path.parent().unwrap_or(&path));
+            let disk = &mut world.nodes[disk].disk;
+            let directory = path.parent().unwrap_or(&path);
             disk.remove(&path)
                 .and_then(|()| disk.sync_directory(directory, usize::MAX))
                 .expect("it was listed");
@@ -377,7 +379,8 @@ pub fn make_read_only(node: NodeId, duration: Duration, writable: Option<&'stati
 pub fn move_clock(node: NodeId, by_ms: i64) {
     with(|world| {
         world.nodes[node].clock_ms += by_ms;
-        let ((lowest, highest), offset) = (world.clock_offsets_ms, world.nodes[node].clock_ms);
+        let (lowest, highest) = world.clock_offsets_ms;
+        let offset = world.nodes[node].clock_ms;
         world.clock_offsets_ms = (lowest.min(offset), highest.max(offset));
         world.fault(Fault::Clock, || format!("node {node} by {by_ms} ms"));
     });
@@ -420,10 +423,8 @@ pub fn free_bytes(node: NodeId) -> u64 {
 /// Returns the minimum of the free bytes now and of those that the machine observed during the last `ago`.
 pub fn least_free_bytes(node: NodeId, ago: Duration) -> u64 {
     with(|world| {
-        let (disk, since) = (
-            &world.nodes[node].disk,
-            world.now.saturating_sub(ago.as_nanos() as u64),
-        );
+        let disk = &world.nodes[node].disk;
+        let since = world.now.saturating_sub(ago.as_nanos() as u64);
         let seen = disk
             .free_seen
             .iter()

@@ -206,10 +206,8 @@ impl Inode {
 
 /// Builds a torn page: each sector comes from `a` or `b` at random.
 fn tear(a: &Bytes, b: &Bytes, random: &mut Random) -> Bytes {
-    let (a, b) = (
-        a.as_deref().unwrap_or(&ZEROS),
-        b.as_deref().unwrap_or(&ZEROS),
-    );
+    let a = a.as_deref().unwrap_or(&ZEROS);
+    let b = b.as_deref().unwrap_or(&ZEROS);
     let mut mixed = a.to_vec();
     for (to, from) in mixed.chunks_mut(SECTOR).zip(b.chunks(SECTOR)) {
         if random.one_in(2) {
@@ -514,7 +512,8 @@ impl Disk {
         let Some(write) = self.in_flight.get_mut(&number) else {
             return 0;
         };
-        let (file, length) = (write.file, write.bytes.len() as u64);
+        let file = write.file;
+        let length = write.bytes.len() as u64;
         let pages = self
             .inodes
             .get(&file)

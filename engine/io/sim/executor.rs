@@ -116,8 +116,9 @@ impl World {
             if std::mem::replace(&mut task.queued, true) {
                 continue;
             }
-            let (process, is_thread, is_sluggish) =
-                (task.process, task.is_thread, task.is_sluggish);
+            let process = task.process;
+            let is_thread = task.is_thread;
+            let is_sluggish = task.is_sluggish;
             let longest = match self.node_of(process).filter(|_| is_sluggish) {
                 _ if is_thread => THREAD_LAG[usize::from(self.random.one_in(32))],
                 Some(node) => Duration::from_micros(self.nodes[node].rates.lag_us.into()),
@@ -155,7 +156,8 @@ impl World {
             let Some(task) = self.tasks.all.get(&id) else {
                 continue;
             };
-            let (process, core) = (task.process, task.core);
+            let process = task.process;
+            let core = task.core;
             let until = self
                 .node_of(process)
                 .map_or(0, |node| self.nodes[node].paused_until(core));
@@ -170,7 +172,8 @@ impl World {
                 continue;
             };
             task.queued = false;
-            let (waker, body) = (task.waker.clone(), task.body.take());
+            let waker = task.waker.clone();
+            let body = task.body.take();
             if let Some(body) = body {
                 return Some((id, process, core, body, waker));
             }
@@ -358,7 +361,8 @@ where
 {
     let left = Rc::new(Cell::new(cores));
     for core in 0..cores {
-        let (main, left) = (main.clone(), left.clone());
+        let main = main.clone();
+        let left = left.clone();
         spawn_on(core, false, async move {
             main(core).await;
             left.set(left.get() - 1);

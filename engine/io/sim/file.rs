@@ -139,7 +139,8 @@ impl File {
     /// Reads up to `len` bytes at `pos`, both multiples of the alignment. Returns fewer at the file's end.
     pub async fn read_at(&self, pos: u64, len: usize) -> io::Result<Buf> {
         assert!(pos.is_multiple_of(ALIGNMENT as u64) && len.is_multiple_of(ALIGNMENT));
-        let (file, path) = (self.file, self.path.clone());
+        let file = self.file;
+        let path = self.path.clone();
         let retries = |world: &mut World, node: NodeId| {
             let node = &world.nodes[node];
             if node.disk.is_bad(file, pos, len) {
@@ -164,7 +165,8 @@ impl File {
     /// Writes the whole of `buf`, whose length is a multiple of the alignment, at `pos`, and returns it.
     pub async fn write_at(&self, buf: Buf, pos: u64) -> io::Result<Buf> {
         assert!(pos.is_multiple_of(ALIGNMENT as u64) && buf.len().is_multiple_of(ALIGNMENT));
-        let (file, path) = (self.file, self.path.clone());
+        let file = self.file;
+        let path = self.path.clone();
         let bytes: Rc<[u8]> = Rc::from(&buf[..]);
         let length = bytes.len();
         let node = self.disk()?;
@@ -206,7 +208,8 @@ impl File {
 
     /// Makes everything written durable (data and the size needed to read it back).
     pub async fn sync_data(&self) -> io::Result<()> {
-        let (file, path) = (self.file, self.path.clone());
+        let file = self.file;
+        let path = self.path.clone();
         let upto = self
             .disk()
             .map(|node| with(|world| world.nodes[node].disk.writes()))?;
@@ -228,7 +231,8 @@ impl File {
 
     /// Reserves space for `len` bytes from `pos` on, and extends the file if necessary.
     pub async fn allocate(&self, pos: u64, len: u64) -> io::Result<()> {
-        let (file, path) = (self.file, self.path.clone());
+        let file = self.file;
+        let path = self.path.clone();
         operate(self.disk()?, 0, move |world, node| {
             may_fail_to_write(world, node, &path)?;
             let reserved = world.nodes[node].disk.allocate(file, pos, len);
@@ -244,7 +248,8 @@ impl File {
 
     /// Returns the space of a range to the file system. The range reads as zeros afterwards.
     pub async fn punch_hole(&self, pos: u64, len: u64) -> io::Result<()> {
-        let (file, path) = (self.file, self.path.clone());
+        let file = self.file;
+        let path = self.path.clone();
         operate(self.disk()?, 0, move |world, node| {
             may_fail_to_write(world, node, &path)?;
             world.trace(|| format!("punch {} at {pos}, {len} bytes", path.display()));
@@ -257,7 +262,8 @@ impl File {
 
     /// Truncates or extends the file to `len` bytes.
     pub async fn truncate(&self, len: u64) -> io::Result<()> {
-        let (file, path) = (self.file, self.path.clone());
+        let file = self.file;
+        let path = self.path.clone();
         operate(self.disk()?, 0, move |world, node| {
             may_fail_to_write(world, node, &path)?;
             world.nodes[node].disk.truncate(file, len);
@@ -375,7 +381,8 @@ pub async fn sync_dir(path: &Path) -> io::Result<()> {
 
 /// Renames a file within one file system, replacing the target.
 pub async fn rename(from: &Path, to: &Path) -> io::Result<()> {
-    let (from, to) = (from.to_owned(), to.to_owned());
+    let from = from.to_owned();
+    let to = to.to_owned();
     operate(disk_of(&from)?, 0, move |world, node| {
         may_fail_to_write(world, node, &from)?;
         world.trace(|| format!("rename {} to {}", from.display(), to.display()));

@@ -340,7 +340,8 @@ impl World {
     pub fn trace(&self, line: impl FnOnce() -> String) {
         if self.traced == Trace::Readable {
             use std::io::Write;
-            let (seconds, micros) = (self.now / 1_000_000_000, self.now / 1000 % 1_000_000);
+            let seconds = self.now / 1_000_000_000;
+            let micros = self.now / 1000 % 1_000_000;
             let node = self
                 .node_of(CURRENT.get().0)
                 .map_or_else(|| "-".to_owned(), |node| node.to_string());

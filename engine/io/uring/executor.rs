@@ -316,10 +316,8 @@ impl Core {
             let _entry = entry;
             future.await
         };
-        let (remote, builder) = (
-            self.remote.clone(),
-            async_task::Builder::new().metadata(is_urgent),
-        );
+        let remote = self.remote.clone();
+        let builder = async_task::Builder::new().metadata(is_urgent);
         // SAFETY: the future is made, run and dropped on this thread only: a runnable is run by the executor of the
         // thread that spawned it, or dropped there by `cancel_tasks`, which leaves no unfinished task; future and
         // output are 'static; the schedule function is Send, Sync and 'static.

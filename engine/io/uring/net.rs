@@ -167,7 +167,8 @@ impl Socket {
     }
 
     fn count_sent(&self, count: u64) {
-        let (before, after) = (self.sent.get(), self.sent.get() + count);
+        let before = self.sent.get();
+        let after = self.sent.get() + count;
         self.sent.set(after);
         if before <= BULK_AFTER_BYTES
             && after > BULK_AFTER_BYTES
@@ -287,7 +288,8 @@ impl AsyncWrite for Socket {
 /// Sets `TCP_NOTSENT_LOWAT` (Linux, tcp(7)), which rustix lacks.
 fn limit_unsent(fd: &OwnedFd, value: libc::c_int) -> io::Result<()> {
     let length = size_of_val(&value) as libc::socklen_t;
-    let (level, option) = (libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT);
+    let level = libc::IPPROTO_TCP;
+    let option = libc::TCP_NOTSENT_LOWAT;
     // SAFETY: the descriptor is open, and `value` has `length` bytes.
     let result = unsafe {
         libc::setsockopt(

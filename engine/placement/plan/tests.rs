@@ -38,8 +38,10 @@ fn tolerance(topology: &Topology, group: &Group) -> Tolerance {
 }
 
 fn check_move(topology: &Topology, group: &Group, step: &Step, shard: usize) {
-    let (layout, next) = (&topology.layout, after(group, &step.action));
-    let (old, new) = (tolerance(topology, group), tolerance(topology, &next));
+    let layout = &topology.layout;
+    let next = after(group, &step.action);
+    let old = tolerance(topology, group);
+    let new = tolerance(topology, &next);
     assert!(next.margin(|drive| topology.is_available(drive)) >= step.margin);
     let on_node = next.intact().filter(|drive| drive.node() == step.node());
     let staying = on_node.filter(|id| {
@@ -157,9 +159,11 @@ proptest! {
         layout in layouts_of(9, 4, Just(true)),
         seed in group_seeds(),
     ) {
-        let (group, topology) = (seed.in_layout(&layout), Topology::healthy(Rc::new(layout)));
+        let group = seed.in_layout(&layout);
+        let topology = Topology::healthy(Rc::new(layout));
         let is_readable = group.margin(|drive| topology.is_available(drive)) >= 0;
-        let (end, layout) = (follow(&topology, group), &topology.layout);
+        let end = follow(&topology, group);
+        let layout = &topology.layout;
         let own = layout.choose(end.partition, end.profile, |at| layout.drives()[at].role == Role::Active);
         let wanted = end.wanted(layout.profile());
         if is_readable && own.len() == end.profile.shards() {
@@ -225,13 +229,11 @@ fn a_shard_on_a_node_that_is_down_waits_until_the_node_is_out() {
 
 #[test]
 fn a_damaged_shard_is_rebuilt_in_place_if_no_other_drive_is_free() {
-    let (topology, group) = (
-        healthy(nodes(&[1; 3])),
-        Group {
-            damaged: 0b10,
-            ..group(2, 1, &[1, 2, 3])
-        },
-    );
+    let topology = healthy(nodes(&[1; 3]));
+    let group = Group {
+        damaged: 0b10,
+        ..group(2, 1, &[1, 2, 3])
+    };
     assert_eq!(
         topology.plan(&group).expect("a step").action,
         Action::Move {
@@ -249,10 +251,8 @@ fn a_damaged_shard_is_rebuilt_in_place_if_no_other_drive_is_free() {
 
 #[test]
 fn draining_a_dead_node_is_a_repair_and_comes_first() {
-    let (topology, group) = (
-        healthy(with_role(nodes(&[1; 4]), 2, Role::Draining)),
-        group(2, 1, &[1, 2, 3]),
-    );
+    let topology = healthy(with_role(nodes(&[1; 4]), 2, Role::Draining));
+    let group = group(2, 1, &[1, 2, 3]);
     let [alive, dead] = [Condition::Up, Condition::Down].map(|condition| {
         topology
             .clone()
@@ -272,7 +272,8 @@ fn reencoding_is_automatic_only_if_it_adds_parity_or_undoes_a_degraded_write() {
             .filter(|step| matches!(step.action, Action::Reencode { .. }))
             .map(|step| step.reason)
     };
-    let (three, pair) = (healthy(nodes(&[1; 3])), group(1, 1, &[1, 2]));
+    let three = healthy(nodes(&[1; 3]));
+    let pair = group(1, 1, &[1, 2]);
     assert_eq!(reencodes(&three, &group(1, 0, &[1])), Some(Reason::Repair));
     assert_eq!(reencodes(&three, &pair), None);
     assert_eq!(

@@ -69,7 +69,8 @@ proptest! {
 
 #[test]
 fn the_table_of_states() {
-    let (five, wide) = (healthy(nodes(&[1; 5])), group(3, 2, &[1, 2, 3, 4, 5]));
+    let five = healthy(nodes(&[1; 5]));
+    let wide = group(3, 2, &[1, 2, 3, 4, 5]);
     let down = |nodes: &[u16]| {
         nodes
             .iter()
@@ -149,7 +150,8 @@ fn the_sum_has_the_lowest_tolerance_of_each_kind_and_the_shards_of_each_drive() 
             .map(|(node, zone)| drive(node, 0, zone))
             .collect(),
     );
-    let (wide, holed) = (group(3, 2, &[1, 2, 3, 4, 5]), group(1, 2, &[1, 0, 4]));
+    let wide = group(3, 2, &[1, 2, 3, 4, 5]);
+    let holed = group(1, 2, &[1, 0, 4]);
     let mut sum = Redundancy::default();
     for (group, count) in [
         (

@@ -283,11 +283,9 @@ fn nothing_is_appended_to_a_segment_older_than_a_non_empty_segment() {
         let bytes = body(9, 100);
         assert!(store.append_blob(blob(9), &[&bytes]).await.is_err());
         fill(&store, 10..80).await;
-        let (abandoned, after, last) = (
-            record(&store, 0).0,
-            record(&store, 10).0,
-            record(&store, 79).0,
-        );
+        let abandoned = record(&store, 0).0;
+        let after = record(&store, 10).0;
+        let last = record(&store, 79).0;
         assert!(abandoned < after && after < last);
         until(|| stage(&store, after) == Some(Stage::Sealed)).await;
         store.shutdown().await;

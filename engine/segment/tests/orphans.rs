@@ -56,7 +56,8 @@ fn a_copied_tombstone_does_not_delete_a_blob_that_is_being_stored_again() {
             .room
             .acquire(crate::limits::MAX_QUEUED_BYTES)
             .await;
-        let (writer, compactor) = (store.clone(), store.clone());
+        let writer = store.clone();
+        let compactor = store.clone();
         let stored = io::spawn(async move { put(&writer, 0, 5000).await });
         let compacted = io::spawn(async move { reclaim_all(&compactor).await });
         while stage(&store, second) != Some(Stage::Compacting) {

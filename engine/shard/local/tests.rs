@@ -24,7 +24,8 @@ fn on_node(
     let shared = Arc::new((inits, test, AtomicUsize::new(0), AtomicUsize::new(0)));
     let of_cores = shared.clone();
     let executors = run_executors(cores, move |core| {
-        let (shared, drives) = (of_cores.clone(), drives.clone());
+        let shared = of_cores.clone();
+        let drives = drives.clone();
         async move {
             let (inits, test, done, passed) = &*shared;
             let init = inits.lock().expect("not poisoned")[core]
@@ -59,7 +60,8 @@ impl Drop for Ends<'_> {
 fn blobs() -> impl Iterator<Item = BlobRef> {
     (0..2 * PARTITIONS).map(|number| {
         let size = if number < PARTITIONS { 5000 } else { 400_000 } + u64::from(number);
-        let (data_id, profile) = (DataId([number as u8 + 1; 16]), PROFILE.for_size(size));
+        let data_id = DataId([number as u8 + 1; 16]);
+        let profile = PROFILE.for_size(size);
         BlobRef::new(data_id, number % PARTITIONS, profile, size)
     })
 }
@@ -74,7 +76,8 @@ async fn write_all(bytes: ByteStore) {
     {
         let placement =
             Placement::over(&bytes, PROFILE, bytes.drives().map(Drive::Local)).expect("placed");
-        let (holder, plan) = (bytes.budget().holder(), Plan::default());
+        let holder = bytes.budget().holder();
+        let plan = Plan::default();
         let mut writer = BlobWriter::new(
             &bytes,
             placement,
@@ -126,7 +129,8 @@ fn the_shards_on_all_drives_are_found_with_any_number_of_cores() {
             async move |bytes| {
                 assert_eq!(bytes.homes().count(), 6 / cores);
                 read_all(&bytes).await;
-                let (drive, unknown) = (bytes.drives().nth(1).expect("a drive"), DataId([99; 16]));
+                let drive = bytes.drives().nth(1).expect("a drive");
+                let unknown = DataId([99; 16]);
                 let mut named: Vec<_> =
                     blobs().map(|blob| (blob.partition, blob.data_id)).collect();
                 let orphan = named.swap_remove(9);

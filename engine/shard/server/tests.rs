@@ -47,7 +47,8 @@ async fn write_blob(
         Profile::for_nodes(nodes.len()),
         nodes.iter().cloned(),
     )?;
-    let (holder, size) = (bytes.budget().holder(), Some(payload.len() as u64));
+    let holder = bytes.budget().holder();
+    let size = Some(payload.len() as u64);
     let mut writer = BlobWriter::new(
         bytes,
         placement,
@@ -111,7 +112,8 @@ impl Fuzzer {
     /// The messages of one channel.
     fn request(&self) -> Vec<Message> {
         let id = vec![self.below(6) as u8; self.near(16).min(99) as usize];
-        let (small, shard) = (|valid| self.near(valid) as u32, self.below(2));
+        let small = |valid| self.near(valid) as u32;
+        let shard = self.below(2);
         let named = BlobIds {
             partition: small(7),
             ids: vec![id.clone()],
@@ -155,7 +157,8 @@ impl Fuzzer {
                 )
             }
             _ => {
-                let (k, size) = (1 + self.below(4), 2 * size + SMALL_BLOB_BYTES as u64);
+                let k = 1 + self.below(4);
+                let size = 2 * size + SMALL_BLOB_BYTES as u64;
                 let layout = Layout {
                     profile: Profile { k: k as u8, m: 1 },
                     size,
@@ -210,7 +213,8 @@ fn no_requests_make_the_handlers_panic_leak_or_damage_the_store() {
     let directory = directory();
     let open = || start(1, directory.path());
     crate::io::block_on(async {
-        let (bytes, payload) = (open().await, pattern(300_000));
+        let bytes = open().await;
+        let payload = pattern(300_000);
         let blob = keep(
             write_blob(&bytes, &[bytes.clone().into()], 9, &payload)
                 .await
@@ -218,14 +222,17 @@ fn no_requests_make_the_handlers_panic_leak_or_damage_the_store() {
         )
         .await;
         let handlers: Rc<RefCell<Vec<JoinHandle<()>>>> = Rc::default();
-        let (store, started) = (bytes.clone(), handlers.clone());
+        let store = bytes.clone();
+        let started = handlers.clone();
         let (_node, link, _there) = peer(move |channel| {
             started
                 .borrow_mut()
                 .push(spawn(serve(store.clone(), channel)))
         })
         .await;
-        let (fuzzer, mut answers, mut kept) = (Fuzzer(Cell::new(1)), BTreeMap::new(), Vec::new());
+        let fuzzer = Fuzzer(Cell::new(1));
+        let mut answers = BTreeMap::new();
+        let mut kept = Vec::new();
         for round in 0..600 {
             for task in [(); 6].map(|()| spawn(exchange(link.clone(), fuzzer.request()))) {
                 if let Some((kind, channel)) = task.await.expect("ran") {
@@ -362,11 +369,9 @@ fn a_peer_cannot_overwrite_a_shard() {
 #[test]
 fn a_read_waits_for_a_late_shard_only_if_it_needs_it() {
     on_one_core(async |bytes| {
-        let (store, asked, kept) = (
-            bytes.clone(),
-            Rc::new(Cell::new(0)),
-            RefCell::new(Vec::new()),
-        );
+        let store = bytes.clone();
+        let asked = Rc::new(Cell::new(0));
+        let kept = RefCell::new(Vec::new());
         let hesitate = async |store, channel| {
             sleep(Duration::from_millis(150)).await;
             serve(store, channel).await
@@ -405,10 +410,8 @@ fn a_read_waits_for_a_late_shard_only_if_it_needs_it() {
         disk.set_fault(Some(DiskFault::Hung));
         there.report_drives(&crate::drives::NodeDrives::single(DRIVE.node(), 1, disk));
         until(|| link.disk_fault() == Some(DiskFault::Hung)).await;
-        let (nodes, before) = (
-            [silent, bytes.clone().into(), bytes.clone().into()],
-            asked.get(),
-        );
+        let nodes = [silent, bytes.clone().into(), bytes.clone().into()];
+        let before = asked.get();
         read(&bytes, &nodes, blobs[1].0).await.expect("read");
         assert_eq!(asked.get(), before, "a hung disk is avoided");
         let written = timeout(PEER_TIMEOUT / 2, write_blob(&bytes, &nodes, 3, &blobs[1].1)).await;
@@ -426,20 +429,16 @@ fn the_digests_cover_all_blocks_of_a_blob_whose_only_shard_goes_to_a_peer() {
         let store = bytes.clone();
         let (remote, _here, _there) =
             peer(move |channel| drop(spawn(serve(store.clone(), channel)))).await;
-        let (payload, _load) = (
-            pattern(200_000),
-            [(); 2].map(|()| crate::io::begin_request()),
-        );
+        let payload = pattern(200_000);
+        let _load = [(); 2].map(|()| crate::io::begin_request());
         let digests_on = async |drive: Drive, id: u8| {
             let placement =
                 Placement::over(&bytes, Profile::for_nodes(1), [drive]).expect("placed");
-            let (holder, plan) = (
-                bytes.budget().holder(),
-                Plan {
-                    md5: true,
-                    ..Plan::default()
-                },
-            );
+            let holder = bytes.budget().holder();
+            let plan = Plan {
+                md5: true,
+                ..Plan::default()
+            };
             let writer = BlobWriter::new(
                 &bytes,
                 placement,
@@ -500,15 +499,14 @@ fn a_remote_blob_that_is_deleted_during_a_download_is_read_to_its_end() {
     ] {
         let directories = [(); 2].map(|()| directory());
         block_on(async {
-            let (here, there) = (
-                start(2, directories[0].path()).await,
-                start(1, directories[1].path()).await,
-            );
+            let here = start(2, directories[0].path()).await;
+            let there = start(1, directories[1].path()).await;
             let served = there.clone();
             let (remote, _near, far) =
                 peer(move |channel| drop(spawn(serve(served.clone(), channel)))).await;
             far.report_drives(there.node_drives());
-            let (drives, payload) = ([remote, Drive::Local(here.first_drive())], pattern(size));
+            let drives = [remote, Drive::Local(here.first_drive())];
+            let payload = pattern(size);
             let blob = crate::shard::harness::keep(
                 write_blob(&here, &drives, 1, &payload)
                     .await

@@ -351,7 +351,8 @@ impl Channel {
     }
 
     async fn push(&self, message: Message, opens: bool, last: bool) -> Result<(), End> {
-        let (body, bulk) = (message.body.len(), message.bulk.len());
+        let body = message.body.len();
+        let bulk = message.bulk.len();
         assert!(
             body <= LINK_BODY_BYTES && bulk <= LINK_BULK_BYTES,
             "message of {body} and {bulk} bytes"

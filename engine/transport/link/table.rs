@@ -314,7 +314,8 @@ impl Table {
         if let Some(end) = entry.remote_end.filter(|_| entry.send_refused) {
             return Poll::Ready(Err(end));
         }
-        let (sending, in_flight) = (entry.sending, entry.in_flight);
+        let sending = entry.sending;
+        let in_flight = entry.in_flight;
         if !sending && self.outgoing.has_room(channel, in_flight, bytes) {
             return Poll::Ready(Ok(()));
         }
@@ -327,7 +328,8 @@ impl Table {
 
     /// Sends a message for which there is room.
     pub fn send(&mut self, mut outgoing: Outgoing) {
-        let (body, bulk) = (outgoing.message.body.len(), outgoing.message.bulk.len());
+        let body = outgoing.message.body.len();
+        let bulk = outgoing.message.bulk.len();
         let entry = entry_of(&mut self.entries, outgoing.channel);
         self.outgoing
             .change(outgoing.channel, &mut entry.in_flight, |bytes| {
@@ -446,7 +448,8 @@ impl Table {
         entry.arrived = VecDeque::new();
         if entry.unannounced {
             // The other end will never end a channel that it does not know.
-            (entry.local_closed, entry.remote_end) = (true, Some(End::Dropped));
+            entry.local_closed = true;
+            entry.remote_end = Some(End::Dropped);
         } else if !entry.is_closed() {
             entry.local_closed = true;
             self.send_control(FrameType::Dropped, channel, 0);

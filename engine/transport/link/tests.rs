@@ -566,7 +566,8 @@ fn an_idle_link_lives_and_knows_its_round_trip() {
 fn the_connection_is_closed_when_the_link_and_its_channels_are_dropped() {
     run(async {
         let (here, there) = connection().await;
-        let (here, (there, _)) = (start(here).0, start(there));
+        let here = start(here).0;
+        let (there, _) = start(there);
         let shared = Rc::downgrade(&here.0);
         let mut channel = here.open(message(COUNT, 0)).await.expect("open");
         drop(here);
@@ -621,7 +622,8 @@ fn small_messages_go_first_and_long_ones_round_robin() {
 #[test]
 fn requests_that_are_sent_in_turn_arrive_in_that_order() {
     run(async {
-        let ((here, there), arrived) = (connection().await, Rc::new(RefCell::new(Vec::new())));
+        let (here, there) = connection().await;
+        let arrived = Rc::new(RefCell::new(Vec::new()));
         let noted = arrived.clone();
         let note = move |mut channel: Channel| {
             let noted = noted.clone();
@@ -631,17 +633,16 @@ fn requests_that_are_sent_in_turn_arrive_in_that_order() {
                 channel.finish(message(ECHO, 0)).await
             });
         };
-        let (here, _there) = (start(here).0, Link::start(there, note));
-        let (lengths, mut channels) = (
-            [
-                LINK_BULK_BYTES,
-                1,
-                3 * LINK_FRAME_BYTES,
-                LINK_FRAME_BYTES,
-                0,
-            ],
-            Vec::new(),
-        );
+        let here = start(here).0;
+        let _there = Link::start(there, note);
+        let lengths = [
+            LINK_BULK_BYTES,
+            1,
+            3 * LINK_FRAME_BYTES,
+            LINK_FRAME_BYTES,
+            0,
+        ];
+        let mut channels = Vec::new();
         for length in lengths {
             channels.push(here.send(message(ECHO, length)).await.expect("sent"));
         }
@@ -661,15 +662,11 @@ fn the_window_grows_with_the_delay_but_not_beyond_the_peers_limit() {
         (1 << 40, most, 10),
         (1 << 40, LINK_WINDOW_BYTES, 2),
     ] {
-        let (mut table, cx) = (
-            Table::new(),
-            std::task::Context::from_waker(std::task::Waker::noop()),
-        );
+        let mut table = Table::new();
+        let cx = std::task::Context::from_waker(std::task::Waker::noop());
         table.set_window(bandwidth_delay, limit);
-        let (channel, mut sent) = (
-            table.open(Semaphore::new(1).try_acquire(1).expect("a slot"), true),
-            0,
-        );
+        let channel = table.open(Semaphore::new(1).try_acquire(1).expect("a slot"), true);
+        let mut sent = 0;
         while table
             .poll_room(channel, table::cost(8, LINK_BULK_BYTES), &cx)
             .is_ready()

@@ -68,7 +68,8 @@ fn two_cores_that_flood_each_other_make_progress() {
             });
         });
         for caller in 0..CALLERS {
-            let (mesh, count) = (mesh.clone(), count.clone());
+            let mesh = mesh.clone();
+            let count = count.clone();
             io::spawn(async move {
                 for call in 0..CALLS {
                     let request = caller * CALLS + call;

@@ -13,8 +13,10 @@ use crate::state::kv::MemoryKv;
 
 /// Creates the apply thread's state for a node with one core.
 fn thread<K: Kv>(kv: K, applied: AppliedState) -> ApplyThread<K> {
-    let (applier, stats) = (apply::Applier::new(), Arc::default());
-    let (feeds, progress) = (vec![mailbox(1).0], Arc::new(Progress::new(1)));
+    let applier = apply::Applier::new();
+    let stats = Arc::default();
+    let feeds = vec![mailbox(1).0];
+    let progress = Arc::new(Progress::new(1));
     let drives = NodeDrives::single(1, 1, DiskSpace::new(""));
     ApplyThread {
         drives,
@@ -72,7 +74,8 @@ fn a_write_during_a_sync_does_not_count_as_durable() {
         last: Some(log_id(1, 1, index)),
         ..AppliedState::default()
     };
-    let (progress, written_meanwhile) = (Arc::new(Progress::new(1)), Some(applied_at(9)));
+    let progress = Arc::new(Progress::new(1));
+    let written_meanwhile = Some(applied_at(9));
     let thread = thread(
         Observed {
             kv: MemoryKv::new(),
@@ -96,18 +99,17 @@ fn a_write_during_a_sync_does_not_count_as_durable() {
 #[test]
 fn changes_are_announced_before_the_store_shows_them() {
     let progress = Arc::new(Progress::new(1));
-    let (kv, shared) = (MemoryKv::new(), progress.clone());
+    let kv = MemoryKv::new();
+    let shared = progress.clone();
     let kv = Arc::new(Observed {
         kv,
         progress: shared,
         written_meanwhile: None,
     });
     let (feed, mut updates) = mailbox(1);
-    let (applier, applied, stats) = (
-        apply::Applier::new(),
-        AppliedState::default(),
-        Arc::default(),
-    );
+    let applier = apply::Applier::new();
+    let applied = AppliedState::default();
+    let stats = Arc::default();
     let drives = NodeDrives::single(1, 1, DiskSpace::new(""));
     let mut thread = ApplyThread {
         drives,
@@ -221,7 +223,8 @@ fn a_truncated_or_later_version_applied_state_is_refused() {
 #[test]
 fn a_store_of_an_earlier_layout_is_refused_with_advice() {
     for version in [1, 2] {
-        let (kv, mut batch) = (MemoryKv::new(), Batch::default());
+        let kv = MemoryKv::new();
+        let mut batch = Batch::default();
         batch.put(
             APPLIED,
             [&[version], &hex::decode(GOLDEN).expect("hex")[1..]].concat(),

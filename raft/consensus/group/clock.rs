@@ -103,7 +103,8 @@ mod tests {
     /// Returns the cluster time at the first of `voters` voters. Each reading is a clock's current value and the
     /// reading's age in seconds.
     fn time(voters: u64, own_ms: u64, readings: &[(u64, u64)]) -> (u64, u64, i64) {
-        let (mut clocks, now) = (Clocks::default(), Instant(0) + Duration::from_secs(100));
+        let mut clocks = Clocks::default();
+        let now = Instant(0) + Duration::from_secs(100);
         for (member, (unix_ms, age)) in (2..).zip(readings) {
             clocks.record(
                 member,
@@ -145,7 +146,8 @@ mod tests {
     #[test]
     fn both_of_two_clocks_that_disagree_may_be_skewed() {
         for (own, other, skew) in [(AHEAD, RIGHT, 8_000_000), (RIGHT, AHEAD, -8_000_000)] {
-            let (mut clocks, now) = (Clocks::default(), Instant(0));
+            let mut clocks = Clocks::default();
+            let now = Instant(0);
             clocks.record(2, other, now);
             assert_eq!(
                 clocks

@@ -71,12 +71,14 @@ impl Fence {
         let is_new = found.is_none();
         let mut history = found.unwrap_or_default();
         history.unconfirmed |= is_new || resyncs;
-        let (knows_starts, is_catching_up) = (!resyncs || history.has_served(), Cell::new(resyncs));
+        let knows_starts = !resyncs || history.has_served();
+        let is_catching_up = Cell::new(resyncs);
         if !history.stale.is_empty() {
             return Err(Error::stale(&history.stale));
         }
         let floor = Cell::new((!history.unconfirmed).then(Floor::default));
-        let (history, writing) = (RefCell::new(history), Semaphore::new(1));
+        let history = RefCell::new(history);
+        let writing = Semaphore::new(1);
         Ok(Fence {
             dir,
             history,

@@ -269,7 +269,8 @@ mod tests {
     use crate::state::record::MemberRecord;
 
     fn member(number: u16, address: &str, state: MemberState) -> Member {
-        let (name, address) = (number.to_string(), address.to_owned());
+        let name = number.to_string();
+        let address = address.to_owned();
         Member {
             number,
             record: MemberRecord {

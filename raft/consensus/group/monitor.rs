@@ -145,7 +145,8 @@ impl Monitor {
     /// Rewrites the incarnation history after the vote or the log changes, so that earlier copies of the directory are
     /// detected as copies. The only voter skips this: its copy starts in any case.
     async fn invalidate_copies(self: Rc<Self>) {
-        let (fence, mut recorded) = (&self.raft.shared.fence, None);
+        let fence = &self.raft.shared.fence;
+        let mut recorded = None;
         while self.raft.is_running() {
             let state = Some((self.raft.wal.vote(), self.raft.wal.last()));
             if state == recorded || fence.started().is_none() || self.raft.is_only_voter() {
@@ -211,10 +212,8 @@ impl Monitor {
     }
 
     fn note_acknowledged(&self, state: &PeerState) {
-        let (mut known, last) = (
-            self.acknowledged.borrow_mut(),
-            self.last_log().map_or(0, |id| id.index),
-        );
+        let mut known = self.acknowledged.borrow_mut();
+        let last = self.last_log().map_or(0, |id| id.index);
         // An index beyond this node's log can't be checked, and is not passed on.
         let plausible = state
             .acknowledged
@@ -245,7 +244,8 @@ impl Monitor {
     /// Returns this node's response to a probe.
     pub(super) fn state(&self) -> PeerState {
         let brief = self.brief_state();
-        let (can_lead, last) = (self.fault().is_none(), self.last_log());
+        let can_lead = self.fault().is_none();
+        let last = self.last_log();
         let metrics = self.raft.group.metrics();
         let metrics = metrics.borrow_watched();
         let voters = metrics

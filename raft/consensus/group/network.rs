@@ -381,7 +381,8 @@ impl PeerClient {
             Ok::<_, io::Error>((bytes.len() as u64, ack.await?))
         };
         let mut ack = send_chunk(None).await?.1.await?;
-        let (mut next, mut in_flight) = (ack.bytes.min(snapshot.length()), VecDeque::new());
+        let mut next = ack.bytes.min(snapshot.length());
+        let mut in_flight = VecDeque::new();
         loop {
             if let Some(vote) = ack.vote {
                 return Ok(vote.into());
@@ -420,7 +421,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         mut request: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let (is_whole, last) = (split_append(&mut request).is_none(), last_of(&request));
+        let is_whole = split_append(&mut request).is_none();
+        let last = last_of(&request);
         let response = async {
             send_append(self.shared.clone(), self.number, request)
                 .await?

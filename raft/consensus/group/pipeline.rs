@@ -149,7 +149,8 @@ impl<S: Stream<Item = Request> + Unpin> Pipeline<S> {
     }
 
     fn stop(&mut self) {
-        (self.input, self.rest) = (None, None);
+        self.input = None;
+        self.rest = None;
         self.in_flight.clear();
     }
 
@@ -161,7 +162,8 @@ impl<S: Stream<Item = Request> + Unpin> Pipeline<S> {
             *stage = Stage::Sent(match ready!(sending.poll(cx)) {
                 Ok(response) => response,
                 Err(error) => {
-                    (self.input, self.rest) = (None, None);
+                    self.input = None;
+                    self.rest = None;
                     Box::pin(async { Err(error) })
                 }
             });
@@ -181,7 +183,8 @@ impl<S: Stream<Item = Request> + Unpin> Pipeline<S> {
         };
         engine::reach!("appends-pipelined", !self.in_flight.is_empty());
         self.rest = split_append(&mut request);
-        let (previous, last) = (request.prev_log_id, last_of(&request));
+        let previous = request.prev_log_id;
+        let last = last_of(&request);
         let stage = Stage::Sending(Box::pin(send_append(
             self.shared.clone(),
             self.member,

@@ -51,7 +51,9 @@ impl Outgoing {
             Some(offset) => self.rows.read_at(offset, SNAPSHOT_CHUNK_BYTES).await?,
             None => Vec::new(),
         };
-        let (number, length, applied) = (self.number, self.length, self.applied.to_row());
+        let number = self.number;
+        let length = self.length;
+        let applied = self.applied.to_row();
         let offset = offset.unwrap_or_default();
         Ok((
             SnapshotChunk {
@@ -93,7 +95,8 @@ struct Receiver {
 impl Outbox {
     /// Keeps the entries after `last` for a member: until the result is dropped, and then while the member catches up.
     pub fn keep_log(&self, member: u64, last: Option<LogId>) -> Rc<()> {
-        let (index, transfer) = (last.map_or(0, |last| last.index), Rc::new(()));
+        let index = last.map_or(0, |last| last.index);
+        let transfer = Rc::new(());
         self.receivers.borrow_mut().insert(
             member,
             Receiver {
@@ -114,12 +117,11 @@ impl Outbox {
     ) -> Option<u64> {
         let mut receivers = self.receivers.borrow_mut();
         receivers.retain(|member, receiver| {
-            let (matched, is_sending) = (
-                matched(*member).map_or(0, |id| id.index),
-                Rc::strong_count(&receiver.transfer) > 1,
-            );
+            let matched = matched(*member).map_or(0, |id| id.index);
+            let is_sending = Rc::strong_count(&receiver.transfer) > 1;
             if is_sending || matched > receiver.index {
-                (receiver.index, receiver.advanced) = (receiver.index.max(matched), now());
+                receiver.index = receiver.index.max(matched);
+                receiver.advanced = now();
             }
             is_sending
                 || receiver.index < snapshot && receiver.advanced.elapsed() < TRANSFER_STALL_TIMEOUT

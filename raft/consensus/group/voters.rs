@@ -124,7 +124,8 @@ mod tests {
     #[test]
     fn a_voter_that_is_out_is_demoted_only_for_a_replacement() {
         let mut four = members(&["a", "b", "c", "a"], &[1, 2, 3]);
-        (four[2].caught_up, four[2].is_out) = (false, true);
+        four[2].caught_up = false;
+        four[2].is_out = true;
         assert_eq!(chosen(&four[..3], 1), [1, 2, 3]);
         assert_eq!(chosen(&four, 1), [1, 2, 4]);
         four[3].caught_up = false;

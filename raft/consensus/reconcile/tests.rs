@@ -56,7 +56,8 @@ type Decision = std::result::Result<StartAction, &'static [&'static str]>;
 
 #[test]
 fn each_row_is_decided_as_the_table_says() {
-    let (missing, empty) = (LogContents::default(), StoreContents::default());
+    let missing = LogContents::default();
+    let empty = StoreContents::default();
     let stray_rows = StoreContents {
         stray_rows: true,
         ..StoreContents::default()
@@ -228,7 +229,9 @@ fn start(dir: &Path, kv: &Arc<MemoryKv>, create: u8, may_found: bool) -> Result<
     let outcome = Arc::new(Mutex::new(None));
     let result = outcome.clone();
     let executors = run_executors(1, move |_| {
-        let (inits, result, drives) = (inits.clone(), result.clone(), drives.clone());
+        let inits = inits.clone();
+        let result = result.clone();
+        let drives = drives.clone();
         async move {
             let (node, metadata) = inits.lock().expect("lock").take().expect("one core");
             let mesh = engine::shard::mesh_inits(1).remove(0);
@@ -270,7 +273,8 @@ fn temp_dir() -> tempfile::TempDir {
 
 #[test]
 fn a_half_replaced_store_is_rebuilt_from_the_log() {
-    let (dir, kv) = (temp_dir(), Arc::new(MemoryKv::new()));
+    let dir = temp_dir();
+    let kv = Arc::new(MemoryKv::new());
     assert_eq!(start(dir.path(), &kv, 3, true), Ok(vec![0, 1, 2]));
     // An interrupted replacement leaves some rows of another state, and no applied state.
     let half = Arc::new(MemoryKv::new());
@@ -302,7 +306,8 @@ fn a_half_replaced_store_is_rebuilt_from_the_log() {
 
 #[test]
 fn a_lost_log_or_store_is_refused_every_time_without_a_write() {
-    let (dir, kv) = (temp_dir(), Arc::new(MemoryKv::new()));
+    let dir = temp_dir();
+    let kv = Arc::new(MemoryKv::new());
     start(dir.path(), &kv, 2, true).expect("starts");
     std::fs::rename(dir.path().join("raft"), dir.path().join("kept")).expect("renames");
     for _ in 0..2 {
@@ -320,7 +325,8 @@ fn a_lost_log_or_store_is_refused_every_time_without_a_write() {
 /// of its blobs, because no record referred to them.
 #[test]
 fn a_group_is_not_founded_without_permission() {
-    let (dir, kv) = (temp_dir(), Arc::new(MemoryKv::new()));
+    let dir = temp_dir();
+    let kv = Arc::new(MemoryKv::new());
     for _ in 0..2 {
         let line = start(dir.path(), &kv, 0, false)
             .expect_err("refused")
@@ -332,7 +338,8 @@ fn a_group_is_not_founded_without_permission() {
 
 #[test]
 fn a_group_with_only_its_founding_entry_durable_gets_a_leader() {
-    let (dir, kv) = (temp_dir(), Arc::new(MemoryKv::new()));
+    let dir = temp_dir();
+    let kv = Arc::new(MemoryKv::new());
     block_on(async {
         let mut config = crate::consensus::wal::WalConfig::new(
             dir.path().join("raft"),

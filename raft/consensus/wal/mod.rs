@@ -401,7 +401,8 @@ impl Wal {
                 .ok_or_else(damaged)?;
             (file, segment::salt(state.salt, location.segment))
         };
-        let (offset, len) = (location.offset as usize, location.len as usize);
+        let offset = location.offset as usize;
+        let len = location.len as usize;
         let start = offset / ALIGNMENT * ALIGNMENT;
         let pages = (offset + len).next_multiple_of(ALIGNMENT) - start;
         let bytes = file.read_at(start as u64, pages).await?;

@@ -91,7 +91,8 @@ pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
     // A killed process may have renamed a segment without a sync. If a power loss undid that after the file was zeroed below, the
     // old name would return with damaged contents.
     sync_dir(directory).await?;
-    let (mut end_of_last, mut is_dirty) = (None, false);
+    let mut end_of_last = None;
+    let mut is_dirty = false;
     for path in read_dir(directory)? {
         if path.extension().is_some_and(|extension| extension == "tmp") {
             engine::reach!("wal-draft-removed");
@@ -141,7 +142,8 @@ pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
         if found.salt.is_some_and(|salt| salt != header.log_salt) {
             return Err(refused(&path, "this segment belongs to another log"));
         }
-        (found.sequence, found.salt) = (header.first_sequence, Some(header.log_salt));
+        found.sequence = header.first_sequence;
+        found.salt = Some(header.log_salt);
         let mut used = Segment {
             id,
             file,

@@ -41,7 +41,8 @@ async fn set_damage(metadata: &Metadata, number: u64, damaged: u64) {
 /// The inventory deletes every shard that its scan does not name.
 #[test]
 fn a_scan_sees_each_blob_once_although_blobs_move_across_its_position() {
-    let (directory, at) = (temporary(), Arc::new(AtomicUsize::new(0)));
+    let directory = temporary();
+    let at = Arc::new(AtomicUsize::new(0));
     on_a_node(
         directory.path(),
         Arc::new(MemoryKv::new()),
@@ -77,7 +78,8 @@ async fn scan_while_blobs_move(metadata: &Metadata) {
     let CommandKind::PutVersion(mut put) = put("k", 1) else {
         unreachable!()
     };
-    (put.version.blobs, put.version.size) = ((1..=BLOBS).map(blob).collect(), 5 * BLOBS);
+    put.version.blobs = (1..=BLOBS).map(blob).collect();
+    put.version.size = 5 * BLOBS;
     assert!(matches!(
         metadata.commit(CommandKind::PutVersion(put)).await,
         Ok(Outcome::Written { .. })
@@ -86,7 +88,9 @@ async fn scan_while_blobs_move(metadata: &Metadata) {
         .resolve("b", "k", current())
         .await
         .expect("is cached now");
-    let (mut cursor, mut seen, mut reads) = (IndexCursor::new(1), Vec::<Bytes16>::new(), 0);
+    let mut cursor = IndexCursor::new(1);
+    let mut seen = Vec::<Bytes16>::new();
+    let mut reads = 0;
     while let Some(entries) = metadata.next_entries(&mut cursor).await.expect("reads") {
         seen.extend(entries.iter().map(|entry| entry.data_id));
         reads += 1;

@@ -71,7 +71,8 @@ impl<R: Reader> Session<'_, R> {
             new.access_version = self.new_access_version();
         }
         let index = self.key_index()?;
-        let (old_ids, new_ids) = (ids(&stored), ids(&new));
+        let old_ids = ids(&stored);
+        let new_ids = ids(&new);
         let refusal = match (&stored, &new) {
             (None, _) if old.is_some() || new.is_none() => Some(KeyRefusal::NotFound),
             (Some(_), Some(_)) if stored != old => Some(KeyRefusal::Changed),

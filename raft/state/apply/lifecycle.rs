@@ -110,7 +110,9 @@ impl<R: Reader> Session<'_, R> {
             .filter_map(|rule| rule.noncurrent_kept)
             .max()
             .unwrap_or(0);
-        let (mut next, mut since_ms, mut newer) = (version.newer, None, 0);
+        let mut next = version.newer;
+        let mut since_ms = None;
+        let mut newer = 0;
         for _ in 0..NEWER_VERSIONS_MAX {
             let Some(id) = next.filter(|_| since_ms.is_none() || newer < enough) else {
                 break;
@@ -119,10 +121,8 @@ impl<R: Reader> Session<'_, R> {
                 break;
             };
             since_ms.get_or_insert(successor.modified_ms);
-            (next, newer) = (
-                successor.newer,
-                newer + u32::from(!successor.is_delete_marker()),
-            );
+            next = successor.newer;
+            newer += u32::from(!successor.is_delete_marker());
         }
         Ok(Some((
             version,

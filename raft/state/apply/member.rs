@@ -122,8 +122,8 @@ impl<R: Reader> Session<'_, R> {
         let counted = |old: &MemberRecord| {
             matches!(old.state(), MemberState::Active | MemberState::Out) || old.is_replacement
         };
-        (record.is_replacement, record.drives) =
-            (replaced.is_some_and(|old| counted(&old.record)), Vec::new());
+        record.is_replacement = replaced.is_some_and(|old| counted(&old.record));
+        record.drives = Vec::new();
         record.state = MemberState::Joining.into();
         let before = self.applier.derived.layout.clone();
         if generation >= SAFEGUARD_GENERATION {
@@ -247,8 +247,10 @@ impl<R: Reader> Session<'_, R> {
             ..reported
         };
         if let Some(known) = &known {
-            (record.node_id, record.joined_ms) = (known.node_id, known.joined_ms);
-            (record.zone, record.host) = (known.zone.clone(), known.host.clone());
+            record.node_id = known.node_id;
+            record.joined_ms = known.joined_ms;
+            record.zone = known.zone.clone();
+            record.host = known.host.clone();
             record.capacity_bytes = known.capacity_bytes;
             record.outage_ms = known.outage_ms;
             record.drives = merge_drives(&known.drives, record.drives);

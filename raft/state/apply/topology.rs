@@ -186,7 +186,8 @@ impl<R: Reader> Session<'_, R> {
         command: ChangeSettings,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        let (old, current) = (read::settings(&self.rows)?, &self.applier.derived.layout);
+        let old = read::settings(&self.rows)?;
+        let current = &self.applier.derived.layout;
         let mut new = SettingsRecord {
             repair_rate: command.repair_rate.unwrap_or(old.repair_rate),
             out_delay_ms: command.out_delay_ms.unwrap_or(old.out_delay_ms),

@@ -133,8 +133,8 @@ impl<R: Reader> Session<'_, R> {
             record.quota.bytes = command.quota_bytes.unwrap_or(record.quota.bytes);
             record.quota.objects = command.quota_objects.unwrap_or(record.quota.objects);
             if let Some(initial) = command.initial.filter(|_| !record.is_counted) {
-                (record.usage, record.is_counted) =
-                    (record.usage.combine(initial, u64::wrapping_add), true);
+                record.usage = record.usage.combine(initial, u64::wrapping_add);
+                record.is_counted = true;
             }
         });
         Ok(Outcome::Done)

@@ -16,7 +16,8 @@ fn command(kind: CommandKind) -> Command {
 }
 
 pub(crate) fn one_of_each() -> Vec<Command> {
-    let (bucket, key) = (String::from("b"), String::from("k"));
+    let bucket = String::from("b");
+    let key = String::from("k");
     let precondition = Some(Precondition {
         if_match: vec!["e".into()],
         if_none_match_any: true,
@@ -194,9 +195,8 @@ fn encryption() -> [CommandKind; 2] {
 }
 
 fn topology() -> [CommandKind; 5] {
-    let (change, profile) = (TopologyChange::Remove.into(), |k, m| {
-        Some(ProfileRecord { k, m })
-    });
+    let change = TopologyChange::Remove.into();
+    let profile = |k, m| Some(ProfileRecord { k, m });
     [
         CommandKind::Join(Join {
             unavailable_drives: vec![2, 0x1_0001],

@@ -129,8 +129,10 @@ proptest! {
         names.sort();
         for pair in names.windows(2) {
             let [(b1, k1, i1, n1), (b2, k2, i2, n2)] = pair else { unreachable!() };
-            let (one, two) = (Name::new(b1, k1).unwrap(), Name::new(b2, k2).unwrap());
-            let (i1, i2) = (Bytes16::from(*i1), Bytes16::from(*i2));
+            let one = Name::new(b1, k1).unwrap();
+            let two = Name::new(b2, k2).unwrap();
+            let i1 = Bytes16::from(*i1);
+            let i2 = Bytes16::from(*i2);
             prop_assert_eq!(one.newest().cmp(&two.newest()), (b1, k1).cmp(&(b2, k2)));
             prop_assert_eq!(one.version(i1).cmp(&two.version(i2)), (b1, k1, i2).cmp(&(b2, k2, i1)));
             prop_assert_eq!(one.upload(i1).cmp(&two.upload(i2)), (b1, k1, i1).cmp(&(b2, k2, i2)));

@@ -132,8 +132,10 @@ impl FjallKv {
             };
             replaced.delete(&database)?;
         }
-        let (keyspaces, poisoned) = (RwLock::new(Arc::new(current)), AtomicBool::new(false));
-        let (write_buffer_bytes, write_buffers) = (memory.write_buffer, Mutex::default());
+        let keyspaces = RwLock::new(Arc::new(current));
+        let poisoned = AtomicBool::new(false);
+        let write_buffer_bytes = memory.write_buffer;
+        let write_buffers = Mutex::default();
         Ok(Self {
             database,
             keyspaces,
@@ -219,7 +221,8 @@ impl FjallKv {
         new: &Keyspaces,
         rows: &mut dyn Iterator<Item = Result<(Vec<u8>, Vec<u8>)>>,
     ) -> Result<()> {
-        let (mut applied, mut batch) = (Batch::default(), Batch::default());
+        let mut applied = Batch::default();
+        let mut batch = Batch::default();
         for row in rows {
             let (key, value) = row?;
             if key == APPLIED {

@@ -173,7 +173,8 @@ fn numbered(generation: u8) -> Vec<(Vec<u8>, Vec<u8>)> {
 fn reads_see_old_rows_or_new_ones_while_they_are_replaced() {
     let directory = tempfile::tempdir().unwrap();
     let kv = FjallKv::open(directory.path()).unwrap();
-    let (last, done) = (8, std::sync::atomic::AtomicBool::new(false));
+    let last = 8;
+    let done = std::sync::atomic::AtomicBool::new(false);
     kv.replace(&mut numbered(0).into_iter().map(Ok)).unwrap();
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -285,7 +286,8 @@ proptest! {
                 }
             }
         }
-        let (start, end) = (start.as_bytes(), end.as_bytes());
+        let start = start.as_bytes();
+        let end = end.as_bytes();
         let expected: Vec<_> = model.into_iter().filter(|(k, _)| k.as_slice() >= start && k.as_slice() < end).collect();
         prop_assert_eq!(&rows(&disk.snapshot(), start, end), &expected);
         prop_assert_eq!(&rows(&memory.snapshot(), start, end), &expected);

@@ -204,7 +204,8 @@ proptest! {
     fn pages_together_are_the_whole(list in prop::collection::btree_set("[ab/]{1,4}", 0..60), max in 1..5usize) {
         let kv = store(&list);
         let whole = page(&kv, query("", "/", "", 1000)).0;
-        let (mut all, mut marker) = (Vec::new(), Some(String::new()));
+        let mut all = Vec::new();
+        let mut marker = Some(String::new());
         while let Some(from) = marker {
             let (entries, next) = page(&kv, query("", "/", &from, max));
             all.extend(entries);
@@ -485,13 +486,15 @@ fn buckets_are_listed_by_name() {
 #[test]
 fn a_chunk_is_bounded_over_delete_markers_and_tombstones() {
     let limit = ScanBudget::default().rows_left;
-    let (kv, mut batch) = (uploading(&[("z", 1)], 0), Batch::default());
+    let kv = uploading(&[("z", 1)], 0);
+    let mut batch = Batch::default();
     let marker = VersionRecord {
         kind: VersionKind::DeleteMarker.into(),
         ..Default::default()
     };
     for number in 0..2 * limit {
-        let (deleted, hidden) = (format!("d{number}"), format!("h{number}"));
+        let deleted = format!("d{number}");
+        let hidden = format!("h{number}");
         batch.delete(Name::new("b", &deleted).unwrap().newest());
         batch.delete(Name::new("b", &deleted).unwrap().upload(id(1)));
         batch.delete(key::bucket(&deleted).unwrap());
@@ -504,10 +507,8 @@ fn a_chunk_is_bounded_over_delete_markers_and_tombstones() {
     );
     batch.put(key::bucket("z").unwrap(), BucketRecord::default().to_row());
     kv.write(batch).unwrap();
-    let (reader, one) = (
-        Counting(kv.snapshot(), Default::default()),
-        query("", "/", "", 1),
-    );
+    let reader = Counting(kv.snapshot(), Default::default());
+    let one = query("", "/", "", 1);
     let bounded = || assert!(reader.1.take() <= limit + 1);
     let found = [
         run_to_end(|at| objects(&reader, "b", one, at).inspect(|_| bounded()))

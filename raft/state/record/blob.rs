@@ -106,7 +106,9 @@ impl BlobRecord {
 
     /// Sets the drives of a blob that was just written.
     pub fn set_drives(&mut self, drives: &[DriveId]) {
-        (self.drives, self.stored_as, self.damaged) = (stored_drives(drives), Vec::new(), 0);
+        self.drives = stored_drives(drives);
+        self.stored_as = Vec::new();
+        self.damaged = 0;
     }
 
     /// Returns the record with a new, intact instance of the shard with this index.
@@ -140,10 +142,8 @@ impl BlobRecord {
             .filter(|blob| blob.size > 0 && blob.profile.is_valid())?;
         let mut drives: DriveIds = drive_ids(&self.drives).collect();
         drives.resize(profile.shards(), DriveId::NONE);
-        let (is_small, damaged) = (
-            size <= SMALL_BLOB_BYTES as u64,
-            self.damaged & (u64::MAX >> (64 - profile.shards())),
-        );
+        let is_small = size <= SMALL_BLOB_BYTES as u64;
+        let damaged = self.damaged & (u64::MAX >> (64 - profile.shards()));
         Some(Group {
             partition,
             profile,

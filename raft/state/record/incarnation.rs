@@ -97,7 +97,8 @@ impl ExecutedCommands {
             if after.is_multiple_of(2) {
                 return false;
             }
-            let (start, end) = (self.gaps[after - 1], self.gaps[after]);
+            let start = self.gaps[after - 1];
+            let end = self.gaps[after];
             let rest = [(start, number), (number + 1, end)]
                 .into_iter()
                 .filter(|(start, end)| start < end);
@@ -124,7 +125,8 @@ mod tests {
     proptest! {
         #[test]
         fn each_command_counts_once_in_whatever_order(numbers in prop::collection::vec(0..40u64, 0..80)) {
-            let (mut executed, mut seen) = (ExecutedCommands::default(), BTreeSet::new());
+            let mut executed = ExecutedCommands::default();
+            let mut seen = BTreeSet::new();
             for number in numbers {
                 prop_assert_eq!(executed.contains(number), seen.contains(&number), "{} of {:?}", number, executed);
                 prop_assert_eq!(executed.add(number), seen.insert(number), "{} of {:?}", number, executed);

@@ -313,7 +313,8 @@ fn the_bytes_of_a_reclaim_record_are_frozen() {
 
 #[test]
 fn the_bytes_of_the_placement_index_are_frozen() {
-    let (drives, stored_as) = (vec![2, 0x1_0001], vec![id(1), id(2)]);
+    let drives = vec![2, 0x1_0001];
+    let stored_as = vec![id(1), id(2)];
     let moved = BlobRecord {
         m: 1,
         drives,
@@ -663,7 +664,9 @@ const GOLDEN_SCRUB: &str = "010a01011002180320042a08080510061807200832003809";
 
 #[test]
 fn the_bytes_of_the_ca_and_of_a_backup_are_frozen() {
-    let (phase, certificate, done) = (CaPhase::Drop.into(), "c".to_owned(), vec![4]);
+    let phase = CaPhase::Drop.into();
+    let certificate = "c".to_owned();
+    let done = vec![4];
     let ca = CaRecord {
         round: 1,
         phase,

@@ -383,7 +383,8 @@ impl AwsChunked {
         let (name, value) = text
             .split_once(':')
             .ok_or_else(|| malformed_trailer("A trailer has no colon."))?;
-        let (name, value) = (name.trim().to_ascii_lowercase(), value.trim());
+        let name = name.trim().to_ascii_lowercase();
+        let value = value.trim();
         if name == "x-amz-trailer-signature"
             && self.wants_trailer_signature
             && self.trailer_signature.is_none()

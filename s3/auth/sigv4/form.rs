@@ -18,10 +18,8 @@ impl Verifier {
                 return Err(Code::InvalidArgument
                     .with(format!("X-Amz-Algorithm only supports \"{ALGORITHM}\"")));
             }
-            let (policy, signature) = (
-                required(fields, "policy")?,
-                required(fields, "x-amz-signature")?,
-            );
+            let policy = required(fields, "policy")?;
+            let signature = required(fields, "x-amz-signature")?;
             let scope = scope(required(fields, "x-amz-credential")?, Code::InvalidArgument)?;
             let date = required(fields, "x-amz-date")?.as_bytes();
             let signed_s = parse_amz_date(date)
@@ -34,7 +32,8 @@ impl Verifier {
                 hex32(signature.as_bytes()).is_some_and(|signature| keys::matches(mac, &signature));
             (signer, scope.access_key, is_valid, Some(signed_s))
         } else if has(&["awsaccesskeyid", "signature"]) {
-            let (policy, signature) = (required(fields, "policy")?, required(fields, "signature")?);
+            let policy = required(fields, "policy")?;
+            let signature = required(fields, "signature")?;
             let access_key = required(fields, "awsaccesskeyid")?;
             let signer = self.identities.find(access_key, token, now_s)?;
             let is_valid = sigv2::matches(&signer.secret, policy.as_bytes(), signature);

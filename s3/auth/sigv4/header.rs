@@ -26,7 +26,8 @@ impl Verifier {
                     .with("Missing required header for this request: x-amz-content-sha256")
             })?;
         let content = ContentSha256::parse(payload_text)?;
-        let (token, service) = (head.header("x-amz-security-token"), service.unwrap_or("s3"));
+        let token = head.header("x-amz-security-token");
+        let service = service.unwrap_or("s3");
         let claim = Claim {
             scope,
             timestamp,
@@ -88,7 +89,9 @@ fn parse_authorization(authorization: &[u8]) -> Result<(&str, &[u8], [u8; 32]), 
         return Err(Code::NotImplemented
             .with("The only version 4 signatures implemented are AWS4-HMAC-SHA256."));
     }
-    let (mut credential, mut signed_headers, mut signature) = (None, None, None);
+    let mut credential = None;
+    let mut signed_headers = None;
+    let mut signature = None;
     loop {
         let (field, more) =
             split_at(rest, b',').map_or((rest, None), |(field, more)| (field, Some(more)));

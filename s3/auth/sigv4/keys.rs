@@ -294,11 +294,13 @@ mod tests {
     /// from the old secret stayed in use for the rest of the day: the old secret was accepted and the new one rejected.
     #[test]
     fn a_changed_secret_never_uses_a_key_derived_from_the_old_one() {
-        let (id, mut keys) = (Arc::from("ID"), SigningKeyCache::default());
+        let id = Arc::from("ID");
+        let mut keys = SigningKeyCache::default();
         let mac = |key: SigningKey| <[u8; 32]>::from(key.mac().finalize().into_bytes());
         let mut of =
             |secret: &str| mac(keys.get(&id, &Secret::new(secret), "20130524", "us-east-1"));
-        let (old, new) = (of(SECRET), of("another-secret"));
+        let old = of(SECRET);
+        let new = of("another-secret");
         assert_ne!(old, new);
         assert_eq!((of(SECRET), of("another-secret")), (old, new));
         let credentials = Credentials::single("ID", Secret::new("another-secret"));
@@ -313,7 +315,8 @@ mod tests {
     #[test]
     fn every_holder_sees_a_replaced_table_at_its_next_check() {
         let credentials = Credentials::single("ID", Secret::new(SECRET));
-        let (elsewhere, mut snapshot) = (credentials.clone(), credentials.snapshot());
+        let elsewhere = credentials.clone();
+        let mut snapshot = credentials.snapshot();
         assert!(!elsewhere.refresh(&mut snapshot));
         credentials.replace([("OTHER".to_owned(), Secret::new("s"))]);
         assert!(

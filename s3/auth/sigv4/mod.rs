@@ -396,7 +396,10 @@ fn scope(credential: &str, malformed: Code) -> Result<Scope<'_>, S3Error> {
         access_key = &access_key[..at];
         Ok::<_, S3Error>(part)
     };
-    let (terminator, service, region, day) = (last()?, last()?, last()?, last()?);
+    let terminator = last()?;
+    let service = last()?;
+    let region = last()?;
+    let day = last()?;
     if terminator != "aws4_request" || access_key.is_empty() {
         return Err(refuse());
     }

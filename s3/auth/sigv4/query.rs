@@ -27,8 +27,10 @@ impl Verifier {
                 "X-Amz-Algorithm only supports \"AWS4-HMAC-SHA256\"",
             ));
         }
-        let (credential, date) = (get("X-Amz-Credential")?, get("X-Amz-Date")?);
-        let (expires, signed_headers) = (get("X-Amz-Expires")?, get("X-Amz-SignedHeaders")?);
+        let credential = get("X-Amz-Credential")?;
+        let date = get("X-Amz-Date")?;
+        let expires = get("X-Amz-Expires")?;
+        let signed_headers = get("X-Amz-SignedHeaders")?;
         let signature = get("X-Amz-Signature")?;
         let token = query.get("X-Amz-Security-Token")?;
         let scope = scope(&credential, Code::AuthorizationQueryParametersError)?;

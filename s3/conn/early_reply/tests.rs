@@ -59,10 +59,8 @@ fn a_long_copy_sends_white_space_and_then_its_document() {
 #[test]
 fn a_long_copy_reports_its_error_in_the_body() {
     on_a_node(async |service, address| {
-        let (mut client, mut other) = (
-            Client::connect(address).await,
-            Client::connect(address).await,
-        );
+        let mut client = Client::connect(address).await;
+        let mut other = Client::connect(address).await;
         client.request("PUT /bucket/src", &[], "source").await;
         let permits = take_permits(&service).await;
         client.send("PUT /bucket/dst", FROM_SOURCE, "").await;
@@ -194,10 +192,8 @@ fn a_long_copy_names_its_versions_although_both_keys_are_written_meanwhile() {
             .expect(head)
     }
     on_a_node(async |service, address| {
-        let (mut client, mut other) = (
-            Client::connect(address).await,
-            Client::connect(address).await,
-        );
+        let mut client = Client::connect(address).await;
+        let mut other = Client::connect(address).await;
         let setting = Some(raft::state::command::Setting::Versioning(
             raft::state::record::Versioning::Enabled.into(),
         ));

@@ -43,20 +43,22 @@ async fn stored(service: Rc<Service>, part: usize) -> BlobRecord {
 }
 
 async fn write(service: &Service, content: &[u8]) -> BlobRecord {
-    let (bytes, holder) = (&service.bytes, service.bytes.budget().holder());
+    let bytes = &service.bytes;
+    let holder = service.bytes.budget().holder();
     let id = service.metadata.new_data_id();
-    let (size, plan) = (Some(content.len() as u64), hash::Plan::default());
+    let size = content.len() as u64;
+    let plan = hash::Plan::default();
     let mut writer = BlobWriter::new(
         bytes,
         Placement::local(&drive(service)),
         &holder,
         PARTITION,
         id,
-        size,
+        Some(size),
         plan,
     )
     .unwrap();
-    while writer.received() < size.unwrap() {
+    while writer.received() < size {
         let from = writer.received() as usize;
         let space = writer.space().await.unwrap();
         let count = space.len();
@@ -153,7 +155,8 @@ fn memory_is_free(service: &Service) -> bool {
 
 /// Commits a version under the key `long`. Returns it as it was stored.
 async fn commit(service: &Service, version: &VersionRecord) -> Arc<VersionRecord> {
-    let (bucket, key) = ("bucket".to_owned(), "long".to_owned());
+    let bucket = "bucket".to_owned();
+    let key = "long".to_owned();
     let put = PutVersion {
         bucket,
         key,
@@ -174,7 +177,8 @@ async fn commit(service: &Service, version: &VersionRecord) -> Arc<VersionRecord
 /// Moves a blob of `long`, or re-encodes it if its `content` is given. Its old shard is deleted, and overwritten so that a
 /// pin does not help.
 async fn relocate(service: &Service, data_id: Bytes16, content: Option<&[u8]>) -> Bytes16 {
-    let (metadata, drive) = (&service.metadata, drive(service));
+    let metadata = &service.metadata;
+    let drive = drive(service);
     let (row, old) = metadata
         .find_blob(PARTITION, DataId(data_id.to_bytes()))
         .await
@@ -186,18 +190,14 @@ async fn relocate(service: &Service, data_id: Bytes16, content: Option<&[u8]>) -
             ..write(service, content).await
         },
         None => {
-            let (stored_as, holders) = (
-                metadata.new_data_id(),
-                service.cluster.holders(old.shards()),
-            );
-            let (target, limiter) = (
-                Target {
-                    index: 0,
-                    drive: engine::shard::Drive::Local(drive.clone()),
-                    stored_as,
-                },
-                RateLimiter::new(u64::MAX),
-            );
+            let stored_as = metadata.new_data_id();
+            let holders = service.cluster.holders(old.shards());
+            let target = Target {
+                index: 0,
+                drive: engine::shard::Drive::Local(drive.clone()),
+                stored_as,
+            };
+            let limiter = RateLimiter::new(u64::MAX);
             let copy = rebuild_shard(
                 &service.bytes,
                 &holders,
@@ -210,7 +210,8 @@ async fn relocate(service: &Service, data_id: Bytes16, content: Option<&[u8]>) -
             old.with_shard(0, drive.id(), stored_as)
         }
     };
-    let (stored_as, new_id) = (old.shards().next().unwrap().stored_as, new.data_id);
+    let stored_as = old.shards().next().unwrap().stored_as;
+    let new_id = new.data_id;
     let change = ChangeBlob {
         bucket: "bucket".to_owned(),
         key: "long".to_owned(),
@@ -231,12 +232,10 @@ async fn relocate(service: &Service, data_id: Bytes16, content: Option<&[u8]>) -
         .locations
         .iter()
     {
-        let (file, len) = (
-            Files::new(drive.disk().path())
-                .get(0, at.class, at.segment)
-                .await,
-            at.length as usize,
-        );
+        let file = Files::new(drive.disk().path())
+            .get(0, at.class, at.segment)
+            .await;
+        let len = at.length as usize;
         let mut zeros = Buf::with_capacity(len.next_multiple_of(4096));
         zeros.extend_from_slice(&vec![0; len.next_multiple_of(4096)]);
         file.unwrap().write_at(zeros, at.offset).await.unwrap();
@@ -252,11 +251,13 @@ async fn read_while_relocated(
     range: Range<usize>,
     steps: &[usize],
 ) {
-    let (whole, mut version) = (contents.concat(), VersionRecord::default());
+    let whole = contents.concat();
+    let mut version = VersionRecord::default();
     for content in contents {
         version.blobs.push(write(service, content).await);
     }
-    (version.version_id, version.size) = (service.new_id(unix_ms()).into(), whole.len() as u64);
+    version.version_id = service.new_id(unix_ms()).into();
+    version.size = whole.len() as u64;
     let mut ids: Vec<Bytes16> = version.blobs.iter().map(|blob| blob.data_id).collect();
     let mut stream = open(
         service,

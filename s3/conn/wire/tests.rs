@@ -86,7 +86,8 @@ fn a_tls_client_that_reads_nothing_cannot_keep_its_connection_from_closing() {
         );
         let listener = Listener::bind(([127, 0, 0, 1], 0).into()).unwrap();
         let client = silent_tls_client(listener.local_addr().unwrap(), made.cert.der().clone());
-        let (deadlines, budget) = (Deadlines::default(), Budget::new());
+        let deadlines = Deadlines::default();
+        let budget = Budget::new();
         let (slot, stream) = register(&deadlines, listener.accept_unbound().await.unwrap());
         let stream = stream.accept_tls(config).await.unwrap();
         let mut wire = Wire::new(stream, slot, budget.holder(), STALL);

@@ -116,13 +116,11 @@ fn an_object_is_read_with_its_own_key_only() {
     let check = |version: &VersionRecord, sent: Option<&CustomerKey>| {
         check_customer_key(version, sent).map_err(|error| error.code())
     };
-    let (plain, by_master) = (
-        object(None),
-        object(Some(WrappedKey {
-            by: 7,
-            ..WrappedKey::default()
-        })),
-    );
+    let plain = object(None);
+    let by_master = object(Some(WrappedKey {
+        by: 7,
+        ..WrappedKey::default()
+    }));
     for version in [&plain, &by_master, &VersionRecord::default()] {
         assert_eq!(check(version, None), Ok(()));
         assert_eq!(check(version, Some(&key)), Err(Code::InvalidRequest));

@@ -197,7 +197,9 @@ async fn apply(admin: &Admin, request: KeyRequest, key: &mut KeyRecord) -> RpcRe
                 "{bucket:?} is not a bucket name: give one name, or '*'; for prefixes use --policy"
             )));
         }
-        (key.read, key.write, key.is_admin) = (read, write, is_admin);
+        key.read = read;
+        key.write = write;
+        key.is_admin = is_admin;
         key.is_read_only_admin = is_read_only_admin;
         for text in policy.iter().chain(&shorthand_policy(key)) {
             Policy::parse(text, Holder::Key)
@@ -234,11 +236,9 @@ async fn complete(trust: WebIdentity) -> RpcResult<WebIdentity> {
             "a role needs --oidc-issuer, --oidc-audience and --oidc-subject",
         ));
     }
-    let (is_static, issuer, ca) = (
-        !trust.jwks.is_empty(),
-        trust.issuer.clone(),
-        trust.ca.clone(),
-    );
+    let is_static = !trust.jwks.is_empty();
+    let issuer = trust.issuer.clone();
+    let ca = trust.ca.clone();
     let jwks = if is_static {
         web_identity::normalise_keys(&trust.jwks)
             .map_err(|why| invalid(format!("cannot use --oidc-keys: {why}")))?
@@ -314,7 +314,8 @@ pub(super) async fn update(admin: &Admin, request: KeyRequest) -> RpcResult<KeyR
 
 pub(super) async fn rotate(admin: &Admin, request: RotateRequest) -> RpcResult<KeyReport> {
     begin(admin).await?;
-    let (old, pair) = (find(admin, &request.name)?, credentials::random());
+    let old = find(admin, &request.name)?;
+    let pair = credentials::random();
     if state(admin, &old) == "expired" {
         return Err(invalid(format!(
             "the key {} has expired: extend it with `hamster key update --expires` first",

@@ -170,7 +170,9 @@ fn build(
     is_current: bool,
 ) -> Status {
     let Admin { record, stats, .. } = admin;
-    let (raft, keys, asked_peers) = (admin.group.stats(), stats.keys(), reports.is_some());
+    let raft = admin.group.stats();
+    let keys = stats.keys();
+    let asked_peers = reports.is_some();
     let mut reports = reports.unwrap_or_default();
     let mut members = Vec::new();
     for known in known_members(admin) {
@@ -261,7 +263,8 @@ fn build(
 
 /// Returns the members that were not removed; only this node until it has read its metadata.
 fn known_members(admin: &Admin) -> Vec<record::Member> {
-    let (mut members, own) = (admin.peers.members(), &admin.record);
+    let mut members = admin.peers.members();
+    let own = &admin.record;
     if !members.iter().any(|member| member.number == own.number()) {
         let record = record::MemberRecord {
             node_id: own.node_id().0.into(),
@@ -433,7 +436,8 @@ fn own_drive(disk: &io::DiskSpace, status: DriveStatus) -> Drive {
 }
 
 fn data(admin: &Admin, topology: &Topology, redundancy: &Redundancy, members: &[Member]) -> Data {
-    let (totals, settings) = (admin.metadata.census().totals(), admin.metadata.settings());
+    let totals = admin.metadata.census().totals();
+    let settings = admin.metadata.settings();
     let [healthy, misplaced, degraded, critical, unavailable, lost] =
         State::ALL.map(|it| redundancy.count(it).into());
     let [repair, drain, spread, optimize, rebalance] = redundancy.work.map(Into::into);

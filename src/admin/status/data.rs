@@ -423,8 +423,8 @@ impl Job {
             .last_error_age_ms
             .is_some_and(|age| self.last_error_age_ms.is_none_or(|own| age < own))
         {
-            (self.last_error, self.last_error_age_ms) =
-                (other.last_error.clone(), other.last_error_age_ms);
+            self.last_error = other.last_error.clone();
+            self.last_error_age_ms = other.last_error_age_ms;
         }
     }
 

@@ -61,7 +61,8 @@ pub fn cluster(count: u32) -> Status {
 /// Makes the member at this position look dead.
 pub fn kill(status: &mut Status, at: usize) {
     let member = &mut status.members[at];
-    (member.reachable, member.status) = (false, None);
+    member.reachable = false;
+    member.status = None;
     member
         .drives
         .iter_mut()

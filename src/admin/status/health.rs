@@ -79,7 +79,9 @@ impl Health {
         next_step: impl Into<String>,
     ) {
         self.set_status(self.status().max(severity));
-        let (name, message, next_step) = (name.to_owned(), message.into(), next_step.into());
+        let name = name.to_owned();
+        let message = message.into();
+        let next_step = next_step.into();
         self.checks.push(Check {
             name,
             status: severity.into(),
@@ -765,9 +767,10 @@ fn maintenance(health: &mut Health, status: &Status) {
 }
 
 fn notes(health: &mut Health, status: &Status) {
-    let (data, mut note) = (&status.data, |name, message: &str, next_step: &str| {
+    let data = &status.data;
+    let mut note = |name, message: &str, next_step: &str| {
         health.add(Severity::Ok, name, message, next_step);
-    });
+    };
     let staying = |member: &&Member| member.is_counted() && member.state() != MemberState::Draining;
     match &status.members.iter().filter(staying).collect::<Vec<_>>()[..] {
         [only] if only.drives.len() > 1 => note(

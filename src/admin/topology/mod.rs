@@ -158,7 +158,8 @@ impl Proposal {
             || node.clone(),
             |number| format!("drive {number} of {node}"),
         );
-        let (command, mut members) = (target.command(change), admin.metadata.members().to_vec());
+        let command = target.command(change);
+        let mut members = admin.metadata.members().to_vec();
         for changed in members.iter_mut().filter(|it| it.number == member.number) {
             changed.record = command
                 .applied_to(&changed.record)
@@ -237,7 +238,8 @@ impl Proposal {
             may_lower_profile: request.confirmed,
             ..self.command
         };
-        let (change, force) = (command.change(), command.force);
+        let change = command.change();
+        let force = command.force;
         match admin
             .metadata
             .commit(CommandKind::ChangeTopology(command))
@@ -393,7 +395,8 @@ async fn propose_removal(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
         report,
         ..
     } = &mut proposal;
-    (command.force, command.accepted_loss) = (request.force, request.accepted_loss);
+    command.force = request.force;
+    command.accepted_loss = request.accepted_loss;
     command.unavailable_drives = dependents::unverified_drives(topology);
     let concerned = command.clone();
     let leaving =
@@ -517,10 +520,8 @@ fn find_drive(member: &Member, text: &str) -> RpcResult<u32> {
         drive.state() != DriveState::Removed
             && (text.parse() == Ok(drive.number) || Path::new(text) == Path::new(&drive.path))
     };
-    let (mut found, name) = (
-        member.record.drives.iter().filter(is_named),
-        &member.record.name,
-    );
+    let mut found = member.record.drives.iter().filter(is_named);
+    let name = &member.record.name;
     match (found.next(), found.next()) {
         (Some(drive), None) => Ok(drive.number),
         (None, _) => Err(ErrorCode::NotFound.with(format!(

@@ -57,7 +57,8 @@ fn without_outages(layout: &Layout) -> Rc<Layout> {
 /// Describes how the profile and the tolerated failures of new blobs change; nothing if they do not.
 pub fn profile_change(before: &Rc<Layout>, after: &Rc<Layout>) -> Vec<String> {
     let mut facts = Vec::new();
-    let (old, new) = (before.profile(), after.profile());
+    let old = before.profile();
+    let new = after.profile();
     if old != new {
         let [was, is] =
             [old, new].map(|profile: Profile| profile.shards() as f64 / f64::from(profile.k));
@@ -217,14 +218,17 @@ impl Forecast {
                 )
             }
             Action::Reencode { profile, to } => {
-                (group.profile, group.damaged, group.is_provisional) = (profile, 0, false);
+                group.profile = profile;
+                group.damaged = 0;
+                group.is_provisional = false;
                 (
                     std::mem::replace(&mut group.drives, to.clone()).to_vec(),
                     to.to_vec(),
                 )
             }
         };
-        let (layout, size) = (&self.healthy.layout, group.shard_bytes(count));
+        let layout = &self.healthy.layout;
+        let size = group.shard_bytes(count);
         for at in written
             .into_iter()
             .filter_map(|drive| layout.position(drive))

@@ -58,10 +58,8 @@ pub fn run(Flags { remote, watch }: &Flags, out: Out<'_>) -> Result<()> {
 
 /// Adds the time to a text. For a terminal, cuts it to the window and makes it overwrite the previous one.
 fn frame(text: &str) -> String {
-    let (text, terminal) = (
-        format!("{}\n{}", iso8601_string(unix_ms()), text.trim_end()),
-        std::io::stdout(),
-    );
+    let text = format!("{}\n{}", iso8601_string(unix_ms()), text.trim_end());
+    let terminal = std::io::stdout();
     if !terminal.is_terminal() {
         return format!("{text}\n");
     }

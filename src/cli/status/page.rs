@@ -13,7 +13,8 @@ impl Page {
     /// Writes a label and a wrapped paragraph. Only a word that is longer than a line is broken.
     pub fn paragraph(&mut self, label: &str, text: &str) {
         const ROOM: usize = WIDTH - LABEL_WIDTH;
-        let (mut line, mut label) = (Vec::new(), label);
+        let mut line = Vec::new();
+        let mut label = label;
         let mut flush = |line: &mut Vec<char>| {
             let text: String = line.drain(..).collect();
             self.0.push_str(&format!(
@@ -76,7 +77,8 @@ fn shorten(text: &str, width: usize) -> String {
     if all.len() <= width {
         return text.to_owned();
     }
-    let (head, tail) = (width.saturating_sub(1) / 2, width / 2);
+    let head = width.saturating_sub(1) / 2;
+    let tail = width / 2;
     all[..head]
         .iter()
         .chain(&['~'])

@@ -151,7 +151,8 @@ fn data(page: &mut Page, status: &Status) {
         ""
     };
     page.paragraph("tolerates", &format!("{}{scope}", data.tolerates));
-    let (used, free) = (bytes(data.used_bytes), bytes(data.free_bytes));
+    let used = bytes(data.used_bytes);
+    let free = bytes(data.free_bytes);
     let usable = bytes(data.usable_bytes);
     page.paragraph(
         "space",
@@ -160,10 +161,8 @@ fn data(page: &mut Page, status: &Status) {
             data.profile
         ),
     );
-    let (buckets, objects) = (
-        counted(data.buckets, "bucket"),
-        counted(data.objects, "object"),
-    );
+    let buckets = counted(data.buckets, "bucket");
+    let objects = counted(data.objects, "object");
     page.paragraph(
         "data",
         &format!("{buckets}, {objects}, {}", bytes(data.object_bytes)),
@@ -189,10 +188,8 @@ fn cluster(page: &mut Page, status: &Status) {
         .members
         .iter()
         .find(|member| member.number == status.number);
-    let (name, io) = (
-        own.map_or("", |member| &member.name),
-        json_name(status.io()),
-    );
+    let name = own.map_or("", |member| &member.name);
+    let io = json_name(status.io());
     let ready = if status.waits_for.is_empty() {
         "ready"
     } else {
@@ -207,7 +204,8 @@ fn cluster(page: &mut Page, status: &Status) {
         ),
     );
     if let Some(raft) = &status.raft {
-        let (role, term) = (json_name(raft.state()), raft.term);
+        let role = json_name(raft.state());
+        let term = raft.term;
         let log = format!(
             "log {}, committed {}, applied {}",
             raft.last_log, raft.committed, raft.applied
@@ -494,8 +492,9 @@ mod tests {
     fn long_names_paths_and_errors_fit_the_width() {
         let mut status = cluster(3);
         for member in &mut status.members {
-            (member.name, member.host, member.zone) =
-                ("n".repeat(200) + "-end", "h".repeat(200), "z".repeat(200));
+            member.name = "n".repeat(200) + "-end";
+            member.host = "h".repeat(200);
+            member.zone = "z".repeat(200);
             member.drives[0].path = "/é".repeat(200);
             member.drives[0].set_fault(DiskFault::Missing);
         }

@@ -161,7 +161,8 @@ impl PeerPool {
                 && self.raft_links.link(*number).is_some()
         });
         let list_members = |(_, member): (u16, MemberRecord)| {
-            let (dialler, request) = (self.dialler(), encode(RpcKind::ListMembers, &()));
+            let dialler = self.dialler();
+            let request = encode(RpcKind::ListMembers, &());
             spawn(async move {
                 dialler
                     .call::<MemberList>(&member, &request, RpcKind::MemberList as u16)

@@ -301,7 +301,8 @@ fn initial_roster(
     for (number, member) in &record.members {
         roster.update(u16::try_from(*number).unwrap_or_default(), member);
     }
-    let (node_id, public_key) = (record.node_id().0.into(), public_key.clone());
+    let node_id = record.node_id().0.into();
+    let public_key = public_key.clone();
     roster.update(
         record.number(),
         &MemberRecord {

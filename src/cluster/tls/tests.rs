@@ -21,7 +21,8 @@ fn connect<T>(
     let keys = ClusterKeys::new(identity, Box::new(|_| Ok(()))).unwrap();
     let both = async {
         let listener = Listener::bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        let (address, config) = (listener.local_addr().unwrap(), keys.client());
+        let address = listener.local_addr().unwrap();
+        let config = keys.client();
         let near = move || {
             let mut stream = Client::new(
                 ClientConnection::new(config, name).unwrap(),
@@ -52,7 +53,8 @@ fn connect<T>(
 
 /// Returns the bytes before the end, and the end.
 async fn read_all(stream: &mut Stream) -> (Vec<u8>, io::Result<()>) {
-    let (mut all, mut buffer) = (Vec::new(), vec![0; 50_000]);
+    let mut all = Vec::new();
+    let mut buffer = vec![0; 50_000];
     loop {
         match stream.read(&mut buffer).await {
             Ok(count @ 1..) => all.extend(&buffer[..count]),
@@ -173,12 +175,14 @@ fn a_handshake_may_be_fragmented_and_any_damage_to_it_is_an_error() {
         );
         assert!(both.await.unwrap().1.peer_certificate().is_some());
 
-        let (mut client, mut hello) = (ClientConnection::new(config, name).unwrap(), Vec::new());
+        let mut client = ClientConnection::new(config, name).unwrap();
+        let mut hello = Vec::new();
         while client.wants_write() {
             client.write_tls(&mut hello).unwrap();
         }
         for at in 0..hello.len() {
-            let ((mut near, far), mut damaged) = (connect().await, hello.repeat(2));
+            let (mut near, far) = connect().await;
+            let mut damaged = hello.repeat(2);
             damaged[at] ^= 1 << (at % 8);
             near.write_all(&damaged).await.unwrap();
             near.close().await.unwrap();

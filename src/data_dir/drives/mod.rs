@@ -573,7 +573,8 @@ impl DataDir {
         let normal = |path: &Path| {
             std::path::absolute(path).map(|path| path.components().collect::<PathBuf>())
         };
-        let (mut given, mut names_data_dir) = (Vec::new(), false);
+        let mut given = Vec::new();
+        let mut names_data_dir = false;
         for path in paths {
             let path = normal(path).map_err(|error| files::cannot("find", path, &error))?;
             let text = path

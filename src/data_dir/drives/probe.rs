@@ -75,14 +75,13 @@ pub fn for_each<T: Send + 'static>(
     work: impl Fn(&Path) -> Result<T, String> + Clone + Send + 'static,
 ) -> Vec<Result<T, String>> {
     let start = |path: PathBuf| {
-        let ((sender, result), work) = (mpsc::channel(), work.clone());
+        let (sender, result) = mpsc::channel();
+        let work = work.clone();
         engine::io::spawn_thread("drive-probe", move || drop(sender.send(work(&path))))
             .map(|_| result)
     };
-    let (threads, deadline) = (
-        paths.into_iter().map(start).collect::<Vec<_>>(),
-        engine::io::now() + TIMEOUT,
-    );
+    let threads = paths.into_iter().map(start).collect::<Vec<_>>();
+    let deadline = engine::io::now() + TIMEOUT;
     let wait = |thread: std::io::Result<mpsc::Receiver<_>>| {
         let result = thread.map_err(|error| format!("no thread can be started for it: {error}"))?;
         result

@@ -445,7 +445,8 @@ fn a_retired_data_directory_is_used_again_if_it_is_named() {
     );
     let mut machine = Machine::with("");
     machine.start("a");
-    (machine.removed, machine.cores) = (vec![0], 2);
+    machine.removed = vec![0];
+    machine.cores = 2;
     assert_eq!([machine.start("a"), machine.start("")], ["1a"; 2]);
     assert_eq!(machine.start("a data"), "1a 2data");
     assert_eq!(

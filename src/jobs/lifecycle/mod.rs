@@ -67,13 +67,16 @@ impl Lifecycle {
             .iter()
             .map(|entry| (entry.0.clone(), entry.clone()))
             .collect();
-        let (mut passes, mut after, mut has_rules) = (VecDeque::new(), String::new(), false);
+        let mut passes = VecDeque::new();
+        let mut after = String::new();
+        let mut has_rules = false;
         loop {
             let page = self.metadata.bucket_states(&after).await?;
             let Some(last) = page.last() else { break };
             after.clone_from(&last.record.name);
             for bucket in page {
-                let (name, saved) = (bucket.record.name, bucket.progress);
+                let name = bucket.record.name;
+                let saved = bucket.progress;
                 let Some(rules) = bucket
                     .record
                     .lifecycle
@@ -81,7 +84,8 @@ impl Lifecycle {
                 else {
                     continue;
                 };
-                let (revision, after_key) = (rules.revision, Some(String::new()));
+                let revision = rules.revision;
+                let after_key = Some(String::new());
                 has_rules = true;
                 if let Some(entry) = running
                     .remove(&name)
@@ -103,7 +107,8 @@ impl Lifecycle {
                 }
             }
         }
-        (self.passes, self.has_rules) = (passes, has_rules);
+        self.passes = passes;
+        self.has_rules = has_rules;
         Ok(())
     }
 
@@ -161,7 +166,8 @@ impl Lifecycle {
                 )
             })
         };
-        let (mut is_complete, mut expired) = (true, BlobCount::default());
+        let mut is_complete = true;
+        let mut expired = BlobCount::default();
         for task in candidates.into_iter().map(start).collect::<Vec<_>>() {
             let (outcome, size) = task.await.ok_or(raft::Error::OutcomeUnknown)?;
             match outcome? {
@@ -190,14 +196,13 @@ impl Job for Lifecycle {
             (self.passes, self.planned) = Default::default();
             return Ok(Next::Idle);
         }
-        let (now_ms, began) = (unix_ms(), now());
+        let now_ms = unix_ms();
+        let began = now();
         let inputs = (self.metadata.buckets_version(), now_ms / LIFECYCLE_DAY_MS);
         if self.planned != Some(inputs) && began >= self.plan_after {
             self.plan(inputs.1).await?;
-            (self.planned, self.plan_after) = (
-                Some(inputs),
-                now() + JOB_POLL_INTERVAL.max(began.elapsed() * PAUSE_FACTOR),
-            );
+            self.planned = Some(inputs);
+            self.plan_after = now() + JOB_POLL_INTERVAL.max(began.elapsed() * PAUSE_FACTOR);
         }
         let clock = self.check_clock(now_ms, began).await?;
         // After a failure, this page is scanned again when the other buckets have had their turn.

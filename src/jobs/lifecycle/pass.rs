@@ -63,7 +63,8 @@ impl Pass {
         clock: ClockRecord,
     ) -> raft::Result<[Vec<Candidate>; 2]> {
         let mut rounds = [Vec::new(), Vec::new()];
-        let (bucket, prefix) = (self.bucket.clone(), self.common_prefix());
+        let bucket = self.bucket.clone();
+        let prefix = self.common_prefix();
         let query = |marker| ListQuery {
             bucket,
             prefix,
@@ -97,7 +98,9 @@ impl Pass {
                             .abortion(&upload.key, clock.latest_ms(upload.created_ms))
                             .is_some_and(|(due_ms, _)| due_ms <= now_ms)
                     {
-                        let (bucket, key, id) = (upload.bucket, upload.key, upload.upload_id);
+                        let bucket = upload.bucket;
+                        let key = upload.key;
+                        let id = upload.upload_id;
                         rounds[0].push((
                             Expire {
                                 bucket,

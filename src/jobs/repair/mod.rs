@@ -110,7 +110,8 @@ impl Repair {
             cluster,
             ..
         } = &self.shared.context;
-        let (mut steps, mut groups) = (Vec::new(), 0);
+        let mut steps = Vec::new();
+        let mut groups = 0;
         let plan = |group: Group, _| {
             groups += 1;
             if !self.settled.contains(&group) {
@@ -236,7 +237,8 @@ impl Repair {
                     return Ok(());
                 }
                 in_flight.borrow_mut().insert(blob.data_id);
-                let (shared, planned) = (self.shared.clone(), planned.clone());
+                let shared = self.shared.clone();
+                let planned = planned.clone();
                 spawn(async move {
                     shared.run(&planned.0, &planned.1, (row, blob)).await;
                     drop(permits);
@@ -279,9 +281,11 @@ impl Job for Repair {
         if metadata.settings().is_recovering && metadata.members().iter().any(is_awaited) {
             return Ok(Next::Idle);
         }
-        let (topology, version) = (cluster.topology(), metadata.census().versions().groups);
+        let topology = cluster.topology();
+        let version = metadata.census().versions().groups;
         if self.topology.as_ref() != Some(&topology) {
-            (self.topology, self.idle_at) = (Some(topology.clone()), None);
+            self.topology = Some(topology.clone());
+            self.idle_at = None;
             self.settled.clear();
             self.shared.failed.borrow_mut().clear();
         }
@@ -327,11 +331,9 @@ impl Job for Repair {
 impl Shared {
     /// Takes a step for one blob, and records the result.
     async fn run(&self, group: &Group, step: &Step, (row, blob): ReferencedBlob) {
-        let (progress, id, size) = (
-            self.context.registry.job(step.reason.name()),
-            blob.data_id,
-            blob.size,
-        );
+        let progress = self.context.registry.job(step.reason.name());
+        let id = blob.data_id;
+        let size = blob.size;
         let _busy = progress.busy();
         let result = self.take(step, &row, blob.clone(), &progress).await;
         if result.as_ref().is_ok_and(|is_committed| *is_committed) {

@@ -157,11 +157,9 @@ impl Shared {
             )
             .into());
         }
-        let (stored_as, holders, counter) = (
-            metadata.new_data_id(),
-            cluster.holders(old.shards()),
-            progress.clone(),
-        );
+        let stored_as = metadata.new_data_id();
+        let holders = cluster.holders(old.shards());
+        let counter = progress.clone();
         let on_read = Rc::new(move |bytes| counter.add_traffic(bytes as u64, 0));
         let durable = rebuild_shard(
             bytes,
@@ -211,7 +209,8 @@ impl Shared {
             0..blob.size,
         );
         let mut reader = reader.as_stored(key);
-        let (data_id, placement) = (metadata.new_data_id(), cluster.place_on(profile, to)?);
+        let data_id = metadata.new_data_id();
+        let placement = cluster.place_on(profile, to)?;
         let mut writer = BlobWriter::new(
             bytes,
             placement,
@@ -248,11 +247,9 @@ impl Shared {
                 .map(|index| shard_bytes(&stored, index))
                 .sum(),
         );
-        let (k, m, codec) = (
-            stored.profile.k.into(),
-            stored.profile.m.into(),
-            stored.codec.into(),
-        );
+        let k = stored.profile.k.into();
+        let m = stored.profile.m.into();
+        let codec = stored.codec.into();
         let mut new = BlobRecord {
             data_id: data_id.0.into(),
             k,

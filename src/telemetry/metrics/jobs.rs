@@ -75,7 +75,8 @@ impl JobProgress {
 
     /// Counts completed work.
     pub fn add(&self, done: BlobCount) {
-        let (state, now) = (&mut *lock(&self.0), now());
+        let state = &mut *lock(&self.0);
+        let now = now();
         if state
             .samples
             .back()
@@ -90,10 +91,8 @@ impl JobProgress {
     /// Counts bytes of shards that were read and written.
     pub fn add_traffic(&self, read_bytes: u64, written_bytes: u64) {
         let stats = &mut lock(&self.0).stats;
-        (stats.read_bytes, stats.written_bytes) = (
-            stats.read_bytes + read_bytes,
-            stats.written_bytes + written_bytes,
-        );
+        stats.read_bytes += read_bytes;
+        stats.written_bytes += written_bytes;
     }
 
     /// Sets the completed part of the current pass.
@@ -104,8 +103,8 @@ impl JobProgress {
     /// Logs and counts an error.
     pub fn fail(&self, error: &dyn Display) {
         let mut state = lock(&self.0);
-        (state.stats.errors, state.stats.last_error) =
-            (state.stats.errors + 1, Some((error.to_string(), unix_ms())));
+        state.stats.errors += 1;
+        state.stats.last_error = Some((error.to_string(), unix_ms()));
         let job = state.stats.name;
         drop(state);
         tracing::warn!(job, %error, "a background job failed, and will try again");
@@ -113,7 +112,8 @@ impl JobProgress {
 
     /// Returns a snapshot.
     pub fn stats(&self) -> JobStats {
-        let (state, now) = (lock(&self.0), now());
+        let state = lock(&self.0);
+        let now = now();
         let oldest = state
             .samples
             .iter()

@@ -396,12 +396,10 @@ fn panels_do_not_overlap_and_have_units() {
             ids.insert(panel["id"].as_u64().expect("an id")),
             "{title}: duplicate id"
         );
-        let (x, y, w, h) = (
-            number(panel, "x"),
-            number(panel, "y"),
-            number(panel, "w"),
-            number(panel, "h"),
-        );
+        let x = number(panel, "x");
+        let y = number(panel, "y");
+        let w = number(panel, "w");
+        let h = number(panel, "h");
         assert!(x + w <= 24, "{title}: wider than the grid");
         for cell in (x..x + w).flat_map(|x| (y..y + h).map(move |y| (x, y))) {
             assert!(

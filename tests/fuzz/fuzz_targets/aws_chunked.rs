@@ -177,7 +177,8 @@ fn framed(mode: Mode, content: &[u8], sizes: &[u8]) -> Vec<u8> {
 /// Checks arbitrary bytes as a body.
 fn raw(mode: Mode, source: &mut Source<'_>) {
     let length = usize::from(source.u16());
-    let (cuts, room) = (source.short(), usize::from(source.byte()) + 1);
+    let cuts = source.short();
+    let room = usize::from(source.byte()) + 1;
     let body = source.rest();
     let whole = bounded(32 * body.len() + 16_384, || {
         decode(mode, length, &[body], usize::MAX, false)
@@ -206,12 +207,11 @@ fn raw(mode: Mode, source: &mut Source<'_>) {
 
 /// Checks a valid generated body, then the same body with one byte changed.
 fn made(mode: Mode, source: &mut Source<'_>) {
-    let (sizes, cuts, room) = (
-        source.short(),
-        source.short(),
-        usize::from(source.byte()) + 1,
-    );
-    let (at, flip) = (usize::from(source.u16()), source.byte());
+    let sizes = source.short();
+    let cuts = source.short();
+    let room = usize::from(source.byte()) + 1;
+    let at = usize::from(source.u16());
+    let flip = source.byte();
     let content = source.rest();
     let mut body = framed(mode, content, sizes);
     let decoded = decode(

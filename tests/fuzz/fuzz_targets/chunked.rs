@@ -16,7 +16,8 @@ enum End {
 
 fn decode(pieces: &[&[u8]]) -> (Vec<u8>, End) {
     let mut decoder = ChunkedDecoder::new();
-    let (mut content, mut left) = (Vec::new(), 0);
+    let mut content = Vec::new();
+    let mut left = 0;
     for mut piece in pieces.iter().copied() {
         while !piece.is_empty() && !decoder.is_done() {
             let Ok(step) = decoder.feed(piece) else {

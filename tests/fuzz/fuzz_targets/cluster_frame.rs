@@ -82,7 +82,9 @@ fn file_record(mut bytes: Vec<u8>, at: usize, bit: u8) {
 
 fuzz_target!(|data: &[u8]| {
     let mut source = Source(data);
-    let (choice, at, bit) = (source.byte(), usize::from(source.u16()), source.byte() % 8);
+    let choice = source.byte();
+    let at = usize::from(source.u16());
+    let bit = source.byte() % 8;
     let rest = source.rest();
     match choice % 5 {
         0 => message::<Hello>(RpcKind::Hello, rest),

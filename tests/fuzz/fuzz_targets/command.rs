@@ -186,7 +186,9 @@ fn data_id(number: u128) -> Bytes16 {
 
 /// Gives each new blob an id of its own, as nodes do. Points most changes of a blob at one that exists.
 fn name_blobs(commands: &mut [Command]) {
-    let (kv, mut applier, mut ids) = (store(), Applier::new(), (1..).map(data_id));
+    let kv = store();
+    let mut applier = Applier::new();
+    let mut ids = (1..).map(data_id);
     let mut name = |blob: &mut BlobRecord| blob.data_id = ids.next().expect("there is no last id");
     for command in commands {
         match &mut command.kind {
@@ -196,8 +198,12 @@ fn name_blobs(commands: &mut [Command]) {
                 let is_reencoded = c.new.data_id != c.old.data_id;
                 if let Some((row, old)) = records(&rows(&kv)).0.into_iter().nth(c.row.len()) {
                     let object = key::object_name(&row).expect("a row with a blob");
-                    (c.bucket, c.key) = (object.bucket().to_owned(), object.key().to_owned());
-                    (c.new.data_id, c.new.size, c.row, c.old) = (old.data_id, old.size, row, old);
+                    c.bucket = object.bucket().to_owned();
+                    c.key = object.key().to_owned();
+                    c.new.data_id = old.data_id;
+                    c.new.size = old.size;
+                    c.row = row;
+                    c.old = old;
                 }
                 if is_reencoded {
                     name(&mut c.new);
@@ -232,8 +238,9 @@ type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
 fn apply_batch(kv: &MemoryKv, applier: &mut Applier, commands: &[Command]) -> Vec<Option<Outcome>> {
     let snapshot = kv.snapshot();
-    let (mut session, mut changes, mut outcomes) =
-        (applier.begin(&snapshot), Vec::new(), Vec::new());
+    let mut session = applier.begin(&snapshot);
+    let mut changes = Vec::new();
+    let mut outcomes = Vec::new();
     for command in commands {
         session
             .begin_entry(raft::consensus::proposal::Stamp::at(1))
@@ -260,7 +267,9 @@ fn rows(kv: &MemoryKv) -> Rows {
 
 /// Applies the commands in batches of `batch`, with a restart after each if `restarts` is set.
 fn apply(commands: &[Command], batch: usize, restarts: bool) -> (Vec<Option<Outcome>>, Rows) {
-    let (kv, mut applier, mut outcomes) = (store(), Applier::new(), Vec::new());
+    let kv = store();
+    let mut applier = Applier::new();
+    let mut outcomes = Vec::new();
     for some in commands.chunks(batch) {
         outcomes.extend(apply_batch(&kv, &mut applier, some));
         if restarts {
@@ -273,7 +282,8 @@ fn apply(commands: &[Command], batch: usize, restarts: bool) -> (Vec<Option<Outc
 
 /// Returns the blobs of all versions and parts with their rows, and the totals.
 fn records(rows: &Rows) -> (Vec<index::ReferencedBlob>, Totals) {
-    let (mut blobs, mut totals) = (Vec::new(), Totals::default());
+    let mut blobs = Vec::new();
+    let mut totals = Totals::default();
     for (row, value) in rows {
         let found = match key::decode(row).expect("a row of a known kind") {
             RowKey::Newest(_) | RowKey::Version(..) => {
@@ -297,7 +307,8 @@ fn records(rows: &Rows) -> (Vec<index::ReferencedBlob>, Totals) {
 /// Checks that the index has exactly the non-empty blobs, that each entry leads to its record, and that the census
 /// counts them.
 fn check_index(kv: &MemoryKv) {
-    let (rows, reader) = (rows(kv), kv.snapshot());
+    let rows = rows(kv);
+    let reader = kv.snapshot();
     let (mut blobs, totals) = records(&rows);
     blobs.retain(|(_, blob)| blob.size > 0);
     assert_eq!(
@@ -322,8 +333,10 @@ fn check_index(kv: &MemoryKv) {
 /// Checks that every row decodes, versions are in order, and blob lists and null-version rows each belong to a version.
 fn check(rows: &Rows) {
     let mut above: Option<(String, String, VersionRecord)> = None;
-    let (mut apart, mut blob_lists) = (Vec::new(), Vec::new());
-    let (mut nulls, mut older_nulls) = (Vec::new(), Vec::new());
+    let mut apart = Vec::new();
+    let mut blob_lists = Vec::new();
+    let mut nulls = Vec::new();
+    let mut older_nulls = Vec::new();
     for (row, value) in rows {
         match key::decode(row).expect("a row of a known kind") {
             RowKey::Bucket(name) => {
@@ -346,7 +359,8 @@ fn check(rows: &Rows) {
                 if version.has_blob_list {
                     apart.push(name.version_parts(version.version_id));
                 }
-                let (bucket, key) = (name.bucket().to_owned(), name.key().to_owned());
+                let bucket = name.bucket().to_owned();
+                let key = name.key().to_owned();
                 if let RowKey::Version(_, id) = found {
                     assert_eq!(version.version_id, id);
                     let (in_bucket, of_key, newer) = above.take().expect("a newest version");

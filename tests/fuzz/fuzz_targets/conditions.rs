@@ -41,7 +41,8 @@ fn tags(plan: &mut Source<'_>, name: &str, lines: &mut String) -> Option<Tags> {
         }
         _ => {}
     }
-    let (mut strongly, mut weakly) = (false, false);
+    let mut strongly = false;
+    let mut weakly = false;
     *lines += &format!("{name}: ");
     for number in 0..=plan.byte() % 4 {
         let choice = plan.byte();
@@ -60,11 +61,9 @@ fn tags(plan: &mut Source<'_>, name: &str, lines: &mut String) -> Option<Tags> {
                 ",".to_owned()
             };
         }
-        let (weak, quote, space) = (
-            if bit(1) { "W/" } else { "" },
-            if bit(3) { "\"" } else { "" },
-            if bit(4) { " \t" } else { "" },
-        );
+        let weak = if bit(1) { "W/" } else { "" };
+        let quote = if bit(3) { "\"" } else { "" };
+        let space = if bit(4) { " \t" } else { "" };
         *lines += &format!("{space}{weak}{quote}{tag}{quote}{space}");
     }
     *lines += "\r\n";
@@ -141,7 +140,9 @@ impl Planned {
 }
 
 fn planned(plan: &mut Source<'_>) {
-    let (of_source, offset, part_ms) = (plan.flag(), plan.byte() % 3, u64::from(plan.u16()) % 1000);
+    let of_source = plan.flag();
+    let offset = plan.byte() % 3;
+    let part_ms = u64::from(plan.u16()) % 1000;
     let prefix = if of_source { "x-amz-copy-source-" } else { "" };
     let mut lines = String::new();
     let matches = tags(plan, &format!("{prefix}if-match"), &mut lines);
@@ -156,10 +157,8 @@ fn planned(plan: &mut Source<'_>) {
     };
 
     let head = parse(lines.as_bytes()).expect("ours is well-formed");
-    let (own, source) = (
-        Conditions::from_head(&head),
-        Conditions::from_copy_source(&head),
-    );
+    let own = Conditions::from_head(&head);
+    let source = Conditions::from_copy_source(&head);
     let (conditions, unused) = if of_source {
         (source, own)
     } else {
@@ -188,7 +187,9 @@ fn planned(plan: &mut Source<'_>) {
 }
 
 fn range(plan: &mut Source<'_>) {
-    let (choice, offset, part_ms) = (plan.byte(), plan.byte() % 3, u64::from(plan.u16()) % 1000);
+    let choice = plan.byte();
+    let offset = plan.byte() % 3;
+    let part_ms = u64::from(plan.u16()) % 1000;
     let validators = [
         format!("\"{TAG}\""),
         DATE.to_owned(),
@@ -218,19 +219,15 @@ fn raw(lines: &[u8]) {
         Conditions::from_copy_source(&head),
     ] {
         for modified_ms in [0, DATE_S * 1000, u64::MAX] {
-            let (read, copied) = (
-                conditions.check_read(TAG, modified_ms),
-                conditions.check_copy_source(TAG, modified_ms),
-            );
+            let read = conditions.check_read(TAG, modified_ms);
+            let copied = conditions.check_copy_source(TAG, modified_ms);
             assert_eq!(read.is_ok(), copied.is_ok());
             assert!(
                 [200, 304, 412].contains(&status(read)) && [200, 412].contains(&status(copied))
             );
         }
-        let (absent, present) = (
-            conditions.check_write(None),
-            conditions.check_write(Some(TAG)),
-        );
+        let absent = conditions.check_write(None);
+        let present = conditions.check_write(Some(TAG));
         assert!(conditions.forbidden_tags() != Some(&[]) || status(present) == 412);
         assert!(conditions.required_tags().is_none() || absent.is_err());
     }

@@ -59,7 +59,8 @@ fn reference(source: &[u8]) -> Option<Named> {
     let path = text(&source[..query.unwrap_or(source.len())])?;
     let start = usize::from(path.starts_with('/'));
     let slash = start + path[start..].find('/')?;
-    let (bucket, key) = (&path[start..slash], &path[slash + 1..]);
+    let bucket = &path[start..slash];
+    let key = &path[slash + 1..];
     let valid = BucketName::parse(bucket).is_ok() && ObjectKey::parse(key).is_ok();
     (valid && !source.starts_with(b"arn:")).then(|| (bucket.to_owned(), key.to_owned(), version))
 }
@@ -72,10 +73,8 @@ fn written(named: &Named) -> Vec<String> {
         None => String::new(),
     };
     let path = format!("{bucket}/{key}");
-    let (open, closed) = (
-        percent_encode(path.as_bytes(), b"/"),
-        percent_encode(path.as_bytes(), b""),
-    );
+    let open = percent_encode(path.as_bytes(), b"/");
+    let closed = percent_encode(path.as_bytes(), b"");
     vec![
         format!("{open}{query}"),
         format!("/{open}{query}"),

@@ -30,11 +30,13 @@ fn parse(content_type: &str, body: &[u8], step: usize) -> Option<(Fields, String
 
 fuzz_target!(|data: &[u8]| {
     let mut source = Source(data);
-    let (step, rest) = (1 + usize::from(source.byte() % 32), source.rest());
+    let step = 1 + usize::from(source.byte() % 32);
+    let rest = source.rest();
     let Some(end) = rest.iter().position(|byte| *byte == b'\n') else {
         return;
     };
-    let (content_type, body) = (String::from_utf8_lossy(&rest[..end]), &rest[end + 1..]);
+    let content_type = String::from_utf8_lossy(&rest[..end]);
+    let body = &rest[end + 1..];
     let whole = bounded(16 * data.len() + 65_536, || {
         parse(&content_type, body, usize::MAX)
     });

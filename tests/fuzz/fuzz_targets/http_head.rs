@@ -95,7 +95,8 @@ fn plain_reader(head: &RequestHead, bytes: &[u8]) {
             .iter()
             .position(|byte| *byte == b':')
             .expect("a header has a colon");
-        let (name, value) = (&line[..colon], line[colon + 1..].trim_ascii());
+        let name = &line[..colon];
+        let value = line[colon + 1..].trim_ascii();
         assert!(
             !name.is_empty() && name.iter().all(token),
             "not the name of a header"
@@ -130,7 +131,8 @@ fn plain_reader(head: &RequestHead, bytes: &[u8]) {
     ] {
         assert_eq!(head.header_all(name).collect::<Vec<_>>(), all(name));
     }
-    let (lengths, codings) = (all("content-length"), all("transfer-encoding"));
+    let lengths = all("content-length");
+    let codings = all("transfer-encoding");
     assert!(
         lengths.len() + codings.len() <= 1,
         "two readers could find different ends of the body"

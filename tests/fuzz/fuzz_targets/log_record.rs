@@ -8,8 +8,10 @@ use raft::consensus::wal::record::{HEADER_BYTES, LogRecord, RecordError, frame};
 
 fuzz_target!(|data: &[u8]| {
     let mut source = Source(data);
-    let (salt, sequence) = (u64::from(source.byte()), u64::from(source.byte()));
-    let (at, bit) = (usize::from(source.u16()), source.byte() % 8);
+    let salt = u64::from(source.byte());
+    let sequence = u64::from(source.byte());
+    let at = usize::from(source.u16());
+    let bit = source.byte() % 8;
     let behind = usize::from(source.byte());
     let _ = LogRecord::decode(salt, sequence, source.0);
 

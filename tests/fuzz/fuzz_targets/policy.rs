@@ -13,7 +13,8 @@ use s3::iam::policy::{Holder, Policy};
 use s3::iam::principal::Principal;
 
 fuzz_target!(|data: &[u8]| {
-    let (limit, encoded) = (512 * data.len() + 65_536, base64(data));
+    let limit = 512 * data.len() + 65_536;
+    let encoded = base64(data);
     if let Ok(policy) = bounded(limit, || PostPolicy::parse(&encoded)) {
         assert!(
             policy

@@ -48,7 +48,8 @@ fn count(range: (Option<u64>, Option<u64>), size: u64) -> Option<(u64, u64)> {
 
 fuzz_target!(|data: &[u8]| {
     let mut source = Source(data);
-    let (small, large) = (u64::from(source.byte()), source.u64());
+    let small = u64::from(source.byte());
+    let large = source.u64();
     let header = source.rest();
     let parsed = ByteRange::parse(header);
     let expected = reference(header);

@@ -47,8 +47,10 @@ fn quoted(bytes: &[u8], some: bool) -> String {
 
 /// Generates a mix of encoded words and plain text; returns it and its expected decoding.
 fn written(plan: &mut Source<'_>) -> (String, String) {
-    let (mut sent, mut meant, mut between, mut after_word) =
-        (String::new(), String::new(), String::new(), false);
+    let mut sent = String::new();
+    let mut meant = String::new();
+    let mut between = String::new();
+    let mut after_word = false;
     while !plan.is_empty() {
         let choice = plan.byte();
         let bytes = plan.short();

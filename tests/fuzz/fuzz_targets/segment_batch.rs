@@ -25,7 +25,9 @@ struct Batch {
 /// Writes one record and returns its expected entries. The caller pads the batch.
 fn record(plan: &mut Source<'_>, number: u32, out: &mut Vec<u8>) -> Vec<SegmentEntry> {
     let at = out.len();
-    let (kind, extent, last) = (plan.byte() % 3, u16::from(plan.byte()), plan.flag());
+    let kind = plan.byte() % 3;
+    let extent = u16::from(plan.byte());
+    let last = plan.flag();
     let data_id = DataId(plan.array());
     let tombstones: Vec<Tombstone> = (0..plan.byte() % 4)
         .map(|more| Tombstone {
@@ -89,7 +91,9 @@ fn record(plan: &mut Source<'_>, number: u32, out: &mut Vec<u8>) -> Vec<SegmentE
 
 /// Scans a whole segment, as `engine/segment/open.rs` does with a file.
 fn scan(bytes: &[u8]) -> (Vec<SegmentEntry>, usize, bool) {
-    let (mut entries, mut damaged, mut number) = (Vec::new(), 0, 0);
+    let mut entries = Vec::new();
+    let mut damaged = 0;
+    let mut number = 0;
     let mut at = PAGE_BYTES;
     while at < bytes.len() {
         let window = &bytes[at..bytes.len().min(at + MAX_BATCH_BYTES)];
@@ -111,7 +115,8 @@ fn scan(bytes: &[u8]) -> (Vec<SegmentEntry>, usize, bool) {
             } => {
                 assert!(next as usize > at, "recovery makes no progress");
                 assert!(there >= number, "batch numbers decrease");
-                (number, at) = (there, next as usize);
+                number = there;
+                at = next as usize;
                 damaged += bad.len();
                 entries.extend(more);
             }

@@ -147,7 +147,8 @@ fn block(source: &mut Source<'_>) {
         shard: source.byte(),
         block: 0,
     };
-    let (at, bit) = (usize::from(source.u16()), source.byte() % 8);
+    let at = usize::from(source.u16());
+    let bit = source.byte() % 8;
     let payload = source.rest();
     let mut framed = frame(payload, place.data_id, place.shard);
     assert_eq!(framed.len(), block_len(payload.len()));

@@ -145,7 +145,9 @@ fn has_ambiguous_value(head: &RequestHead) -> bool {
 fn is_valid(head: &RequestHead, host_bucket: Option<&str>) -> bool {
     let get = |name: &str| parameter(head, name);
     let check = || {
-        let (key, expires, given) = (get("AWSAccessKeyId")?, get("Expires")?, get("Signature")?);
+        let key = get("AWSAccessKeyId")?;
+        let expires = get("Expires")?;
+        let given = get("Signature")?;
         let until: u64 = std::str::from_utf8(&expires).ok()?.parse().ok()?;
         let right = signature(head, host_bucket, &expires).into_bytes();
         Some(
@@ -276,7 +278,8 @@ fuzz_target!(|data: &[u8]| {
         );
     }
     while !plan.is_empty() {
-        let (at, flip) = (usize::from(plan.u16()) % head.len(), plan.byte());
+        let at = usize::from(plan.u16()) % head.len();
+        let flip = plan.byte();
         head[at] ^= flip;
         validate(&head, host_bucket);
         head[at] ^= flip;

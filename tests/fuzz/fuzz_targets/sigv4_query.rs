@@ -78,7 +78,8 @@ fuzz_target!(|data: &[u8]| {
         "an unsigned x-amz header was accepted"
     );
     while !plan.is_empty() {
-        let (at, flip) = (usize::from(plan.u16()) % head.len(), plan.byte());
+        let at = usize::from(plan.u16()) % head.len();
+        let flip = plan.byte();
         head[at] ^= flip;
         validate(&head);
         head[at] ^= flip;

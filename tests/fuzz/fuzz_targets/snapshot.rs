@@ -95,7 +95,9 @@ fn written(rows: &Rows) -> Vec<u8> {
 }
 
 fn made(plan: &mut Source<'_>) {
-    let (at, bit, sorted) = (usize::from(plan.u16()), plan.byte() % 8, plan.flag());
+    let at = usize::from(plan.u16());
+    let bit = plan.byte() % 8;
+    let sorted = plan.flag();
     let mut planned: Rows = Vec::new();
     while !plan.is_empty() {
         let key = plan.short().to_vec();

@@ -8,7 +8,8 @@ use libfuzzer_sys::fuzz_target;
 use s3::xml::{acl, cors, lifecycle};
 
 fuzz_target!(|document: &[u8]| {
-    let (limit, mut written) = (128 * document.len() + 65_536, Vec::new());
+    let limit = 128 * document.len() + 65_536;
+    let mut written = Vec::new();
     if let Ok(rules) = bounded(limit, || block_on(lifecycle::parse(document))) {
         assert!((1..=1000).contains(&rules.len()) && rules.iter().all(|rule| rule.days != Some(0)));
         lifecycle::write(&rules, &mut written);

@@ -28,7 +28,8 @@ fn modules_in_cycles(sources: &[Source], directory: &str) -> Vec<String> {
         );
     }
     let reaches_itself = |start: &&&str| {
-        let (mut seen, mut next) = (BTreeSet::new(), vec![**start]);
+        let mut seen = BTreeSet::new();
+        let mut next = vec![**start];
         while let Some(module) = next.pop() {
             next.extend(
                 imports

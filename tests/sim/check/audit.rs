@@ -25,7 +25,8 @@ pub struct CrashImage {
 impl CrashImage {
     /// Takes the crash image of a machine.
     pub fn of(machine: &Machine, checks_shards: bool) -> CrashImage {
-        let (disk, kv) = (DiskImage::of(machine.id).crashed(), machine.kv().crash(0));
+        let disk = DiskImage::of(machine.id).crashed();
+        let kv = machine.kv().crash(0);
         let image = |drive: &Drive| {
             if drive.is_system() {
                 disk.clone()

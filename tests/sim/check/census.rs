@@ -47,7 +47,8 @@ impl Summary {
             self.index
                 .insert([&group[..], &blob.data_id.to_bytes()].concat(), record);
             let (blobs, bytes) = self.counts.entry(group).or_default();
-            (*blobs, *bytes) = (*blobs + 1, *bytes + blob.size);
+            *blobs += 1;
+            *bytes += blob.size;
         }
     }
 
@@ -86,9 +87,11 @@ fn difference<V: PartialEq + std::fmt::Debug>(
 /// # Errors
 /// The index or the census differs from the records.
 pub fn check(kv: &MemoryKv) -> Result<Summary, String> {
-    let (mut scanned, mut stored) = (Summary::default(), Summary::default());
+    let mut scanned = Summary::default();
+    let mut stored = Summary::default();
     // The census ends at the first row of another checkpoint.
-    let (mut checkpoint, mut has_ended) = (None, false);
+    let mut checkpoint = None;
+    let mut has_ended = false;
     each_row(kv, |row, value| {
         match decode(row)? {
             RowKey::Bucket(_) => scanned.totals.buckets += 1,

@@ -39,7 +39,8 @@ pub fn check(kv: &MemoryKv) -> Result<(), String> {
     let Rotation::Finished = rotation(kv)? else {
         return Ok(());
     };
-    let (new, mut stale) = (operator::keys(true).fingerprints().next(), None);
+    let new = operator::keys(true).fingerprints().next();
+    let mut stale = None;
     each_blob(kv, |blob| {
         if blob
             .key

@@ -48,7 +48,8 @@ async fn open(drive: DriveId, number: usize, sizes: Sizes) -> Result<Recovered, 
     let store = Store::open(config)
         .await
         .map_err(|error| format!("store {number} of {drive} can't be opened: {error}"))?;
-    let (report, stats) = (store.report(), store.stats());
+    let report = store.report();
+    let stats = store.stats();
     Ok(Recovered {
         blobs: store.data_ids().into_iter().map(|id| id.0).collect(),
         stored: Stored {

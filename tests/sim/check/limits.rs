@@ -40,11 +40,9 @@ pub fn check_busy(machine: &Machine) -> Result<(), String> {
             .iter()
             .find(|(kind, _)| *kind == "log")
             .map_or(0, |(_, count)| *count);
-        let (buffers, input, reserved) = (
-            core.buffers_used_bytes,
-            core.input_used_bytes,
-            core.reserved_bytes,
-        );
+        let buffers = core.buffers_used_bytes;
+        let input = core.input_used_bytes;
+        let reserved = core.reserved_bytes;
         let fits = buffers <= BODY_BUDGET_BYTES as u64
             && input <= INPUT_BUDGET_BYTES as u64
             && reserved <= SPACE_BUDGET_BYTES as u64;

@@ -72,7 +72,8 @@ fn observed(entries: &[Entry]) -> BTreeSet<ValueId> {
 
 /// Returns the values that a key may ever have had: written directly, or through copies with unknown outcome.
 fn possible(history: &History, key: &str) -> BTreeSet<ValueId> {
-    let (mut keys, mut next) = (BTreeSet::new(), vec![key]);
+    let mut keys = BTreeSet::new();
+    let mut next = vec![key];
     let mut found = BTreeSet::new();
     while let Some(key) = next.pop() {
         if !keys.insert(key) {
@@ -206,7 +207,8 @@ impl Relations {
         ends.sort_unstable();
         let twins = (0..entries.len()).map(|at| {
             let is_twin = |other: &usize| {
-                let (other, entry) = (&entries[*other], &entries[at]);
+                let other = &entries[*other];
+                let entry = &entries[at];
                 is_unanswered(other) && is_unanswered(entry) && other.action == entry.action
             };
             (0..at)
@@ -351,7 +353,8 @@ pub fn self_test() {
     let mut values = Values::default();
     let mut random = Random::new(1);
     let [a, b] = [0, 1].map(|_| values.make(16, &mut random));
-    let (write, read) = (Action::Write, Action::Read);
+    let write = Action::Write;
+    let read = Action::Read;
     // A stale read, a lost write, and a value from nowhere.
     assert_eq!(
         decide(&[entry(write(a), 1, Some(2)), entry(read(None), 3, Some(4))]),
@@ -464,7 +467,8 @@ fn test_failed_writes(a: ValueId, b: ValueId) {
 }
 
 fn test_unknown_outcomes(a: ValueId, b: ValueId) {
-    let (write, read) = (Action::Write, Action::Read);
+    let write = Action::Write;
+    let read = Action::Read;
     // One delete of unknown outcome explains one absence, and the value is still there before it.
     let found_gone_found = [
         entry(write(a), 1, Some(2)),

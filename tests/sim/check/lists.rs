@@ -151,7 +151,9 @@ impl Page {
         } else {
             next.clone()
         };
-        let (shown, times, groups) = (BTreeMap::new(), Vec::new(), Vec::new());
+        let shown = BTreeMap::new();
+        let times = Vec::new();
+        let groups = Vec::new();
         let last = String::new();
         let mut page = Page {
             query,

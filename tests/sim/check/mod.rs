@@ -87,7 +87,8 @@ pub async fn stopped_node(
     encryption::check(&kv)?;
     census::check(&kv)?;
     usage::check(&kv)?;
-    let (drives, mut stored) = (machine.drives(), index::Stored::default());
+    let drives = machine.drives();
+    let mut stored = index::Stored::default();
     for drive in &drives {
         let Some(recovered) = index::recover(machine, drive.id, drive.stores).await else {
             return Ok(());

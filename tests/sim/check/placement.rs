@@ -230,7 +230,8 @@ impl Topology {
         if before.is_legacy() || has_changed_profile || before.staying().iter().any(is_given_up) {
             return Ok(());
         }
-        let (old, new) = (before.profile(), self.profile());
+        let old = before.profile();
+        let new = self.profile();
         // A second node cannot hold as many shards as a first one, but protects against the loss of a node.
         let is_second_node = self.has_several_nodes() && !before.has_several_nodes();
         let has_less_parity = new.1 < old.1 && !is_second_node;
@@ -331,7 +332,8 @@ impl Topology {
             .into_iter()
             .filter(|drive| live.contains(drive))
             .collect();
-        let (own, (k, m)) = ((blob.k, blob.m), self.profile_of(blob));
+        let own = (blob.k, blob.m);
+        let (k, m) = self.profile_of(blob);
         let is_weaker = || {
             !self.is_legacy()
                 && blob.m == m

@@ -25,7 +25,8 @@ const FULL_BELOW_BYTES: u64 = 40 << 20;
 /// # Errors
 /// Nothing explains it.
 pub fn check(request: &Request, response: &Response, ago: Duration) -> Result<(), String> {
-    let (code, message) = (response.code(), response.message());
+    let code = response.code();
+    let message = response.message();
     let explained = match response.status {
         // A node that loses the tail of its only Raft log cannot detect the loss.
         404 | 400 | 412 if Machine::is_only_log_damaged() => true,

@@ -37,7 +37,8 @@ impl Replicas {
     /// # Errors
     /// The node has diverged.
     pub fn observe(&mut self, machine: &Machine) -> Result<(), String> {
-        let (kv, number) = (machine.kv(), machine.number);
+        let kv = machine.kv();
+        let number = machine.number;
         let Some(last) = applied_state(&kv).last else {
             return Ok(());
         };

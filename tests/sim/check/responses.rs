@@ -25,10 +25,8 @@ const HARMLESS: [Fault; 5] = [
 /// More responses failed than faults and memory pressure explain.
 pub fn check(history: &History) -> Result<(), String> {
     let happened = |fault: &Fault| control::fault_count(*fault) > 0;
-    let (busy, all) = (
-        history.responses.get(&503).copied().unwrap_or(0),
-        history.responses.values().sum::<u64>(),
-    );
+    let busy = history.responses.get(&503).copied().unwrap_or(0);
+    let all = history.responses.values().sum::<u64>();
     // Each slow disk operation explains one write timeout, but no other 503.
     let unknown =
         |(what, _): &(&String, &u64)| what.contains("The outcome of the write is unknown");
@@ -43,7 +41,8 @@ pub fn check(history: &History) -> Result<(), String> {
         return Err(format!("{busy} of {all} requests were refused with 503"));
     }
     let harmful = |fault: &Fault| !HARMLESS.contains(fault) && happened(fault);
-    let (broken_off, ended) = (history.aborted, control::evictions());
+    let broken_off = history.aborted;
+    let ended = control::evictions();
     if broken_off > ended && !history.drain_timed_out && !Fault::ALL.iter().any(harmful) {
         return Err(format!(
             "{broken_off} responses were aborted without a fault; memory pressure explains only {ended}"

@@ -44,7 +44,8 @@ pub fn fatal_failures(
     available: &[DriveId],
 ) -> Option<Vec<Vec<DriveId>>> {
     let fatal = blobs.values().map(|blob| {
-        let (mut left, mut failed) = (available.to_vec(), Vec::new());
+        let mut left = available.to_vec();
+        let mut failed = Vec::new();
         while shards_on(blob, &left) >= blob.k {
             let held = |domain: &&Vec<DriveId>| {
                 shards_on(

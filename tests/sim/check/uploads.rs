@@ -47,7 +47,8 @@ impl Uploads {
             if !is_alone || place.0 < last.0 || !self.listed.insert(place.clone()) {
                 return Err(format!("a list of uploads after {last:?} shows {entry}"));
             }
-            (last, count) = (place, count + 1);
+            last = place;
+            count += 1;
         }
         for entry in elements(text, "CommonPrefixes") {
             let group = key(entry, "Prefix");
@@ -186,7 +187,9 @@ pub fn check_part(
     if is_right {
         return Ok(());
     }
-    let (parts, status, headers) = (&value.parts, response.status, &response.headers);
+    let parts = &value.parts;
+    let status = response.status;
+    let headers = &response.headers;
     Err(format!(
         "part {number} of {parts:?} returned {status}, {headers:?}"
     ))

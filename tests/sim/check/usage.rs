@@ -13,7 +13,8 @@ use super::each_row;
 /// # Errors
 /// A usage is wrong or above its quota, or has no bucket.
 pub fn check(kv: &MemoryKv) -> Result<usize, String> {
-    let (mut scanned, mut stored) = (BTreeMap::<String, Usage>::new(), Vec::new());
+    let mut scanned = BTreeMap::<String, Usage>::new();
+    let mut stored = Vec::new();
     each_row(kv, |row, value| {
         if let Some(bucket) = row.strip_prefix(key::USAGES) {
             stored.push((

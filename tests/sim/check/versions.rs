@@ -16,7 +16,9 @@ use super::each_row;
 /// The first row that is wrong.
 pub fn check(kv: &MemoryKv) -> Result<(), String> {
     let mut wrong = None;
-    let (mut apart, mut lists, mut keeping) = (BTreeSet::new(), BTreeMap::new(), BTreeSet::new());
+    let mut apart = BTreeSet::new();
+    let mut lists = BTreeMap::new();
+    let mut keeping = BTreeSet::new();
     // The id of the previous version, and whether its key has had a null version so far.
     let mut last = None;
     each_row(kv, |row, value| {

@@ -114,7 +114,8 @@ impl Exchange {
                 // body.
                 let unread = awaited.head_only && response.status == 400 && response.closes();
                 if last && !self.received.is_empty() && !unread {
-                    let (count, status) = (self.received.len(), response.status);
+                    let count = self.received.len();
+                    let status = response.status;
                     return Poll::Ready(Err(malformed(format!(
                         "{count} bytes follow the response {status}"
                     ))));

@@ -170,7 +170,8 @@ impl Client {
             if cut && self.truncate(&mut message) {
                 refusal = Some("");
             }
-            let (head_only, expects) = (request.method == "HEAD", request.expect);
+            let head_only = request.method == "HEAD";
+            let expects = request.expect;
             self.awaited.push_back(Awaited {
                 head_only,
                 expects,
@@ -252,7 +253,8 @@ impl Client {
 
     /// Validates the Date and the request id, which every response must have.
     fn validate_head(&mut self, response: &Response) -> Result<(), String> {
-        let (before, after) = (self.clock, Clock::at(self.server()));
+        let before = self.clock;
+        let after = Clock::at(self.server());
         let date = response.header("date").and_then(http_date);
         if before.moves == after.moves
             && !date.is_some_and(|date| (before.unix_s..=after.unix_s).contains(&date))
@@ -343,7 +345,8 @@ impl Client {
             ),
             // Within one byte of each framing boundary.
             1..6 => {
-                let (few, beside) = (out.boundaries.len() < 50, self.random.index(3));
+                let few = out.boundaries.len() < 50;
+                let beside = self.random.index(3);
                 // A client that stalls there may lose its buffers when they are neither full nor empty.
                 let longest_us = if few && self.random.one_in(4) {
                     400_000

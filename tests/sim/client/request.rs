@@ -108,7 +108,8 @@ impl Request {
                 query.extend(sign::parameters(&self.credential, &headers, &time, valid_s));
             }
         }
-        let (path, query) = (sign::encode_path(&self.path), sign::encode_query(&query));
+        let path = sign::encode_path(&self.path);
+        let query = sign::encode_query(&query);
         let signed = sign::sign(
             &self.credential,
             self.method,

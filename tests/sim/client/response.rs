@@ -154,7 +154,8 @@ pub fn parse(received: &[u8], head_only: bool) -> Result<Option<(Response, usize
 
 /// Decodes a chunked body. Returns the content and the encoded length; `None` until the last chunk has arrived.
 fn dechunked(bytes: &[u8]) -> Result<Option<(Vec<u8>, usize)>> {
-    let (mut content, mut at) = (Vec::new(), 0);
+    let mut content = Vec::new();
+    let mut at = 0;
     loop {
         let (start, size) = match httparse::parse_chunk_size(&bytes[at..]) {
             Ok(httparse::Status::Complete((start, size))) => (at + start, size as usize),

@@ -116,7 +116,8 @@ impl Cluster {
                 .expendable(wanted)
                 .map(|node| (node.clone(), node.any_drive(random)));
         };
-        let (drives, drive) = (node.drives(), node.any_drive(random));
+        let drives = node.drives();
+        let drive = node.any_drive(random);
         // A write in flight has a shard elsewhere only if it found several drives.
         let has_parity = drives.len() > 1
             && drives
@@ -235,10 +236,8 @@ fn replace(cluster: &Cluster, node: &Node, drive: &Drive, random: &mut Random) {
 fn remove_segments(drive: &Drive, random: &mut Random) {
     control::record_fault(Fault::Drive, &format!("{} loses segment files", drive.id));
     control::record_fault(Fault::ReadError, "records still refer to those files");
-    let (kind, one_in) = (
-        ["", "extent-", "log-"][random.index(3)],
-        [1, 2, 4][random.index(3)],
-    );
+    let kind = ["", "extent-", "log-"][random.index(3)];
+    let one_in = [1, 2, 4][random.index(3)];
     let is_lost = |path: &Path| {
         is_segment(path) && path.to_string_lossy().contains(kind) && random.one_in(one_in)
     };

@@ -352,7 +352,8 @@ async fn partition(cluster: &Cluster, node: Rc<Node>, duration: Duration, random
 
 /// Delays the messages from a node, or the messages to it.
 async fn delay(cluster: &Cluster, node: &Node, duration: Duration, random: &mut Random) {
-    let (latency, outwards) = (up_to(&[100, 500, 1000, 4000], random), random.one_in(2));
+    let latency = up_to(&[100, 500, 1000, 4000], random);
+    let outwards = random.one_in(2);
     let others = cluster.others(node, random);
     for other in &others[random.index(2) * random.index(others.len())..] {
         let (from, to) = if outwards {
@@ -454,7 +455,8 @@ async fn disturb_disk(
     duration: Duration,
     random: &mut Random,
 ) {
-    let (drive, duration) = (any_disk(node, random), duration + Duration::from_secs(1));
+    let drive = any_disk(node, random);
+    let duration = duration + Duration::from_secs(1);
     let disk = drive.as_ref().map_or(node.id, |drive| drive.disk);
     match drive {
         Some(drive) => drive.may_be_missing.set(true),

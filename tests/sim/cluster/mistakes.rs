@@ -132,10 +132,8 @@ pub async fn resync(cluster: &Cluster, loss: LogLoss, random: &mut Random) -> Re
         return Ok(());
     }
     wait_for_voters(cluster).await?;
-    let (node, voters) = (
-        founder_or_any(cluster, random),
-        voters::sets(&cluster.rows()).pop().unwrap_or_default(),
-    );
+    let node = founder_or_any(cluster, random);
+    let voters = voters::sets(&cluster.rows()).pop().unwrap_or_default();
     let mut behind = cluster.others(&node, random);
     behind.retain(|other| voters.contains(&other.number.into()));
     behind.truncate(if random.one_in(2) { behind.len() } else { 0 });

@@ -41,7 +41,8 @@ struct View {
 
 impl View {
     fn of(rows: Arc<MemoryKv>) -> View {
-        let (members, blobs) = (placement::members(&rows), placement::blobs(&rows));
+        let members = placement::members(&rows);
+        let blobs = placement::blobs(&rows);
         View {
             members,
             topology: Topology::of(&rows),
@@ -53,8 +54,9 @@ impl View {
 
 /// Monitors the cluster until the run ends or finds a violation.
 pub async fn run(cluster: Rc<Cluster>) {
-    let (mut view, mut random, mut working) =
-        (View::of(cluster.rows()), control::random(), Vec::new());
+    let mut view = View::of(cluster.rows());
+    let mut random = control::random();
+    let mut working = Vec::new();
     // The number of intervals since several nodes have had drives.
     let mut several_for = 0;
     // When the profile last had no parity.
@@ -329,7 +331,8 @@ fn supervise(cluster: &Cluster, node: &Node, random: &mut Random) -> Result<(), 
 
 /// Passes the nodes that must serve to the availability check, and checks the readiness that nodes report.
 fn update_availability(cluster: &Cluster, view: &View) -> Result<(), String> {
-    let (mut healthy, rows) = (cluster.nodes(), &*view.rows);
+    let mut healthy = cluster.nodes();
+    let rows = &*view.rows;
     let members = healthy.len() + usize::from(cluster.lost.get().is_some());
     healthy.retain(|node| node.is_healthy());
     excuse_by_drives(cluster, view);
@@ -380,7 +383,8 @@ fn update_availability(cluster: &Cluster, view: &View) -> Result<(), String> {
         .iter()
         .filter(|_| cluster.availability.is_steady_since(now()))
     {
-        let (number, state) = (node.number, voters::state(rows, node.number.into()));
+        let number = node.number;
+        let state = voters::state(rows, node.number.into());
         let is_in = state == Some(MemberState::Active)
             || node.may_drain.get() && state == Some(MemberState::Draining);
         // A node whose clock is far off serves, but asks load balancers to avoid it.
@@ -440,7 +444,8 @@ fn excuse_by_drives(cluster: &Cluster, view: &View) {
 
 /// Runs durability audits at random times until the clients stop, mostly just after a write or a repair.
 pub async fn audit(cluster: Rc<Cluster>) {
-    let (spare, mut random) = (Machine::new(cluster.setup, 0), control::random());
+    let spare = Machine::new(cluster.setup, 0);
+    let mut random = control::random();
     while !cluster.shared.stop.get() {
         sleep(Duration::from_millis(random.below(8000))).await;
         let repaired = control::reached(["shard-rebuilt", "blob-written-anew"][random.index(2)]);
@@ -453,7 +458,8 @@ pub async fn audit(cluster: Rc<Cluster>) {
             )
             .await;
         }
-        let (rows, nodes) = (cluster.rows(), cluster.nodes());
+        let rows = cluster.rows();
+        let nodes = cluster.nodes();
         let current = nodes.iter().filter(|node| !node.stale.get());
         let remains = current
             .map(|node| CrashImage::of(node, random.one_in(2)))

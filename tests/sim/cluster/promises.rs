@@ -78,10 +78,8 @@ fn keeps_quorum(cluster: &Cluster, victims: &[DriveId]) -> bool {
 
 /// Returns how many domains may fail, whichever they are, without the loss of the quorum. A drive has no vote.
 fn quorum_tolerates(cluster: &Cluster, level: Level, topology: &Topology) -> usize {
-    let (mut domains, voters) = (
-        level.domains(topology),
-        voters::sets(&cluster.rows()).pop().unwrap_or_default(),
-    );
+    let mut domains = level.domains(topology);
+    let voters = voters::sets(&cluster.rows()).pop().unwrap_or_default();
     let votes = |drive: &&DriveId| {
         voters.contains(&drive.node().into()) && cluster.is_running(drive.node())
     };
@@ -103,7 +101,9 @@ async fn ask(
     level: Level,
     random: &mut Random,
 ) -> Result<Option<Promise>, String> {
-    let (at, before, asked) = (cluster.victim(random), cluster.rows(), now());
+    let at = cluster.victim(random);
+    let before = cluster.rows();
+    let asked = now();
     let count = match victim {
         Some(victim) => can_stop(&at, victim).await.map_or(0, usize::from),
         None => {
@@ -199,7 +199,8 @@ impl Promise {
     /// Checks that its blobs have k shards without the victims, less the shards that were found missing since from drives whose
     /// nodes could have known.
     fn check(&self, cluster: &Cluster) -> Result<(), String> {
-        let (current, mut left) = (placement::blobs(&cluster.rows()), self.available.clone());
+        let current = placement::blobs(&cluster.rows());
+        let mut left = self.available.clone();
         left.retain(|drive| !self.victims.contains(drive));
         let mut detectable = cluster.drives();
         detectable
@@ -237,7 +238,8 @@ impl Promise {
             Fault::Operator,
             &format!("{:?} are taken down, as the cluster allows", self.victims),
         );
-        let (mut stopped, mut unplugged) = (cluster.nodes(), cluster.drives());
+        let mut stopped = cluster.nodes();
+        let mut unplugged = cluster.drives();
         unplugged.retain(|drive| {
             self.victims.contains(&drive.id) && !drive.is_system() && !self.stops_nodes
         });
@@ -302,12 +304,11 @@ pub async fn check_status(cluster: &Cluster, at: &Node, random: &mut Random) -> 
         .map_err(|it| it.to_string())?;
     let victim = cluster.victim(random);
     let verdict = can_stop(at, &victim).await;
-    let (rows, data) = (cluster.rows(), &status.data);
-    let (topology, blobs, totals) = (
-        Topology::of(&rows),
-        placement::blobs(&rows),
-        census::check(&rows)?.totals,
-    );
+    let rows = cluster.rows();
+    let data = &status.data;
+    let topology = Topology::of(&rows);
+    let blobs = placement::blobs(&rows);
+    let totals = census::check(&rows)?.totals;
     let is_whole = cluster.lost.get().is_none();
     // Every node has the master keys, though only some runs encrypt.
     let is_problem = |check: &&Check| {
@@ -342,10 +343,8 @@ pub async fn check_status(cluster: &Cluster, at: &Node, random: &mut Random) -> 
     }
     let available = cluster.working_drives(Loss::Silent);
     for level in Level::ALL {
-        let (said, of_quorum) = (
-            tolerated(&status, level),
-            quorum_tolerates(cluster, level, &topology),
-        );
+        let said = tolerated(&status, level);
+        let of_quorum = quorum_tolerates(cluster, level, &topology);
         let found = tolerance::tolerated(&blobs, &level.domains(&topology), &available)
             .map(|it| it.min(of_quorum));
         if found.is_some_and(|found| found != said) {

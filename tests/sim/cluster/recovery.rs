@@ -28,10 +28,8 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
         Fault::Membership,
         &format!("the cluster is recovered on member {}", survivor.number),
     );
-    let (others, had_voters) = (
-        cluster.others(&survivor, random),
-        voters::sets(&cluster.rows())[0].len(),
-    );
+    let others = cluster.others(&survivor, random);
+    let had_voters = voters::sets(&cluster.rows())[0].len();
     if had_voters >= 3 && !random.one_in(3) {
         leave_behind(cluster, &survivor, &others, random).await?;
     }
@@ -42,8 +40,8 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
         .iter()
         .for_each(|node| node.power_off(true, random));
     let mut identity = survivor.identity();
-    (identity.record.lineage, identity.record.members) =
-        (random.number().max(1), Default::default());
+    identity.record.lineage = random.number().max(1);
+    identity.record.members = Default::default();
     survivor.set_identity(identity);
     if random.one_in(2) {
         let _interrupted = timeout(up_to(&[1, 20, 200], random), refound(&survivor)).await;
@@ -94,7 +92,9 @@ async fn leave_behind(
 
 /// Takes the steps of `hamster recover` on the log and the store.
 async fn refound(node: &Rc<Node>) -> Result<(), String> {
-    let (config, kv, id) = (node.group().wal, node.kv(), node.number.into());
+    let config = node.group().wal;
+    let kv = node.kv();
+    let id = node.number.into();
     let apply = async move {
         // After an interruption the log may be gone, and the store has all of it.
         offline::read_tail(&config, &*kv, id)
@@ -110,7 +110,8 @@ async fn refound(node: &Rc<Node>) -> Result<(), String> {
         .ok_or("the recovery ends its process")?
         .map_err(failed)?;
     node.delete_log(false);
-    let (config, kv) = (node.group().wal, node.kv());
+    let config = node.group().wal;
+    let kv = node.kv();
     let own = placement::members(&kv)
         .into_iter()
         .find(|member| member.number == node.number)
@@ -128,10 +129,8 @@ async fn readmit(cluster: &Cluster, issuer: &Node, node: Rc<Node>) -> Result<(),
             .into_iter()
             .find(|it| it.number == node.number)
     };
-    let (token_id, record) = (
-        (1000 + u128::from(node.number)).to_be_bytes().into(),
-        member().map(|it| it.record),
-    );
+    let token_id = (1000 + u128::from(node.number)).to_be_bytes().into();
+    let record = member().map(|it| it.record);
     let join = Join {
         token_id,
         expires_ms: u64::MAX,

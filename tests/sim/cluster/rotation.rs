@@ -15,7 +15,8 @@ use crate::operator;
 
 /// The nodes that the newest rows do not show as removed.
 pub fn members(cluster: &Cluster) -> Vec<Rc<Node>> {
-    let (mut nodes, members) = (cluster.nodes(), placement::members(&cluster.rows()));
+    let mut nodes = cluster.nodes();
+    let members = placement::members(&cluster.rows());
     nodes.retain(|node| {
         !members
             .iter()

@@ -51,7 +51,8 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     }
     verbs::tidy_up(cluster, random).await?;
     upgrade::finish(cluster).await?;
-    let (machines, lost) = (cluster.machines(), cluster.lost.get());
+    let machines = cluster.machines();
+    let lost = cluster.lost.get();
     if lost.is_none() {
         cluster
             .eventually(|| rotation::check_finished(cluster))
@@ -245,7 +246,8 @@ async fn optimize(cluster: &Cluster) -> Result<(), String> {
     })
     .await?;
     let rows = cluster.rows();
-    let (topology, blobs) = (Topology::of(&rows), placement::blobs(&rows));
+    let topology = Topology::of(&rows);
+    let blobs = placement::blobs(&rows);
     if let Some(blob) = blobs
         .values()
         .find(|blob| (blob.k, blob.m) != topology.profile_of(blob))
@@ -282,7 +284,8 @@ fn check_drives_used(cluster: &Cluster) -> Result<(), String> {
 }
 
 fn check_redundancy(cluster: &Cluster, is_optimized: bool) -> Result<(), String> {
-    let (rows, live) = (cluster.rows(), live_drives(cluster));
+    let rows = cluster.rows();
+    let live = live_drives(cluster);
     let topology = Topology::of(&rows);
     if let Some(site) = topology
         .sites
@@ -373,7 +376,8 @@ async fn check_reads(cluster: &Cluster) -> Result<(), String> {
 async fn check_new_blobs(cluster: &Cluster) -> Result<(), String> {
     let before = placement::blobs(&cluster.rows());
     cluster.probes.write_some(5).await;
-    let (rows, live) = (cluster.rows(), live_drives(cluster));
+    let rows = cluster.rows();
+    let live = live_drives(cluster);
     let topology = Topology::of(&rows);
     for (_, blob) in placement::blobs(&rows)
         .iter()
@@ -424,10 +428,8 @@ async fn check_node_loss(
         .for_each(|victim| cluster.stop(victim, random));
     check_reads(cluster).await?;
     // A read must not give up on a slow shard that has no substitute.
-    let (latency, duration) = (
-        Duration::from_millis(random.between(10, 120)),
-        Duration::from_secs(3),
-    );
+    let latency = Duration::from_millis(random.between(10, 120));
+    let duration = Duration::from_secs(3);
     left[1..]
         .iter()
         .for_each(|holder| control::delay(holder.id, left[0].id, latency, duration));

@@ -63,7 +63,8 @@ pub async fn then_serve_tenants(cluster: Rc<Cluster>) {
             operator::call::<ChangeQuota>(&cluster.victim(&mut control::random()), &no_quota).await;
         sleep(Duration::from_secs(2)).await;
     }
-    let (shared, availability) = (cluster.shared.clone(), cluster.availability.clone());
+    let shared = cluster.shared.clone();
+    let availability = cluster.availability.clone();
     Tenants {
         shared,
         availability,

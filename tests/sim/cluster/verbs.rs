@@ -28,7 +28,8 @@ impl Cluster {
         &self,
         request: &O::Request,
     ) -> Result<RpcResult<O::Response>, String> {
-        let (began, mut random) = (now(), control::random());
+        let began = now();
+        let mut random = control::random();
         loop {
             match operator::call::<O>(&self.victim(&mut random), request).await {
                 Err(error)
@@ -154,7 +155,8 @@ async fn tune(cluster: &Cluster, node: &Node, random: &mut Random) -> Result<(),
         2 => request.scrub_interval_ms = Some([0, 60_000][random.index(2)]),
         _ => {
             let (zone, host) = cluster.draw_labels(random);
-            (request.zone, request.host) = (Some(zone), Some(host));
+            request.zone = Some(zone);
+            request.host = Some(host);
             request.capacity_bytes = random.one_in(2).then(|| random.below(4) << 40);
             request.node = Some(node.number.to_string());
             request.confirmed = true;
@@ -259,7 +261,9 @@ pub async fn remove(
     force: bool,
     random: &mut Random,
 ) -> Result<(), String> {
-    let (began, mut has_hurried, mut is_accepted) = (now(), false, false);
+    let began = now();
+    let mut has_hurried = false;
+    let mut is_accepted = false;
     loop {
         let obstacle = if is_accepted {
             match cluster.demand::<GetRemovalProgress>(&target).await? {
@@ -310,7 +314,8 @@ pub async fn remove_lost(cluster: &Cluster, lost: u16, random: &mut Random) -> R
 /// Undoes the drains whose commands arrived after their undrain, and removes the members that never started.
 pub async fn tidy_up(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     for member in placement::members(&cluster.rows()) {
-        let (number, record) = (member.number, member.record);
+        let number = member.number;
+        let record = member.record;
         let draining = record
             .drives
             .iter()

@@ -174,7 +174,8 @@ impl Worker {
             && condition.holds(&self.shared.values.borrow(), &response) != (response.status == 200)
             && !(response.status == 200 && condition.may_be_ignored())
         {
-            let (status, headers) = (response.status, &response.headers);
+            let status = response.status;
+            let headers = &response.headers;
             self.shared.violation(format!(
                 "{key:?} returned {status} under {condition:?}: {headers:?}"
             ));

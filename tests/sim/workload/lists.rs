@@ -55,7 +55,8 @@ impl Worker {
             if !page.truncated {
                 return;
             }
-            (after, token) = (page.last, page.token);
+            after = page.last;
+            token = page.token;
         }
         self.shared
             .violation("a list of a few keys does not end after 20 pages".to_owned());

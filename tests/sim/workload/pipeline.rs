@@ -18,7 +18,8 @@ struct Step {
 impl Worker {
     /// Sends a few requests for random keys back to back, then reads their responses.
     pub(super) async fn pipeline(&mut self) {
-        let (mut steps, mut requests) = (Vec::new(), Vec::new());
+        let mut steps = Vec::new();
+        let mut requests = Vec::new();
         for _ in 0..2 + self.random.index(4) {
             let key = self.shared.keys[self.random.index(self.shared.keys.len())];
             if !self.shared.has_room(key) {

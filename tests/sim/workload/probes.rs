@@ -129,7 +129,8 @@ impl Probes {
             sleep(Duration::from_millis(random.below(pause_ms))).await;
             // The last keys hardly ever change.
             let among = [1, 1, 4, KEYS][random.index(4)];
-            let (key, other) = (random.index(among), random.index(KEYS));
+            let key = random.index(among);
+            let other = random.index(KEYS);
             let is_large = key > 0 && random.one_in(3);
             self.start(async move |probes| {
                 probes.write(key, is_large).await;
@@ -316,7 +317,8 @@ impl Probes {
     /// Checks that many concurrent range reads of one large object at one node of an idle cluster all succeed.
     pub async fn stampede(&self) -> Result<(), String> {
         let mut random = control::random();
-        let (key, server) = (random.index(KEYS), self.shared.any_address(&mut random));
+        let key = random.index(KEYS);
+        let server = self.shared.any_address(&mut random);
         let length = self
             .write(key, true)
             .await
@@ -324,7 +326,8 @@ impl Probes {
         let whole: Rc<[u8]> = body(key, length).into();
         let mut readers = Vec::new();
         for reader in 0..STAMPEDE {
-            let (mut worker, whole) = (Worker::plain(&self.shared, server), whole.clone());
+            let mut worker = Worker::plain(&self.shared, server);
+            let whole = whole.clone();
             let mut first = random.index(length);
             let mut last = (first + random.index(20_000)).min(length - 1);
             // Only a download that needs several reads pins its shards.

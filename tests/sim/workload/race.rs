@@ -27,7 +27,8 @@ pub async fn race(shared: &Rc<Shared>) -> Result<(), String> {
                 spawn(async move { writer.try_create().await })
             })
             .collect();
-        let (mut winners, mut is_sure) = (Vec::new(), true);
+        let mut winners = Vec::new();
+        let mut is_sure = true;
         for (number, writer) in writers.into_iter().enumerate() {
             match writer.await {
                 Some(Some(true)) => winners.push(number.to_string()),

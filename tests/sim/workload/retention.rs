@@ -61,7 +61,9 @@ struct Locked {
 
 /// Runs until the clients stop.
 pub async fn test_retention(shared: Rc<Shared>, availability: Rc<Availability>) {
-    let (mut random, mut has_bucket, mut versions) = (control::random(), false, Vec::new());
+    let mut random = control::random();
+    let mut has_bucket = false;
+    let mut versions = Vec::new();
     while !shared.stop.get() {
         let mut worker = Worker::plain(&shared, shared.any_address(&mut random));
         if !has_bucket {
@@ -89,10 +91,8 @@ pub async fn test_retention(shared: Rc<Shared>, availability: Rc<Availability>) 
 
 impl Worker {
     async fn put_locked(&mut self) -> Option<Locked> {
-        let (path, retention) = (
-            format!("{BUCKET}/{}", self.random.below(4)),
-            Retention::draw(&mut self.random),
-        );
+        let path = format!("{BUCKET}/{}", self.random.below(4));
+        let retention = Retention::draw(&mut self.random);
         let request = Request {
             body: Rc::from(*b"locked"),
             ..Request::new("PUT", path.clone())
@@ -109,16 +109,16 @@ impl Worker {
 
     /// Tries to delete a version or to change its retention. Returns the version if it is still there in a known state.
     async fn try_modify(&mut self, version: Locked, availability: &Availability) -> Option<Locked> {
-        let (old, new) = (
-            version.retention,
-            self.random
-                .one_in(3)
-                .then(|| Retention::draw(&mut self.random)),
-        );
+        let old = version.retention;
+        let new = self
+            .random
+            .one_in(3)
+            .then(|| Retention::draw(&mut self.random));
         let mut request =
             Request::new("DELETE", version.path.clone()).query("versionId", &version.id);
         if let Some(new) = new {
-            let (mode, date) = (new.mode, new.date());
+            let mode = new.mode;
+            let date = new.date();
             let body = format!(
                 "<Retention><Mode>{mode}</Mode><RetainUntilDate>{date}</RetainUntilDate></Retention>"
             );
@@ -135,7 +135,8 @@ impl Worker {
         }
         let extends = new.is_some_and(|new| new.mode == old.mode && new.until_s >= old.until_s);
         let is_allowed = extends || bypasses && old.mode == "GOVERNANCE";
-        let (began, has_ended) = (now(), unix_ms() / 1000 > old.until_s + LATE_S);
+        let began = now();
+        let has_ended = unix_ms() / 1000 > old.until_s + LATE_S;
         let (outcome, response) = self
             .call(&request, &[OK, NO_CONTENT, LOCKED, PAST_DATE])
             .await;

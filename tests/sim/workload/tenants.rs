@@ -195,10 +195,8 @@ impl Tenants {
             let Some(since) = written.filter(|_| !random.one_in(12)) else {
                 let is_done =
                     self.worker().call(&put(path, &mut random), &[OK]).await.0 == Outcome::Done;
-                (*written, *is_uncertain) = (
-                    is_done.then_some(began).or(*written),
-                    *is_uncertain || !is_done,
-                );
+                *written = is_done.then_some(began).or(*written);
+                *is_uncertain = *is_uncertain || !is_done;
                 continue;
             };
             let head = Request::new("HEAD", path.clone());
@@ -206,7 +204,8 @@ impl Tenants {
             else {
                 continue;
             };
-            let (age, expires) = (now() - since, path.contains("old/"));
+            let age = now() - since;
+            let expires = path.contains("old/");
             let is_calm = self.availability.is_steady_since(since)
                 && since > self.availability.wrong_clock_until.get();
             let is_wrong = match response.status {

@@ -145,7 +145,8 @@ impl Worker {
     /// Reads one part of a key's last seen value, preferring values with several parts.
     pub(super) async fn get_part(&mut self) {
         let (key, known, etag, number) = {
-            let (seen, values) = (self.shared.seen.borrow(), self.shared.values.borrow());
+            let seen = self.shared.seen.borrow();
+            let values = self.shared.values.borrow();
             let (several, whole): (Vec<_>, Vec<_>) = seen
                 .iter()
                 .partition(|(_, value)| values.get(**value).parts.len() > 1);

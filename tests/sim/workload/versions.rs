@@ -611,7 +611,8 @@ impl Worker {
                 expected.push((*key, version.id.clone(), place == 0, value));
             }
         }
-        let (mut markers, mut listed) = ((String::new(), String::new()), 0);
+        let mut markers = (String::new(), String::new());
+        let mut listed = 0;
         loop {
             let request = Request::new("GET", bucket.path.clone())
                 .query("versions", "")

@@ -88,7 +88,9 @@ async fn run<C: Side>(
     mut connection: C,
     socket: &mut (impl AsyncRead + AsyncWrite + Unpin),
 ) -> io::Result<Session> {
-    let (mut input, mut output, mut received) = (Vec::new(), Vec::new(), 0);
+    let mut input = Vec::new();
+    let mut output = Vec::new();
+    let mut received = 0;
     loop {
         match step(&mut connection, &mut input, &mut output) {
             Ok(true) => continue,
@@ -113,7 +115,8 @@ async fn run<C: Side>(
         if !(20..=23).contains(&header[0]) {
             return Err(invalid(rustls::InvalidMessage::InvalidContentType.into()));
         }
-        let (start, length) = (input.len(), record_bytes(&header).map_err(invalid)?);
+        let start = input.len();
+        let length = record_bytes(&header).map_err(invalid)?;
         received += length;
         if received > HANDSHAKE_BYTES {
             return Err(invalid(

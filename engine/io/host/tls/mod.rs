@@ -130,7 +130,9 @@ impl Session {
         let polled = self.poll_records(socket, cx, into);
         let incoming = &mut self.incoming;
         if incoming.plaintext.is_empty() && incoming.ciphertext.is_empty() {
-            (incoming.buf, incoming.plaintext, incoming.ciphertext) = (Buf::empty(), 0..0, 0..0);
+            incoming.buf = Buf::empty();
+            incoming.plaintext = 0..0;
+            incoming.ciphertext = 0..0;
         }
         polled
     }
@@ -239,7 +241,8 @@ impl Session {
             if outgoing.owes_update || outgoing.keys.records() >= RECORDS_PER_KEY {
                 let next = self.schedule.next_sending()?;
                 outgoing.push(HANDSHAKE, &OWN_KEY_UPDATE)?;
-                (outgoing.keys, outgoing.owes_update) = (next, false);
+                outgoing.keys = next;
+                outgoing.owes_update = false;
             }
             outgoing.push(APPLICATION_DATA, piece)?;
             written += piece.len();
@@ -260,7 +263,8 @@ impl Session {
                 count => *sent += count,
             }
         }
-        (*buf, *sent) = (Buf::empty(), 0);
+        *buf = Buf::empty();
+        *sent = 0;
         Poll::Ready(Ok(()))
     }
 
@@ -292,7 +296,8 @@ impl Incoming {
             self.buf.set_len(BUFFER_BYTES);
         }
         self.buf.copy_within(self.ciphertext.clone(), 0);
-        (self.plaintext, self.ciphertext) = (0..0, 0..self.ciphertext.len());
+        self.plaintext = 0..0;
+        self.ciphertext = 0..self.ciphertext.len();
         match ready!(Pin::new(socket).poll_read(cx, &mut self.buf[self.ciphertext.end..]))? {
             0 => return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
             count => self.ciphertext.end += count,

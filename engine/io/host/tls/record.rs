@@ -90,7 +90,8 @@ impl Keys {
     /// Appends a record with at most [`PLAINTEXT_BYTES`] of content to `out`, which must have room for it.
     pub fn encrypt(&mut self, kind: u8, content: &[u8], out: &mut Buf) -> io::Result<()> {
         let [high, low] = ((content.len() + 1 + TAG_BYTES) as u16).to_be_bytes();
-        let (header, start) = ([APPLICATION_DATA, 3, 3, high, low], out.len());
+        let header = [APPLICATION_DATA, 3, 3, high, low];
+        let start = out.len();
         out.extend_from_slice(&header);
         out.extend_from_slice(content);
         out.extend_from_slice(&[kind]);

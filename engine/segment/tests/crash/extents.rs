@@ -32,10 +32,8 @@ fn whole_extents_of_a_truncated_segment_are_read_and_the_others_fail() {
         let store = open(data).await;
         put_large(&store, 1, 1, 70_000).await;
         put_large(&store, 2, 1, 70_000).await;
-        let (first, second) = (
-            store.locate(id(1), 0).expect("placed")[0],
-            store.locate(id(2), 0).expect("placed")[0],
-        );
+        let first = store.locate(id(1), 0).expect("placed")[0];
+        let second = store.locate(id(2), 0).expect("placed")[0];
         assert_eq!(
             (first.segment, first.offset < second.offset),
             (second.segment, true)

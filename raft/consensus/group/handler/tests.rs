@@ -44,17 +44,16 @@ fn on_node_with_peers<P: Peers + 'static, F: Future<Output = ()> + 'static>(
         1,
         on_fatal,
     );
-    (config.founds, config.wal.segment_bytes) = (id == 1, 256 << 10);
+    config.founds = id == 1;
+    config.wal.segment_bytes = 256 << 10;
     let init = Arc::new(Mutex::new(Some(
         assemble(config, Arc::new(MemoryKv::new()))
             .expect("assembles")
             .0,
     )));
     let executors = run_executors(1, move |_| {
-        let (init, test) = (
-            init.lock().expect("lock").take().expect("one core"),
-            test.clone(),
-        );
+        let init = init.lock().expect("lock").take().expect("one core");
+        let test = test.clone();
         async move {
             let peers = Rc::new(peers());
             let starting = init
@@ -83,7 +82,8 @@ fn on_node_with_peers<P: Peers + 'static, F: Future<Output = ()> + 'static>(
 
 /// Opens the node's fence by reporting member 3 as the only voter, with this term and log.
 fn open_fence(handler: &RpcHandler, term: u64, last: Option<LogId>) {
-    let (vote, voters) = (Vote::new(term, 3).into(), vec![Voters { members: vec![3] }]);
+    let vote = Vote::new(term, 3).into();
+    let voters = vec![Voters { members: vec![3] }];
     let state = PeerState {
         vote,
         voters,
@@ -138,7 +138,8 @@ fn a_member_that_has_just_started_withholds_its_vote() {
 #[test]
 fn an_unconfirmed_member_acts_as_if_it_had_the_vote_and_the_log_of_its_peers() {
     on_node(2, async |handler| {
-        let (short, long) = (Some(log_id(1, 3, 8)), Some(log_id(1, 3, 9)));
+        let short = Some(log_id(1, 3, 8));
+        let long = Some(log_id(1, 3, 9));
         let follows = async |term| {
             handler
                 .handle(3, append(Vote::new_committed(term, 3), None, vec![], None))
@@ -397,10 +398,8 @@ impl Generator {
     /// Generates a message from member 3 to a node in this state.
     fn message(&mut self, state: &PeerState) -> Message {
         let term = self.near(Vote::from(state.vote).leader_id.term.max(1));
-        let (leader, last) = (
-            Vote::new_committed(term, self.near(3)),
-            self.id(state.last.map(LogId::from)),
-        );
+        let leader = Vote::new_committed(term, self.near(3));
+        let last = self.id(state.last.map(LogId::from));
         let mut message = match self.below(12) {
             0..=5 => {
                 let next = last.map_or(0, |last| last.index.wrapping_add(1));
@@ -444,7 +443,8 @@ impl Generator {
                         },
                     ),
                 };
-                let (length, offset) = (self.near(8), self.near(0));
+                let length = self.near(8);
+                let offset = self.near(0);
                 let chunk = SnapshotChunk {
                     vote: leader.into(),
                     number: self.0,
@@ -476,7 +476,9 @@ fn no_forwarded_command_stops_the_leader() {
             .current_leader(1, "leads")
             .await
             .expect("leads");
-        let (mut generator, mut committed, mut refused) = (Generator(1), 0, 0);
+        let mut generator = Generator(1);
+        let mut committed = 0;
+        let mut refused = 0;
         for _ in 0..1500 {
             match handler
                 .handle(3, message(RpcKind::Propose, &(), &generator.commands()))
@@ -507,7 +509,8 @@ fn no_raft_message_makes_a_node_panic() {
     for seed in 0..200 {
         on_node(1 + seed % 2, move |handler| async move {
             open_fence(&handler, 0, None);
-            let (mut generator, mut answered) = (Generator(seed), 0);
+            let mut generator = Generator(seed);
+            let mut answered = 0;
             for _ in 0..200 {
                 let message = generator.message(&handler.0.monitor.state());
                 let is_append = message.kind == RpcKind::Append as u16;
@@ -531,26 +534,23 @@ fn an_installed_snapshot_is_acknowledged_again_with_the_current_vote() {
     on_node(2, async |handler| {
         use crate::state::kv::{Batch, Kv};
         open_fence(&handler, 1, None);
-        let (last, voters) = (
-            Some(log_id(1, 3, 9)),
-            Membership::new_with_defaults(vec![BTreeSet::from([3])], [2]),
-        );
+        let last = Some(log_id(1, 3, 9));
+        let voters = Membership::new_with_defaults(vec![BTreeSet::from([3])], [2]);
         let applied = AppliedState {
             last,
             membership: crate::consensus::types::StoredMembership::new(last, voters),
         }
         .to_row();
-        let (kv, mut batch) = (MemoryKv::new(), Batch::default());
+        let kv = MemoryKv::new();
+        let mut batch = Batch::default();
         batch.put(crate::state::key::APPLIED, applied.clone());
         kv.write(batch).expect("written");
         let file = engine::io::Spool::create(&handler.0.dir)
             .await
             .expect("created");
         snapshot::export(&kv.snapshot(), Box::new(file.clone())).expect("exported");
-        let (rows, [old, new]) = (
-            file.read_at(0, 1 << 20).await.expect("read"),
-            [1, 2].map(|term| Vote::new_committed(term, 3)),
-        );
+        let rows = file.read_at(0, 1 << 20).await.expect("read");
+        let [old, new] = [1, 2].map(|term| Vote::new_committed(term, 3));
         let chunk = SnapshotChunk {
             vote: old.into(),
             number: 7,

@@ -76,7 +76,8 @@ fn with_member(round_trip: Duration, test: impl AsyncFnOnce(&Member, &dyn Fn(u64
         let shared = Shared::new(member.clone(), Arc::default(), progress, fence, 1);
         let (queue, requests) = flume::unbounded();
         let request = |index| {
-            let (vote, prev_log_id) = (Vote::new_committed(1, 1), Some(log_id(1, 1, index)));
+            let vote = Vote::new_committed(1, 1);
+            let prev_log_id = Some(log_id(1, 1, index));
             queue
                 .send(Request {
                     vote,

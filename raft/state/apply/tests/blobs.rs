@@ -229,7 +229,8 @@ fn moving_one_part_of_many_rewrites_only_small_rows() {
     };
     written(&world.run(CommandKind::PutVersion(Box::new(put))));
     let (row, old) = referenced_blobs(&world.kv.snapshot()).remove(257);
-    let (before, new) = (world.all_rows(), moved(&old, 0, C, 999));
+    let before = world.all_rows();
+    let new = moved(&old, 0, C, 999);
     assert_eq!(world.run(change_blob(&row, &old, &new)), Outcome::Done);
     let changed: Vec<_> = world
         .all_rows()

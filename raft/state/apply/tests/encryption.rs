@@ -24,7 +24,8 @@ fn put_with(world: &mut World, number: u64, by: Option<(u64, bool)>) -> Outcome 
     });
     let mut version = version(number);
     version.blobs[0].key = key;
-    let (bucket, key) = ("b".to_owned(), "k".to_owned());
+    let bucket = "b".to_owned();
+    let key = "k".to_owned();
     world.run(CommandKind::PutVersion(Box::new(PutVersion {
         bucket,
         key,
@@ -118,7 +119,9 @@ fn blobs_that_violate_the_encryption_settings_are_refused_and_released() {
         size: 5,
         ..PartRecord::default()
     };
-    let (bucket, key, upload_id) = ("b".to_owned(), "k".to_owned(), id(9));
+    let bucket = "b".to_owned();
+    let key = "k".to_owned();
+    let upload_id = id(9);
     let put_part = CommandKind::PutPart(Box::new(PutPart {
         bucket,
         key,
@@ -168,7 +171,8 @@ fn a_rotation_replaces_only_the_key_of_the_named_blob_and_only_if_it_is_still_th
         },
     };
     let change = |row, number| {
-        let (bucket, key) = ("b".into(), "k".into());
+        let bucket = "b".into();
+        let key = "k".into();
         CommandKind::RewrapKeys(Box::new(RewrapKeys {
             bucket,
             key,

@@ -102,7 +102,8 @@ fn a_repeated_complete_skips_deleted_versions() {
 
 #[test]
 fn versions_stored_without_links_mix_with_linked_ones() {
-    let (mut world, mut batch) = (World::with_bucket(Versioning::Enabled), Batch::default());
+    let mut world = World::with_bucket(Versioning::Enabled);
+    let mut batch = Batch::default();
     let name = Name::new("b", "k").unwrap();
     (1..100).for_each(|number| batch.put(name.version(id(number)), version(number).to_row()));
     batch.put(name.newest(), version(100).to_row());

@@ -108,7 +108,8 @@ fn an_import_gets_no_default_retention_and_replaces_no_locked_version() {
         retention: None,
         legal_hold: Some(true),
     });
-    let (version, precondition) = (VersionRecord { lock, ..version(1) }, import(5, true, None));
+    let version = VersionRecord { lock, ..version(1) };
+    let precondition = import(5, true, None);
     let held = PutVersion {
         bucket: "b".into(),
         key: "k".into(),

@@ -244,7 +244,9 @@ fn a_completed_upload_gets_the_lock_of_its_beginning_or_the_default() {
             md5: id(7),
             ..PartRecord::default()
         };
-        let (bucket, key, upload_id) = ("b".to_owned(), "k".to_owned(), id(50));
+        let bucket = "b".to_owned();
+        let key = "k".to_owned();
+        let upload_id = id(50);
         let put = PutPart {
             bucket: bucket.clone(),
             key: key.clone(),

@@ -59,7 +59,8 @@ impl World {
     }
 
     fn expel(&mut self, number: u32) {
-        let (from, to) = (MemberState::Active.into(), MemberState::Removed.into());
+        let from = MemberState::Active.into();
+        let to = MemberState::Removed.into();
         assert_eq!(
             self.run(CommandKind::ChangeMember(ChangeMember { number, from, to })),
             Outcome::Done
@@ -112,9 +113,8 @@ fn the_generation_is_the_lowest_of_the_members_and_never_falls() {
 
 #[test]
 fn each_phase_of_a_rotation_waits_for_all_members_and_a_removal_causes_another_round() {
-    let (mut world, introduce) = (World::with_members(&[1; 4]), || {
-        CaStep::Introduce("pem".into())
-    });
+    let mut world = World::with_members(&[1; 4]);
+    let introduce = || CaStep::Introduce("pem".into());
     assert_eq!(
         world.step(1, 1, introduce()),
         Outcome::PreconditionFailed,

@@ -8,7 +8,8 @@ fn join(world: &mut World, token: u64, node: u64, name: &str) -> Outcome {
         name: name.into(),
         ..MemberRecord::default()
     };
-    let (token_id, replaces) = (id(token), None);
+    let token_id = id(token);
+    let replaces = None;
     world.run(CommandKind::Join(Join {
         token_id,
         expires_ms: 5000,
@@ -93,7 +94,9 @@ fn a_members_state_changes_only_from_the_expected_one_and_its_number_is_never_gi
             to: to.into(),
         }))
     };
-    let (active, out, removed) = (MemberState::Active, MemberState::Out, MemberState::Removed);
+    let active = MemberState::Active;
+    let out = MemberState::Out;
+    let removed = MemberState::Removed;
     assert_eq!(change(&mut world, active, out), Outcome::Done);
     assert_eq!(change(&mut world, active, out), Outcome::PreconditionFailed);
     assert_eq!(change(&mut world, out, removed), Outcome::Done);
@@ -132,7 +135,8 @@ fn serve(world: &mut World, node: u32, credential: u64) {
 
 /// A request of node `node` with the one-byte key `key`.
 fn request(token: u64, node: u64, key: u8) -> Join {
-    let (name, public_key) = (node.to_string(), vec![key]);
+    let name = node.to_string();
+    let public_key = vec![key];
     let member = Some(MemberRecord {
         node_id: id(node),
         name,

@@ -250,7 +250,8 @@ fn version(number: u64) -> VersionRecord {
 }
 
 fn put(key: &str, number: u64, precondition: Option<Precondition>) -> CommandKind {
-    let (bucket, key) = ("b".to_owned(), key.to_owned());
+    let bucket = "b".to_owned();
+    let key = key.to_owned();
     CommandKind::PutVersion(Box::new(PutVersion {
         bucket,
         key,
@@ -271,11 +272,9 @@ fn put_on(key: &str, number: u64, drives: &[DriveId]) -> CommandKind {
 
 fn change_blob(row: &[u8], old: &BlobRecord, new: &BlobRecord) -> CommandKind {
     let name = key::object_name(row).expect("a row with a blob");
-    let (bucket, key, row) = (
-        name.bucket().to_owned(),
-        name.key().to_owned(),
-        row.to_vec(),
-    );
+    let bucket = name.bucket().to_owned();
+    let key = name.key().to_owned();
+    let row = row.to_vec();
     CommandKind::ChangeBlob(Box::new(ChangeBlob {
         bucket,
         key,
@@ -287,11 +286,9 @@ fn change_blob(row: &[u8], old: &BlobRecord, new: &BlobRecord) -> CommandKind {
 
 /// Removes a drive, whatever it holds.
 fn force_remove(drive: DriveId) -> CommandKind {
-    let (node, drive, change) = (
-        drive.node().into(),
-        Some(drive.number().into()),
-        TopologyChange::Remove.into(),
-    );
+    let node = drive.node().into();
+    let drive = Some(drive.number().into());
+    let change = TopologyChange::Remove.into();
     CommandKind::ChangeTopology(ChangeTopology {
         node,
         drive,
@@ -336,8 +333,10 @@ fn written(outcome: &Outcome) -> &VersionRecord {
 /// Returns all shards that rows refer to.
 fn check_invariants(reader: &impl Reader) -> Vec<Shard> {
     let mut above: BTreeMap<(String, String), VersionRecord> = BTreeMap::new();
-    let (mut nulls, mut older_nulls) = (BTreeMap::new(), BTreeMap::new());
-    let (mut apart, mut blob_lists) = (Vec::new(), BTreeMap::new());
+    let mut nulls = BTreeMap::new();
+    let mut older_nulls = BTreeMap::new();
+    let mut apart = Vec::new();
+    let mut blob_lists = BTreeMap::new();
     let mut shards: Vec<Shard> = referenced_blobs(reader)
         .iter()
         .flat_map(|(_, blob)| shards_of(blob))

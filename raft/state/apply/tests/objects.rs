@@ -111,7 +111,8 @@ fn blobs_that_one_entry_releases_share_rows() {
             size: 1,
             ..Default::default()
         };
-        let (bucket, key) = ("b".into(), "k".into());
+        let bucket = "b".into();
+        let key = "k".into();
         world.run(CommandKind::PutPart(Box::new(PutPart {
             bucket,
             key,
@@ -172,7 +173,8 @@ fn a_released_blob_is_known_until_each_of_its_nodes_has_deleted_it() {
         size: 1,
         ..Default::default()
     };
-    let (bucket, key) = ("b".into(), "k".into());
+    let bucket = "b".into();
+    let key = "k".into();
     world.run(CommandKind::PutPart(Box::new(PutPart {
         bucket,
         key,
@@ -489,10 +491,8 @@ fn a_condition_that_holds_conflicts_if_the_object_has_changed() {
         Versioning::Enabled,
         Versioning::Suspended,
     ] {
-        let (mut world, nothing) = (
-            World::with_bucket(versioning),
-            Precondition::base_version_of(None),
-        );
+        let mut world = World::with_bucket(versioning);
+        let nothing = Precondition::base_version_of(None);
         written(&world.run(put("k", 1, absent(nothing))));
         assert_eq!(
             world.run(put("k", 2, absent(nothing))),

@@ -18,7 +18,8 @@ pub(super) fn rows(reader: &impl Reader) -> BTreeMap<Vec<u8>, Vec<u8>> {
 }
 
 fn scan(reader: &impl Reader) -> (Vec<ReferencedBlob>, Totals) {
-    let (mut blobs, mut totals) = (Vec::new(), Totals::default());
+    let mut blobs = Vec::new();
+    let mut totals = Totals::default();
     for (row, value) in rows(reader) {
         let found = match key::decode(&row).unwrap() {
             RowKey::Newest(_) | RowKey::Version(..) => {

@@ -52,7 +52,9 @@ fn after_a_day() -> LifecycleRule {
 }
 
 fn expire(number: u64, was_current: bool, seen_ms: u64) -> CommandKind {
-    let (bucket, key, marker_version_id) = ("b".into(), "k".into(), id(99));
+    let bucket = "b".into();
+    let key = "k".into();
+    let marker_version_id = id(99);
     let expire = Expire {
         bucket,
         key,

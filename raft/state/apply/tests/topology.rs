@@ -80,8 +80,9 @@ impl World {
             generation: SAFEGUARD_GENERATION,
             ..MemberRecord::default()
         });
-        let (token_id, replaces, unavailable_drives) =
-            (id(node), Some(id(node)), unavailable_drives.to_vec());
+        let token_id = id(node);
+        let replaces = Some(id(node));
+        let unavailable_drives = unavailable_drives.to_vec();
         let join = Join {
             token_id,
             expires_ms: 5000,
@@ -100,13 +101,11 @@ fn a_node_or_drive_is_removed_only_once_it_is_empty_or_by_force() {
     for drive in [None, Some(1)] {
         let mut world = World::with_members(&[1, 1, 1, 2]);
         world.run(put_on("k", 1, &[DriveId(1), DriveId::new(4, 1)]));
-        let (remove, held) = (
-            change(4, drive, Remove),
-            Err(TopologyRefusal::HoldsShards(BlobCount::one(10))),
-        );
-        assert_eq!(world.change(remove.clone()), held);
+        let remove = change(4, drive, Remove);
+        let held = TopologyRefusal::HoldsShards(BlobCount::one(10));
+        assert_eq!(world.change(remove.clone()), Err(held));
         assert_eq!(world.change(change(4, drive, Drain)), Ok(()));
-        assert_eq!(world.change(agreed(remove.clone())), held);
+        assert_eq!(world.change(agreed(remove.clone())), Err(held));
         assert_eq!(
             world.change(change(4, Some(0), Remove)),
             Ok(()),
@@ -114,10 +113,8 @@ fn a_node_or_drive_is_removed_only_once_it_is_empty_or_by_force() {
         );
         // A write that was placed before the drain commits just before or just after the removal.
         let late = |number| put_on("k", number, &[DriveId(1), DriveId::new(4, 1)]);
-        let (delete, remove) = (
-            delete("k", Selector::Current(true), 9),
-            CommandKind::ChangeTopology(remove),
-        );
+        let delete = delete("k", Selector::Current(true), 9);
+        let remove = CommandKind::ChangeTopology(remove);
         let outcomes = world.run_all(vec![
             delete.clone(),
             late(2),
@@ -126,7 +123,7 @@ fn a_node_or_drive_is_removed_only_once_it_is_empty_or_by_force() {
             remove,
             late(3),
         ]);
-        assert_eq!(outcomes[2], Outcome::TopologyRefused(held.unwrap_err()));
+        assert_eq!(outcomes[2], Outcome::TopologyRefused(held));
         assert_eq!(outcomes[4..], [Outcome::Done, Outcome::LayoutChanged]);
         assert_eq!(
             world.change(ChangeTopology {
@@ -344,7 +341,8 @@ fn a_profile_is_pinned_only_if_it_fits() {
 
 #[test]
 fn settings_change_one_at_a_time_and_a_late_end_does_not_cancel_the_next_optimization() {
-    let (mut world, none) = (World::with_members(&[2, 2, 2]), ChangeSettings::default());
+    let mut world = World::with_members(&[2, 2, 2]);
+    let none = ChangeSettings::default();
     world
         .set(ChangeSettings {
             repair_rate: Some(5),
@@ -368,16 +366,14 @@ fn settings_change_one_at_a_time_and_a_late_end_does_not_cancel_the_next_optimiz
         (read::settings(&world.kv.snapshot()), &world.changes[..]),
         (Ok(expected), &[Change::Settings(expected)][..])
     );
-    let (start, end) = (
-        ChangeSettings {
-            optimize: Some(true),
-            ..none
-        },
-        |k, m| ChangeSettings {
-            end_optimize: Some(ProfileRecord { k, m }),
-            ..none
-        },
-    );
+    let start = ChangeSettings {
+        optimize: Some(true),
+        ..none
+    };
+    let end = |k, m| ChangeSettings {
+        end_optimize: Some(ProfileRecord { k, m }),
+        ..none
+    };
     world.set(start).unwrap();
     assert!(world.layout().is_optimizing());
     world.pin(4, 2).unwrap();

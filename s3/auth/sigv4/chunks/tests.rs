@@ -79,7 +79,9 @@ const TRAILER_SIGNATURE: &str = "d81f82fc3505edab99d459891051a732e8730629a2e4a59
 /// Decodes in pieces and verifies chunks as they end; returns the content and the number of bytes after the end of the
 /// body.
 fn decode(decoder: &mut AwsChunked, pieces: &[&[u8]]) -> Result<(Vec<u8>, usize), S3Error> {
-    let (mut content, mut left, mut hash) = (Vec::new(), 0, Sha256::new());
+    let mut content = Vec::new();
+    let mut left = 0;
+    let mut hash = Sha256::new();
     for mut piece in pieces.iter().copied() {
         loop {
             let step = decoder.feed(piece, 1000)?;

@@ -146,7 +146,8 @@ fn objects_behind_failing_links_are_not_called_unreadable() {
 fn the_worst_check_comes_first_and_old_errors_do_not_count() {
     let mut status = cluster(3);
     status.jobs.push(failed_job(2 * RECENT_ERROR));
-    (status.data.other_profile, status.data.accepts_writes) = (SOME, false);
+    status.data.other_profile = SOME;
+    status.data.accepts_writes = false;
     kill(&mut status, 1);
     let names: Vec<String> = verdict(&status)
         .checks
