@@ -1,11 +1,7 @@
-//! Checks the dependencies offline, from `Cargo.lock` and the crates' manifests.
+//! Checks the dependencies offline, from `Cargo.lock`.
 //!
-//! Every package must come from crates.io with a checksum, crates that touch keys or parse untrusted bytes must exist
-//! in one version, and all licences must be allowed. Known vulnerabilities are left to `cargo audit`, which needs its
-//! database (see tests/run).
-
-use std::collections::BTreeMap;
-use std::process::Command;
+//! Every package must come from crates.io with a checksum, and crates that touch keys or parse untrusted bytes must
+//! exist in one version. Licences and known vulnerabilities are left to cargo-deny (see deny.toml).
 
 const CRATES_IO: &str = "registry+https://github.com/rust-lang/crates.io-index";
 
@@ -51,28 +47,6 @@ const OLD_VERSIONS: [(&str, &str, &[&str]); 6] = [
     ("rand", "0.8", &["phf_generator"]),
     ("rand_core", "0.6", &["rand"]),
     ("crypto-common", "0.1", &["digest"]),
-];
-
-/// Licences that are compatible with Apache-2.0 in a distributed binary.
-const LICENCES: [&str; 12] = [
-    "0BSD",
-    "Apache-2.0",
-    "Apache-2.0 WITH LLVM-exception",
-    "BSD-2-Clause",
-    "BSD-3-Clause",
-    "BSL-1.0",
-    "CC0-1.0",
-    "ISC",
-    "MIT",
-    "Unicode-3.0",
-    "Unlicense",
-    "Zlib",
-];
-
-/// Crates whose licence allows a distributed binary as long as the covered files are unmodified, with that licence.
-const ALLOWED_UNMODIFIED: [(&str, &str); 1] = [
-    // Bit sets under glommio, so not in a binary unless it is built with that feature.
-    ("bitmaps", "MPL-2.0+"),
 ];
 
 /// A package of a lock file.
@@ -172,57 +146,6 @@ fn duplicate_versions(packages: &[Package]) -> Vec<String> {
     found
 }
 
-/// Whether the allowed licences satisfy an SPDX expression. Older manifests write OR as a slash.
-fn is_allowed(expression: &str) -> bool {
-    let spaced = expression
-        .replace('/', " OR ")
-        .replace('(', " ( ")
-        .replace(')', " ) ");
-    let words: Vec<&str> = spaced.split_whitespace().collect();
-    let mut at = 0;
-    let allowed = any(&words, &mut at);
-    allowed && at == words.len()
-}
-
-/// `all { OR all }`.
-fn any(words: &[&str], at: &mut usize) -> bool {
-    let mut allowed = all(words, at);
-    while words.get(*at) == Some(&"OR") {
-        *at += 1;
-        allowed |= all(words, at);
-    }
-    allowed
-}
-
-/// `one { AND one }`.
-fn all(words: &[&str], at: &mut usize) -> bool {
-    let mut allowed = one(words, at);
-    while words.get(*at) == Some(&"AND") {
-        *at += 1;
-        allowed &= one(words, at);
-    }
-    allowed
-}
-
-/// A licence, with its exception, or an expression in parentheses.
-fn one(words: &[&str], at: &mut usize) -> bool {
-    let Some(&first) = words.get(*at) else {
-        return false;
-    };
-    *at += 1;
-    if first == "(" {
-        let allowed = any(words, at);
-        *at += 1;
-        return allowed && words.get(*at - 1) == Some(&")");
-    }
-    let mut name = first.to_owned();
-    if let (Some(&"WITH"), Some(exception)) = (words.get(*at), words.get(*at + 1)) {
-        name = format!("{name} WITH {exception}");
-        *at += 2;
-    }
-    LICENCES.contains(&name.as_str())
-}
-
 fn lock() -> Vec<Package> {
     let packages = packages(
         &std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.lock")).unwrap(),
@@ -239,49 +162,6 @@ fn every_package_comes_from_crates_io_with_a_checksum() {
 #[test]
 fn crates_that_touch_keys_or_untrusted_bytes_exist_once() {
     assert_eq!(duplicate_versions(&lock()), Vec::<String>::new());
-}
-
-#[test]
-fn every_licence_is_allowed() {
-    let libc = if cfg!(target_env = "musl") {
-        "musl"
-    } else {
-        "gnu"
-    };
-    let platform = format!("{}-unknown-linux-{libc}", std::env::consts::ARCH);
-    let output = Command::new(env!("CARGO"))
-        .args([
-            "metadata",
-            "--format-version",
-            "1",
-            "--locked",
-            "--all-features",
-        ])
-        .args(["--filter-platform", &platform])
-        .current_dir(env!("CARGO_MANIFEST_DIR"))
-        .output()
-        .unwrap();
-    assert!(
-        output.status.success(),
-        "{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-    let metadata: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-    let mut licences = BTreeMap::new();
-    for package in metadata["packages"].as_array().unwrap() {
-        licences.insert(
-            package["name"].as_str().unwrap(),
-            package["license"].as_str().unwrap_or("none given"),
-        );
-    }
-    assert!(
-        licences.len() > 50 && licences["hamster"] == "Apache-2.0",
-        "{licences:?}"
-    );
-    licences.retain(|name, licence| {
-        !is_allowed(licence) && !ALLOWED_UNMODIFIED.contains(&(name, licence))
-    });
-    assert!(licences.is_empty(), "not allowed: {licences:?}");
 }
 
 /// Tests of the detectors.
@@ -378,31 +258,5 @@ mod detectors {
             1,
             "a watched crate that is no longer used must be removed from the list"
         );
-    }
-
-    #[test]
-    fn read_licence_expressions() {
-        for good in [
-            "MIT",
-            "MIT/Apache-2.0",
-            "GPL-2.0-only OR MIT",
-            "Apache-2.0 WITH LLVM-exception",
-            "(MIT OR GPL-3.0) AND Unicode-3.0",
-        ] {
-            assert!(is_allowed(good), "{good}");
-        }
-        for bad in [
-            "",
-            "GPL-3.0",
-            "MIT AND GPL-3.0",
-            "(MIT OR ISC) AND GPL-3.0",
-            "MIT WITH x",
-            "(MIT",
-            "MIT)",
-            "MIT ISC",
-            "none given",
-        ] {
-            assert!(!is_allowed(bad), "{bad}");
-        }
     }
 }
