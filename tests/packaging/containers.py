@@ -1,8 +1,9 @@
 """Builds the image and runs it with an OCI runtime, without a container engine or a registry. Needs root.
 
-Buildah builds the Containerfile's last stage. The binary under test takes the place of the stage that compiles, and a few
-of this machine's programs take the place of the base image. Each container has its own namespaces, a read-only root, no
-capabilities and a seccomp profile. The containers find each other through DNS, and get a new address at every start.
+Buildah builds the Containerfile's last stage. The binary under test and its licences take the place of the stage that
+compiles, and a few of this machine's programs take the place of the base image. Each container has its own namespaces, a
+read-only root, no capabilities and a seccomp profile. The containers find each other through DNS, and get a new address at
+every start.
 """
 
 import contextlib
@@ -43,6 +44,7 @@ class Image:
         self._commit_base(folder / "base", re.findall(r"^FROM (\S+)", containerfile.read_text(), re.M)[-1])
         (folder / "build").mkdir()
         run("strip", "-o", folder / "build" / "hamster", binary())
+        run(PACKAGING / "collect-licences", folder / "build" / "third-party-licences")
         run(*self.buildah, "build", "--format", "docker", "--isolation", "chroot", "--pull-never", "--tag", "hamster",
             "--build-context", f"build={folder / 'build'}", "--file", containerfile, ROOT)
         self.config = json.loads(run(*self.buildah, "inspect", "--type", "image", "hamster"))["Docker"]["config"]

@@ -70,3 +70,4 @@ def test_the_build_context_has_the_whole_workspace_and_no_build_output(image, fo
     assert (context / "Cargo.lock").exists() and not any((context / name).exists() for name in ("target", ".git", "docs"))
     # This fails if a member of the workspace, or the source of a benchmark, is missing.
     run("cargo", "metadata", "--no-deps", "--offline", "--format-version", "1", cwd=context)
+    run(context / "packaging" / "collect-licences", folder / "licences")
