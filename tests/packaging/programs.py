@@ -37,3 +37,12 @@ def build_deb(binary, folder, *flags):
     """Returns the path of a new Debian package, which is compressed for speed."""
     command = [PACKAGING / "deb" / "build", "--binary", binary, "--out", folder, *flags]
     return pathlib.Path(run(*command, env={"DPKG_DEB_COMPRESSOR_LEVEL": "1"}))
+
+
+def unpacked_archive(binary, folder):
+    """Builds the release archive, unpacks it, and returns the only directory in it."""
+    archive = run(PACKAGING / "build-archive", "--binary", binary, "--out", folder)
+    (folder / "unpacked").mkdir()
+    run("tar", "--extract", "--file", archive, "--directory", folder / "unpacked")
+    (tree,) = (folder / "unpacked").iterdir()
+    return tree

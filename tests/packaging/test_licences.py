@@ -2,7 +2,7 @@
 
 import re
 
-from programs import build_deb, require, run
+from programs import build_deb, require, run, unpacked_archive
 from support.server import ROOT, binary
 
 
@@ -40,3 +40,7 @@ def test_the_image_has_the_licences(image):
     docs = image.root / "usr/share/doc/hamster"
     check_licences(docs)
     assert (docs / "LICENSE").read_text() == (ROOT / "LICENSE").read_text()
+
+
+def test_the_archive_has_the_licences(folder):
+    check_licences(unpacked_archive(binary(), folder))

@@ -1,0 +1,15 @@
+"""Builds the release archive and unpacks it."""
+
+import platform
+
+from programs import run, unpacked_archive
+from support.server import ROOT, binary
+
+
+def test_the_archive_has_one_directory_with_a_binary_that_runs(folder):
+    tree = unpacked_archive(binary(), folder)
+    version = run(binary(), "version")
+    assert tree.name == f"hamster-{version.split()[1]}-linux-{platform.machine()}"
+    assert run(tree / "hamster", "version") == version
+    for name in ("LICENSE", "README.md", "docs/OPERATIONS.md", "packaging/hamster.service"):
+        assert (tree / name).read_bytes() == (ROOT / name).read_bytes(), name
