@@ -68,7 +68,7 @@ fn root() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
 }
 
-/// Collects the files below `dir` in sorted order. Skips hidden files (except `.ci`) and build output.
+/// Collects the files below `dir` in sorted order. Skips hidden files (except `.ci` and `.github`) and build output.
 fn files_below(dir: &Path, found: &mut Vec<PathBuf>) {
     let mut entries: Vec<PathBuf> = std::fs::read_dir(dir)
         .unwrap()
@@ -77,7 +77,7 @@ fn files_below(dir: &Path, found: &mut Vec<PathBuf>) {
     entries.sort();
     for path in entries {
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
-        let hidden = name.starts_with('.') && name != ".ci";
+        let hidden = name.starts_with('.') && name != ".ci" && name != ".github";
         if hidden || name.starts_with("target") || name == "hamster-data" || name == "__pycache__" {
             continue;
         }
