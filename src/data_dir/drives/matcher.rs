@@ -21,6 +21,7 @@
 //! | V14 | as V8, but it has stores and the record was rebuilt   | it is newer than the backup      | skip it until it is claimed; nothing is written    |
 //! | V15 | as V2 or V5, but the directory does not exist         | a typing error, or no mount      | refuse, unless it is in or beside the data directory |
 //! | V16 | as V2, but a drive has moved from there to elsewhere  | its flag was left in             | skip it                                            |
+//! | V17 | as V5, but the drive is replaced at another path      | the old mount point is bare      | the drive is missing; nothing is written           |
 
 use std::path::{Path, PathBuf};
 
@@ -51,6 +52,8 @@ pub struct Wishes<'a> {
     pub replaces: &'a [u32],
     /// The numbers of the drives that were removed.
     pub removed: &'a [u32],
+    /// Whether `hamster drive add` has just named the path. A flag, in contrast, may have been left in.
+    pub is_command: bool,
     /// The directories in which that of a new drive may be created.
     pub creates_in: &'a [PathBuf],
 }
@@ -112,6 +115,7 @@ pub fn match_drives(
     let mut matcher = Matcher {
         before,
         wishes,
+        has_new_path: false,
         matching: Matching {
             record: before.clone(),
             whereabouts,
@@ -145,6 +149,7 @@ pub fn match_drives(
     {
         record.vacated.retain(|path| *path != known.path);
     }
+    matcher.has_new_path = matcher.finds_new_path(&others);
     matcher.check_flags(&others)?;
     for (path, finding) in others {
         if let Some(number) = matcher.explain(path, finding) {
@@ -169,6 +174,8 @@ pub fn match_drives(
 struct Matcher<'a> {
     before: &'a DrivesRecord,
     wishes: Wishes<'a>,
+    /// Whether a new drive is, or will be, at a path where there was none before.
+    has_new_path: bool,
     matching: Matching,
 }
 
@@ -254,16 +261,28 @@ impl Matcher<'_> {
             .or_else(|| (0..drives.len()).filter(is_unmatched).find(is_displaced))
     }
 
+    /// Computes [`Matcher::has_new_path`], once the drives of this node have been recognised.
+    fn finds_new_path(&self, others: &[(&String, Finding)]) -> bool {
+        let is_new = |path: &String| self.before.drives.iter().all(|known| known.path != *path);
+        let added = &self.drives()[self.before.drives.len()..];
+        added.iter().any(|known| is_new(&known.path))
+            || others.iter().any(|(path, finding)| {
+                matches!(finding, Finding::Empty | Finding::Absent)
+                    && is_new(path)
+                    && self.is_vacant(path)
+            })
+    }
+
     /// Whether an empty directory at this path becomes a new drive.
     fn is_vacant(&self, path: &String) -> bool {
-        let is_vacated = self.matching.record.vacated.contains(path);
         let is_free = match self.expected_at(path) {
-            // The drive that has moved away may be the replacement, whose flags were left in.
-            Some(at) if is_vacated && (self.drives()[at].is_retired || self.is_removed(at)) => {
-                false
+            // A `--replaces-drive` for such a drive has had its effect, and was left in.
+            Some(at) if self.drives()[at].is_retired || self.is_removed(at) => {
+                self.wishes.is_command
             }
-            Some(at) => self.is_replaced(at),
-            None => !is_vacated,
+            // The replacement is at the new path if there is one.
+            Some(at) => self.is_replaced(at) && !self.has_new_path,
+            None => !self.matching.record.vacated.contains(path),
         };
         is_free && self.wishes.given.contains(path)
     }
@@ -311,6 +330,14 @@ impl Matcher<'_> {
                 "drive {} was removed from there; leave out its flag, or for a new disk run `hamster drive add {path}`",
                 self.drives()[at].number
             ),
+            (_, Some(at))
+                if self.drives()[at].is_retired || (self.is_replaced(at) && self.has_new_path) =>
+            {
+                format!(
+                    "its directory is empty or absent, and another drive replaces it: leave out its flag, \
+                 or for a new disk run `hamster drive add {path}`"
+                )
+            }
             (_, Some(at)) => format!(
                 "its directory is empty or absent: mount the drive, or if this is a new disk, run `hamster drive replace {0} {path}`, \
                  or restart with --replaces-drive {0}",

@@ -234,6 +234,7 @@ impl DataDir {
             names_data_dir,
             replaces: &replaces,
             removed,
+            is_command: false,
             creates_in,
         };
         let mut survey = Survey::default();
@@ -303,21 +304,14 @@ impl DataDir {
         }
         // The operator has named the path, so the drive that was removed from it does not hold it any more.
         old.vacated.retain(|vacated| vacated != path);
-        let was_here = old
-            .drives
-            .iter()
-            .filter(|known| known.path == *path)
-            .map(|known| known.number);
-        let mut replaces: Vec<u32> = was_here
-            .filter(|number| request.removed.contains(number))
-            .collect();
-        replaces.extend(request.replaces.iter().copied().map(u32::from));
+        let replaces: Vec<u32> = request.replaces.iter().copied().map(u32::from).collect();
         let removed = request.removed;
         let wishes = Wishes {
             given: &given,
             names_data_dir: false,
             replaces: &replaces,
             removed,
+            is_command: true,
             creates_in: &[],
         };
         let mut survey = Survey::default();

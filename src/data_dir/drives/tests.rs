@@ -290,6 +290,18 @@ fn a_replacement_is_adopted_once_even_if_its_flag_is_left_in() {
     );
 }
 
+/// V17: the start formatted both the new disk and the bare mount point of the old one.
+#[test]
+fn the_old_path_is_not_written_if_the_replacement_is_at_another() {
+    let mut machine = Machine::with("a b");
+    machine.remount("b", "dead");
+    assert_eq!(machine.start("a b c 2"), "1a 2b?- 3c");
+    machine.removed = vec![2];
+    assert_eq!(machine.start("a b c 2"), "1a 3c !");
+    assert_eq!(machine.files("b"), 0);
+    assert_eq!(machine.add("b").unwrap(), 4);
+}
+
 #[test]
 fn a_replaced_drive_that_still_works_stays_retired_and_readable() {
     let machine = Machine::with("a");
