@@ -258,7 +258,7 @@ async fn reinstate(
 
 fn removed_meanwhile(number: u32) -> RpcError {
     ErrorCode::FailedPrecondition.with(format!(
-        "drive {number} held no more shards and has been removed: to use its disk, empty the directory and add it again"
+        "drive {number} held no more shards and has been removed: repeat the command to learn how to use its disk as a new drive"
     ))
 }
 
@@ -296,10 +296,14 @@ pub(super) async fn add(admin: &Admin, request: AddDriveRequest) -> RpcResult<Ad
         .as_ref()
         .map(|text| replaced(&before, text))
         .transpose()?;
-    if let Some(record) = before
+    // A drive that was replaced and its replacement may have had the same path.
+    let open_here = before
         .iter()
-        .rfind(|record| Path::new(&record.path) == path && replaces.is_none())
-        && let Some(drive) = open_drive(admin, record.number)
+        .rev()
+        .filter(|record| Path::new(&record.path) == path)
+        .find_map(|record| Some((record, open_drive(admin, record.number)?)));
+    if replaces.is_none()
+        && let Some((record, drive)) = open_here
     {
         return reinstate(admin, record, drive, request.confirmed).await;
     }
@@ -322,10 +326,10 @@ pub(super) async fn add(admin: &Admin, request: AddDriveRequest) -> RpcResult<Ad
     let Some(record) = after.iter().find(|drive| drive.number == number) else {
         return Err(removed_meanwhile(number));
     };
-    // A drive that was replaced while it was missing has turned up.
-    if record.is_retired
-        && replaces.is_none()
+    // A drive has turned up that was replaced while it was missing, or that had kept corrupting shards.
+    if replaces.is_none()
         && let Some(drive) = open_drive(admin, number)
+        && (record.is_retired || drive.disk().is_corrupting())
     {
         return reinstate(admin, record, drive, request.confirmed).await;
     }

@@ -504,6 +504,22 @@ def test_a_replaced_drive_that_turns_up_elsewhere_is_taken_back_with_consent_to_
     node.check(objects)
 
 
+def test_a_replaced_drive_is_taken_back_at_the_path_of_its_dead_replacement(lab):
+    node = lab.add(drives=1)
+    objects = node.fill("k", 10, 300_000)
+    path = node.drives[0]
+    shelf = path.rename(path.with_name(f"{path.name}-shelf"))
+    path.mkdir()
+    wait_named(node, path, "missing")
+    until(lambda: node.verb("drive", "replace", "1", path, "--yes")[0] == 0)
+    path.rename(path.with_name(f"{path.name}-dead"))
+    node.shows(lambda status: [drive["fault"] for drive in node.member(node)["drives"]] == ["missing"] * 2)
+    shelf.rename(path)
+    until(lambda: "drive 1 is back" in node.verb("drive", "add", path, "--yes")[1])
+    assert node.member(node)["drives"][0]["state"] == "active"
+    node.check(objects)
+
+
 @needs_root
 def test_a_removed_drive_can_be_unmounted(lab):
     node, point = node_with_own_disk(lab)
