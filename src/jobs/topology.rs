@@ -11,6 +11,7 @@ use raft::state::command::{ChangeSettings, ChangeTopology, CommandKind, Outcome,
 use raft::state::generation::SAFEGUARD_GENERATION;
 use raft::state::outage::{Observation, OutageClock};
 use raft::state::record::{DriveRecord, DriveState, MemberState};
+use raft::state::topology::staying_drives;
 
 use super::{Context, Job, JobError, Next};
 use crate::telemetry::metrics::JobProgress;
@@ -51,9 +52,16 @@ impl Upkeep {
             ..ChangeTopology::default()
         };
         if drive.state() == DriveState::Draining && drive.is_retired {
-            // Apply checks that again.
-            return (!registry.redundancy().drives.contains_key(&id))
-                .then(|| command(TopologyChange::Remove));
+            // Apply checks again that it is empty.
+            if registry.redundancy().drives.contains_key(&id) {
+                return None;
+            }
+            let mut remove = command(TopologyChange::Remove);
+            if metadata.generation() >= SAFEGUARD_GENERATION {
+                // `hamster drive add` may take the drive back before this is applied.
+                remove.expected_drives = staying_drives(&cluster.layout());
+            }
+            return Some(remove);
         }
         let status = cluster.drive_status(id)?;
         let delay = metadata.settings().out_delay();
