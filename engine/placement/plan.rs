@@ -362,7 +362,7 @@ impl Planner<'_> {
             return None;
         }
         let action = Action::Reencode { profile, to };
-        if (0..self.group.drives.len()).all(|shard| self.is_sound(shard))
+        if self.can_wait(reason)
             && !self.are_all_drives_usable()
             && self
                 .ideal_reencoding()
@@ -371,6 +371,18 @@ impl Planner<'_> {
             return None;
         }
         Some(action)
+    }
+
+    /// Whether the group is safe enough to put off its re-encoding. A drain also waits for a node that holds one of the
+    /// shards and is restarting, until that node is marked out.
+    fn can_wait(&self, reason: Reason) -> bool {
+        let mut shards = 0..self.group.drives.len();
+        let margin = self.group.margin(|drive| self.topology.is_available(drive));
+        if reason == Reason::Drain && margin > 0 {
+            shards.all(|shard| self.is_sound(shard) || self.stays(shard) && !self.is_source(shard))
+        } else {
+            shards.all(|shard| self.is_sound(shard))
+        }
     }
 
     /// Returns how the group would be re-encoded if all active drives worked and had room.

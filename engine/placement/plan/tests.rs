@@ -449,5 +449,9 @@ fn a_drain_that_reencodes_waits_for_such_a_drive_too() {
     let topology = healthy(with_role(nodes(&[2; 6]), 6, Role::Draining));
     let wide = group(4, 2, &[1, 2, 3, 4, 5, 6]);
     assert_eq!(reason(&topology, &wide), Some(Reason::Drain));
-    assert_eq!(topology.with(5, Condition::Full).plan(&wide), None);
+    for condition in [Condition::Full, Condition::Down] {
+        assert_eq!(topology.clone().with(5, condition).plan(&wide), None);
+    }
+    let critical = topology.with(4, Condition::Down).with(5, Condition::Down);
+    assert_eq!(reason(&critical, &wide), Some(Reason::Repair));
 }

@@ -109,6 +109,10 @@ impl Shared {
             return None;
         }
         let mut topology = self.context.cluster.topology();
+        // Until the upgrade is complete, the planner does not keep a drain from lowering the fault tolerance.
+        if step.reason == Reason::Drain && topology.layout.policy().is_legacy {
+            return None;
+        }
         for (drive, condition) in topology
             .layout
             .drives()
