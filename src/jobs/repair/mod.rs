@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use engine::blob::RateLimiter;
 use engine::crypto::KeyRing;
-use engine::io::{ALIGNMENT, Instant, Permit, Semaphore, now, spawn};
+use engine::io::{ALIGNMENT, Instant, Permit, Semaphore, now, spawn, yield_now};
 use engine::limits::SMALL_BLOB_BYTES;
 use engine::placement::group::{BlobCount, Group};
 use engine::placement::home_core;
@@ -216,6 +216,12 @@ impl Repair {
                 .into_iter()
                 .filter(|(entry, _)| !in_flight.borrow().contains(&entry.data_id))
             {
+                if is_minor {
+                    // Let the steps that were started join the limiter's queue, and start no more until it is served. A
+                    // repair that comes up would have to wait behind all of them.
+                    yield_now().await;
+                    limiter.acquire(0).await;
+                }
                 let has_time = !round.has_started || now() <= round.ends;
                 let permits = if has_time {
                     self.admit(blob.size, is_minor).await
