@@ -68,7 +68,7 @@ fn apply(applier: &mut Applier, kv: &MemoryKv, entry: &[u8]) -> raft::state::kv:
         .take_commands()
         .expect("commands");
     session
-        .begin_entry(raft::consensus::proposal::Stamp::at(entry.at_ms))
+        .begin_entry(raft::state::command::Stamp::at(entry.at_ms))
         .expect("a time");
     for command in entry.commands {
         let outcome = session.apply(command, &mut changes).expect("an outcome");

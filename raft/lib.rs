@@ -15,19 +15,20 @@ pub mod state;
 pub use consensus::applier::replay;
 pub use consensus::applier::{AppliedState, GenerationGuard, OnFatal};
 pub use consensus::group::{LastSeen, Peers, PendingResponse, RpcHandler, Unavailable};
-pub use consensus::node::{GroupConfig, Node, NodeInit, assemble};
+pub use consensus::lifetime::CancellationToken;
+pub use consensus::node::{GroupConfig, Node, NodeInit};
 pub use consensus::offline;
 pub use consensus::role::Role;
 #[cfg(sim)]
 pub use consensus::types::Entry;
 pub use error::{Error, RESTORE_ADVICE};
-pub use metadata::{CancellationToken, Metadata, MetadataInit};
+pub use metadata::{Metadata, MetadataInit, assemble};
 
 /// Exports for the fuzz targets.
 #[cfg(fuzzing)]
 pub mod fuzz {
     pub use crate::consensus::applier::AppliedState;
-    pub use crate::state::snapshot::{export, install};
+    pub use crate::consensus::snapshot::{export, install};
 }
 
 /// The result of this crate's fallible functions.

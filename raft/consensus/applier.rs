@@ -16,20 +16,22 @@ use engine::placement::home_core;
 use smallvec::SmallVec;
 use tokio::sync::oneshot;
 
-use super::proposal::{Commands, Stamp};
+use super::proposal::Commands;
 use super::reconcile::StoreContents;
+use super::snapshot;
 use super::types::{Entry, LogId, Payload, StoredMembership};
 use super::wal::record::{Cursor, log_id_bytes, put_membership, take_membership};
+use crate::consensus::feed::{Applied, Feed, Progress, distribute, partition_of};
 use crate::limits::APPLY_QUEUE;
-use crate::metadata::feed::{Applied, Feed, Progress, distribute, partition_of};
 use crate::state::apply::{self, Change};
 use crate::state::census::Census;
+use crate::state::command::Stamp;
 use crate::state::command::{CommandKind, Outcome};
 use crate::state::key::{APPLIED, DIGEST};
 use crate::state::kv::{Batch, Kv, Reader};
 use crate::state::record::BlobRecord;
 use crate::state::record::{BackupRecord, Record, SettingsRecord};
-use crate::state::{generation, read, snapshot};
+use crate::state::{generation, read};
 
 /// A write to the store that takes longer than this counts as a stall, microseconds.
 const STALL_US: u64 = 10_000;

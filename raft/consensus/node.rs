@@ -1,7 +1,7 @@
 //! Assembles and starts this node's Raft member: log, store, apply thread, reader threads, proposer.
 //!
-//! [`assemble`] creates the shared state before the executors start. [`NodeInit::start`] then runs on core 0 (the Raft
-//! core), and [`MetadataInit::start`] on every core. When a core gets a command's outcome, the command is applied and
+//! [`assemble`](crate::assemble) creates the shared state before the executors start. [`NodeInit::start`] then runs on core 0 (the Raft
+//! core), and [`MetadataInit::start`](crate::MetadataInit::start) on every core. When a core gets a command's outcome, the command is applied and
 //! durable in the log of a quorum.
 
 use std::cell::Cell;
@@ -31,20 +31,20 @@ use super::group::{
 };
 use super::log::LogStore;
 use super::proposal::Proposal;
+use super::proposer::Submission;
 use super::proposer::{self, ProposalCounts};
 use super::reconcile::{self, LogContents, StartAction, StoreContents};
 use super::role::Role;
 use super::state_machine::StateMachine;
 use super::types::TypeConfig;
 use super::wal::{Wal, WalConfig, WalStats};
+use crate::consensus::feed::{Feed, Progress};
+use crate::consensus::reader_pool::{self, Readers};
+use crate::consensus::snapshot::Target;
 use crate::limits::FEED_MAILBOX;
-use crate::metadata::feed::{Feed, Progress};
-use crate::metadata::reader_pool::{self, Readers};
-use crate::metadata::{LocalIncarnation, Metadata, MetadataInit, Submission};
 use crate::state::command::{Command, CommandKind, StartIncarnation};
 use crate::state::kv::Kv;
 use crate::state::record::{BackupRecord, MemberRecord, SigningRecord};
-use crate::state::snapshot::Target;
 use crate::state::{key, read};
 use crate::{Error, Result};
 
@@ -129,13 +129,34 @@ pub struct NodeInit {
     alone: Arc<AtomicBool>,
 }
 
+/// One core's ends of the channels to the Raft core and to the apply and reader threads.
+pub(crate) struct CoreInit {
+    pub(crate) feed: Receiver<Feed>,
+    pub(crate) submit: Sender<Submission>,
+    pub(crate) readers: Readers,
+    pub(crate) progress: Arc<Progress>,
+    pub(crate) incarnation: Arc<LocalIncarnation>,
+    pub(crate) writers: Writers,
+    pub(crate) cache_bytes: usize,
+    pub(crate) alone: Arc<AtomicBool>,
+}
+
+/// Identifies this incarnation (one start of this node) in the ids that it generates.
+#[derive(Debug)]
+pub(crate) struct LocalIncarnation {
+    /// The node's number.
+    pub(crate) node: u16,
+    /// Chosen randomly at start-up; never 0.
+    pub(crate) nonce: u64,
+    /// The incarnation number. Set once the Raft group has committed it.
+    pub(crate) number: OnceLock<u32>,
+}
+
 /// Starts the apply and reader threads, and returns the start-up state of the Raft core and of every core.
-///
-/// Apply sends to every core's change feed during start-up, so start each [`MetadataInit`] before waiting for the node.
-///
-/// # Errors
-/// A thread can't be started, or the store can't be read.
-pub fn assemble<K: Kv>(config: GroupConfig, kv: Arc<K>) -> Result<(NodeInit, Vec<MetadataInit>)> {
+pub(crate) fn start_threads<K: Kv>(
+    config: GroupConfig,
+    kv: Arc<K>,
+) -> Result<(NodeInit, Vec<CoreInit>)> {
     // The previous process may have left unsynced writes in the store, and the log may be purged up to them.
     kv.persist()?;
     let (feeds, receivers) = mailboxes(config.cores, FEED_MAILBOX);
@@ -163,7 +184,7 @@ pub fn assemble<K: Kv>(config: GroupConfig, kv: Arc<K>) -> Result<(NodeInit, Vec
     let alone = Arc::new(AtomicBool::new(true));
     let cores = receivers
         .into_iter()
-        .map(|feed| MetadataInit {
+        .map(|feed| CoreInit {
             feed,
             submit: submit.clone(),
             readers: readers.clone(),
@@ -628,9 +649,8 @@ impl Node {
             .1)
     }
 
-    /// Lets reads on all cores obtain a read index from the leader. `metadata` must be that of the Raft core.
-    pub fn serve_reads(&self, metadata: &Metadata) {
-        metadata.set_read_index_source(self.0.raft.clone());
+    pub(crate) fn raft(&self) -> &RaftHandle {
+        &self.0.raft
     }
 
     /// Returns the current Raft state and counters.

@@ -12,9 +12,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use prost::Message;
 
 use crate::error::corrupt;
-use crate::state::command::{Command, CommandKind, MAX_COMMAND_BYTES};
+use crate::state::command::{Command, CommandKind, MAX_COMMAND_BYTES, Stamp};
 use crate::state::generation::{self, FIRST_GENERATION, GENERATION};
-use crate::state::record::DigestRecord;
 use crate::{Error, Result};
 
 /// The maximum overhead of an entry besides its commands: version, time, generation and stamp.
@@ -51,34 +50,6 @@ pub struct Commands {
     /// The leader's stamp. Entries of earlier generations have none.
     #[prost(message, optional, tag = "4")]
     pub stamp: Option<Stamp>,
-}
-
-/// The fields that the leader adds to an entry. Times are milliseconds since 1970.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct Stamp {
-    /// The cluster's time: the median of the voters' clocks.
-    #[prost(uint64, tag = "1")]
-    pub at_ms: u64,
-    /// A time that a quorum of the voters' clocks has passed. Object Lock retentions expire against this time.
-    #[prost(uint64, tag = "2")]
-    pub passed_ms: u64,
-    /// The member that proposed the commands; 0 if unknown.
-    #[prost(uint32, tag = "3")]
-    pub proposer: u32,
-    /// The leader's hash of the entries that it had applied.
-    #[prost(message, optional, tag = "4")]
-    pub digest: Option<DigestRecord>,
-}
-
-impl Stamp {
-    /// Creates a stamp from a single clock reading.
-    pub fn at(unix_ms: u64) -> Stamp {
-        Stamp {
-            at_ms: unix_ms,
-            passed_ms: unix_ms,
-            ..Stamp::default()
-        }
-    }
 }
 
 impl Proposal {

@@ -15,16 +15,29 @@ use engine::io::{
 use futures_lite::future::BoxedLocal;
 
 use super::group::{ProposalResult, RaftHandle};
+use super::lifetime::Lifetime;
 use super::proposal::{FRAME_BYTES, MAX_ENTRY_BYTES, Proposal};
+use crate::consensus::feed::Feed;
 use crate::limits::{ENTRY_COMMANDS, MAX_ENTRIES_IN_FLIGHT};
-use crate::metadata::feed::Feed;
-use crate::metadata::{Lifetime, Submission};
 use crate::state::command::{Command, CommandKind, Noop};
 use crate::state::record::Bytes16;
 
 /// Maximum number of proposed commands whose result is pending.
 const MAX_IN_FLIGHT: usize = 16_384;
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
+
+/// A command sent to the core that runs Raft.
+#[derive(Debug)]
+pub struct Submission {
+    /// The command.
+    pub command: Box<Command>,
+    /// The command's encoded size in a log entry, bytes.
+    pub bytes: usize,
+    /// The core that waits for its outcome.
+    pub core: usize,
+    /// The time during which it may enter the log.
+    pub lifetime: Lifetime,
+}
 
 /// Proposal counters since the node started.
 #[derive(Clone, Copy, Default)]

@@ -12,7 +12,7 @@ use openraft::{OptionalSend, RaftSnapshotBuilder};
 
 use super::applier::{AppliedState, ApplierHandle};
 use super::types::{LogId, StoredMembership, TypeConfig};
-use crate::state::snapshot::Source;
+use crate::consensus::snapshot::Source;
 
 /// The contents of a snapshot.
 pub struct SnapshotData {

@@ -4,9 +4,9 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use super::reader_pool::View;
 use super::{ListQuery, Metadata};
 use crate::Result;
+use crate::consensus::reader_pool::View;
 use crate::limits::JOB_BATCH;
 use crate::state::key::{self, RowKey};
 use crate::state::kv::ScanBudget;

@@ -8,8 +8,8 @@ use std::time::Duration;
 use engine::ids::Origin;
 use engine::io::{Instant, Receiver, now, oneshot, sleep, spawn, timeout, yield_if_needed};
 
-use super::feed::{Applied, Feed};
 use super::{CancellationToken, Lifetime, Metadata, PendingCommand, Submission};
+use crate::consensus::feed::{Applied, Feed};
 use crate::consensus::proposal::Proposal;
 use crate::state::apply::Change;
 use crate::state::command::{Command, CommandKind, Outcome, Selector};
@@ -190,7 +190,7 @@ impl Metadata {
         let bucket = bucket.to_owned();
         let key = key.to_owned();
         let selector = selector.clone();
-        let read = move |view: &super::reader_pool::View<'_>| {
+        let read = move |view: &crate::consensus::reader_pool::View<'_>| {
             read::version(view, Name::new(&bucket, &key)?, &selector)
         };
         Ok(self.read_local(read).await?.1.map(Arc::new))
@@ -205,7 +205,7 @@ impl Metadata {
         with_cache_key(bucket, key, |key| self.0.rows.borrow_mut().begin_read(key));
         let owned_bucket = bucket.to_owned();
         let owned_key = key.to_owned();
-        let read = move |view: &super::reader_pool::View<'_>| {
+        let read = move |view: &crate::consensus::reader_pool::View<'_>| {
             read::current(view, Name::new(&owned_bucket, &owned_key)?)
         };
         let found = self.0.readers.read(read).await;

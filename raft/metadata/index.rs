@@ -9,8 +9,8 @@ use engine::placement::group::Group;
 use engine::placement::{DriveId, PARTITIONS, Partition};
 
 use super::Metadata;
-use super::reader_pool::{Snapshot, View};
 use crate::Result;
+use crate::consensus::reader_pool::{Snapshot, View};
 use crate::limits::JOB_BATCH;
 use crate::state::census::SharedCensus;
 use crate::state::index::{self, IndexEntry, ReferencedBlob};

@@ -16,14 +16,11 @@ mod blobs;
 mod buckets;
 pub mod cache;
 mod delete_bucket;
-pub(crate) mod feed;
 mod home;
 mod index;
 mod keys;
-mod lifetime;
 mod listing;
 mod read_index;
-pub mod reader_pool;
 mod reclaim;
 
 use std::cell::{Cell, OnceCell, RefCell};
@@ -44,18 +41,21 @@ use engine::io::{
 use engine::placement::DriveId;
 use engine::placement::{home_core, partition_of_key};
 use engine::shard::{ByteStore, Lane, Responder, SmallBlob};
-use feed::{Feed, Progress, partition_of};
 use hashbrown::HashMap;
 pub use index::IndexCursor;
 pub use keys::KeyTable;
-pub use lifetime::{CancellationToken, Lifetime};
 pub use listing::ListQuery;
-use reader_pool::Readers;
 pub use reclaim::Reclaimer;
 
+use crate::consensus::feed::{Feed, Progress, partition_of};
+use crate::consensus::lifetime::{CancellationToken, Lifetime};
+use crate::consensus::node::{self, CoreInit, GroupConfig, LocalIncarnation, NodeInit};
+use crate::consensus::proposer::Submission;
+use crate::consensus::reader_pool::{self, Readers};
 use crate::state::apply::Applier;
 use crate::state::command::{Command, CommandKind, Join, Outcome, Selector};
 use crate::state::key::Name;
+use crate::state::kv::Kv;
 use crate::state::read;
 use crate::state::read::UploadState;
 use crate::state::record::{
@@ -70,19 +70,6 @@ const MAX_PENDING: usize = 8192;
 const FEED_TIMEOUT: Duration = Duration::from_secs(5);
 /// Memory for the buckets that each core caches, bytes.
 const BUCKET_CACHE_BYTES: usize = 16 << 20;
-
-/// A command sent to the core that runs Raft.
-#[derive(Debug)]
-pub struct Submission {
-    /// The command.
-    pub command: Box<Command>,
-    /// The command's encoded size in a log entry, bytes.
-    pub bytes: usize,
-    /// The core that waits for its outcome.
-    pub core: usize,
-    /// The time during which it may enter the log.
-    pub lifetime: Lifetime,
-}
 
 /// A request from one core to another.
 pub(crate) enum Request {
@@ -111,26 +98,17 @@ pub(crate) enum Reply {
 }
 
 /// The inputs for one core's [`Metadata`], created before the executors start.
-pub struct MetadataInit {
-    pub(crate) feed: Receiver<Feed>,
-    pub(crate) submit: Sender<Submission>,
-    pub(crate) readers: Readers,
-    pub(crate) progress: Arc<Progress>,
-    pub(crate) incarnation: Arc<LocalIncarnation>,
-    pub(crate) writers: Writers,
-    pub(crate) cache_bytes: usize,
-    pub(crate) alone: Arc<AtomicBool>,
-}
+pub struct MetadataInit(CoreInit);
 
-/// Identifies this incarnation (one start of this node) in the ids that it generates.
-#[derive(Debug)]
-pub(crate) struct LocalIncarnation {
-    /// The node's number.
-    pub(crate) node: u16,
-    /// Chosen randomly at start-up; never 0.
-    pub(crate) nonce: u64,
-    /// The incarnation number. Set once the Raft group has committed it.
-    pub(crate) number: OnceLock<u32>,
+/// Starts the apply and reader threads, and returns the start-up state of the Raft core and of every core.
+///
+/// Apply sends to every core's change feed during start-up, so start each [`MetadataInit`] before waiting for the node.
+///
+/// # Errors
+/// A thread can't be started, or the store can't be read.
+pub fn assemble<K: Kv>(config: GroupConfig, kv: Arc<K>) -> Result<(NodeInit, Vec<MetadataInit>)> {
+    let (node, cores) = node::start_threads(config, kv)?;
+    Ok((node, cores.into_iter().map(MetadataInit).collect()))
 }
 
 struct PendingCommand {
@@ -197,15 +175,16 @@ pub struct MetadataStats {
 impl MetadataInit {
     /// Starts the metadata tasks on the current core, using that core's byte store.
     pub fn start(self, bytes: &ByteStore) -> Metadata {
+        let MetadataInit(init) = self;
         let inner = Inner {
             core: bytes.core(),
             cores: bytes.cores(),
-            submit: self.submit,
-            readers: self.readers,
-            progress: self.progress,
-            writers: self.writers,
+            submit: init.submit,
+            readers: init.readers,
+            progress: init.progress,
+            writers: init.writers,
             bytes: bytes.clone(),
-            rows: RefCell::new(Cache::new(self.cache_bytes, weigh_version)),
+            rows: RefCell::new(Cache::new(init.cache_bytes, weigh_version)),
             buckets: RefCell::new(Cache::new(BUCKET_CACHE_BYTES, |bucket| {
                 size_of::<BucketRecord>() + prost::Message::encoded_len(bucket)
             })),
@@ -214,7 +193,7 @@ impl MetadataInit {
             pending: RefCell::default(),
             pending_permits: Semaphore::new(MAX_PENDING),
             seen_index: Cell::new(0),
-            incarnation: self.incarnation,
+            incarnation: init.incarnation,
             next_command: Cell::new(0),
             // A random start keeps ids distinct even if a restored data directory repeats an incarnation number.
             next_blob: Cell::new(engine::io::random_u64() >> 3),
@@ -223,7 +202,7 @@ impl MetadataInit {
             settings: Cell::default(),
             members_watcher: OnceCell::new(),
             encryption: Cell::default(),
-            alone: self.alone,
+            alone: init.alone,
             read_index_queue: read_index::ReadIndexQueue::default(),
         };
         let metadata = Metadata(Rc::new(inner));
@@ -233,7 +212,7 @@ impl MetadataInit {
                 Metadata(part).handle_request(request, responder);
             }
         });
-        spawn_urgent(metadata.clone().consume_feed(self.feed));
+        spawn_urgent(metadata.clone().consume_feed(init.feed));
         spawn(metadata.clone().expire_pending());
         metadata
     }

@@ -13,6 +13,7 @@ use engine::io::{OneshotSender, oneshot, sleep, spawn, timeout};
 
 use super::{FEED_TIMEOUT, Metadata, Reply, Request};
 use crate::consensus::group::RaftHandle;
+use crate::consensus::node::Node;
 use crate::limits::ABANDON_WAIT;
 use crate::{Error, Result};
 
@@ -28,8 +29,9 @@ pub(super) struct ReadIndexQueue {
 }
 
 impl Metadata {
-    /// Makes this core request read indexes from the leader on behalf of all cores.
-    pub(crate) fn set_read_index_source(&self, line: RaftHandle) {
+    /// Makes this core request read indexes from the leader on behalf of all cores. Call it on the Raft core.
+    pub fn set_read_index_source(&self, node: &Node) {
+        let line = node.raft().clone();
         let first = self.0.read_index_queue.line.set(line).is_ok();
         debug_assert!(first, "the read index source is already set");
     }

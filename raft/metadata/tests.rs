@@ -3,13 +3,15 @@
 use std::path::Path;
 use std::sync::Mutex;
 
-use engine::io::{DiskSpace, now, run_executors};
+use engine::io::{DiskSpace, Receiver, now, run_executors};
 
 mod index;
 mod install;
 
 use super::*;
-use crate::consensus::node::{GroupConfig, Node, NodeInit, assemble};
+use crate::assemble;
+use crate::consensus::feed::Feed;
+use crate::consensus::node::{GroupConfig, Node, NodeInit};
 use crate::state::apply::Change;
 use crate::state::command::{CommandKind, CreateBucket, DeleteBucket, DeleteVersion, PutVersion};
 use crate::state::kv::MemoryKv;
@@ -123,7 +125,7 @@ fn on_a_node_with_late_cores<F>(
             let (mut seed, mesh) = shared.lock().expect("lock").1[core]
                 .take()
                 .expect("one seed a core");
-            seed.feed = delayed(seed.feed, late(core));
+            seed.0.feed = delayed(seed.0.feed, late(core));
             let bytes = ByteStore::open(mesh, drives, |config| config)
                 .await
                 .expect("store");
@@ -712,7 +714,8 @@ fn refusals_of_a_command_are_outcomes_and_a_bad_name_is_an_error() {
 
 #[test]
 fn updates_go_to_the_home_core_and_buckets_to_all() {
-    let mut updates: Vec<super::feed::Applied> = (0..4).map(|_| Default::default()).collect();
+    let mut updates: Vec<crate::consensus::feed::Applied> =
+        (0..4).map(|_| Default::default()).collect();
     let mut changes = vec![
         Change::Bucket {
             name: "b".to_owned(),
@@ -724,13 +727,13 @@ fn updates_go_to_the_home_core_and_buckets_to_all() {
             current: None,
         },
     ];
-    let home = home_core(partition_of(&put("k", 1)).expect("has a key"), 4);
+    let home = home_core(put("k", 1).scope().partition().expect("has a key"), 4);
     assert_eq!(
         home,
         home_core(partition_of_key("b", b"k"), 4),
         "a command's home is its key's"
     );
-    super::feed::distribute(&mut updates, home, &mut changes);
+    crate::consensus::feed::distribute(&mut updates, home, &mut changes);
     for (core, updates) in updates.iter().enumerate() {
         assert_eq!(updates.changes.len(), if core == home { 2 } else { 1 });
     }

@@ -25,6 +25,7 @@ pub use self::topology::{
     TopologyChange,
 };
 pub use super::outcome::{JoinRefusal, KeyRefusal, Outcome, TopologyRefusal};
+use super::record::DigestRecord;
 use super::record::{
     BlobRecord, BucketLock, Bytes16, Checksum, Cors, EncryptionRecord, Lifecycle, MemberState,
     Ownership, PartRecord, PublicAccessBlock, Retention, Tags, UploadRecord, VersionRecord,
@@ -50,6 +51,34 @@ pub struct Command {
         tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44"
     )]
     pub kind: Option<CommandKind>,
+}
+
+/// The fields that the leader adds to an entry. Times are milliseconds since 1970.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Stamp {
+    /// The cluster's time: the median of the voters' clocks.
+    #[prost(uint64, tag = "1")]
+    pub at_ms: u64,
+    /// A time that a quorum of the voters' clocks has passed. Object Lock retentions expire against this time.
+    #[prost(uint64, tag = "2")]
+    pub passed_ms: u64,
+    /// The member that proposed the commands; 0 if unknown.
+    #[prost(uint32, tag = "3")]
+    pub proposer: u32,
+    /// The leader's hash of the entries that it had applied.
+    #[prost(message, optional, tag = "4")]
+    pub digest: Option<DigestRecord>,
+}
+
+impl Stamp {
+    /// Creates a stamp from a single clock reading.
+    pub fn at(unix_ms: u64) -> Stamp {
+        Stamp {
+            at_ms: unix_ms,
+            passed_ms: unix_ms,
+            ..Stamp::default()
+        }
+    }
 }
 
 /// The operation of a command, with its outcome on success. Tags are frozen.

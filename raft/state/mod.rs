@@ -15,5 +15,4 @@ pub(crate) mod outcome;
 pub mod read;
 pub mod record;
 pub(crate) mod recovery;
-pub mod snapshot;
 pub mod topology;

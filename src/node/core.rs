@@ -298,7 +298,7 @@ async fn start_raft(
     };
     spawn_urgent(server.run(bind("the cluster port", plan.addresses.listen)));
     let node = starting.node();
-    node.serve_reads(metadata);
+    metadata.set_read_index_source(&node);
     let mut health = HealthCheck::new(
         shared.clone(),
         node.clone(),

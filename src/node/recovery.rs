@@ -14,15 +14,16 @@ use std::sync::Arc;
 use engine::ids::NodeId;
 use engine::io::random_u64;
 use raft::AppliedState;
+use raft::consensus::snapshot;
 use raft::consensus::wal::WalConfig;
 use raft::offline::{self, Damage, Tail};
 use raft::state::census::Census;
 use raft::state::command::CommandKind;
 use raft::state::kv::{FjallKv, Kv, MemoryKv, Reader};
+use raft::state::read;
 use raft::state::record::{
     BackupRecord, DriveState, Member, MemberRecord, MemberState, RecoveryRecord, Totals,
 };
-use raft::state::{read, snapshot};
 
 use super::checks;
 use super::store::{log_at, offline_work, open_store};

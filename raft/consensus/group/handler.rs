@@ -32,10 +32,11 @@ use super::{Monitor, RaftHandle, validate};
 use crate::consensus::applier::AppliedState;
 use crate::consensus::digest;
 use crate::consensus::proposal::Proposal;
+use crate::consensus::reader_pool::Readers;
+use crate::consensus::snapshot;
 use crate::consensus::state_machine::SnapshotData;
 use crate::consensus::types::{LogId, TypeConfig, Vote};
-use crate::metadata::reader_pool::Readers;
-use crate::state::{read, snapshot};
+use crate::state::read;
 
 /// A member withholds its vote for this long after a start. A leader of generation 7 or earlier serves reads under a lease,
 /// which may rely on the member's previous incarnation.

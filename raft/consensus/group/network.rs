@@ -41,13 +41,14 @@ use super::pipeline::{AppendResult, last_of, pipeline, send_append, split_append
 use super::read_index::Confirmations;
 use super::snapshot_transfer::{Outbox, Outgoing};
 use super::{Fence, validate};
+use crate::consensus::feed::Progress;
 use crate::consensus::node::Group;
-use crate::consensus::proposal::{Proposal, Stamp};
+use crate::consensus::proposal::Proposal;
 use crate::consensus::state_machine::SnapshotData;
 use crate::consensus::types::{TypeConfig, Vote};
 use crate::consensus::wal::Wal;
 use crate::limits::{SNAPSHOT_CHUNKS_IN_FLIGHT, TRANSFER_STALL_TIMEOUT};
-use crate::metadata::feed::Progress;
+use crate::state::command::Stamp;
 
 /// The timeout of a request to a member. The member may have to sync its log first.
 pub(super) const RPC_TIMEOUT: Duration = Duration::from_secs(10);

@@ -10,7 +10,8 @@ use openraft::BasicNode;
 use openraft::storage::IOFlushed;
 
 use super::*;
-use crate::consensus::node::{GroupConfig, assemble};
+use crate::assemble;
+use crate::consensus::node::GroupConfig;
 use crate::consensus::types::{Entry, Membership, Payload, StoredMembership, log_id};
 use crate::consensus::wal::Wal;
 use crate::state::command::{CommandKind, CreateBucket};

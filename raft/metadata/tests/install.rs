@@ -10,10 +10,10 @@ use engine::io::oneshot;
 use super::*;
 use crate::consensus::applier::{AppliedState, replay};
 use crate::consensus::proposal::Proposal;
+use crate::consensus::snapshot::{Source, export};
 use crate::consensus::types::{Entry, log_id};
 use crate::state::command::Command;
 use crate::state::kv::Kv;
-use crate::state::snapshot::{Source, export};
 
 /// Returns a snapshot stream of a store that has executed these commands, starting at entry 1000.
 async fn snapshot_of(commands: Vec<CommandKind>) -> (Source, AppliedState) {

@@ -5,7 +5,7 @@ use engine::ids::Origin;
 
 use super::{Change, Session};
 use crate::Result;
-use crate::consensus::proposal::Stamp;
+use crate::state::command::Stamp;
 use crate::state::command::{Outcome, StartIncarnation};
 use crate::state::key;
 use crate::state::kv::Reader;

@@ -407,7 +407,7 @@ fn an_entry_holds_many_commands() {
         index: u64::MAX,
         hash: 1,
     });
-    let stamp = crate::consensus::proposal::Stamp {
+    let stamp = crate::state::command::Stamp {
         at_ms: u64::MAX,
         passed_ms: u64::MAX,
         proposer: u32::MAX,

@@ -243,7 +243,7 @@ fn apply_batch(kv: &MemoryKv, applier: &mut Applier, commands: &[Command]) -> Ve
     let mut outcomes = Vec::new();
     for command in commands {
         session
-            .begin_entry(raft::consensus::proposal::Stamp::at(1))
+            .begin_entry(raft::state::command::Stamp::at(1))
             .expect("memory is read");
         outcomes.push(
             session

@@ -8,9 +8,10 @@ use engine::io::{DiskSpace, run_executors, sleep};
 use futures_lite::future::{BoxedLocal, poll_once};
 
 use super::*;
+use crate::assemble;
 use crate::consensus::group::message::{PeerState, Voters};
 use crate::consensus::group::{Peers, ProposalResult, Unavailable};
-use crate::consensus::node::{GroupConfig, NoPeers, Node, Starting, assemble};
+use crate::consensus::node::{GroupConfig, NoPeers, Node, Starting};
 use crate::consensus::types::{Entry, Membership, Payload, log_id};
 use crate::state::command::{self, Command};
 use crate::state::kv::MemoryKv;

@@ -72,7 +72,7 @@ fn with_member(round_trip: Duration, test: impl AsyncFnOnce(&Member, &dyn Fn(u64
             Arc::new(|why| panic!("{why}")),
         )
         .expect("opens");
-        let progress = Arc::new(crate::metadata::feed::Progress::new(1));
+        let progress = Arc::new(crate::consensus::feed::Progress::new(1));
         let shared = Shared::new(member.clone(), Arc::default(), progress, fence, 1);
         let (queue, requests) = flume::unbounded();
         let request = |index| {

@@ -23,7 +23,8 @@ use engine::placement::DriveId;
 use scan::{check_index, referenced_blobs};
 
 use super::*;
-use crate::consensus::proposal::{Proposal, Stamp};
+use crate::consensus::proposal::Proposal;
+use crate::state::command::Stamp;
 use crate::state::command::*;
 use crate::state::key::{Name, RowKey};
 use crate::state::kv::{Kv, MemoryKv};

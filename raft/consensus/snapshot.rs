@@ -21,12 +21,12 @@ use std::ops::ControlFlow;
 
 use engine::hash::Crc32c;
 
-use super::apply::Overlay;
-use super::generation::{self, GENERATION};
-use super::key;
-use super::kv::{Batch, Kv, MemoryKv, Reader};
-use super::record::{BackupRecord, Record};
 use crate::consensus::applier::AppliedState;
+use crate::state::apply::Overlay;
+use crate::state::generation::{self, GENERATION};
+use crate::state::key;
+use crate::state::kv::{Batch, Kv, MemoryKv, Reader};
+use crate::state::record::{BackupRecord, Record};
 use crate::{Error, Result};
 
 /// The destination of a snapshot stream.
@@ -153,7 +153,7 @@ pub fn summary(source: &mut Source) -> Result<MemoryKv> {
     }
     kv.write(batch)?;
     generation::require(
-        super::read::settings(&kv.snapshot())?.generation(),
+        crate::state::read::settings(&kv.snapshot())?.generation(),
         GENERATION,
     )?;
     Ok(kv)
