@@ -3,9 +3,9 @@
 use std::hint::black_box;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
+use raft::state::catalog::list::{self, ListedObject};
 use raft::state::key::Name;
 use raft::state::kv::{Batch, Kv, MemoryKv};
-use raft::state::list::{self, ListedObject};
 use raft::state::record::{BlobRecord, Bytes16, Record, VersionRecord};
 use s3::xml::list as xml;
 

@@ -24,7 +24,7 @@ use super::wal::record::{Cursor, log_id_bytes, put_membership, take_membership};
 use crate::consensus::feed::{Applied, Feed, Progress, distribute, partition_of};
 use crate::limits::APPLY_QUEUE;
 use crate::state::apply::{self, Change};
-use crate::state::census::Census;
+use crate::state::cluster::census::Census;
 use crate::state::command::Stamp;
 use crate::state::command::{CommandKind, Outcome};
 use crate::state::key::{APPLIED, DIGEST};

@@ -12,7 +12,7 @@ use engine::placement::{PARTITIONS, Partition, home_core, partition_of_key};
 
 use crate::consensus::digest::Digests;
 use crate::state::apply::Change;
-use crate::state::census::SharedCensus;
+use crate::state::cluster::census::SharedCensus;
 use crate::state::command::{CommandKind, Outcome};
 use crate::state::record::SettingsRecord;
 use crate::state::record::{Bytes16, EncryptionRecord, KeyRecord, Member, ReclaimEntry};

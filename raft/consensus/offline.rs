@@ -15,10 +15,11 @@ use super::node::log_contents;
 use super::reconcile::{self, StartAction, StoreContents};
 use super::types::{Entry, Membership, Payload, StoredMembership, Vote, log_id};
 use super::wal::{Wal, WalConfig};
+use crate::state::cluster::recovery;
 use crate::state::command::CommandKind;
+use crate::state::key;
 use crate::state::kv::Kv;
 use crate::state::record::Member;
-use crate::state::{key, recovery};
 use crate::{Error, RESTORE_ADVICE, Result};
 
 /// Whether `path` is an intact [`HISTORY_FILE`].

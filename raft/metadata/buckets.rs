@@ -8,9 +8,9 @@ use super::{ListQuery, Metadata};
 use crate::Result;
 use crate::consensus::reader_pool::View;
 use crate::limits::JOB_BATCH;
+use crate::state::catalog::list::{self, Cursor, UploadsPage, VersionMarker, VersionsPage};
 use crate::state::key::{self, RowKey};
 use crate::state::kv::ScanBudget;
-use crate::state::list::{self, Cursor, UploadsPage, VersionMarker, VersionsPage};
 use crate::state::read;
 use crate::state::record::{
     BucketRecord, Bytes16, ClockRecord, LifecycleProgress, PartRecord, Quota, Record, Usage,

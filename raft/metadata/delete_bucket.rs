@@ -7,10 +7,10 @@
 
 use super::{ListQuery, Metadata};
 use crate::Result;
+use crate::state::catalog::list::Listed;
 use crate::state::command::{
     AbortUpload, Authority, ChangeBucket, CommandKind, DeleteBucket, Outcome, Setting,
 };
-use crate::state::list::Listed;
 
 /// Maximum number of attempts when concurrent writes clear the fence.
 const ATTEMPTS: usize = 4;

@@ -3,10 +3,10 @@
 
 use super::Metadata;
 use crate::Result;
-use crate::state::key::Name;
-use crate::state::list::{
+use crate::state::catalog::list::{
     self, Cursor, ListedObject, ListedVersion, Page, PartsPage, Query, VersionMarker,
 };
+use crate::state::key::Name;
 use crate::state::record::{BucketRecord, Bytes16, UploadRecord};
 
 /// The parameters of a listing of a bucket's keys; an owned [`Query`].

@@ -26,8 +26,8 @@ mod reclaim;
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 pub use blobs::Resolved;
@@ -36,7 +36,7 @@ use cache::{Cache, CacheStats};
 use engine::FixedState;
 use engine::ids::{DataId, Origin};
 use engine::io::{
-    Instant, OneshotSender, Receiver, Semaphore, Sender, Writers, spawn, spawn_urgent, timeout,
+    Instant, OneshotSender, Semaphore, Sender, Writers, spawn, spawn_urgent, timeout,
 };
 use engine::placement::DriveId;
 use engine::placement::{home_core, partition_of_key};
@@ -47,7 +47,7 @@ pub use keys::KeyTable;
 pub use listing::ListQuery;
 pub use reclaim::Reclaimer;
 
-use crate::consensus::feed::{Feed, Progress, partition_of};
+use crate::consensus::feed::{Progress, partition_of};
 use crate::consensus::lifetime::{CancellationToken, Lifetime};
 use crate::consensus::node::{self, CoreInit, GroupConfig, LocalIncarnation, NodeInit};
 use crate::consensus::proposer::Submission;

@@ -3,16 +3,12 @@
 //! Everything here is deterministic and does I/O only through [`kv`].
 
 pub mod apply;
-pub mod census;
+pub mod catalog;
+pub mod cluster;
 pub mod command;
 pub mod generation;
-pub mod index;
 pub mod key;
 pub mod kv;
-pub mod list;
-pub mod outage;
 pub(crate) mod outcome;
 pub mod read;
 pub mod record;
-pub(crate) mod recovery;
-pub mod topology;

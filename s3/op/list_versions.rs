@@ -1,8 +1,8 @@
 //! ListObjectVersions (AWS, "ListObjectVersions"). It also works on buckets without versioning, where each key has one
 //! version, `null`.
 
+use raft::state::catalog::list::VersionMarker;
 use raft::state::command::Selector;
-use raft::state::list::VersionMarker;
 
 use super::get_object::parse_version_id;
 use super::list_params::ListRequest;

@@ -2,7 +2,7 @@
 //!
 //! Each function takes the request parameters that the response echoes, and the page.
 
-use raft::state::list::{Listed, ListedObject, ListedVersion, Page, VersionMarker};
+use raft::state::catalog::list::{Listed, ListedObject, ListedVersion, Page, VersionMarker};
 use raft::state::record::{BucketRecord, VersionRecord};
 
 use super::write::Xml;

@@ -1,7 +1,7 @@
 //! Writes the XML responses of the multipart upload operations.
 
 use engine::hash::{self, ChecksumAlgorithm};
-use raft::state::list::{Page, PartsPage};
+use raft::state::catalog::list::{Page, PartsPage};
 use raft::state::record::{Bytes16, UploadRecord};
 
 use super::list::{ListEcho, entries};

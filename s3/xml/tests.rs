@@ -1,7 +1,9 @@
 //! Golden tests of the XML responses. Clients depend on the order of the elements.
 
 use engine::hash;
-use raft::state::list::{Listed, ListedObject, ListedVersion, Page, PartsPage, VersionMarker};
+use raft::state::catalog::list::{
+    Listed, ListedObject, ListedVersion, Page, PartsPage, VersionMarker,
+};
 use raft::state::record::{
     BlobRecord, BucketRecord, Bytes16, PartRecord, UploadRecord, VersionKind, VersionRecord,
 };

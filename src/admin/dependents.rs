@@ -10,7 +10,7 @@ use engine::placement::DriveId;
 use engine::placement::group::{BlobCount, Group};
 use engine::placement::layout::Role;
 use engine::placement::plan::Topology;
-use raft::state::census::depends_on;
+use raft::state::cluster::census::depends_on;
 use raft::state::key::object_name;
 use raft::state::record::BlobRecord;
 

@@ -7,9 +7,9 @@ use engine::limits::RESERVE_BYTES;
 use engine::placement::DriveId;
 use engine::placement::group::Group;
 use engine::shard::LocalDrive;
+use raft::state::cluster::topology::{Consent, layout, settings_after};
 use raft::state::generation::SAFEGUARD_GENERATION;
 use raft::state::record::{DriveRecord, DriveState};
-use raft::state::topology::{Consent, layout, settings_after};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

@@ -6,11 +6,11 @@ use std::time::Duration;
 use engine::placement::Profile;
 use engine::placement::group::{BlobCount, Group};
 use engine::placement::plan::{Reason, reencode_reason};
+use raft::state::cluster::topology::{Consent, layout, settings_after};
 use raft::state::command::{
     ChangeLabels, ChangeSettings, CommandKind, Outcome, SaveLifecycle, TopologyRefusal,
 };
 use raft::state::record::{ClockRecord, Member, ProfileRecord, SettingsRecord};
-use raft::state::topology::{Consent, layout, settings_after};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

@@ -17,7 +17,7 @@ use engine::placement::group::BlobCount;
 use engine::placement::{PARTITIONS, Partition};
 use engine::shard::LocalDrive;
 use raft::metadata::IndexCursor;
-use raft::state::index::IndexEntry;
+use raft::state::cluster::index::IndexEntry;
 
 use super::{Context, Job, JobError, Next, backoff};
 use crate::limits::{HIDDEN_RETRY_DELAY, INVENTORY_INTERVAL, JOB_BACKOFF_MAX, ORPHAN_GC_INTERVAL};

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use engine::crypto::KeyRing;
 use engine::io::spawn;
 use engine::placement::group::BlobCount;
+use raft::state::cluster::index::ReferencedBlob;
 use raft::state::command::{ChangeEncryption, CommandKind, RewrapKeys, RewrappedKey};
-use raft::state::index::ReferencedBlob;
 use raft::state::key::object_name;
 use raft::state::record::EncryptionRecord;
 

@@ -17,9 +17,9 @@ use engine::io::{DiskFault, Instant, Integrity, now, spawn, unix_ms};
 use engine::placement::group::BlobCount;
 use engine::placement::{DriveId, PARTITIONS, Partition};
 use engine::shard::LocalDrive;
+use raft::state::cluster::index::IndexEntry;
 use raft::state::command::{CommandKind, SaveScrub};
 use raft::state::generation::SAFEGUARD_GENERATION;
-use raft::state::index::IndexEntry;
 use raft::state::key;
 use raft::state::record::{ScrubFindings, ScrubRecord, SettingsRecord};
 

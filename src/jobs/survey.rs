@@ -10,7 +10,7 @@ use engine::placement::group::Group;
 use engine::placement::plan::Topology;
 use engine::placement::redundancy::{Assessment, Redundancy};
 use raft::Metadata;
-use raft::state::census::CensusVersions;
+use raft::state::cluster::census::CensusVersions;
 
 use super::{Context, Job, JobError, Next};
 use crate::telemetry::metrics::JobProgress;

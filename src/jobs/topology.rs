@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use engine::io::now;
 use engine::placement::DriveId;
+use raft::state::cluster::outage::{Observation, OutageClock};
+use raft::state::cluster::topology::staying_drives;
 use raft::state::command::{ChangeSettings, ChangeTopology, CommandKind, Outcome, TopologyChange};
 use raft::state::generation::SAFEGUARD_GENERATION;
-use raft::state::outage::{Observation, OutageClock};
 use raft::state::record::{DriveRecord, DriveState, MemberState};
-use raft::state::topology::staying_drives;
 
 use super::{Context, Job, JobError, Next};
 use crate::telemetry::metrics::JobProgress;

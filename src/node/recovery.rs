@@ -17,7 +17,7 @@ use raft::AppliedState;
 use raft::consensus::snapshot;
 use raft::consensus::wal::WalConfig;
 use raft::offline::{self, Damage, Tail};
-use raft::state::census::Census;
+use raft::state::cluster::census::Census;
 use raft::state::command::CommandKind;
 use raft::state::kv::{FjallKv, Kv, MemoryKv, Reader};
 use raft::state::read;

@@ -20,26 +20,7 @@
 //!
 //! This module only builds a batch. The state machine adds the applied state to the batch and writes it.
 
-mod access_key;
-mod authority;
-mod blob;
-mod bucket;
-mod ca;
-mod checksum;
-mod encryption;
-mod incarnation;
-mod index;
-mod lifecycle;
-mod lock;
-mod member;
-mod multipart;
-mod object;
 mod overlay;
-mod precondition;
-mod reclaim;
-mod topology;
-mod usage;
-mod versions;
 
 #[cfg(test)]
 mod tests;
@@ -48,21 +29,22 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub use overlay::Overlay;
-pub use topology::lowers_profile;
 
+use super::catalog::access_key::apply::KeyIndex;
+use super::catalog::usage::apply::Usages;
+use super::cluster::index::apply::Derived;
 use super::command::{Command, CommandKind, Outcome};
 use super::key;
 use super::kv::{Batch, Reader};
-use super::record::SettingsRecord;
 use super::record::{
     BlobRecord, BucketRecord, Bytes16, EncryptionRecord, IncarnationRecord, KeyRecord, Member,
-    ReclaimEntry, Record, ReleasedBlob, VersionRecord,
+    ReclaimEntry, Record, ReleasedBlob, SettingsRecord, VersionRecord,
 };
 use crate::{Error, Result};
 
 /// Maximum number of cached buckets. A full cache is cleared, so a cluster with more active buckets pays one extra read
 /// per command.
-const CACHED_BUCKETS: usize = 4096;
+pub(super) const CACHED_BUCKETS: usize = 4096;
 
 /// A change that a command made, sent to the cores to update their caches.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -117,17 +99,17 @@ pub enum Change {
 /// Executes commands. Caches the records that almost every command needs, so that a PUT need not read them.
 #[derive(Default)]
 pub struct Applier {
-    buckets: BTreeMap<String, Arc<BucketRecord>>,
+    pub(super) buckets: BTreeMap<String, Arc<BucketRecord>>,
     /// The latest incarnation of each node that has proposed a command.
-    incarnations: BTreeMap<u16, IncarnationRecord>,
+    pub(super) incarnations: BTreeMap<u16, IncarnationRecord>,
     /// The numbers of the members that were not removed; `None` until loaded.
-    members: Option<Vec<u32>>,
+    pub(super) members: Option<Vec<u32>>,
     /// The cluster's encryption settings; `None` until loaded.
-    encryption: Option<Option<EncryptionRecord>>,
+    pub(super) encryption: Option<Option<EncryptionRecord>>,
     /// `None` until loaded.
-    keys: Option<access_key::KeyIndex>,
-    usages: usage::Usages,
-    derived: index::Derived,
+    pub(super) keys: Option<KeyIndex>,
+    pub(super) usages: Usages,
+    pub(super) derived: Derived,
 }
 
 impl Applier {
@@ -161,20 +143,20 @@ impl Applier {
 
 /// Commands that are written as one batch.
 pub struct Session<'a, R> {
-    applier: &'a mut Applier,
-    rows: Overlay<'a, R>,
+    pub(super) applier: &'a mut Applier,
+    pub(super) rows: Overlay<'a, R>,
     /// The id of the command that is executed.
-    command_id: Bytes16,
+    pub(super) command_id: Bytes16,
     /// The time of the entry whose commands are executed, milliseconds since 1970.
-    now_ms: u64,
+    pub(super) now_ms: u64,
     /// A time that a quorum of clocks had passed when the entry was proposed, milliseconds since 1970.
-    passed_ms: u64,
+    pub(super) passed_ms: u64,
     /// Whether the node that proposed the entry is still a member.
-    is_from_member: bool,
+    pub(super) is_from_member: bool,
     /// Blobs that the current entry released and that are not yet in a reclaim row.
-    released: Vec<ReleasedBlob>,
+    pub(super) released: Vec<ReleasedBlob>,
     /// The nodes whose incarnation records changed.
-    dirty_incarnations: Vec<u16>,
+    pub(super) dirty_incarnations: Vec<u16>,
 }
 
 impl<R: Reader> Session<'_, R> {
@@ -195,7 +177,11 @@ impl<R: Reader> Session<'_, R> {
         self.execute(kind, changes).map(Some)
     }
 
-    fn execute(&mut self, kind: CommandKind, changes: &mut Vec<Change>) -> Result<Outcome> {
+    pub(super) fn execute(
+        &mut self,
+        kind: CommandKind,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
         match kind {
             CommandKind::Authorised(command) => self.execute_authorised(*command, changes),
             CommandKind::CreateBucket(command) => self.create_bucket(command, changes),
@@ -244,7 +230,7 @@ impl<R: Reader> Session<'_, R> {
     }
 
     /// Returns a bucket's record, and loads its usage.
-    fn bucket(&mut self, name: &str) -> Result<Option<Arc<BucketRecord>>> {
+    pub(super) fn bucket(&mut self, name: &str) -> Result<Option<Arc<BucketRecord>>> {
         let record = self.bucket_record(name)?;
         if record.is_some() {
             self.load_usage(name)?;
@@ -252,7 +238,7 @@ impl<R: Reader> Session<'_, R> {
         Ok(record)
     }
 
-    fn bucket_record(&mut self, name: &str) -> Result<Option<Arc<BucketRecord>>> {
+    pub(super) fn bucket_record(&mut self, name: &str) -> Result<Option<Arc<BucketRecord>>> {
         if let Some(record) = self.applier.buckets.get(name) {
             return Ok(Some(record.clone()));
         }
@@ -267,7 +253,7 @@ impl<R: Reader> Session<'_, R> {
         Ok(Some(record))
     }
 
-    fn cache_bucket(&mut self, name: &str, record: Option<Arc<BucketRecord>>) {
+    pub(super) fn cache_bucket(&mut self, name: &str, record: Option<Arc<BucketRecord>>) {
         match record {
             Some(record) => {
                 if self.applier.buckets.len() >= CACHED_BUCKETS {
@@ -280,7 +266,7 @@ impl<R: Reader> Session<'_, R> {
     }
 
     /// Reads and decodes one row.
-    fn record<T: Record>(&self, row: &[u8]) -> Result<Option<T>> {
+    pub(super) fn record<T: Record>(&self, row: &[u8]) -> Result<Option<T>> {
         self.rows
             .get(row)?
             .map(|value| T::from_row(&value))
@@ -288,7 +274,7 @@ impl<R: Reader> Session<'_, R> {
     }
 
     /// Releases the new blobs of a refused command, and returns `outcome`.
-    fn refuse(
+    pub(super) fn refuse(
         &mut self,
         outcome: Outcome,
         new_blobs: &[BlobRecord],

@@ -7,58 +7,41 @@
 //!
 //! Row keys are defined in `key`, and commands in `command`.
 
-mod access_key;
-mod backup;
-mod blob;
-mod bucket;
 mod bytes16;
-mod ca;
-mod checksum;
-mod encryption;
-mod headers;
-mod incarnation;
-mod lifecycle;
-mod lock;
-mod member;
-mod placement;
-mod reclaim;
-mod recovery;
-mod settings;
-mod sharing;
-mod tag;
-mod upload;
-mod usage;
-mod version;
 
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use access_key::{KeyPair, KeyRecord, WebIdentity};
-pub use backup::BackupRecord;
-pub use blob::BlobRecord;
-pub use bucket::{BucketRecord, Versioning};
-pub use bytes16::Bytes16;
-pub use ca::{CaPhase, CaRecord};
-pub use checksum::{Checksum, ChecksumSpec, ChecksumType};
-pub use encryption::{EncryptionRecord, WrappedKey};
-pub use headers::{ObjectHeaders, UserMetadata};
-pub use incarnation::{DigestRecord, ExecutedCommands, IncarnationRecord};
-pub use lifecycle::{
+pub use super::catalog::access_key::record::{KeyPair, KeyRecord, WebIdentity};
+pub use super::catalog::bucket::record::{BucketRecord, Versioning};
+pub use super::catalog::bucket::sharing::{Cors, CorsRule, Ownership, PublicAccessBlock};
+pub use super::catalog::encryption::record::{EncryptionRecord, WrappedKey};
+pub use super::catalog::lifecycle::record::{
     ClockRecord, ClockSpan, Lifecycle, LifecycleProgress, LifecycleRule, Position,
 };
-pub use lock::{BucketLock, DefaultRetention, LockMode, ObjectLock, Retention};
-pub use member::{
+pub use super::catalog::lock::record::{
+    BucketLock, DefaultRetention, LockMode, ObjectLock, Retention,
+};
+pub use super::catalog::multipart::record::{PartRecord, PolicyHeaders, UploadRecord};
+pub use super::catalog::object::checksum::{Checksum, ChecksumSpec, ChecksumType};
+pub use super::catalog::object::headers::{ObjectHeaders, UserMetadata};
+pub use super::catalog::object::tag::{Tag, Tags};
+pub use super::catalog::usage::record::{Quota, Usage, UsageRecord};
+pub use super::catalog::version::record::{NullRecord, VersionKind, VersionRecord, public_id};
+pub use super::cluster::blob::record::BlobRecord;
+pub use super::cluster::ca::record::{CaPhase, CaRecord};
+pub use super::cluster::incarnation::record::{DigestRecord, ExecutedCommands, IncarnationRecord};
+pub use super::cluster::index::record::{CensusRecord, IndexRecord, Totals};
+pub use super::cluster::member::record::{
     DriveRecord, DriveState, Member, MemberRecord, MemberState, SigningRecord, TokenRecord,
 };
-pub use placement::{CensusRecord, IndexRecord, Totals};
-pub use reclaim::{ReclaimEntry, ReclaimRecord, ReleasedBlob};
-pub use recovery::{RecoveriesRecord, RecoveryRecord};
-pub use settings::{ProfileRecord, ScrubFindings, ScrubRecord, SettingsRecord};
-pub use sharing::{Cors, CorsRule, Ownership, PublicAccessBlock};
-pub use tag::{Tag, Tags};
-pub use upload::{PartRecord, PolicyHeaders, UploadRecord};
-pub use usage::{Quota, Usage, UsageRecord};
-pub use version::{NullRecord, VersionKind, VersionRecord, public_id};
+pub use super::cluster::reclaim::record::{ReclaimEntry, ReclaimRecord, ReleasedBlob};
+pub use super::cluster::recovery::backup::BackupRecord;
+pub use super::cluster::recovery::record::{RecoveriesRecord, RecoveryRecord};
+pub use super::cluster::settings::record::{
+    ProfileRecord, ScrubFindings, ScrubRecord, SettingsRecord,
+};
+pub use bytes16::Bytes16;
 
 use crate::error::corrupt;
 

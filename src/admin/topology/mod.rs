@@ -15,13 +15,13 @@ use engine::placement::group::BlobCount;
 use engine::placement::layout::{Layout, Role};
 use engine::placement::plan::Topology;
 pub(super) use preview::{ToleranceChange, profile_change};
-use raft::state::apply::lowers_profile;
+use raft::state::cluster::topology::lowers_profile;
+use raft::state::cluster::topology::{Consent, layout, settings_after, staying_drives};
 use raft::state::command::{
     ChangeTopology, CommandKind, Outcome, StatedProfile, TopologyChange, TopologyRefusal,
 };
 use raft::state::generation::SAFEGUARD_GENERATION;
 use raft::state::record::{DriveRecord, DriveState, Member};
-use raft::state::topology::{Consent, layout, settings_after, staying_drives};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

@@ -17,9 +17,9 @@ use engine::transport::link_pool::{Links, Peer, Serve};
 use engine::transport::peer_health::PeerHealthTable;
 use futures_lite::future::BoxedLocal;
 use handshake::Handshakes;
+use raft::state::cluster::topology::layout;
 use raft::state::record::SettingsRecord;
 use raft::state::record::{Member, MemberRecord, MemberState};
-use raft::state::topology::layout;
 use raft::{Peers, RpcHandler};
 
 use super::dialler::Dialler;

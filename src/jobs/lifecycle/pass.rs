@@ -5,8 +5,8 @@ use std::rc::Rc;
 use raft::Metadata;
 use raft::limits::JOB_BATCH;
 use raft::metadata::ListQuery;
+use raft::state::catalog::list::{Listed, ListedVersion, VersionMarker};
 use raft::state::command::Expire;
-use raft::state::list::{Listed, ListedVersion, VersionMarker};
 use raft::state::record::{
     Bytes16, ClockRecord, Lifecycle, LifecycleProgress, Position, VersionRecord,
 };

@@ -23,7 +23,7 @@ use engine::limits::SMALL_BLOB_BYTES;
 use engine::placement::group::{BlobCount, Group};
 use engine::placement::home_core;
 use engine::placement::plan::{Action, Reason, Step, Topology};
-use raft::state::index::ReferencedBlob;
+use raft::state::cluster::index::ReferencedBlob;
 use raft::state::key;
 use raft::state::record::{Bytes16, Member};
 

@@ -11,9 +11,9 @@ use hamster_fuzz::{Source, bounded};
 use libfuzzer_sys::fuzz_target;
 use raft::consensus::proposal::{MAX_ENTRY_BYTES, Proposal};
 use raft::state::apply::Applier;
-use raft::state::census::Census;
+use raft::state::cluster::census::Census;
 use raft::state::command::{Command, CommandKind, Outcome, Selector};
-use raft::state::index;
+use raft::state::cluster::index;
 use raft::state::key::{self, RowKey};
 use raft::state::kv::{Batch, Kv, MemoryKv, Reader};
 use raft::state::record::{

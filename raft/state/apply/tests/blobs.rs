@@ -3,7 +3,8 @@
 use engine::ids::DataId;
 
 use super::*;
-use crate::state::{index, read};
+use crate::state::cluster::index;
+use crate::state::read;
 
 const A: DriveId = DriveId::new(1, 0);
 const B: DriveId = DriveId::new(2, 0);

@@ -1,8 +1,9 @@
 //! Tests of the cluster's generation, the rotation of the CA, and recovery.
 
 use super::*;
+use crate::state::cluster::recovery;
+use crate::state::read;
 use crate::state::record::{CaPhase, CaRecord, MemberState};
-use crate::state::{read, recovery};
 
 impl World {
     fn start_with(&mut self, node: u32, generation: u32) -> Outcome {

@@ -24,11 +24,11 @@ use scan::{check_index, referenced_blobs};
 
 use super::*;
 use crate::consensus::proposal::Proposal;
+use crate::state::catalog::list;
 use crate::state::command::Stamp;
 use crate::state::command::*;
 use crate::state::key::{Name, RowKey};
 use crate::state::kv::{Kv, MemoryKv};
-use crate::state::list;
 use crate::state::record::tests::blob;
 use crate::state::record::{
     DriveRecord, MemberRecord, NullRecord, ObjectHeaders, PartRecord, ReclaimRecord, UploadRecord,

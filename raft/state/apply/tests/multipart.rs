@@ -4,7 +4,7 @@ use md5::{Digest, Md5};
 use super::history::run_bounded;
 use super::*;
 use crate::limits::MIN_PART_BYTES;
-use crate::state::apply::multipart::MAX_OBJECT_BYTES;
+use crate::state::catalog::multipart::apply::MAX_OBJECT_BYTES;
 use crate::state::record::tests::checksum;
 use crate::state::record::{Checksum, ChecksumSpec, ChecksumType};
 

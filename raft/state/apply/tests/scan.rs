@@ -3,8 +3,8 @@
 use engine::placement::group::{BlobCount, Group};
 
 use super::*;
-use crate::state::census::Census;
-use crate::state::index::{self, ReferencedBlob};
+use crate::state::cluster::census::Census;
+use crate::state::cluster::index::{self, ReferencedBlob};
 use crate::state::kv::ScanBudget;
 use crate::state::record::Totals;
 

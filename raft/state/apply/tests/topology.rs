@@ -203,7 +203,7 @@ fn lowering_the_profile_needs_consent_and_the_last_drive_stays() {
 #[test]
 fn a_change_is_refused_if_another_has_come_first_since_its_consequences_were_worked_out() {
     let mut world = World::with_members(&[2, 2, 2]);
-    let expected_drives = crate::state::topology::staying_drives(world.layout());
+    let expected_drives = crate::state::cluster::topology::staying_drives(world.layout());
     let [first, second] = [1, 2].map(|node| ChangeTopology {
         expected_drives: expected_drives.clone(),
         ..change(node, Some(1), Drain)
@@ -505,7 +505,7 @@ fn a_forced_removal_loses_no_more_than_was_accepted() {
 fn damaged_shards_depend_on_a_drive_that_may_still_repair_them() {
     use engine::placement::group::Group;
 
-    use crate::state::census::{depends_on, depends_on_legacy};
+    use crate::state::cluster::census::{depends_on, depends_on_legacy};
     let drives = (1..=3).map(DriveId).collect();
     let group = Group {
         profile: Profile { k: 2, m: 1 },

@@ -1,0 +1,105 @@
+//! Applies the command that creates, replaces or deletes an access key.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crate::Result;
+use crate::limits::KEYS_MAX;
+use crate::state::apply::{Change, Session};
+use crate::state::command::{AccessVersion, ChangeKey, KeyRefusal, Outcome};
+use crate::state::kv::Reader;
+use crate::state::record::{Bytes16, KeyRecord, Record};
+use crate::state::{key, read};
+
+/// What apply needs to know of all keys.
+pub(crate) struct KeyIndex {
+    /// The access key ids in use.
+    ids: BTreeSet<String>,
+    /// The access version of each key, by its name.
+    versions: BTreeMap<String, Option<Bytes16>>,
+}
+
+impl KeyIndex {
+    /// Whether the key exists and has this version.
+    pub(crate) fn has(&self, key: &AccessVersion) -> bool {
+        self.versions.get(&key.name) == Some(&key.version)
+    }
+}
+
+fn ids<'a>(keys: impl IntoIterator<Item = &'a KeyRecord>) -> BTreeSet<String> {
+    keys.into_iter()
+        .flat_map(|key| &key.pairs)
+        .map(|pair| pair.access_key_id.clone())
+        .collect()
+}
+
+impl<R: Reader> Session<'_, R> {
+    /// Returns the index, and loads it on first use.
+    pub(crate) fn key_index(&mut self) -> Result<&mut KeyIndex> {
+        match &mut self.applier.keys {
+            Some(index) => Ok(index),
+            empty => {
+                let all = read::keys(&self.rows)?;
+                let versions = all
+                    .iter()
+                    .map(|key| (key.name.clone(), key.access_version))
+                    .collect();
+                Ok(empty.insert(KeyIndex {
+                    ids: ids(&all),
+                    versions,
+                }))
+            }
+        }
+    }
+
+    pub(crate) fn change_key(
+        &mut self,
+        command: ChangeKey,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let ChangeKey { name, old, mut new } = command;
+        if name.len() > 128
+            || new
+                .as_ref()
+                .is_some_and(|new| new.name != name || new.check().is_err())
+        {
+            return Ok(Outcome::InvalidRecord);
+        }
+        let row = key::credential(&name);
+        let stored = self.record::<KeyRecord>(&row)?;
+        if let Some(new) = &mut new {
+            new.access_version = self.new_access_version();
+        }
+        let index = self.key_index()?;
+        let old_ids = ids(&stored);
+        let new_ids = ids(&new);
+        let refusal = match (&stored, &new) {
+            (None, _) if old.is_some() || new.is_none() => Some(KeyRefusal::NotFound),
+            (Some(_), Some(_)) if stored != old => Some(KeyRefusal::Changed),
+            (None, _) if index.versions.len() >= KEYS_MAX => Some(KeyRefusal::TooMany),
+            _ => new_ids
+                .difference(&old_ids)
+                .any(|id| index.ids.contains(id))
+                .then_some(KeyRefusal::IdTaken),
+        };
+        if let Some(refusal) = refusal {
+            return Ok(Outcome::KeyRefused(refusal));
+        }
+        for id in &old_ids {
+            index.ids.remove(id);
+        }
+        index.ids.extend(new_ids);
+        if let Some(new) = &new {
+            index.versions.insert(name.clone(), new.access_version);
+            self.rows.put(row, new.to_row());
+        } else {
+            index.versions.remove(&name);
+            self.rows.delete(row);
+        }
+        changes.push(Change::AccessKey {
+            name,
+            record: new.map(Arc::new),
+        });
+        Ok(Outcome::Done)
+    }
+}

@@ -1,0 +1,5 @@
+//! Access keys and roles.
+
+pub(crate) mod apply;
+pub(crate) mod command;
+pub(crate) mod record;

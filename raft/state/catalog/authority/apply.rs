@@ -1,0 +1,68 @@
+//! Executes a client's write only if the records that allowed it are unchanged at its place in the log.
+
+use crate::state::apply::{Change, Session};
+use crate::state::command::{Authorised, Authority, CommandKind, Outcome};
+use crate::state::generation::SAFEGUARD_GENERATION;
+use crate::state::kv::Reader;
+use crate::state::record::Bytes16;
+use crate::{Error, Result};
+
+impl<R: Reader> Session<'_, R> {
+    pub(crate) fn execute_authorised(
+        &mut self,
+        command: Authorised,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let Authorised {
+            authority,
+            kind: Some(kind),
+        } = command
+        else {
+            return Err(Error::later_version());
+        };
+        if !self.is_current(&authority, &kind)? {
+            return Ok(Outcome::Stale(Box::new(kind)));
+        }
+        // As for a retention, one wrong clock does not decide.
+        if authority
+            .expires_ms
+            .is_some_and(|expires_ms| expires_ms <= self.passed_ms)
+        {
+            let new_blobs = kind
+                .new_blob()
+                .map(std::slice::from_ref)
+                .unwrap_or_default();
+            return Ok(self.refuse(Outcome::CredentialsExpired, new_blobs, changes));
+        }
+        self.execute(kind, changes)
+    }
+
+    /// Returns the access version of a record that the current command changes. Older members would not store one.
+    pub(crate) fn new_access_version(&self) -> Option<Bytes16> {
+        (self.applier.derived.generation >= SAFEGUARD_GENERATION).then_some(self.command_id)
+    }
+
+    fn is_current(&mut self, authority: &Authority, write: &CommandKind) -> Result<bool> {
+        for key in &authority.keys {
+            if !self.key_index()?.has(key) {
+                return Ok(false);
+            }
+        }
+        if let Some(source) = &authority.source
+            && self.has_changed(&source.name, source.version)?
+        {
+            return Ok(false);
+        }
+        let Some(bucket) = write.written_bucket() else {
+            return Ok(true);
+        };
+        Ok(!self.has_changed(bucket, authority.bucket)?)
+    }
+
+    /// Whether a bucket has another access version. A bucket that does not exist forbids nothing: a write to it fails by itself.
+    fn has_changed(&mut self, bucket: &str, version: Option<Bytes16>) -> Result<bool> {
+        Ok(self
+            .bucket_record(bucket)?
+            .is_some_and(|record| record.access_version != version))
+    }
+}

@@ -1,0 +1,91 @@
+//! The command that carries a client's write together with the versions of the records that allowed it.
+//!
+//! A node authorises a request when it arrives, but the write takes effect later, at its place in the log. Apply refuses the write
+//! if one of those records has changed in between, and the node then authorises it again.
+//!
+//! The *access version* of a key or a bucket is the id of the command that last changed what it allows. Ids are never reused, so a
+//! record that is deleted and created again has another version. A record has none until it changes in generation 8 or later.
+
+use crate::state::command::CommandKind;
+use crate::state::record::Bytes16;
+
+/// A write, and the authority under which a client makes it.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct Authorised {
+    /// What allowed the write.
+    #[prost(message, required, tag = "1")]
+    pub authority: Authority,
+    /// The write: one of the commands that S3 requests make. `None` if the decoder does not know its kind.
+    #[prost(oneof = "CommandKind", tags = "16, 17, 18, 19, 20, 21, 22, 23, 29, 30")]
+    pub kind: Option<CommandKind>,
+}
+
+/// The records on which the authorisation of a write depended.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct Authority {
+    /// The caller's access key; for a session, the assumed key and the key that assumed it. The root credential has no record.
+    #[prost(message, repeated, tag = "1")]
+    pub keys: Vec<AccessVersion>,
+    /// The access version of the write's bucket.
+    #[prost(message, optional, tag = "2")]
+    pub bucket: Option<Bytes16>,
+    /// The bucket from which a copy has read.
+    #[prost(message, optional, tag = "3")]
+    pub source: Option<AccessVersion>,
+    /// When the caller's credentials expire, milliseconds since 1970.
+    #[prost(uint64, optional, tag = "4")]
+    pub expires_ms: Option<u64>,
+}
+
+/// An access key or a bucket, as a node saw it.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct AccessVersion {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// Its access version.
+    #[prost(message, optional, tag = "2")]
+    pub version: Option<Bytes16>,
+}
+
+impl CommandKind {
+    /// Wraps a write in its authority, if it has one. The write must be of a kind that [`Authorised::kind`] lists.
+    pub fn under(self, authority: Option<Authority>) -> CommandKind {
+        let Some(authority) = authority else {
+            return self;
+        };
+        assert!(
+            self.written_bucket().is_some(),
+            "only the write of an S3 request has an authority"
+        );
+        CommandKind::Authorised(Box::new(Authorised {
+            authority,
+            kind: Some(self),
+        }))
+    }
+
+    /// Returns the write inside an [`Authorised`] command, and any other command itself.
+    pub fn operation(&self) -> &CommandKind {
+        match self {
+            CommandKind::Authorised(authorised) => authorised.kind.as_ref().unwrap_or(self),
+            _ => self,
+        }
+    }
+
+    /// Returns the bucket of a write that S3 requests make; `None` for any other command.
+    pub(crate) fn written_bucket(&self) -> Option<&str> {
+        Some(match self {
+            CommandKind::CreateBucket(command) => &command.name,
+            CommandKind::DeleteBucket(command) => &command.name,
+            CommandKind::ChangeBucket(command) => &command.name,
+            CommandKind::PutVersion(command) => &command.bucket,
+            CommandKind::DeleteVersion(command) => &command.bucket,
+            CommandKind::ChangeVersion(command) => &command.bucket,
+            CommandKind::CreateUpload(command) => &command.upload.bucket,
+            CommandKind::PutPart(command) => &command.bucket,
+            CommandKind::AbortUpload(command) => &command.bucket,
+            CommandKind::CompleteUpload(command) => &command.bucket,
+            _ => return None,
+        })
+    }
+}

@@ -1,0 +1,238 @@
+//! Applies the commands that create, configure and delete buckets.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use crate::state::apply::{Change, Session};
+use crate::state::command::{ChangeBucket, CreateBucket, DeleteBucket, Outcome, Setting};
+use crate::state::key::{self, Name, RowKey};
+use crate::state::kv::Reader;
+use crate::state::read;
+use crate::state::record::{BucketLock, BucketRecord, Ownership, PartRecord, Record, Versioning};
+use crate::{Error, Result};
+
+/// Maximum number of upload rows deleted together with a bucket. This bounds the work of one command. A bucket with
+/// more rows counts as not empty, so its uploads must be aborted first.
+pub const MAX_UPLOAD_ROWS_OF_DELETED_BUCKET: usize = 20_000;
+
+impl<R: Reader> Session<'_, R> {
+    pub(crate) fn create_bucket(
+        &mut self,
+        command: CreateBucket,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        if let Some(existing) = self.bucket(&command.name)? {
+            return Ok(Outcome::BucketAlreadyExists {
+                same_owner: existing.owner == command.owner,
+            });
+        }
+        let CreateBucket {
+            name,
+            owner,
+            object_lock,
+            tags,
+            ownership,
+            grants,
+        } = command;
+        let default = match read::settings(&self.rows)?.acls_by_default {
+            true => Ownership::BucketOwnerPreferred,
+            false => Ownership::BucketOwnerEnforced,
+        };
+        let ownership = ownership.unwrap_or(default.into());
+        let versioning = if object_lock {
+            Versioning::Enabled
+        } else {
+            Versioning::Unversioned
+        }
+        .into();
+        let object_lock = object_lock.then(BucketLock::default);
+        let created_ms = self.now_ms;
+        let record = BucketRecord {
+            name: name.clone(),
+            created_ms,
+            owner,
+            versioning,
+            object_lock,
+            tags,
+            ownership,
+            grants,
+            access_version: self.new_access_version(),
+            ..Default::default()
+        };
+        let outcome = self.put_bucket(record, changes)?;
+        if outcome == Outcome::Done {
+            self.totals().buckets += 1;
+            self.start_usage(&name)?;
+        }
+        Ok(outcome)
+    }
+
+    pub(crate) fn change_bucket(
+        &mut self,
+        command: ChangeBucket,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let Some(setting) = command.setting else {
+            return Err(Error::later_version());
+        };
+        let Some(old) = self.bucket(&command.name)? else {
+            return Ok(Outcome::NoSuchBucket);
+        };
+        let mut bucket = BucketRecord::clone(&old);
+        match setting {
+            Setting::Versioning(state) => match Versioning::try_from(state) {
+                Ok(Versioning::Suspended) if bucket.object_lock.is_some() => {
+                    return Ok(Outcome::LockNeedsVersioning);
+                }
+                Ok(Versioning::Enabled | Versioning::Suspended) => bucket.versioning = state,
+                Ok(Versioning::Unversioned) | Err(_) => return Ok(Outcome::InvalidRecord),
+            },
+            Setting::ObjectLock(_) if bucket.versioning() != Versioning::Enabled => {
+                return Ok(Outcome::LockNeedsVersioning);
+            }
+            Setting::ObjectLock(lock) if lock.check().is_err() => {
+                return Ok(Outcome::InvalidRecord);
+            }
+            Setting::ObjectLock(lock) => bucket.object_lock = Some(lock),
+            Setting::Tags(tags) => bucket.tags = Some(tags).filter(|tags| !tags.all.is_empty()),
+            Setting::EncryptionConfigured(on) => bucket.encryption_configured = on,
+            Setting::DeleteFence(fence) => {
+                bucket.delete_fence = bucket.delete_fence.or(Some(fence))
+            }
+            Setting::Policy(policy) => {
+                bucket.policy = Some(policy).filter(|policy| !policy.is_empty())
+            }
+            Setting::Cors(cors) => bucket.cors = Some(cors).filter(|cors| !cors.rules.is_empty()),
+            Setting::Lifecycle(rules) => {
+                bucket.lifecycle = Some(rules).filter(|it| !it.rules.is_empty())
+            }
+            Setting::PublicAccessBlock(block) => bucket.public_access_block = Some(block),
+            Setting::NoPublicAccessBlock(_) => bucket.public_access_block = None,
+            Setting::Ownership(ownership) => bucket.ownership = ownership,
+            Setting::Grants(grants) => bucket.grants = grants,
+        }
+        if !bucket.has_same_access(&old) {
+            bucket.access_version = self.new_access_version();
+        }
+        self.put_bucket(bucket, changes)
+    }
+
+    /// Invalidates an emptiness check in progress. Called when the bucket gets a version or an upload.
+    pub(crate) fn clear_delete_fence(
+        &mut self,
+        bucket: &BucketRecord,
+        changes: &mut Vec<Change>,
+    ) -> Result<()> {
+        if bucket.delete_fence.is_some() {
+            self.put_bucket(
+                BucketRecord {
+                    delete_fence: None,
+                    ..bucket.clone()
+                },
+                changes,
+            )?;
+        }
+        Ok(())
+    }
+
+    fn has_versions(&self, bucket: &str) -> Result<bool> {
+        let versions = key::in_bucket(key::TAG_VERSION, bucket);
+        let mut found = false;
+        self.rows
+            .scan(&versions, &key::prefix_end(&versions), &mut |_, _| {
+                found = true;
+                Ok(ControlFlow::Break(()))
+            })?;
+        Ok(found)
+    }
+
+    fn put_bucket(&mut self, record: BucketRecord, changes: &mut Vec<Change>) -> Result<Outcome> {
+        let Ok(row) = key::bucket(&record.name) else {
+            return Ok(Outcome::InvalidKey);
+        };
+        if record.grants != 0 && !record.has_acls() {
+            return Ok(Outcome::AclsDisabled);
+        }
+        self.rows.put(row, record.to_row());
+        let record = Arc::new(record);
+        self.cache_bucket(&record.name, Some(record.clone()));
+        changes.push(Change::Bucket {
+            name: record.name.clone(),
+            record: Some(record),
+        });
+        Ok(Outcome::Done)
+    }
+
+    /// Deletes a bucket that has no versions or delete markers. As at AWS, uploads in progress do not prevent this:
+    /// they are aborted with the bucket.
+    pub(crate) fn delete_bucket(
+        &mut self,
+        command: &DeleteBucket,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let name = command.name.as_str();
+        let Ok(row) = key::bucket(name) else {
+            return Ok(Outcome::InvalidKey);
+        };
+        let Some(bucket) = self.bucket(name)? else {
+            return Ok(Outcome::NoSuchBucket);
+        };
+        let uploads: BTreeSet<Vec<u8>> = match command.fence {
+            Some(_) if command.fence != bucket.delete_fence => return Ok(Outcome::Superseded),
+            Some(_) => {
+                let named = command.uploads.iter();
+                named
+                    .filter_map(|upload| {
+                        Some(Name::new(name, &upload.key).ok()?.upload(upload.upload_id))
+                    })
+                    .collect()
+            }
+            None if self.has_versions(name)? => return Ok(Outcome::BucketNotEmpty),
+            None => [key::in_bucket(key::TAG_UPLOAD, name)].into(),
+        };
+        let mut rows = Vec::new();
+        let mut blobs = Vec::new();
+        let mut ended = Vec::new();
+        let mut visit = |row: &[u8], value: &[u8]| {
+            match key::decode(row)? {
+                RowKey::Part(..) => blobs.push(PartRecord::from_row(value)?.blob),
+                RowKey::Upload(_, upload_id) => ended.push(Change::Upload {
+                    upload_id,
+                    open: false,
+                }),
+                _ => {}
+            }
+            rows.push(row.to_vec());
+            let enough = rows.len() > MAX_UPLOAD_ROWS_OF_DELETED_BUCKET;
+            Ok(if enough {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            })
+        };
+        for prefix in &uploads {
+            self.rows
+                .scan(prefix, &key::prefix_end(prefix), &mut visit)?;
+        }
+        if rows.len() > MAX_UPLOAD_ROWS_OF_DELETED_BUCKET {
+            return Ok(Outcome::BucketNotEmpty);
+        }
+        for row in rows {
+            self.rows.delete(row);
+        }
+        for blob in &blobs {
+            self.release(blob, changes);
+        }
+        changes.append(&mut ended);
+        self.rows.delete(row);
+        self.totals().buckets = self.totals().buckets.saturating_sub(1);
+        self.cache_bucket(name, None);
+        self.end_usage(name);
+        changes.push(Change::Bucket {
+            name: name.to_owned(),
+            record: None,
+        });
+        Ok(Outcome::Done)
+    }
+}

@@ -1,0 +1,96 @@
+//! The commands that create, configure and delete buckets.
+
+use crate::state::command::AbortUpload;
+use crate::state::record::{
+    BucketLock, Bytes16, Cors, Lifecycle, Ownership, PublicAccessBlock, Tags, Versioning,
+};
+
+/// Creates a bucket.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct CreateBucket {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// The owner's id.
+    #[prost(string, tag = "2")]
+    pub owner: String,
+    /// Enables Object Lock, and thus versioning.
+    #[prost(bool, tag = "3")]
+    pub object_lock: bool,
+    /// Its tags.
+    #[prost(message, optional, tag = "4")]
+    pub tags: Option<Tags>,
+    /// Its object ownership; `None` for the cluster's default.
+    #[prost(enumeration = "Ownership", optional, tag = "5")]
+    pub ownership: Option<i32>,
+    /// The grants of its ACL.
+    #[prost(uint32, tag = "6")]
+    pub grants: u32,
+}
+
+/// Deletes a bucket.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct DeleteBucket {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// The bucket's delete fence when the proposer found the bucket empty. `None` only in log entries of earlier
+    /// releases, for which apply scans the bucket.
+    #[prost(message, optional, tag = "2")]
+    pub fence: Option<Bytes16>,
+    /// The uploads that the proposer found, which are aborted with the bucket.
+    #[prost(message, repeated, tag = "3")]
+    pub uploads: Vec<AbortUpload>,
+}
+
+/// Changes one setting of a bucket.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct ChangeBucket {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// The new value of the setting.
+    #[prost(oneof = "Setting", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13")]
+    pub setting: Option<Setting>,
+}
+
+/// A setting of a bucket.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Oneof)]
+pub enum Setting {
+    /// The versioning state. A bucket cannot return to [`Versioning::Unversioned`].
+    #[prost(enumeration = "Versioning", tag = "2")]
+    Versioning(i32),
+    /// The Object Lock configuration. Requires versioning.
+    #[prost(message, tag = "3")]
+    ObjectLock(BucketLock),
+    /// Its tags.
+    #[prost(message, tag = "4")]
+    Tags(Tags),
+    /// Whether a client has configured its default encryption.
+    #[prost(bool, tag = "5")]
+    EncryptionConfigured(bool),
+    /// The delete fence, a unique id. Ignored if the bucket already has a fence.
+    #[prost(message, tag = "6")]
+    DeleteFence(Bytes16),
+    /// Its policy; empty to delete it.
+    #[prost(string, tag = "7")]
+    Policy(String),
+    /// Its CORS rules; none to delete the configuration.
+    #[prost(message, tag = "8")]
+    Cors(Cors),
+    /// Its lifecycle rules; none to delete the configuration.
+    #[prost(message, tag = "9")]
+    Lifecycle(Lifecycle),
+    /// Its public access block.
+    #[prost(message, tag = "10")]
+    PublicAccessBlock(PublicAccessBlock),
+    /// Deletes its public access block (the value is ignored).
+    #[prost(bool, tag = "11")]
+    NoPublicAccessBlock(bool),
+    /// Its object ownership. ACLs can be disabled only while the bucket's ACL is private.
+    #[prost(enumeration = "Ownership", tag = "12")]
+    Ownership(i32),
+    /// The grants of its ACL.
+    #[prost(uint32, tag = "13")]
+    Grants(u32),
+}

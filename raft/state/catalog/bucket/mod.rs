@@ -1,0 +1,6 @@
+//! Buckets and their settings.
+
+pub(crate) mod apply;
+pub(crate) mod command;
+pub(crate) mod record;
+pub(crate) mod sharing;

@@ -1,0 +1,96 @@
+//! The bucket record (`b/` row) and its versioning state.
+
+use crate::state::record::{
+    BucketLock, Bytes16, Cors, Lifecycle, Ownership, PublicAccessBlock, Record, Tags,
+};
+
+/// Whether a bucket keeps replaced versions. Numbers are frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
+#[repr(i32)]
+pub enum Versioning {
+    /// Versioning was never on: each key has at most one version, the null version.
+    Unversioned = 0,
+    /// Every write adds a version, and every plain delete adds a delete marker.
+    Enabled = 1,
+    /// Versioning was on: writes replace the null version, the other versions stay.
+    Suspended = 2,
+}
+
+/// A bucket.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct BucketRecord {
+    /// Its name, as in the row's key.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// When it was created, milliseconds since 1970.
+    #[prost(uint64, tag = "2")]
+    pub created_ms: u64,
+    /// The owner's id.
+    #[prost(string, tag = "3")]
+    pub owner: String,
+    /// Read it with `versioning()`.
+    #[prost(enumeration = "Versioning", tag = "4")]
+    pub versioning: i32,
+    /// Its Object Lock configuration. Once enabled, Object Lock cannot be disabled.
+    #[prost(message, optional, tag = "5")]
+    pub object_lock: Option<BucketLock>,
+    /// Its tags.
+    #[prost(message, optional, tag = "6")]
+    pub tags: Option<Tags>,
+    /// Set by PutBucketEncryption and cleared by DeleteBucketEncryption.
+    #[prost(bool, tag = "7")]
+    pub encryption_configured: bool,
+    /// Set before the emptiness check of a DeleteBucket. Any new version or upload clears it.
+    #[prost(message, optional, tag = "8")]
+    pub delete_fence: Option<Bytes16>,
+    /// Its policy in AWS's JSON.
+    #[prost(string, optional, tag = "9")]
+    pub policy: Option<String>,
+    /// Its CORS rules.
+    #[prost(message, optional, tag = "10")]
+    pub cors: Option<Cors>,
+    /// Its lifecycle rules.
+    #[prost(message, optional, tag = "11")]
+    pub lifecycle: Option<Lifecycle>,
+    /// Its public access block.
+    #[prost(message, optional, tag = "12")]
+    pub public_access_block: Option<PublicAccessBlock>,
+    /// Read it with `ownership()`.
+    #[prost(enumeration = "Ownership", tag = "13")]
+    pub ownership: i32,
+    /// The grants of its ACL to groups, as a bit set that the S3 front end defines; 0 if it is private.
+    #[prost(uint32, tag = "14")]
+    pub grants: u32,
+    /// The id of the command that created it, or last changed its policy, public access block, ownership or ACL. See
+    /// [`Authority`](crate::state::command::Authority).
+    #[prost(message, optional, tag = "15")]
+    pub access_version: Option<Bytes16>,
+}
+
+impl BucketRecord {
+    /// Whether ACLs apply to the bucket and its objects.
+    pub fn has_acls(&self) -> bool {
+        self.ownership() != Ownership::BucketOwnerEnforced
+    }
+
+    /// Whether it allows exactly the same requests as `other`.
+    pub(crate) fn has_same_access(&self, other: &BucketRecord) -> bool {
+        self.policy == other.policy
+            && self.public_access_block == other.public_access_block
+            && self.ownership == other.ownership
+            && self.grants == other.grants
+    }
+}
+
+impl Record for BucketRecord {
+    const NAME: &'static str = "bucket record";
+
+    fn check(&self) -> Result<(), &'static str> {
+        let versioning =
+            Versioning::try_from(self.versioning).map_err(|_| "unknown versioning state")?;
+        if self.object_lock.is_some() && versioning != Versioning::Enabled {
+            return Err("Object Lock is set, but versioning is not enabled");
+        }
+        self.object_lock.map_or(Ok(()), |lock| lock.check())
+    }
+}

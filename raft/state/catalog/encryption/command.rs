@@ -1,0 +1,14 @@
+//! The command that changes the cluster's encryption settings.
+
+use crate::state::record::EncryptionRecord;
+
+/// Changes the cluster's encryption settings if they still have the expected value.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+pub struct ChangeEncryption {
+    /// The expected settings; `None` if encryption was off.
+    #[prost(message, optional, tag = "1")]
+    pub from: Option<EncryptionRecord>,
+    /// The new settings.
+    #[prost(message, required, tag = "2")]
+    pub to: EncryptionRecord,
+}

@@ -1,0 +1,5 @@
+//! Encryption at rest.
+
+pub(crate) mod apply;
+pub(crate) mod command;
+pub(crate) mod record;

@@ -1,0 +1,5 @@
+//! Lifecycle rules and expiry.
+
+pub(crate) mod apply;
+pub(crate) mod command;
+pub(crate) mod record;

@@ -1,0 +1,466 @@
+//! Paginated listings of objects, versions, uploads, parts and buckets, over one consistent view of the store.
+//!
+//! Order, markers and delimiters follow S3 (AWS, "ListObjectsV2", "ListObjectVersions", "ListMultipartUploads"):
+//! - Keys sort by their UTF-8 bytes. Markers are exclusive.
+//! - Keys that share the text between the prefix and the end of the next delimiter form one common prefix, which
+//!   counts as one entry of the page.
+//! - A marker equal to a common prefix, or inside it, skips the whole common prefix.
+//! - A page is marked as truncated only if at least one more entry exists.
+//!
+//! Within a common prefix that is already listed, the scan steps over the first few rows and seeks past the rest.
+//!
+//! Any number of delete markers and tombstones may lie between two entries. A function that takes a [`Cursor`]
+//! therefore scans one chunk, limited by a [`ScanBudget`], and returns `None` if it must be called again with the same
+//! view and arguments.
+//!
+//! The S3 layer handles encoding-type, continuation tokens and their secrecy, and the limits of max-keys.
+
+use std::cell::Cell;
+use std::ops::ControlFlow;
+
+use crate::Result;
+use crate::error::corrupt;
+use crate::limits::STEPS_BEFORE_SEEK;
+use crate::state::command::Selector;
+use crate::state::key::{self, Name};
+use crate::state::kv::{Reader, ScanBudget};
+use crate::state::read;
+use crate::state::record::{
+    BucketRecord, Bytes16, PartRecord, Record, UploadRecord, VersionRecord,
+};
+
+/// The parameters of a listing of a bucket's keys.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Query<'a> {
+    /// Only keys with this prefix are listed.
+    pub prefix: &'a str,
+    /// Groups keys into common prefixes, unless it is `None` or empty.
+    pub delimiter: Option<&'a str>,
+    /// Only keys (or common prefixes) after this one; empty: from the start.
+    pub marker: &'a str,
+    /// Maximum number of entries on a page. 0 gives an empty page that is not truncated.
+    pub max: usize,
+}
+
+/// One entry of a page.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Listed<T> {
+    /// A row.
+    Row(T),
+    /// Keys that share this prefix.
+    CommonPrefix(String),
+}
+
+/// A page of a listing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Page<T, M> {
+    /// The entries, in order.
+    pub entries: Vec<Listed<T>>,
+    /// The marker of the next page, if there is more.
+    pub next: Option<M>,
+}
+
+/// An object in a listing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ListedObject {
+    /// Its key.
+    pub key: String,
+    /// Its current version, without its blobs if there are several.
+    pub version: VersionRecord,
+}
+
+/// A version in a listing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ListedVersion {
+    /// Its key.
+    pub key: String,
+    /// The version, possibly a delete marker, without its blobs if there are several.
+    pub version: VersionRecord,
+    /// Whether this is the key's newest version.
+    pub is_latest: bool,
+}
+
+/// Where in a key's version list a page starts (exclusive).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum VersionMarker {
+    /// After this version, which may have been deleted since.
+    Id(Bytes16),
+    /// After the null version. If that has been deleted, the rest of the key's versions is skipped.
+    Null,
+}
+
+/// The state of an unfinished page between two chunks of a scan.
+pub struct Cursor<T> {
+    entries: Vec<T>,
+    /// The row at which the next chunk starts.
+    resume: Option<Vec<u8>>,
+    /// The budget of each chunk.
+    budget: ScanBudget,
+}
+
+impl<T> Default for Cursor<T> {
+    fn default() -> Self {
+        Self {
+            entries: Vec::new(),
+            resume: None,
+            budget: ScanBudget::default(),
+        }
+    }
+}
+
+/// Runs all chunks of a listing without yielding, for callers that share their thread with no other reads.
+pub fn run_to_end<T, P>(mut chunk: impl FnMut(&mut Cursor<T>) -> Result<Option<P>>) -> Result<P> {
+    let mut cursor = Cursor::default();
+    loop {
+        if let Some(page) = chunk(&mut cursor)? {
+            return Ok(page);
+        }
+    }
+}
+
+/// A page of versions.
+pub type VersionsPage = Page<ListedVersion, (String, Option<VersionMarker>)>;
+/// A page of uploads.
+pub type UploadsPage = Page<UploadRecord, (String, Option<Bytes16>)>;
+
+/// A page of an upload's parts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PartsPage {
+    /// The upload.
+    pub upload: UploadRecord,
+    /// Its parts, by number.
+    pub parts: Vec<PartRecord>,
+    /// The part-number marker of the next page, if there is more.
+    pub next: Option<u32>,
+}
+
+/// Lists the current objects of a bucket. The next marker is the last entry's key or common prefix.
+pub fn objects(
+    reader: &impl Reader,
+    bucket: &str,
+    query: Query<'_>,
+    cursor: &mut Cursor<Listed<ListedObject>>,
+) -> Result<Option<Page<ListedObject, String>>> {
+    let scan = BucketScan {
+        tag: key::TAG_VERSION,
+        bucket,
+        query,
+    };
+    let page = scan.run(reader, cursor, scan.after_marker(), |key, older, value| {
+        if !older.is_empty() {
+            return Ok(RowAction::Skip { same_tail: 0 });
+        }
+        let version = VersionRecord::from_row(value)?;
+        if version.is_delete_marker() {
+            return Ok(RowAction::Skip { same_tail: 0 });
+        }
+        Ok(RowAction::Take(ListedObject {
+            key: key.to_owned(),
+            version,
+        }))
+    })?;
+    let Some((entries, truncated)) = page else {
+        return Ok(None);
+    };
+    let next = entries.last().filter(|_| truncated).map(|last| match last {
+        Listed::Row(object) => object.key.clone(),
+        Listed::CommonPrefix(common) => common.clone(),
+    });
+    Ok(Some(Page { entries, next }))
+}
+
+/// Lists a bucket's versions by key, newest first within a key. If `version` is set, the page starts inside the version
+/// list of `query.marker`.
+pub fn versions(
+    reader: &impl Reader,
+    bucket: &str,
+    query: Query<'_>,
+    version: Option<VersionMarker>,
+    cursor: &mut Cursor<Listed<ListedVersion>>,
+) -> Result<Option<VersionsPage>> {
+    let scan = BucketScan {
+        tag: key::TAG_VERSION,
+        bucket,
+        query,
+    };
+    let start = match (version, Name::new(bucket, query.marker)) {
+        (Some(marker), Ok(name)) => after_version(reader, name, marker)?,
+        _ => scan.after_marker(),
+    };
+    let mut ends_inside_key = false;
+    let page = scan.run(reader, cursor, start, |key, older, value| {
+        ends_inside_key = !older.is_empty();
+        let version = VersionRecord::from_row(value)?;
+        Ok(RowAction::Take(ListedVersion {
+            key: key.to_owned(),
+            version,
+            is_latest: older.is_empty(),
+        }))
+    })?;
+    let Some((entries, truncated)) = page else {
+        return Ok(None);
+    };
+    let next = entries.last().filter(|_| truncated).map(|last| match last {
+        Listed::Row(ListedVersion {
+            key,
+            version,
+            is_latest,
+        }) => {
+            // If the key has other versions, a `null` marker loses its position when that version is deleted or
+            // replaced. An id does not.
+            let is_lone_null = version.null_version && *is_latest && !ends_inside_key;
+            (
+                key.clone(),
+                Some(if is_lone_null {
+                    VersionMarker::Null
+                } else {
+                    VersionMarker::Id(version.version_id)
+                }),
+            )
+        }
+        Listed::CommonPrefix(common) => (common.clone(), None),
+    });
+    Ok(Some(Page { entries, next }))
+}
+
+/// Returns the row key at which to resume after a version marker.
+fn after_version(reader: &impl Reader, name: Name<'_>, marker: VersionMarker) -> Result<Vec<u8>> {
+    let id = match marker {
+        VersionMarker::Id(id) => Some(id),
+        VersionMarker::Null => {
+            read::version_row(reader, name, &Selector::Null(true))?.map(|null| null.version_id)
+        }
+    };
+    let newest = read::newest_row(reader, name)?;
+    Ok(match id {
+        // If versions were deleted since the previous page, the newest may be a version that was not listed yet.
+        Some(id) if newest.is_some_and(|newest| newest.version_id >= id) => {
+            key::prefix_end(&name.version(id))
+        }
+        Some(_) => name.newest(),
+        None => key::prefix_end(&name.newest()),
+    })
+}
+
+/// Lists a bucket's uploads in progress by key, oldest first within a key. If `upload` is set, the page starts inside
+/// the uploads of `query.marker`.
+pub fn uploads(
+    reader: &impl Reader,
+    bucket: &str,
+    query: Query<'_>,
+    upload: Option<Bytes16>,
+    cursor: &mut Cursor<Listed<UploadRecord>>,
+) -> Result<Option<UploadsPage>> {
+    let scan = BucketScan {
+        tag: key::TAG_UPLOAD,
+        bucket,
+        query,
+    };
+    let start = match (upload, Name::new(bucket, query.marker)) {
+        (Some(id), Ok(name)) => key::prefix_end(&name.upload(id)),
+        _ => scan.after_marker(),
+    };
+    let page = scan.run(reader, cursor, start, |_, tail, value| match tail.len() {
+        16 => Ok(RowAction::Take(UploadRecord::from_row(value)?)),
+        // Skip the upload's parts; there may be ten thousand.
+        18 => Ok(RowAction::Skip { same_tail: 16 }),
+        _ => Err(corrupt("row key", "not the key of an upload or a part")),
+    })?;
+    let Some((entries, truncated)) = page else {
+        return Ok(None);
+    };
+    let next = entries.last().filter(|_| truncated).map(|last| match last {
+        Listed::Row(upload) => (upload.key.clone(), Some(upload.upload_id)),
+        Listed::CommonPrefix(common) => (common.clone(), None),
+    });
+    Ok(Some(Page { entries, next }))
+}
+
+/// Lists an upload's parts after number `after`; `None` if there is no such upload.
+pub fn parts(
+    reader: &impl Reader,
+    name: Name<'_>,
+    upload_id: Bytes16,
+    after: u32,
+    max: usize,
+) -> Result<Option<PartsPage>> {
+    let Some(upload) = read::upload(reader, name, upload_id)? else {
+        return Ok(None);
+    };
+    let mut page = PartsPage {
+        upload,
+        parts: Vec::new(),
+        next: None,
+    };
+    let Some(first) = u16::try_from(after)
+        .ok()
+        .and_then(|after| after.checked_add(1))
+    else {
+        return Ok(Some(page));
+    };
+    if max == 0 {
+        return Ok(Some(page));
+    }
+    let end = key::prefix_end(&name.upload(upload_id));
+    reader.scan(&name.part(upload_id, first), &end, &mut |_, value| {
+        if page.parts.len() == max {
+            page.next = page.parts.last().map(|part: &PartRecord| part.number);
+            return Ok(ControlFlow::Break(()));
+        }
+        page.parts.push(PartRecord::from_row(value)?);
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(Some(page))
+}
+
+/// Lists the buckets after `marker` whose names start with `prefix`, and returns whether there are more.
+pub fn buckets(
+    reader: &impl Reader,
+    prefix: &str,
+    marker: &str,
+    max: usize,
+    cursor: &mut Cursor<BucketRecord>,
+) -> Result<Option<(Vec<BucketRecord>, bool)>> {
+    let found = &mut cursor.entries;
+    let mut budget = cursor.budget;
+    let mut truncated = false;
+    let mut first = vec![key::TAG_BUCKET];
+    first.extend_from_slice(prefix.as_bytes());
+    let start = if marker.is_empty() {
+        first.clone()
+    } else {
+        key::prefix_end(&key::in_bucket(key::TAG_BUCKET, marker))
+    };
+    if max > 0 && !prefix.contains('\0') {
+        let start = cursor
+            .resume
+            .take()
+            .unwrap_or_else(|| start.max(first.clone()));
+        cursor.resume =
+            budget.scan(reader, &start, &key::prefix_end(&first), &mut |_, value| {
+                if found.len() == max {
+                    truncated = true;
+                    return Ok(ControlFlow::Break(()));
+                }
+                found.push(BucketRecord::from_row(value)?);
+                Ok(ControlFlow::Continue(()))
+            })?;
+    }
+    Ok(cursor
+        .resume
+        .is_none()
+        .then(|| (std::mem::take(found), truncated)))
+}
+
+/// What to do with a row.
+enum RowAction<T> {
+    /// List the row as an entry.
+    Take(T),
+    /// Skip the row, and all rows that share its object key and the first `same_tail` bytes after that key.
+    Skip { same_tail: usize },
+}
+
+/// A scan of a bucket's rows that have one tag.
+struct BucketScan<'a> {
+    tag: u8,
+    bucket: &'a str,
+    query: Query<'a>,
+}
+
+impl BucketScan<'_> {
+    /// Returns the first row key after the marker's rows.
+    fn after_marker(&self) -> Vec<u8> {
+        // No key contains a NUL, so the keys after `a\0b` are the keys after `a`.
+        let marker = self.query.marker.split('\0').next().unwrap_or_default();
+        let mut start = key::in_bucket(self.tag, self.bucket);
+        if !marker.is_empty() {
+            start.extend_from_slice(marker.as_bytes());
+            start.push(1);
+        }
+        start
+    }
+
+    /// Returns the page that begins at row `start`, and whether it is truncated. `on_row` receives the object key, the
+    /// rest of the row key, and the row's value.
+    fn run<T>(
+        &self,
+        reader: &impl Reader,
+        cursor: &mut Cursor<Listed<T>>,
+        start: Vec<u8>,
+        mut on_row: impl FnMut(&str, &[u8], &[u8]) -> Result<RowAction<T>>,
+    ) -> Result<Option<(Vec<Listed<T>>, bool)>> {
+        let Query {
+            prefix,
+            delimiter,
+            marker,
+            max,
+        } = self.query;
+        let entries = &mut cursor.entries;
+        let mut budget = cursor.budget;
+        if max == 0 || prefix.contains('\0') || key::check_bucket(self.bucket).is_err() {
+            return Ok(Some((Vec::new(), false)));
+        }
+        let delimiter = delimiter.filter(|delimiter| !delimiter.is_empty());
+        let mut first = key::in_bucket(self.tag, self.bucket);
+        let head = first.len();
+        first.extend_from_slice(prefix.as_bytes());
+        let end = key::prefix_end(&first);
+        // The length of a key's common prefix.
+        let group_of = |key: &str| {
+            let delimiter = delimiter?;
+            Some(prefix.len() + key.strip_prefix(prefix)?.find(delimiter)? + delimiter.len())
+        };
+        // The last common prefix listed, on this page or the one before.
+        let mut common = match entries.last() {
+            Some(Listed::CommonPrefix(last)) => last.clone(),
+            _ => marker[..group_of(marker).unwrap_or(0)].to_owned(),
+        };
+        let mut truncated = false;
+        let mut from = cursor.resume.take().or(Some(start.max(first)));
+        while let Some(start) = from.take() {
+            let skipped = Cell::new(0);
+            let mut skip = |group: &[u8]| {
+                skipped.set(skipped.get() + 1);
+                if skipped.get() <= STEPS_BEFORE_SEEK {
+                    return ControlFlow::Continue(());
+                }
+                from = Some(key::prefix_end(group));
+                ControlFlow::Break(())
+            };
+            cursor.resume = budget.scan(reader, &start, &end, &mut |row, value| {
+                let (key, tail) = key::component(&row[head..]).ok_or(corrupt(
+                    "row key",
+                    "the object key is not NUL-terminated UTF-8",
+                ))?;
+                let group = group_of(key);
+                if let Some(len) = group.filter(|len| common == key[..*len]) {
+                    return Ok(skip(&row[..head + len]));
+                }
+                let entry = match (on_row(key, tail, value)?, group) {
+                    (RowAction::Take(_), Some(len)) => Listed::CommonPrefix(key[..len].to_owned()),
+                    (RowAction::Take(entry), None) => Listed::Row(entry),
+                    (RowAction::Skip { same_tail }, _) => {
+                        return Ok(skip(&row[..head + key.len() + 1 + same_tail]));
+                    }
+                };
+                if entries.len() == max {
+                    truncated = true;
+                    return Ok(ControlFlow::Break(()));
+                }
+                if let Listed::CommonPrefix(new) = &entry {
+                    common.clone_from(new);
+                }
+                entries.push(entry);
+                skipped.set(0);
+                Ok(ControlFlow::Continue(()))
+            })?;
+        }
+        Ok(cursor
+            .resume
+            .is_none()
+            .then(|| (std::mem::take(entries), truncated)))
+    }
+}
+
+#[cfg(test)]
+mod tests;

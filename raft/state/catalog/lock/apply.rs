@@ -1,0 +1,59 @@
+//! Enforces Object Lock (AWS, "Locking objects with Object Lock") in apply, the one layer that no caller can bypass.
+
+use crate::state::apply::Session;
+use crate::state::kv::Reader;
+use crate::state::record::{BucketRecord, LockMode, ObjectLock, Retention, VersionRecord};
+
+impl<R: Reader> Session<'_, R> {
+    /// Whether a version must not be deleted.
+    pub(crate) fn is_protected(&self, version: &VersionRecord, bypasses_governance: bool) -> bool {
+        let lock = version.lock.unwrap_or_default();
+        if lock.legal_hold == Some(true) {
+            return true;
+        }
+        match self.active(lock.retention) {
+            Some(retention) => retention.mode() == LockMode::Compliance || !bypasses_governance,
+            None => false,
+        }
+    }
+
+    /// Whether a version's retention may be replaced or removed. Extending it is always allowed.
+    pub(crate) fn may_change_retention(
+        &self,
+        version: &VersionRecord,
+        new: Option<Retention>,
+        bypasses_governance: bool,
+    ) -> bool {
+        let Some(old) = self.active(version.lock.and_then(|lock| lock.retention)) else {
+            return true;
+        };
+        let keeps_it = new.is_some_and(|new| new.mode == old.mode && new.until_ms >= old.until_ms);
+        keeps_it || old.mode() == LockMode::Governance && bypasses_governance
+    }
+
+    /// Returns the lock for a new object: `own`, plus the bucket's default retention if `own` has no retention.
+    pub(crate) fn lock_of_new(
+        &self,
+        bucket: &BucketRecord,
+        own: Option<ObjectLock>,
+    ) -> Option<ObjectLock> {
+        let default = bucket.object_lock.and_then(|lock| lock.default);
+        let Some(default) = default.filter(|_| own.is_none_or(|own| own.retention.is_none()))
+        else {
+            return own;
+        };
+        let retention = Some(Retention {
+            mode: default.mode,
+            until_ms: default.until_ms(self.now_ms),
+        });
+        Some(ObjectLock {
+            retention,
+            ..own.unwrap_or_default()
+        })
+    }
+
+    /// Returns the retention unless a quorum of clocks agrees that it has expired.
+    fn active(&self, retention: Option<Retention>) -> Option<Retention> {
+        retention.filter(|retention| retention.until_ms > self.passed_ms)
+    }
+}

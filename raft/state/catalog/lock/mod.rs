@@ -1,0 +1,4 @@
+//! Object Lock: retentions and legal holds.
+
+pub(crate) mod apply;
+pub(crate) mod record;

@@ -1,0 +1,101 @@
+//! Object Lock records (AWS, "Locking objects with Object Lock"): a version's retention and legal hold, and a bucket's
+//! default retention.
+
+/// The retention mode. Numbers are frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
+#[repr(i32)]
+pub enum LockMode {
+    /// A caller with bypass permission can lift the retention.
+    Governance = 0,
+    /// No caller can lift the retention.
+    Compliance = 1,
+}
+
+/// Prevents the deletion of a version until a given time.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+pub struct Retention {
+    /// Read it with `mode()`.
+    #[prost(enumeration = "LockMode", tag = "1")]
+    pub mode: i32,
+    /// Milliseconds since 1970.
+    #[prost(uint64, tag = "2")]
+    pub until_ms: u64,
+}
+
+/// A version's retention and legal hold.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+pub struct ObjectLock {
+    /// Its retention, which may have ended.
+    #[prost(message, optional, tag = "1")]
+    pub retention: Option<Retention>,
+    /// Whether there is a legal hold, under which it can't be deleted; `None` if there never was one.
+    #[prost(bool, optional, tag = "2")]
+    pub legal_hold: Option<bool>,
+}
+
+impl ObjectLock {
+    /// Refuses an unknown mode, which may be stricter than the known modes.
+    pub(crate) fn check(&self) -> Result<(), &'static str> {
+        self.retention
+            .map_or(Ok(()), |retention| check_mode(retention.mode))
+    }
+}
+
+/// The retention of new versions in a bucket.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+pub struct DefaultRetention {
+    /// Read it with `mode()`.
+    #[prost(enumeration = "LockMode", tag = "1")]
+    pub mode: i32,
+    /// Its length in days; 0 if it is in years.
+    #[prost(uint32, tag = "2")]
+    pub days: u32,
+    /// Its length in calendar years; 0 if it is in days.
+    #[prost(uint32, tag = "3")]
+    pub years: u32,
+}
+
+impl DefaultRetention {
+    /// Returns the end of a retention that starts at `start_ms`, in milliseconds since 1970. Years that start on 29
+    /// February end on 1 March, unless they end in a leap year.
+    pub fn until_ms(&self, start_ms: u64) -> u64 {
+        const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+        /// Days from 0000-03-01 to 1970-01-01. Years are counted from 1 March, so that the leap day comes last.
+        const EPOCH_DAY: u64 = 719_468;
+        let first_day = |year: u64| 365 * year + year / 4 - year / 100 + year / 400;
+        let day = start_ms / DAY_MS + EPOCH_DAY;
+        let estimate = day * 400 / first_day(400);
+        let year = estimate + u64::from(first_day(estimate + 1) <= day);
+        let days = first_day(year + u64::from(self.years)) - first_day(year) + u64::from(self.days);
+        start_ms.saturating_add(days.saturating_mul(DAY_MS))
+    }
+}
+
+/// A bucket's Object Lock configuration. Versioning stays enabled once it is set.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+pub struct BucketLock {
+    /// The retention of new versions that specify none.
+    #[prost(message, optional, tag = "1")]
+    pub default: Option<DefaultRetention>,
+}
+
+impl BucketLock {
+    /// Refuses an unknown mode, and a period that does not set exactly one of days and years.
+    pub fn check(&self) -> Result<(), &'static str> {
+        let Some(default) = &self.default else {
+            return Ok(());
+        };
+        check_mode(default.mode)?;
+        if (default.days == 0) == (default.years == 0) {
+            Err("a default retention must set either days or years")
+        } else {
+            Ok(())
+        }
+    }
+}
+
+fn check_mode(mode: i32) -> Result<(), &'static str> {
+    LockMode::try_from(mode)
+        .map(drop)
+        .map_err(|_| "unknown retention mode")
+}

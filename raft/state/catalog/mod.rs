@@ -1,0 +1,16 @@
+//! What clients store: buckets, objects, uploads, and who may access them.
+//!
+//! Each topic holds its stored records (`record`), its commands (`command`) and their execution (`apply`). Other crates
+//! import them from [`record`](super::record) and [`command`](super::command).
+
+pub(crate) mod access_key;
+pub(crate) mod authority;
+pub(crate) mod bucket;
+pub(crate) mod encryption;
+pub(crate) mod lifecycle;
+pub mod list;
+pub(crate) mod lock;
+pub(crate) mod multipart;
+pub(crate) mod object;
+pub(crate) mod usage;
+pub(crate) mod version;

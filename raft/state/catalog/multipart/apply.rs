@@ -1,0 +1,391 @@
+//! Applies the multipart upload commands (AWS, "Uploading and copying objects using multipart upload").
+
+use std::ops::ControlFlow;
+use std::slice;
+
+use engine::hash::ChecksumAlgorithm;
+use md5::{Digest, Md5};
+
+use super::checksum;
+use crate::Result;
+use crate::limits::MIN_PART_BYTES;
+use crate::state::apply::{Change, Session};
+use crate::state::command::{
+    AbortUpload, CompleteUpload, CompletedPart, CreateUpload, Outcome, PutPart,
+};
+use crate::state::key::{self, MAX_PART_NUMBER, Name};
+use crate::state::kv::Reader;
+use crate::state::read;
+use crate::state::record::{
+    BlobRecord, Bytes16, Checksum, ChecksumSpec, PartRecord, Record, UploadRecord, VersionKind,
+    VersionRecord,
+};
+
+/// The maximum size of an object, bytes: 10,000 parts of 5 GiB.
+pub const MAX_OBJECT_BYTES: u64 = 10_000 * 5 * 1024 * 1024 * 1024;
+
+/// The outcome of a refused command.
+type Refused = Outcome;
+
+impl<R: Reader> Session<'_, R> {
+    pub(crate) fn create_upload(
+        &mut self,
+        command: &CreateUpload,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let upload = &command.upload;
+        let Ok(name) = Name::new(&upload.bucket, &upload.key) else {
+            return Ok(Outcome::InvalidKey);
+        };
+        if upload.check().is_err() {
+            return Ok(Outcome::InvalidRecord);
+        }
+        let Some(bucket) = self.bucket(&upload.bucket)? else {
+            return Ok(Outcome::NoSuchBucket);
+        };
+        if upload.lock.is_some() && bucket.object_lock.is_none() {
+            return Ok(Outcome::NoObjectLock);
+        }
+        if upload.grants != 0 && !bucket.has_acls() {
+            return Ok(Outcome::AclsDisabled);
+        }
+        self.clear_delete_fence(&bucket, changes)?;
+        self.rows
+            .put(name.upload(upload.upload_id), upload.to_row());
+        changes.push(Change::Upload {
+            upload_id: upload.upload_id,
+            open: true,
+        });
+        Ok(Outcome::Done)
+    }
+
+    pub(crate) fn put_part(
+        &mut self,
+        mut command: PutPart,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let has_drives = self.accept_blobs(slice::from_mut(&mut command.part.blob));
+        let part = &command.part;
+        let new_blobs = slice::from_ref(&part.blob);
+        let Ok(name) = Name::new(&command.bucket, &command.key) else {
+            return Ok(self.refuse(Outcome::InvalidKey, new_blobs, changes));
+        };
+        if part.check().is_err() {
+            return Ok(self.refuse(Outcome::InvalidRecord, new_blobs, changes));
+        }
+        let number = match u16::try_from(part.number) {
+            Ok(number) if (1..=MAX_PART_NUMBER).contains(&part.number) => number,
+            _ => {
+                return Ok(self.refuse(
+                    Outcome::InvalidPart {
+                        number: part.number,
+                    },
+                    new_blobs,
+                    changes,
+                ));
+            }
+        };
+        if self.bucket(&command.bucket)?.is_none() {
+            return Ok(self.refuse(Outcome::NoSuchBucket, new_blobs, changes));
+        }
+        let ended = self.rows.get(&name.upload(command.upload_id))?.is_none();
+        if ended {
+            engine::reach!("part-of-an-ended-upload");
+            return Ok(self.refuse(Outcome::NoSuchUpload, new_blobs, changes));
+        }
+        if !self.are_encrypted(new_blobs)? {
+            return Ok(self.refuse(Outcome::NotEncrypted, new_blobs, changes));
+        }
+        if !has_drives {
+            return Ok(self.refuse(Outcome::LayoutChanged, new_blobs, changes));
+        }
+        let row = name.part(command.upload_id, number);
+        let replaced = self.record::<PartRecord>(&row)?;
+        let replaced_bytes = replaced.as_ref().map_or(0, |replaced| replaced.size);
+        if !self.fits_quota(&command.bucket, 0, part.size.saturating_sub(replaced_bytes)) {
+            return Ok(self.refuse(Outcome::QuotaExceeded, new_blobs, changes));
+        }
+        self.count_part(
+            &command.bucket,
+            part.size.wrapping_sub(replaced_bytes),
+            u64::wrapping_add,
+        );
+        if let Some(replaced) = replaced {
+            engine::reach!("part-replaced");
+            self.release(&replaced.blob, changes);
+        }
+        self.index_blob(row.clone(), &part.blob);
+        self.rows.put(row, part.to_row());
+        Ok(Outcome::Done)
+    }
+
+    pub(crate) fn abort_upload(
+        &mut self,
+        command: &AbortUpload,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let Ok(name) = Name::new(&command.bucket, &command.key) else {
+            return Ok(Outcome::InvalidKey);
+        };
+        if self.bucket(&command.bucket)?.is_none() {
+            return Ok(Outcome::NoSuchBucket);
+        }
+        if self.rows.get(&name.upload(command.upload_id))?.is_none() {
+            return Ok(Outcome::NoSuchUpload);
+        }
+        let parts = self.parts(name, command.upload_id)?;
+        self.end_upload(name, command.upload_id, &parts, |_| true, changes);
+        Ok(Outcome::Done)
+    }
+
+    /// Completes an upload. A refusal releases no blobs and leaves the upload unchanged, so that the client can retry.
+    ///
+    /// A refusal can be repeated without end, so it reads only the listed parts. The others are read once, when they are released.
+    pub(crate) fn complete_upload(
+        &mut self,
+        command: &CompleteUpload,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let Ok(name) = Name::new(&command.bucket, &command.key) else {
+            return Ok(Outcome::InvalidKey);
+        };
+        let Some(bucket) = self.bucket(&command.bucket)? else {
+            return Ok(Outcome::NoSuchBucket);
+        };
+        let (state, refused) =
+            self.state_for_write(name, &bucket, command.precondition.as_ref())?;
+        let Some(upload) = self.record::<UploadRecord>(&name.upload(command.upload_id))? else {
+            return self.repeated_complete(name, command);
+        };
+        if let Some(outcome) = refused {
+            return Ok(outcome);
+        }
+        let chosen = match self.listed_parts(name, command)? {
+            Ok(chosen) => chosen,
+            Err(refused) => return Ok(refused),
+        };
+        let version = match assemble(command, upload, &chosen) {
+            Ok(version) => version,
+            Err(refused) => return Ok(refused),
+        };
+        // The parts are counted already.
+        if !self.object_fits_quota(&command.bucket, 0, state.replaced()) {
+            return Ok(Outcome::QuotaExceeded);
+        }
+        let parts = self.parts(name, command.upload_id)?;
+        // Both lists ascend by number.
+        let mut kept = chosen.iter().map(|part| part.number).peekable();
+        let unused = |part: &PartRecord| kept.next_if_eq(&part.number).is_none();
+        self.end_upload(name, command.upload_id, &parts, unused, changes);
+        let version = self.add_version(name, &bucket, state, version, changes)?;
+        Ok(Outcome::Written { version })
+    }
+
+    /// Handles a Complete whose upload no longer exists. If an identical request created a version that still exists,
+    /// returns the same outcome again, because the client may have missed the first response.
+    fn repeated_complete(&self, name: Name<'_>, command: &CompleteUpload) -> Result<Outcome> {
+        let Some(row) = read::completed_row(&self.rows, name, command.upload_id)? else {
+            return Ok(Outcome::NoSuchUpload);
+        };
+        // A short list must not make apply load a long one.
+        let past_the_list = name.version_part(
+            row.version_id,
+            u16::try_from(command.parts.len()).unwrap_or(u16::MAX),
+        );
+        if row.has_blob_list && self.rows.get(&past_the_list)?.is_some() {
+            return Ok(Outcome::NoSuchUpload);
+        }
+        let version = read::with_blobs(&self.rows, name, row)?;
+        Ok(command.repeated(version))
+    }
+
+    /// Returns the stored parts that the client listed, or a refusal at the first that is wrong.
+    fn listed_parts(
+        &self,
+        name: Name<'_>,
+        command: &CompleteUpload,
+    ) -> Result<Result<Vec<PartRecord>, Refused>> {
+        let listed = &command.parts;
+        if listed.is_empty() {
+            return Ok(Err(Outcome::InvalidPart { number: 0 }));
+        }
+        if !listed.is_sorted_by(|a, b| a.number < b.number) {
+            return Ok(Err(Outcome::InvalidPartOrder));
+        }
+        let mut chosen = Vec::new();
+        for (index, part) in listed.iter().enumerate() {
+            let number = part.number;
+            let found = match u16::try_from(number) {
+                Ok(number) => self.record::<PartRecord>(&name.part(command.upload_id, number))?,
+                Err(_) => None,
+            };
+            let Some(found) = found else {
+                return Ok(Err(Outcome::InvalidPart { number }));
+            };
+            let same_checksum = part.checksum.is_empty() || part.checksum == found.checksum;
+            let same_md5 = part.md5 == found.md5;
+            if !same_md5 || !same_checksum {
+                return Ok(Err(Outcome::InvalidPart { number }));
+            }
+            if found.size < MIN_PART_BYTES && index + 1 < listed.len() {
+                return Ok(Err(Outcome::EntityTooSmall {
+                    number,
+                    size: found.size,
+                }));
+            }
+            chosen.push(found);
+        }
+        Ok(Ok(chosen))
+    }
+
+    /// An upload's parts, by ascending number.
+    fn parts(&self, name: Name<'_>, upload_id: Bytes16) -> Result<Vec<PartRecord>> {
+        let start = name.part(upload_id, 0);
+        let end = key::prefix_end(&name.upload(upload_id));
+        let mut parts = Vec::new();
+        self.rows.scan(&start, &end, &mut |_, value| {
+            parts.push(PartRecord::from_row(value)?);
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(parts)
+    }
+
+    /// Deletes an upload's rows, and releases the blobs of its unused parts.
+    fn end_upload(
+        &mut self,
+        name: Name<'_>,
+        upload_id: Bytes16,
+        parts: &[PartRecord],
+        mut unused: impl FnMut(&PartRecord) -> bool,
+        changes: &mut Vec<Change>,
+    ) {
+        self.rows.delete(name.upload(upload_id));
+        for part in parts {
+            let number =
+                u16::try_from(part.number).expect("apply stores part numbers up to 10,000 only");
+            self.rows.delete(name.part(upload_id, number));
+            self.count_part(name.bucket(), part.size, u64::wrapping_sub);
+            if unused(part) {
+                self.release(&part.blob, changes);
+            } else {
+                // The new version indexes it again, with its own row.
+                self.unindex_blob(&part.blob);
+            }
+        }
+        changes.push(Change::Upload {
+            upload_id,
+            open: false,
+        });
+    }
+}
+
+impl CompleteUpload {
+    /// Returns the outcome of this command if its upload has already become `version`, which must have its blobs. Such a
+    /// command changes nothing, so a caller that has read the version need not propose it.
+    pub fn repeated(&self, version: VersionRecord) -> Outcome {
+        if !matches_version(self, &version) {
+            return Outcome::NoSuchUpload;
+        }
+        engine::reach!("complete-repeated");
+        Outcome::Written {
+            version: version.into(),
+        }
+    }
+}
+
+/// Whether a Complete of the version's upload describes exactly this version.
+fn matches_version(command: &CompleteUpload, version: &VersionRecord) -> bool {
+    let same = |(part, blob): (&CompletedPart, &BlobRecord)| {
+        part.number == blob.part_number
+            && Some(part.md5) == blob.md5
+            && (part.checksum.is_empty() || part.checksum == blob.checksum)
+    };
+    command.parts.len() == version.blobs.len()
+        && command.parts.iter().zip(&version.blobs).all(same)
+        && command
+            .expected_size
+            .is_none_or(|size| size == version.size)
+        && (command.expected_checksum.is_none() || command.expected_checksum == version.checksum)
+}
+
+/// Assembles the version from the chosen parts.
+fn assemble(
+    command: &CompleteUpload,
+    upload: UploadRecord,
+    chosen: &[PartRecord],
+) -> Result<VersionRecord, Refused> {
+    let size = chosen
+        .iter()
+        .try_fold(0u64, |sum, part| sum.checked_add(part.size));
+    let size = size
+        .filter(|&size| size <= MAX_OBJECT_BYTES)
+        .ok_or(Outcome::EntityTooLarge)?;
+    if command
+        .expected_size
+        .is_some_and(|expected| expected != size)
+    {
+        return Err(Outcome::SizeMismatch);
+    }
+    let checksum = checksum_of(upload.checksum, chosen)?;
+    if command.expected_checksum.is_some() && command.expected_checksum != checksum {
+        return Err(Outcome::BadChecksum);
+    }
+    let mut md5 = Md5::new();
+    for part in chosen {
+        md5.update(part.md5.to_bytes());
+    }
+    let md5: [u8; 16] = md5.finalize().into();
+    Ok(VersionRecord {
+        version_id: command.version_id,
+        kind: VersionKind::Object.into(),
+        upload_id: Some(command.upload_id),
+        size,
+        md5: md5.into(),
+        part_count: u32::try_from(chosen.len()).expect("part numbers are 10,000 at most"),
+        headers: upload.headers,
+        checksum,
+        blobs: chosen.iter().map(blob_of).collect(),
+        storage_class: upload.storage_class,
+        lock: upload.lock,
+        tags: upload.tags,
+        grants: upload.grants,
+        ..VersionRecord::default()
+    })
+}
+
+/// Combines the checksums of the chosen parts. An upload that requested no checksum gets the default algorithm if every
+/// part has such a checksum; parts stored by earlier releases may not.
+fn checksum_of(
+    requested: Option<ChecksumSpec>,
+    chosen: &[PartRecord],
+) -> Result<Option<Checksum>, Refused> {
+    let spec = requested.unwrap_or(ChecksumSpec::DEFAULT);
+    let len = spec.algorithm().map_or(0, ChecksumAlgorithm::value_len);
+    let lacking = chosen.iter().find(|part| part.checksum.len() != len);
+    match (lacking, requested) {
+        (Some(_), None) => return Ok(None),
+        (Some(part), Some(_)) => {
+            return Err(Outcome::InvalidPart {
+                number: part.number,
+            });
+        }
+        (None, _) => {}
+    }
+    let parts: Vec<_> = chosen
+        .iter()
+        .map(|part| (part.checksum.as_slice(), part.size))
+        .collect();
+    checksum::combine(spec, &parts)
+        .map(Some)
+        .ok_or(Outcome::BadChecksum)
+}
+
+/// Returns a part's blob record in the form that a version stores.
+fn blob_of(part: &PartRecord) -> BlobRecord {
+    BlobRecord {
+        part_number: part.number,
+        md5: Some(part.md5),
+        checksum: part.checksum.clone(),
+        ..part.blob.clone()
+    }
+}

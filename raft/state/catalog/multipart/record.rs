@@ -1,0 +1,108 @@
+//! The records of a multipart upload in progress and of its parts (`u/` rows).
+
+use std::collections::BTreeMap;
+
+use crate::state::record::{
+    BlobRecord, Bytes16, ChecksumSpec, ObjectHeaders, ObjectLock, Record, Tags,
+};
+
+/// A multipart upload in progress.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct UploadRecord {
+    /// The upload's id (UUIDv7).
+    #[prost(message, required, tag = "1")]
+    pub upload_id: Bytes16,
+    /// The bucket, as in the row's key.
+    #[prost(string, tag = "2")]
+    pub bucket: String,
+    /// The object's key, as in the row's key.
+    #[prost(string, tag = "3")]
+    pub key: String,
+    /// When it was started, milliseconds since 1970.
+    #[prost(uint64, tag = "4")]
+    pub created_ms: u64,
+    /// The headers that the object will have.
+    #[prost(message, optional, tag = "5")]
+    pub headers: Option<ObjectHeaders>,
+    /// The checksum that the client requested, which every part must then have. If `None`, the object gets
+    /// [`ChecksumSpec::DEFAULT`], provided that every part has such a checksum.
+    #[prost(message, optional, tag = "6")]
+    pub checksum: Option<ChecksumSpec>,
+    /// The storage class, if it is not STANDARD.
+    #[prost(string, optional, tag = "7")]
+    pub storage_class: Option<String>,
+    // Tag 8 is reserved: it was the owner's id, always empty.
+    /// The retention and legal hold that the object will have.
+    #[prost(message, optional, tag = "9")]
+    pub lock: Option<ObjectLock>,
+    /// The tags that the object will have.
+    #[prost(message, optional, tag = "10")]
+    pub tags: Option<Tags>,
+    /// The fingerprint of the client's key that encrypts the parts, if there is one.
+    #[prost(fixed64, optional, tag = "11")]
+    pub customer_key: Option<u64>,
+    /// The [base version](crate::state::command::Precondition::base_version) of a conditional Complete.
+    #[prost(message, optional, tag = "12")]
+    pub base_version: Option<Bytes16>,
+    /// The grants of the ACL that the object will have.
+    #[prost(uint32, tag = "13")]
+    pub grants: u32,
+    /// It was created with a condition that `base_version` met, so it may replace no other version.
+    #[prost(bool, tag = "14")]
+    pub is_conditional: bool,
+    /// The headers of its first request that policies can test. `None` if it was created before generation 8.
+    #[prost(message, optional, tag = "15")]
+    pub policy_headers: Option<PolicyHeaders>,
+}
+
+/// The headers that describe a new object and are condition keys, such as `x-amz-acl`.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct PolicyHeaders {
+    /// The values, by the header's name in lower case.
+    #[prost(btree_map = "string, string", tag = "1")]
+    pub values: BTreeMap<String, String>,
+}
+
+impl Record for UploadRecord {
+    const NAME: &'static str = "upload record";
+
+    fn check(&self) -> Result<(), &'static str> {
+        self.lock.as_ref().map_or(Ok(()), ObjectLock::check)?;
+        self.checksum.map_or(Ok(()), ChecksumSpec::check)
+    }
+}
+
+/// One part of an upload in progress.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct PartRecord {
+    /// Its number, 1–10,000.
+    #[prost(uint32, tag = "1")]
+    pub number: u32,
+    /// Its blob.
+    #[prost(message, required, tag = "2")]
+    pub blob: BlobRecord,
+    /// Its size, bytes.
+    #[prost(uint64, tag = "3")]
+    pub size: u64,
+    /// Its MD5, which is its ETag.
+    #[prost(message, required, tag = "4")]
+    pub md5: Bytes16,
+    /// When it was written, milliseconds since 1970.
+    #[prost(uint64, tag = "5")]
+    pub modified_ms: u64,
+    /// Its checksum by the upload's algorithm. If the upload requested none, it uses the default algorithm and may be
+    /// empty.
+    #[prost(bytes = "vec", tag = "6")]
+    pub checksum: Vec<u8>,
+}
+
+impl Record for PartRecord {
+    const NAME: &'static str = "part record";
+
+    fn check(&self) -> Result<(), &'static str> {
+        if self.blob.size != self.size {
+            return Err("the part's size differs from its blob's size");
+        }
+        self.blob.check()
+    }
+}

@@ -1,0 +1,232 @@
+//! Applies the commands that write, delete and modify object versions.
+
+use crate::state::apply::{Change, Session};
+use crate::state::catalog::object::precondition::refusal;
+use crate::state::catalog::version::apply::target_of;
+use crate::state::command::{
+    ChangeRetention, ChangeVersion, DeleteVersion, Outcome, Precondition, PutVersion, Selector,
+    VersionChange,
+};
+use crate::state::key::{MAX_PART_NUMBER, Name};
+use crate::state::kv::Reader;
+use crate::state::read;
+use crate::state::record::{BucketRecord, Bytes16, Record, VersionKind, VersionRecord, Versioning};
+use crate::{Error, Result};
+
+impl<R: Reader> Session<'_, R> {
+    pub(crate) fn put_version(
+        &mut self,
+        command: PutVersion,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let PutVersion {
+            bucket,
+            key,
+            mut version,
+            precondition,
+        } = command;
+        let Ok(name) = Name::new(&bucket, &key) else {
+            return Ok(self.refuse(Outcome::InvalidKey, &version.blobs, changes));
+        };
+        if version.check().is_err()
+            || version.has_blob_list
+            || version.blobs.len() > MAX_PART_NUMBER as usize
+            || version.kind() != VersionKind::Object
+        {
+            return Ok(self.refuse(Outcome::InvalidRecord, &version.blobs, changes));
+        }
+        let Some(record) = self.bucket(&bucket)? else {
+            return Ok(self.refuse(Outcome::NoSuchBucket, &version.blobs, changes));
+        };
+        let (state, refused) = self.state_for_write(name, &record, precondition.as_ref())?;
+        if let Some(outcome) = refused {
+            engine::reach!("condition-failed-at-commit");
+            return Ok(self.refuse(outcome, &version.blobs, changes));
+        }
+        if precondition.is_some_and(|precondition| precondition.keeps_version_id)
+            && !(record.versioning() == Versioning::Enabled && state.precedes(version.version_id))
+        {
+            return Ok(self.refuse(Outcome::Superseded, &version.blobs, changes));
+        }
+        if version.lock.is_some() && record.object_lock.is_none() {
+            return Ok(self.refuse(Outcome::NoObjectLock, &version.blobs, changes));
+        }
+        if version.grants != 0 && !record.has_acls() {
+            return Ok(self.refuse(Outcome::AclsDisabled, &version.blobs, changes));
+        }
+        if !self.object_fits_quota(&bucket, version.size, state.replaced()) {
+            return Ok(self.refuse(Outcome::QuotaExceeded, &version.blobs, changes));
+        }
+        if !self.are_encrypted(&version.blobs)? {
+            return Ok(self.refuse(Outcome::NotEncrypted, &version.blobs, changes));
+        }
+        if !self.accept_blobs(&mut version.blobs) {
+            return Ok(self.refuse(Outcome::LayoutChanged, &version.blobs, changes));
+        }
+        let version = self.add_version(name, &record, state, version, changes)?;
+        Ok(Outcome::Written { version })
+    }
+
+    /// Executes a simple or permanent delete (AWS, "Deleting object versions from a versioning-enabled bucket").
+    pub(crate) fn delete_version(
+        &mut self,
+        command: &DeleteVersion,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let Some(selector) = &command.selector else {
+            return Err(Error::later_version());
+        };
+        let Ok(name) = Name::new(&command.bucket, &command.key) else {
+            return Ok(Outcome::InvalidKey);
+        };
+        let Some(record) = self.bucket(&command.bucket)? else {
+            return Ok(Outcome::NoSuchBucket);
+        };
+        let versioning = record.versioning();
+        // An import adds a delete marker, and never deletes.
+        if Precondition::import_of(command.precondition.as_ref()).is_some()
+            && (versioning == Versioning::Unversioned || !matches!(selector, Selector::Current(_)))
+        {
+            return Ok(Outcome::PreconditionFailed);
+        }
+        let version = match selector {
+            Selector::Current(_) | Selector::Null(_) if versioning == Versioning::Unversioned => {
+                return self.delete_unversioned(name, command, changes);
+            }
+            Selector::Current(_) => return self.add_delete_marker(name, &record, command, changes),
+            Selector::Null(_) | Selector::Id(_) => read::version_row(&self.rows, name, selector)?,
+        };
+        let target = version.as_ref().and_then(target_of);
+        if let Some(outcome) = refusal(command.precondition.as_ref(), target) {
+            return Ok(outcome);
+        }
+        let Some(version) = version else {
+            return Ok(nothing_deleted());
+        };
+        if self.is_protected(&version, command.bypasses_governance) {
+            return Ok(Outcome::ObjectLocked);
+        }
+        self.remove_version(name, &version, changes)?;
+        Ok(deleted(&version, true))
+    }
+
+    /// Deletes the only version of a key whose bucket never kept versions.
+    fn delete_unversioned(
+        &mut self,
+        name: Name<'_>,
+        command: &DeleteVersion,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let version = read::newest_row(&self.rows, name)?;
+        if let Some(outcome) = refusal(
+            command.precondition.as_ref(),
+            version.as_ref().and_then(target_of),
+        ) {
+            return Ok(outcome);
+        }
+        let Some(version) = version else {
+            return Ok(nothing_deleted());
+        };
+        self.remove_unversioned(name, &version, changes)?;
+        Ok(deleted(&version, true))
+    }
+
+    /// Adds a delete marker.
+    fn add_delete_marker(
+        &mut self,
+        name: Name<'_>,
+        bucket: &BucketRecord,
+        command: &DeleteVersion,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let (state, refused) = self.state_for_write(name, bucket, command.precondition.as_ref())?;
+        if let Some(outcome) = refused {
+            return Ok(outcome);
+        }
+        let existed = state.target().is_some();
+        let marker = delete_marker(command.marker_version_id);
+        let marker = self.add_version(name, bucket, state, marker, changes)?;
+        Ok(deleted(&marker, existed))
+    }
+
+    /// Changes the lock, the ACL or the tags of a version.
+    pub(crate) fn change_version(
+        &mut self,
+        command: ChangeVersion,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let ChangeVersion {
+            bucket,
+            key,
+            selector: Some(selector),
+            change: Some(change),
+            expected,
+        } = command
+        else {
+            return Err(Error::later_version());
+        };
+        let Ok(name) = Name::new(&bucket, &key) else {
+            return Ok(Outcome::InvalidKey);
+        };
+        let Some(bucket) = self.bucket(&bucket)? else {
+            return Ok(Outcome::NoSuchBucket);
+        };
+        let version = read::version_row(&self.rows, name, &selector)?;
+        let Some(mut version) = version.filter(|version| !version.is_delete_marker()) else {
+            return Ok(Outcome::NoSuchKey);
+        };
+        if expected.is_some_and(|id| id != version.version_id) {
+            return Ok(Outcome::Superseded);
+        }
+        match change {
+            VersionChange::Grants(1..) if !bucket.has_acls() => return Ok(Outcome::AclsDisabled),
+            VersionChange::Grants(grants) => version.grants = grants,
+            VersionChange::Tags(tags) => {
+                version.tags = Some(tags).filter(|tags| !tags.all.is_empty())
+            }
+            _ if bucket.object_lock.is_none() => return Ok(Outcome::NoObjectLock),
+            VersionChange::Retention(ChangeRetention {
+                retention,
+                bypasses_governance,
+            }) => {
+                if !self.may_change_retention(&version, retention, bypasses_governance) {
+                    return Ok(Outcome::ObjectLocked);
+                }
+                version.lock.get_or_insert_default().retention = retention;
+            }
+            VersionChange::LegalHold(on) => {
+                version.lock.get_or_insert_default().legal_hold = Some(on)
+            }
+        }
+        if version.check().is_err() {
+            return Ok(Outcome::InvalidRecord);
+        }
+        self.rewrite(name, version, changes)
+    }
+}
+
+pub(crate) fn delete_marker(version_id: Bytes16) -> VersionRecord {
+    VersionRecord {
+        version_id,
+        kind: VersionKind::DeleteMarker.into(),
+        ..VersionRecord::default()
+    }
+}
+
+fn deleted(version: &VersionRecord, existed: bool) -> Outcome {
+    Outcome::Deleted {
+        version_id: Some(version.version_id),
+        null_version: version.null_version,
+        delete_marker: version.is_delete_marker(),
+        existed,
+    }
+}
+
+fn nothing_deleted() -> Outcome {
+    Outcome::Deleted {
+        version_id: None,
+        null_version: false,
+        delete_marker: false,
+        existed: false,
+    }
+}

@@ -1,0 +1,147 @@
+//! The commands that write, delete and modify object versions.
+
+use super::import::Import;
+use crate::state::record::{Bytes16, Retention, Tags, VersionRecord};
+
+/// The conditions that a version must meet for a command to be executed. ETags have no quotes.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct Precondition {
+    /// `If-Match: *`: there is an object.
+    #[prost(bool, tag = "1")]
+    pub if_match_any: bool,
+    /// `If-Match`: its ETag is one of these.
+    #[prost(string, repeated, tag = "2")]
+    pub if_match: Vec<String>,
+    /// `If-None-Match: *`: there is no object.
+    #[prost(bool, tag = "3")]
+    pub if_none_match_any: bool,
+    /// `If-None-Match`: its ETag is none of these.
+    #[prost(string, repeated, tag = "4")]
+    pub if_none_match: Vec<String>,
+    /// The version id of the key's object when the request or its upload began; all zeros if there was no object. If
+    /// set, the key's current object must be unchanged.
+    #[prost(message, optional, tag = "5")]
+    pub base_version: Option<Bytes16>,
+    /// The client already knows the id of the new version, so a [`PutVersion`] must not be given a different id.
+    #[prost(bool, tag = "6")]
+    pub keeps_version_id: bool,
+    /// Set if the new version is a copy from another server.
+    #[prost(message, optional, boxed, tag = "7")]
+    pub import: Option<Box<Import>>,
+}
+
+impl Precondition {
+    /// Returns the import that a command's precondition describes.
+    pub fn import_of(precondition: Option<&Precondition>) -> Option<&Import> {
+        precondition?.import.as_deref()
+    }
+
+    /// Returns the [`Precondition::base_version`] of a key with this current object.
+    pub fn base_version_of(object: Option<&VersionRecord>) -> Bytes16 {
+        object.map(|object| object.version_id).unwrap_or_default()
+    }
+}
+
+/// Adds a version.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct PutVersion {
+    /// The bucket.
+    #[prost(string, tag = "1")]
+    pub bucket: String,
+    /// The key.
+    #[prost(string, tag = "2")]
+    pub key: String,
+    /// The version. Apply decides whether it is the null version.
+    #[prost(message, required, tag = "3")]
+    pub version: VersionRecord,
+    /// Applies to the current version.
+    #[prost(message, optional, tag = "4")]
+    pub precondition: Option<Precondition>,
+}
+
+/// Selects a version of a key.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Oneof)]
+pub enum Selector {
+    /// No version id was given (the value is ignored).
+    #[prost(bool, tag = "3")]
+    Current(bool),
+    /// `versionId=null` (the value is ignored).
+    #[prost(bool, tag = "4")]
+    Null(bool),
+    /// A version id.
+    #[prost(message, tag = "5")]
+    Id(Bytes16),
+}
+
+/// Deletes a version, or hides the key behind a delete marker.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct DeleteVersion {
+    /// The bucket.
+    #[prost(string, tag = "1")]
+    pub bucket: String,
+    /// The key.
+    #[prost(string, tag = "2")]
+    pub key: String,
+    /// Which version.
+    #[prost(oneof = "Selector", tags = "3, 4, 5")]
+    pub selector: Option<Selector>,
+    /// The id of the delete marker, if the bucket's versioning state calls for one.
+    #[prost(message, required, tag = "6")]
+    pub marker_version_id: Bytes16,
+    /// Applies to the current object, or to the version that the selector names (AWS does not have the latter; the
+    /// protocol refuses it).
+    #[prost(message, optional, tag = "7")]
+    pub precondition: Option<Precondition>,
+    // Tag 8 is reserved: it was the owner's id, always empty.
+    /// The sender requested, and is permitted, to bypass a retention in governance mode.
+    #[prost(bool, tag = "9")]
+    pub bypasses_governance: bool,
+}
+
+/// Changes a version in place.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct ChangeVersion {
+    /// The bucket.
+    #[prost(string, tag = "1")]
+    pub bucket: String,
+    /// The key.
+    #[prost(string, tag = "2")]
+    pub key: String,
+    /// Which version.
+    #[prost(oneof = "Selector", tags = "3, 4, 5")]
+    pub selector: Option<Selector>,
+    /// The change.
+    #[prost(oneof = "VersionChange", tags = "6, 7, 8, 9")]
+    pub change: Option<VersionChange>,
+    /// The id that the selected version must have, because the permission depended on its state.
+    #[prost(message, optional, tag = "10")]
+    pub expected: Option<Bytes16>,
+}
+
+/// A change of a version.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Oneof)]
+pub enum VersionChange {
+    /// Its retention.
+    #[prost(message, tag = "6")]
+    Retention(ChangeRetention),
+    /// Whether there is a legal hold.
+    #[prost(bool, tag = "7")]
+    LegalHold(bool),
+    /// Its tags.
+    #[prost(message, tag = "8")]
+    Tags(Tags),
+    /// The grants of its ACL.
+    #[prost(uint32, tag = "9")]
+    Grants(u32),
+}
+
+/// Replaces a version's retention.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+pub struct ChangeRetention {
+    /// The new retention; `None` to remove it.
+    #[prost(message, optional, tag = "1")]
+    pub retention: Option<Retention>,
+    /// The sender requested, and is permitted, to bypass a retention in governance mode.
+    #[prost(bool, tag = "2")]
+    pub bypasses_governance: bool,
+}

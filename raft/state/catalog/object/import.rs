@@ -1,0 +1,18 @@
+//! The part of a write's precondition that makes it an import. Field numbers are frozen.
+
+use crate::state::command::Selector;
+
+/// Describes a version that is copied from another server. The bucket's default retention does not apply to it.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct Import {
+    /// Its Last-Modified time, milliseconds since 1970.
+    #[prost(uint64, tag = "1")]
+    pub modified_ms: u64,
+    /// Whether it is the key's null version, whatever the bucket's versioning state is now.
+    #[prost(bool, tag = "2")]
+    pub is_null: bool,
+    /// The version that must be the key's newest, so that a repeated request adds no second copy; `None` if the key must have
+    /// no version.
+    #[prost(oneof = "Selector", tags = "3, 4, 5")]
+    pub follows: Option<Selector>,
+}

@@ -1,0 +1,451 @@
+//! Maintains a key's version list, which is doubly linked from newest to oldest: reads, adds and removes versions.
+
+use std::sync::Arc;
+
+use crate::Result;
+use crate::state::apply::{Change, Session};
+use crate::state::catalog::object::precondition::{Target, refusal};
+use crate::state::command::{Import, Outcome, Precondition, Selector};
+use crate::state::key::Name;
+use crate::state::kv::Reader;
+use crate::state::read;
+use crate::state::record::{
+    BucketRecord, Bytes16, NullRecord, Record, Usage, VersionRecord, Versioning,
+};
+
+/// The part of a key's version list that a command needs. Separate blob lists (`w/` rows) are not loaded.
+pub(crate) struct KeyState {
+    newest: Option<VersionRecord>,
+    /// The null version, if it is not the newest and a write would replace it.
+    older_null: Option<VersionRecord>,
+    /// The versioning state under which the command writes. An import chooses its own.
+    versioning: Versioning,
+    /// The Last-Modified time of an imported version.
+    imported_ms: Option<u64>,
+}
+
+impl KeyState {
+    /// Whether all versions of the key have lower ids.
+    pub(crate) fn precedes(&self, id: Bytes16) -> bool {
+        self.newest
+            .as_ref()
+            .is_none_or(|newest| newest.version_id < id)
+    }
+
+    /// The version that a write would replace.
+    pub(crate) fn replaced(&self) -> Option<&VersionRecord> {
+        let newest = self
+            .newest
+            .as_ref()
+            .filter(|newest| newest.null_version && self.versioning != Versioning::Enabled);
+        newest.or(self.older_null.as_ref())
+    }
+
+    /// The current object.
+    pub(crate) fn target(&self) -> Target<'_> {
+        self.newest.as_ref().and_then(target_of)
+    }
+}
+
+/// Returns the version unless it is a delete marker.
+pub(crate) fn target_of(version: &VersionRecord) -> Target<'_> {
+    let is_object = !version.is_delete_marker();
+    is_object.then_some(version)
+}
+
+impl<R: Reader> Session<'_, R> {
+    /// Reads the state of a key: one row, unless the bucket's versioning is suspended.
+    pub(crate) fn key_state(&self, name: Name<'_>, versioning: Versioning) -> Result<KeyState> {
+        let newest = read::newest_row(&self.rows, name)?;
+        let covered = newest.as_ref().is_some_and(|newest| !newest.null_version);
+        let older_null = match versioning {
+            Versioning::Suspended if covered => read::older_null_row(&self.rows, name)?,
+            _ => None,
+        };
+        Ok(KeyState {
+            newest,
+            older_null,
+            versioning,
+            imported_ms: None,
+        })
+    }
+
+    /// Reads the state of a key for a client's new version. Also returns the refusal if the precondition does not hold.
+    pub(crate) fn state_for_write(
+        &self,
+        name: Name<'_>,
+        bucket: &BucketRecord,
+        precondition: Option<&Precondition>,
+    ) -> Result<(KeyState, Option<Outcome>)> {
+        let Some(Import {
+            modified_ms,
+            is_null,
+            follows,
+        }) = Precondition::import_of(precondition)
+        else {
+            let state = self.key_state(name, bucket.versioning())?;
+            let refused = refusal(precondition, state.target());
+            return Ok((state, refused));
+        };
+        let versioning = match (bucket.versioning(), is_null) {
+            (Versioning::Unversioned, _) => Versioning::Unversioned,
+            (_, true) => Versioning::Suspended,
+            (_, false) => Versioning::Enabled,
+        };
+        let state = KeyState {
+            imported_ms: Some(*modified_ms),
+            ..self.key_state(name, versioning)?
+        };
+        let newest = state
+            .newest
+            .as_ref()
+            .map(|newest| match newest.null_version {
+                true => Selector::Null(true),
+                false => Selector::Id(newest.version_id),
+            });
+        let refused = if newest != *follows || versioning == Versioning::Unversioned && !is_null {
+            Some(Outcome::PreconditionFailed)
+        } else if state
+            .replaced()
+            .is_some_and(|replaced| self.is_protected(replaced, false))
+        {
+            // No other write replaces a version in a bucket with Object Lock.
+            Some(Outcome::ObjectLocked)
+        } else {
+            refusal(precondition, state.target())
+        };
+        Ok((state, refused))
+    }
+
+    /// Adds the newest version of a key, replacing the null version if the bucket's versioning state says so.
+    pub(crate) fn add_version(
+        &mut self,
+        name: Name<'_>,
+        bucket: &BucketRecord,
+        mut state: KeyState,
+        mut version: VersionRecord,
+        changes: &mut Vec<Change>,
+    ) -> Result<Arc<VersionRecord>> {
+        let versioning = state.versioning;
+        if !version.is_delete_marker() && state.imported_ms.is_none() {
+            version.lock = self.lock_of_new(bucket, version.lock);
+        }
+        version.modified_ms = state
+            .imported_ms
+            .unwrap_or_else(|| modified_ms(self.now_ms, state.newest.as_ref()));
+        version.null_version = versioning != Versioning::Enabled;
+        if let Some(null) = &state.older_null {
+            self.drop_older(name, null, changes)?;
+            // The newest version's link may have changed.
+            state.newest = read::newest_row(&self.rows, name)?;
+        }
+        self.clear_delete_fence(bucket, changes)?;
+        version.older = (versioning != Versioning::Unversioned).then(Bytes16::default);
+        version.newer = None;
+        if let Some(newest) = &state.newest {
+            if versioning != Versioning::Unversioned && version.version_id <= newest.version_id {
+                version.version_id = id_after(newest.version_id, version.version_id);
+            }
+            if newest.null_version && version.null_version {
+                self.release_blobs(name, newest, changes)?;
+                version.older = newest.older;
+                self.link_older(name, newest, version.version_id)?;
+            } else {
+                version.older = Some(newest.version_id);
+                let covered = VersionRecord {
+                    newer: Some(version.version_id),
+                    ..newest.clone()
+                };
+                self.rows
+                    .put(name.version(newest.version_id), covered.to_row());
+                if newest.null_version {
+                    self.rows.put(
+                        name.null(),
+                        NullRecord {
+                            version_id: newest.version_id,
+                        }
+                        .to_row(),
+                    );
+                }
+            }
+        }
+        let version = Arc::new(self.put_newest(name, version));
+        announce(name, Some(version.clone()), changes);
+        Ok(version)
+    }
+
+    /// Overwrites the row of an existing version. The outcome has that row, without a separate blob list.
+    pub(crate) fn rewrite(
+        &mut self,
+        name: Name<'_>,
+        version: VersionRecord,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let newest = read::newest_row(&self.rows, name)?;
+        let is_newest = newest.is_some_and(|newest| newest.version_id == version.version_id);
+        let row = if is_newest {
+            name.newest()
+        } else {
+            name.version(version.version_id)
+        };
+        self.rows.put(row, version.to_row());
+        let version = Arc::new(version);
+        if is_newest {
+            announce(name, Some(version.clone()), changes);
+        }
+        Ok(Outcome::Written { version })
+    }
+
+    /// Writes and indexes the rows of a new newest version: its own, and one per blob if it has several.
+    fn put_newest(&mut self, name: Name<'_>, mut version: VersionRecord) -> VersionRecord {
+        self.count_object(name, &version, u64::wrapping_add);
+        version.has_blob_list = version.blobs.len() > 1;
+        if !version.has_blob_list {
+            self.rows.put(name.newest(), version.to_row());
+            version
+                .blobs
+                .iter()
+                .for_each(|blob| self.index_blob(name.version(version.version_id), blob));
+            return version;
+        }
+        let blobs = std::mem::take(&mut version.blobs);
+        self.rows.put(name.newest(), version.to_row());
+        for (position, blob) in (0..).zip(&blobs) {
+            let row = name.version_part(version.version_id, position);
+            self.index_blob(row.clone(), blob);
+            self.rows.put(row, blob.to_row());
+        }
+        VersionRecord {
+            blobs,
+            has_blob_list: false,
+            ..version
+        }
+    }
+
+    /// Adds a version to the totals and to its bucket's usage, or subtracts it.
+    fn count_object(
+        &mut self,
+        name: Name<'_>,
+        version: &VersionRecord,
+        change: fn(u64, u64) -> u64,
+    ) {
+        let objects = u64::from(!version.is_delete_marker());
+        self.count_usage(
+            name.bucket(),
+            Usage {
+                objects,
+                object_bytes: version.size,
+                part_bytes: 0,
+            },
+            change,
+        );
+        let totals = self.totals();
+        totals.objects = change(totals.objects, objects);
+        totals.object_bytes = change(totals.object_bytes, version.size);
+    }
+
+    /// Removes the only version of a key whose bucket never kept versions.
+    pub(crate) fn remove_unversioned(
+        &mut self,
+        name: Name<'_>,
+        version: &VersionRecord,
+        changes: &mut Vec<Change>,
+    ) -> Result<()> {
+        self.release_blobs(name, version, changes)?;
+        self.rows.delete(name.newest());
+        announce(name, None, changes);
+        Ok(())
+    }
+
+    /// Removes one version from the list. `version` must be the record as stored in its row.
+    pub(crate) fn remove_version(
+        &mut self,
+        name: Name<'_>,
+        version: &VersionRecord,
+        changes: &mut Vec<Change>,
+    ) -> Result<()> {
+        let mut newest = read::newest_row(&self.rows, name)?;
+        if newest
+            .as_ref()
+            .is_some_and(|newest| newest.version_id == version.version_id)
+        {
+            self.release_blobs(name, version, changes)?;
+            newest = self.promote_older(name, version)?;
+        } else {
+            self.drop_older(name, version, changes)?;
+            newest = read::newest_row(&self.rows, name)?;
+        }
+        announce(name, newest.map(Arc::new), changes);
+        Ok(())
+    }
+
+    /// Makes the next older version, if any, the key's newest version.
+    fn promote_older(
+        &mut self,
+        name: Name<'_>,
+        removed: &VersionRecord,
+    ) -> Result<Option<VersionRecord>> {
+        let newest = name.newest();
+        let next = read::next_older_row(&self.rows, name, removed)?.map(|next| VersionRecord {
+            newer: None,
+            ..next
+        });
+        match &next {
+            Some(next) => {
+                self.rows.delete(name.version(next.version_id));
+                if next.null_version {
+                    self.rows.delete(name.null());
+                }
+                self.rows.put(newest, next.to_row());
+            }
+            None => self.rows.delete(newest),
+        }
+        Ok(next)
+    }
+
+    /// Deletes the row of an older version, releases its blobs, and links its neighbours to each other.
+    fn drop_older(
+        &mut self,
+        name: Name<'_>,
+        version: &VersionRecord,
+        changes: &mut Vec<Change>,
+    ) -> Result<()> {
+        self.release_blobs(name, version, changes)?;
+        self.rows.delete(name.version(version.version_id));
+        if version.null_version {
+            self.rows.delete(name.null());
+        }
+        let Some(newer_id) = version.newer else {
+            return Ok(());
+        };
+        // Where linked rows meet unlinked ones, this scans once.
+        let older = read::next_older_row(&self.rows, name, version)?;
+        let older_id = older
+            .as_ref()
+            .map(|older| older.version_id)
+            .unwrap_or_default();
+        if let Some(older) = older {
+            self.rows.put(
+                name.version(older_id),
+                VersionRecord {
+                    newer: Some(newer_id),
+                    ..older
+                }
+                .to_row(),
+            );
+        }
+        for row in [name.version(newer_id), name.newest()] {
+            if let Some(newer) = self.record::<VersionRecord>(&row)?
+                && newer.older == Some(version.version_id)
+            {
+                self.rows.put(
+                    row,
+                    VersionRecord {
+                        older: Some(older_id),
+                        ..newer
+                    }
+                    .to_row(),
+                );
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Links the next older version of `replaced` to the replacement.
+    fn link_older(
+        &mut self,
+        name: Name<'_>,
+        replaced: &VersionRecord,
+        replacement: Bytes16,
+    ) -> Result<()> {
+        let Some(row) = replaced.older.map(|id| name.version(id)) else {
+            return Ok(());
+        };
+        if let Some(older) = self.record::<VersionRecord>(&row)? {
+            self.rows.put(
+                row,
+                VersionRecord {
+                    newer: Some(replacement),
+                    ..older
+                }
+                .to_row(),
+            );
+        }
+        Ok(())
+    }
+
+    /// Releases a version's blobs. `version` must be the record as stored in its row.
+    fn release_blobs(
+        &mut self,
+        name: Name<'_>,
+        version: &VersionRecord,
+        changes: &mut Vec<Change>,
+    ) -> Result<()> {
+        self.count_object(name, version, u64::wrapping_sub);
+        let listed;
+        let blobs = if version.has_blob_list {
+            listed = read::with_blobs(&self.rows, name, version.clone())?.blobs;
+            (0..).zip(&listed).for_each(|(position, _)| {
+                self.rows
+                    .delete(name.version_part(version.version_id, position))
+            });
+            &listed
+        } else {
+            &version.blobs
+        };
+        blobs.iter().for_each(|blob| self.release(blob, changes));
+        Ok(())
+    }
+}
+
+/// Returns the Last-Modified time of a version that follows `newest`. Ordinary clock skew never makes it decrease,
+/// which would hide the change from If-Modified-Since. A larger lead came from a wrong clock, and is not inherited.
+fn modified_ms(now_ms: u64, newest: Option<&VersionRecord>) -> u64 {
+    const ORDINARY_SKEW_MS: u64 = 60_000;
+    let lead_ms = newest.map_or(0, |newest| newest.modified_ms.saturating_sub(now_ms));
+    engine::reach!(
+        "time-kept-from-going-back",
+        (1..=ORDINARY_SKEW_MS).contains(&lead_ms)
+    );
+    if lead_ms <= ORDINARY_SKEW_MS {
+        now_ms + lead_ms
+    } else {
+        now_ms
+    }
+}
+
+/// Returns an id greater than `newest`, to replace a proposed id from a node whose clock is behind. Keeps the random
+/// bits of the proposed id, because incrementing `newest` could reuse the id of a deleted version.
+fn id_after(newest: Bytes16, proposed: Bytes16) -> Bytes16 {
+    /// Number of bits below the 48-bit millisecond timestamp of a UUIDv7.
+    const RANDOM_BITS: u32 = 80;
+    let [latest, proposed] = [newest, proposed].map(|id| u128::from_be_bytes(id.to_bytes()));
+    let time = ((latest >> RANDOM_BITS) + 1) << RANDOM_BITS;
+    let later = time | proposed & ((1 << RANDOM_BITS) - 1);
+    newest.next().max(later.to_be_bytes().into())
+}
+
+/// Adds a key's new current object to the change feed. If its blob list is not loaded, the key is only invalidated: loading
+/// up to 10,000 rows would let a small command cost every node that much, again and again.
+pub(crate) fn announce(
+    name: Name<'_>,
+    newest: Option<Arc<VersionRecord>>,
+    changes: &mut Vec<Change>,
+) {
+    let current = newest.filter(|version| !version.is_delete_marker());
+    let bucket = name.bucket().to_owned();
+    let key = name.key().to_owned();
+    if current
+        .as_ref()
+        .is_some_and(|version| version.has_blob_list)
+    {
+        changes.push(Change::Blobs { bucket, key });
+    } else {
+        changes.push(Change::Key {
+            bucket,
+            key,
+            current,
+        });
+    }
+}

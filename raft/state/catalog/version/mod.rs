@@ -1,0 +1,4 @@
+//! The versions of a key.
+
+pub(crate) mod apply;
+pub(crate) mod record;

@@ -1,0 +1,142 @@
+//! The records of object versions: the version itself (`v/` row) and the pointer to a key's
+//! null version (`n/` row).
+
+use crate::state::record::{
+    BlobRecord, Bytes16, Checksum, ObjectHeaders, ObjectLock, Record, Tags,
+};
+
+/// Whether a version is an object or a delete marker. Numbers are frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
+#[repr(i32)]
+pub enum VersionKind {
+    /// Bytes and headers.
+    Object = 0,
+    /// The mark of a delete in a bucket that keeps versions: no bytes, no headers.
+    DeleteMarker = 1,
+}
+
+/// One version of a key.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct VersionRecord {
+    /// Its id (UUIDv7), as in the row's key. The null version has one too, which clients see only as a list marker.
+    #[prost(message, required, tag = "1")]
+    pub version_id: Bytes16,
+    /// Clients know it as `null`: it was written while the bucket did not keep versions. Apply decides this.
+    #[prost(bool, tag = "2")]
+    pub null_version: bool,
+    /// Read it with `kind()`.
+    #[prost(enumeration = "VersionKind", tag = "3")]
+    pub kind: i32,
+    /// When it became visible, milliseconds since 1970. Apply decides this.
+    #[prost(uint64, tag = "4")]
+    pub modified_ms: u64,
+    /// Bytes of the object: the sum of its blobs' sizes.
+    #[prost(uint64, tag = "5")]
+    pub size: u64,
+    /// The body's MD5; for a multipart object the MD5 of its parts' MD5s. With SSE-C, a keyed hash replaces each MD5.
+    #[prost(message, required, tag = "6")]
+    pub md5: Bytes16,
+    /// How many parts it was uploaded in; 0 for a PUT.
+    #[prost(uint32, tag = "7")]
+    pub part_count: u32,
+    /// The headers stored with it.
+    #[prost(message, optional, tag = "8")]
+    pub headers: Option<ObjectHeaders>,
+    /// Its additional checksum.
+    #[prost(message, optional, tag = "9")]
+    pub checksum: Option<Checksum>,
+    /// Its blobs, in order. Empty for an empty object that was stored without a blob, and if `has_blob_list` is set.
+    #[prost(message, repeated, tag = "10")]
+    pub blobs: Vec<BlobRecord>,
+    /// The storage class, if it is not STANDARD.
+    #[prost(string, optional, tag = "11")]
+    pub storage_class: Option<String>,
+    // Tag 12 is reserved: it was the owner's id, always empty.
+    // Tag 13 is reserved: it was the id that was proposed, if apply had to take a later one.
+    /// The upload that it was completed from, so that a repeated Complete is recognised. `None` for a PUT, and for
+    /// versions completed before this field existed.
+    #[prost(message, optional, tag = "14")]
+    pub upload_id: Option<Bytes16>,
+    /// Set in the stored row if the version has several blobs. Each is then in a `w/` row, so that listings do not
+    /// read them.
+    #[prost(bool, tag = "15")]
+    pub has_blob_list: bool,
+    /// Its retention and legal hold.
+    #[prost(message, optional, tag = "16")]
+    pub lock: Option<ObjectLock>,
+    /// Its tags.
+    #[prost(message, optional, tag = "17")]
+    pub tags: Option<Tags>,
+    /// The id of the key's next older version, or all zeros if there is none, so that apply finds it without stepping over
+    /// tombstones. `None` if the row was written in an unversioned bucket, or before this field existed.
+    #[prost(message, optional, tag = "18")]
+    pub older: Option<Bytes16>,
+    /// The id of the next newer version. `None` for the newest, and in rows written before this field existed.
+    #[prost(message, optional, tag = "19")]
+    pub newer: Option<Bytes16>,
+    /// The grants of its ACL; see [`crate::state::record::BucketRecord::grants`].
+    #[prost(uint32, tag = "20")]
+    pub grants: u32,
+}
+
+impl VersionRecord {
+    /// The ETag's text, without quotes: the MD5 in hexadecimal, followed by `-N` for a multipart object.
+    pub fn etag(&self) -> String {
+        let md5 = self.md5.to_hex();
+        if self.part_count == 0 {
+            md5
+        } else {
+            format!("{md5}-{}", self.part_count)
+        }
+    }
+
+    /// The id by which clients know it, in a bucket that keeps or kept versions.
+    pub fn public_id(&self) -> String {
+        public_id(self.version_id, self.null_version)
+    }
+
+    /// Whether it is a delete marker.
+    pub fn is_delete_marker(&self) -> bool {
+        self.kind() == VersionKind::DeleteMarker
+    }
+}
+
+/// The `n/` row: where the null version of a key is, if it is not the newest.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+pub struct NullRecord {
+    /// Its id, which gives the key of the `v/` row.
+    #[prost(message, required, tag = "1")]
+    pub version_id: Bytes16,
+}
+
+impl Record for NullRecord {
+    const NAME: &'static str = "null-version record";
+}
+
+impl Record for VersionRecord {
+    const NAME: &'static str = "version record";
+
+    fn check(&self) -> Result<(), &'static str> {
+        VersionKind::try_from(self.kind).map_err(|_| "unknown version kind")?;
+        self.checksum.as_ref().map_or(Ok(()), Checksum::check)?;
+        self.lock.as_ref().map_or(Ok(()), ObjectLock::check)?;
+        self.blobs.iter().try_for_each(BlobRecord::check)?;
+        let bytes = self
+            .blobs
+            .iter()
+            .try_fold(0u64, |sum, blob| sum.checked_add(blob.size));
+        if bytes != Some(if self.has_blob_list { 0 } else { self.size }) {
+            return Err("the blobs' sizes do not add up to the object's");
+        }
+        Ok(())
+    }
+}
+
+/// The id by which clients know a version.
+pub fn public_id(version_id: Bytes16, null_version: bool) -> String {
+    if null_version {
+        "null".to_owned()
+    } else {
+        version_id.to_hex()
+    }
+}

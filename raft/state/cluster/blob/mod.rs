@@ -1,0 +1,5 @@
+//! Blobs, and the drives that hold their shards.
+
+pub(crate) mod apply;
+pub(crate) mod command;
+pub(crate) mod record;

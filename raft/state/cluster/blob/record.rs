@@ -1,0 +1,199 @@
+//! The record of a blob (the bytes of one PUT or one part): its id, erasure-coding profile, drives and data key.
+
+use engine::ids::DataId;
+use engine::limits::SMALL_BLOB_BYTES;
+use engine::placement::group::Group;
+use engine::placement::{DriveId, DriveIds, Profile};
+use engine::shard::{BlobRef, ShardAddress};
+
+use crate::state::record::{Bytes16, WrappedKey};
+
+/// One blob of a version: the body of a PUT, or one part of a multipart upload.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct BlobRecord {
+    /// The blob's data id, which names the node, incarnation and core that wrote it.
+    #[prost(message, required, tag = "1")]
+    pub data_id: Bytes16,
+    /// Bytes of payload.
+    #[prost(uint64, tag = "2")]
+    pub size: u64,
+    /// The blob's partition, 0–4095.
+    #[prost(uint32, tag = "3")]
+    pub partition: u32,
+    /// Data shards per stripe.
+    #[prost(uint32, tag = "4")]
+    pub k: u32,
+    /// Parity shards per stripe.
+    #[prost(uint32, tag = "5")]
+    pub m: u32,
+    /// The erasure codec's number in `engine`.
+    #[prost(uint32, tag = "6")]
+    pub codec: u32,
+    /// The part's number as it was uploaded, 1–10,000; 0 for the body of a PUT.
+    #[prost(uint32, tag = "7")]
+    pub part_number: u32,
+    /// The part's MD5; `None` for the body of a PUT, whose MD5 is in its version.
+    #[prost(message, optional, tag = "8")]
+    pub md5: Option<Bytes16>,
+    /// The part's checksum by the version's algorithm; empty where there is none, and for the body of a PUT.
+    #[prost(bytes = "vec", tag = "9")]
+    pub checksum: Vec<u8>,
+    /// The [`DriveId`] of each shard, in order; 0 for a shard that was never written. Empty for a blob whose only shard is on
+    /// [`DriveId::FIRST`]. Read it with `shards()`.
+    #[prost(uint32, repeated, tag = "10")]
+    pub drives: Vec<u32>,
+    /// Its wrapped data key, if it is encrypted.
+    #[prost(message, optional, boxed, tag = "11")]
+    pub key: Option<Box<WrappedKey>>,
+    /// The id under which each shard is stored. Empty while all are stored under `data_id`, until one is moved or rebuilt.
+    #[prost(message, repeated, tag = "12")]
+    pub stored_as: Vec<Bytes16>,
+    /// The shards that their drives have reported as missing or corrupt: bit i is shard i.
+    #[prost(uint64, tag = "13")]
+    pub damaged: u64,
+    /// Its profile was not the cluster's when it was committed, so repair re-encodes it. Apply decides this.
+    #[prost(bool, tag = "14")]
+    pub is_provisional: bool,
+}
+
+/// The number of partitions, which can never change.
+const PARTITIONS: u32 = 4096;
+
+/// Converts a stored list of drives, in which the empty list stands for [`DriveId::FIRST`].
+pub(crate) fn drive_ids(drives: &[u32]) -> impl Iterator<Item = DriveId> + Clone {
+    let drives = if drives.is_empty() {
+        &[DriveId::FIRST.0]
+    } else {
+        drives
+    };
+    drives.iter().map(|drive| DriveId(*drive))
+}
+
+/// The inverse of [`drive_ids`].
+pub(crate) fn stored_drives(drives: &[DriveId]) -> Vec<u32> {
+    if drives == [DriveId::FIRST] {
+        Vec::new()
+    } else {
+        drives.iter().map(|drive| drive.0).collect()
+    }
+}
+
+impl BlobRecord {
+    /// Where its shards are stored, in order.
+    pub fn shards(&self) -> impl Iterator<Item = ShardAddress> + Clone {
+        drive_ids(&self.drives)
+            .enumerate()
+            .map(|(index, drive)| ShardAddress {
+                drive,
+                stored_as: DataId(
+                    self.stored_as
+                        .get(index)
+                        .unwrap_or(&self.data_id)
+                        .to_bytes(),
+                ),
+                is_damaged: index < 64 && self.damaged >> index & 1 == 1,
+            })
+    }
+
+    /// The shards that were written, and that `other` does not name.
+    pub fn shards_not_in(&self, other: &BlobRecord) -> impl Iterator<Item = ShardAddress> {
+        self.shards().filter(|shard| {
+            let is_same =
+                |it: ShardAddress| (it.drive, it.stored_as) == (shard.drive, shard.stored_as);
+            shard.drive != DriveId::NONE && !other.shards().any(is_same)
+        })
+    }
+
+    /// Sets the drives of a blob that was just written.
+    pub fn set_drives(&mut self, drives: &[DriveId]) {
+        self.drives = stored_drives(drives);
+        self.stored_as = Vec::new();
+        self.damaged = 0;
+    }
+
+    /// Returns the record with a new, intact instance of the shard with this index.
+    pub fn with_shard(&self, index: usize, drive: DriveId, stored_as: DataId) -> BlobRecord {
+        let new = |(at, shard): (usize, ShardAddress)| {
+            if at == index {
+                (drive, stored_as)
+            } else {
+                (shard.drive, shard.stored_as)
+            }
+        };
+        let (drives, ids): (DriveIds, Vec<DataId>) = self.shards().enumerate().map(new).unzip();
+        let stored_as = ids.into_iter().map(|id| id.0.into()).collect();
+        BlobRecord {
+            drives: stored_drives(&drives),
+            stored_as,
+            damaged: self.damaged & !(1 << index),
+            ..self.clone()
+        }
+    }
+
+    /// Its placement group; `None` if it is empty, and so has no shards, or if a field is out of range.
+    pub fn group(&self) -> Option<Group> {
+        let BlobRef {
+            partition,
+            profile,
+            size,
+            ..
+        } = self
+            .to_ref()
+            .filter(|blob| blob.size > 0 && blob.profile.is_valid())?;
+        let mut drives: DriveIds = drive_ids(&self.drives).collect();
+        drives.resize(profile.shards(), DriveId::NONE);
+        let is_small = size <= SMALL_BLOB_BYTES as u64;
+        let damaged = self.damaged & (u64::MAX >> (64 - profile.shards()));
+        Some(Group {
+            partition,
+            profile,
+            is_small,
+            is_provisional: self.is_provisional,
+            damaged,
+            drives,
+        })
+    }
+
+    /// Returns the blob's id and layout in the byte store's form; `None` if a field is out of range.
+    pub fn to_ref(&self) -> Option<BlobRef> {
+        Some(BlobRef {
+            data_id: DataId(self.data_id.to_bytes()),
+            partition: u16::try_from(self.partition).ok()?,
+            profile: Profile {
+                k: u8::try_from(self.k).ok()?,
+                m: u8::try_from(self.m).ok()?,
+            },
+            codec: u8::try_from(self.codec).ok()?,
+            size: self.size,
+        })
+    }
+
+    /// Whether a node holds a shard of it.
+    pub fn is_held_by(&self, node: u16) -> bool {
+        drive_ids(&self.drives).any(|drive| drive.node() == node)
+    }
+
+    pub(crate) fn check(&self) -> Result<(), &'static str> {
+        if self.k == 0 || self.k.saturating_add(self.m) > u64::BITS {
+            return Err("a blob's profile is out of range");
+        }
+        if self.drives.len() > 64
+            || !(self.stored_as.is_empty() || self.stored_as.len() == self.drives.len().max(1))
+        {
+            return Err("a blob's lists of drives and shard ids do not match");
+        }
+        if self.partition >= PARTITIONS {
+            return Err("a blob's partition is out of range");
+        }
+        Ok(())
+    }
+}
+
+/// A `w/` row.
+impl crate::state::record::Record for BlobRecord {
+    const NAME: &'static str = "blob record";
+
+    fn check(&self) -> Result<(), &'static str> {
+        BlobRecord::check(self)
+    }
+}

@@ -1,0 +1,298 @@
+//! The census: the number of blobs and bytes in each placement group, and of buckets and objects.
+//!
+//! It lives in memory. To persist it, each log entry that changes counts appends one `c/` row with their new values. When
+//! these rows hold several times as many counts as there are groups, a checkpoint writes all counts again from row 0 on.
+//! The rows after it belong to an earlier checkpoint, and are ignored until they are overwritten. So a start reads a
+//! number of rows that depends on the groups, not on the blobs.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::sync::{PoisonError, RwLock, RwLockReadGuard};
+
+use engine::placement::group::{BlobCount, Group};
+use engine::placement::{DriveId, Partition};
+
+use crate::Result;
+use crate::error::corrupt;
+use crate::limits::{CENSUS_ROW_COUNTS, GROUPS_PER_TURN};
+use crate::state::key::{self, TAG_CENSUS};
+use crate::state::kv::Reader;
+use crate::state::record::{CensusRecord, Record, Totals};
+
+/// A checkpoint is written when the rows hold this many counts per group.
+const COUNTS_PER_GROUP: usize = 4;
+
+/// The counts of all groups that have blobs, and the totals.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Census {
+    /// The groups.
+    pub groups: BTreeMap<Group, BlobCount>,
+    /// The buckets and objects.
+    pub totals: Totals,
+    /// The number of the last checkpoint, and the rows and counts that were written since it began.
+    checkpoint: u64,
+    rows: u32,
+    counts: usize,
+}
+
+impl Census {
+    /// Reads the census from a store.
+    ///
+    /// # Errors
+    /// The store fails, or a row is corrupt.
+    pub fn load(reader: &impl Reader) -> Result<Census> {
+        let mut census = Census::default();
+        reader.scan(&[TAG_CENSUS], &[TAG_CENSUS + 1], &mut |_, value| {
+            let record = CensusRecord::from_row(value)?;
+            if census.rows > 0 && record.checkpoint != census.checkpoint {
+                return Ok(ControlFlow::Break(()));
+            }
+            census.checkpoint = record.checkpoint;
+            census.totals = record.totals;
+            census.rows += 1;
+            let mut rest = &record.counts[..];
+            while !rest.is_empty() {
+                let (group, count, after) = decode_count(rest)
+                    .ok_or(corrupt(CensusRecord::NAME, "a count is malformed"))?;
+                set(&mut census.groups, group, count);
+                rest = after;
+                census.counts += 1;
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(census)
+    }
+
+    /// Changes a group's count, and returns the new count.
+    pub(crate) fn change(
+        &mut self,
+        group: &Group,
+        change: impl FnOnce(&mut BlobCount),
+    ) -> BlobCount {
+        let mut count = BlobCount::default();
+        match self.groups.get_mut(group) {
+            Some(known) => {
+                change(known);
+                count = *known;
+                if count.blobs == 0 {
+                    self.groups.remove(group);
+                }
+            }
+            None => {
+                change(&mut count);
+                self.groups.insert(group.clone(), count);
+            }
+        }
+        count
+    }
+
+    /// Returns the rows that persist the totals and the `changed` counts.
+    pub(crate) fn rows_for(&mut self, changed: &[(Group, BlobCount)]) -> Vec<(Vec<u8>, Vec<u8>)> {
+        // Rows without counts must lead to a checkpoint too.
+        let written = self.counts.max(self.rows as usize) + changed.len();
+        let counts: Vec<(&Group, &BlobCount)> =
+            if written > COUNTS_PER_GROUP * self.groups.len() + CENSUS_ROW_COUNTS {
+                engine::reach!("census-checkpoint");
+                self.checkpoint += 1;
+                self.rows = 0;
+                self.counts = 0;
+                self.groups.iter().collect()
+            } else {
+                changed
+                    .iter()
+                    .map(|(group, count)| (group, count))
+                    .collect()
+            };
+        let mut rows = Vec::new();
+        for some in counts
+            .chunks(CENSUS_ROW_COUNTS)
+            .chain(counts.is_empty().then_some(&[][..]))
+        {
+            let mut record = CensusRecord {
+                checkpoint: self.checkpoint,
+                totals: self.totals,
+                counts: Vec::new(),
+            };
+            for (group, count) in some {
+                group.encode(&mut record.counts);
+                record.counts.extend_from_slice(&count.blobs.to_be_bytes());
+                record.counts.extend_from_slice(&count.bytes.to_be_bytes());
+            }
+            rows.push((key::census(self.rows), record.to_row()));
+            self.rows += 1;
+            self.counts += some.len();
+        }
+        rows
+    }
+
+    /// Counts the blobs of the groups that match.
+    pub fn count(&self, matches: impl Fn(&Group) -> bool) -> BlobCount {
+        let mut sum = BlobCount::default();
+        self.groups
+            .iter()
+            .filter(|(group, _)| matches(group))
+            .for_each(|(_, count)| sum += *count);
+        sum
+    }
+}
+
+/// Whether giving up the `leaving` drives may make a group's blobs unreadable: they hold one of its shards, and fewer than k
+/// intact ones are on the other drives that are `available`. `exists` tells which drives were not removed.
+///
+/// Damaged shards are still sources for the stripes that they have intact. So for a group with damage this is an upper bound, and
+/// only reading those shards can tell ([`engine::blob::is_recoverable`]).
+pub fn depends_on(
+    group: &Group,
+    leaving: impl Fn(DriveId) -> bool,
+    exists: impl Fn(DriveId) -> bool,
+    available: impl Fn(DriveId) -> bool,
+) -> bool {
+    let holders = || group.drives.iter().copied().filter(|drive| exists(*drive));
+    holders().count() >= group.profile.k.into()
+        && holders().any(&leaving)
+        && group.margin(|drive| !leaving(drive) && exists(drive) && available(drive)) < 0
+}
+
+/// Like [`depends_on`], by the rule that apply follows before generation 8. That overlooks damaged shards while their drives work.
+pub(crate) fn depends_on_legacy(
+    group: &Group,
+    leaving: impl Fn(DriveId) -> bool,
+    exists: impl Fn(DriveId) -> bool,
+    available: impl Fn(DriveId) -> bool,
+) -> bool {
+    if group.margin(&exists) < 0 {
+        let drives = || group.drives.iter().copied().filter(|drive| exists(*drive));
+        return drives().count() >= group.profile.k.into()
+            && drives().any(&leaving)
+            && !drives().all(&available);
+    }
+    group.intact().any(&leaving)
+        && group.margin(|drive| !leaving(drive) && exists(drive) && available(drive)) < 0
+}
+
+fn decode_count(bytes: &[u8]) -> Option<(Group, BlobCount, &[u8])> {
+    let (group, rest) = Group::decode(bytes)?;
+    let (blobs, rest) = rest.split_first_chunk()?;
+    let (size, rest) = rest.split_first_chunk()?;
+    Some((
+        group,
+        BlobCount {
+            blobs: u64::from_be_bytes(*blobs),
+            bytes: u64::from_be_bytes(*size),
+        },
+        rest,
+    ))
+}
+
+/// Sets a group's count. Returns whether that adds or removes the group.
+fn set(groups: &mut BTreeMap<Group, BlobCount>, group: Group, count: BlobCount) -> bool {
+    if count.blobs == 0 {
+        groups.remove(&group).is_some()
+    } else {
+        groups.insert(group, count).is_none()
+    }
+}
+
+/// The census as of the last applied entry, for all cores. Only the apply thread writes it.
+#[derive(Debug, Default)]
+pub struct SharedCensus(RwLock<Published>);
+
+#[derive(Debug, Default)]
+struct Published {
+    groups: BTreeMap<Group, BlobCount>,
+    totals: Totals,
+    versions: CensusVersions,
+}
+
+/// Counters that tell whether a census has changed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CensusVersions {
+    /// Increases when a group gets its first blob or loses its last.
+    pub groups: u64,
+    /// Increases when any count changes.
+    pub counts: u64,
+    /// The number of blobs whose shards were moved, rebuilt or re-encoded since the process started.
+    pub moves: u64,
+}
+
+impl SharedCensus {
+    fn read(&self) -> RwLockReadGuard<'_, Published> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn replace(&self, census: Census) {
+        let mut published = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let old = published.versions;
+        let versions = CensusVersions {
+            groups: old.groups + 1,
+            counts: old.counts + 1,
+            ..old
+        };
+        *published = Published {
+            groups: census.groups,
+            totals: census.totals,
+            versions,
+        };
+    }
+
+    pub(crate) fn update(&self, totals: Totals, changed: impl Iterator<Item = (Group, BlobCount)>) {
+        let mut published = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        published.totals = totals;
+        for (group, count) in changed {
+            published.versions.groups += u64::from(set(&mut published.groups, group, count));
+            published.versions.counts += 1;
+        }
+    }
+
+    pub(crate) fn count_moves(&self, moves: u64) {
+        if moves > 0 {
+            self.0
+                .write()
+                .unwrap_or_else(PoisonError::into_inner)
+                .versions
+                .moves += moves;
+        }
+    }
+
+    /// The buckets and objects.
+    pub fn totals(&self) -> Totals {
+        self.read().totals
+    }
+
+    /// Counters that change with the census.
+    pub fn versions(&self) -> CensusVersions {
+        self.read().versions
+    }
+
+    /// Calls `visit` with every group of the `wanted` partitions and its count, yielding to other tasks in between. All
+    /// groups of a partition are from the same moment, so every blob that exists throughout is counted exactly once.
+    pub async fn for_each(
+        &self,
+        wanted: impl Fn(Partition) -> bool,
+        mut visit: impl FnMut(Group, BlobCount),
+    ) {
+        let mut next = Some(0);
+        while let Some(partition) = next.take() {
+            let mut groups: Vec<(Group, BlobCount)> = Vec::new();
+            let mut last = partition;
+            for (seen, (group, count)) in self
+                .read()
+                .groups
+                .range(Group::first_of(partition)..)
+                .enumerate()
+            {
+                if std::mem::replace(&mut last, group.partition) != group.partition
+                    && seen >= GROUPS_PER_TURN
+                {
+                    next = Some(group.partition);
+                    break;
+                }
+                groups.extend(wanted(group.partition).then(|| (group.clone(), *count)));
+            }
+            for (group, count) in groups {
+                visit(group, count);
+                engine::io::yield_if_needed().await;
+            }
+        }
+    }
+}

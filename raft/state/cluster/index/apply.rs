@@ -1,0 +1,166 @@
+//! Maintains the placement index and the census as blobs come, move and go.
+
+use engine::placement::DriveId;
+use engine::placement::group::{BlobCount, Group};
+use engine::placement::layout::Layout;
+
+use crate::Result;
+use crate::state::apply::{Applier, Session};
+use crate::state::cluster::census::Census;
+use crate::state::cluster::topology::layout;
+use crate::state::kv::Reader;
+use crate::state::record::{BlobRecord, IndexRecord, Record, Totals};
+use crate::state::{key, read};
+
+/// The state that apply derives from the rows, and needs for almost every command.
+#[derive(Default)]
+pub(crate) struct Derived {
+    is_loaded: bool,
+    pub(crate) census: Census,
+    pub(crate) layout: Layout,
+    /// The cluster's generation.
+    pub(crate) generation: u32,
+    /// The counts that the current batch has changed, in order.
+    changed: Vec<(Group, BlobCount)>,
+    /// How many of them are in a `c/` row, and the totals in the last such row.
+    written: (usize, Totals),
+    /// The blobs that got new shards since [`Applier::take_moves`].
+    pub(crate) moves: u64,
+}
+
+impl Derived {
+    pub(crate) fn begin_batch(&mut self) {
+        self.changed.clear();
+        self.written.0 = 0;
+    }
+}
+
+impl Applier {
+    /// Returns the number of blobs that got new shards since the last call.
+    pub(crate) fn take_moves(&mut self) -> u64 {
+        std::mem::take(&mut self.derived.moves)
+    }
+
+    /// Returns the totals and the counts that the last batch changed; `None` if no command was executed so far.
+    pub(crate) fn census_changes(
+        &mut self,
+    ) -> Option<(Totals, impl Iterator<Item = (Group, BlobCount)>)> {
+        let Derived {
+            is_loaded,
+            census,
+            changed,
+            ..
+        } = &mut self.derived;
+        is_loaded.then(|| (census.totals, changed.drain(..)))
+    }
+}
+
+impl<R: Reader> Session<'_, R> {
+    pub(crate) fn load_derived(&mut self) -> Result<()> {
+        if !self.applier.derived.is_loaded {
+            let census = Census::load(&self.rows)?;
+            self.applier.derived = Derived {
+                is_loaded: true,
+                written: (0, census.totals),
+                census,
+                ..Derived::default()
+            };
+            self.reload_layout()?;
+        }
+        Ok(())
+    }
+
+    /// Call it after a member record or the settings have changed.
+    pub(crate) fn reload_layout(&mut self) -> Result<()> {
+        let settings = read::settings(&self.rows)?;
+        self.applier.derived.layout = layout(&read::members(&self.rows)?, &settings);
+        self.applier.derived.generation = settings.generation();
+        Ok(())
+    }
+
+    pub(crate) fn totals(&mut self) -> &mut Totals {
+        &mut self.applier.derived.census.totals
+    }
+
+    /// Whether a drive may get shards: it was not removed. Before the first member record exists, any drive may.
+    pub(crate) fn exists(&self, drive: DriveId) -> bool {
+        let layout = &self.applier.derived.layout;
+        layout.drives().is_empty() || layout.position(drive).is_some()
+    }
+
+    /// Prepares new blobs for their records: notes which have another profile than the cluster's. Returns false if, while
+    /// they were written, a drive of theirs was removed, or a second node got drives and they do not survive the loss of a node.
+    pub(crate) fn accept_blobs(&self, blobs: &mut [BlobRecord]) -> bool {
+        let layout = &self.applier.derived.layout;
+        for blob in blobs.iter_mut().filter(|blob| blob.size > 0) {
+            if blob
+                .shards()
+                .any(|shard| shard.drive != DriveId::NONE && !self.exists(shard.drive))
+            {
+                engine::reach!("blob-on-a-removed-drive");
+                return false;
+            }
+            if layout.has_several_nodes() && !survives_node_loss(blob) {
+                engine::reach!("blob-on-one-of-several-nodes");
+                return false;
+            }
+            let wanted = layout.profile().for_size(blob.size);
+            blob.is_provisional = !layout.drives().is_empty()
+                && (blob.k, blob.m) != (wanted.k.into(), wanted.m.into());
+        }
+        true
+    }
+
+    /// Adds a blob that the row `owner` references; see [`IndexRecord::owner`].
+    pub(crate) fn index_blob(&mut self, owner: Vec<u8>, blob: &BlobRecord) {
+        let Some(group) = blob.group() else { return };
+        let record = IndexRecord {
+            owner,
+            size: blob.size,
+            stored_as: blob.stored_as.clone(),
+        };
+        self.rows
+            .put(key::index(&group, blob.data_id), record.to_row());
+        self.count(group, |count| *count += BlobCount::one(blob.size));
+    }
+
+    /// Removes a blob that its row no longer references in this form.
+    pub(crate) fn unindex_blob(&mut self, blob: &BlobRecord) {
+        let Some(group) = blob.group() else { return };
+        self.rows.delete(key::index(&group, blob.data_id));
+        self.count(group, |count| *count -= BlobCount::one(blob.size));
+    }
+
+    fn count(&mut self, group: Group, change: impl FnOnce(&mut BlobCount)) {
+        let derived = &mut self.applier.derived;
+        let count = derived.census.change(&group, change);
+        derived.changed.push((group, count));
+    }
+
+    /// Persists the counts that the current entry changed. Replicas batch entries differently, so it is done per entry.
+    pub(crate) fn write_census(&mut self) {
+        let Derived {
+            census,
+            changed,
+            written,
+            ..
+        } = &mut self.applier.derived;
+        let (from, totals) = std::mem::replace(written, (changed.len(), census.totals));
+        if from < changed.len() || totals != census.totals {
+            census
+                .rows_for(&changed[from..])
+                .into_iter()
+                .for_each(|(row, value)| self.rows.put(row, value));
+        }
+    }
+}
+
+/// Whether k shards of a blob remain after the loss of any one node.
+fn survives_node_loss(blob: &BlobRecord) -> bool {
+    let nodes = || {
+        blob.shards()
+            .filter(|shard| shard.drive != DriveId::NONE)
+            .map(|shard| shard.drive.node())
+    };
+    nodes().all(|lost| nodes().filter(|node| *node != lost).count() >= blob.k as usize)
+}

@@ -1,0 +1,491 @@
+//! Applies membership commands: joins, updates of member records, and state changes.
+
+use std::sync::Arc;
+
+use engine::placement::DriveId;
+use engine::placement::group::BlobCount;
+use engine::placement::layout::{Layout, Role};
+
+use crate::Result;
+use crate::state::apply::{Change, Session};
+use crate::state::cluster::census::{depends_on, depends_on_legacy};
+use crate::state::cluster::index::apply::Derived;
+use crate::state::cluster::topology::{Consent, settings_after};
+use crate::state::command::{
+    ChangeMember, Join, JoinRefusal, Outcome, ReportDrives, TopologyRefusal,
+};
+use crate::state::generation::SAFEGUARD_GENERATION;
+use crate::state::kv::Reader;
+use crate::state::record::{
+    Bytes16, DriveRecord, DriveState, Member, MemberRecord, MemberState, Record, SettingsRecord,
+    TokenRecord,
+};
+use crate::state::{key, read};
+
+impl<R: Reader> Session<'_, R> {
+    /// Adds a node. A node that retries with the same id and key, because the reply was lost, gets the same number.
+    pub(crate) fn join(&mut self, command: Join, changes: &mut Vec<Change>) -> Result<Outcome> {
+        let Some(mut record) = command.member.clone() else {
+            return Ok(Outcome::InvalidRecord);
+        };
+        let Join {
+            token_id,
+            expires_ms,
+            replaces,
+            issuer,
+            unavailable_drives,
+            force,
+            readmit,
+            ..
+        } = command;
+        let members = read::members(&self.rows)?;
+        let is_present = |member: &&Member| member.record.state() != MemberState::Removed;
+        let known = members
+            .iter()
+            .find(|member| member.record.node_id == record.node_id);
+        let retrying = known.filter(|known| known.record.public_key == record.public_key);
+        let used = self.record::<TokenRecord>(&key::token(token_id))?;
+        if used.is_some_and(|token| {
+            retrying.is_none_or(|member| token.member != u32::from(member.number))
+        }) {
+            return Ok(Outcome::JoinRefused(JoinRefusal::TokenUsed));
+        }
+        let generation = read::settings(&self.rows)?.raised_generation;
+        if record.generation < generation {
+            return Ok(Outcome::JoinRefused(JoinRefusal::TooOld(generation)));
+        }
+        if known.is_some_and(|known| !is_present(&known)) {
+            return Ok(Outcome::JoinRefused(JoinRefusal::Removed));
+        }
+        if let Some(known) = known.filter(|_| !readmit) {
+            if retrying.is_none() {
+                return Ok(Outcome::JoinRefused(JoinRefusal::IdTaken));
+            }
+            self.rows.put(
+                key::token(token_id),
+                TokenRecord {
+                    member: known.number.into(),
+                    expires_ms,
+                }
+                .to_row(),
+            );
+            return Ok(Outcome::Joined {
+                number: known.number,
+            });
+        }
+        if !issuer.is_empty()
+            && !members
+                .iter()
+                .filter(is_present)
+                .any(|member| member.record.public_key == issuer)
+        {
+            return Ok(Outcome::JoinRefused(JoinRefusal::IssuerRemoved));
+        }
+        if expires_ms <= self.now_ms {
+            return Ok(Outcome::JoinRefused(JoinRefusal::TokenExpired));
+        }
+        if readmit {
+            return self.readmit(known, record, (token_id, expires_ms), changes);
+        }
+        let is_replaced = |member: &&Member| Some(member.record.node_id) == replaces;
+        let replaced = members.iter().filter(is_present).find(is_replaced);
+        if replaces.is_some() && replaced.is_none() {
+            return Ok(Outcome::JoinRefused(JoinRefusal::ReplacesNonMember));
+        }
+        let others = members
+            .iter()
+            .filter(is_present)
+            .filter(|member| !is_replaced(member));
+        if others
+            .into_iter()
+            .any(|member| member.record.name == record.name)
+        {
+            return Ok(Outcome::JoinRefused(JoinRefusal::NameTaken));
+        }
+        let Some(number) = members
+            .last()
+            .map_or(Some(1), |last| last.number.checked_add(1))
+        else {
+            return Ok(Outcome::JoinRefused(JoinRefusal::Full));
+        };
+        let lost = replaced.filter(|_| !force).map(|replaced| {
+            self.dependents(|drive| drive.node() == replaced.number, &unavailable_drives)
+        });
+        if let Some(lost) = lost.filter(|lost| lost.blobs > 0) {
+            return Ok(Outcome::JoinRefused(JoinRefusal::WouldLoseData(lost)));
+        }
+        let token = TokenRecord {
+            member: number.into(),
+            expires_ms,
+        };
+        self.rows.put(key::token(token_id), token.to_row());
+        record.joined_ms = self.now_ms;
+        // A replacement counts for the profile if the member that it replaces did.
+        let counted = |old: &MemberRecord| {
+            matches!(old.state(), MemberState::Active | MemberState::Out) || old.is_replacement
+        };
+        record.is_replacement = replaced.is_some_and(|old| counted(&old.record));
+        record.drives = Vec::new();
+        record.state = MemberState::Joining.into();
+        let before = self.applier.derived.layout.clone();
+        if generation >= SAFEGUARD_GENERATION {
+            let is_replaced = |id: DriveId| replaced.is_some_and(|old| old.number == id.node());
+            let drives = before
+                .drives()
+                .iter()
+                .filter(|drive| drive.role != Role::Draining && is_replaced(drive.id));
+            record.expected_drives = drives.count() as u32;
+        }
+        // The new member comes first: without it, the removal could raise the generation above its own.
+        self.put_member(number, &record, changes)?;
+        if let Some(replaced) = replaced {
+            let record = MemberRecord {
+                state: MemberState::Removed.into(),
+                ..replaced.record.clone()
+            };
+            self.put_member(replaced.number, &record, changes)?;
+        }
+        self.update_kept_profile(&before, Consent::NotAsked, changes)?;
+        Ok(Outcome::Joined { number })
+    }
+
+    /// Lets a member take part again with the key that it `reported`, and uses up the token with this id and expiry.
+    fn readmit(
+        &mut self,
+        member: Option<&Member>,
+        reported: MemberRecord,
+        (token_id, expires_ms): (Bytes16, u64),
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let Some(Member { number, mut record }) = member.cloned() else {
+            return Ok(Outcome::JoinRefused(JoinRefusal::NotAMember));
+        };
+        if std::mem::take(&mut record.is_detached) && record.state() == MemberState::Draining {
+            record.set_state(MemberState::Active);
+        }
+        let MemberRecord {
+            public_key,
+            address,
+            generation,
+            ..
+        } = reported;
+        self.rows.put(
+            key::token(token_id),
+            TokenRecord {
+                member: number.into(),
+                expires_ms,
+            }
+            .to_row(),
+        );
+        // A new key means that the data directory is lost, and the CA's key with it.
+        let has_new_key = public_key != record.public_key;
+        let record = MemberRecord {
+            public_key,
+            address,
+            generation,
+            ..record
+        };
+        self.change_record(number, &record, Consent::NotAsked, changes)?;
+        if has_new_key {
+            self.expose_ca()?;
+        }
+        self.repeat_ca_phase(number)
+            .map(|()| Outcome::Joined { number })
+    }
+
+    /// Counts the blobs that may be impossible to rebuild without the `leaving` drives, from those that are neither out nor `unavailable`.
+    pub(crate) fn dependents(
+        &self,
+        leaving: impl Fn(DriveId) -> bool,
+        unavailable: &[u32],
+    ) -> BlobCount {
+        let Derived { census, layout, .. } = &self.applier.derived;
+        let is_available = |id: DriveId| {
+            layout
+                .drive(id)
+                .is_some_and(|drive| drive.role != Role::Out)
+                && !unavailable.contains(&id.0)
+        };
+        let exists = |drive| self.exists(drive);
+        if layout.policy().is_legacy {
+            return census.count(|group| depends_on_legacy(group, &leaving, exists, is_available));
+        }
+        census.count(|group| depends_on(group, &leaving, exists, is_available))
+    }
+
+    /// Updates a member's record with the values that the node reports at start-up, except for its id, key and labels, and the
+    /// states of its drives. A joining member becomes active. For the founding node, this creates the record.
+    pub(crate) fn update_member(
+        &mut self,
+        number: u16,
+        mut reported: MemberRecord,
+        changes: &mut Vec<Change>,
+    ) -> Result<()> {
+        let known = self.record::<MemberRecord>(&key::member(number))?;
+        let generation = if known.is_some() {
+            self.applier.derived.generation
+        } else {
+            reported.generation
+        };
+        if generation < SAFEGUARD_GENERATION {
+            // The members that run an earlier version drop this field.
+            reported
+                .drives
+                .iter_mut()
+                .for_each(|drive| drive.file_system = 0);
+        }
+        let drives = if known.is_none() {
+            merge_drives(&[], reported.drives.clone())
+        } else {
+            reported.drives.clone()
+        };
+        let mut record = MemberRecord {
+            drives,
+            joined_ms: self.now_ms,
+            state: MemberState::Active.into(),
+            is_replacement: false,
+            is_detached: false,
+            expected_drives: 0,
+            ..reported
+        };
+        if let Some(known) = &known {
+            record.node_id = known.node_id;
+            record.joined_ms = known.joined_ms;
+            record.zone = known.zone.clone();
+            record.host = known.host.clone();
+            record.capacity_bytes = known.capacity_bytes;
+            record.outage_ms = known.outage_ms;
+            record.drives = merge_drives(&known.drives, record.drives);
+            if known.state() != MemberState::Joining {
+                record.state = known.state;
+            }
+            if !known.public_key.is_empty() {
+                record.public_key.clone_from(&known.public_key);
+            }
+        }
+        if known.as_ref() != Some(&record) {
+            self.change_record(number, &record, Consent::NotAsked, changes)?;
+        }
+        Ok(())
+    }
+
+    /// Adds the drives that a running node reports to its record.
+    pub(crate) fn report_drives(
+        &mut self,
+        command: ReportDrives,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let Ok(number) = u16::try_from(command.node) else {
+            return Ok(Outcome::InvalidRecord);
+        };
+        let known = self.record::<MemberRecord>(&key::member(number))?;
+        let Some(known) = known.filter(|known| known.state() != MemberState::Removed) else {
+            return Ok(Outcome::TopologyRefused(TopologyRefusal::NotFound));
+        };
+        if command
+            .drives
+            .iter()
+            .any(|drive| u16::try_from(drive.number).is_err())
+        {
+            return Ok(Outcome::InvalidRecord);
+        }
+        let record = MemberRecord {
+            drives: merge_drives(&known.drives, command.drives),
+            ..known.clone()
+        };
+        if record != known {
+            self.change_record(number, &record, Consent::NotAsked, changes)?;
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// Changes a member's state if it still has the expected state. Removal is permanent.
+    pub(crate) fn change_member(
+        &mut self,
+        command: ChangeMember,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let ChangeMember { number, from, to } = command;
+        let Ok(number) = u16::try_from(number) else {
+            return Ok(Outcome::InvalidRecord);
+        };
+        let known = self.record::<MemberRecord>(&key::member(number))?;
+        let as_expected =
+            |record: &MemberRecord| record.state == from && record.state() != MemberState::Removed;
+        let Some(record) = known
+            .filter(as_expected)
+            .filter(|_| MemberState::try_from(to).is_ok())
+        else {
+            return Ok(Outcome::PreconditionFailed);
+        };
+        self.put_member(
+            number,
+            &MemberRecord {
+                state: to,
+                ..record
+            },
+            changes,
+        )?;
+        Ok(Outcome::Done)
+    }
+
+    /// Stores a member's record after a change that may affect the profile.
+    pub(crate) fn change_record(
+        &mut self,
+        number: u16,
+        record: &MemberRecord,
+        consent: Consent,
+        changes: &mut Vec<Change>,
+    ) -> Result<()> {
+        let before = self.applier.derived.layout.clone();
+        self.put_member(number, record, changes)?;
+        self.update_kept_profile(&before, consent, changes)
+    }
+
+    /// Follows a change of the members from the layout `before`; see [`settings_after`].
+    fn update_kept_profile(
+        &mut self,
+        before: &Layout,
+        consent: Consent,
+        changes: &mut Vec<Change>,
+    ) -> Result<()> {
+        let old = read::settings(&self.rows)?;
+        let new = settings_after(before, &read::members(&self.rows)?, old, consent);
+        if new != old {
+            engine::reach!("earlier-profile-kept", new.kept_profile.is_some());
+            self.rows.put(key::SETTINGS.to_vec(), new.to_row());
+            self.reload_layout()?;
+            changes.push(Change::Settings(new));
+        }
+        Ok(())
+    }
+
+    fn put_member(
+        &mut self,
+        number: u16,
+        record: &MemberRecord,
+        changes: &mut Vec<Change>,
+    ) -> Result<()> {
+        self.rows.put(key::member(number), record.to_row());
+        let members = read::members(&self.rows)?;
+        self.agree_on_signing(&members);
+        self.raise_generation(&members, changes)?;
+        if record.state() == MemberState::Removed {
+            self.expose_ca()?;
+        }
+        self.applier.members = None;
+        self.reload_layout()?;
+        changes.push(Change::Members(Arc::new(members)));
+        Ok(())
+    }
+
+    /// Raises the cluster's generation to the lowest that a member has reported. A member that is down counts too.
+    fn raise_generation(&mut self, members: &[Member], changes: &mut Vec<Change>) -> Result<()> {
+        let present = members
+            .iter()
+            .filter(|member| member.record.state() != MemberState::Removed);
+        let raised_generation = present
+            .map(|member| member.record.generation)
+            .min()
+            .unwrap_or(0);
+        let settings = read::settings(&self.rows)?;
+        if raised_generation > settings.raised_generation {
+            let settings = SettingsRecord {
+                raised_generation,
+                ..settings
+            };
+            self.rows.put(key::SETTINGS.to_vec(), settings.to_row());
+            changes.push(Change::Settings(settings));
+        }
+        Ok(())
+    }
+
+    /// Adopts a root credential and region for the cluster once every member that serves S3, and is not out, has
+    /// started with them.
+    fn agree_on_signing(&mut self, members: &[Member]) {
+        let records = members.iter().map(|member| &member.record);
+        let serving =
+            records.filter(|record| record.is_counted() && record.state() != MemberState::Out);
+        let mut signings = serving.filter_map(|record| record.signing.as_ref());
+        if let Some(first) = signings.next()
+            && signings.all(|other| other == first)
+        {
+            self.rows.put(key::SIGNING.to_vec(), first.to_row());
+        }
+    }
+
+    /// Whether a node is a member that was not removed, or the founding node before its first command.
+    pub(crate) fn may_propose(&mut self, node: u32) -> Result<bool> {
+        if self.applier.members.is_none() {
+            let mut members = read::members(&self.rows)?;
+            members.retain(|member| member.record.state() != MemberState::Removed);
+            self.applier.members =
+                Some(members.iter().map(|member| member.number.into()).collect());
+        }
+        Ok(self
+            .applier
+            .members
+            .as_ref()
+            .is_some_and(|members| members.is_empty() || members.contains(&node)))
+    }
+}
+
+/// Adds the drives that a node reports to those on record. A drive that the node does not report stays.
+fn merge_drives(known: &[DriveRecord], reported: Vec<DriveRecord>) -> Vec<DriveRecord> {
+    let mut drives = known.to_vec();
+    let is_present = |number| {
+        reported
+            .iter()
+            .any(|new| new.number == number && new.capacity_bytes > 0)
+    };
+    let is_missing_sharer = |old: &DriveRecord| {
+        old.file_system != 0 && old.state() != DriveState::Removed && !is_present(old.number)
+    };
+    let missing: Vec<usize> = (0..known.len())
+        .filter(|at| is_missing_sharer(&known[*at]))
+        .collect();
+    for new in reported {
+        let at = drives
+            .iter()
+            .position(|drive| drive.number == new.number)
+            .unwrap_or_else(|| {
+                drives.push(DriveRecord {
+                    number: new.number,
+                    ..DriveRecord::default()
+                });
+                drives.len() - 1
+            });
+        let drive = &mut drives[at];
+        if drive.state() == DriveState::Removed {
+            continue;
+        }
+        drive.path = new.path;
+        if new.is_retired != drive.is_retired {
+            drive.is_retired = new.is_retired;
+            drive.set_state(if new.is_retired {
+                DriveState::Draining
+            } else {
+                DriveState::Active
+            });
+        }
+        if new.capacity_bytes == 0 {
+            continue;
+        }
+        drive.capacity_bytes = new.capacity_bytes;
+        // The node cannot tell the file system of a missing drive, so that stays with the drives that it has shared one with.
+        let before = std::mem::replace(&mut drive.file_system, new.file_system);
+        for sharer in missing
+            .iter()
+            .filter(|at| known[**at].file_system == before)
+        {
+            let id = if new.file_system == 0 {
+                before
+            } else {
+                new.file_system
+            };
+            drives[*sharer].file_system = id;
+            drives[at].file_system = id;
+        }
+    }
+    drives
+}

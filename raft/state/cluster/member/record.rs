@@ -1,0 +1,197 @@
+//! Membership records: the cluster's nodes (`s/member` rows), used join tokens (`s/token` rows), and the agreed root
+//! credential and region (`s/signing` row).
+
+use crate::state::record::{Bytes16, Record};
+
+/// The state of a member. Numbers are frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
+#[repr(i32)]
+pub enum MemberState {
+    /// It holds shards and gets new ones.
+    Active = 0,
+    /// It has been down for so long that its shards are rebuilt elsewhere.
+    Out = 1,
+    /// Its shards move elsewhere.
+    Draining = 2,
+    /// It has left the cluster, and its number is never reused.
+    Removed = 3,
+    /// It was admitted and has never served. It follows the log, and counts for neither quorum nor profile.
+    Joining = 4,
+    /// An operator has removed it. It holds no shards, and is removed once it has given up its vote.
+    Leaving = 5,
+}
+
+/// The state of a drive. Numbers are frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
+#[repr(i32)]
+pub enum DriveState {
+    /// It holds shards and gets new ones.
+    Active = 0,
+    /// It has been missing or faulty for so long that its shards are rebuilt elsewhere.
+    Out = 1,
+    /// Its shards move elsewhere.
+    Draining = 2,
+    /// It has left the cluster, and its number is never reused.
+    Removed = 3,
+}
+
+/// A drive of a member.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct DriveRecord {
+    /// Its number on its node.
+    #[prost(uint32, tag = "1")]
+    pub number: u32,
+    /// Its directory at the node's last start.
+    #[prost(string, tag = "2")]
+    pub path: String,
+    /// The size of its file system, bytes. It sets the drive's share of its node's shards.
+    #[prost(uint64, tag = "3")]
+    pub capacity_bytes: u64,
+    /// Read it with `state()`.
+    #[prost(enumeration = "DriveState", tag = "4")]
+    pub state: i32,
+    /// Its node has given it up for other drives: it is drained, and then removed without a command.
+    #[prost(bool, tag = "5")]
+    pub is_retired: bool,
+    /// Equal for the drives of one node that share a file system; 0 if it shares none. Since generation 8.
+    #[prost(uint32, tag = "6")]
+    pub file_system: u32,
+    /// The saved total of its [`OutageClock`](crate::state::cluster::outage::OutageClock), milliseconds. Since generation 8.
+    #[prost(uint64, tag = "7")]
+    pub outage_ms: u64,
+}
+
+/// A node of the cluster. Its number is in the row's key.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct MemberRecord {
+    /// Its id, which its certificate names.
+    #[prost(message, required, tag = "1")]
+    pub node_id: Bytes16,
+    /// Its human-readable name, unique among the members that are not removed.
+    #[prost(string, tag = "2")]
+    pub name: String,
+    /// The address of its cluster port.
+    #[prost(string, tag = "3")]
+    pub address: String,
+    /// Label: the machine.
+    #[prost(string, tag = "4")]
+    pub host: String,
+    /// Label: the zone.
+    #[prost(string, tag = "5")]
+    pub zone: String,
+    /// Its weight in placement, bytes; 0 for the size of its drives.
+    #[prost(uint64, tag = "6")]
+    pub capacity_bytes: u64,
+    /// Number of its cores.
+    #[prost(uint32, tag = "7")]
+    pub cores: u32,
+    /// Its software version.
+    #[prost(string, tag = "8")]
+    pub version: String,
+    /// The latest format generation that its software supports.
+    #[prost(uint32, tag = "9")]
+    pub generation: u32,
+    /// Read it with `state()`.
+    #[prost(enumeration = "MemberState", tag = "10")]
+    pub state: i32,
+    /// When it joined, milliseconds since 1970. Apply decides this.
+    #[prost(uint64, tag = "11")]
+    pub joined_ms: u64,
+    /// The public key (Ed25519, 32 bytes) that its certificate must carry. Empty in records of earlier releases, until the
+    /// node's next start.
+    #[prost(bytes = "vec", tag = "12")]
+    pub public_key: Vec<u8>,
+    /// The root credential and region of its last start; `None` if it does not serve S3.
+    #[prost(message, optional, tag = "13")]
+    pub signing: Option<SigningRecord>,
+    /// Its drives, including removed ones. Empty until its first start.
+    #[prost(message, repeated, tag = "14")]
+    pub drives: Vec<DriveRecord>,
+    /// It has replaced a member, and has not served yet. Apply decides this.
+    #[prost(bool, tag = "15")]
+    pub is_replacement: bool,
+    /// The cluster was recovered without it. It is draining, and cannot connect until an operator readmits it.
+    #[prost(bool, tag = "16")]
+    pub is_detached: bool,
+    /// While `is_replacement` is set, the number of drives that it is expected to bring: as many as the replaced member had.
+    /// Apply decides this. Since generation 8.
+    #[prost(uint32, tag = "17")]
+    pub expected_drives: u32,
+    /// The saved total of its [`OutageClock`](crate::state::cluster::outage::OutageClock), milliseconds. Since generation 8.
+    #[prost(uint64, tag = "18")]
+    pub outage_ms: u64,
+}
+
+impl MemberRecord {
+    /// Whether `key` is the pinned key, or no key is pinned yet.
+    pub fn has_key(&self, key: &[u8]) -> bool {
+        self.public_key.is_empty() || self.public_key == key
+    }
+
+    /// Returns the part of its file system that one of the member's drives stands for, bytes. Drives that share one divide it.
+    pub fn share_of(&self, drive: &DriveRecord) -> u64 {
+        let shares_it = |other: &&DriveRecord| {
+            drive.file_system != 0
+                && other.file_system == drive.file_system
+                && other.state() != DriveState::Removed
+        };
+        drive.capacity_bytes / self.drives.iter().filter(shares_it).count().max(1) as u64
+    }
+
+    /// Whether the member counts for quorum and profile: it has served, and was not removed.
+    pub fn is_counted(&self) -> bool {
+        !matches!(
+            self.state(),
+            MemberState::Joining | MemberState::Leaving | MemberState::Removed
+        )
+    }
+}
+
+/// How clients sign their requests. The `s/signing` row holds the last value on which all members agreed.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct SigningRecord {
+    /// The fingerprint of the root credential.
+    #[prost(fixed64, tag = "1")]
+    pub credential: u64,
+    /// The region.
+    #[prost(string, tag = "2")]
+    pub region: String,
+}
+
+impl Record for SigningRecord {
+    const NAME: &'static str = "signing record";
+}
+
+impl Record for MemberRecord {
+    const NAME: &'static str = "member record";
+
+    fn check(&self) -> Result<(), &'static str> {
+        MemberState::try_from(self.state)
+            .map(drop)
+            .map_err(|_| "unknown member state")
+    }
+}
+
+/// A token with which a node has joined.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+pub struct TokenRecord {
+    /// The node's number.
+    #[prost(uint32, tag = "1")]
+    pub member: u32,
+    /// When it expires, milliseconds since 1970. The row stays, so that a wrong clock cannot make the token usable again.
+    #[prost(uint64, tag = "2")]
+    pub expires_ms: u64,
+}
+
+impl Record for TokenRecord {
+    const NAME: &'static str = "token record";
+}
+
+/// A member and its number.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Member {
+    /// Small, and never reused.
+    pub number: u16,
+    /// Its record.
+    pub record: MemberRecord,
+}

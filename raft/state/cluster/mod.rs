@@ -1,0 +1,16 @@
+//! What the cluster keeps about itself: members, drives, settings, and where each blob is.
+//!
+//! Each topic holds its stored records (`record`), its commands (`command`) and their execution (`apply`). Other crates
+//! import them from [`record`](super::record) and [`command`](super::command).
+
+pub(crate) mod blob;
+pub(crate) mod ca;
+pub mod census;
+pub(crate) mod incarnation;
+pub mod index;
+pub(crate) mod member;
+pub mod outage;
+pub(crate) mod reclaim;
+pub(crate) mod recovery;
+pub(crate) mod settings;
+pub mod topology;

@@ -1,0 +1,119 @@
+//! Maintains the reclaim queue (`g/` rows): adds unreferenced blobs, and removes blobs whose shards have been deleted.
+
+use engine::ids::DataId;
+use engine::placement::{DriveId, DriveIds};
+use engine::shard::ShardAddress;
+use smallvec::SmallVec;
+
+use crate::Result;
+use crate::state::apply::{Change, Session};
+use crate::state::command::{Outcome, Reclaimed};
+use crate::state::key;
+use crate::state::kv::Reader;
+use crate::state::record::{
+    BlobRecord, Bytes16, ReclaimEntry, ReclaimRecord, Record, ReleasedBlob,
+};
+
+/// Maximum number of blobs in a row. The row is rewritten whenever some of its blobs are reclaimed.
+const MAX_BLOBS_PER_ROW: usize = if cfg!(any(sim, test)) { 3 } else { 256 };
+
+impl<R: Reader> Session<'_, R> {
+    /// Takes a blob that its row no longer references out of the placement index, and queues it for reclaim.
+    pub(crate) fn release(&mut self, blob: &BlobRecord, changes: &mut Vec<Change>) {
+        self.unindex_blob(blob);
+        self.release_shards(blob, blob.shards(), changes);
+    }
+
+    /// Queues some shards of a blob for reclaim. No other shard with the same id may remain.
+    pub(crate) fn release_shards(
+        &mut self,
+        blob: &BlobRecord,
+        shards: impl Iterator<Item = ShardAddress>,
+        changes: &mut Vec<Change>,
+    ) {
+        for blob in self.by_id(blob, shards) {
+            if self.released.len() == MAX_BLOBS_PER_ROW {
+                self.write_released();
+            }
+            self.released.push(blob.clone());
+            changes.push(Change::Reclaim(ReclaimEntry {
+                row: self.released[0].data_id,
+                blob,
+            }));
+        }
+    }
+
+    /// Queues the shards of `old` that `new` has replaced, in a row of their own. Other shards of the blob may share their id,
+    /// and be released later, so the row is named after the `successor` shard's id, complemented.
+    pub(crate) fn release_replaced(
+        &mut self,
+        old: &BlobRecord,
+        new: &BlobRecord,
+        successor: DataId,
+        changes: &mut Vec<Change>,
+    ) {
+        let row = Bytes16::from(successor.0).complement();
+        let record = ReclaimRecord {
+            blobs: self.by_id(old, old.shards_not_in(new)).into_vec(),
+        };
+        if !record.blobs.is_empty() {
+            self.rows.put(key::reclaim(row), record.to_row());
+            changes.extend(
+                record
+                    .blobs
+                    .into_iter()
+                    .map(|blob| Change::Reclaim(ReclaimEntry { row, blob })),
+            );
+        }
+    }
+
+    /// Groups shards by the id under which they are stored. Leaves out removed drives, which will never confirm a delete.
+    fn by_id(
+        &self,
+        blob: &BlobRecord,
+        shards: impl Iterator<Item = ShardAddress>,
+    ) -> SmallVec<[ReleasedBlob; 1]> {
+        let mut shards: SmallVec<[ShardAddress; 8]> = shards
+            .filter(|shard| shard.drive != DriveId::NONE && self.exists(shard.drive))
+            .collect();
+        shards.sort_by_key(|shard| shard.stored_as);
+        let released = |same: &[ShardAddress]| {
+            let drives: DriveIds = same.iter().map(|shard| shard.drive).collect();
+            ReleasedBlob::new(same[0].stored_as.0.into(), blob.partition, &drives)
+        };
+        shards
+            .chunk_by(|a, b| a.stored_as == b.stored_as)
+            .map(released)
+            .collect()
+    }
+
+    /// Writes the blobs released since the previous call as one row.
+    pub(crate) fn write_released(&mut self) {
+        let record = ReclaimRecord {
+            blobs: std::mem::take(&mut self.released),
+        };
+        if let Some(first) = record.blobs.first() {
+            self.rows.put(key::reclaim(first.data_id), record.to_row());
+        }
+    }
+
+    pub(crate) fn reclaimed(&mut self, mut command: Reclaimed) -> Result<Outcome> {
+        command.data_ids.sort_unstable();
+        let node = u16::try_from(command.node.max(1)).unwrap_or_default();
+        for id in command.rows {
+            let row = key::reclaim(id);
+            let Some(mut record) = self.record::<ReclaimRecord>(&row)? else {
+                continue;
+            };
+            record.blobs.retain_mut(|blob| {
+                command.data_ids.binary_search(&blob.data_id).is_err() || blob.remove_holder(node)
+            });
+            if record.blobs.is_empty() {
+                self.rows.delete(row);
+            } else {
+                self.rows.put(row, record.to_row());
+            }
+        }
+        Ok(Outcome::Done)
+    }
+}

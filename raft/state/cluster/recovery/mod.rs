@@ -1,0 +1,99 @@
+//! The changes to the rows with which one member founds the cluster anew, after its quorum was lost. Pure.
+
+pub(crate) mod backup;
+pub(crate) mod record;
+
+use crate::Result;
+use crate::state::generation::SAFEGUARD_GENERATION;
+use crate::state::kv::{Batch, Reader};
+use crate::state::record::{
+    CaPhase, IncarnationRecord, Member, MemberRecord, MemberState, Record, RecoveriesRecord,
+    RecoveryRecord, SettingsRecord,
+};
+use crate::state::{key, read};
+
+/// The incarnation numbers that a recovery skips. Lost log entries may have used them, and data ids contain them.
+const INCARNATION_GAP: u32 = 1 << 16;
+
+/// Returns the changes, and the survivor's last incarnation, which gets this `nonce`. `end` is the term and the index
+/// of the last log entry in the rows.
+///
+/// The other members become detached. They are draining, so that the survivor accepts writes on its own, and their shards
+/// count again once they are readmitted.
+pub fn refound(
+    rows: &impl Reader,
+    survivor: &Member,
+    nonce: u64,
+    end: (u64, u64),
+) -> Result<(Batch, IncarnationRecord)> {
+    let mut batch = Batch::default();
+    let skipped = |node| -> Result<IncarnationRecord> {
+        let last = read::incarnation(rows, node)?
+            .unwrap_or_default()
+            .incarnation;
+        Ok(IncarnationRecord {
+            incarnation: last.saturating_add(INCARNATION_GAP),
+            nonce,
+            cores: Vec::new(),
+        })
+    };
+    let mut ca = read::ca(rows)?;
+    for Member { number, record } in read::members(rows)? {
+        let (record, state, is_detached) = match record.state() {
+            _ if number == survivor.number => (survivor.record.clone(), MemberState::Active, false),
+            MemberState::Removed => continue,
+            MemberState::Joining | MemberState::Leaving => (record, MemberState::Removed, false),
+            MemberState::Active | MemberState::Out | MemberState::Draining => {
+                (record, MemberState::Draining, true)
+            }
+        };
+        ca.is_exposed |= state == MemberState::Removed;
+        let record = MemberRecord {
+            state: state.into(),
+            is_detached,
+            is_replacement: false,
+            expected_drives: 0,
+            ..record
+        };
+        batch.put(key::member(number), record.to_row());
+        batch.put(key::incarnation(number), skipped(number)?.to_row());
+    }
+    // The survivor's certificates may be in any phase of a rotation, so that rotation starts again.
+    ca.set_phase(CaPhase::Idle);
+    batch.put(key::CA, ca.to_row());
+    let old = read::settings(rows)?;
+    // A repeated recovery has none of the former members' later entries either.
+    let (recovered_term, recovered_index) = if old.is_recovering {
+        (old.recovered_term, old.recovered_index)
+    } else {
+        end
+    };
+    batch.put(
+        key::SETTINGS,
+        SettingsRecord {
+            is_recovering: true,
+            recovered_term,
+            recovered_index,
+            ..old
+        }
+        .to_row(),
+    );
+    // An older binary would recover without adding to the list, which would then mislead.
+    if old.generation() >= SAFEGUARD_GENERATION {
+        let mut recoveries = read::recoveries(rows)?;
+        recoveries.push(RecoveryRecord {
+            term: end.0,
+            index: end.1,
+            nonce,
+        });
+        recoveries.drain(
+            ..recoveries
+                .len()
+                .saturating_sub(RecoveriesRecord::LENGTH_MAX),
+        );
+        batch.put(key::RECOVERIES, RecoveriesRecord { recoveries }.to_row());
+    }
+    batch.delete(key::DIGEST);
+    batch.delete(key::BACKUP);
+    Ok((batch, skipped(survivor.number)?))
+}

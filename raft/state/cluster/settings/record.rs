@@ -1,0 +1,195 @@
+//! The cluster's settings (`s/settings` row), and the progress of each node's scrub (`s/scrub` rows).
+
+use std::time::Duration;
+
+use engine::placement::Profile;
+
+use crate::limits::{OUT_AFTER, SCRUB_INTERVAL};
+use crate::state::record::Record;
+
+/// An erasure-coding profile.
+#[derive(
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Hash,
+    prost::Message,
+    serde::Serialize,
+    serde::Deserialize,
+    schemars::JsonSchema,
+)]
+pub struct ProfileRecord {
+    /// Data shards.
+    #[prost(uint32, tag = "1")]
+    pub k: u32,
+    /// Parity shards.
+    #[prost(uint32, tag = "2")]
+    pub m: u32,
+}
+
+impl From<Profile> for ProfileRecord {
+    fn from(Profile { k, m }: Profile) -> ProfileRecord {
+        ProfileRecord {
+            k: k.into(),
+            m: m.into(),
+        }
+    }
+}
+
+impl ProfileRecord {
+    /// Returns the profile; `None` if it is not valid.
+    pub fn profile(self) -> Option<Profile> {
+        Some(Profile {
+            k: self.k.try_into().ok()?,
+            m: self.m.try_into().ok()?,
+        })
+        .filter(|profile| profile.is_valid())
+    }
+}
+
+/// The settings that concern the whole cluster. A value of 0 stands for the default.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+pub struct SettingsRecord {
+    /// The bytes per second that each node writes for repair, drain and rebalancing. By default each node has its own.
+    #[prost(uint64, tag = "1")]
+    pub repair_rate: u64,
+    /// Read it with [`SettingsRecord::out_delay`].
+    #[prost(uint64, tag = "2")]
+    pub out_delay_ms: u64,
+    /// Read it with [`SettingsRecord::scrub_interval`].
+    #[prost(uint64, tag = "3")]
+    pub scrub_interval_ms: u64,
+    /// Read it with [`SettingsRecord::scrub_rate`].
+    #[prost(uint64, tag = "4")]
+    pub scrub_bytes_per_second: u64,
+    /// The profile that an operator has pinned.
+    #[prost(message, optional, tag = "5")]
+    pub profile: Option<ProfileRecord>,
+    /// The profile to which `hamster optimize` re-encodes all blobs, until that is done.
+    #[prost(message, optional, tag = "6")]
+    pub optimize_to: Option<ProfileRecord>,
+    /// The number of the last scrub that an operator has requested.
+    #[prost(uint64, tag = "7")]
+    pub scrub_request: u64,
+    /// Whether that scrub was cancelled.
+    #[prost(bool, tag = "8")]
+    pub is_scrub_cancelled: bool,
+    /// Read it with [`SettingsRecord::generation`]. Apply decides this.
+    #[prost(uint32, tag = "9")]
+    pub raised_generation: u32,
+    /// Set from a recovery until the operator confirms it. No shard is deleted meanwhile.
+    #[prost(bool, tag = "10")]
+    pub is_recovering: bool,
+    /// Read it with [`SettingsRecord::backup_interval`].
+    #[prost(uint64, tag = "11")]
+    pub backup_interval_ms: u64,
+    /// The term of the last log entry that the last recovery has kept, or the first of several without a confirmation between them.
+    #[prost(uint64, tag = "12")]
+    pub recovered_term: u64,
+    /// The index of that entry. A former member with a later entry has writes that the cluster has lost.
+    #[prost(uint64, tag = "13")]
+    pub recovered_index: u64,
+    /// A new bucket has ACLs enabled unless its request says otherwise.
+    #[prost(bool, tag = "14")]
+    pub acls_by_default: bool,
+    /// An earlier profile that applies in place of the default, which would tolerate fewer failures. Apply decides this. Since
+    /// generation 8.
+    #[prost(message, optional, tag = "15")]
+    pub kept_profile: Option<ProfileRecord>,
+}
+
+impl SettingsRecord {
+    /// The default of [`SettingsRecord::scrub_rate`].
+    pub const SCRUB_RATE: u64 = 200 << 20;
+
+    /// How long a node or a drive is down before its shards are rebuilt elsewhere.
+    pub fn out_delay(&self) -> Duration {
+        if self.out_delay_ms == 0 {
+            OUT_AFTER
+        } else {
+            Duration::from_millis(self.out_delay_ms)
+        }
+    }
+
+    /// The time in which the continuous scrub reads every shard once.
+    pub fn scrub_interval(&self) -> Duration {
+        if self.scrub_interval_ms == 0 {
+            SCRUB_INTERVAL
+        } else {
+            Duration::from_millis(self.scrub_interval_ms)
+        }
+    }
+
+    /// The time between two backups of the metadata that each node writes to its drives.
+    pub fn backup_interval(&self) -> Duration {
+        Duration::from_millis(if self.backup_interval_ms == 0 {
+            3_600_000
+        } else {
+            self.backup_interval_ms
+        })
+    }
+
+    /// The most bytes per second that each node's scrub reads.
+    pub fn scrub_rate(&self) -> u64 {
+        if self.scrub_bytes_per_second == 0 {
+            Self::SCRUB_RATE
+        } else {
+            self.scrub_bytes_per_second
+        }
+    }
+}
+
+impl Record for SettingsRecord {
+    const NAME: &'static str = "settings record";
+}
+
+/// The saved progress of one node's scrub.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct ScrubRecord {
+    /// The key in the placement index at which the current pass continues on the drive that is last; empty at its start.
+    #[prost(bytes = "vec", tag = "1")]
+    pub cursor: Vec<u8>,
+    /// When the current pass started, milliseconds since 1970.
+    #[prost(uint64, tag = "2")]
+    pub started_ms: u64,
+    /// The last [`SettingsRecord::scrub_request`] for which a pass was started.
+    #[prost(uint64, tag = "3")]
+    pub started_request: u64,
+    /// The last request that was completed or cancelled. While it is lower, the pass runs at full rate.
+    #[prost(uint64, tag = "4")]
+    pub finished_request: u64,
+    /// The findings of the current pass so far.
+    #[prost(message, required, tag = "5")]
+    pub current: ScrubFindings,
+    /// The findings of the last complete pass.
+    #[prost(message, required, tag = "6")]
+    pub last: ScrubFindings,
+    /// When that pass ended, milliseconds since 1970; 0 if none has.
+    #[prost(uint64, tag = "7")]
+    pub last_finished_ms: u64,
+    /// The keys at which it continues on the drives that are ahead of `cursor`, by their numbers. Since generation 8.
+    #[prost(btree_map = "uint32, bytes", tag = "8")]
+    pub drive_cursors: std::collections::BTreeMap<u32, Vec<u8>>,
+}
+
+/// The findings of one pass of a node's scrub.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+pub struct ScrubFindings {
+    /// Shards that were read.
+    #[prost(uint64, tag = "1")]
+    pub shards: u64,
+    /// Bytes of the intact ones.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    /// Shards that are missing or corrupt.
+    #[prost(uint64, tag = "3")]
+    pub damaged: u64,
+    /// Shards that were not read, because their drive was missing or faulty, or did not respond.
+    #[prost(uint64, tag = "4")]
+    pub skipped: u64,
+}
+
+impl Record for ScrubRecord {
+    const NAME: &'static str = "scrub record";
+}

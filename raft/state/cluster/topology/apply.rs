@@ -1,0 +1,180 @@
+//! Applies the operator's changes to nodes and drives.
+//!
+//! The checks that protect data are made here, in log order, so that no concurrent write, move or other command can slip
+//! between a check and its change.
+
+use engine::placement::layout::{Layout, Role};
+use engine::placement::{DriveId, Profile};
+
+use crate::Result;
+use crate::state::apply::{Change, Session};
+use crate::state::cluster::topology::{Consent, layout, settings_after, staying_drives};
+use crate::state::command::{
+    ChangeLabels, ChangeTopology, Outcome, TopologyChange, TopologyRefusal,
+};
+use crate::state::kv::Reader;
+use crate::state::record::{DriveRecord, DriveState, MemberRecord, MemberState};
+use crate::state::{key, read};
+
+impl ChangeTopology {
+    /// Returns a member's record after this change, without any check of the stored data; `None` if the member or drive was
+    /// removed or never existed. A change that is already in effect returns the same record.
+    pub fn applied_to(&self, member: &MemberRecord) -> Option<MemberRecord> {
+        use TopologyChange::{Drain, MarkIn, MarkOut, Remove, SaveOutage, Undrain};
+        let mut member =
+            Some(member.clone()).filter(|member| member.state() != MemberState::Removed)?;
+        let Some(number) = self.drive else {
+            let state = match (self.change(), member.state()) {
+                (Drain, MemberState::Active | MemberState::Out) => MemberState::Draining,
+                (Undrain, MemberState::Leaving) if member.is_detached => MemberState::Draining,
+                (Undrain, MemberState::Draining | MemberState::Leaving) if !member.is_detached => {
+                    MemberState::Active
+                }
+                // It has no vote to give up.
+                (Remove, MemberState::Joining) => MemberState::Removed,
+                (Remove, _) => MemberState::Leaving,
+                (_, state) => state,
+            };
+            member.set_state(state);
+            if self.change() == SaveOutage {
+                member.outage_ms = self.outage_ms;
+            }
+            return Some(member);
+        };
+        let is_named = |drive: &&mut DriveRecord| {
+            drive.number == number && drive.state() != DriveState::Removed
+        };
+        let drive = member.drives.iter_mut().find(is_named)?;
+        let state = match (self.change(), drive.state()) {
+            (Drain, _) => DriveState::Draining,
+            (Undrain, DriveState::Draining) | (MarkIn, DriveState::Out) => DriveState::Active,
+            (MarkOut, DriveState::Active) => DriveState::Out,
+            (Remove, _) => DriveState::Removed,
+            (_, state) => state,
+        };
+        drive.set_state(state);
+        if self.change() == SaveOutage {
+            drive.outage_ms = self.outage_ms;
+        }
+        drive.is_retired &= state == DriveState::Draining;
+        Some(member)
+    }
+
+    /// Whether the change concerns a drive.
+    pub fn concerns(&self, drive: DriveId) -> bool {
+        u32::from(drive.node()) == self.node
+            && self
+                .drive
+                .is_none_or(|number| number == u32::from(drive.number()))
+    }
+}
+
+/// Whether going from one layout to another lowers the profile: it has fewer shards or less parity, or no longer spans
+/// several nodes.
+pub fn lowers_profile(before: &Layout, after: &Layout) -> bool {
+    let (old, new): (Profile, Profile) = (before.profile(), after.profile());
+    new.shards() < old.shards()
+        || new.m < old.m
+        || (before.has_several_nodes() && !after.has_several_nodes())
+}
+
+impl<R: Reader> Session<'_, R> {
+    pub(crate) fn change_topology(
+        &mut self,
+        command: ChangeTopology,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let refused = |refusal| Ok(Outcome::TopologyRefused(refusal));
+        let mut members = read::members(&self.rows)?;
+        let Some(at) = members
+            .iter()
+            .position(|member| u32::from(member.number) == command.node)
+        else {
+            return refused(TopologyRefusal::NotFound);
+        };
+        let Some(record) = command.applied_to(&members[at].record) else {
+            return refused(TopologyRefusal::NotFound);
+        };
+        if std::mem::replace(&mut members[at].record, record.clone()) == record {
+            return Ok(Outcome::Done);
+        }
+        // Two changes that are harmless alone can together give up a failure domain.
+        if !command.expected_drives.is_empty()
+            && command.expected_drives != staying_drives(&self.applier.derived.layout)
+        {
+            return refused(TopologyRefusal::DrivesChanged);
+        }
+        if matches!(
+            command.change(),
+            TopologyChange::Drain | TopologyChange::Remove
+        ) {
+            let before = &self.applier.derived.layout;
+            let settings = settings_after(
+                before,
+                &members,
+                read::settings(&self.rows)?,
+                Consent::Asked,
+            );
+            let after = layout(&members, &settings);
+            let serves = |id: DriveId| {
+                members
+                    .iter()
+                    .any(|it| it.number == id.node() && it.record.is_counted())
+            };
+            if !after
+                .drives()
+                .iter()
+                .any(|drive| drive.role != Role::Draining && serves(drive.id))
+            {
+                return refused(TopologyRefusal::LastDrive);
+            }
+            let held = self.applier.derived.census.count(|group| {
+                group
+                    .drives
+                    .iter()
+                    .any(|drive| command.concerns(*drive) && before.position(*drive).is_some())
+            });
+            if command.change() == TopologyChange::Remove && held.blobs > 0 && !command.force {
+                return refused(TopologyRefusal::HoldsShards(held));
+            }
+            if command.change() == TopologyChange::Remove {
+                let lost =
+                    self.dependents(|drive| command.concerns(drive), &command.unavailable_drives);
+                if lost.blobs > command.accepted_loss {
+                    return refused(TopologyRefusal::WouldLoseData(lost));
+                }
+            }
+            let is_as_stated = command
+                .accepted_profile
+                .is_none_or(|stated| stated == (&after).into());
+            if lowers_profile(before, &after) && !(command.may_lower_profile && is_as_stated) {
+                return refused(TopologyRefusal::LowersProfile {
+                    from: before.profile(),
+                    to: after.profile(),
+                });
+            }
+        }
+        self.change_record(members[at].number, &record, Consent::Asked, changes)?;
+        Ok(Outcome::Done)
+    }
+
+    pub(crate) fn change_labels(
+        &mut self,
+        command: ChangeLabels,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let number = u16::try_from(command.node).unwrap_or_default();
+        let known = self.record::<MemberRecord>(&key::member(number))?;
+        let Some(known) = known.filter(|known| known.state() != MemberState::Removed) else {
+            return Ok(Outcome::TopologyRefused(TopologyRefusal::NotFound));
+        };
+        let record = MemberRecord {
+            zone: command.zone.unwrap_or(known.zone.clone()),
+            host: command.host.unwrap_or(known.host.clone()),
+            capacity_bytes: command.capacity_bytes.unwrap_or(known.capacity_bytes),
+            ..known
+        };
+        self.change_record(number, &record, Consent::NotAsked, changes)?;
+        Ok(Outcome::Done)
+    }
+}
