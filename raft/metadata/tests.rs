@@ -5,6 +5,7 @@ use std::sync::Mutex;
 
 use engine::io::{DiskSpace, Receiver, now, run_executors};
 
+mod buckets;
 mod index;
 mod install;
 
@@ -564,40 +565,6 @@ fn a_blob_is_reclaimed_once_every_core_knows() {
                     }
                 }
                 barrier(&at, 2).await;
-                drop(node);
-            }
-        },
-    );
-}
-
-/// A client that has seen a bucket may use it immediately, whichever core serves it.
-#[test]
-fn a_bucket_that_one_core_shows_exists_on_all() {
-    let directory = temporary();
-    let at = Arc::new(std::sync::atomic::AtomicUsize::new(0));
-    let late = |core| Duration::from_millis(if core == 1 { 1000 } else { 0 });
-    on_a_node_with_late_cores(
-        directory.path(),
-        Arc::new(MemoryKv::new()),
-        late,
-        move |core, node, metadata| {
-            let at = at.clone();
-            async move {
-                assert_eq!(metadata.bucket("b").await.expect("reads"), None);
-                barrier(&at, 2).await;
-                if core == 0 {
-                    let metadata = metadata.clone();
-                    let command = create_bucket();
-                    drop(spawn(async move {
-                        metadata.commit(command).await.expect("commits")
-                    }));
-                }
-                while core == 0 && metadata.bucket("b").await.expect("reads").is_none() {
-                    engine::io::sleep(Duration::from_millis(1)).await;
-                }
-                barrier(&at, 4).await;
-                assert!(metadata.bucket("b").await.expect("reads").is_some());
-                barrier(&at, 6).await;
                 drop(node);
             }
         },
