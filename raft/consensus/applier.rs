@@ -21,7 +21,7 @@ use super::reconcile::StoreContents;
 use super::snapshot;
 use super::types::{Entry, LogId, Payload, StoredMembership};
 use super::wal::record::{Cursor, log_id_bytes, put_membership, take_membership};
-use crate::consensus::feed::{Applied, Feed, Progress, distribute, partition_of};
+use crate::consensus::feed::{Applied, Feed, Progress, distribute};
 use crate::limits::APPLY_QUEUE;
 use crate::state::apply::{self, Change};
 use crate::state::cluster::census::Census;
@@ -439,7 +439,7 @@ impl<K: Kv> ApplyThread<K> {
                 let partition = command
                     .kind
                     .as_ref()
-                    .and_then(partition_of)
+                    .and_then(|kind| kind.scope().partition())
                     .unwrap_or_default();
                 let shards = command
                     .kind

@@ -8,12 +8,12 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use engine::io::sleep;
-use engine::placement::{PARTITIONS, Partition, home_core, partition_of_key};
+use engine::placement::{PARTITIONS, Partition, home_core};
 
 use crate::consensus::digest::Digests;
 use crate::state::apply::Change;
 use crate::state::cluster::census::SharedCensus;
-use crate::state::command::{CommandKind, Outcome};
+use crate::state::command::Outcome;
 use crate::state::record::SettingsRecord;
 use crate::state::record::{Bytes16, EncryptionRecord, KeyRecord, Member, ReclaimEntry};
 
@@ -196,41 +196,6 @@ impl Progress {
             .iter()
             .zip(announced)
             .all(|(core, index)| core.seen.load(Ordering::Acquire) >= *index)
-    }
-}
-
-/// Returns the partition whose home core must propose a command: the partition of its key or, for a bucket command, of
-/// the empty key in that bucket. Returns `None` if any core may propose the command.
-pub fn partition_of(kind: &CommandKind) -> Option<Partition> {
-    let of = |bucket: &str, key: &str| Some(partition_of_key(bucket, key.as_bytes()));
-    match kind {
-        CommandKind::Authorised(command) => command.kind.as_ref().and_then(partition_of),
-        CommandKind::CreateBucket(command) => of(&command.name, ""),
-        CommandKind::DeleteBucket(command) => of(&command.name, ""),
-        CommandKind::ChangeBucket(command) => of(&command.name, ""),
-        CommandKind::PutVersion(command) => of(&command.bucket, &command.key),
-        CommandKind::DeleteVersion(command) => of(&command.bucket, &command.key),
-        CommandKind::ChangeVersion(command) => of(&command.bucket, &command.key),
-        CommandKind::CreateUpload(command) => of(&command.upload.bucket, &command.upload.key),
-        CommandKind::PutPart(command) => of(&command.bucket, &command.key),
-        CommandKind::AbortUpload(command) => of(&command.bucket, &command.key),
-        CommandKind::CompleteUpload(command) => of(&command.bucket, &command.key),
-        CommandKind::ChangeBlob(command) => of(&command.bucket, &command.key),
-        CommandKind::RewrapKeys(command) => of(&command.bucket, &command.key),
-        CommandKind::Expire(command) => of(&command.bucket, &command.key),
-        CommandKind::ChangeKey(_) | CommandKind::ChangeUsage(_) | CommandKind::SaveLifecycle(_) => {
-            None
-        }
-        CommandKind::Reclaimed(_) | CommandKind::StartIncarnation(_) | CommandKind::Noop(_) => None,
-        CommandKind::Join(_) | CommandKind::ChangeMember(_) | CommandKind::ChangeEncryption(_) => {
-            None
-        }
-        CommandKind::ChangeTopology(_)
-        | CommandKind::ChangeLabels(_)
-        | CommandKind::ReportDrives(_) => None,
-        CommandKind::ChangeSettings(_) | CommandKind::SaveScrub(_) | CommandKind::ChangeCa(_) => {
-            None
-        }
     }
 }
 

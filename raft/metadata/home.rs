@@ -94,14 +94,7 @@ impl Metadata {
             engine::reach!("command-awaits-the-upgrade");
             return Err(Error::UpgradeIncomplete(kind.generation()));
         }
-        let affects_all_cores = matches!(
-            kind.operation(),
-            CommandKind::CreateBucket(_)
-                | CommandKind::DeleteBucket(_)
-                | CommandKind::ChangeBucket(_)
-                | CommandKind::ChangeEncryption(_)
-                | CommandKind::ChangeKey(_)
-        );
+        let affects_all_cores = kind.scope().affects_all_cores();
         let deadline = lifetime.deadline;
         let _permit = self
             .0

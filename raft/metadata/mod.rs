@@ -47,7 +47,7 @@ pub use keys::KeyTable;
 pub use listing::ListQuery;
 pub use reclaim::Reclaimer;
 
-use crate::consensus::feed::{Progress, partition_of};
+use crate::consensus::feed::Progress;
 use crate::consensus::lifetime::{CancellationToken, Lifetime};
 use crate::consensus::node::{self, CoreInit, GroupConfig, LocalIncarnation, NodeInit};
 use crate::consensus::proposer::Submission;
@@ -509,7 +509,10 @@ impl Metadata {
 
     /// Returns the core that must commit a command, or the current core if any core may.
     pub fn home_of_command(&self, kind: &CommandKind) -> usize {
-        partition_of(kind).map_or(self.0.core, |partition| home_core(partition, self.0.cores))
+        match kind.scope().partition() {
+            Some(partition) => home_core(partition, self.0.cores),
+            None => self.0.core,
+        }
     }
 
     /// Returns the selected version, possibly a delete marker. [`Selector::Current`] selects the newest version.

@@ -7,9 +7,12 @@
 //!
 //! A command may be proposed several times, for example if the leader failed before it responded. Apply executes it
 //! once.
+//!
+//! Each kind is defined in its topic's `command.rs`, where it implements `CommandSpec`.
 
-use engine::placement::DriveId;
+use engine::placement::{DriveId, Partition, partition_of_key};
 
+use super::apply::{Change, Session};
 pub use super::catalog::access_key::command::ChangeKey;
 pub use super::catalog::authority::command::{AccessVersion, Authorised, Authority};
 pub use super::catalog::bucket::command::{ChangeBucket, CreateBucket, DeleteBucket, Setting};
@@ -33,11 +36,10 @@ pub use super::cluster::settings::command::{ChangeSettings, SaveScrub};
 pub use super::cluster::topology::command::{
     ChangeLabels, ChangeTopology, StatedProfile, TopologyChange,
 };
+use super::kv::Reader;
 pub use super::outcome::{JoinRefusal, KeyRefusal, Outcome, TopologyRefusal};
-use super::record::{
-    BlobRecord, Bytes16, DigestRecord, EncryptionRecord, PartRecord, Retention, UploadRecord,
-    VersionRecord, Versioning, WrappedKey,
-};
+use super::record::{BlobRecord, Bytes16, DigestRecord};
+use crate::Result;
 
 /// The maximum length of an encoded command: a Complete of 10,000 parts with SHA-512 checksums takes 890 KiB.
 pub const MAX_COMMAND_BYTES: usize = 1024 * 1024;
@@ -180,34 +182,166 @@ pub enum CommandKind {
     ReportDrives(ReportDrives),
 }
 
-impl CommandKind {
-    /// Sets the drives that hold the command's only new blob.
-    pub(crate) fn set_drives(&mut self, drives: &[DriveId]) {
-        let blob = match self {
-            CommandKind::PutVersion(put) => put.version.blobs.first_mut(),
-            CommandKind::PutPart(put) => Some(&mut put.part.blob),
-            CommandKind::Authorised(authorised) => {
-                authorised
-                    .kind
-                    .iter_mut()
-                    .for_each(|kind| kind.set_drives(drives));
-                None
-            }
-            _ => None,
-        };
-        blob.into_iter().for_each(|blob| blob.set_drives(drives));
+/// What a kind of command declares about itself, beside its definition.
+pub(crate) trait CommandSpec {
+    /// Returns the [generation](super::generation) that a member must support to execute it.
+    fn generation(&self) -> u32;
+
+    /// Returns what it changes.
+    fn scope(&self) -> Scope<'_>;
+
+    /// Says what a client or an operator has asked for, as in "delete the bucket photos". Returns
+    /// `None` for the cluster's own housekeeping.
+    fn describe(&self) -> Option<String>;
+
+    /// Executes it, and appends what the cores must learn to `changes`.
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome>;
+
+    /// Whether S3 requests make it, so that [`Authorised`] can carry it.
+    fn is_s3_write(&self) -> bool {
+        false
     }
 
-    /// The blob that was written for this command. Once the command is executed, the blob is referenced or released,
-    /// unless the outcome is [`Outcome::Stale`].
+    /// Returns false if one of its enumerations has a value of a later release.
+    fn is_known(&self) -> bool {
+        true
+    }
+
+    /// Returns the blob that was written for it. Once the command is executed, the blob is
+    /// referenced or released, unless the outcome is [`Outcome::Stale`].
+    fn new_blob(&self) -> Option<&BlobRecord> {
+        None
+    }
+
+    /// Returns the new blob, if the command may be built before the blob's drives are known.
+    fn new_blob_mut(&mut self) -> Option<&mut BlobRecord> {
+        None
+    }
+}
+
+/// What a command changes. It decides which core proposes the command, and which cores must have
+/// seen the change before the caller is answered.
+#[derive(Clone, Copy)]
+pub(crate) enum Scope<'a> {
+    /// The versions or uploads of one key, which only the key's home core caches.
+    Key { bucket: &'a str, key: &'a str },
+    /// A bucket's record, which every core caches.
+    Bucket(&'a str),
+    /// Another record that every core caches and that decides how a request is served.
+    AllCores,
+    /// Anything else.
+    Cluster,
+}
+
+impl<'a> Scope<'a> {
+    /// Returns the partition whose home core must propose the command; `None` if any core may.
+    pub(crate) fn partition(self) -> Option<Partition> {
+        match self {
+            Scope::Key { bucket, key } => Some(partition_of_key(bucket, key.as_bytes())),
+            Scope::Bucket(bucket) => Some(partition_of_key(bucket, b"")),
+            Scope::AllCores | Scope::Cluster => None,
+        }
+    }
+
+    pub(crate) fn bucket(self) -> Option<&'a str> {
+        match self {
+            Scope::Key { bucket, .. } | Scope::Bucket(bucket) => Some(bucket),
+            Scope::AllCores | Scope::Cluster => None,
+        }
+    }
+
+    pub(crate) fn affects_all_cores(self) -> bool {
+        match self {
+            Scope::Bucket(_) | Scope::AllCores => true,
+            Scope::Key { .. } | Scope::Cluster => false,
+        }
+    }
+}
+
+/// Evaluates `$body` with `$command` bound to the [`CommandSpec`] inside a [`CommandKind`].
+macro_rules! dispatch {
+    ($kind:expr, |$command:ident| $body:expr) => {
+        match $kind {
+            CommandKind::CreateBucket($command) => $body,
+            CommandKind::DeleteBucket($command) => $body,
+            CommandKind::PutVersion($command) => $body,
+            CommandKind::DeleteVersion($command) => $body,
+            CommandKind::CreateUpload($command) => $body,
+            CommandKind::PutPart($command) => $body,
+            CommandKind::AbortUpload($command) => $body,
+            CommandKind::CompleteUpload($command) => $body,
+            CommandKind::Reclaimed($command) => $body,
+            CommandKind::StartIncarnation($command) => $body,
+            CommandKind::Join($command) => $body,
+            CommandKind::ChangeBlob($command) => $body,
+            CommandKind::ChangeMember($command) => $body,
+            CommandKind::ChangeBucket($command) => $body,
+            CommandKind::ChangeVersion($command) => $body,
+            CommandKind::Noop($command) => $body,
+            CommandKind::ChangeEncryption($command) => $body,
+            CommandKind::RewrapKeys($command) => $body,
+            CommandKind::ChangeTopology($command) => $body,
+            CommandKind::ChangeLabels($command) => $body,
+            CommandKind::ChangeSettings($command) => $body,
+            CommandKind::SaveScrub($command) => $body,
+            CommandKind::ChangeCa($command) => $body,
+            CommandKind::ChangeKey($command) => $body,
+            CommandKind::ChangeUsage($command) => $body,
+            CommandKind::Expire($command) => $body,
+            CommandKind::SaveLifecycle($command) => $body,
+            CommandKind::Authorised($command) => $body,
+            CommandKind::ReportDrives($command) => $body,
+        }
+    };
+}
+
+impl CommandKind {
+    /// Returns the generation that a member must support to execute this command.
+    pub fn generation(&self) -> u32 {
+        dispatch!(self, |command| command.generation())
+    }
+
+    /// Says what a client or an operator has asked for; `None` for the cluster's own housekeeping.
+    pub fn describe(&self) -> Option<String> {
+        dispatch!(self, |command| command.describe())
+    }
+
+    pub(crate) fn scope(&self) -> Scope<'_> {
+        dispatch!(self, |command| command.scope())
+    }
+
+    pub(crate) fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        dispatch!(self, |command| command.apply(session, changes))
+    }
+
+    pub(crate) fn is_s3_write(&self) -> bool {
+        dispatch!(self, |command| command.is_s3_write())
+    }
+
+    pub(crate) fn is_known(&self) -> bool {
+        dispatch!(self, |command| command.is_known())
+    }
+
     pub(crate) fn new_blob(&self) -> Option<&BlobRecord> {
-        match self.operation() {
-            CommandKind::PutVersion(put) => put.version.blobs.first(),
-            CommandKind::PutPart(put) => Some(&put.part.blob),
-            CommandKind::ChangeBlob(change) if change.old.data_id != change.new.data_id => {
-                Some(&change.new)
-            }
-            _ => None,
+        dispatch!(self, |command| command.new_blob())
+    }
+
+    pub(crate) fn new_blob_mut(&mut self) -> Option<&mut BlobRecord> {
+        dispatch!(self, |command| command.new_blob_mut())
+    }
+
+    /// Sets the drives that hold the command's new blob.
+    pub(crate) fn set_drives(&mut self, drives: &[DriveId]) {
+        if let Some(blob) = self.new_blob_mut() {
+            blob.set_drives(drives);
         }
     }
 }
@@ -215,20 +349,7 @@ impl CommandKind {
 impl Command {
     /// Whether this release can execute the command. A command that it cannot execute stops apply.
     pub fn is_known(&self) -> bool {
-        match self.kind.as_ref().map(CommandKind::operation) {
-            // The write inside is of an unknown kind.
-            Some(CommandKind::Authorised(_)) => false,
-            Some(CommandKind::DeleteVersion(delete)) => delete.selector.is_some(),
-            Some(CommandKind::ChangeBucket(change)) => change.setting.is_some(),
-            Some(CommandKind::ChangeVersion(change)) => {
-                change.selector.is_some() && change.change.is_some()
-            }
-            Some(CommandKind::ChangeTopology(change)) => {
-                TopologyChange::try_from(change.change).is_ok()
-            }
-            Some(CommandKind::ChangeCa(change)) => change.step.is_some(),
-            kind => kind.is_some(),
-        }
+        self.kind.as_ref().is_some_and(CommandKind::is_known)
     }
 
     /// Creates a command that takes its time from its log entry.

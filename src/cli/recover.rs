@@ -150,7 +150,7 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
                     .as_ref()
                     .map(|damage| format!("- Only the intact part of it is used: {damage}.")),
             );
-            let revived: Vec<String> = revived.iter().filter_map(describe).collect();
+            let revived: Vec<String> = revived.iter().filter_map(CommandKind::describe).collect();
             if !revived.is_empty() {
                 lines.push(
                     "- These requests take effect, although their clients may have received an error:"
@@ -266,32 +266,6 @@ fn list(paths: &[PathBuf]) -> String {
         .map(|path| path.display().to_string())
         .collect::<Vec<_>>()
         .join(", ")
-}
-
-/// Describes a command of a client or an operator; `None` for the cluster's own housekeeping.
-fn describe(kind: &CommandKind) -> Option<String> {
-    let object = |action: &str, bucket: &str, key: &str| Some(format!("{action} {bucket}/{key}"));
-    match kind.operation() {
-        CommandKind::PutVersion(it) => object("put", &it.bucket, &it.key),
-        CommandKind::DeleteVersion(it) => object("delete", &it.bucket, &it.key),
-        CommandKind::ChangeVersion(it) => object("change the lock or tags of", &it.bucket, &it.key),
-        CommandKind::CreateUpload(it) => {
-            object("begin an upload of", &it.upload.bucket, &it.upload.key)
-        }
-        CommandKind::PutPart(it) => object("put a part of", &it.bucket, &it.key),
-        CommandKind::AbortUpload(it) => object("abort an upload of", &it.bucket, &it.key),
-        CommandKind::CompleteUpload(it) => object("complete an upload of", &it.bucket, &it.key),
-        CommandKind::CreateBucket(it) => Some(format!("create the bucket {}", it.name)),
-        CommandKind::DeleteBucket(it) => Some(format!("delete the bucket {}", it.name)),
-        CommandKind::ChangeBucket(it) => Some(format!("change the bucket {}", it.name)),
-        CommandKind::Join(_) | CommandKind::ChangeTopology(_) | CommandKind::ChangeLabels(_) => {
-            Some("change a member or a drive".to_owned())
-        }
-        CommandKind::ChangeSettings(_) | CommandKind::ChangeEncryption(_) => {
-            Some("change a setting".to_owned())
-        }
-        _ => None,
-    }
 }
 
 fn confirm(flags: &Flags, out: Out<'_>) -> Result<()> {

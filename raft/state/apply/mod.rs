@@ -33,7 +33,7 @@ pub use overlay::Overlay;
 use super::catalog::access_key::apply::KeyIndex;
 use super::catalog::usage::apply::Usages;
 use super::cluster::index::apply::Derived;
-use super::command::{Command, CommandKind, Outcome};
+use super::command::{Command, Outcome};
 use super::key;
 use super::kv::{Batch, Reader};
 use super::record::{
@@ -174,45 +174,7 @@ impl<R: Reader> Session<'_, R> {
         self.load_derived()?;
         self.command_id = command.command_id;
         let kind = command.kind.ok_or_else(Error::later_version)?;
-        self.execute(kind, changes).map(Some)
-    }
-
-    pub(super) fn execute(
-        &mut self,
-        kind: CommandKind,
-        changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        match kind {
-            CommandKind::Authorised(command) => self.execute_authorised(*command, changes),
-            CommandKind::CreateBucket(command) => self.create_bucket(command, changes),
-            CommandKind::DeleteBucket(command) => self.delete_bucket(&command, changes),
-            CommandKind::ChangeBucket(command) => self.change_bucket(command, changes),
-            CommandKind::PutVersion(command) => self.put_version(*command, changes),
-            CommandKind::DeleteVersion(command) => self.delete_version(&command, changes),
-            CommandKind::CreateUpload(command) => self.create_upload(&command, changes),
-            CommandKind::PutPart(command) => self.put_part(*command, changes),
-            CommandKind::AbortUpload(command) => self.abort_upload(&command, changes),
-            CommandKind::CompleteUpload(command) => self.complete_upload(&command, changes),
-            CommandKind::Reclaimed(command) => self.reclaimed(command),
-            CommandKind::StartIncarnation(command) => self.start_incarnation(command, changes),
-            CommandKind::Join(command) => self.join(command, changes),
-            CommandKind::ChangeBlob(command) => self.change_blob(*command, changes),
-            CommandKind::ChangeVersion(command) => self.change_version(command, changes),
-            CommandKind::Noop(_) => Ok(Outcome::Cancelled),
-            CommandKind::RewrapKeys(command) => self.rewrap_keys(*command, changes),
-            CommandKind::ChangeEncryption(command) => self.change_encryption(command, changes),
-            CommandKind::ChangeMember(command) => self.change_member(command, changes),
-            CommandKind::ChangeTopology(command) => self.change_topology(command, changes),
-            CommandKind::ReportDrives(command) => self.report_drives(command, changes),
-            CommandKind::ChangeLabels(command) => self.change_labels(command, changes),
-            CommandKind::ChangeSettings(command) => self.change_settings(command, changes),
-            CommandKind::SaveScrub(command) => Ok(self.save_scrub(&command)),
-            CommandKind::ChangeCa(command) => self.change_ca(command),
-            CommandKind::ChangeKey(command) => self.change_key(*command, changes),
-            CommandKind::ChangeUsage(command) => self.change_usage(&command),
-            CommandKind::Expire(command) => self.expire(*command, changes),
-            CommandKind::SaveLifecycle(command) => self.save_lifecycle(&command),
-        }
+        kind.apply(self, changes).map(Some)
     }
 
     /// Returns a view of the rows that includes this session's changes.

@@ -5,7 +5,10 @@ use prost::Message;
 use super::*;
 use crate::consensus::proposal::{FRAME_BYTES, MAX_ENTRY_BYTES, Proposal};
 use crate::state::record::tests::{checksum, id};
-use crate::state::record::{BlobRecord, ChecksumType, MemberRecord, ProfileRecord, ScrubRecord};
+use crate::state::record::{
+    ChecksumType, EncryptionRecord, MemberRecord, PartRecord, ProfileRecord, Retention,
+    ScrubRecord, UploadRecord, VersionRecord, Versioning, WrappedKey,
+};
 use crate::{Error, Result};
 
 fn command(kind: CommandKind) -> Command {
@@ -16,6 +19,24 @@ fn command(kind: CommandKind) -> Command {
 }
 
 pub(crate) fn one_of_each() -> Vec<Command> {
+    let mut kinds = buckets_and_objects();
+    kinds.extend(maintenance_and_changes());
+    kinds.push(CommandKind::Noop(Noop {}));
+    kinds.extend(encryption());
+    kinds.extend(topology());
+    kinds.into_iter().map(command).collect()
+}
+
+fn blob() -> BlobRecord {
+    BlobRecord {
+        data_id: id(9),
+        size: 4,
+        k: 1,
+        ..BlobRecord::default()
+    }
+}
+
+fn buckets_and_objects() -> Vec<CommandKind> {
     let bucket = String::from("b");
     let key = String::from("k");
     let precondition = Some(Precondition {
@@ -23,21 +44,15 @@ pub(crate) fn one_of_each() -> Vec<Command> {
         if_none_match_any: true,
         ..Precondition::default()
     });
-    let blob = BlobRecord {
-        data_id: id(9),
-        size: 4,
-        k: 1,
-        ..BlobRecord::default()
-    };
     let version = VersionRecord {
         version_id: id(1),
         size: 4,
-        blobs: vec![blob.clone()],
+        blobs: vec![blob()],
         ..Default::default()
     };
     let part = PartRecord {
         number: 2,
-        blob: blob.clone(),
+        blob: blob(),
         size: 4,
         md5: id(3),
         ..PartRecord::default()
@@ -49,7 +64,7 @@ pub(crate) fn one_of_each() -> Vec<Command> {
         ..Default::default()
     };
     let upload_id = id(4);
-    [
+    vec![
         CommandKind::CreateBucket(CreateBucket {
             name: "b".into(),
             owner: "o".into(),
@@ -102,6 +117,11 @@ pub(crate) fn one_of_each() -> Vec<Command> {
             )),
             expected_size: Some(4),
         })),
+    ]
+}
+
+fn maintenance_and_changes() -> Vec<CommandKind> {
+    vec![
         CommandKind::Reclaimed(Reclaimed {
             data_ids: vec![id(9)],
             rows: vec![id(8)],
@@ -126,10 +146,10 @@ pub(crate) fn one_of_each() -> Vec<Command> {
             bucket: "b".into(),
             key: "k".into(),
             row: vec![1, 2],
-            old: blob.clone(),
+            old: blob(),
             new: BlobRecord {
                 drives: vec![1, 2],
-                ..blob
+                ..blob()
             },
         })),
         CommandKind::ChangeMember(ChangeMember {
@@ -155,15 +175,6 @@ pub(crate) fn one_of_each() -> Vec<Command> {
             })),
         }),
     ]
-    .into_iter()
-    .chain(
-        [CommandKind::Noop(Noop {})]
-            .into_iter()
-            .chain(encryption())
-            .chain(topology()),
-    )
-    .map(command)
-    .collect()
 }
 
 fn encryption() -> [CommandKind; 2] {
@@ -576,4 +587,32 @@ fn the_bytes_of_an_authorised_write_are_frozen() {
     assert!(hex::encode(&bytes).ends_with("da02160a0e0a030a016e12001a030a016e20078a01030a0162"));
     assert_eq!(Command::decode(&bytes[..]).unwrap(), authorised);
     assert!(!command(CommandKind::Authorised(Box::default())).is_known());
+}
+
+/// prost lists the tags of a `oneof` twice. A kind that is missing from the second list would be
+/// encoded, but no node could decode it.
+#[test]
+fn every_kind_decodes_and_exactly_the_s3_writes_can_be_authorised() {
+    let source = include_str!("../command.rs");
+    let (_, variants) = source.split_once("pub enum CommandKind {").unwrap();
+    let (variants, _) = variants.split_once("\n}").unwrap();
+    let tags: Vec<u32> = variants
+        .split("tag = \"")
+        .skip(1)
+        .map(|rest| rest.split('"').next().unwrap().parse().unwrap())
+        .collect();
+    assert!(tags.len() >= 29);
+    for tag in tags {
+        let mut field = Vec::new();
+        prost::encoding::message::encode(tag, &(), &mut field);
+        let Some(kind) = Command::decode(&field[..]).unwrap().kind else {
+            panic!("add {tag} to the tags of Command::kind");
+        };
+        let authorised = Authorised::decode(&field[..]).unwrap();
+        assert_eq!(
+            authorised.kind.is_some(),
+            kind.is_s3_write(),
+            "the tags of Authorised::kind disagree with is_s3_write about {tag}"
+        );
+    }
 }

@@ -1,5 +1,10 @@
 //! The command that changes an access key.
 
+use crate::Result;
+use crate::state::apply::{Change, Session};
+use crate::state::command::{CommandSpec, Outcome, Scope};
+use crate::state::generation::{SAFEGUARD_GENERATION, TENANCY_GENERATION};
+use crate::state::kv::Reader;
 use crate::state::record::KeyRecord;
 
 /// Creates, replaces or deletes an access key.
@@ -14,4 +19,35 @@ pub struct ChangeKey {
     /// The new record; `None` to delete the key.
     #[prost(message, optional, tag = "3")]
     pub new: Option<KeyRecord>,
+}
+
+impl CommandSpec for ChangeKey {
+    fn generation(&self) -> u32 {
+        if self.new.as_ref().is_some_and(|key| key.is_read_only_admin) {
+            SAFEGUARD_GENERATION
+        } else {
+            TENANCY_GENERATION
+        }
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::AllCores
+    }
+
+    fn describe(&self) -> Option<String> {
+        let action = match (&self.old, &self.new) {
+            (_, None) => "revoke",
+            (None, Some(_)) => "create",
+            (Some(_), Some(_)) => "change",
+        };
+        Some(format!("{action} the access key {}", self.name))
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.change_key(self, changes)
+    }
 }

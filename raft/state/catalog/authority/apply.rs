@@ -34,7 +34,7 @@ impl<R: Reader> Session<'_, R> {
                 .unwrap_or_default();
             return Ok(self.refuse(Outcome::CredentialsExpired, new_blobs, changes));
         }
-        self.execute(kind, changes)
+        kind.apply(self, changes)
     }
 
     /// Returns the access version of a record that the current command changes. Older members would not store one.
@@ -53,7 +53,7 @@ impl<R: Reader> Session<'_, R> {
         {
             return Ok(false);
         }
-        let Some(bucket) = write.written_bucket() else {
+        let Some(bucket) = write.scope().bucket() else {
             return Ok(true);
         };
         Ok(!self.has_changed(bucket, authority.bucket)?)

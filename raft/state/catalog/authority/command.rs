@@ -6,8 +6,12 @@
 //! The *access version* of a key or a bucket is the id of the command that last changed what it allows. Ids are never reused, so a
 //! record that is deleted and created again has another version. A record has none until it changes in generation 8 or later.
 
-use crate::state::command::CommandKind;
-use crate::state::record::Bytes16;
+use crate::Result;
+use crate::state::apply::{Change, Session};
+use crate::state::command::{CommandKind, CommandSpec, Outcome, Scope};
+use crate::state::generation::SAFEGUARD_GENERATION;
+use crate::state::kv::Reader;
+use crate::state::record::{BlobRecord, Bytes16};
 
 /// A write, and the authority under which a client makes it.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
@@ -18,6 +22,46 @@ pub struct Authorised {
     /// The write: one of the commands that S3 requests make. `None` if the decoder does not know its kind.
     #[prost(oneof = "CommandKind", tags = "16, 17, 18, 19, 20, 21, 22, 23, 29, 30")]
     pub kind: Option<CommandKind>,
+}
+
+impl CommandSpec for Authorised {
+    fn generation(&self) -> u32 {
+        let write = self
+            .kind
+            .as_ref()
+            .map_or(SAFEGUARD_GENERATION, CommandKind::generation);
+        write.max(SAFEGUARD_GENERATION)
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        self.kind
+            .as_ref()
+            .map_or(Scope::Cluster, CommandKind::scope)
+    }
+
+    fn describe(&self) -> Option<String> {
+        self.kind.as_ref()?.describe()
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.execute_authorised(self, changes)
+    }
+
+    fn is_known(&self) -> bool {
+        self.kind.as_ref().is_some_and(CommandKind::is_known)
+    }
+
+    fn new_blob(&self) -> Option<&BlobRecord> {
+        self.kind.as_ref()?.new_blob()
+    }
+
+    fn new_blob_mut(&mut self) -> Option<&mut BlobRecord> {
+        self.kind.as_mut()?.new_blob_mut()
+    }
 }
 
 /// The records on which the authorisation of a write depended.
@@ -55,7 +99,7 @@ impl CommandKind {
             return self;
         };
         assert!(
-            self.written_bucket().is_some(),
+            self.is_s3_write(),
             "only the write of an S3 request has an authority"
         );
         CommandKind::Authorised(Box::new(Authorised {
@@ -70,22 +114,5 @@ impl CommandKind {
             CommandKind::Authorised(authorised) => authorised.kind.as_ref().unwrap_or(self),
             _ => self,
         }
-    }
-
-    /// Returns the bucket of a write that S3 requests make; `None` for any other command.
-    pub(crate) fn written_bucket(&self) -> Option<&str> {
-        Some(match self {
-            CommandKind::CreateBucket(command) => &command.name,
-            CommandKind::DeleteBucket(command) => &command.name,
-            CommandKind::ChangeBucket(command) => &command.name,
-            CommandKind::PutVersion(command) => &command.bucket,
-            CommandKind::DeleteVersion(command) => &command.bucket,
-            CommandKind::ChangeVersion(command) => &command.bucket,
-            CommandKind::CreateUpload(command) => &command.upload.bucket,
-            CommandKind::PutPart(command) => &command.bucket,
-            CommandKind::AbortUpload(command) => &command.bucket,
-            CommandKind::CompleteUpload(command) => &command.bucket,
-            _ => return None,
-        })
     }
 }

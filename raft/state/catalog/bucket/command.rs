@@ -1,6 +1,10 @@
 //! The commands that create, configure and delete buckets.
 
-use crate::state::command::AbortUpload;
+use crate::Result;
+use crate::state::apply::{Change, Session};
+use crate::state::command::{AbortUpload, CommandSpec, Outcome, Scope};
+use crate::state::generation::{FIRST_GENERATION, SAFEGUARD_GENERATION, TENANCY_GENERATION};
+use crate::state::kv::Reader;
 use crate::state::record::{
     BucketLock, Bytes16, Cors, Lifecycle, Ownership, PublicAccessBlock, Tags, Versioning,
 };
@@ -28,6 +32,36 @@ pub struct CreateBucket {
     pub grants: u32,
 }
 
+impl CommandSpec for CreateBucket {
+    fn generation(&self) -> u32 {
+        if self.ownership.is_some() || self.grants != 0 {
+            TENANCY_GENERATION
+        } else {
+            FIRST_GENERATION
+        }
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Bucket(&self.name)
+    }
+
+    fn describe(&self) -> Option<String> {
+        Some(format!("create the bucket {}", self.name))
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.create_bucket(self, changes)
+    }
+
+    fn is_s3_write(&self) -> bool {
+        true
+    }
+}
+
 /// Deletes a bucket.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct DeleteBucket {
@@ -43,6 +77,32 @@ pub struct DeleteBucket {
     pub uploads: Vec<AbortUpload>,
 }
 
+impl CommandSpec for DeleteBucket {
+    fn generation(&self) -> u32 {
+        FIRST_GENERATION
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Bucket(&self.name)
+    }
+
+    fn describe(&self) -> Option<String> {
+        Some(format!("delete the bucket {}", self.name))
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.delete_bucket(&self, changes)
+    }
+
+    fn is_s3_write(&self) -> bool {
+        true
+    }
+}
+
 /// Changes one setting of a bucket.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct ChangeBucket {
@@ -52,6 +112,38 @@ pub struct ChangeBucket {
     /// The new value of the setting.
     #[prost(oneof = "Setting", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13")]
     pub setting: Option<Setting>,
+}
+
+impl CommandSpec for ChangeBucket {
+    fn generation(&self) -> u32 {
+        self.setting
+            .as_ref()
+            .map_or(TENANCY_GENERATION, Setting::generation)
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Bucket(&self.name)
+    }
+
+    fn describe(&self) -> Option<String> {
+        Some(format!("change the bucket {}", self.name))
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.change_bucket(self, changes)
+    }
+
+    fn is_s3_write(&self) -> bool {
+        true
+    }
+
+    fn is_known(&self) -> bool {
+        self.setting.is_some()
+    }
 }
 
 /// A setting of a bucket.
@@ -93,4 +185,24 @@ pub enum Setting {
     /// The grants of its ACL.
     #[prost(uint32, tag = "13")]
     Grants(u32),
+}
+
+impl Setting {
+    fn generation(&self) -> u32 {
+        match self {
+            Setting::Versioning(_)
+            | Setting::ObjectLock(_)
+            | Setting::Tags(_)
+            | Setting::EncryptionConfigured(_)
+            | Setting::DeleteFence(_) => FIRST_GENERATION,
+            Setting::Lifecycle(lifecycle) if lifecycle.minimum_size_varies => SAFEGUARD_GENERATION,
+            Setting::Policy(_)
+            | Setting::Cors(_)
+            | Setting::Lifecycle(_)
+            | Setting::PublicAccessBlock(_)
+            | Setting::NoPublicAccessBlock(_)
+            | Setting::Ownership(_)
+            | Setting::Grants(_) => TENANCY_GENERATION,
+        }
+    }
 }

@@ -1,5 +1,10 @@
 //! The command that changes the cluster's encryption settings.
 
+use crate::Result;
+use crate::state::apply::{Change, Session};
+use crate::state::command::{CommandSpec, Outcome, Scope};
+use crate::state::generation::FIRST_GENERATION;
+use crate::state::kv::Reader;
 use crate::state::record::EncryptionRecord;
 
 /// Changes the cluster's encryption settings if they still have the expected value.
@@ -11,4 +16,26 @@ pub struct ChangeEncryption {
     /// The new settings.
     #[prost(message, required, tag = "2")]
     pub to: EncryptionRecord,
+}
+
+impl CommandSpec for ChangeEncryption {
+    fn generation(&self) -> u32 {
+        FIRST_GENERATION
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::AllCores
+    }
+
+    fn describe(&self) -> Option<String> {
+        Some("change the encryption settings".to_owned())
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.change_encryption(self, changes)
+    }
 }

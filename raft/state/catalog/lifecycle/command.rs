@@ -1,5 +1,10 @@
 //! The commands of the lifecycle job.
 
+use crate::Result;
+use crate::state::apply::{Change, Session};
+use crate::state::command::{CommandSpec, Outcome, Scope};
+use crate::state::generation::TENANCY_GENERATION;
+use crate::state::kv::Reader;
 use crate::state::record::{Bytes16, ClockRecord, LifecycleProgress, Tags};
 
 /// Expires a version or an upload, if it is as the lifecycle job saw it and the bucket's current rules say so.
@@ -31,6 +36,31 @@ pub struct Expire {
     pub seen_ms: u64,
 }
 
+impl CommandSpec for Expire {
+    fn generation(&self) -> u32 {
+        TENANCY_GENERATION
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Key {
+            bucket: &self.bucket,
+            key: &self.key,
+        }
+    }
+
+    fn describe(&self) -> Option<String> {
+        None
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.expire(self, changes)
+    }
+}
+
 /// Saves the given state of the lifecycle job.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct SaveLifecycle {
@@ -43,4 +73,26 @@ pub struct SaveLifecycle {
     /// The clock.
     #[prost(message, optional, tag = "3")]
     pub clock: Option<ClockRecord>,
+}
+
+impl CommandSpec for SaveLifecycle {
+    fn generation(&self) -> u32 {
+        TENANCY_GENERATION
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn describe(&self) -> Option<String> {
+        None
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        _changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.save_lifecycle(&self)
+    }
 }

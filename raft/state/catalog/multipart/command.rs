@@ -1,7 +1,13 @@
 //! The commands of a multipart upload.
 
-use crate::state::command::Precondition;
-use crate::state::record::{Bytes16, Checksum, PartRecord, UploadRecord};
+use crate::Result;
+use crate::state::apply::{Change, Session};
+use crate::state::command::{CommandSpec, Outcome, Precondition, Scope};
+use crate::state::generation::{
+    FIRST_GENERATION, IMPORT_GENERATION, SAFEGUARD_GENERATION, TENANCY_GENERATION,
+};
+use crate::state::kv::Reader;
+use crate::state::record::{BlobRecord, Bytes16, Checksum, PartRecord, UploadRecord};
 
 /// Starts an upload.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
@@ -9,6 +15,42 @@ pub struct CreateUpload {
     /// The upload, including its bucket and key.
     #[prost(message, required, tag = "1")]
     pub upload: UploadRecord,
+}
+
+impl CommandSpec for CreateUpload {
+    fn generation(&self) -> u32 {
+        if self.upload.is_conditional || self.upload.policy_headers.is_some() {
+            SAFEGUARD_GENERATION
+        } else if self.upload.grants != 0 {
+            TENANCY_GENERATION
+        } else {
+            FIRST_GENERATION
+        }
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Key {
+            bucket: &self.upload.bucket,
+            key: &self.upload.key,
+        }
+    }
+
+    fn describe(&self) -> Option<String> {
+        let UploadRecord { bucket, key, .. } = &self.upload;
+        Some(format!("begin an upload of {bucket}/{key}"))
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.create_upload(&self, changes)
+    }
+
+    fn is_s3_write(&self) -> bool {
+        true
+    }
 }
 
 /// Adds or replaces a part.
@@ -28,6 +70,43 @@ pub struct PutPart {
     pub part: PartRecord,
 }
 
+impl CommandSpec for PutPart {
+    fn generation(&self) -> u32 {
+        FIRST_GENERATION
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Key {
+            bucket: &self.bucket,
+            key: &self.key,
+        }
+    }
+
+    fn describe(&self) -> Option<String> {
+        Some(format!("put a part of {}/{}", self.bucket, self.key))
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.put_part(self, changes)
+    }
+
+    fn is_s3_write(&self) -> bool {
+        true
+    }
+
+    fn new_blob(&self) -> Option<&BlobRecord> {
+        Some(&self.part.blob)
+    }
+
+    fn new_blob_mut(&mut self) -> Option<&mut BlobRecord> {
+        Some(&mut self.part.blob)
+    }
+}
+
 /// Ends an upload without an object.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct AbortUpload {
@@ -40,6 +119,35 @@ pub struct AbortUpload {
     /// The upload.
     #[prost(message, required, tag = "3")]
     pub upload_id: Bytes16,
+}
+
+impl CommandSpec for AbortUpload {
+    fn generation(&self) -> u32 {
+        FIRST_GENERATION
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Key {
+            bucket: &self.bucket,
+            key: &self.key,
+        }
+    }
+
+    fn describe(&self) -> Option<String> {
+        Some(format!("abort an upload of {}/{}", self.bucket, self.key))
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.abort_upload(&self, changes)
+    }
+
+    fn is_s3_write(&self) -> bool {
+        true
+    }
 }
 
 /// A part as the client lists it in a Complete.
@@ -83,4 +191,40 @@ pub struct CompleteUpload {
     /// The size that the client expects of the object, bytes.
     #[prost(uint64, optional, tag = "8")]
     pub expected_size: Option<u64>,
+}
+
+impl CommandSpec for CompleteUpload {
+    fn generation(&self) -> u32 {
+        if Precondition::import_of(self.precondition.as_ref()).is_some() {
+            IMPORT_GENERATION
+        } else {
+            FIRST_GENERATION
+        }
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Key {
+            bucket: &self.bucket,
+            key: &self.key,
+        }
+    }
+
+    fn describe(&self) -> Option<String> {
+        Some(format!(
+            "complete an upload of {}/{}",
+            self.bucket, self.key
+        ))
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.complete_upload(&self, changes)
+    }
+
+    fn is_s3_write(&self) -> bool {
+        true
+    }
 }

@@ -1,7 +1,12 @@
 //! The commands that write, delete and modify object versions.
 
 use super::import::Import;
-use crate::state::record::{Bytes16, Retention, Tags, VersionRecord};
+use crate::Result;
+use crate::state::apply::{Change, Session};
+use crate::state::command::{CommandSpec, Outcome, Scope};
+use crate::state::generation::{FIRST_GENERATION, IMPORT_GENERATION, TENANCY_GENERATION};
+use crate::state::kv::Reader;
+use crate::state::record::{BlobRecord, Bytes16, Retention, Tags, VersionRecord};
 
 /// The conditions that a version must meet for a command to be executed. ETags have no quotes.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
@@ -59,6 +64,49 @@ pub struct PutVersion {
     pub precondition: Option<Precondition>,
 }
 
+impl CommandSpec for PutVersion {
+    fn generation(&self) -> u32 {
+        if Precondition::import_of(self.precondition.as_ref()).is_some() {
+            IMPORT_GENERATION
+        } else if self.version.grants != 0 {
+            TENANCY_GENERATION
+        } else {
+            FIRST_GENERATION
+        }
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Key {
+            bucket: &self.bucket,
+            key: &self.key,
+        }
+    }
+
+    fn describe(&self) -> Option<String> {
+        Some(format!("put {}/{}", self.bucket, self.key))
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.put_version(self, changes)
+    }
+
+    fn is_s3_write(&self) -> bool {
+        true
+    }
+
+    fn new_blob(&self) -> Option<&BlobRecord> {
+        self.version.blobs.first()
+    }
+
+    fn new_blob_mut(&mut self) -> Option<&mut BlobRecord> {
+        self.version.blobs.first_mut()
+    }
+}
+
 /// Selects a version of a key.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Oneof)]
 pub enum Selector {
@@ -98,6 +146,43 @@ pub struct DeleteVersion {
     pub bypasses_governance: bool,
 }
 
+impl CommandSpec for DeleteVersion {
+    fn generation(&self) -> u32 {
+        if Precondition::import_of(self.precondition.as_ref()).is_some() {
+            IMPORT_GENERATION
+        } else {
+            FIRST_GENERATION
+        }
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Key {
+            bucket: &self.bucket,
+            key: &self.key,
+        }
+    }
+
+    fn describe(&self) -> Option<String> {
+        Some(format!("delete {}/{}", self.bucket, self.key))
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.delete_version(&self, changes)
+    }
+
+    fn is_s3_write(&self) -> bool {
+        true
+    }
+
+    fn is_known(&self) -> bool {
+        self.selector.is_some()
+    }
+}
+
 /// Changes a version in place.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct ChangeVersion {
@@ -116,6 +201,47 @@ pub struct ChangeVersion {
     /// The id that the selected version must have, because the permission depended on its state.
     #[prost(message, optional, tag = "10")]
     pub expected: Option<Bytes16>,
+}
+
+impl CommandSpec for ChangeVersion {
+    fn generation(&self) -> u32 {
+        let changes_grants = matches!(self.change, Some(VersionChange::Grants(_)));
+        if changes_grants || self.expected.is_some() {
+            TENANCY_GENERATION
+        } else {
+            FIRST_GENERATION
+        }
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Key {
+            bucket: &self.bucket,
+            key: &self.key,
+        }
+    }
+
+    fn describe(&self) -> Option<String> {
+        Some(format!(
+            "change the lock, tags or ACL of {}/{}",
+            self.bucket, self.key
+        ))
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.change_version(self, changes)
+    }
+
+    fn is_s3_write(&self) -> bool {
+        true
+    }
+
+    fn is_known(&self) -> bool {
+        self.selector.is_some() && self.change.is_some()
+    }
 }
 
 /// A change of a version.

@@ -1,5 +1,10 @@
 //! The command that changes a bucket's quota or completes its usage.
 
+use crate::Result;
+use crate::state::apply::{Change, Session};
+use crate::state::command::{CommandSpec, Outcome, Scope};
+use crate::state::generation::TENANCY_GENERATION;
+use crate::state::kv::Reader;
 use crate::state::record::Usage;
 
 /// Changes the given parts of a bucket's usage record.
@@ -17,4 +22,29 @@ pub struct ChangeUsage {
     /// Its usage when the cluster began to track usage. Ignored if the bucket is counted already.
     #[prost(message, optional, tag = "4")]
     pub initial: Option<Usage>,
+}
+
+impl CommandSpec for ChangeUsage {
+    fn generation(&self) -> u32 {
+        TENANCY_GENERATION
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn describe(&self) -> Option<String> {
+        if self.quota_bytes.is_none() && self.quota_objects.is_none() {
+            return None;
+        }
+        Some(format!("change the quota of the bucket {}", self.bucket))
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        _changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.change_usage(&self)
+    }
 }

@@ -1,5 +1,10 @@
 //! The commands that update the record of a stored blob.
 
+use crate::Result;
+use crate::state::apply::{Change, Session};
+use crate::state::command::{CommandSpec, Outcome, Scope};
+use crate::state::generation::FIRST_GENERATION;
+use crate::state::kv::Reader;
 use crate::state::record::{BlobRecord, Bytes16, WrappedKey};
 
 /// Replaces a blob record in the row that references it, if the record is unchanged.
@@ -22,6 +27,36 @@ pub struct ChangeBlob {
     pub new: BlobRecord,
 }
 
+impl CommandSpec for ChangeBlob {
+    fn generation(&self) -> u32 {
+        FIRST_GENERATION
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Key {
+            bucket: &self.bucket,
+            key: &self.key,
+        }
+    }
+
+    fn describe(&self) -> Option<String> {
+        None
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.change_blob(self, changes)
+    }
+
+    fn new_blob(&self) -> Option<&BlobRecord> {
+        // Only a re-encoded blob has a new id.
+        (self.old.data_id != self.new.data_id).then_some(&self.new)
+    }
+}
+
 /// Replaces the data key in one row if it is wrapped by the retiring master key.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct RewrapKeys {
@@ -40,6 +75,31 @@ pub struct RewrapKeys {
     /// The new key.
     #[prost(message, required, tag = "5")]
     pub new: RewrappedKey,
+}
+
+impl CommandSpec for RewrapKeys {
+    fn generation(&self) -> u32 {
+        FIRST_GENERATION
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Key {
+            bucket: &self.bucket,
+            key: &self.key,
+        }
+    }
+
+    fn describe(&self) -> Option<String> {
+        None
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.rewrap_keys(self, changes)
+    }
 }
 
 /// A blob's data key, wrapped by the new master key.

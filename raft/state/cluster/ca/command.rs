@@ -1,5 +1,10 @@
 //! The command that rotates the cluster's certificate authority (CA).
 
+use crate::Result;
+use crate::state::apply::{Change, Session};
+use crate::state::command::{CommandSpec, Outcome, Scope};
+use crate::state::generation::FIRST_GENERATION;
+use crate::state::kv::Reader;
 use crate::state::record::CaPhase;
 
 /// Advances the rotation of the CA. Repeating it changes nothing.
@@ -14,6 +19,35 @@ pub struct ChangeCa {
     /// The member that takes the step.
     #[prost(uint32, tag = "5")]
     pub node: u32,
+}
+
+impl CommandSpec for ChangeCa {
+    fn generation(&self) -> u32 {
+        FIRST_GENERATION
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn describe(&self) -> Option<String> {
+        match self.step.as_ref()? {
+            CaStep::Request(_) => Some("rotate the certificate authority".to_owned()),
+            CaStep::Introduce(_) | CaStep::Complete(_) => None,
+        }
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        _changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.change_ca(self)
+    }
+
+    fn is_known(&self) -> bool {
+        self.step.is_some()
+    }
 }
 
 /// A step of a rotation.

@@ -1,5 +1,10 @@
 //! The commands that begin a node's incarnation and that use up a command id.
 
+use crate::Result;
+use crate::state::apply::{Change, Session};
+use crate::state::command::{CommandSpec, Outcome, Scope};
+use crate::state::generation::FIRST_GENERATION;
+use crate::state::kv::Reader;
 use crate::state::record::MemberRecord;
 
 /// Begins a node's next incarnation. From then on, apply ignores commands from its earlier incarnations.
@@ -23,6 +28,50 @@ pub struct StartIncarnation {
     pub check_known: bool,
 }
 
+impl CommandSpec for StartIncarnation {
+    fn generation(&self) -> u32 {
+        FIRST_GENERATION
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn describe(&self) -> Option<String> {
+        None
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.start_incarnation(self, changes)
+    }
+}
+
 /// A command without effect.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct Noop {}
+
+impl CommandSpec for Noop {
+    fn generation(&self) -> u32 {
+        FIRST_GENERATION
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn describe(&self) -> Option<String> {
+        None
+    }
+
+    fn apply<R: Reader>(
+        self,
+        _session: &mut Session<'_, R>,
+        _changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        Ok(Outcome::Cancelled)
+    }
+}

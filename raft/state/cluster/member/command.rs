@@ -1,5 +1,10 @@
 //! The commands that admit members and update their records.
 
+use crate::Result;
+use crate::state::apply::{Change, Session};
+use crate::state::command::{CommandSpec, Outcome, Scope};
+use crate::state::generation::{FIRST_GENERATION, SAFEGUARD_GENERATION};
+use crate::state::kv::Reader;
 use crate::state::record::{Bytes16, DriveRecord, MemberRecord, MemberState};
 
 /// Adds a node to the cluster.
@@ -31,6 +36,29 @@ pub struct Join {
     pub readmit: bool,
 }
 
+impl CommandSpec for Join {
+    fn generation(&self) -> u32 {
+        FIRST_GENERATION
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn describe(&self) -> Option<String> {
+        let name = &self.member.as_ref()?.name;
+        Some(format!("admit the node {name}"))
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.join(self, changes)
+    }
+}
+
 /// Changes a member's state if it still has the expected state.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct ChangeMember {
@@ -45,6 +73,28 @@ pub struct ChangeMember {
     pub to: i32,
 }
 
+impl CommandSpec for ChangeMember {
+    fn generation(&self) -> u32 {
+        FIRST_GENERATION
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn describe(&self) -> Option<String> {
+        None
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.change_member(self, changes)
+    }
+}
+
 /// Records the drives that a running node has, as its start does. Since generation 8.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct ReportDrives {
@@ -54,4 +104,26 @@ pub struct ReportDrives {
     /// Its drives. Their states are ignored, and a drive that is not listed stays.
     #[prost(message, repeated, tag = "2")]
     pub drives: Vec<DriveRecord>,
+}
+
+impl CommandSpec for ReportDrives {
+    fn generation(&self) -> u32 {
+        SAFEGUARD_GENERATION
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn describe(&self) -> Option<String> {
+        None
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.report_drives(self, changes)
+    }
 }

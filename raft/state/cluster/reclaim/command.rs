@@ -1,5 +1,10 @@
 //! The command that shortens the reclaim queue.
 
+use crate::Result;
+use crate::state::apply::{Change, Session};
+use crate::state::command::{CommandSpec, Outcome, Scope};
+use crate::state::generation::FIRST_GENERATION;
+use crate::state::kv::Reader;
 use crate::state::record::Bytes16;
 
 /// Reports that a node has deleted its shards of blobs in the reclaim queue.
@@ -14,4 +19,26 @@ pub struct Reclaimed {
     /// The node that deleted its shards; 0 for the founding node.
     #[prost(uint32, tag = "3")]
     pub node: u32,
+}
+
+impl CommandSpec for Reclaimed {
+    fn generation(&self) -> u32 {
+        FIRST_GENERATION
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn describe(&self) -> Option<String> {
+        None
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        _changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.reclaimed(self)
+    }
 }

@@ -1,5 +1,10 @@
 //! The commands that change the cluster's settings and save a scrub's progress.
 
+use crate::Result;
+use crate::state::apply::{Change, Session};
+use crate::state::command::{CommandSpec, Outcome, Scope};
+use crate::state::generation::{FIRST_GENERATION, SAFEGUARD_GENERATION, TENANCY_GENERATION};
+use crate::state::kv::Reader;
 use crate::state::record::{ProfileRecord, ScrubRecord};
 
 /// Changes the given fields of the [settings](crate::state::record::SettingsRecord). A value of 0 restores the default.
@@ -40,6 +45,36 @@ pub struct ChangeSettings {
     pub acls_by_default: Option<bool>,
 }
 
+impl CommandSpec for ChangeSettings {
+    fn generation(&self) -> u32 {
+        if self.acls_by_default.is_some() {
+            TENANCY_GENERATION
+        } else {
+            FIRST_GENERATION
+        }
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn describe(&self) -> Option<String> {
+        // Only the job that has finished a re-encoding ends it, and it changes nothing else.
+        if self.end_optimize.is_some() {
+            return None;
+        }
+        Some("change a setting of the cluster".to_owned())
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.change_settings(self, changes)
+    }
+}
+
 /// Saves the progress of a node's scrub.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct SaveScrub {
@@ -49,4 +84,30 @@ pub struct SaveScrub {
     /// Its progress.
     #[prost(message, required, tag = "2")]
     pub progress: ScrubRecord,
+}
+
+impl CommandSpec for SaveScrub {
+    fn generation(&self) -> u32 {
+        if self.progress.drive_cursors.is_empty() {
+            FIRST_GENERATION
+        } else {
+            SAFEGUARD_GENERATION
+        }
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn describe(&self) -> Option<String> {
+        None
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        _changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        Ok(session.save_scrub(&self))
+    }
 }

@@ -2,6 +2,11 @@
 
 use engine::placement::layout::Layout;
 
+use crate::Result;
+use crate::state::apply::{Change, Session};
+use crate::state::command::{CommandSpec, Outcome, Scope};
+use crate::state::generation::{FIRST_GENERATION, SAFEGUARD_GENERATION};
+use crate::state::kv::Reader;
 use crate::state::record::ProfileRecord;
 
 /// A change of the state of a node or a drive. Numbers are frozen.
@@ -58,6 +63,47 @@ pub struct ChangeTopology {
     pub outage_ms: u64,
 }
 
+impl CommandSpec for ChangeTopology {
+    fn generation(&self) -> u32 {
+        if !self.expected_drives.is_empty() || self.change() == TopologyChange::SaveOutage {
+            SAFEGUARD_GENERATION
+        } else {
+            FIRST_GENERATION
+        }
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn describe(&self) -> Option<String> {
+        let action = match self.change() {
+            TopologyChange::Drain => "drain",
+            TopologyChange::Undrain => "undrain",
+            TopologyChange::Remove => "remove",
+            TopologyChange::MarkOut | TopologyChange::MarkIn | TopologyChange::SaveOutage => {
+                return None;
+            }
+        };
+        Some(match self.drive {
+            Some(drive) => format!("{action} drive {drive} of member {}", self.node),
+            None => format!("{action} member {}", self.node),
+        })
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.change_topology(self, changes)
+    }
+
+    fn is_known(&self) -> bool {
+        TopologyChange::try_from(self.change).is_ok()
+    }
+}
+
 /// The protection that a layout gives to new blobs.
 #[derive(
     Clone,
@@ -103,6 +149,28 @@ pub struct ChangeLabels {
     /// Its weight in placement, bytes; 0 for the size of its drives.
     #[prost(uint64, optional, tag = "4")]
     pub capacity_bytes: Option<u64>,
+}
+
+impl CommandSpec for ChangeLabels {
+    fn generation(&self) -> u32 {
+        FIRST_GENERATION
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn describe(&self) -> Option<String> {
+        Some(format!("change the labels of member {}", self.node))
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.change_labels(self, changes)
+    }
 }
 
 impl ChangeTopology {
