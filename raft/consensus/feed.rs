@@ -10,7 +10,7 @@ use std::time::Duration;
 use engine::io::sleep;
 use engine::placement::{PARTITIONS, Partition, home_core};
 
-use crate::consensus::digest::Digests;
+use crate::consensus::freshness::digest::Digests;
 use crate::state::apply::Change;
 use crate::state::cluster::census::SharedCensus;
 use crate::state::command::Outcome;

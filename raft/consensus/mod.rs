@@ -2,10 +2,9 @@
 
 pub(crate) mod applier;
 pub(crate) mod compaction;
-pub(crate) mod digest;
 pub(crate) mod feed;
+pub(crate) mod freshness;
 pub(crate) mod group;
-pub(crate) mod incarnation;
 pub(crate) mod lifetime;
 pub(crate) mod log;
 pub mod node;

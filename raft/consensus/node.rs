@@ -623,7 +623,9 @@ impl Node {
             .unwrap_or_default();
         if latest.nonce != nonce {
             return Err(fence
-                .mark_stale(&super::incarnation::ran_elsewhere(latest.incarnation))
+                .mark_stale(&super::freshness::history::ran_elsewhere(
+                    latest.incarnation,
+                ))
                 .await);
         }
         process.number.get_or_init(|| latest.incarnation);

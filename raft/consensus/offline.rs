@@ -9,8 +9,8 @@ use engine::io::random_u64;
 use openraft::BasicNode;
 
 use super::applier::{AppliedState, replay};
-pub use super::incarnation::FILE_NAME as HISTORY_FILE;
-use super::incarnation::History;
+pub use super::freshness::history::FILE_NAME as HISTORY_FILE;
+use super::freshness::history::History;
 use super::node::log_contents;
 use super::reconcile::{self, StartAction, StoreContents};
 use super::types::{Entry, Membership, Payload, StoredMembership, Vote, log_id};

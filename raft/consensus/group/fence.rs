@@ -22,7 +22,7 @@ use engine::io::{Semaphore, timeout};
 
 use super::message::{LastSeen, PeerState, Voters};
 use crate::consensus::applier::OnFatal;
-use crate::consensus::incarnation::{self, History};
+use crate::consensus::freshness::history::{self, History};
 use crate::consensus::types::{LeaderId, LogId, Vote};
 use crate::{Error, Result};
 
@@ -160,7 +160,7 @@ impl Fence {
         if (self.knows_starts || self.is_confirmed())
             && self.history.borrow().lacks(nonce, incarnation)
         {
-            return Some(incarnation::ran_elsewhere(incarnation));
+            return Some(history::ran_elsewhere(incarnation));
         }
         // An incarnation that has applied its own start has every entry committed before it, and loses none.
         (log_index < acknowledged && self.started().is_none() && !self.resyncs).then(|| {

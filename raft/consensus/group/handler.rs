@@ -30,7 +30,7 @@ use super::snapshot_transfer::Incoming;
 use super::validate::Claims;
 use super::{Monitor, RaftHandle, validate};
 use crate::consensus::applier::AppliedState;
-use crate::consensus::digest;
+use crate::consensus::freshness::digest;
 use crate::consensus::proposal::Proposal;
 use crate::consensus::reader_pool::Readers;
 use crate::consensus::snapshot;
