@@ -105,7 +105,7 @@ pub const RESTORE_ADVICE: &str = "run `hamster join --readmit` with a token of t
 
 impl Error {
     /// Returns the error for a data directory that lacks state this node once had, or contradicts the cluster.
-    pub(crate) fn stale(cause: &str) -> Error {
+    pub(crate) fn stale(cause: impl fmt::Display) -> Error {
         Error::Refused(format!(
             "this data directory is stale: {cause}. Put this node's current directory back, or keep this one and its shards \
              with `hamster join --readmit`, or start a new node on an empty directory with --token and --replaces"

@@ -25,6 +25,7 @@ use openraft::{BasicNode, Config, Raft, ServerState, SnapshotPolicy};
 
 use super::applier::{self, ApplierHandle, GenerationGuard, OnFatal};
 use super::compaction::compact_log;
+use super::freshness::{Evidence, Verdict, judge};
 use super::group::{
     Fence, LEADER_RETRY_PAUSE, Monitor, Network, Outbox, Peers, ProposalResult, RaftHandle,
     RpcHandler, Shared, Unavailable, maintain_membership,
@@ -321,32 +322,7 @@ impl NodeInit {
         may_found: impl Future<Output = Result<()>>,
         peers: Rc<dyn Peers>,
     ) -> Result<Starting> {
-        let fatal = |error: std::io::Error| match error.kind() {
-            std::io::ErrorKind::InvalidData => Error::Refused(error.to_string()),
-            _ => Error::Store(error.to_string()),
-        };
-        let on_fatal = self.config.on_fatal.clone();
-        let wal = Wal::open(self.config.wal.clone(), move |why| on_fatal(why))
-            .await
-            .map_err(fatal)?;
-        let contents = log_contents(&wal, &self.store);
-        let start = reconcile::decide(&contents, &self.store, self.config.node_id)?;
-        match start {
-            StartAction::New if self.config.resyncs => {}
-            StartAction::New => may_found.await?,
-            StartAction::ClearStore => self.applier.clear().await.map_err(fatal)?,
-            StartAction::Apply => {}
-        }
-        if start == StartAction::New
-            && self.config.node_id == FOUNDER
-            && !self.config.founds
-            && !self.config.resyncs
-        {
-            return Err(Error::stale(
-                "it has the founder's identity but no Raft log, and a cluster is founded only once, in the directory where \
-                 `hamster init` ran (if that node never served, run `hamster init` on an empty directory)",
-            ));
-        }
+        let wal = self.open_log(may_found).await?;
         let machine = StateMachine::new(self.applier.clone(), self.store.applied.clone());
         let id = self.config.node_id;
         let dir = self.config.wal.directory.clone();
@@ -422,6 +398,33 @@ impl NodeInit {
         })
     }
 
+    /// Opens the log, and checks that it and the store may be used together.
+    async fn open_log(&self, may_found: impl Future<Output = Result<()>>) -> Result<Wal> {
+        let on_fatal = self.config.on_fatal.clone();
+        let wal = Wal::open(self.config.wal.clone(), move |why| on_fatal(why))
+            .await
+            .map_err(open_failed)?;
+        let contents = log_contents(&wal, &self.store);
+        let start = reconcile::decide(&contents, &self.store, self.config.node_id)?;
+        match start {
+            StartAction::New if self.config.resyncs => {}
+            StartAction::New => may_found.await?,
+            StartAction::ClearStore => self.applier.clear().await.map_err(open_failed)?,
+            StartAction::Apply => {}
+        }
+        if start == StartAction::New {
+            let evidence = Evidence::NoLog {
+                is_founder: self.config.node_id == FOUNDER,
+                founds: self.config.founds,
+                resyncs: self.config.resyncs,
+            };
+            if let Verdict::Stale(cause) = judge(evidence) {
+                return Err(Error::stale(cause));
+            }
+        }
+        Ok(wal)
+    }
+
     /// Founds or opens a group of one member, and starts it.
     ///
     /// # Errors
@@ -429,6 +432,13 @@ impl NodeInit {
     pub async fn start(mut self, may_found: impl Future<Output = Result<()>>) -> Result<Node> {
         self.config.founds = true;
         self.open(may_found, Rc::new(NoPeers)).await?.join().await
+    }
+}
+
+fn open_failed(error: std::io::Error) -> Error {
+    match error.kind() {
+        std::io::ErrorKind::InvalidData => Error::Refused(error.to_string()),
+        _ => Error::Store(error.to_string()),
     }
 }
 
@@ -621,12 +631,13 @@ impl Node {
             .await?
             .1
             .unwrap_or_default();
-        if latest.nonce != nonce {
-            return Err(fence
-                .mark_stale(&super::freshness::history::ran_elsewhere(
-                    latest.incarnation,
-                ))
-                .await);
+        let evidence = Evidence::StartCommitted {
+            own_nonce: nonce,
+            latest_nonce: latest.nonce,
+            latest_incarnation: latest.incarnation,
+        };
+        if let Verdict::Stale(cause) = judge(evidence) {
+            return Err(fence.mark_stale(cause).await);
         }
         process.number.get_or_init(|| latest.incarnation);
         // A follower applies entries before they are durable in its own log.

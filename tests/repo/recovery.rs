@@ -7,11 +7,12 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 /// The letter of each table's rows, and the file that holds the table.
-const TABLES: [(char, &str); 8] = [
+const TABLES: [(char, &str); 9] = [
     ('S', "engine/segment/open.rs"),
     ('B', "engine/segment/recovery.rs"),
     ('L', "raft/consensus/wal/recovery.rs"),
     ('T', "raft/consensus/reconcile.rs"),
+    ('F', "raft/consensus/freshness/mod.rs"),
     ('D', "src/data_dir/mod.rs"),
     ('V', "src/data_dir/drives/matcher.rs"),
     ('R', "src/data_dir/replaced.rs"),

@@ -10,6 +10,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use engine::hash::crc32c;
 use engine::ids::mix64;
 
+use super::{Evidence, Verdict, judge};
 use crate::state::kv::Reader;
 use crate::state::record::DigestRecord;
 use crate::state::{key, read};
@@ -47,12 +48,10 @@ impl Digests {
         let checksum = u64::from(crc32c(entry));
         let mut digests = self.lock();
         if let Some(leader) = leader
-            && digests
-                .iter()
-                .rfind(|own| own.index <= leader.index)
-                .is_some_and(|own| *own != leader)
+            && let Some(&own) = digests.iter().rfind(|own| own.index <= leader.index)
+            && let Verdict::Stale(cause) = judge(Evidence::Digests { own, leader })
         {
-            return Err(Error::stale(&diverged(leader.index)));
+            return Err(Error::stale(cause));
         }
         let before = digests.back().map_or(0, |last| last.hash);
         if digests.len() == MAX_DIGESTS {
@@ -64,11 +63,6 @@ impl Digests {
         });
         Ok(())
     }
-}
-
-/// Describes a divergence for [`Error::stale`].
-pub fn diverged(index: u64) -> String {
-    format!("its metadata has diverged from the leader's at or before log entry {index}")
 }
 
 #[cfg(test)]

@@ -66,7 +66,12 @@ impl History {
         if !file_exists(&path) {
             return Ok(None);
         }
-        let damaged = || io::Error::new(io::ErrorKind::InvalidData, format!("{path:?} is damaged"));
+        let damaged = || {
+            io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("{} is damaged", path.display()),
+            )
+        };
         let mut history = parse(&read_small_file(&path, ALIGNMENT as u64)?).ok_or_else(damaged)?;
         let identity = Bytes16::from(file_identity(&path)?.to_be_bytes());
         history.unconfirmed |= history.file.is_some_and(|file| file != identity);
@@ -128,13 +133,6 @@ impl History {
         };
         incarnation >= oldest && self.starts.iter().all(|start| start.nonce != nonce)
     }
-}
-
-/// Describes a start that the history lacks.
-pub fn ran_elsewhere(incarnation: u32) -> String {
-    format!(
-        "incarnation {incarnation} of this node did not run on it, so it was emptied or is an older copy"
-    )
 }
 
 fn encode_page(magic: &[u8; 8], length: usize, body: &[u8]) -> Vec<u8> {

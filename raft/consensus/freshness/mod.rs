@@ -1,4 +1,275 @@
-//! Detects a data directory that has forgotten something, or contradicts the cluster.
+//! Decides whether this node's data directory may take part in Raft.
+//!
+//! Raft assumes that a member never forgets a vote or an acknowledged entry. A directory that was
+//! emptied, restored from a backup or copied breaks that assumption. Evidence of it turns up at
+//! several moments of a node's life, and [`judge`] weighs all of it. The
+//! [fence](super::group::Fence) enforces the verdict.
+//!
+//! |     | when            | evidence                                                        | verdict     |
+//! |-----|-----------------|-----------------------------------------------------------------|-------------|
+//! | F1  | no log          | the founder, neither just initialised nor resynchronising       | stale       |
+//! | F2  | no log          | any other node                                                  | unconfirmed |
+//! | F3  | start           | the history says that the directory is stale                    | stale       |
+//! | F4  | start           | there is no history                                             | unconfirmed |
+//! | F5  | start           | the history is a copy, or has not been confirmed since          | unconfirmed |
+//! | F6  | start           | the node resynchronises                                         | unconfirmed |
+//! | F7  | start           | none of these                                                   | fresh       |
+//! | F8  | peer connects   | it knows a committed start that the history lacks               | stale       |
+//! | F9  | peer connects   | it knows an acknowledged entry that the log lacks               | stale       |
+//! | F10 | peer connects   | it knows a later membership, and this node is the only voter    | stale       |
+//! | F11 | peer connects   | F8 or F9 from a stranger, while known members may still answer  | disputed    |
+//! | F12 | peer connects   | F8 or F9, but the quorum confirms this incarnation              | disputed    |
+//! | F13 | peer connects   | none of these                                                   | fresh       |
+//! | F14 | leader appends  | its log contradicts an entry that this node knows as committed  | stale       |
+//! | F15 | entry applied   | the leader's digest of the log differs from this node's         | stale       |
+//! | F16 | start committed | apply refused it, because the history lacks the previous start  | stale       |
+//! | F17 | start committed | apply accepted it                                               | fresh       |
+//!
+//! [`reconcile`](super::reconcile) checks that the log and the store belong to each other, and the
+//! cluster port refuses a peer from another lineage.
 
 pub(crate) mod digest;
 pub(crate) mod history;
+
+use std::fmt;
+
+use history::History;
+
+use crate::state::record::DigestRecord;
+
+/// Something that the node has learned about its data directory.
+#[derive(Clone, Copy)]
+pub enum Evidence<'a> {
+    /// The node has found neither a log nor a store.
+    NoLog {
+        is_founder: bool,
+        /// `hamster init` ran in this very directory, and no start has completed since.
+        founds: bool,
+        resyncs: bool,
+    },
+    /// The node has read its history of starts; `None` if there is none.
+    Start {
+        history: Option<&'a History>,
+        resyncs: bool,
+    },
+    /// A peer has said what it last knew of this node.
+    Peer(PeerClaim, OwnState<'a>),
+    /// The current leader's log contradicts the committed entry at this index.
+    LeaderContradicts(u64),
+    /// The digests that this node and the leader have for the same part of the log.
+    Digests {
+        own: DigestRecord,
+        leader: DigestRecord,
+    },
+    /// The node has applied its own start, and has read its latest incarnation back.
+    StartCommitted {
+        own_nonce: u64,
+        latest_nonce: u64,
+        latest_incarnation: u32,
+    },
+}
+
+/// What a peer last knew of this node.
+#[derive(Clone, Copy)]
+pub struct PeerClaim {
+    /// Whether this node knows the peer as a member.
+    pub is_member: bool,
+    /// The number of this node's latest committed start.
+    pub incarnation: u32,
+    /// The nonce of that start.
+    pub nonce: u64,
+    /// The last committed log index that this node has acknowledged.
+    pub acknowledged: u64,
+    /// The log index of the latest membership.
+    pub membership: u64,
+}
+
+/// The state against which a [`PeerClaim`] is checked.
+#[derive(Clone, Copy)]
+pub struct OwnState<'a> {
+    /// `None` if the history was lost with the log, and no start has been committed since.
+    pub history: Option<&'a History>,
+    /// The index at which the log ends.
+    pub log_index: u64,
+    /// The log index of the latest membership.
+    pub membership: Option<u64>,
+    pub is_only_voter: bool,
+    /// Whether this incarnation has applied its own start.
+    pub has_started: bool,
+    pub resyncs: bool,
+    /// Whether known members have answered, or may still do so.
+    pub may_hear_members: bool,
+    /// Whether the node is current, and the cluster's record names this incarnation.
+    pub is_confirmed_by_quorum: bool,
+}
+
+/// What follows from a piece of evidence.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// Nothing speaks against the directory.
+    Fresh,
+    /// It may be stale without proof. The node stays out of Raft until enough voters have answered.
+    Unconfirmed,
+    /// A peer's claim that it is stale is not believed. The peer is refused.
+    Disputed(Dispute),
+    /// The process ends, and later starts are refused.
+    Stale(Cause),
+}
+
+/// Why a directory is stale. Its text completes "this data directory is stale: ...".
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Cause {
+    FounderWithoutLog,
+    /// The text that an earlier start has recorded.
+    Recorded(String),
+    /// This incarnation ran on another directory.
+    RanElsewhere(u32),
+    ShortLog {
+        log_index: u64,
+        acknowledged: u64,
+    },
+    ClusterGrew,
+    /// The metadata differs from the leader's at or before this log index.
+    Diverged(u64),
+}
+
+/// Why a peer's claim is not believed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Dispute {
+    UnknownPeer,
+    QuorumDisagrees,
+}
+
+/// Applies the table at the top of this module.
+pub fn judge(evidence: Evidence<'_>) -> Verdict {
+    match evidence {
+        Evidence::NoLog {
+            is_founder,
+            founds,
+            resyncs,
+        } => {
+            if is_founder && !founds && !resyncs {
+                Verdict::Stale(Cause::FounderWithoutLog)
+            } else {
+                Verdict::Unconfirmed
+            }
+        }
+        Evidence::Start { history, resyncs } => match history {
+            Some(history) if !history.stale.is_empty() => {
+                Verdict::Stale(Cause::Recorded(history.stale.clone()))
+            }
+            Some(history) if !history.unconfirmed && !resyncs => Verdict::Fresh,
+            _ => Verdict::Unconfirmed,
+        },
+        Evidence::Peer(claim, own) => judge_claim(claim, own),
+        Evidence::LeaderContradicts(index) => Verdict::Stale(Cause::Diverged(index)),
+        Evidence::Digests { own, leader } => {
+            if own == leader {
+                Verdict::Fresh
+            } else {
+                Verdict::Stale(Cause::Diverged(leader.index))
+            }
+        }
+        Evidence::StartCommitted {
+            own_nonce,
+            latest_nonce,
+            latest_incarnation,
+        } => {
+            if own_nonce == latest_nonce {
+                Verdict::Fresh
+            } else {
+                Verdict::Stale(Cause::RanElsewhere(latest_incarnation))
+            }
+        }
+    }
+}
+
+fn judge_claim(claim: PeerClaim, own: OwnState<'_>) -> Verdict {
+    let Some(cause) = contradiction(claim, own) else {
+        return Verdict::Fresh;
+    };
+    if own.is_only_voter {
+        return Verdict::Stale(cause);
+    }
+    // The peer may have joined after a backup from which all members were restored. If the peer is
+    // right, known members will make the same claim.
+    if !claim.is_member && own.may_hear_members {
+        return Verdict::Disputed(Dispute::UnknownPeer);
+    }
+    // One faulty peer must not stop the cluster.
+    if own.is_confirmed_by_quorum {
+        return Verdict::Disputed(Dispute::QuorumDisagrees);
+    }
+    Verdict::Stale(cause)
+}
+
+/// Returns what the peer knows and this node should, but does not.
+fn contradiction(claim: PeerClaim, own: OwnState<'_>) -> Option<Cause> {
+    if let Some(history) = own.history
+        && history.lacks(claim.nonce, claim.incarnation)
+    {
+        return Some(Cause::RanElsewhere(claim.incarnation));
+    }
+    // An incarnation that has applied its own start has every entry committed before it, and loses
+    // none. A node that resynchronises has given its log up on purpose.
+    if own.log_index < claim.acknowledged && !own.has_started && !own.resyncs {
+        return Some(Cause::ShortLog {
+            log_index: own.log_index,
+            acknowledged: claim.acknowledged,
+        });
+    }
+    // No membership is committed without the only voter.
+    if own.is_only_voter && own.membership < Some(claim.membership) {
+        return Some(Cause::ClusterGrew);
+    }
+    None
+}
+
+impl fmt::Display for Cause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Cause::FounderWithoutLog => f.write_str(
+                "it has the founder's identity but no Raft log, and a cluster is founded only \
+                 once, in the directory where `hamster init` ran (if that node never served, run \
+                 `hamster init` on an empty directory)",
+            ),
+            Cause::Recorded(text) => f.write_str(text),
+            Cause::RanElsewhere(incarnation) => write!(
+                f,
+                "incarnation {incarnation} of this node did not run on it, so it was emptied or \
+                 is an older copy"
+            ),
+            Cause::ShortLog {
+                log_index,
+                acknowledged,
+            } => write!(
+                f,
+                "its log ends at entry {log_index}, but this node has acknowledged entry \
+                 {acknowledged}"
+            ),
+            Cause::ClusterGrew => f.write_str("it is a copy from before the cluster grew"),
+            Cause::Diverged(index) => write!(
+                f,
+                "its metadata has diverged from the leader's at or before log entry {index}"
+            ),
+        }
+    }
+}
+
+impl fmt::Display for Dispute {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Dispute::UnknownPeer => {
+                "the caller is not a known member, but reports a later state of this node: either \
+                 this node's directory is stale, or the cluster was restored from a backup, in \
+                 which case empty the caller's data directory"
+            }
+            Dispute::QuorumDisagrees => {
+                "the peer reports this node as stale, but the quorum confirms that it is current"
+            }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,6 +1,6 @@
 //! Fences a node off from Raft while its data directory may have lost a vote or a log entry.
 //!
-//! If a peer's [`LastSeen`] (its last known state of this node) proves the directory stale, the process ends, and every
+//! The [`freshness`](crate::consensus::freshness) table decides. If the directory is stale, the process ends, and every
 //! later start is refused.
 //!
 //! A new or copied directory is *unconfirmed*: it may be stale without proof. The node takes no part in Raft until it
@@ -20,9 +20,10 @@ use std::time::Duration;
 
 use engine::io::{Semaphore, timeout};
 
-use super::message::{LastSeen, PeerState, Voters};
+use super::message::{PeerState, Voters};
 use crate::consensus::applier::OnFatal;
-use crate::consensus::freshness::history::{self, History};
+use crate::consensus::freshness::history::History;
+use crate::consensus::freshness::{Cause, Evidence, Verdict, judge};
 use crate::consensus::types::{LeaderId, LogId, Vote};
 use crate::{Error, Result};
 
@@ -68,14 +69,17 @@ impl Fence {
     /// The history can't be read, or says that the directory is stale.
     pub fn open(dir: PathBuf, resyncs: bool, on_fatal: OnFatal) -> Result<Fence> {
         let found = History::read(&dir).map_err(|error| disk_failed(&error))?;
-        let is_new = found.is_none();
+        let verdict = judge(Evidence::Start {
+            history: found.as_ref(),
+            resyncs,
+        });
+        if let Verdict::Stale(cause) = verdict {
+            return Err(Error::stale(cause));
+        }
         let mut history = found.unwrap_or_default();
-        history.unconfirmed |= is_new || resyncs;
+        history.unconfirmed = verdict == Verdict::Unconfirmed;
         let knows_starts = !resyncs || history.has_served();
         let is_catching_up = Cell::new(resyncs);
-        if !history.stale.is_empty() {
-            return Err(Error::stale(&history.stale));
-        }
         let floor = Cell::new((!history.unconfirmed).then(Floor::default));
         let history = RefCell::new(history);
         let writing = Semaphore::new(1);
@@ -149,23 +153,14 @@ impl Fence {
         self.floor.get().is_some_and(|floor| last >= floor.log)
     }
 
-    /// Returns the cause if `last_seen` proves the directory stale. `log_index` is the end of this node's log.
-    pub fn staleness(&self, last_seen: &LastSeen, log_index: u64) -> Option<String> {
-        let LastSeen {
-            incarnation,
-            nonce,
-            acknowledged,
-            ..
-        } = *last_seen;
-        if (self.knows_starts || self.is_confirmed())
-            && self.history.borrow().lacks(nonce, incarnation)
-        {
-            return Some(history::ran_elsewhere(incarnation));
-        }
-        // An incarnation that has applied its own start has every entry committed before it, and loses none.
-        (log_index < acknowledged && self.started().is_none() && !self.resyncs).then(|| {
-            format!("its log ends at entry {log_index}, but this node has acknowledged entry {acknowledged}")
-        })
+    /// Whether this incarnation began without the log that the node once had.
+    pub fn resyncs(&self) -> bool {
+        self.resyncs
+    }
+
+    /// Returns the history of starts, unless it was lost with the log and so proves nothing.
+    pub fn reliable_history(&self) -> Option<History> {
+        (self.knows_starts || self.is_confirmed()).then(|| self.history.borrow().clone())
     }
 
     /// Durably records a start that is about to be proposed. Returns the nonces of all recorded starts.
@@ -190,9 +185,9 @@ impl Fence {
     }
 
     /// Takes the node out of Raft, and records that its directory is stale. Returns the error for the operator.
-    pub async fn mark_stale(&self, cause: &str) -> Error {
+    pub async fn mark_stale(&self, cause: Cause) -> Error {
         self.floor.set(None);
-        cause.clone_into(&mut self.history.borrow_mut().stale);
+        self.history.borrow_mut().stale = cause.to_string();
         let saved = timeout(RECORD_TIMEOUT, self.save()).await;
         if let Err(error) =
             saved.unwrap_or_else(|_| Err(disk_failed(&io::ErrorKind::TimedOut.into())))
@@ -203,7 +198,7 @@ impl Fence {
     }
 
     /// Marks the directory as stale, and ends the process.
-    pub async fn stop_as_stale(&self, cause: &str) -> io::Error {
+    pub async fn stop_as_stale(&self, cause: Cause) -> io::Error {
         let error = self.mark_stale(cause).await;
         (self.on_fatal)(&error.to_string());
         io::Error::other(error)

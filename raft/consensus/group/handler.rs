@@ -30,7 +30,7 @@ use super::snapshot_transfer::Incoming;
 use super::validate::Claims;
 use super::{Monitor, RaftHandle, validate};
 use crate::consensus::applier::AppliedState;
-use crate::consensus::freshness::digest;
+use crate::consensus::freshness::{Evidence, OwnState, PeerClaim, Verdict, judge};
 use crate::consensus::proposal::Proposal;
 use crate::consensus::reader_pool::Readers;
 use crate::consensus::snapshot;
@@ -123,42 +123,48 @@ impl RpcHandler {
     pub async fn check_last_seen(&self, last_seen: &LastSeen, is_member: bool) -> io::Result<()> {
         let Inner { raft, monitor, .. } = &*self.0;
         let fence = &raft.shared.fence;
-        let log_index = monitor
-            .last_log()
-            .map_or(0, |id| id.index)
-            .max(raft.shared.progress.applied());
-        let membership = raft
+        let claim = PeerClaim {
+            is_member,
+            incarnation: last_seen.incarnation,
+            nonce: last_seen.nonce,
+            acknowledged: last_seen.acknowledged,
+            membership: last_seen.membership,
+        };
+        let history = fence.reliable_history();
+        let last_log = monitor.last_log().map_or(0, |id| id.index);
+        let membership = *raft
             .group
             .metrics()
             .borrow_watched()
             .membership_config
-            .log_id()
-            .map(|id| id.index);
-        // No membership is committed without the only voter.
-        let has_grown = raft.is_only_voter() && membership < Some(last_seen.membership);
-        let outgrown = || has_grown.then(|| "it is a copy from before the cluster grew".to_owned());
-        let Some(cause) = fence.staleness(last_seen, log_index).or_else(outgrown) else {
-            return Ok(());
+            .log_id();
+        let mut own = OwnState {
+            history: history.as_ref(),
+            log_index: last_log.max(raft.shared.progress.applied()),
+            membership: membership.map(|id| id.index),
+            is_only_voter: raft.is_only_voter(),
+            has_started: fence.started().is_some(),
+            resyncs: fence.resyncs(),
+            may_hear_members: fence.is_open() || self.0.started.elapsed() < MEMBERS_WAIT,
+            is_confirmed_by_quorum: false,
         };
-        // The peer may have joined after a backup from which all members were restored. If the peer is right, known
-        // members will make the same claim.
-        let may_hear_members = fence.is_open() || self.0.started.elapsed() < MEMBERS_WAIT;
-        if !is_member && !raft.is_only_voter() && may_hear_members {
-            return Err(io::Error::other(
-                "the caller is not a known member, but reports a later state of this node: either this node's directory is stale, or the \
-                 cluster was restored from a backup, in which case empty the caller's data directory",
-            ));
+        let mut verdict = judge(Evidence::Peer(claim, own));
+        // The quorum's view costs a read of the store, so it is fetched only if it can matter.
+        if matches!(verdict, Verdict::Stale(_)) && !own.is_only_voter && self.is_current() {
+            own.is_confirmed_by_quorum =
+                fence.started() == Some(self.last_seen(raft.id as u16).await?.nonce);
+            verdict = judge(Evidence::Peer(claim, own));
         }
-        // One faulty peer must not stop the cluster.
-        if !raft.is_only_voter()
-            && self.is_current()
-            && fence.started() == Some(self.last_seen(raft.id as u16).await?.nonce)
-        {
-            return Err(io::Error::other(
-                "the peer reports this node as stale, but the quorum confirms that it is current",
-            ));
+        self.enforce(verdict).await
+    }
+
+    /// Fails unless the verdict lets this node go on with the peer. Ends the process if it is stale.
+    async fn enforce(&self, verdict: Verdict) -> io::Result<()> {
+        match verdict {
+            Verdict::Fresh | Verdict::Unconfirmed => Ok(()),
+            Verdict::Disputed(dispute) => Err(io::Error::other(dispute.to_string())),
+            Verdict::Stale(cause) => Err(self.0.raft.shared.fence.stop_as_stale(cause).await),
         }
-        Err(fence.stop_as_stale(&cause).await)
     }
 
     /// Returns whether this node has recently caught up with a leader, and so knows the current members.
@@ -304,16 +310,16 @@ impl RpcHandler {
             monitor.committed_before(vote, None),
             monitor.committed_before(vote, self.0.leader.borrow().committed),
         ];
-        match ids.into_iter().find(|id| {
-            committed
+        for id in ids {
+            let agrees = committed
                 .iter()
-                .any(|it| !validate::can_share_log(Some(*id), *it))
-        }) {
-            Some(id) => {
-                Err(Box::pin(shared.fence.stop_as_stale(&digest::diverged(id.index))).await)
+                .all(|own| validate::can_share_log(Some(id), *own));
+            if !agrees {
+                let verdict = judge(Evidence::LeaderContradicts(id.index));
+                return Box::pin(self.enforce(verdict)).await;
             }
-            None => Ok(()),
         }
+        Ok(())
     }
 
     async fn append(
