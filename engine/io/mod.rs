@@ -1,5 +1,5 @@
 //! The I/O interface: tasks, time, randomness, files, sockets and mailboxes. One backend implements it, selected at
-//! build time: `uring` (the default), `glommio`, or `sim` (the deterministic simulator).
+//! build time: `native` (the default), `glommio`, or `sim` (the deterministic simulator).
 //!
 //! Guarantees: no code outside this directory names the executor library, and the simulator can implement every
 //! signature here. Invariants: a task stays on the core that spawned it; a detached task runs to completion; file
@@ -14,14 +14,14 @@ mod health;
 #[cfg(not(sim))]
 mod host;
 mod mailbox;
+#[cfg(all(not(sim), not(feature = "glommio")))]
+mod native;
 mod pacer;
 #[cfg(sim)]
 pub mod sim;
 mod space;
 mod sync;
 mod time;
-#[cfg(all(not(sim), not(feature = "glommio")))]
-mod uring;
 
 pub use fallback::{Fallback, HAS_EPOLL};
 #[cfg(all(not(sim), feature = "glommio"))]
@@ -38,6 +38,8 @@ pub use machine::{
     spawn_thread, spawn_urgent, spawn_worker, sync_dir, unix_ms, yield_if_needed,
 };
 pub use mailbox::{Receiver, SendError, Sender, mailbox, mailboxes};
+#[cfg(all(not(sim), not(feature = "glommio")))]
+use native as machine;
 pub use pacer::{Pacer, Writer, Writers};
 #[cfg(sim)]
 use sim as machine;
@@ -46,8 +48,6 @@ pub use sync::{
     Canceled, Event, OneshotReceiver, OneshotSender, Permit, Semaphore, oneshot, yield_now,
 };
 pub use time::{Elapsed, Instant, timeout};
-#[cfg(all(not(sim), not(feature = "glommio")))]
-use uring as machine;
 
 /// Alignment of direct I/O, bytes: applies to the position, length and memory of every file access.
 pub const ALIGNMENT: usize = 4096;

@@ -30,7 +30,7 @@ const ENGINE_FOR_RAFT: [&str; 14] = [
 ];
 /// Where `unsafe` is allowed.
 const UNSAFE_ALLOWED: [&str; 6] = [
-    "engine/io/uring",
+    "engine/io/native",
     "engine/io/host/os.rs",
     "engine/io/glommio",
     "engine/buf",
@@ -345,11 +345,11 @@ fn wrong_imports(source: &Source) -> Vec<String> {
             ));
         }
     }
-    if top_dir == "engine" && !source.path.starts_with("engine/io/uring") {
+    if top_dir == "engine" && !source.path.starts_with("engine/io/native") {
         for (at, _) in segments_used(&source.code, "io_uring") {
             let line = line_of(&source.code, at);
             found.push(format!(
-                "{}:{line}: only engine/io/uring names io_uring",
+                "{}:{line}: only engine/io/native names io_uring",
                 source.path
             ));
         }
@@ -648,7 +648,7 @@ mod detectors {
             assert_eq!(count(wrong_imports, path, text), 1, "{path}: {text}");
         }
         for (path, text) in [
-            ("engine/io/uring/ring.rs", "use io_uring::IoUring;"),
+            ("engine/io/native/ring.rs", "use io_uring::IoUring;"),
             (
                 "engine/a.rs",
                 "// raft::x is not ours\nlet s = \"openraft\";",
