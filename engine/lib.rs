@@ -19,7 +19,6 @@ macro_rules! reach {
 }
 
 pub mod blob;
-pub mod breaker;
 pub mod budget;
 pub mod buf;
 pub mod crypto;

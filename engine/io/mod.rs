@@ -7,6 +7,7 @@
 //!
 //! Out of scope: the contents of files ([`crate::segment`]), and the assignment of work to cores.
 
+mod breaker;
 mod fallback;
 #[cfg(all(not(sim), feature = "glommio"))]
 mod glommio;
@@ -23,6 +24,7 @@ mod space;
 mod sync;
 mod time;
 
+pub use breaker::{BreakerState, CircuitBreaker};
 pub use fallback::{Fallback, HAS_EPOLL};
 #[cfg(all(not(sim), feature = "glommio"))]
 use glommio as machine;

@@ -15,8 +15,6 @@ mod damage;
 mod deadline;
 mod drive;
 mod durable;
-#[cfg(test)]
-pub(crate) mod harness;
 mod home;
 mod in_flight;
 mod lease;
@@ -26,6 +24,8 @@ mod placement;
 mod reader;
 mod server;
 mod slots;
+#[cfg(test)]
+pub(crate) mod test_harness;
 mod writer;
 
 use std::any::Any;

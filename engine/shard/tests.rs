@@ -1,4 +1,4 @@
-use super::harness::{on_one_core, pattern};
+use super::test_harness::{on_one_core, pattern};
 use super::*;
 use crate::blob::read::read_to_vec;
 use crate::error::Error;

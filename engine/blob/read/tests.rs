@@ -7,8 +7,10 @@ use super::*;
 use crate::drives::NodeDrives;
 use crate::io::run_executors;
 use crate::limits::BODY_BUDGET_BYTES;
-use crate::shard::harness::{directory, flip, keep, on_one_core, open, pattern, reader, write};
 use crate::shard::mesh_inits;
+use crate::shard::test_harness::{
+    directory, flip, keep, on_one_core, open, pattern, reader, write,
+};
 
 const LIMIT: usize = 1 << 30;
 

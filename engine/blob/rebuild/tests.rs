@@ -11,8 +11,8 @@ use crate::hash::Plan;
 use crate::io::DiskFault;
 use crate::limits::{BLOCK_PAYLOAD_BYTES, BODY_BUDGET_BYTES};
 use crate::shard::LocalDrive;
-use crate::shard::harness::{directory, drives_in, fill, flip, keep, open, pattern};
 use crate::shard::mesh_inits;
+use crate::shard::test_harness::{directory, drives_in, fill, flip, keep, open, pattern};
 
 const PARTITION: u16 = 7;
 

@@ -6,7 +6,7 @@ use crate::blob::read::BlobReader;
 use crate::blob::rebuild::tests::rebuild;
 use crate::crypto::{DataKey, WrappingKey};
 use crate::shard::Hold;
-use crate::shard::harness::{self, fill, flip, holders, keep, on_one_core, pattern, place};
+use crate::shard::test_harness::{self, fill, flip, holders, keep, on_one_core, pattern, place};
 
 const PARTITION: Partition = 7;
 
@@ -132,7 +132,7 @@ fn decrypted_blocks_are_joined_and_a_release_among_them_loses_no_byte() {
         ] {
             for step in [50_000, BLOCK_PAYLOAD_BYTES, 150_000] {
                 let reader =
-                    harness::reader(&stores[0], blob, range.start as u64..range.end as u64);
+                    test_harness::reader(&stores[0], blob, range.start as u64..range.end as u64);
                 let mut reader = reader.decrypt(key.clone());
                 let mut found = Vec::new();
                 let mut longest = 0;
@@ -215,7 +215,8 @@ fn a_damaged_encrypted_block_spoils_none_before_it_and_is_restored_if_there_is_p
 #[test]
 fn a_plain_blob_does_not_pass_for_an_encrypted_one() {
     on_one_core(|bytes| async move {
-        let (finished, _) = harness::write(&bytes, PARTITION, 1, &pattern(300_000), true).await;
+        let (finished, _) =
+            test_harness::write(&bytes, PARTITION, 1, &pattern(300_000), true).await;
         let blob = keep(finished).await;
         let key = WrappingKey::new(&[9; 32]);
         let key = key

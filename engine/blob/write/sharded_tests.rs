@@ -12,7 +12,7 @@ use crate::ids::DataId;
 use crate::io;
 use crate::limits::{EXTENT_BYTES, SMALL_BLOB_BYTES, SPACE_BUDGET_BYTES};
 use crate::placement::Profile;
-use crate::shard::harness::{directory, fill, flip, holders, keep, pattern, place, start};
+use crate::shard::test_harness::{directory, fill, flip, holders, keep, pattern, place, start};
 use crate::shard::{BlobRef, ByteStore, Hold};
 
 const PARTITION: u16 = 7;

@@ -7,7 +7,7 @@ use crate::blob::read::read_to_vec;
 use crate::frame::frame;
 use crate::limits::{AMPLE_BODY_BYTES, BODY_BUDGET_BYTES};
 use crate::limits::{BLOCK_TRAILER_BYTES, EXTENT_BLOCKS, SPACE_BUDGET_BYTES};
-use crate::shard::harness::{fill, keep, on_one_core, pattern, place, reader, write};
+use crate::shard::test_harness::{fill, keep, on_one_core, pattern, place, reader, write};
 use crate::shard::{Hold, LocatedShard};
 
 const LIMIT: usize = 1 << 30;

@@ -5,12 +5,11 @@
 //! | hung | an operation has stalled for [`HUNG_TICKS`] | when it completes |
 //! | failing | the probe or the Raft log fails in [`FAILING_TICKS`] without a success | with a success |
 //! | failing | writes of segments fail in as many ticks, even among successes | when a trial passes, after a back-off |
-//! | unstable | the disk has hung or failed repeatedly | after a probation; see [`crate::breaker`] |
+//! | unstable | the disk has hung or failed repeatedly | after a probation; see [`CircuitBreaker`] |
 //! | slow writes | all writes of segments were slow in [`SLOW_WRITE_TICKS`] | with fast writes, or when none tell for a while |
 
 use super::{DiskFault, IoSource, SOURCES, TICK};
-use crate::breaker::{BreakerState, CircuitBreaker};
-use crate::io::Instant;
+use crate::io::{BreakerState, CircuitBreaker, Instant};
 
 /// A disk is hung after this many ticks without progress. With the probe's interval and a ping, peers know within 9 s.
 const HUNG_TICKS: u32 = 6;

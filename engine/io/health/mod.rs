@@ -678,7 +678,7 @@ mod tests {
             (Some(b""), Some("has changed")),
         ];
         for (contents, cause) in found {
-            let directory = crate::shard::harness::directory();
+            let directory = crate::shard::test_harness::directory();
             let disk = DiskSpace::new(directory.path());
             let marker = directory.path().join("drive");
             disk.expect_marker("drive", b"drive 1".to_vec());

@@ -8,7 +8,7 @@ use crate::blob::write::BlobWriter;
 use crate::hash::Plan;
 use crate::io::{self, run_executors};
 use crate::placement::Profile;
-use crate::shard::harness::{directory, drives_in, fill, keep, open, pattern};
+use crate::shard::test_harness::{directory, drives_in, fill, keep, open, pattern};
 use crate::shard::{BlobRef, Drive, Holder, Placement, mesh_inits};
 
 const PROFILE: Profile = Profile { k: 2, m: 1 };

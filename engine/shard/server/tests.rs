@@ -13,7 +13,7 @@ use crate::frame::frame;
 use crate::hash::Plan;
 use crate::io::{DiskFault, JoinHandle, Listener, Stream, block_on, sleep, spawn, timeout};
 use crate::limits::{BODY_BUDGET_BYTES, PEER_TIMEOUT};
-use crate::shard::harness::{directory, fill, keep, on_one_core, pattern, start};
+use crate::shard::test_harness::{directory, fill, keep, on_one_core, pattern, start};
 use crate::shard::{BlobRef, Drive, Holder, Placement, RemoteDrive};
 use crate::transport::link::Link;
 use crate::transport::link_pool::Links;
@@ -507,7 +507,7 @@ fn a_remote_blob_that_is_deleted_during_a_download_is_read_to_its_end() {
             far.report_drives(there.node_drives());
             let drives = [remote, Drive::Local(here.first_drive())];
             let payload = pattern(size);
-            let blob = crate::shard::harness::keep(
+            let blob = crate::shard::test_harness::keep(
                 write_blob(&here, &drives, 1, &payload)
                     .await
                     .expect("written"),
