@@ -16,8 +16,11 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const PAYLOAD_BYTES: usize = 4096;
 
-/// A request for a number of rounds; the reply is how long they took.
-type Request = (u64, flume::Sender<Duration>);
+/// A request to run and time a number of rounds.
+struct Sample {
+    rounds: u64,
+    reply: flume::Sender<Duration>,
+}
 
 /// Appends sequentially, as one connection does.
 async fn write(store: Store, writer: u32, rounds: u64) {
@@ -40,12 +43,12 @@ async fn write(store: Store, writer: u32, rounds: u64) {
 }
 
 /// Runs the requested rounds on an executor that outlives the samples: opening a store fills segments with zeros.
-async fn serve(directory: &Path, writers: u64, requests: flume::Receiver<Request>) {
+async fn serve(directory: &Path, writers: u64, requests: flume::Receiver<Sample>) {
     let store = Store::open(Config::new(&DiskSpace::new(directory), 0))
         .await
         .expect("a store");
     let mut tasks = 0;
-    while let Ok((rounds, reply)) = requests.recv_async().await {
+    while let Ok(Sample { rounds, reply }) = requests.recv_async().await {
         let start = io::now();
         let running: Vec<_> = (0..writers)
             .map(|_| {
@@ -69,7 +72,7 @@ fn append(c: &mut Criterion) {
     for writers in [1, 64] {
         let directory =
             tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary directory");
-        let (sender, requests) = flume::bounded::<Request>(1);
+        let (sender, requests) = flume::bounded::<Sample>(1);
         let path = directory.path().to_owned();
         let body = move || io::block_on(serve(&path, writers, requests)).expect("an executor");
         let core = io::spawn_thread("core", body).expect("a thread");
@@ -77,7 +80,7 @@ fn append(c: &mut Criterion) {
         group.bench_function(BenchmarkId::new("writers", writers), |b| {
             b.iter_custom(|rounds| {
                 let (reply, replies) = flume::bounded(1);
-                sender.send((rounds, reply)).expect("the core");
+                sender.send(Sample { rounds, reply }).expect("the core");
                 replies.recv().expect("the core")
             });
         });

@@ -43,8 +43,10 @@ fn sha256_streams(c: &mut Criterion) {
 fn stitched(c: &mut Criterion) {
     let mut group = c.benchmark_group("md5 and sha256, stitched");
     let piece = vec![7; PIECE_BYTES];
-    let [(mut md5, mut sha256), (mut other_md5, mut other_sha256)] =
-        [(); 2].map(|()| (Md5::new(), Sha256::new()));
+    let mut md5 = Md5::new();
+    let mut sha256 = Sha256::new();
+    let mut other_md5 = Md5::new();
+    let mut other_sha256 = Sha256::new();
     group.throughput(Throughput::Bytes(PIECE_BYTES as u64));
     group.bench_function("1", |b| {
         b.iter(|| update_stitched([(&mut md5, &mut sha256, &piece)]))

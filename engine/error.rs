@@ -37,12 +37,22 @@ pub enum Error {
     /// An I/O error from the operating system.
     Io {
         /// The operation that failed.
-        during: &'static str,
+        during: IoOperation,
         /// The kind of the error.
         kind: std::io::ErrorKind,
         /// The operating system's message.
         message: Arc<str>,
     },
+}
+
+/// The operation of an [`Error::Io`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum IoOperation {
+    /// Opening a segment file. It can fail for reasons that say nothing about the stored data, such
+    /// as a lack of file descriptors.
+    OpenSegment,
+    /// An operation that no caller treats specially, with its description for messages.
+    Other(&'static str),
 }
 
 /// How stored bytes fail their checks.
@@ -65,8 +75,14 @@ pub enum Corrupt {
 }
 
 impl Error {
-    /// Wraps an operating system's error; a full file system becomes [`Error::Full`].
-    pub fn io(during: &'static str, error: &std::io::Error) -> Error {
+    /// Wraps an operating system's error; a full file system becomes [`Error::Full`]. `description`
+    /// names the operation in the message.
+    pub fn io(description: &'static str, error: &std::io::Error) -> Error {
+        Error::io_during(IoOperation::Other(description), error)
+    }
+
+    /// Like [`Error::io`], for an operation that callers need to recognise.
+    pub fn io_during(during: IoOperation, error: &std::io::Error) -> Error {
         match error.kind() {
             std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => Error::Full,
             kind => Error::Io {
@@ -107,6 +123,15 @@ impl fmt::Display for Error {
                 during, message, ..
             } => write!(f, "{during}: {message}"),
         }
+    }
+}
+
+impl fmt::Display for IoOperation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            IoOperation::OpenSegment => "open a segment",
+            IoOperation::Other(description) => description,
+        })
     }
 }
 

@@ -160,8 +160,7 @@ pub fn tag_of(block: &[u8]) -> Option<Tag> {
 /// [`Error::Corrupt`] if the block is corrupt or has another identity, [`Error::Unsupported`] if it is of a later
 /// version.
 pub fn verify_block(block: &[u8], id: BlockId) -> Result<Content<'_>> {
-    let trailer = block.len().saturating_sub(BLOCK_TRAILER_BYTES);
-    let (body, trailer) = block.split_at(trailer);
+    let (body, trailer) = block.split_at(block.len().saturating_sub(BLOCK_TRAILER_BYTES));
     if trailer.len() < BLOCK_TRAILER_BYTES
         || word(trailer, CRC) != checksum([body, &trailer[LENGTH.start..]], id)
     {

@@ -93,8 +93,9 @@ fn parse_uuid(text: &str) -> Option<[u8; 16]> {
             }
             at += 1;
         }
-        let digit = |byte: u8| (byte as char).to_digit(16);
-        *byte = (digit(text[at])? << 4 | digit(text[at + 1])?) as u8;
+        let high = char::from(text[at]).to_digit(16)?;
+        let low = char::from(text[at + 1]).to_digit(16)?;
+        *byte = ((high << 4) | low) as u8;
         at += 2;
     }
     Some(out)
@@ -156,7 +157,7 @@ impl Origin {
     pub fn id(self, count: u64) -> [u8; 16] {
         let high = u64::from(self.node) << 48 | u64::from(self.incarnation) << 16 | 8 << 12;
         let high = high | u64::from(self.core & 0xfff);
-        let low = 0b10 << 62 | count & (u64::MAX >> 2);
+        let low = (0b10 << 62) | (count & (u64::MAX >> 2));
         (u128::from(high) << 64 | u128::from(low)).to_be_bytes()
     }
 
@@ -170,7 +171,10 @@ impl Origin {
             incarnation: (high >> 16) as u32,
             core: high as u16 & 0xfff,
         };
-        (high >> 12 & 0xf == 8 && low >> 62 == 0b10).then_some((origin, low & (u64::MAX >> 2)))
+        let version = (high >> 12) & 0xf;
+        let variant = low >> 62;
+        let count = low & (u64::MAX >> 2);
+        (version == 8 && variant == 0b10).then_some((origin, count))
     }
 }
 

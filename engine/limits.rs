@@ -63,7 +63,8 @@ pub const WRITES_PER_DRIVE: usize = if cfg!(sim) { 4 } else { 16 };
 /// Maximum number of blobs that one core copies concurrently. A copy holds its read buffers while it waits for write
 /// buffers, so too many copies could hold the whole budget and deadlock.
 pub const COPY_CONCURRENCY: usize = if cfg!(sim) { 1 } else { 16 };
-/// The same for copies of at most [`SMALL_BLOB_BYTES`], which do not wait for large copies.
+/// Maximum number of blobs of at most [`SMALL_BLOB_BYTES`] that one core copies concurrently. They
+/// do not wait for large copies.
 pub const SMALL_COPY_CONCURRENCY: usize = if cfg!(sim) { 2 } else { 64 };
 /// Maximum number of parts of an object that one read locates and pins at a time; their locations take 56 KiB. An
 /// object with at most this many parts is read to its end even if it is replaced meanwhile.
@@ -89,7 +90,8 @@ pub const DISK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of calls (one request, one reply) that each end of a link (a multiplexed connection between two
 /// nodes) may have open.
 pub const LINK_CALLS: usize = if cfg!(sim) { 4 } else { 256 };
-/// The same for streams, which stay open for as long as an upload or a download takes: one for each connection of a core.
+/// Maximum number of streams that each end of a link may have open: one for each connection of a
+/// core. A stream stays open for as long as an upload or a download takes.
 pub const LINK_STREAMS: usize = if cfg!(sim) { 32 } else { 16_384 };
 /// Longest body of a message over a link, bytes.
 pub const LINK_BODY_BYTES: usize = 64 << 10;
@@ -106,7 +108,7 @@ pub const LINK_WINDOW_MAX_BYTES: usize = if cfg!(sim) {
 };
 /// The bandwidth for which windows and read-ahead are sized, bytes per second: 10 Gbit/s. Unit tests must not depend on timing.
 pub const LINK_BYTES_PER_SECOND: u64 = if cfg!(test) { 0 } else { 1_250_000_000 };
-/// Most bytes that one read requests ahead because of the bandwidth-delay product.
+/// Maximum read-ahead of one read to cover the bandwidth-delay product, bytes.
 pub const READ_AHEAD_BYTES: usize = 16 << 20;
 /// Maximum number of blocks that a read verifies at a time, and that one write sends to the client.
 pub const SEND_BLOCKS: usize = 8;
@@ -136,7 +138,7 @@ pub const LINK_QUEUEING_DELAY: Duration = Duration::from_millis(500);
 pub const LINK_CONGESTED_INTERVALS: u32 = 8;
 /// The size of the message that tests a faulty link, bytes. It needs many full-sized packets, and about 4 Mbit/s.
 pub const LINK_PROBE_BYTES: usize = if cfg!(sim) { 64 << 10 } else { 512 << 10 };
-/// The size of the message that exercises a sound link, bytes. It exceeds a jumbo frame.
+/// The size of the message that regularly tests a healthy link, bytes. It exceeds a jumbo frame.
 pub const LINK_EXERCISE_BYTES: usize = if cfg!(sim) { 2 << 10 } else { 16 << 10 };
 /// How often a node sends that message to each peer.
 pub const LINK_EXERCISE_INTERVAL: Duration = Duration::from_secs(2);
@@ -175,9 +177,10 @@ pub const KEPT_FREE_EXTENT_BYTES: u64 = if cfg!(sim) { 2 << 20 } else { 512 << 2
 pub const RESERVE_BYTES: u64 = if cfg!(sim) { 4 << 20 } else { 256 << 20 };
 /// A drive with less room than this is full, bytes. Any small blob fits.
 pub const LEAST_ROOM_BYTES: u64 = MAX_RECORD_BODY_BYTES as u64;
-/// Clients leave one part in this many of each drive for repair and drains, if the cluster has several drives.
+/// If the cluster has several drives, a drive's capacity divided by this is kept free for repair
+/// and drains.
 pub const REPAIR_HEADROOM_DIVISOR: u64 = 100;
-/// The largest such part, bytes.
+/// Upper limit of a drive's headroom for repair and drains, bytes.
 pub const REPAIR_HEADROOM_MAX_BYTES: u64 = 8 << 30;
 /// The part of [`RESERVE_BYTES`] that new log segments, which deletes need, leave for the metadata, bytes.
 pub const METADATA_RESERVE_BYTES: u64 = RESERVE_BYTES / 2;
@@ -185,7 +188,7 @@ pub const METADATA_RESERVE_BYTES: u64 = RESERVE_BYTES / 2;
 pub const METADATA_STORE_RESERVE_BYTES: u64 = METADATA_RESERVE_BYTES / 2;
 /// The number of segment files per drive that a core may keep open, however many drives share [`MAX_OPEN_FILES`].
 pub const MIN_OPEN_FILES: usize = if cfg!(sim) { 2 } else { 16 };
-/// How often a running node can open a drive, new or mounted again, before it needs a restart.
+/// How many times a running node can open a drive, new or remounted, before it needs a restart.
 pub const DRIVE_SLOTS: usize = if cfg!(sim) { 16 } else { 512 };
 /// Maximum number of segment files that a core keeps open for reading.
 pub const MAX_OPEN_FILES: usize = if cfg!(sim) { 8 } else { 256 };
@@ -207,7 +210,8 @@ pub const IDS_PER_REQUEST: usize = if cfg!(sim) { 2 } else { 500 };
 pub const REBUILD_BLOCKS: usize = if cfg!(sim) { 2 } else { PIECE_BLOCKS };
 /// Maximum number of steps that the rebuild of one shard reads at the same time.
 pub const REBUILD_STEPS_IN_FLIGHT: usize = 3;
-/// Maximum number of shards from peers that no command has named yet. Beyond it, an inventory finds the orphans.
+/// Maximum number of shards from peers that are tracked until a command references them. Beyond it,
+/// only an inventory finds the orphans.
 pub const MAX_ARRIVALS: usize = if cfg!(sim) { 64 } else { 1 << 19 };
 /// Maximum number of shards of one drive that wait for verification after a failed read.
 pub const MAX_SUSPECTS: usize = 10_000;

@@ -91,10 +91,10 @@ impl<V: Clone> LruCache<V> {
     /// Removes a key's value if `matches` returns true for it.
     pub fn remove_if(&mut self, key: &[u8], matches: impl Fn(&V) -> bool) {
         let hash = hash(key);
-        let is_it = |entry: &Item<V>| *entry.key == *key && matches(&entry.value);
-        if let Ok(found) = self.young.find_entry(hash, is_it) {
+        let is_match = |entry: &Item<V>| *entry.key == *key && matches(&entry.value);
+        if let Ok(found) = self.young.find_entry(hash, is_match) {
             self.young_bytes -= found.remove().0.bytes;
-        } else if let Ok(found) = self.old.find_entry(hash, is_it) {
+        } else if let Ok(found) = self.old.find_entry(hash, is_match) {
             found.remove();
         }
     }

@@ -17,7 +17,7 @@ use super::rate::RateLimiter;
 use super::run::{Run, read_run, verified};
 use crate::budget::Class;
 use crate::buf::Buf;
-use crate::erasure::{Layout, Position, restore_block};
+use crate::erasure::{Position, restore_block};
 use crate::error::{Corrupt, Error, Result};
 use crate::format::BlobHeader;
 use crate::frame::{block_count, framed_len};
@@ -103,17 +103,11 @@ pub async fn rebuild_shard(
             .background_holder()
             .acquire(Class::Large, 3 * framed_len(blob.size) as usize)
             .await?;
-        drive
-            .store(SmallBlob {
-                header,
-                framed: sources.step(blocks).await?,
-            })
-            .await?;
+        let framed = sources.step(blocks).await?;
+        drive.store(SmallBlob { header, framed }).await?;
     } else {
-        write_extents(&sources, &drive, limiter)
-            .await?
-            .finish(header)
-            .await?;
+        let writer = write_extents(&sources, &drive, limiter).await?;
+        writer.finish(header).await?;
     }
     Ok(durable)
 }
@@ -127,11 +121,7 @@ async fn write_extents(
     let Sources {
         bytes, blob, index, ..
     } = &**sources;
-    let payload = Layout {
-        profile: blob.profile,
-        size: blob.size,
-    }
-    .shard_payload(*index);
+    let payload = blob.layout().shard_payload(*index);
     let mut writer = ShardWriter::new(drive, blob.partition, *index, Some(framed_len(payload)));
     let holder = bytes.budget().background_holder();
     let stripes = block_count(payload);
@@ -146,10 +136,12 @@ async fn write_extents(
             let range = next..stripes.min(next + step);
             let len = (range.end - range.start) as usize * BLOCK_BYTES;
             // Waiting for memory while holding some could deadlock, and clients need it more than read-ahead does.
-            let held = match reading.is_empty() {
-                true => Some(holder.acquire(Class::Large, (k + 1) * len).await?),
-                false if !bytes.budget().is_plentiful() => None,
-                false => holder.try_acquire(Class::Large, (k + 1) * len),
+            let held = if reading.is_empty() {
+                Some(holder.acquire(Class::Large, (k + 1) * len).await?)
+            } else if bytes.budget().is_plentiful() {
+                holder.try_acquire(Class::Large, (k + 1) * len)
+            } else {
+                None
             };
             let Some(mut held) = held else { break };
             limiter.acquire(len).await;
@@ -168,7 +160,7 @@ async fn write_extents(
         let Some(read) = reading.pop_front() else {
             break;
         };
-        let blocks = read.await.ok_or(Error::Closed)??;
+        let blocks = read.await.unwrap_or(Err(Error::Closed))?;
         let len = blocks.buf.len();
         let extent_bytes = holder.extent_bytes(written * BLOCK_BYTES as u64);
         writer.append(&holder, extent_bytes, blocks, len).await?;
@@ -199,23 +191,21 @@ impl Sources {
     ) -> Sources {
         let mut order: Vec<(u8, &Holder)> = (0..).zip(holders).collect();
         order.sort_by_key(|(at, holder)| {
-            (
-                holder.read_rank().0,
-                *at != index,
-                !matches!(holder.drive, Drive::Local(_)),
-            )
+            let (is_avoided, _) = holder.read_rank();
+            (is_avoided, *at != index, !holder.drive.is_local())
         });
-        let reader = |(at, holder)| {
-            (
-                at,
-                Rc::new(ShardReader::new(holder, blob, at, Hold::All, None)),
-            )
-        };
+        let shards = order
+            .into_iter()
+            .map(|(at, holder)| {
+                let reader = ShardReader::new(holder, blob, at, Hold::All, None);
+                (at, Rc::new(reader))
+            })
+            .collect();
         Sources {
             bytes: bytes.clone(),
             blob,
             index,
-            shards: order.into_iter().map(reader).collect(),
+            shards,
             on_read,
         }
     }
@@ -232,31 +222,27 @@ impl Sources {
                 let Some((next, _)) = untried.first() else {
                     return Err(failed);
                 };
-                let (now, later) = untried.split_at(if *next == self.index {
+                // The old shard is read alone, because it may make all others unnecessary.
+                let count = if *next == self.index {
                     1
                 } else {
                     lacking.min(untried.len())
-                });
-                untried = later;
-                let start = |(at, shard): &(u8, Rc<ShardReader>)| {
-                    (
-                        *at,
-                        io::spawn(read_run(
-                            self.bytes.clone(),
-                            shard.clone(),
-                            self.blob,
-                            *at,
-                            stripe..stripes.end,
-                        )),
-                    )
                 };
-                for (at, read) in now.iter().map(start).collect::<SmallVec<[_; 4]>>() {
+                let (now, later) = untried.split_at(count);
+                untried = later;
+                let mut reads = SmallVec::<[_; 4]>::new();
+                for (at, shard) in now {
+                    let rest = stripe..stripes.end;
+                    let read = read_run(self.bytes.clone(), shard.clone(), self.blob, *at, rest);
+                    reads.push((*at, io::spawn(read)));
+                }
+                for (at, read) in reads {
                     match read.await.unwrap_or(Err(Error::Closed)) {
                         Ok(run) => {
                             (self.on_read)(run.bytes());
                             runs.push((at, run));
                         }
-                        // An error that can pass says more than "not found".
+                        // Keep an earlier transient error: it tells the caller to retry.
                         Err(Error::NotFound) if !matches!(failed, Error::Corrupt(_)) => {}
                         Err(error) => failed = error,
                     }
@@ -278,39 +264,27 @@ impl Sources {
             area[..block.len()].copy_from_slice(block);
             return Ok(None);
         }
-        let layout = Layout {
-            profile: self.blob.profile,
-            size: self.blob.size,
-        };
+        let layout = self.blob.layout();
         let k = usize::from(self.blob.profile.k);
         // A data shard that ends before this stripe counts as known, even if it is lost.
         let others = (0..self.shards.len() as u8).filter(|at| self.blob.shard_at(*at) != shard);
-        let content = |at: u8| {
+        let mut known = SmallVec::<[_; 4]>::new();
+        for at in others {
             let block = runs
                 .iter()
                 .filter(|(from, _)| *from == at)
                 .find_map(|(_, run)| run.block(stripe));
-            Some((
-                at,
-                verified(
-                    block,
-                    layout.payload(Position { shard: at, stripe }),
-                    stripe,
-                )?,
-            ))
-        };
-        let known: SmallVec<[_; 4]> = others.filter_map(content).take(k).collect();
-        if known.len() < k {
-            return Ok(Some(k - known.len()));
+            let payload = layout.payload(Position { shard: at, stripe });
+            if let Some(content) = verified(block, payload, stripe) {
+                known.push((at, content));
+            }
+            if known.len() == k {
+                let lost = Position { shard, stripe };
+                restore_block(layout, self.blob.data_id, lost, &known, area)?;
+                return Ok(None);
+            }
         }
-        restore_block(
-            layout,
-            self.blob.data_id,
-            Position { shard, stripe },
-            &known,
-            area,
-        )
-        .map(|_| None)
+        Ok(Some(k - known.len()))
     }
 }
 

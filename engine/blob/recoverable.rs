@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use super::run::{Run, is_damage, read_run};
 use crate::budget::Class;
-use crate::erasure::{Layout, Position};
+use crate::erasure::Position;
 use crate::error::Result;
 use crate::frame::block_count;
 use crate::limits::{BLOCK_BYTES, REBUILD_BLOCKS};
@@ -18,7 +18,7 @@ pub enum Source {
     Absent,
     /// All of its blocks count, without being read.
     Trusted,
-    /// Its blocks count as far as they are intact.
+    /// Only its intact blocks count.
     Damaged(Holder),
 }
 
@@ -27,10 +27,7 @@ pub enum Source {
 /// # Errors
 /// A drive or node does not respond, or no memory is free: the answer is then unknown.
 pub async fn is_recoverable(bytes: &ByteStore, blob: BlobRef, sources: &[Source]) -> Result<bool> {
-    let layout = Layout {
-        profile: blob.profile,
-        size: blob.size,
-    };
+    let layout = blob.layout();
     let mut readers = Vec::new();
     for (index, source) in (0..).zip(sources) {
         if let Source::Damaged(holder) = source {
@@ -48,24 +45,13 @@ pub async fn is_recoverable(bytes: &ByteStore, blob: BlobRef, sources: &[Source]
     let stripe_count = block_count(layout.shard_payload(0));
     for first in (0..stripe_count).step_by(REBUILD_BLOCKS) {
         let stripes = first..stripe_count.min(first + REBUILD_BLOCKS as u64);
-        // A data shard that ends before a stripe is known there, even if it is lost.
-        let is_empty = |index: u8, stripe| {
-            layout.payload(Position {
-                shard: blob.shard_at(index),
-                stripe,
-            }) == 0
-        };
-        let count_known = |stripe| {
-            let known = (0..).zip(sources).filter(|(index, source)| {
-                matches!(source, Source::Trusted) || is_empty(*index, stripe)
-            });
-            known.count()
-        };
-        let mut known: Vec<usize> = stripes.clone().map(count_known).collect();
+        let mut known: Vec<usize> = stripes
+            .clone()
+            .map(|stripe| count_known_blocks(&blob, sources, stripe))
+            .collect();
         for (index, reader) in &readers {
-            let run = match read_run(bytes.clone(), reader.clone(), blob, *index, stripes.clone())
-                .await
-            {
+            let read = read_run(bytes.clone(), reader.clone(), blob, *index, stripes.clone());
+            let run = match read.await {
                 Err(error) if is_damage(&error) => Run::default(),
                 run => run?,
             };
@@ -78,4 +64,18 @@ pub async fn is_recoverable(bytes: &ByteStore, blob: BlobRef, sources: &[Source]
         }
     }
     Ok(true)
+}
+
+/// Counts the blocks of a stripe that are known without reading them.
+fn count_known_blocks(blob: &BlobRef, sources: &[Source], stripe: u64) -> usize {
+    let mut known = 0;
+    for (index, source) in (0..).zip(sources) {
+        let shard = blob.shard_at(index);
+        // A data shard that ends before the stripe is known there, even if it is lost.
+        let is_empty = blob.layout().payload(Position { shard, stripe }) == 0;
+        if is_empty || matches!(source, Source::Trusted) {
+            known += 1;
+        }
+    }
+    known
 }

@@ -7,8 +7,8 @@ use std::rc::Rc;
 use super::rate::RateLimiter;
 use crate::budget::Class;
 use crate::buf::Buf;
-use crate::erasure::{Layout, Position};
-use crate::error::{Corrupt, Error, Result};
+use crate::erasure::Position;
+use crate::error::{Corrupt, Error, IoOperation, Result};
 use crate::frame::{BlockId, Content, block_count, block_len, content_of, verify_block};
 use crate::io;
 use crate::limits::{BLOCK_BYTES, REBUILD_BLOCKS};
@@ -46,10 +46,7 @@ impl Run {
         stripes: Range<u64>,
     ) -> Result<()> {
         let (buf, start) = reader.read(stripes.clone()).await?;
-        let layout = Layout {
-            profile: blob.profile,
-            size: blob.size,
-        };
+        let layout = blob.layout();
         let mut result = Ok(());
         for (stripe, from) in stripes.zip((start..).step_by(BLOCK_BYTES)) {
             let payload = layout.payload(Position { shard, stripe });
@@ -84,13 +81,7 @@ pub(super) fn verified(block: Option<&[u8]>, payload: usize, stripe: u64) -> Opt
 }
 
 fn blocks_of_shard(blob: &BlobRef, index: u8) -> u64 {
-    block_count(
-        Layout {
-            profile: blob.profile,
-            size: blob.size,
-        }
-        .shard_payload(blob.shard_at(index)),
-    )
+    block_count(blob.layout().shard_payload(blob.shard_at(index)))
 }
 
 /// Reads the blocks that the shard with this index has in `stripes`, and reports it if any is bad.
@@ -138,7 +129,8 @@ pub enum Verdict {
     Damaged(Error),
 }
 
-/// Reads of a failing run before its shard counts as damaged. A read error or a bad transfer may not recur.
+/// How often a failing run is read before its shard counts as damaged. A read error or a bad
+/// transfer may not recur.
 const ATTEMPTS: usize = 3;
 
 /// Reads all blocks of the shard with this index, and verifies their checksums. It needs no keys. While the core serves
@@ -155,14 +147,11 @@ pub async fn verify_shard(
 ) -> Result<Verdict> {
     let blocks = blocks_of_shard(&blob, index);
     let mut total = 0;
-    let open = || ShardReader::new(holder, blob, index, Hold::All, None);
-    let mut reader = open();
+    let mut reader = ShardReader::new(holder, blob, index, Hold::All, None);
     let memory = bytes.budget().background_holder();
     let step = REBUILD_BLOCKS.max(4);
-    for stripes in (0..blocks)
-        .step_by(step)
-        .map(|start| start..blocks.min(start + step as u64))
-    {
+    for start in (0..blocks).step_by(step) {
+        let stripes = start..blocks.min(start + step as u64);
         let len = blob.framed(blob.shard_at(index), &stripes);
         if let Some(limiter) = limiter {
             limiter.acquire(len.max(io::ALIGNMENT)).await;
@@ -184,7 +173,8 @@ pub async fn verify_shard(
                     if attempt == 1 && !is_confined_to_shard(&error, &holder.drive).await {
                         return Err(Error::Busy("the drive is faulty"));
                     }
-                    reader = open();
+                    // A new reader locates the shard again, in case it has moved.
+                    reader = ShardReader::new(holder, blob, index, Hold::All, None);
                 }
             }
         }
@@ -197,8 +187,8 @@ pub async fn verify_shard(
     Ok(Verdict::Intact(total))
 }
 
-/// Whether the drive works apart from a read that has failed. After a pulled cable every read fails, seconds before the drive counts
-/// as faulty, and its shards are intact.
+/// Whether the drive still works although a read has failed. When a cable is pulled, every read
+/// fails for seconds before the drive counts as faulty, but its shards are intact.
 async fn is_confined_to_shard(error: &Error, drive: &Drive) -> bool {
     match (error, drive) {
         (Error::Io { kind, .. }, Drive::Local(drive)) if *kind != std::io::ErrorKind::NotFound => {
@@ -208,7 +198,8 @@ async fn is_confined_to_shard(error: &Error, drive: &Drive) -> bool {
     }
 }
 
-/// Whether a drive's errors say nothing about its shards. A drive that is only slow still tells the truth.
+/// Whether the drive is faulty, so that a failed read does not prove that a shard is damaged. A
+/// local drive that is only slow does not count.
 fn is_faulty(drive: &Drive) -> bool {
     match drive {
         Drive::Local(drive) => drive.disk().fault().is_some(),
@@ -221,7 +212,7 @@ pub(super) fn is_damage(error: &Error) -> bool {
     match error {
         Error::NotFound | Error::Corrupt(_) => true,
         Error::Io { during, kind, .. } => {
-            *during != crate::segment::OPEN_A_SEGMENT || *kind == std::io::ErrorKind::NotFound
+            *during != IoOperation::OpenSegment || *kind == std::io::ErrorKind::NotFound
         }
         _ => false,
     }

@@ -122,12 +122,11 @@ impl Ledger {
     pub(super) fn release(&mut self, class: Class, account: Account, bytes: usize) {
         self.held[class as usize] -= bytes;
         if class.is_body() {
-            let held = self
-                .accounts
-                .get_mut(&account)
-                .zip(self.credentials.get_mut(&account.credential));
-            let (of_account, of_credential) =
-                held.unwrap_or_else(|| unreachable!("the bytes were taken"));
+            let of_account = self.accounts.get_mut(&account);
+            let of_credential = self.credentials.get_mut(&account.credential);
+            let (Some(of_account), Some(of_credential)) = (of_account, of_credential) else {
+                unreachable!("the bytes were taken");
+            };
             *of_account -= bytes;
             *of_credential -= bytes;
         }
@@ -156,7 +155,9 @@ impl Ledger {
         let Some(at) = queue.iter().position(|waiting| waiting.ticket == ticket) else {
             return false;
         };
-        self.waiting_bytes[class as usize] -= queue.remove(at).map_or(0, |waiting| waiting.bytes);
+        if let Some(waiting) = queue.remove(at) {
+            self.waiting_bytes[class as usize] -= waiting.bytes;
+        }
         if queue.is_empty() {
             self.queues[class as usize].remove(&account);
         }

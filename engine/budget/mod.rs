@@ -15,7 +15,7 @@
 mod ledger;
 mod sizes;
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, RefCell, RefMut};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
@@ -158,6 +158,7 @@ impl Budget {
             waker: RefCell::new(None),
         });
         let mut holders = self.0.holders.borrow_mut();
+        // Remove dead entries before the list grows, and leave room so that this happens rarely.
         if holders.len() == holders.capacity() {
             holders.retain(|holder| holder.strong_count() > 0);
             let alive = holders.len();
@@ -202,6 +203,10 @@ impl Budget {
         self.0.shortages.get()
     }
 
+    fn ledger_mut(&self) -> RefMut<'_, Ledger> {
+        self.0.ledger.borrow_mut()
+    }
+
     fn count(&self, note: impl FnOnce(&mut Shortages)) {
         let mut shortages = self.0.shortages.get();
         note(&mut shortages);
@@ -244,7 +249,8 @@ impl Budget {
         io::spawn(async move {
             while let Some(budget) = inner.upgrade().map(Budget) {
                 if !budget.under_pressure() {
-                    return budget.0.reclaiming.set(false);
+                    budget.0.reclaiming.set(false);
+                    return;
                 }
                 budget.reclaim(io::now());
                 drop(budget);
@@ -257,84 +263,106 @@ impl Budget {
     /// body budget is free, and are evicted while less than a quarter is. Holders with less than a fair share are
     /// chosen last.
     fn reclaim(&self, now: Instant) {
-        let (free, waiting, free_input, share, space, threshold) = {
-            let ledger = self.0.ledger.borrow();
-            let waiting = ledger.waiting(Class::Small) + ledger.waiting(Class::Large);
-            let free = ledger.free(Class::Small);
-            let free_input = ledger.free(Class::Input);
-            let space = ledger.held(Class::Space);
-            let threshold = self.space_threshold();
-            (
-                free,
-                waiting,
-                free_input,
-                ledger.fair_share(),
-                space,
-                threshold,
-            )
-        };
-        let mut stalled: Vec<_> = {
-            let holders = self.0.holders.borrow();
-            let stalled = holders.iter().filter_map(Weak::upgrade).filter(|holder| {
-                let held = holder.bodies.get() + holder.input.get() + holder.space.get();
-                holder.demand.get().is_none() && held > 0
-            });
-            let ledger = self.0.ledger.borrow();
-            let with_age = stalled.filter_map(|holder| {
-                let below_share = ledger.held_by(holder.account.get()) < share;
-                Some((below_share, holder.stall(now)?, holder))
-            });
-            with_age.collect()
-        };
-        stalled.sort_by_key(|(below_share, stall, _)| (*below_share, Reverse(*stall)));
-        let reclaim = |demand: Demand,
-                       usage: fn(&BudgetHolder) -> usize,
-                       wanted: usize,
-                       free: usize,
-                       after: Duration| {
-            let mut missing = wanted.saturating_sub(free);
-            for (_, stall, holder) in &stalled {
-                if missing == 0 {
-                    break;
-                }
-                let ready = demand == Demand::Evict || !holder.shrunk.get();
-                if ready && usage(holder) > 0 && *stall >= after {
-                    missing = missing.saturating_sub(usage(holder));
-                    holder.send_demand(demand);
-                }
-            }
-        };
-        let bodies = |holder: &BudgetHolder| holder.bodies.get();
-        reclaim(
+        let ledger = self.0.ledger.borrow();
+        let waiting = ledger.waiting(Class::Small) + ledger.waiting(Class::Large);
+        let free = ledger.free(Class::Small);
+        let free_input = ledger.free(Class::Input);
+        let reserved_space = ledger.held(Class::Space);
+        drop(ledger);
+        let memory = self.memory();
+        let stalled = self.stalled_holders(now);
+
+        let missing = (self.ample_bytes() + waiting).saturating_sub(free);
+        demand_from(
+            &stalled,
             Demand::Shrink,
-            bodies,
-            self.ample_bytes() + waiting,
-            free,
+            Class::Large,
+            missing,
             SHRINK_AFTER_STALL,
         );
+
         // The waiters need not all be served at once.
-        let soon = waiting.min(self.memory().bodies / 8);
-        reclaim(
+        let soon = waiting.min(memory.bodies / 8);
+        let missing = (memory.bodies / 4 + soon).saturating_sub(free);
+        demand_from(
+            &stalled,
             Demand::Evict,
-            bodies,
-            self.memory().bodies / 4 + soon,
-            free,
+            Class::Large,
+            missing,
             ABORT_AFTER_STALL,
         );
-        reclaim(
+
+        let missing = reserved_space.saturating_sub(self.space_threshold());
+        demand_from(
+            &stalled,
             Demand::Evict,
-            |holder| holder.space.get(),
-            space,
-            threshold,
+            Class::Space,
+            missing,
             ABORT_AFTER_STALL,
         );
-        reclaim(
+
+        let missing = (memory.input / 4).saturating_sub(free_input);
+        demand_from(
+            &stalled,
             Demand::Evict,
-            |holder| holder.input.get(),
-            self.memory().input / 4,
-            free_input,
+            Class::Input,
+            missing,
             SHRINK_AFTER_STALL,
         );
+    }
+
+    /// Returns the holders that hold something and wait for their clients, in the order in which
+    /// they must give it up.
+    fn stalled_holders(&self, now: Instant) -> Vec<StalledHolder> {
+        let ledger = self.0.ledger.borrow();
+        let share = ledger.fair_share();
+        let mut stalled = Vec::new();
+        for holder in self.0.holders.borrow().iter().filter_map(Weak::upgrade) {
+            let held = holder.bodies.get() + holder.input.get() + holder.space.get();
+            if held > 0
+                && holder.demand.get().is_none()
+                && let Some(stall) = holder.stall(now)
+            {
+                let is_below_share = ledger.held_by(holder.account.get()) < share;
+                stalled.push(StalledHolder {
+                    holder,
+                    stall,
+                    is_below_share,
+                });
+            }
+        }
+        stalled.sort_by_key(|stalled| (stalled.is_below_share, Reverse(stalled.stall)));
+        stalled
+    }
+}
+
+/// A holder that waits for its client.
+struct StalledHolder {
+    holder: Rc<BudgetHolder>,
+    stall: Duration,
+    /// Whether its account holds less than a fair share.
+    is_below_share: bool,
+}
+
+/// Sends `demand` to holders that have stalled for at least `min_stall`, in order, until what they
+/// hold of `class` covers the `missing` bytes. Small and large bodies count together.
+fn demand_from(
+    stalled: &[StalledHolder],
+    demand: Demand,
+    class: Class,
+    mut missing: usize,
+    min_stall: Duration,
+) {
+    for StalledHolder { holder, stall, .. } in stalled {
+        if missing == 0 {
+            break;
+        }
+        let held = holder.held(class).get();
+        let can_comply = demand == Demand::Evict || !holder.shrunk.get();
+        if can_comply && held > 0 && *stall >= min_stall {
+            missing = missing.saturating_sub(held);
+            holder.send_demand(demand);
+        }
     }
 }
 
@@ -352,24 +380,20 @@ impl BudgetHolder {
     /// Acquires `bytes` without waiting, if they are free and the class has no waiters.
     pub fn try_acquire(self: &Rc<Self>, class: Class, bytes: usize) -> Option<BudgetPermit> {
         let account = self.account.get();
-        let taken = self
-            .budget
-            .0
-            .ledger
-            .borrow_mut()
-            .try_take(class, account, bytes);
+        let taken = self.budget.ledger_mut().try_take(class, account, bytes);
         self.budget.reclaim_if_needed();
-        taken.then(|| {
-            let mut permit = BudgetPermit {
-                holder: self.clone(),
-                account,
-                class,
-                bytes,
-                granted: false,
-            };
-            permit.grant();
-            permit
-        })
+        if !taken {
+            return None;
+        }
+        let mut permit = BudgetPermit {
+            holder: self.clone(),
+            account,
+            class,
+            bytes,
+            granted: false,
+        };
+        permit.grant();
+        Some(permit)
     }
 
     /// Returns the length of the next extent (contiguous range on disk) for a shard that has `received` bytes. It is
@@ -411,10 +435,8 @@ impl BudgetHolder {
     /// # Errors
     /// [`Error::Busy`] if the budget is used up.
     pub fn reserve_space(self: &Rc<Self>, bytes: usize, disk_share: usize) -> Result<BudgetPermit> {
-        self.budget
-            .0
-            .disk_limit
-            .set(self.budget.held(Class::Space).saturating_add(disk_share));
+        let disk_limit = self.budget.held(Class::Space).saturating_add(disk_share);
+        self.budget.0.disk_limit.set(disk_limit);
         self.check_space(bytes)?;
         let space = self.try_acquire(Class::Space, bytes);
         Ok(space.unwrap_or_else(|| unreachable!("space has no waiters and was just checked")))
@@ -434,12 +456,7 @@ impl BudgetHolder {
         crate::reach!("memory-waited-for");
         let account = self.account.get();
         let (sender, served) = oneshot();
-        let ticket = self
-            .budget
-            .0
-            .ledger
-            .borrow_mut()
-            .queue(class, account, bytes);
+        let ticket = self.budget.ledger_mut().queue(class, account, bytes);
         let permit = BudgetPermit {
             holder: self.clone(),
             account,
@@ -591,13 +608,12 @@ struct WaitGuard<'a> {
 
 impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
-        if self
+        let was_waiting = self
             .budget
-            .0
-            .ledger
-            .borrow_mut()
-            .dequeue(self.class, self.account, self.ticket)
-        {
+            .ledger_mut()
+            .dequeue(self.class, self.account, self.ticket);
+        if was_waiting {
+            // The waiter is dropped only after the table is no longer borrowed.
             let waiter = self.budget.0.waiters.borrow_mut().remove(&self.ticket);
             drop(waiter);
             // The next waiter may want less.
@@ -630,19 +646,12 @@ impl BudgetPermit {
     pub fn split(&mut self, bytes: usize) -> BudgetPermit {
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
-        let BudgetPermit {
-            ref holder,
-            account,
-            class,
-            granted: booked,
-            ..
-        } = *self;
         BudgetPermit {
-            holder: holder.clone(),
-            account,
-            class,
+            holder: self.holder.clone(),
+            account: self.account,
+            class: self.class,
             bytes,
-            granted: booked,
+            granted: self.granted,
         }
     }
 
@@ -653,11 +662,7 @@ impl BudgetPermit {
         let held = self.holder.held(self.class);
         held.set(held.get() - bytes);
         let budget = &self.holder.budget;
-        budget
-            .0
-            .ledger
-            .borrow_mut()
-            .release(self.class, self.account, bytes);
+        budget.ledger_mut().release(self.class, self.account, bytes);
         budget.serve();
     }
 }

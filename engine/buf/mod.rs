@@ -28,8 +28,13 @@ struct Pool {
 }
 
 thread_local! {
-    static POOL: Pool =
-        const { Pool { free: RefCell::new([const { Vec::new() }; CLASSES]), free_bytes: Cell::new(0), limit: Cell::new(BUFFER_POOL_BYTES) } };
+    static POOL: Pool = const {
+        Pool {
+            free: RefCell::new([const { Vec::new() }; CLASSES]),
+            free_bytes: Cell::new(0),
+            limit: Cell::new(BUFFER_POOL_BYTES),
+        }
+    };
 }
 
 /// Sets the most free memory that this core's pool keeps, bytes.
@@ -149,9 +154,10 @@ fn recycle(memory: Memory) {
         while free_bytes > pool.limit.get() {
             // Evict from the class with the most free memory, whose size may no longer be in demand.
             let fullest = (0..CLASSES).max_by_key(|class| class * free[*class].len());
-            free_bytes -= fullest
-                .and_then(|class| free[class].pop())
-                .map_or(free_bytes, |it| it.length());
+            match fullest.and_then(|class| free[class].pop()) {
+                Some(evicted) => free_bytes -= evicted.length(),
+                None => free_bytes = 0,
+            }
         }
         pool.free_bytes.set(free_bytes);
     });

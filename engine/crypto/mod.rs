@@ -63,9 +63,10 @@ impl DataKey {
     /// [`Corrupt::Block`] if authentication fails. The bytes must then be discarded.
     pub fn decrypt(&self, block: u64, payload: &mut [u8], tag: &Tag) -> Result<()> {
         let aad = associated_data(self.blob, block, payload.len());
-        match self.cipher.decrypt(nonce(block), &aad, payload, tag) {
-            true => Ok(()),
-            false => Err(Corrupt::Block(block as u32).into()),
+        if self.cipher.decrypt(nonce(block), &aad, payload, tag) {
+            Ok(())
+        } else {
+            Err(Corrupt::Block(block as u32).into())
         }
     }
 }

@@ -35,7 +35,7 @@ impl WrappingKey {
         wrapping.fingerprint = fingerprint
             .iter()
             .take(8)
-            .fold(0, |number, byte| number << 8 | u64::from(*byte));
+            .fold(0, |number, byte| (number << 8) | u64::from(*byte));
         wrapping
     }
 
@@ -74,9 +74,9 @@ impl WrappingKey {
         let computed =
             self.cipher_for(blob)
                 .encrypt_inout_detached(&nonce.into(), &blob.0, bytes.into());
-        tag.copy_from_slice(
-            &computed.unwrap_or_else(|_| unreachable!("a key is shorter than GCM's limit")),
-        );
+        let computed =
+            computed.unwrap_or_else(|_| unreachable!("a key is shorter than GCM's limit"));
+        tag.copy_from_slice(&computed);
         wrapped
     }
 
@@ -100,13 +100,11 @@ impl WrappingKey {
     pub fn new_data_key(&self, blob: DataId) -> (Encryptor, [u8; WRAPPED_KEY_BYTES]) {
         let mut key = Zeroizing::new([0; KEY_BYTES]);
         fill_random(&mut *key);
-        (
-            Encryptor {
-                key: DataKey::new(&key, blob),
-                next: 0,
-            },
-            self.wrap(blob, &key),
-        )
+        let encryptor = Encryptor {
+            key: DataKey::new(&key, blob),
+            next: 0,
+        };
+        (encryptor, self.wrap(blob, &key))
     }
 
     /// Unwraps a data key. `blob` is the data id at the time of encryption. Returns `None` if another key wrapped it.

@@ -1,8 +1,10 @@
-//! The drives of this node, as all cores share them: which core owns which store, and the status that peers are told.
+//! The drives of this node, as all cores share them: which core owns which store, and the status
+//! that is reported to peers.
 //!
-//! A drive is a directory on a file system of its own. It holds a fixed number of *stores* ([`crate::segment`]), and a
-//! shard lies in the store that its partition selects. The stores of all drives are dealt to the cores in turn at each
-//! start. So the number of cores can change, and the open log segments number about the larger of cores and drives.
+//! A drive is a directory on a file system of its own. It holds a fixed number of *stores*
+//! ([`crate::segment`]), and a shard lies in the store that its partition selects. The stores of
+//! all drives are assigned to the cores round-robin at each start. So the number of cores can
+//! change, and there are about as many open log segments as cores or drives, whichever is more.
 //!
 //! Drives come and go while the node runs. Each opening of a drive gets a new *slot*, so whatever still refers to an earlier one
 //! fails, and never touches the files of the later one.
@@ -56,7 +58,7 @@ pub struct NodeDrive {
     /// The number of stores of the drives before it.
     first_store: usize,
     is_verified: AtomicBool,
-    /// Whether this is the slot that the drive's id leads to.
+    /// Whether a look-up by the drive's id finds this slot.
     is_current: AtomicBool,
     /// Whether its stores are closed, or being closed.
     is_closed: AtomicBool,
@@ -97,15 +99,16 @@ pub struct NodeDrives {
     pub node: u16,
     /// The disk of the data directory, which holds the metadata.
     pub system: Arc<DiskSpace>,
-    /// The shards that peers have stored here and that no applied command has named yet.
+    /// The shards that peers have stored here and that no applied command references yet.
     pub arrivals: Arrivals,
     /// The shards that reads found missing or corrupt.
     pub suspects: Suspects,
-    /// The drives, also of peers, that have just failed a write.
+    /// The drives of any node on which a write has just failed.
     pub recent_errors: RecentErrors,
     slots: Box<[OnceLock<NodeDrive>]>,
-    /// The number of slots that are filled, and of those that were at the start.
+    /// The number of slots that are filled.
     filled: AtomicUsize,
+    /// The number of slots that were filled at start-up.
     initial: usize,
     cores: usize,
     keeps_headroom: AtomicBool,
@@ -133,30 +136,23 @@ impl NodeDrives {
             cores,
             keeps_headroom: AtomicBool::new(false),
         };
-        for slot in drives
-            .into_iter()
-            .filter_map(|config| all.fill_slot(config))
-        {
-            all.make_current(slot);
+        for config in drives {
+            if let Some(slot) = all.fill_slot(config) {
+                all.make_current(slot);
+            }
         }
         Arc::new(all)
     }
 
-    /// Puts a drive into the next slot, to which its id does not lead yet; `None` if all are used. Only one core may call this.
-    pub(crate) fn fill_slot(
-        &self,
-        DriveConfig {
-            number,
-            disk,
-            stores,
-        }: DriveConfig,
-    ) -> Option<usize> {
+    /// Puts a drive into the next free slot and returns that slot; `None` if all are used. Look-ups
+    /// do not find it before [`NodeDrives::make_current`]. Only one core may call this.
+    pub(crate) fn fill_slot(&self, config: DriveConfig) -> Option<usize> {
         let slot = self.filled.load(Ordering::Acquire);
         let first_store = (0..slot).map(|earlier| self.in_slot(earlier).stores).sum();
         self.slots.get(slot)?.get_or_init(|| NodeDrive {
-            id: DriveId::new(self.node, number),
-            disk,
-            stores: usize::from(stores.max(1)),
+            id: DriveId::new(self.node, config.number),
+            disk: config.disk,
+            stores: usize::from(config.stores.max(1)),
             first_store,
             is_verified: AtomicBool::new(false),
             is_current: AtomicBool::new(false),
@@ -178,7 +174,7 @@ impl NodeDrives {
         }
     }
 
-    /// Makes a drive's id lead to this slot instead of an earlier one.
+    /// Makes look-ups of a drive find this slot instead of an earlier one.
     pub(crate) fn make_current(&self, slot: usize) {
         let earlier = self.slot_of(self.in_slot(slot).id);
         self.in_slot(slot).is_current.store(true, Ordering::Release);
@@ -187,7 +183,7 @@ impl NodeDrives {
         }
     }
 
-    /// Makes no id lead to this slot any more.
+    /// Hides this slot from look-ups.
     pub(crate) fn forget(&self, slot: usize) {
         self.in_slot(slot)
             .is_current
@@ -196,16 +192,12 @@ impl NodeDrives {
 
     /// Describes a node whose only drive is its data directory, with one store per core.
     pub fn single(node: u16, cores: usize, disk: Arc<DiskSpace>) -> Arc<NodeDrives> {
-        NodeDrives::new(
-            node,
-            cores,
-            disk.clone(),
-            vec![DriveConfig {
-                number: 0,
-                disk,
-                stores: cores as u16,
-            }],
-        )
+        let drive = DriveConfig {
+            number: 0,
+            disk: disk.clone(),
+            stores: cores as u16,
+        };
+        NodeDrives::new(node, cores, disk, vec![drive])
     }
 
     /// All drives, including the missing ones.
@@ -229,8 +221,10 @@ impl NodeDrives {
 
     pub(crate) fn slot_of(&self, id: DriveId) -> Option<usize> {
         // Most ids that are asked for are those of other nodes.
+        if id.node() != self.node {
+            return None;
+        }
         self.current_slots()
-            .take_while(|_| id.node() == self.node)
             .find(|slot| self.in_slot(*slot).id == id)
     }
 
@@ -298,11 +292,10 @@ impl NodeDrives {
     /// Monitors the data directory and all drives for as long as this core runs. Call it on one core.
     pub fn start_monitors(&self) {
         self.system.start_monitor(&self.system);
-        for drive in self
-            .all()
-            .filter(|drive| !Arc::ptr_eq(&drive.disk, &self.system))
-        {
-            drive.disk.start_monitor(&self.system);
+        for drive in self.all() {
+            if !Arc::ptr_eq(&drive.disk, &self.system) {
+                drive.disk.start_monitor(&self.system);
+            }
         }
     }
 }

@@ -34,8 +34,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// For each shard, its partition and the time at which its write ended.
 type Table = HashMap<(DriveId, DataId), (Partition, Option<Instant>), FixedState>;
 
-/// The shards that peers have stored here, until a command names them or their writer deletes them. Those that stay are the
-/// only orphans that a peer's failure can leave, so collecting them needs no scan.
+/// The shards that peers have stored here, until a command references them or their writer deletes
+/// them. A peer's failure can leave no other orphans, so collecting them needs no scan.
 #[derive(Debug, Default)]
 pub struct Arrivals([Mutex<Table>; TABLES]);
 
@@ -112,8 +112,8 @@ impl Suspects {
         has_room
     }
 
-    /// Returns up to `count` shards of a drive: those that follow `after`, and then those from the beginning. They go on waiting
-    /// until they are removed.
+    /// Returns up to `count` shards of a drive: those that follow `after`, and then those from the
+    /// beginning. They stay queued until they are removed.
     pub fn next(
         &self,
         drive: DriveId,

@@ -9,8 +9,8 @@ use std::time::Duration;
 use crate::io::{Instant, now};
 use crate::placement::DriveId;
 
-/// For this long after an error, writes prefer other drives. It is short enough for the errors of a drive that is tried again to
-/// add up to a fault.
+/// For this long after an error, writes prefer other drives. It must be short, so that a broken
+/// drive is retried often enough for its errors to add up to a fault.
 const MEMORY: Duration = Duration::from_secs(3);
 
 /// The times of the last errors. All cores share it.

@@ -1,4 +1,4 @@
-//! What a node tells its peers of each of its drives, and the encoding of that report in a pong.
+//! The status that a node reports to its peers for each of its drives, and its encoding in a pong.
 //!
 //! A report is a list of three-byte entries: a drive's number (little-endian), and a value. The first entry of a drive holds its
 //! flags, the second its room for clients, and the third its room for repair. Nodes before generation 8 send only the first, and
@@ -16,14 +16,15 @@
 
 use crate::io::{ALIGNMENT, DiskFault};
 
-/// What a node reports of one of its drives.
+/// The status of a drive, as its node reports it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DriveStatus {
     /// Why the drive accepts no writes. It includes a fault of the disk that holds the node's metadata.
     pub fault: Option<DiskFault>,
     /// Whether it has no room for the data of clients.
     pub is_full: bool,
-    /// Whether it has room for repair and drains, even if it is full. Nodes before generation 8 never say so.
+    /// Whether it has room for repair and drains, even if it is full. Always false for nodes before
+    /// generation 8.
     pub has_repair_room: bool,
     /// The largest shard of a client that fits, bytes; `None` if that is unknown. A peer's figure is up to a fifth too low.
     pub room_bytes: Option<u64>,
@@ -33,7 +34,7 @@ pub struct DriveStatus {
     pub is_verified: bool,
     /// Whether it works, but takes much too long.
     pub is_slow: bool,
-    /// Whether it has hung or failed repeatedly, and has not worked for long since.
+    /// Whether it has hung or failed repeatedly, and is still on probation.
     pub is_unstable: bool,
     /// Whether it keeps corrupting shards.
     pub is_corrupting: bool,
@@ -53,7 +54,7 @@ impl DriveStatus {
         self.fault.is_some() || self.is_limping() || self.is_corrupting
     }
 
-    /// Whether it is slow or unstable, so that a write had better go elsewhere.
+    /// Whether it is slow or unstable, so that writes should prefer other drives.
     pub fn is_limping(self) -> bool {
         self.is_slow || self.is_unstable
     }
@@ -74,12 +75,12 @@ impl DriveStatus {
     /// Appends the entries of the drive with this number to a report.
     pub(super) fn append_to(self, report: &mut Vec<u8>, number: u16) {
         let flags = u8::from(self.is_full)
-            | u8::from(self.is_verified) << 1
-            | DiskFault::encode(self.fault) << 2
-            | u8::from(self.is_slow) << 4
-            | u8::from(self.has_repair_room) << 5
-            | u8::from(self.is_unstable) << 6
-            | u8::from(self.is_corrupting) << 7;
+            | (u8::from(self.is_verified) << 1)
+            | (DiskFault::encode(self.fault) << 2)
+            | (u8::from(self.is_slow) << 4)
+            | (u8::from(self.has_repair_room) << 5)
+            | (u8::from(self.is_unstable) << 6)
+            | (u8::from(self.is_corrupting) << 7);
         let rooms = [self.room_bytes, self.repair_room_bytes]
             .into_iter()
             .map_while(|room| room.map(encode_room));
@@ -100,11 +101,11 @@ impl DriveStatus {
         let Some(flags) = values.next() else {
             return DriveStatus::missing();
         };
-        let has = |bit: u8| flags & 1 << bit != 0;
+        let has = |bit: u8| flags & (1 << bit) != 0;
         DriveStatus {
             is_full: has(0),
             is_verified: has(1),
-            fault: DiskFault::decode(flags >> 2 & 3),
+            fault: DiskFault::decode((flags >> 2) & 3),
             is_slow: has(4),
             has_repair_room: has(5),
             is_unstable: has(6),

@@ -71,7 +71,9 @@ pub fn encode(profile: Profile, data: &[&[u8]], parity: &mut [&mut [u8]]) -> Res
     if let ([parity], [first, others @ ..]) = (&mut *parity, data) {
         parity[..first.len()].copy_from_slice(first);
         parity[first.len()..].fill(0);
-        others.iter().for_each(|data| xor(parity, data));
+        for data in others {
+            xor(parity, data);
+        }
         return Ok(());
     }
     encode_with_library(data, parity, length)
@@ -79,9 +81,9 @@ pub fn encode(profile: Profile, data: &[&[u8]], parity: &mut [&mut [u8]]) -> Res
 
 /// `out += bytes`, with `bytes` zero-padded.
 fn xor(out: &mut [u8], bytes: &[u8]) {
-    out.iter_mut()
-        .zip(bytes)
-        .for_each(|(out, byte)| *out ^= byte);
+    for (out, byte) in out.iter_mut().zip(bytes) {
+        *out ^= byte;
+    }
 }
 
 fn encode_with_library(data: &[&[u8]], parity: &mut [&mut [u8]], length: usize) -> Result<()> {
@@ -116,29 +118,25 @@ pub fn rebuild(profile: Profile, known: &[(u8, &[u8])], wanted: u8, out: &mut [u
         .get(..profile.k.into())
         .ok_or(Error::Invalid("fewer than k blocks"))?
         .to_vec();
-    if out.len() % 2 == 1
-        || known
-            .iter()
-            .any(|(shard, bytes)| *shard == wanted || bytes.len() > out.len())
-    {
+    let has_bad_block = known
+        .iter()
+        .any(|(shard, bytes)| *shard == wanted || bytes.len() > out.len());
+    if out.len() % 2 == 1 || has_bad_block {
         return Err(Error::Invalid(
             "a block of the stripe has a wrong length or shard index",
         ));
     }
     known.sort_unstable_by_key(|(shard, _)| *shard);
     FACTORS.with_borrow_mut(|kept| {
-        let index = match kept
+        let cached = kept
             .iter()
-            .position(|factors| factors.matches(profile, &known, wanted))
-        {
+            .position(|factors| factors.matches(profile, &known, wanted));
+        let index = match cached {
             Some(index) => index,
             None => {
+                let shards = known.iter().map(|(shard, _)| *shard).collect();
                 kept.truncate(MAX_FACTORS - 1);
-                kept.push(Factors::find(
-                    profile,
-                    known.iter().map(|(shard, _)| *shard).collect(),
-                    wanted,
-                )?);
+                kept.push(Factors::find(profile, shards, wanted)?);
                 kept.len() - 1
             }
         };
@@ -177,6 +175,11 @@ fn add_product(out: &mut [u8], bytes: &[u8], log: GfElement) {
     }
 }
 
+/// Returns the offset in a shard of an element's lower byte; see [`CHUNK`].
+fn element_offset(index: usize) -> usize {
+    index / (CHUNK / 2) * CHUNK + index % (CHUNK / 2)
+}
+
 /// The coefficients that express one shard as a linear combination of k known shards.
 struct Factors {
     profile: Profile,
@@ -188,28 +191,29 @@ struct Factors {
 
 impl Factors {
     fn matches(&self, profile: Profile, known: &[(u8, &[u8])], wanted: u8) -> bool {
-        (self.profile, self.wanted) == (profile, wanted)
+        self.profile == profile
+            && self.wanted == wanted
             && self.known.iter().eq(known.iter().map(|(shard, _)| shard))
     }
 
     /// Finds the factors by decoding a stripe of unit vectors: element i of the result is the factor of known shard i.
     fn find(profile: Profile, known: Vec<u8>, wanted: u8) -> Result<Factors> {
-        let offset = |index: usize| index / (CHUNK / 2) * CHUNK + index % (CHUNK / 2);
         let mut stripe = vec![vec![0; known.len().div_ceil(CHUNK / 2) * CHUNK]; known.len()];
-        stripe
-            .iter_mut()
-            .enumerate()
-            .for_each(|(index, shard)| shard[offset(index)] = 1);
+        for (index, shard) in stripe.iter_mut().enumerate() {
+            shard[element_offset(index)] = 1;
+        }
         let stripe: Vec<(u8, &[u8])> = known
             .iter()
             .copied()
             .zip(stripe.iter().map(Vec::as_slice))
             .collect();
         let sum = decode(profile, &stripe, wanted)?;
-        let factor =
-            |index| u16::from_le_bytes([sum[offset(index)], sum[offset(index) + CHUNK / 2]]);
         let logs = (0..known.len())
-            .map(|index| tables::get_exp_log().log[usize::from(factor(index))])
+            .map(|index| {
+                let low = element_offset(index);
+                let factor = u16::from_le_bytes([sum[low], sum[low + CHUNK / 2]]);
+                tables::get_exp_log().log[usize::from(factor)]
+            })
             .collect();
         Ok(Factors {
             profile,
@@ -237,23 +241,20 @@ fn decode(profile: Profile, known: &[(u8, &[u8])], wanted: u8) -> Result<Vec<u8>
         .map_err(failed)?;
     }
     let restored = decoder.decode().map_err(failed)?;
-    let data = |shard: usize| {
-        let known = known.iter().find(|(known, _)| usize::from(*known) == shard);
-        known.map_or_else(
-            || restored.restored_original(shard).unwrap_or_default(),
-            |(_, bytes)| bytes,
-        )
-    };
+    let mut data: Vec<&[u8]> = Vec::with_capacity(k);
+    for shard in 0..k {
+        match known.iter().find(|(index, _)| usize::from(*index) == shard) {
+            Some((_, bytes)) => data.push(bytes),
+            None => data.push(restored.restored_original(shard).unwrap_or_default()),
+        }
+    }
     let Some(parity) = usize::from(wanted).checked_sub(k) else {
-        return Ok(data(wanted.into()).to_vec());
+        return Ok(data[usize::from(wanted)].to_vec());
     };
+    // The decoder restores only data shards, so parity is encoded again from them.
     let mut all = vec![vec![0; length]; m];
-    let data: Vec<&[u8]> = (0..k).map(data).collect();
-    encode(
-        profile,
-        &data,
-        &mut all.iter_mut().map(Vec::as_mut_slice).collect::<Vec<_>>(),
-    )?;
+    let mut areas: Vec<_> = all.iter_mut().map(Vec::as_mut_slice).collect();
+    encode(profile, &data, &mut areas)?;
     all.into_iter()
         .nth(parity)
         .ok_or(Error::Invalid("the shard index is outside the profile"))

@@ -80,16 +80,10 @@ impl Layout {
 
     /// Payload bytes of a whole shard. Only its last block can be short.
     pub fn shard_payload(&self, shard: u8) -> u64 {
-        let stripes = self.stripes();
-        let last = stripes.saturating_sub(1);
-        match self.payload(Position {
-            shard,
-            stripe: last,
-        }) {
-            // The last stripe has no block of this shard, so all its blocks are full.
-            0 => last * BLOCK_PAYLOAD_BYTES as u64,
-            payload => last * BLOCK_PAYLOAD_BYTES as u64 + payload as u64,
-        }
+        // All blocks before the last stripe are full. The last stripe may have none of this shard.
+        let stripe = self.stripes().saturating_sub(1);
+        let last_payload = self.payload(Position { shard, stripe });
+        stripe * BLOCK_PAYLOAD_BYTES as u64 + last_payload as u64
     }
 }
 

@@ -9,8 +9,8 @@ use crate::frame::{BlockId, Content, close_block};
 use crate::ids::DataId;
 use crate::placement::Profile;
 
-/// Maximum number of data blocks in a stripe of any profile.
-const MAX_K: usize = 4;
+/// Stripes with up to this many data blocks, as in all default profiles, need no allocation.
+const INLINE_K: usize = 4;
 
 /// Reconstructs the block at `lost` from k other blocks of its stripe, each given with its shard index. Writes it, with
 /// its trailer, to the start of `area`, which must fit any block, and returns its length. A data shard without a block
@@ -19,50 +19,41 @@ const MAX_K: usize = 4;
 /// # Errors
 /// [`Error::NotFound`] if fewer than k others are known; the errors of [`rebuild`].
 pub fn restore_block(
-    Layout { profile, size }: Layout,
+    layout: Layout,
     data_id: DataId,
     lost: Position,
     known: &[(u8, Content<'_>)],
     area: &mut [u8],
 ) -> Result<usize> {
+    let profile = layout.profile;
     let known = known.get(..profile.k.into()).ok_or(Error::NotFound)?;
-    let payload_at = |shard| {
-        Layout { profile, size }.payload(Position {
-            shard,
-            stripe: lost.stripe,
-        })
-    };
-    let payload = payload_at(lost.shard);
+    let payload = layout.payload(lost);
     match known {
         [(_, copy)] => area[..payload].copy_from_slice(copy.payload),
         _ => {
-            let payloads: SmallVec<[_; MAX_K]> = known
+            let payloads: SmallVec<[_; INLINE_K]> = known
                 .iter()
                 .map(|(shard, content)| (*shard, content.payload))
                 .collect();
-            rebuild(
-                profile,
-                &payloads,
-                lost.shard,
-                &mut area[..payload_at(profile.k)],
-            )?;
+            // The codec works on blocks of equal length, which is that of the stripe's parity.
+            let coded_len = layout.payload(Position {
+                shard: profile.k,
+                ..lost
+            });
+            rebuild(profile, &payloads, lost.shard, &mut area[..coded_len])?;
         }
     }
-    let tags: SmallVec<[_; MAX_K]> = known
+    let tags: SmallVec<[_; INLINE_K]> = known
         .iter()
         .map(|(shard, content)| (*shard, content.tag))
         .collect();
     let tag = restore_tag(profile, &tags, lost.shard)?;
-    Ok(close_block(
-        area,
-        payload,
-        tag,
-        BlockId {
-            data_id,
-            shard: lost.shard,
-            block: lost.stripe as u32,
-        },
-    ))
+    let id = BlockId {
+        data_id,
+        shard: lost.shard,
+        block: lost.stripe as u32,
+    };
+    Ok(close_block(area, payload, tag, id))
 }
 
 /// Reconstructs a block's authentication tag from k other tags of its stripe; `None` if the blob is not encrypted. Tags
@@ -84,7 +75,7 @@ pub fn restore_tag(
     let bytes = known
         .iter()
         .map(|(shard, tag)| (*shard, tag.as_ref().map_or(&[][..], |tag| &tag[..])));
-    let known: SmallVec<[_; MAX_K]> = bytes.collect();
+    let known: SmallVec<[_; INLINE_K]> = bytes.collect();
     let mut tag = Tag::default();
     rebuild(profile, &known, wanted, &mut tag)?;
     Ok(Some(tag))

@@ -59,9 +59,10 @@ mod x86 {
     use std::arch::x86_64::*;
     use std::hint::black_box;
     use std::sync::LazyLock;
+    use std::time::Duration;
 
     use super::Crc32c;
-    use crate::io::{Instant, now};
+    use crate::io::now;
     use crate::limits::BLOCK_BYTES;
 
     /// Length of each of three parts, bytes: for whole blocks, and for pages.
@@ -73,24 +74,32 @@ mod x86 {
 
     /// Whether the CPU has the instructions, and [`update`] is faster on it than `crc_fast`. Takes 0.2 ms.
     pub static IS_FASTER: LazyLock<bool> = LazyLock::new(|| {
+        let is_supported =
+            is_x86_feature_detected!("sse4.2") && is_x86_feature_detected!("pclmulqdq");
+        if !is_supported || !crate::limits::TUNES_HASH_KERNELS {
+            return is_supported;
+        }
+        let own = shortest_time(|bytes| {
+            // SAFETY: the CPU has the instructions.
+            black_box(unsafe { update(0, bytes) });
+        });
+        let portable = shortest_time(|bytes| black_box(Crc32c::new()).update_portable(bytes));
+        own < portable
+    });
+
+    /// Times `checksum` on one block. It takes the best of several rounds, because other work may
+    /// interrupt some.
+    fn shortest_time(checksum: impl Fn(&[u8])) -> Duration {
         // Not on the heap: the first use may be where memory is bounded.
         static BLOCK: [u8; BLOCK_BYTES] = [1; BLOCK_BYTES];
-        // Other work may interrupt some rounds.
-        let shortest = |update: &dyn Fn(&[u8])| {
-            let time = |_| {
-                let began: Instant = now();
-                update(black_box(&BLOCK));
-                began.elapsed()
-            };
-            (0..8).map(time).min()
-        };
-        is_x86_feature_detected!("sse4.2")
-            && is_x86_feature_detected!("pclmulqdq")
-            && (!crate::limits::TUNES_HASH_KERNELS
-                // SAFETY: the CPU has the instructions.
-                || shortest(&|bytes| _ = black_box(unsafe { update(0, bytes) }))
-                    < shortest(&|bytes| black_box(Crc32c::new()).update_portable(bytes)))
-    });
+        let mut shortest = Duration::MAX;
+        for _ in 0..8 {
+            let began = now();
+            checksum(black_box(&BLOCK));
+            shortest = shortest.min(began.elapsed());
+        }
+        shortest
+    }
 
     /// x^n modulo the polynomial, bits reversed.
     const fn power(n: usize) -> i64 {

@@ -34,10 +34,12 @@ impl Cpu {
             let avx2 = is_x86_feature_detected!("avx2")
                 && is_x86_feature_detected!("bmi1")
                 && is_x86_feature_detected!("bmi2");
-            let vectors = match avx2 {
-                true if is_x86_feature_detected!("avx512f") => Vectors::Avx512,
-                true => Vectors::Avx2,
-                false => Vectors::None,
+            let vectors = if avx2 && is_x86_feature_detected!("avx512f") {
+                Vectors::Avx512
+            } else if avx2 {
+                Vectors::Avx2
+            } else {
+                Vectors::None
             };
             let sha = is_x86_feature_detected!("sha")
                 && is_x86_feature_detected!("ssse3")

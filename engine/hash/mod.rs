@@ -22,7 +22,7 @@ mod stream;
 use crc_fast::CrcAlgorithm;
 pub use crc32c::{Crc32c, crc32c};
 pub use md5::Md5;
-pub use service::{BodyHash, FlushHandle, HashService, Ranges};
+pub use service::{BodyHash, FlushHandle, HashService, Ranges, Urgency};
 use sha1::Digest as _;
 pub use sha256::Sha256;
 pub use stitch::update_each as update_stitched;
@@ -138,21 +138,22 @@ impl Checksum {
     /// Combines two checksums into that of the concatenated data; `next` covers `next_len` bytes. Multipart uploads
     /// with full-object checksums need this. `None` if the algorithms differ or can't be combined.
     pub fn followed_by(&self, next: &Checksum, next_len: u64) -> Option<Checksum> {
-        let algorithm = self
-            .algorithm
-            .crc()
-            .filter(|_| self.algorithm == next.algorithm)?;
-        let number = |checksum: &Checksum| {
-            checksum
-                .as_bytes()
-                .iter()
-                .fold(0u64, |value, byte| value << 8 | u64::from(*byte))
-        };
-        let combined = crc_fast::checksum_combine(algorithm, number(self), number(next), next_len);
+        if self.algorithm != next.algorithm {
+            return None;
+        }
+        let crc = self.algorithm.crc()?;
+        let combined = crc_fast::checksum_combine(crc, self.as_crc(), next.as_crc(), next_len);
         Some(Checksum::from_suffix(
             self.algorithm,
             &combined.to_be_bytes(),
         ))
+    }
+
+    /// The value of a CRC as a number.
+    fn as_crc(&self) -> u64 {
+        self.as_bytes()
+            .iter()
+            .fold(0, |value, byte| (value << 8) | u64::from(*byte))
     }
 }
 
@@ -166,11 +167,11 @@ impl std::fmt::Debug for Checksum {
 #[derive(Clone)]
 pub struct ChecksumState {
     algorithm: ChecksumAlgorithm,
-    inner: Inner,
+    hasher: Hasher,
 }
 
 #[derive(Clone)]
-enum Inner {
+enum Hasher {
     Crc32c(Crc32c),
     Crc(crc_fast::Digest),
     Sha1(sha1::Sha1),
@@ -186,52 +187,52 @@ enum Inner {
 impl ChecksumState {
     /// Creates the initial state.
     pub fn new(algorithm: ChecksumAlgorithm) -> ChecksumState {
-        let inner = match algorithm {
+        let hasher = match algorithm {
             ChecksumAlgorithm::Crc32 => {
-                Inner::Crc(crc_fast::Digest::new(CrcAlgorithm::Crc32IsoHdlc))
+                Hasher::Crc(crc_fast::Digest::new(CrcAlgorithm::Crc32IsoHdlc))
             }
-            ChecksumAlgorithm::Crc32c => Inner::Crc32c(Crc32c::new()),
+            ChecksumAlgorithm::Crc32c => Hasher::Crc32c(Crc32c::new()),
             ChecksumAlgorithm::Crc64Nvme => {
-                Inner::Crc(crc_fast::Digest::new(CrcAlgorithm::Crc64Nvme))
+                Hasher::Crc(crc_fast::Digest::new(CrcAlgorithm::Crc64Nvme))
             }
-            ChecksumAlgorithm::Sha1 => Inner::Sha1(sha1::Sha1::new()),
-            ChecksumAlgorithm::Sha256 => Inner::Sha256(Sha256::new()),
-            ChecksumAlgorithm::Sha512 => Inner::Sha512(Box::default()),
-            ChecksumAlgorithm::Md5 => Inner::Md5(Md5::new()),
-            ChecksumAlgorithm::XxHash64 => Inner::XxHash64(Xxh64::new(0)),
-            ChecksumAlgorithm::XxHash3 => Inner::XxHash3(Box::default()),
-            ChecksumAlgorithm::XxHash128 => Inner::XxHash128(Box::default()),
+            ChecksumAlgorithm::Sha1 => Hasher::Sha1(sha1::Sha1::new()),
+            ChecksumAlgorithm::Sha256 => Hasher::Sha256(Sha256::new()),
+            ChecksumAlgorithm::Sha512 => Hasher::Sha512(Box::default()),
+            ChecksumAlgorithm::Md5 => Hasher::Md5(Md5::new()),
+            ChecksumAlgorithm::XxHash64 => Hasher::XxHash64(Xxh64::new(0)),
+            ChecksumAlgorithm::XxHash3 => Hasher::XxHash3(Box::default()),
+            ChecksumAlgorithm::XxHash128 => Hasher::XxHash128(Box::default()),
         };
-        ChecksumState { algorithm, inner }
+        ChecksumState { algorithm, hasher }
     }
 
     /// Adds bytes.
     pub fn update(&mut self, bytes: &[u8]) {
-        match &mut self.inner {
-            Inner::Crc32c(crc) => crc.update(bytes),
-            Inner::Crc(digest) => digest.update(bytes),
-            Inner::Sha1(digest) => digest.update(bytes),
-            Inner::Sha256(digest) => digest.update(bytes),
-            Inner::Sha512(digest) => digest.update(bytes),
-            Inner::Md5(digest) => digest.update(bytes),
-            Inner::XxHash64(digest) => digest.update(bytes),
-            Inner::XxHash3(digest) | Inner::XxHash128(digest) => digest.update(bytes),
+        match &mut self.hasher {
+            Hasher::Crc32c(crc) => crc.update(bytes),
+            Hasher::Crc(digest) => digest.update(bytes),
+            Hasher::Sha1(digest) => digest.update(bytes),
+            Hasher::Sha256(digest) => digest.update(bytes),
+            Hasher::Sha512(digest) => digest.update(bytes),
+            Hasher::Md5(digest) => digest.update(bytes),
+            Hasher::XxHash64(digest) => digest.update(bytes),
+            Hasher::XxHash3(digest) | Hasher::XxHash128(digest) => digest.update(bytes),
         }
     }
 
     /// Returns the checksum of all added bytes.
     pub fn finish(self) -> Checksum {
         let value = |digest: &[u8]| Checksum::from_suffix(self.algorithm, digest);
-        match self.inner {
-            Inner::Crc32c(crc) => value(&crc.finish().to_be_bytes()),
-            Inner::Crc(digest) => value(&digest.finalize().to_be_bytes()),
-            Inner::Sha1(digest) => value(&digest.finalize()),
-            Inner::Sha256(digest) => value(&digest.finish()),
-            Inner::Sha512(digest) => value(&digest.finalize()),
-            Inner::Md5(digest) => value(&digest.finish()),
-            Inner::XxHash64(digest) => value(&digest.digest().to_be_bytes()),
-            Inner::XxHash3(digest) => value(&digest.digest().to_be_bytes()),
-            Inner::XxHash128(digest) => value(&digest.digest128().to_be_bytes()),
+        match self.hasher {
+            Hasher::Crc32c(crc) => value(&crc.finish().to_be_bytes()),
+            Hasher::Crc(digest) => value(&digest.finalize().to_be_bytes()),
+            Hasher::Sha1(digest) => value(&digest.finalize()),
+            Hasher::Sha256(digest) => value(&digest.finish()),
+            Hasher::Sha512(digest) => value(&digest.finalize()),
+            Hasher::Md5(digest) => value(&digest.finish()),
+            Hasher::XxHash64(digest) => value(&digest.digest().to_be_bytes()),
+            Hasher::XxHash3(digest) => value(&digest.digest().to_be_bytes()),
+            Hasher::XxHash128(digest) => value(&digest.digest128().to_be_bytes()),
         }
     }
 }

@@ -40,6 +40,15 @@ const CHUNKED_JOBS_MAX: usize = 8;
 /// The parts of a buffer that hold payload, in order.
 pub type Ranges = SmallVec<[Range<usize>; 6]>;
 
+/// How long a buffer may wait for a fuller batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Urgency {
+    /// Only briefly, because the request waits for the result.
+    Prompt,
+    /// Until [`FlushHandle::flush`] is called, or another batch is hashed.
+    Deferred,
+}
+
 /// The hash service of one core.
 #[derive(Clone, Default)]
 pub struct HashService(Rc<Queue>);
@@ -67,6 +76,22 @@ struct Lane {
     /// The lane's buffer must no longer be deferred.
     flush_requested: bool,
     waker: Option<Waker>,
+}
+
+impl Lane {
+    fn is_deferred(&self) -> bool {
+        !self.flush_requested && self.job.as_ref().is_some_and(|job| job.deferred)
+    }
+
+    /// Whether the lane needs MD5 and exactly one SHA-256, and its job has not been started.
+    fn can_stitch(&self) -> bool {
+        let has_one_sha256 = self.sha256.is_some() != self.chunks.is_some();
+        let is_unstarted = self
+            .job
+            .as_ref()
+            .is_some_and(|job| job.hashed == 0 && job.chunked == self.chunks.is_none());
+        self.md5.is_some() && has_one_sha256 && is_unstarted
+    }
 }
 
 type SharedLane = Rc<RefCell<Lane>>;
@@ -119,23 +144,24 @@ impl HashService {
     pub fn open(&self, plan: Plan) -> BodyHash {
         let checksum_is_sha256 = plan.checksum == Some(ChecksumAlgorithm::Sha256);
         let sha256 = plan.sha256 || checksum_is_sha256;
+        let needs_lane = plan.md5 || sha256 || plan.chunks;
+        let lane = needs_lane.then(|| {
+            Rc::new(RefCell::new(Lane {
+                md5: plan.md5.then(Md5::new),
+                sha256: sha256.then(Sha256::new),
+                chunks: plan.chunks.then(Chunks::new),
+                ..Lane::default()
+            }))
+        });
+        let checksum = if checksum_is_sha256 {
+            None
+        } else {
+            plan.checksum.map(ChecksumState::new)
+        };
         BodyHash {
             service: self.clone(),
-            lane: (plan.md5 || sha256 || plan.chunks).then(|| {
-                let md5 = plan.md5.then(Md5::new);
-                let sha256 = sha256.then(Sha256::new);
-                let chunks = plan.chunks.then(Chunks::new);
-                Rc::new(RefCell::new(Lane {
-                    md5,
-                    sha256,
-                    chunks,
-                    ..Lane::default()
-                }))
-            }),
-            checksum: plan
-                .checksum
-                .filter(|_| !checksum_is_sha256)
-                .map(ChecksumState::new),
+            lane,
+            checksum,
             checksum_is_sha256,
         }
     }
@@ -172,9 +198,9 @@ impl Queue {
                 self.draining.set(false);
                 return;
             }
-            batch
-                .iter()
-                .for_each(|lane| lane.borrow_mut().queued = false);
+            for lane in &batch {
+                lane.borrow_mut().queued = false;
+            }
             while advance(&batch) {
                 io::yield_if_needed().await;
             }
@@ -195,17 +221,9 @@ impl Queue {
         while self.all_deferred() {
             self.changed.wait().await;
         }
-        let (ready, longest, hurried) = {
-            let waiting = self.waiting.borrow();
-            let length = |lane: &SharedLane| lane.borrow().job.as_ref().map_or(0, Job::bytes);
-            let flush_requested = waiting.iter().any(|lane| lane.borrow().flush_requested);
-            (
-                waiting.len(),
-                waiting.iter().map(length).max().unwrap_or(0),
-                flush_requested,
-            )
-        };
-        if hurried || longest < GATHER_MIN_BYTES || self.is_complete() {
+        let queued_before = self.waiting.borrow().len();
+        let longest = self.longest_job_bytes();
+        if self.is_flush_requested() || longest < GATHER_MIN_BYTES || self.is_complete() {
             return;
         }
         if self.skipped.get() < self.backoff.get() {
@@ -214,13 +232,26 @@ impl Queue {
         }
         // MD5 takes somewhat more than a nanosecond per byte.
         let _ = io::timeout(Duration::from_nanos(longest as u64), self.completed()).await;
-        let came = self.waiting.borrow().len() > ready;
+        let has_grown = self.waiting.borrow().len() > queued_before;
         self.skipped.set(0);
-        self.backoff.set(if came {
+        self.backoff.set(if has_grown {
             0
         } else {
             (2 * self.backoff.get() + 1).min(MAX_BACKOFF)
         });
+    }
+
+    fn longest_job_bytes(&self) -> usize {
+        let waiting = self.waiting.borrow();
+        let lengths = waiting
+            .iter()
+            .filter_map(|lane| lane.borrow().job.as_ref().map(Job::bytes));
+        lengths.max().unwrap_or(0)
+    }
+
+    fn is_flush_requested(&self) -> bool {
+        let waiting = self.waiting.borrow();
+        waiting.iter().any(|lane| lane.borrow().flush_requested)
     }
 
     /// Whether every request in flight has a buffer here, or the batch is full.
@@ -238,11 +269,8 @@ impl Queue {
     /// Whether all queued buffers are deferred and the batch is not full.
     fn all_deferred(&self) -> bool {
         let waiting = self.waiting.borrow();
-        let deferred = |lane: &SharedLane| {
-            let lane = lane.borrow();
-            !lane.flush_requested && lane.job.as_ref().is_some_and(|job| job.deferred)
-        };
-        (1..FULL_BATCH).contains(&waiting.len()) && waiting.iter().all(deferred)
+        (1..FULL_BATCH).contains(&waiting.len())
+            && waiting.iter().all(|lane| lane.borrow().is_deferred())
     }
 }
 
@@ -311,13 +339,10 @@ fn advance(lanes: &[SharedLane]) -> bool {
 
 /// Completes all jobs in one pass, if there are only a few and each needs MD5 and one SHA-256. Returns false otherwise.
 fn add_stitched(lanes: &mut [RefMut<'_, Lane>]) -> bool {
-    let fits = |lane: &RefMut<'_, Lane>| {
-        let is_new = |job: &Job| job.hashed == 0 && job.chunked == lane.chunks.is_none();
-        lane.md5.is_some()
-            && lane.sha256.is_some() != lane.chunks.is_some()
-            && lane.job.as_ref().is_some_and(is_new)
-    };
-    if lanes.len() > stitch::BODIES_MAX || !stitch::is_available() || !lanes.iter().all(fits) {
+    if lanes.len() > stitch::BODIES_MAX
+        || !stitch::is_available()
+        || !lanes.iter().all(|lane| lane.can_stitch())
+    {
         return false;
     }
     let mut bodies: SmallVec<[_; stitch::BODIES_MAX]> = SmallVec::new();
@@ -356,10 +381,11 @@ fn add_stitched(lanes: &mut [RefMut<'_, Lane>]) -> bool {
     }
     stitch::update(&mut bodies);
     drop(bodies);
-    lanes
-        .iter_mut()
-        .filter_map(|lane| lane.chunks.as_mut())
-        .for_each(Chunks::close);
+    for lane in lanes {
+        if let Some(chunks) = &mut lane.chunks {
+            chunks.close();
+        }
+    }
     true
 }
 
@@ -441,6 +467,14 @@ impl Chunks {
         split
     }
 
+    /// Returns the digests that were not taken yet.
+    fn finish(mut self) -> Vec<[u8; 32]> {
+        // An empty part completes the chunks that end after the last byte.
+        self.split([&[][..]].into_iter());
+        self.close();
+        self.digests.into()
+    }
+
     /// Completes all open chunks except the last, which continues.
     fn close(&mut self) {
         let last = self.open.len() - 1;
@@ -449,7 +483,7 @@ impl Chunks {
     }
 }
 
-/// Stops the early reply of one body's buffer, whether that is already queued or still to come.
+/// Ends the deferral of one body's buffer, whether that is already queued or still to come.
 pub struct FlushHandle {
     service: HashService,
     lane: Option<SharedLane>,
@@ -471,21 +505,21 @@ fn complete(lane: &SharedLane) {
 }
 
 impl BodyHash {
-    /// Adds the bytes in `ranges` of `buf` and returns the buffer. Waits for other buffers if other requests are in
-    /// flight. A deferred buffer waits for [`FlushHandle::flush`], or until another batch is hashed.
+    /// Adds the bytes in `ranges` of `buf` and returns the buffer. Waits for other buffers if other
+    /// requests are in flight.
     ///
     /// A caller that stops waiting loses the buffer, but the bytes are still added.
     ///
     /// # Panics
     /// If a range lies outside the buffer.
-    pub async fn update(&mut self, buf: Buf, ranges: Ranges, deferred: bool) -> Buf {
+    pub async fn update(&mut self, buf: Buf, ranges: Ranges, urgency: Urgency) -> Buf {
         for range in &ranges {
             self.update_checksum(&buf[range.clone()]);
         }
         let Some(lane) = &self.lane else { return buf };
         self.finish_pending();
         let requests = io::requests_in_flight();
-        let deferred = deferred && requests >= DEFER_MIN_REQUESTS;
+        let deferred = urgency == Urgency::Deferred && requests >= DEFER_MIN_REQUESTS;
         let chunked = lane.borrow().chunks.is_none();
         let job = Job {
             buf,
@@ -514,7 +548,7 @@ impl BodyHash {
         .await
     }
 
-    /// Returns a handle that stops the early reply of this body's buffer.
+    /// Returns a handle that ends the deferral of this body's buffer.
     pub fn flush_handle(&self) -> FlushHandle {
         FlushHandle {
             service: self.service.clone(),
@@ -549,38 +583,22 @@ impl BodyHash {
 
     /// Returns the SHA-256 of the next completed chunk, if it has been computed.
     pub fn next_chunk(&mut self) -> Option<[u8; 32]> {
-        self.lane
-            .as_ref()?
-            .borrow_mut()
-            .chunks
-            .as_mut()?
-            .digests
-            .pop_front()
+        let mut lane = self.lane.as_ref()?.borrow_mut();
+        lane.chunks.as_mut()?.digests.pop_front()
     }
 
     /// Returns the digests of all added bytes.
     pub fn finish(mut self) -> Digests {
         self.finish_pending();
-        let Lane {
-            md5,
-            sha256,
-            chunks,
-            ..
-        } = self
-            .lane
-            .as_ref()
-            .map(|lane| lane.take())
-            .unwrap_or_default();
-        let sha256 = sha256.map(Sha256::finish);
-        let chunks = chunks.map(|mut chunks| {
-            chunks.split([&[][..]].into_iter());
-            chunks.close();
-            chunks.digests.into()
-        });
+        let lane = match &self.lane {
+            Some(lane) => lane.take(),
+            None => Lane::default(),
+        };
+        let sha256 = lane.sha256.map(Sha256::finish);
         Digests {
-            md5: md5.map(Md5::finish),
+            md5: lane.md5.map(Md5::finish),
             sha256,
-            chunks: chunks.unwrap_or_default(),
+            chunks: lane.chunks.map(Chunks::finish).unwrap_or_default(),
             checksum: match sha256 {
                 Some(bytes) if self.checksum_is_sha256 => {
                     super::Checksum::new(ChecksumAlgorithm::Sha256, &bytes)
@@ -596,13 +614,16 @@ impl BodyHash {
         }
     }
 
-    /// Completes a job whose caller stopped waiting, to keep the order of the bytes.
-    fn finish_pending(&self) {
-        let Some(lane) = self
-            .lane
+    /// Returns the lane if it has a job.
+    fn busy_lane(&self) -> Option<&SharedLane> {
+        self.lane
             .as_ref()
             .filter(|lane| lane.borrow().job.is_some())
-        else {
+    }
+
+    /// Completes a job whose caller stopped waiting, to keep the order of the bytes.
+    fn finish_pending(&self) {
+        let Some(lane) = self.busy_lane() else {
             return;
         };
         self.leave_queue(lane);
@@ -623,11 +644,7 @@ impl BodyHash {
 
 impl Drop for BodyHash {
     fn drop(&mut self) {
-        if let Some(lane) = self
-            .lane
-            .as_ref()
-            .filter(|lane| lane.borrow().job.is_some())
-        {
+        if let Some(lane) = self.busy_lane() {
             // The queued buffer of an abandoned body need not be hashed.
             self.leave_queue(lane);
             lane.borrow_mut().job = None;
@@ -656,7 +673,8 @@ mod tests {
             for _ in 0..2 {
                 let mut buf = Buf::with_capacity(QUEUE_MIN_BYTES);
                 buf.set_len(QUEUE_MIN_BYTES);
-                let mut update = pin!(body.update(buf, smallvec![0..QUEUE_MIN_BYTES], false));
+                let mut update =
+                    pin!(body.update(buf, smallvec![0..QUEUE_MIN_BYTES], Urgency::Prompt));
                 assert!(poll_once(update.as_mut()).await.is_none());
                 let lane = service.0.waiting.borrow()[0].clone();
                 complete(&lane);

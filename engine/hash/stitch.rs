@@ -33,8 +33,9 @@ impl Body<'_> {
             .pop()
             .unwrap_or_else(|| unreachable!("the body has bytes left"));
         let (taken, rest) = piece.split_at(length);
-        self.pieces
-            .extend((!rest.is_empty()).then_some((index, rest)));
+        if !rest.is_empty() {
+            self.pieces.push((index, rest));
+        }
         (self.md5, &mut self.sha256s[index], taken)
     }
 }
@@ -67,21 +68,22 @@ pub fn update_each<const I: usize>(mut lanes: [(&mut Md5, &mut Sha256, &[u8]); I
         .iter()
         .map(|(md5, sha256)| md5.len().min(sha256.len()))
         .min();
-    let common = shortest.filter(|_| is_available()).unwrap_or(0);
+    let common = if is_available() {
+        shortest.unwrap_or(0)
+    } else {
+        0
+    };
     #[cfg(target_arch = "x86_64")]
     if common > 0 {
         let mut md5s = lanes.each_ref().map(|(md5, ..)| md5.state);
         let mut sha256s = lanes.each_ref().map(|(_, sha256, _)| sha256.state);
         let md5 = (&mut md5s, inputs.map(|(md5, _)| &md5[..common]));
+        let sha256 = (&mut sha256s, inputs.map(|(_, sha256)| &sha256[..common]));
         // SAFETY: `is_available` says that the CPU has the instructions.
-        unsafe {
-            super::sha_ni::compress_with_md5(
-                md5,
-                (&mut sha256s, inputs.map(|(_, sha256)| &sha256[..common])),
-            )
-        };
+        unsafe { super::sha_ni::compress_with_md5(md5, sha256) };
         for (i, (md5, sha256, _)) in lanes.iter_mut().enumerate() {
-            (md5.state, sha256.state) = (md5s[i], sha256s[i]);
+            md5.state = md5s[i];
+            sha256.state = sha256s[i];
         }
     }
     for ((md5, sha256, _), (md5_blocks, sha256_blocks)) in lanes.into_iter().zip(inputs) {

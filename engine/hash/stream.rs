@@ -133,8 +133,8 @@ fn update_many_with<F: HashFunction>(cpu: Cpu, streams: &mut [&mut Stream<F>], i
 pub(super) fn simulate<const WORDS: usize>(states: &mut [[u32; WORDS]], inputs: &[&[[u8; BLOCK]]]) {
     const ODD: u64 = 0x9e37_79b9_7f4a_7c15;
     for (state, blocks) in states.iter_mut().zip(inputs) {
-        let [mut even, mut odd] = [[state[0], state[1]], [state[2], state[3]]]
-            .map(|[low, high]| u64::from(low) | u64::from(high) << 32);
+        let mut even = u64::from(state[0]) | (u64::from(state[1]) << 32);
+        let mut odd = u64::from(state[2]) | (u64::from(state[3]) << 32);
         for pair in blocks.as_flattened().as_chunks::<16>().0 {
             let pair = u128::from_le_bytes(*pair);
             even = (even ^ pair as u64).wrapping_mul(ODD).rotate_left(29);

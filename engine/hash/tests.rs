@@ -111,8 +111,13 @@ async fn digest_pieces(
                 handle.flush();
             });
         }
+        let urgency = if deferred {
+            Urgency::Deferred
+        } else {
+            Urgency::Prompt
+        };
         let expected = buf.to_vec();
-        assert_eq!(&body.update(buf, ranges, deferred).await[..], expected);
+        assert_eq!(&body.update(buf, ranges, urgency).await[..], expected);
         while let Some(digest) = body.next_chunk() {
             known.push(digest);
         }
@@ -183,7 +188,7 @@ fn a_body_abandoned_while_it_waits_disturbs_no_other() {
             ..Plan::default()
         });
         let (buf, ranges) = one_range(&bytes);
-        let mut waiting = Box::pin(abandoned.update(buf, ranges, false));
+        let mut waiting = Box::pin(abandoned.update(buf, ranges, Urgency::Prompt));
         std::future::poll_fn(|cx| {
             assert!(waiting.as_mut().poll(cx).is_pending());
             std::task::Poll::Ready(())
@@ -196,7 +201,7 @@ fn a_body_abandoned_while_it_waits_disturbs_no_other() {
             Some(<::md5::Md5 as ::md5::Digest>::digest(&bytes).into())
         );
         let (buf, ranges) = one_range(&bytes);
-        kept.update(buf, ranges, false).await;
+        kept.update(buf, ranges, Urgency::Prompt).await;
         assert_eq!(
             kept.finish().md5,
             Some(<::md5::Md5 as ::md5::Digest>::digest(&bytes).into())
@@ -216,7 +221,7 @@ fn a_body_waits_only_while_another_request_is_in_flight() {
         for (others, waits) in [(0, false), (1, true)] {
             let _others: Vec<_> = (0..others).map(|_| io::begin_request()).collect();
             let (buf, ranges) = one_range(&[7; 4096]);
-            let mut taken = Box::pin(body.update(buf, ranges, false));
+            let mut taken = Box::pin(body.update(buf, ranges, Urgency::Prompt));
             let waited = std::future::poll_fn(|cx| {
                 std::task::Poll::Ready(taken.as_mut().poll(cx).is_pending())
             });
@@ -238,7 +243,7 @@ fn a_large_piece_waits_for_a_batch_and_futile_waits_back_off() {
                 ..Plan::default()
             });
             let (buf, ranges) = one_range(&[5; 1 << 20]);
-            let body = io::spawn(async move { body.update(buf, ranges, false).await });
+            let body = io::spawn(async move { body.update(buf, ranges, Urgency::Prompt).await });
             // Without a wait, it is hashed after the tasks that are ready now.
             for _ in 0..3 {
                 io::yield_now().await;
@@ -256,7 +261,7 @@ fn deferred_buffers_are_hashed_together_on_a_flush_or_with_an_urgent_buffer() {
         let _requests: Vec<_> = (0..5).map(|_| io::begin_request()).collect();
         let service = HashService::new();
         for urgent in [false, true] {
-            let wait = |deferred| {
+            let wait = |urgency| {
                 let mut body = service.open(Plan {
                     md5: true,
                     ..Plan::default()
@@ -264,15 +269,19 @@ fn deferred_buffers_are_hashed_together_on_a_flush_or_with_an_urgent_buffer() {
                 let handle = body.flush_handle();
                 let (buf, ranges) = one_range(&[5; 5000]);
                 (
-                    io::spawn(async move { body.update(buf, ranges, deferred).await }),
+                    io::spawn(async move { body.update(buf, ranges, urgency).await }),
                     handle,
                 )
             };
-            let waiting = [wait(true), wait(true), wait(true)];
+            let waiting = [
+                wait(Urgency::Deferred),
+                wait(Urgency::Deferred),
+                wait(Urgency::Deferred),
+            ];
             io::sleep(Duration::from_millis(20)).await;
             assert_eq!(service.depth(), 3);
             if urgent {
-                wait(false).0.await.expect("ran");
+                wait(Urgency::Prompt).0.await.expect("ran");
             } else {
                 waiting[1].1.flush();
             }
@@ -295,9 +304,12 @@ fn a_buffer_that_was_flushed_before_it_was_queued_does_not_wait() {
         body.flush_handle().flush();
         let (buf, ranges) = one_range(&[5; 5000]);
         assert!(
-            io::timeout(Duration::from_secs(10), body.update(buf, ranges, true))
-                .await
-                .is_ok()
+            io::timeout(
+                Duration::from_secs(10),
+                body.update(buf, ranges, Urgency::Deferred)
+            )
+            .await
+            .is_ok()
         );
     });
 }
@@ -313,7 +325,10 @@ fn an_abandoned_deferred_buffer_leaves_the_queue() {
                 ..Plan::default()
             });
             let (buf, ranges) = one_range(&[5; 5000]);
-            let abandoned = io::timeout(Duration::from_millis(5), body.update(buf, ranges, true));
+            let abandoned = io::timeout(
+                Duration::from_millis(5),
+                body.update(buf, ranges, Urgency::Deferred),
+            );
             assert!(abandoned.await.is_err());
             drop(body);
             assert_eq!(service.depth(), 0);
@@ -323,6 +338,6 @@ fn an_abandoned_deferred_buffer_leaves_the_queue() {
             ..Plan::default()
         });
         let (buf, ranges) = one_range(&[5; 5000]);
-        body.update(buf, ranges, false).await;
+        body.update(buf, ranges, Urgency::Prompt).await;
     });
 }

@@ -1,4 +1,5 @@
-//! A circuit breaker: decides whether a part that half works is used or skipped (Nygard, "Release It!"). Pure.
+//! A circuit breaker: decides whether an unreliable part, such as a link or a drive, is used or
+//! skipped (Nygard, "Release It!"). It does no I/O.
 //!
 //! | state | the part | next |
 //! |---|---|---|
@@ -91,9 +92,11 @@ impl CircuitBreaker {
             .is_some_and(|end| self.state == BreakerState::Open || now < end)
     }
 
-    /// Returns the time until which the part should get only work that is cheap to repeat; `None` after a single failure. The
-    /// back-off alone is too short for work that lasts longer than the gap between two failures. After a long back-off, the
-    /// part must work for as long again.
+    /// Returns the end of the probation, during which the part should only get work that is cheap
+    /// to repeat; `None` after a single failure.
+    ///
+    /// The back-off alone does not protect work that lasts longer than the gap between two
+    /// failures. So after a long back-off, the part must work for the same time again.
     pub fn probation_end(&self) -> Option<Instant> {
         let (_, longest) = BREAKER_BACKOFF;
         (self.failures > 1).then(|| self.failed_at + longest.max(2 * self.backoff()))

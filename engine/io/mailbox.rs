@@ -105,6 +105,7 @@ impl<T> Sender<T> {
         cx: &mut Context<'_>,
         held: &mut Option<T>,
     ) -> Poll<Result<(), SendError<T>>> {
+        // Try again after registering the waker: the receiver may have made room in between.
         for registered in [false, true] {
             let Some(message) = held.take() else {
                 return Poll::Ready(Ok(()));

@@ -106,7 +106,8 @@ impl DiskSpace {
 
     /// Returns the free bytes at the last measurement; `None` before the first, and if it failed.
     pub fn free_bytes(&self) -> Option<u64> {
-        Some(self.free.load(Ordering::Relaxed)).filter(|free| *free != u64::MAX)
+        let free = self.free.load(Ordering::Relaxed);
+        (free != u64::MAX).then_some(free)
     }
 
     /// Asks the file system for its free bytes, and returns them.

@@ -38,19 +38,16 @@ pub const fn write_quorum(profile: Profile) -> usize {
 /// Whether the shards that are not `missing` (bit i is shard i) survive the loss of any one node. True if all `drives` are
 /// on one node, where that is not promised.
 pub fn survives_node_loss(profile: Profile, drives: &[DriveId], missing: u64) -> bool {
-    let durable = || {
-        drives
+    if drives.iter().all(|drive| drive.node() == drives[0].node()) {
+        return true;
+    }
+    drives.iter().all(|lost| {
+        let survivors = drives
             .iter()
             .enumerate()
-            .filter(|(shard, _)| missing >> shard & 1 == 0)
-    };
-    let without = |lost: &DriveId| {
-        durable()
-            .filter(|(_, drive)| drive.node() != lost.node())
-            .count()
-    };
-    drives.iter().all(|drive| drive.node() == drives[0].node())
-        || drives.iter().all(|lost| without(lost) >= profile.k.into())
+            .filter(|(shard, drive)| missing & (1 << shard) == 0 && drive.node() != lost.node());
+        survivors.count() >= profile.k.into()
+    })
 }
 
 /// Decides the outcome of a write from the states of its k+m shards.
@@ -70,13 +67,13 @@ pub fn decide(profile: Profile, shards: &[ShardState]) -> Decision {
     if shards.contains(&ShardState::Pending) {
         return Decision::Wait;
     }
-    let missing = shards
-        .iter()
-        .enumerate()
-        .filter(|(_, state)| **state == ShardState::Failed);
-    Decision::Acknowledge {
-        missing: missing.fold(0, |set, (shard, _)| set | 1 << shard),
+    let mut missing = 0;
+    for (shard, state) in shards.iter().enumerate() {
+        if *state == ShardState::Failed {
+            missing |= 1 << shard;
+        }
     }
+    Decision::Acknowledge { missing }
 }
 
 #[cfg(test)]

@@ -36,10 +36,11 @@ pub(super) fn nodes(counts: &[u16]) -> Vec<LayoutDrive> {
 
 /// Gives all drives of a node a role.
 pub(super) fn with_role(mut drives: Vec<LayoutDrive>, node: u16, role: Role) -> Vec<LayoutDrive> {
-    drives
-        .iter_mut()
-        .filter(|drive| drive.id.node() == node)
-        .for_each(|drive| drive.role = role);
+    for drive in &mut drives {
+        if drive.id.node() == node {
+            drive.role = role;
+        }
+    }
     drives
 }
 
@@ -75,10 +76,11 @@ pub(super) fn group(k: u8, m: u8, nodes: &[u16]) -> Group {
 impl Topology {
     /// Changes the condition of all drives of a node.
     pub(super) fn with(mut self, node: u16, condition: Condition) -> Topology {
-        let drives = self.layout.drives().iter().zip(&mut self.conditions);
-        drives
-            .filter(|(drive, _)| drive.id.node() == node)
-            .for_each(|(_, old)| *old = condition);
+        for (drive, old) in self.layout.drives().iter().zip(&mut self.conditions) {
+            if drive.id.node() == node {
+                *old = condition;
+            }
+        }
         self
     }
 }

@@ -58,21 +58,19 @@ impl SubAssign for BlobCount {
 impl Group {
     /// The lowest group of a partition, as a bound of ranges. No blob is in it.
     pub fn first_of(partition: Partition) -> Group {
-        let profile = Profile { k: 0, m: 0 };
-        let drives = DriveIds::new();
         Group {
             partition,
-            profile,
+            profile: Profile { k: 0, m: 0 },
             is_small: false,
             is_provisional: false,
             damaged: 0,
-            drives,
+            drives: DriveIds::new(),
         }
     }
 
     /// Whether the shard with this index is known to be missing or corrupt.
     pub fn is_damaged(&self, shard: usize) -> bool {
-        self.damaged >> shard & 1 == 1
+        self.damaged & (1 << shard) != 0
     }
 
     /// The drives of the shards that were written and are not known to be damaged.
@@ -112,14 +110,19 @@ impl Group {
     /// | 1 per 8 shards | `damaged` |
     /// | 4 per shard | the drive |
     pub fn encode(&self, out: &mut Vec<u8>) {
-        let flags = if self.is_small { SMALL } else { 0 }
-            | if self.is_provisional { PROVISIONAL } else { 0 };
+        let mut flags = 0;
+        if self.is_small {
+            flags |= SMALL;
+        }
+        if self.is_provisional {
+            flags |= PROVISIONAL;
+        }
         out.extend_from_slice(&self.partition.to_be_bytes());
         out.extend_from_slice(&[self.profile.k, self.profile.m, flags]);
         out.extend_from_slice(&self.damaged.to_be_bytes()[8 - self.drives.len().div_ceil(8)..]);
-        self.drives
-            .iter()
-            .for_each(|drive| out.extend_from_slice(&drive.0.to_be_bytes()));
+        for drive in &self.drives {
+            out.extend_from_slice(&drive.0.to_be_bytes());
+        }
     }
 
     /// Decodes the group at the start of `bytes`, and returns the bytes after it; `None` if they are malformed.
@@ -139,7 +142,7 @@ impl Group {
             is_provisional: flags & PROVISIONAL != 0,
             damaged: damaged
                 .iter()
-                .fold(0, |mask, byte| mask << 8 | u64::from(*byte)),
+                .fold(0, |mask, byte| (mask << 8) | u64::from(*byte)),
             drives: drives
                 .as_chunks()
                 .0

@@ -117,9 +117,9 @@ fn number_domains(drives: &[LayoutDrive], policy: Policy) -> Vec<Domains> {
     let mut all = Vec::with_capacity(drives.len());
     for (at, drive) in (0..).zip(drives) {
         let zone = *zones.entry(&drive.zone).or_insert(at);
-        let host = *hosts
-            .entry((&drive.host, policy.is_legacy.then_some(zone)))
-            .or_insert(at);
+        // Earlier versions count a host once in each of its zones.
+        let host_zone = policy.is_legacy.then_some(zone);
+        let host = *hosts.entry((&drive.host, host_zone)).or_insert(at);
         let node = *nodes.entry(drive.id.node()).or_insert(at);
         let file_system = drive
             .file_system
@@ -161,10 +161,11 @@ impl Layout {
 
     fn choose_profile(&mut self) {
         // Directories on the only file system still protect each other against bad blocks.
-        let basic = Profile::for_nodes(match self.vital_level {
+        let domains = match self.vital_level {
             Some(level) => self.count_domains(level),
             None => self.drives.iter().filter(|drive| stays(drive)).count(),
-        });
+        };
+        let basic = Profile::for_nodes(domains);
         let Policy {
             pinned,
             kept,
@@ -225,9 +226,11 @@ impl Layout {
         })
     }
 
-    /// Whether the profile `earlier` of the layout `before` must replace this layout's default, because with it new blobs keep a
-    /// tolerance that they would otherwise lose. Two zones or hosts do not count: the cluster cannot do without either, since one
-    /// of them holds its quorum.
+    /// Whether new blobs must keep the profile `earlier` of the layout `before`, because this
+    /// layout's default would tolerate fewer failures.
+    ///
+    /// A level with only two zones or hosts is ignored: one of them holds the Raft quorum, so the
+    /// cluster cannot tolerate its loss anyway.
     pub fn must_keep(&self, earlier: Profile, before: &Layout) -> bool {
         let Some(kept) = self.narrow(earlier, stays) else {
             return false;
@@ -239,7 +242,7 @@ impl Layout {
             (level == FILE_SYSTEM || before.count_domains(level) > 2)
                 && with_default[level] < had[level].min(with_kept[level])
         };
-        // The parity of directories on one file system has tolerated the loss of no disk.
+        // Parity among directories of one file system never protected against the loss of a disk.
         let loses_parity =
             before.vital_level.is_some() && self.profile.m < before.profile.m.min(kept.m);
         loses_parity || (0..LEVELS).any(is_lost)
@@ -326,7 +329,9 @@ impl Layout {
         let Limit { level, shards } = self.limit(parity);
         let mut counts: SmallVec<[u16; 64]> = smallvec![0; self.drives.len()];
         for (drive, domains) in self.drives.iter().zip(&self.domains) {
-            counts[usize::from(domains[level])] += u16::from(usable(drive));
+            if usable(drive) {
+                counts[usize::from(domains[level])] += 1;
+            }
         }
         counts
             .iter()
@@ -337,16 +342,21 @@ impl Layout {
     /// Whether the shards of one placement tolerate all failures that those of another do. Drives that are not in the layout do not
     /// count.
     pub fn is_as_safe(&self, one: (Profile, &[DriveId]), other: (Profile, &[DriveId])) -> bool {
-        let [one, other] = [one, other].map(|(profile, drives)| {
-            let positions = drives.iter().filter_map(|id| self.position(*id));
-            let domains: SmallVec<[Domains; 8]> = positions.map(|at| self.domains[at]).collect();
-            spread::tolerated(&domains, domains.len().saturating_sub(profile.k.into()))
-        });
+        let one = self.tolerated_by(one);
+        let other = self.tolerated_by(other);
         one.iter().zip(other).all(|(own, other)| *own >= other)
     }
 
-    /// Whether blobs may keep their profile although new ones get `wanted`. The drives that stay must hold it, and `wanted` must
-    /// not be safer with the same parity: as safe against failures of nodes, hosts and zones, and safer against one kind.
+    /// Returns the failures that a blob with this profile tolerates on these drives.
+    fn tolerated_by(&self, (profile, drives): (Profile, &[DriveId])) -> Tolerated {
+        let positions = drives.iter().filter_map(|id| self.position(*id));
+        let domains: SmallVec<[Domains; 8]> = positions.map(|at| self.domains[at]).collect();
+        spread::tolerated(&domains, domains.len().saturating_sub(profile.k.into()))
+    }
+
+    /// Whether blobs may keep their profile although new ones get `wanted`. They may not if the
+    /// remaining drives cannot hold it, or if `wanted` has the same parity and is strictly safer
+    /// against failures of nodes, hosts or zones.
     pub fn may_keep(&self, profile: Profile, wanted: Profile) -> bool {
         if profile == wanted {
             return true;
@@ -417,15 +427,24 @@ impl Layout {
         writable: impl Fn(DriveId) -> bool,
     ) -> Option<(Profile, DriveIds)> {
         let writable: Usable = self.drives.iter().map(|drive| writable(drive.id)).collect();
-        [false, true].into_iter().find_map(|uses_any| {
-            let usable = |at: usize| writable[at] && (uses_any || self.is_active(at));
-            let profile = if (0..self.drives.len()).all(usable) {
-                self.narrow(wanted, |_| true)?
-            } else {
-                self.narrow(wanted, |drive| self.position(drive.id).is_some_and(usable))?
-            };
-            Some((profile, self.choose(partition, profile, usable)))
-        })
+        self.place_among(partition, wanted, |at| writable[at] && self.is_active(at))
+            .or_else(|| self.place_among(partition, wanted, |at| writable[at]))
+    }
+
+    /// Chooses the profile and the drives of a new blob among the `usable` positions.
+    fn place_among(
+        &self,
+        partition: Partition,
+        wanted: Profile,
+        usable: impl Fn(usize) -> bool + Copy,
+    ) -> Option<(Profile, DriveIds)> {
+        // The first case saves the look-up of each position while all drives are usable.
+        let profile = if (0..self.drives.len()).all(usable) {
+            self.narrow(wanted, |_| true)?
+        } else {
+            self.narrow(wanted, |drive| self.position(drive.id).is_some_and(usable))?
+        };
+        Some((profile, self.choose(partition, profile, usable)))
     }
 
     /// Chooses drives for the shards of a profile, in shard order, among the `usable` positions; fewer if they do not fit.
@@ -530,13 +549,8 @@ impl Layout {
             let (_, thresholds) = self.search(profile, |at| self.is_active(at));
             (thresholds, self.weights(profile, thresholds))
         };
-        let orders = Orders::new(
-            self.drives
-                .iter()
-                .map(|drive| drive.id)
-                .zip(weights)
-                .collect(),
-        );
+        let ids = self.drives.iter().map(|drive| drive.id);
+        let orders = Orders::new(ids.zip(weights).collect());
         self.rules
             .borrow_mut()
             .insert(profile, Rule { thresholds, orders });
@@ -548,15 +562,14 @@ impl Layout {
         let unit_level = (0..LEVELS).find(|level| thresholds[*level] == Some(1));
         let group_level =
             (0..unit_level.unwrap_or(LEVELS)).find(|level| thresholds[*level].is_some());
-        let candidate = |position: usize| Candidate {
-            position,
-            weight: self.drives[position].weight.max(1),
-            unit: unit_level.map_or(position as u16, |level| self.domains[position][level]),
-            group: group_level.map_or(0, |level| self.domains[position][level]),
-        };
         let active: Vec<Candidate> = (0..self.drives.len())
             .filter(|at| self.is_active(*at))
-            .map(candidate)
+            .map(|position| Candidate {
+                position,
+                weight: self.drives[position].weight.max(1),
+                unit: unit_level.map_or(position as u16, |level| self.domains[position][level]),
+                group: group_level.map_or(0, |level| self.domains[position][level]),
+            })
             .collect();
         let group_limit = group_level
             .and_then(|level| thresholds[level])
@@ -586,11 +599,15 @@ impl Layout {
             }
             if (2..sums.len()).contains(&shards) {
                 let total = sums.values().sum();
-                let corrected = |(at, drive): (usize, &LayoutDrive)| {
-                    sums.get(&domain(at))
-                        .map_or(1, |sum| legacy_weight(drive.weight, *sum, total, shards))
-                };
-                return self.drives.iter().enumerate().map(corrected).collect();
+                let weights =
+                    self.drives
+                        .iter()
+                        .enumerate()
+                        .map(|(at, drive)| match sums.get(&domain(at)) {
+                            Some(sum) => legacy_weight(drive.weight, *sum, total, shards),
+                            None => 1,
+                        });
+                return weights.collect();
             }
             if sums.len() > 1 {
                 break;

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use smallvec::SmallVec;
 
 use super::group::Group;
-use super::layout::{Layout, LayoutDrive, Role};
+use super::layout::{Layout, Role};
 use super::spread::{Positions, tolerated};
 use super::{DriveId, DriveIds, Profile};
 
@@ -90,7 +90,13 @@ impl Reason {
 
     /// The name in `status`, in metrics and in the log.
     pub fn name(self) -> &'static str {
-        ["repair", "drain", "spread", "optimize", "rebalance"][self as usize]
+        match self {
+            Reason::Repair => "repair",
+            Reason::Drain => "drain",
+            Reason::Spread => "spread",
+            Reason::Optimize => "optimize",
+            Reason::Rebalance => "rebalance",
+        }
     }
 }
 
@@ -156,15 +162,12 @@ impl Step {
 impl Topology {
     /// The topology in which every drive works, except those that are out.
     pub fn healthy(layout: Rc<Layout>) -> Topology {
-        let condition = |drive: &LayoutDrive| {
-            if drive.role == Role::Out {
-                Condition::Down
-            } else {
-                Condition::Up
-            }
-        };
+        let conditions = layout.drives().iter().map(|drive| match drive.role {
+            Role::Out => Condition::Down,
+            Role::Active | Role::Draining => Condition::Up,
+        });
         Topology {
-            conditions: layout.drives().iter().map(condition).collect(),
+            conditions: conditions.collect(),
             layout,
             unverified: Vec::new(),
         }
@@ -201,16 +204,18 @@ impl Topology {
         let others: Positions = available
             .filter_map(|drive| self.layout.position(*drive))
             .collect();
-        let is_awaited = |(shard, drive): (usize, &DriveId)| {
+        let has_shard_down = group.drives.iter().enumerate().any(|(shard, drive)| {
             planner.role(shard) == Some(Role::Active) && !self.is_available(*drive)
-        };
-        group.drives.iter().enumerate().any(is_awaited)
-            && self
-                .layout
-                .best(group.partition, group.profile, &others, |at| {
-                    planner.accepts_repairs(at)
-                })
-                .is_some()
+        });
+        if !has_shard_down {
+            return false;
+        }
+        let target = self
+            .layout
+            .best(group.partition, group.profile, &others, |at| {
+                planner.accepts_repairs(at)
+            });
+        target.is_some()
     }
 
     /// Returns the next step for a group; `None` if it needs nothing, or nothing can be done now.
@@ -413,8 +418,9 @@ impl Planner<'_> {
         })
     }
 
-    /// Whether an `action` had better wait until drives that are full or down allow the `ideal` one: it would lower the group's
-    /// fault tolerance, and further than that does.
+    /// Whether `action` should wait until drives that are full or down allow the `ideal` one. It
+    /// should if it would leave the group less safe than it is now, and also less safe than `ideal`
+    /// would.
     fn should_wait_for(&self, ideal: &Action, action: &Action) -> bool {
         // All nodes must plan alike, and earlier versions never wait.
         if self.layout.policy().is_legacy {
@@ -422,12 +428,10 @@ impl Planner<'_> {
         }
         let (profile, drives) = action.outcome(self.group);
         let (ideal_profile, ideal_drives) = ideal.outcome(self.group);
-        !self
-            .layout
-            .is_as_safe((profile, &drives), (self.group.profile, &self.group.drives))
-            && !self
-                .layout
-                .is_as_safe((profile, &drives), (ideal_profile, &ideal_drives))
+        let after = (profile, &drives[..]);
+        let before = (self.group.profile, &self.group.drives[..]);
+        let ideal = (ideal_profile, &ideal_drives[..]);
+        !self.layout.is_as_safe(after, before) && !self.layout.is_as_safe(after, ideal)
     }
 
     /// Whether a shard counts for the group's fault tolerance, even if its drive is draining.
@@ -528,8 +532,9 @@ impl Planner<'_> {
                 .best(*partition, *profile, &others, |at| self.accepts_shards(at))?;
             let is_better = self.layout.crowding(*profile, to, &others)
                 < self.layout.crowding(*profile, from, &others);
-            let is_safe = || !self.weakens(&others, from, to) || self.can_reach_best();
-            (is_better && is_safe()).then(|| Action::Move {
+            let should_move =
+                is_better && (!self.weakens(&others, from, to) || self.can_reach_best());
+            should_move.then(|| Action::Move {
                 shard,
                 to: self.layout.drives()[to].id,
             })

@@ -41,14 +41,14 @@ impl State {
 
     /// The name in `status` and in metrics.
     pub fn name(self) -> &'static str {
-        [
-            "healthy",
-            "misplaced",
-            "degraded",
-            "critical",
-            "unavailable",
-            "lost",
-        ][self as usize]
+        match self {
+            State::Healthy => "healthy",
+            State::Misplaced => "misplaced",
+            State::Degraded => "degraded",
+            State::Critical => "critical",
+            State::Unavailable => "unavailable",
+            State::Lost => "lost",
+        }
     }
 }
 
@@ -137,24 +137,11 @@ impl Redundancy {
 impl Topology {
     /// Assesses a group. `healthy` is [`Topology::healthy`] of the same layout.
     pub fn assess(&self, healthy: &Topology, group: &Group) -> Assessment {
-        let is_misplaced = || {
-            let is_draining = |drive: &DriveId| {
-                self.layout
-                    .drive(*drive)
-                    .is_some_and(|drive| drive.role != Role::Active)
-            };
-            group.drives.iter().any(is_draining)
-                || healthy
-                    .plan(group)
-                    .is_some_and(|step| step.reason <= Reason::Spread)
+        let state = match self.availability(group) {
+            Some(state) => state,
+            None if healthy.is_misplaced(group) => State::Misplaced,
+            None => State::Healthy,
         };
-        let state = self.availability(group).unwrap_or_else(|| {
-            if is_misplaced() {
-                State::Misplaced
-            } else {
-                State::Healthy
-            }
-        });
         let work = self.plan(group).map(|step| step.reason);
         Assessment {
             state,
@@ -163,6 +150,16 @@ impl Topology {
             awaits_out_delay: work.is_none() && self.is_rebuilt_when_out(group),
             has_other_profile: group.profile != group.wanted(self.layout.profile()),
         }
+    }
+
+    /// Whether a group has a shard on a drive that is not active, or has a step that is needed for
+    /// its safety.
+    fn is_misplaced(&self, group: &Group) -> bool {
+        let mut drives = group.drives.iter().filter_map(|id| self.layout.drive(*id));
+        drives.any(|drive| drive.role != Role::Active)
+            || self
+                .plan(group)
+                .is_some_and(|step| step.reason <= Reason::Spread)
     }
 
     /// Returns the state of a group if it is degraded or worse.

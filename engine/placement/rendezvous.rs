@@ -79,18 +79,17 @@ pub(super) fn correct_weights(
     shards: usize,
     group_limit: usize,
 ) -> Vec<(usize, u64)> {
+    // The weight of each unit, by group.
     let mut groups: BTreeMap<u16, BTreeMap<u16, f64>> = BTreeMap::new();
     for candidate in candidates {
-        *groups
-            .entry(candidate.group)
-            .or_default()
-            .entry(candidate.unit)
-            .or_default() += candidate.weight as f64;
+        let units = groups.entry(candidate.group).or_default();
+        *units.entry(candidate.unit).or_default() += candidate.weight as f64;
     }
+    // The most shards that a group can take, and how many it gets with the weights scaled.
     let capacity = |units: &BTreeMap<u16, f64>| units.len().min(group_limit) as f64;
-    let weight_of = |units: &BTreeMap<u16, f64>| units.values().sum::<f64>();
-    let share =
-        |units: &BTreeMap<u16, f64>, scale: f64| capacity(units).min(scale * weight_of(units));
+    let share = |units: &BTreeMap<u16, f64>, scale: f64| {
+        capacity(units).min(scale * units.values().sum::<f64>())
+    };
     let share_scale = solve(shards as f64, |scale| {
         groups.values().map(|units| share(units, scale)).sum()
     });
@@ -108,23 +107,20 @@ pub(super) fn correct_weights(
         let is_plain = shards == 1 || (is_independent && capacity(units) == 1.0);
         // For small probabilities, the correction leaves the ratios of the weights as they are.
         let wanted = if is_plain { wanted / 1024.0 } else { wanted };
-        scales.insert(
-            *group,
-            solve(wanted, |scale| {
-                expected_shards(units.values(), scale, limit)
-            }),
-        );
+        let scale = solve(wanted, |scale| {
+            expected_shards(units.values(), scale, limit)
+        });
+        scales.insert(*group, scale);
     }
-    let correct = |candidate: &Candidate| {
+    let mut weights = Vec::with_capacity(candidates.len());
+    for candidate in candidates {
         let unit_weight = groups[&candidate.group][&candidate.unit];
         let left_out = 1.0 - (scales[&candidate.group] * unit_weight).min(PROBABILITY_MAX);
         let corrected = (minus_log2((left_out * u64::MAX as f64) as u64) << 16) as f64;
-        (
-            candidate.position,
-            (corrected * candidate.weight as f64 / unit_weight) as u64,
-        )
-    };
-    candidates.iter().map(correct).collect()
+        let weight = (corrected * candidate.weight as f64 / unit_weight) as u64;
+        weights.push((candidate.position, weight));
+    }
+    weights
 }
 
 /// Returns the expected number of units that are among the nearest, counting at most `limit`, if each is with the probability
@@ -206,7 +202,7 @@ fn minus_log2(fraction: u64) -> u64 {
         let square = u128::from(mantissa) * u128::from(mantissa);
         let carry = (square >> 127) as u32;
         mantissa = (square >> (63 + carry)) as u64;
-        logarithm = logarithm << 1 | u64::from(carry);
+        logarithm = (logarithm << 1) | u64::from(carry);
     }
     (u64::from(whole + 1) << FRACTION_BITS) - logarithm
 }

@@ -151,9 +151,9 @@ impl Spread<'_> {
             return 0;
         };
         let chosen = self.choose(usable.iter().copied(), profile.shards());
-        let is_excess =
-            |shard: &usize| self.crowding(chosen[*shard], &chosen[..*shard]).is_crowded[level];
-        let excess = (0..chosen.len()).filter(is_excess).count() as u8;
+        let excess = (0..chosen.len())
+            .filter(|&shard| self.crowding(chosen[shard], &chosen[..shard]).is_crowded[level])
+            .count() as u8;
         profile.m.saturating_sub(excess) / threshold
     }
 
@@ -217,10 +217,10 @@ pub(super) fn best_thresholds(
     usable: &[usize],
     profile: Profile,
 ) -> (Tolerated, Thresholds) {
-    Spread {
+    let unconstrained = Spread {
         domains,
         limit,
         thresholds: [None; LEVELS],
-    }
-    .search(usable, profile, 0)
+    };
+    unconstrained.search(usable, profile, 0)
 }

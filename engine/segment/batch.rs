@@ -112,7 +112,8 @@ pub(super) struct Batch {
     records: Vec<u32>,
     pub(super) pending: Vec<PendingEntry>,
     pub(super) outcome: Rc<Outcome>,
-    _room: Vec<io::Permit>,
+    /// The records' room in the queue, which is released when the batch is dropped.
+    queue_permits: Vec<io::Permit>,
 }
 
 /// Holds thirty small records, because growing means copying. The buffers are pooled, so a larger one costs no more.
@@ -125,7 +126,7 @@ impl Batch {
             records: Vec::new(),
             pending: Vec::new(),
             outcome: Rc::default(),
-            _room: Vec::new(),
+            queue_permits: Vec::new(),
         }
     }
 
@@ -156,13 +157,12 @@ impl Batch {
             batch: 0,
             batch_bytes: 0,
         };
-        header.encode(
-            Salt {
-                segment: 0,
-                generation: 0,
-            },
-            &mut self.buf[start..],
-        );
+        // The real salt is applied in `finish`, once the segment is known.
+        let no_salt = Salt {
+            segment: 0,
+            generation: 0,
+        };
+        header.encode(no_salt, &mut self.buf[start..]);
         self.buf.pad_to(crate::format::UNIT_BYTES as usize);
         self.records.push(start as u32);
         start as u64
@@ -245,7 +245,9 @@ impl Queue {
         };
         let offset = batch.push(record);
         pending(offset, &mut batch.pending);
-        batch._room.extend(room);
+        if let Some(room) = room {
+            batch.queue_permits.push(room);
+        }
         Ok(Ticket {
             offset,
             outcome: batch.outcome.clone(),

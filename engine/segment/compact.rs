@@ -37,17 +37,7 @@ impl Shared {
         let _one = self.reclaiming.acquire(1).await;
         let low_space = self.low_on_space();
         let mut done = self.reuse_dead().await?;
-        let victim = self.state.borrow().logs.victim(if low_space {
-            LOW_SPACE_COMPACT_PERCENT
-        } else {
-            COMPACT_PERCENT
-        });
-        // When space is low, the rest is reserved for deletes: compaction may only use existing segments.
-        let fits = |id| {
-            let logs = &self.state.borrow().logs;
-            !low_space || self.pool.has_spare() || logs.needed_bytes(id) <= logs.active_room() / 2
-        };
-        if let Some(victim) = victim.filter(|id| fits(*id)) {
+        if let Some(victim) = self.choose_victim(low_space) {
             self.compact(victim).await?;
             self.reuse_dead().await?;
             done = true;
@@ -71,6 +61,19 @@ impl Shared {
         Ok(done)
     }
 
+    /// Returns the log segment to compact next, if any is worth it.
+    fn choose_victim(&self, low_space: bool) -> Option<u32> {
+        let logs = &self.state.borrow().logs;
+        if !low_space {
+            return logs.victim(COMPACT_PERCENT);
+        }
+        // The remaining space is reserved for deletes, so the copies must fit existing segments.
+        let victim = logs.victim(LOW_SPACE_COMPACT_PERCENT)?;
+        let fits = self.pool.has_spare() || logs.needed_bytes(victim) <= logs.active_room() / 2;
+        fits.then_some(victim)
+    }
+
+    /// Retires the dead log segments that have no readers. Returns whether there were any.
     async fn reuse_dead(&self) -> Result<bool> {
         let reusable = self.state.borrow().logs.reusable();
         let mut result = Ok(!reusable.is_empty());
@@ -85,13 +88,16 @@ impl Shared {
             self.files.forget(self.config.core, Class::Log, id);
             crate::reach!("dead-log-retired");
             match self.retire(id, length).await {
-                Ok(()) => drop(self.state.borrow_mut().logs.remove(id)),
+                Ok(()) => {
+                    self.state.borrow_mut().logs.remove(id);
+                }
                 Err(error) => result = result.and(Err(error)),
             }
         }
         result
     }
 
+    /// Returns free extent space to the file system. Returns whether there was any.
     async fn punch(&self, low_space: bool) -> Result<bool> {
         let keep = if low_space {
             0
@@ -106,27 +112,19 @@ impl Shared {
         let mut any = false;
         let mut tails = Vec::new();
         for at in ranges {
-            let punch = async {
-                let file = self
-                    .files
-                    .get(self.config.core, Class::Extent, at.segment)
-                    .await?;
-                file.punch_hole(at.offset, at.length)
-                    .await
-                    .map_err(|error| Error::io("punch a hole", &error))
-            };
             let result = if Fallback::NoHolePunching.is_enabled() {
                 Ok(())
             } else {
-                punch.await
+                self.punch_hole(at).await
             };
-            let extents = &mut self.state.borrow_mut().extents;
+            // Check again: the attempt enables the fallback if the file system cannot punch holes.
             if Fallback::NoHolePunching.is_enabled() {
                 // The range keeps its disk space. As a sparse range, it could not be reused on a full disk.
+                let extents = &mut self.state.borrow_mut().extents;
                 if extents.is_tail(at) {
-                    tails.push(at)
+                    tails.push(at);
                 } else {
-                    extents.add_backed(at)
+                    extents.add_backed(at);
                 }
                 continue;
             }
@@ -138,7 +136,7 @@ impl Shared {
                 }
             }
             // A range that can't be punched is still free.
-            extents.add_sparse(at);
+            self.state.borrow_mut().extents.add_sparse(at);
             any = true;
         }
         for at in tails {
@@ -147,22 +145,34 @@ impl Shared {
         Ok(any)
     }
 
+    async fn punch_hole(&self, at: Reservation) -> Result<()> {
+        let file = self.segment_file(Class::Extent, at.segment).await?;
+        file.punch_hole(at.offset, at.length)
+            .await
+            .map_err(|error| Error::io("punch a hole", &error))
+    }
+
+    async fn truncate(&self, at: Reservation) -> Result<()> {
+        let file = self.segment_file(Class::Extent, at.segment).await?;
+        file.truncate(at.offset)
+            .await
+            .map_err(|error| Error::io("truncate an extent segment", &error))
+    }
+
     /// Cuts a free range off the end of an extent segment. Returns false, and keeps the range for reuse, if that is not possible.
     async fn truncate_tail(&self, at: Reservation) -> bool {
         let _growing = self.growing.acquire(1).await;
-        let truncate = async {
-            let file = self
-                .files
-                .get(self.config.core, Class::Extent, at.segment)
-                .await?;
-            file.truncate(at.offset)
-                .await
-                .map_err(|error| Error::io("truncate an extent segment", &error))
-        };
         // The file may have grown during the wait.
         let is_tail = self.state.borrow().extents.is_tail(at);
-        let log = |error: &Error| tracing::warn!(segment = at.segment, %error, "cannot return free space to the file system");
-        let is_truncated = is_tail && truncate.await.inspect_err(log).is_ok();
+        let mut is_truncated = false;
+        if is_tail {
+            match self.truncate(at).await {
+                Ok(()) => is_truncated = true,
+                Err(error) => {
+                    tracing::warn!(segment = at.segment, %error, "cannot return free space to the file system");
+                }
+            }
+        }
         let extents = &mut self.state.borrow_mut().extents;
         if is_truncated {
             extents.shrink(at)
@@ -185,16 +195,11 @@ impl Shared {
             found
         };
         crate::reach!("compaction-begun");
-        let result = self
-            .rewrite(
-                id,
-                Salt {
-                    segment: id,
-                    generation,
-                },
-                length,
-            )
-            .await;
+        let salt = Salt {
+            segment: id,
+            generation,
+        };
+        let result = self.rewrite(id, salt, length).await;
         let mut state = self.state.borrow_mut();
         match result {
             Ok(()) => {
@@ -223,11 +228,12 @@ impl Shared {
         }
     }
 
+    /// Copies the live records of a log segment to the log, and waits until the copies are durable.
     async fn rewrite(&self, id: u32, salt: Salt, length: u64) -> Result<()> {
         if self.state.borrow().logs.needed_bytes(id) == 0 {
             return Ok(());
         }
-        let file = self.files.get(self.config.core, Class::Log, id).await?;
+        let file = self.segment_file(Class::Log, id).await?;
         let loaded = open::load_batches(&file, salt, length).await?;
         let mut outcomes: Vec<Rc<Outcome>> = Vec::new();
         let mut tombstones = Vec::new();
@@ -250,14 +256,15 @@ impl Shared {
                 continue;
             }
             match self.copy(&file, &mut window, entry, salt).await {
-                Ok(Some(outcome))
-                    if !outcomes
+                Ok(Some(outcome)) => {
+                    let is_same_batch = outcomes
                         .last()
-                        .is_some_and(|last| Rc::ptr_eq(last, &outcome)) =>
-                {
-                    outcomes.push(outcome);
+                        .is_some_and(|last| Rc::ptr_eq(last, &outcome));
+                    if !is_same_batch {
+                        outcomes.push(outcome);
+                    }
                 }
-                Ok(_) => {}
+                Ok(None) => {}
                 Err(error @ Error::Corrupt(cause)) => {
                     let data_id = Some(entry.data_id);
                     self.report_damage(Damage {
@@ -278,22 +285,18 @@ impl Shared {
         for outcome in outcomes {
             outcome.get().await?;
         }
-        if damaged.is_none()
-            && self
-                .state
-                .borrow()
-                .logs
-                .get(id)
-                .is_some_and(|segment| segment.live > 0)
-        {
-            // A live record of this segment was not found.
-            loaded
-                .bad
-                .into_iter()
-                .for_each(|damage| self.report_damage(damage));
-            damaged = Some(Corrupt::Body.into());
+        if let Some(error) = damaged {
+            return Err(error);
         }
-        damaged.map_or(Ok(()), Err)
+        let live_bytes = self.state.borrow().logs.get(id).map_or(0, |log| log.live);
+        if live_bytes > 0 {
+            // A live record of this segment was not found.
+            for damage in loaded.bad {
+                self.report_damage(damage);
+            }
+            return Err(Corrupt::Body.into());
+        }
+        Ok(())
     }
 
     pub(super) fn report_damage(&self, damage: Damage) {
@@ -310,13 +313,16 @@ impl Shared {
                 let slot = blob_slot(entry, id, length);
                 (state.index.get(&key) == Some(slot)).then_some(Moved::Blob(slot))
             }
-            EntryKind::Publish(at) => (state.extents.publisher(at.segment, at.offset)
-                == Some((key, id)))
-            .then_some(Moved::Publish(id)),
+            EntryKind::Publish(at) => {
+                let publisher = state.extents.publisher(at.segment, at.offset);
+                (publisher == Some((key, id))).then_some(Moved::Publish(id))
+            }
             EntryKind::Tombstone { .. } => None,
         }
     }
 
+    /// Queues a copy of a record. Returns the outcome of its batch; `None` if the record has died
+    /// meanwhile.
     async fn copy(
         &self,
         file: &File,
@@ -361,21 +367,28 @@ impl Shared {
         Ok(Some(ticket.outcome))
     }
 
+    /// Whether a tombstone in segment `id` must be copied before that segment is reused.
+    fn must_copy(&self, id: u32, tombstone: &Tombstone) -> bool {
+        let state = self.state.borrow();
+        let range = (tombstone.oldest, tombstone.newest);
+        // A blob that was stored again under its id must not be deleted by a copy written after it.
+        state.logs.tombstone_needed(id, range) && !state.index.contains(tombstone.data_id)
+    }
+
     async fn copy_tombstones(&self, id: u32, tombstones: &[Tombstone]) -> Result<Vec<Rc<Outcome>>> {
-        let needed = |tombstone: &&Tombstone| {
-            let state = self.state.borrow();
-            // A blob that was stored again under its id must not be deleted by a copy written after it.
-            state
-                .logs
-                .tombstone_needed(id, (tombstone.oldest, tombstone.newest))
-                && !state.index.contains(tombstone.data_id)
-        };
-        if !tombstones.iter().any(|tombstone| needed(&tombstone)) {
+        if !tombstones
+            .iter()
+            .any(|tombstone| self.must_copy(id, tombstone))
+        {
             return Ok(Vec::new());
         }
         // Taking all room in the queue waits until every earlier record is durable, and so is in the index.
         let mut room = Some(self.room.acquire(MAX_QUEUED_BYTES).await);
-        let tombstones: Vec<Tombstone> = tombstones.iter().filter(needed).copied().collect();
+        let tombstones: Vec<Tombstone> = tombstones
+            .iter()
+            .filter(|tombstone| self.must_copy(id, tombstone))
+            .copied()
+            .collect();
         // The records are queued together, so that they share batches. The last one keeps the room until it is durable.
         let mut chunks = tombstones.chunks(MAX_DELETES_PER_RECORD);
         let mut outcomes = Vec::new();
@@ -386,16 +399,14 @@ impl Shared {
                 blob: Default::default(),
                 body: &[&body],
             };
-            let ticket = self.push(
-                &record,
-                room.take_if(|_| chunks.len() == 0),
-                |offset, pending| {
-                    pending.extend(chunk.iter().map(|tombstone| PendingEntry {
-                        moved: Some(Moved::Tombstone),
-                        ..PendingEntry::new(SegmentEntry::tombstone(*tombstone, offset))
-                    }));
-                },
-            )?;
+            let is_last = chunks.len() == 0;
+            let permit = if is_last { room.take() } else { None };
+            let ticket = self.push(&record, permit, |offset, pending| {
+                pending.extend(chunk.iter().map(|tombstone| PendingEntry {
+                    moved: Some(Moved::Tombstone),
+                    ..PendingEntry::new(SegmentEntry::tombstone(*tombstone, offset))
+                }));
+            })?;
             outcomes.push(ticket.outcome);
         }
         Ok(outcomes)
@@ -420,12 +431,8 @@ impl ReadWindow {
             let wanted = wanted.min(self.end.saturating_sub(self.start)) as usize;
             self.range = open::read(file, self.start, wanted).await;
         }
-        if self
-            .range
-            .unreadable
-            .iter()
-            .any(|page| *page < end && offset < page + PAGE_BYTES as u64)
-        {
+        let mut unreadable = self.range.unreadable.iter();
+        if unreadable.any(|page| *page < end && offset < page + PAGE_BYTES as u64) {
             crate::reach!("unreadable-record-left-behind");
             return Err(Corrupt::Unreadable.into());
         }

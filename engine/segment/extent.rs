@@ -94,15 +94,29 @@ pub(super) struct Extents {
 impl Extents {
     /// Registers a segment whose file is `file_bytes` long. Unclaimed ranges become free in
     /// [`Extents::finish_recovery`] or, for a new segment, in [`Extents::grow`].
-    pub(super) fn add_segment(&mut self, id: u32, file_bytes: u64, missing: bool) {
-        let old = self.segments.insert(
+    pub(super) fn add_segment(&mut self, id: u32, file_bytes: u64) {
+        self.insert_segment(
             id,
             Segment {
                 file_bytes,
-                missing,
                 ..Segment::default()
             },
         );
+    }
+
+    /// Registers a segment that a publish record names, but whose file does not exist.
+    fn add_missing_segment(&mut self, id: u32) {
+        self.insert_segment(
+            id,
+            Segment {
+                missing: true,
+                ..Segment::default()
+            },
+        );
+    }
+
+    fn insert_segment(&mut self, id: u32, segment: Segment) {
+        let old = self.segments.insert(id, segment);
         assert!(old.is_none(), "extent segment {id} was added twice");
         self.untrimmed.insert(id);
     }
@@ -120,9 +134,19 @@ impl Extents {
         let FreeSpace { backed, sparse } = self.free_space(id);
         let backed = backed.take_segment(id);
         let sparse = sparse.take_segment(id);
-        self.segments.get_mut(&id).map(change);
-        backed.into_iter().for_each(|at| self.add_backed(at));
-        sparse.into_iter().for_each(|at| self.add_sparse(at));
+        if let Some(segment) = self.segments.get_mut(&id) {
+            change(segment);
+        }
+        for at in backed {
+            self.add_backed(at);
+        }
+        for at in sparse {
+            self.add_sparse(at);
+        }
+    }
+
+    fn taken_mut(&mut self, segment: u32, offset: u64) -> Option<&mut TakenRange> {
+        self.segments.get_mut(&segment)?.taken.get_mut(&offset)
     }
 
     /// Removes a taken range without freeing it.
@@ -202,10 +226,9 @@ impl Extents {
 
     /// Returns the id and length of a segment that can grow by `step`, if any. Usually that is the newest.
     pub(super) fn growable(&self, step: u64, limit: u64) -> Option<(u32, u64)> {
-        let fits = |segment: &Segment| segment.is_usable() && segment.file_bytes + step <= limit;
         self.segments
             .iter()
-            .rfind(|(_, segment)| fits(segment))
+            .rfind(|(_, segment)| segment.is_usable() && segment.file_bytes + step <= limit)
             .map(|(id, segment)| (*id, segment.file_bytes))
     }
 
@@ -272,19 +295,14 @@ impl Extents {
 
     /// Notes that the publish record of a reserved range is about to be queued. Its writer can't release it any more.
     pub(super) fn publishing(&mut self, at: Reservation) {
-        let segment = self.segments.get_mut(&at.segment);
-        if let Some(taken) = segment.and_then(|segment| segment.taken.get_mut(&at.offset)) {
+        if let Some(taken) = self.taken_mut(at.segment, at.offset) {
             taken.state = RangeState::Publishing;
         }
     }
 
     /// Notes that a publish record became durable in log segment `log`. Frees the reservation's unused tail.
     pub(super) fn published(&mut self, segment: u32, offset: u64, length: u64, key: Key, log: u32) {
-        let Some(taken) = self
-            .segments
-            .get_mut(&segment)
-            .and_then(|it| it.taken.get_mut(&offset))
-        else {
+        let Some(taken) = self.taken_mut(segment, offset) else {
             return;
         };
         let wanted = align_up(length);
@@ -312,7 +330,7 @@ impl Extents {
     ) -> Vec<(Key, u32)> {
         if !self.has_segment(segment) {
             crate::reach!("extent-file-missing");
-            self.add_segment(segment, 0, true);
+            self.add_missing_segment(segment);
         }
         let end = offset + align_up(length);
         let mut superseded = Vec::new();
@@ -360,14 +378,8 @@ impl Extents {
 
     /// Notes that the publish record was copied to another log segment.
     pub(super) fn republished(&mut self, segment: u32, offset: u64, to: u32) {
-        let taken = self
-            .segments
-            .get_mut(&segment)
-            .and_then(|segment| segment.taken.get_mut(&offset));
-        if let Some(TakenRange {
-            state: RangeState::Published { log, .. },
-            ..
-        }) = taken
+        if let Some(taken) = self.taken_mut(segment, offset)
+            && let RangeState::Published { log, .. } = &mut taken.state
         {
             *log = to;
         }
@@ -375,7 +387,7 @@ impl Extents {
 
     /// Begins a delete: the extent is dead, but its space is not yet free. Returns its publish record's segment.
     pub(super) fn begin_delete(&mut self, segment: u32, offset: u64) -> Option<u32> {
-        let taken = self.segments.get_mut(&segment)?.taken.get_mut(&offset)?;
+        let taken = self.taken_mut(segment, offset)?;
         match taken.state {
             RangeState::Published { log, .. } => {
                 taken.state = RangeState::Deleting;
@@ -387,10 +399,7 @@ impl Extents {
 
     /// Ends a delete that became durable: the space is free once its last reader has finished.
     pub(super) fn end_delete(&mut self, id: u32, offset: u64) {
-        let Some(segment) = self.segments.get_mut(&id) else {
-            return;
-        };
-        let Some(taken) = segment.taken.get_mut(&offset) else {
+        let Some(taken) = self.taken_mut(id, offset) else {
             return;
         };
         if taken.state == RangeState::Deleting {
@@ -440,30 +449,24 @@ impl Extents {
         let withheld: Vec<u32> = self
             .segments
             .iter()
-            .filter(|(_, it)| it.withheld)
+            .filter(|(_, segment)| segment.withheld)
             .map(|(id, _)| *id)
             .collect();
-        withheld
-            .into_iter()
-            .for_each(|id| self.change(id, |segment| segment.withheld = false));
+        for id in withheld {
+            self.change(id, |segment| segment.withheld = false);
+        }
     }
 
     pub(super) fn pin(&mut self, segment: u32, offset: u64) -> bool {
-        let taken = self
-            .segments
-            .get_mut(&segment)
-            .and_then(|segment| segment.taken.get_mut(&offset));
-        taken.is_some_and(|taken| {
-            taken.pins += 1;
-            true
-        })
+        let Some(taken) = self.taken_mut(segment, offset) else {
+            return false;
+        };
+        taken.pins += 1;
+        true
     }
 
     pub(super) fn unpin(&mut self, id: u32, offset: u64) {
-        let Some(segment) = self.segments.get_mut(&id) else {
-            return;
-        };
-        let Some(taken) = segment.taken.get_mut(&offset) else {
+        let Some(taken) = self.taken_mut(id, offset) else {
             return;
         };
         assert!(taken.pins > 0, "unpinned an extent that is not pinned");
@@ -484,7 +487,8 @@ impl Extents {
     /// them back with [`Extents::add_sparse`].
     pub(super) fn take_for_punching(&mut self, keep: u64, untrimmed: bool) -> Vec<Reservation> {
         let mut out = Vec::new();
-        while let excess @ 1.. = self.backed_bytes().saturating_sub(keep) {
+        while self.backed_bytes() > keep {
+            let excess = self.backed_bytes() - keep;
             out.extend(self.usable.backed.take_last(align_up(excess)));
         }
         let is_known = |id: &u32| {
@@ -495,13 +499,11 @@ impl Extents {
         for id in self.sealed.iter().filter(|id| is_known(id)) {
             out.extend(self.unusable.backed.take_segment(*id));
         }
-        let trimmed: Vec<u32> = if untrimmed {
-            self.untrimmed.extract_if(.., is_known).collect()
-        } else {
-            Vec::new()
-        };
-        for id in trimmed {
-            out.extend(self.free_space(id).sparse.take_segment(id));
+        if untrimmed {
+            let trimmed: Vec<u32> = self.untrimmed.extract_if(.., is_known).collect();
+            for id in trimmed {
+                out.extend(self.free_space(id).sparse.take_segment(id));
+            }
         }
         out
     }

@@ -11,12 +11,9 @@ use std::time::Duration;
 
 use super::{Class, Location, segment_path};
 use crate::buf::Buf;
-use crate::error::{Corrupt, Error, Result};
+use crate::error::{Corrupt, Error, IoOperation, Result};
 use crate::io::{self, File};
 use crate::limits::{CLOSE_IDLE_FILES_MS, MAX_OPEN_FILES};
-
-/// The operation in the error of a segment that cannot be opened.
-pub(crate) const OPEN_A_SEGMENT: &str = "open a segment";
 
 type FileKey = (usize, Class, u32);
 
@@ -63,11 +60,10 @@ impl Files {
             return Err(Error::Busy("a drive is closed"));
         }
         let path = segment_path(&self.data_dir, core, class, segment);
-        let file = Rc::new(
-            File::open(&path)
-                .await
-                .map_err(|error| Error::io(OPEN_A_SEGMENT, &error))?,
-        );
+        let file = File::open(&path)
+            .await
+            .map_err(|error| Error::io_during(IoOperation::OpenSegment, &error))?;
+        let file = Rc::new(file);
         self.insert(key, file.clone());
         Ok(file)
     }

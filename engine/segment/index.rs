@@ -69,8 +69,13 @@ const EMPTY: IndexEntry = IndexEntry {
 
 impl IndexEntry {
     fn new(key: Key, slot: IndexSlot) -> IndexEntry {
-        let flags =
-            USED | if slot.last { LAST } else { 0 } | if slot.in_extent { EXTENT } else { 0 };
+        let mut flags = USED;
+        if slot.last {
+            flags |= LAST;
+        }
+        if slot.in_extent {
+            flags |= EXTENT;
+        }
         let Key {
             data_id,
             shard,
@@ -182,6 +187,12 @@ impl Table {
         })
     }
 
+    fn has_marked_entry(&self, id: &[u8; 16]) -> bool {
+        self.probe_run(hash(id))
+            .map(|at| &self.slots[at])
+            .any(|entry| entry.id == *id && entry.flags & MARKED != 0)
+    }
+
     fn insert_new(&mut self, hash: u64, entry: IndexEntry) {
         let mut at = self.home(hash);
         while self.slots[at].used() {
@@ -218,21 +229,23 @@ impl Table {
         }
     }
 
+    /// Returns the number of steps from one slot to another, wrapping around at the end.
+    fn distance(&self, from: usize, to: usize) -> usize {
+        if to >= from {
+            to - from
+        } else {
+            to + self.slots.len() - from
+        }
+    }
+
     fn remove_at(&mut self, at: usize) -> IndexEntry {
         let removed = self.slots[at];
-        let capacity = self.slots.len();
-        let distance = |from: usize, to: usize| {
-            if to >= from {
-                to - from
-            } else {
-                to + capacity - from
-            }
-        };
         let mut hole = at;
         let mut probe = self.next(at);
         while self.slots[probe].used() {
             let home = self.home(hash(&self.slots[probe].id));
-            if distance(home, probe) >= distance(hole, probe) {
+            // An entry may fill the hole only if that does not move it before its home slot.
+            if self.distance(home, probe) >= self.distance(hole, probe) {
                 self.slots[hole] = self.slots[probe];
                 hole = probe;
             }
@@ -260,7 +273,9 @@ impl Index {
     /// Stores the location of `key` and returns the previous one.
     pub fn insert(&mut self, key: Key, slot: IndexSlot) -> Option<IndexSlot> {
         let mut entry = IndexEntry::new(key, slot);
-        entry.flags |= if self.recovered { MARKED } else { 0 };
+        if self.recovered {
+            entry.flags |= MARKED;
+        }
         let hash = hash(&key.data_id.0);
         let table = &mut self.tables[table_of(hash)];
         if let Some(at) = table.find(hash, &key) {
@@ -371,37 +386,29 @@ impl Index {
         for &at in &places {
             let entry = &mut table.slots[at];
             entry.flags |= MARKED;
-            expected += if entry.flags & LAST == 0 {
-                0
-            } else {
-                usize::from(entry.extent) + 1
-            };
+            if entry.flags & LAST != 0 {
+                expected += usize::from(entry.extent) + 1;
+            }
         }
         expected > 0 && expected == places.len()
     }
 
     /// Removes the marks in table number `table` (of [`Index::tables`]).
     pub fn unmark(&mut self, table: usize) {
-        self.tables[table]
-            .slots
-            .iter_mut()
-            .for_each(|entry| entry.flags &= !MARKED);
+        for entry in &mut self.tables[table].slots {
+            entry.flags &= !MARKED;
+        }
     }
 
     /// Returns the blobs without a marked entry in table number `table` (of [`Index::tables`]).
     pub fn unmarked(&self, table: usize) -> Vec<DataId> {
         let table = &self.tables[table];
-        let is_marked = |id: &[u8; 16]| {
-            let mut entries = table
-                .probe_run(hash(id))
-                .map(|at| &table.slots[at])
-                .filter(|entry| entry.id == *id);
-            entries.any(|entry| entry.flags & MARKED != 0)
-        };
         let mut ids: Vec<DataId> = table
             .slots
             .iter()
-            .filter(|entry| entry.used() && entry.flags & MARKED == 0 && !is_marked(&entry.id))
+            .filter(|entry| {
+                entry.used() && entry.flags & MARKED == 0 && !table.has_marked_entry(&entry.id)
+            })
             .map(|entry| DataId(entry.id))
             .collect();
         ids.sort_unstable();

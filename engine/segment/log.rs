@@ -61,7 +61,7 @@ pub(super) struct Shared {
     /// The number of pins of locations.
     pub(super) pins: Cell<usize>,
     /// Set when the writer has ended.
-    pub(super) ended: Outcome,
+    pub(super) ended: Outcome<()>,
     #[cfg(test)]
     pub(super) fail: Cell<Option<Fail>>,
     /// The next sync of an extent segment fails.
@@ -188,10 +188,19 @@ impl Shared {
     /// other writers request more syncs.
     pub(super) async fn spawn_task(&self, task: impl Future<Output = ()> + 'static) {
         let permit = self.tasks.acquire(1).await;
-        drop(io::spawn(async move {
+        io::spawn(async move {
             task.await;
             drop(permit);
-        }));
+        });
+    }
+
+    /// Returns the handle of one of this store's segments.
+    pub(super) fn segment_file(
+        &self,
+        class: Class,
+        id: u32,
+    ) -> impl Future<Output = Result<Rc<File>>> {
+        self.files.get(self.config.core, class, id)
     }
 
     /// Runs a write or a sync and reports it to the disk monitor.
@@ -247,18 +256,19 @@ impl Shared {
 
     /// Whether there is too little space to grow by a whole step.
     pub(super) fn low_on_space(&self) -> bool {
-        !self.has_room(
-            self.config
-                .extent_growth_bytes
-                .max(self.config.sizes.log_segment_bytes),
-        )
+        let config = &self.config;
+        let step = config
+            .extent_growth_bytes
+            .max(config.sizes.log_segment_bytes);
+        !self.has_room(step)
     }
 }
 
 /// Runs until the queue is closed and empty.
 pub(super) async fn run(shared: Rc<Shared>, mut active: Option<ActiveSegment>) {
     loop {
-        if let queued @ 1.. = shared.queue.records() {
+        let queued = shared.queue.records();
+        if queued > 0 {
             shared.pacer.wait(queued).await;
         }
         match shared.queue.take() {
@@ -270,10 +280,7 @@ pub(super) async fn run(shared: Rc<Shared>, mut active: Option<ActiveSegment>) {
             None => shared.work.wait().await,
         }
     }
-    shared.ended.set(Ok(BatchLocation {
-        segment: 0,
-        offset: 0,
-    }));
+    shared.ended.set(Ok(()));
 }
 
 async fn flush(shared: &Rc<Shared>, active: &mut Option<ActiveSegment>, mut batch: Batch) {
@@ -283,10 +290,10 @@ async fn flush(shared: &Rc<Shared>, active: &mut Option<ActiveSegment>, mut batc
             let took_us = started.elapsed().as_micros() as u64;
             let records = batch.records();
             let mut state = shared.state.borrow_mut();
-            let mut dead = false;
+            let mut frees_space = false;
             for pending in &batch.pending {
                 state.apply_durable(pending, placed.segment);
-                dead |= pending.moved.is_some() || !pending.frees.is_empty();
+                frees_space |= pending.moved.is_some() || !pending.frees.is_empty();
             }
             drop(state);
             shared.counters.borrow_mut().record_batch(
@@ -295,7 +302,7 @@ async fn flush(shared: &Rc<Shared>, active: &mut Option<ActiveSegment>, mut batc
                 took_us,
             );
             batch.outcome.set(Ok(placed));
-            if dead {
+            if frees_space {
                 shared.reclaim.notify();
             }
         }
@@ -303,10 +310,9 @@ async fn flush(shared: &Rc<Shared>, active: &mut Option<ActiveSegment>, mut batc
             crate::reach!("batch-failed");
             tracing::error!(core = shared.config.core, %error, "group commit to the log failed");
             let mut state = shared.state.borrow_mut();
-            batch
-                .pending
-                .iter()
-                .for_each(|pending| state.apply_failed(pending));
+            for pending in &batch.pending {
+                state.apply_failed(pending);
+            }
             drop(state);
             shared.counters.borrow_mut().failed_batches += 1;
             // The next start may still find the batch's blobs, or the blobs that it should have deleted.

@@ -77,7 +77,6 @@ const TOMBSTONE_COST: u64 = 24;
 
 impl Logs {
     pub(super) fn add(&mut self, id: u32, generation: u32, length: u64, stage: Stage) {
-        let witnesses = BTreeSet::new();
         let segment = LogSegment {
             generation,
             length,
@@ -85,7 +84,7 @@ impl Logs {
             used: 0,
             live: 0,
             tombstones: 0,
-            witnesses,
+            witnesses: BTreeSet::new(),
             pins: 0,
         };
         let old = self.segments.insert(id, segment);
@@ -118,27 +117,33 @@ impl Logs {
         change(segment);
         self.used = self.used - used + segment.used;
         self.needed = self.needed - needed + segment.needed();
-        if segment.rank() != rank {
-            rank.map(|rank| self.ranked.remove(&(rank, id)));
-            self.ranked.extend(segment.rank().map(|rank| (rank, id)));
+        let new_rank = segment.rank();
+        if new_rank != rank {
+            if let Some(rank) = rank {
+                self.ranked.remove(&(rank, id));
+            }
+            if let Some(rank) = new_rank {
+                self.ranked.insert((rank, id));
+            }
         }
     }
 
     pub(super) fn set_stage(&mut self, id: u32, stage: Stage) {
         self.change(id, |segment| segment.stage = stage);
-        self.dead.remove(&id);
-        self.dead.extend((stage == Stage::Dead).then_some(id));
+        if stage == Stage::Dead {
+            self.dead.insert(id);
+        } else {
+            self.dead.remove(&id);
+        }
     }
 
     /// Removes a segment whose file is no longer a log segment.
     pub(super) fn remove(&mut self, id: u32) -> Option<LogSegment> {
         self.change(id, |segment| {
-            (
-                segment.stage,
-                segment.used,
-                segment.live,
-                segment.tombstones,
-            ) = (Stage::Dead, 0, 0, 0)
+            segment.stage = Stage::Dead;
+            segment.used = 0;
+            segment.live = 0;
+            segment.tombstones = 0;
         });
         self.shadowed.remove(&id);
         self.dead.remove(&id);
@@ -198,19 +203,16 @@ impl Logs {
         self.file_tombstones(id, (oldest, newest.min(id)), TOMBSTONE_COST);
     }
 
+    /// Counts `bytes` of tombstones in segment `id` as needed, if their range has a witness.
     fn file_tombstones(&mut self, id: u32, range: TombstoneRange, bytes: u64) {
-        let Some(witness) = self
-            .witness(id, range)
-            .filter(|_| self.segments.contains_key(&id))
-        else {
+        if !self.segments.contains_key(&id) {
+            return;
+        }
+        let Some(witness) = self.witness(id, range) else {
             return;
         };
-        *self
-            .tombstones
-            .entry(witness)
-            .or_default()
-            .entry((id, range))
-            .or_default() += bytes;
+        let filed = self.tombstones.entry(witness).or_default();
+        *filed.entry((id, range)).or_default() += bytes;
         self.change(id, |segment| {
             segment.tombstones += bytes;
             segment.witnesses.insert(witness);
@@ -219,10 +221,13 @@ impl Logs {
 
     /// Returns a segment of the range other than `id`.
     fn witness(&self, id: u32, (oldest, newest): TombstoneRange) -> Option<u32> {
-        let mut in_range = (oldest <= newest).then(|| self.segments.range(oldest..=newest))?;
-        in_range
-            .find(|(other, _)| **other != id)
+        if oldest > newest {
+            return None;
+        }
+        self.segments
+            .range(oldest..=newest)
             .map(|(other, _)| *other)
+            .find(|other| *other != id)
     }
 
     /// Whether a tombstone in segment `id` with this range is still needed once `id` is removed.
@@ -232,13 +237,9 @@ impl Logs {
 
     /// Bytes that the active segment still has for batches and its footer.
     pub(super) fn active_room(&self) -> u64 {
-        let mut active = self
-            .segments
+        self.segments
             .values()
-            .rev()
-            .filter(|segment| segment.stage == Stage::Active);
-        active
-            .next()
+            .rfind(|segment| segment.stage == Stage::Active)
             .map_or(0, |segment| segment.length.saturating_sub(segment.used))
     }
 
@@ -256,10 +257,11 @@ impl Logs {
     }
 
     pub(super) fn pin(&mut self, id: u32) -> bool {
-        self.segments.get_mut(&id).is_some_and(|segment| {
-            segment.pins += 1;
-            true
-        })
+        let Some(segment) = self.segments.get_mut(&id) else {
+            return false;
+        };
+        segment.pins += 1;
+        true
     }
 
     /// Removes a reader. Returns whether the segment can now be reused.

@@ -37,7 +37,6 @@ use std::sync::Arc;
 
 pub use extent::Reservation;
 pub use file_cache::Files;
-pub(crate) use file_cache::OPEN_A_SEGMENT;
 pub use index::{Index, IndexSlot, Key};
 pub use names::{core_dir, segment_path};
 #[cfg(fuzzing)]

@@ -46,11 +46,11 @@ pub(super) fn parse(path: &Path) -> Option<(Role, u32)> {
     let stem = path.file_name()?.to_str()?.strip_suffix(".seg")?;
     PREFIXES.iter().find_map(|(role, prefix)| {
         let digits = stem.strip_prefix(prefix)?;
-        let canonical = digits.len() == 8 && !digits.starts_with('+');
-        canonical
-            .then(|| u32::from_str_radix(digits, 16).ok())
-            .flatten()
-            .map(|id| (*role, id))
+        if digits.len() != 8 || digits.starts_with('+') {
+            return None;
+        }
+        let id = u32::from_str_radix(digits, 16).ok()?;
+        Some((*role, id))
     })
 }
 

@@ -77,16 +77,14 @@ pub(super) struct LoadedSegment {
 impl LoadedSegment {
     /// Creates the contents of a segment that has no entries and whose batches end at `tail`.
     fn empty(tail: u64) -> LoadedSegment {
-        let entries = Vec::new();
-        let bad = Vec::new();
         LoadedSegment {
-            entries,
+            entries: Vec::new(),
             tail,
             batch: 0,
             from_footer: false,
             footer_torn: false,
             torn: false,
-            bad,
+            bad: Vec::new(),
         }
     }
 }
@@ -108,10 +106,10 @@ fn unless_read_only(result: std::io::Result<()>) -> Result<()> {
 pub(super) async fn open(config: Config) -> Result<(Rc<Shared>, Option<ActiveSegment>)> {
     let dir = core_dir(&config.data_dir, config.core);
     let mut files: BTreeMap<Role, Vec<u32>> = BTreeMap::new();
-    for path in io::list_or_create_dir(&dir)
+    let paths = io::list_or_create_dir(&dir)
         .await
-        .map_err(|error| failed(&error))?
-    {
+        .map_err(|error| failed(&error))?;
+    for path in paths {
         if let Some((role, id)) = names::parse(&path) {
             files.entry(role).or_default().push(id);
         }
@@ -168,7 +166,7 @@ async fn load_extents(dir: &Path, ids: &[u32], extents: &mut Extents) -> Result<
             .map_err(|error| failed(&error))?;
         let length = file.len().await.map_err(|error| failed(&error))?;
         crate::reach!("extent-file-not-grown-yet", length == 0);
-        extents.add_segment(id, io::align_down(length), false);
+        extents.add_segment(id, io::align_down(length));
     }
     Ok(())
 }
@@ -185,13 +183,21 @@ async fn adopt_free(shared: &Shared, id: u32) -> Result<()> {
     Ok(())
 }
 
+/// An undamaged log segment without an intact footer.
+struct UnsealedSegment {
+    segment: ActiveSegment,
+    /// Its sealing was interrupted, so it must be sealed even if it is the newest.
+    footer_torn: bool,
+}
+
+/// The replay of a directory's log segments.
 struct Replay<'a> {
     config: &'a Config,
     dir: &'a Path,
     state: State,
     report: Report,
-    /// Undamaged segments without an intact footer, in order, and whether each must be sealed in any case.
-    unsealed: Vec<(ActiveSegment, bool)>,
+    /// In the order of their ids.
+    unsealed: Vec<UnsealedSegment>,
     /// The last segment that holds batches, or is damaged and may hold some.
     newest: u32,
 }
@@ -222,10 +228,12 @@ impl Replay<'_> {
             generation: header.generation,
         };
         let loaded = load_batches(&file, salt, header.length).await?;
-        let stage = match (loaded.from_footer, loaded.bad.is_empty()) {
-            (true, _) => Stage::Sealed,
-            (false, true) => Stage::Unsealed,
-            (false, false) => Stage::Damaged,
+        let stage = if loaded.from_footer {
+            Stage::Sealed
+        } else if loaded.bad.is_empty() {
+            Stage::Unsealed
+        } else {
+            Stage::Damaged
         };
         self.state
             .logs
@@ -240,35 +248,26 @@ impl Replay<'_> {
         self.report.scanned += usize::from(!loaded.from_footer);
         self.report.torn_tails += usize::from(loaded.torn);
         self.report.torn_footers += usize::from(loaded.footer_torn);
-        loaded
-            .bad
-            .iter()
-            .for_each(|damage| self.report.add(damage.clone()));
+        for damage in &loaded.bad {
+            self.report.add(damage.clone());
+        }
         for entry in &loaded.entries {
             self.state.replay(entry, id);
         }
         if stage == Stage::Unsealed {
-            let LoadedSegment {
-                entries,
-                tail,
-                batch,
-                footer_torn,
-                ..
-            } = loaded;
-            let generation = header.generation;
-            let length = header.length;
-            self.unsealed.push((
-                ActiveSegment {
-                    id,
-                    generation,
-                    length,
-                    file,
-                    tail,
-                    batch,
-                    entries,
-                },
-                footer_torn,
-            ));
+            let segment = ActiveSegment {
+                id,
+                generation: header.generation,
+                length: header.length,
+                file,
+                tail: loaded.tail,
+                batch: loaded.batch,
+                entries: loaded.entries,
+            };
+            self.unsealed.push(UnsealedSegment {
+                segment,
+                footer_torn: loaded.footer_torn,
+            });
         }
         io::yield_if_needed().await;
         Ok(())
@@ -294,11 +293,8 @@ impl Replay<'_> {
     fn check_extents(&mut self) {
         for (key, slot) in self.state.index.iter().filter(|(_, slot)| slot.in_extent) {
             let offset = super::state::slot_offset(slot);
-            if !self
-                .state
-                .extents
-                .in_file(slot.segment, offset + u64::from(slot.length))
-            {
+            let end = offset + u64::from(slot.length);
+            if !self.state.extents.in_file(slot.segment, end) {
                 crate::reach!("extent-outside-its-file");
                 let data_id = Some(key.data_id);
                 self.report.add(Damage {
@@ -319,15 +315,21 @@ impl Replay<'_> {
 /// the batches are synced first. Otherwise a later power failure could lose data on which acknowledged writes depend.
 async fn resume(
     shared: &Rc<Shared>,
-    unsealed: Vec<(ActiveSegment, bool)>,
+    unsealed: Vec<UnsealedSegment>,
     newest: u32,
 ) -> Result<Option<ActiveSegment>> {
     unless_read_only(io::sync_dir(&shared.dir).await)?;
-    for (segment, _) in unsealed.iter().filter(|(segment, _)| segment.batch > 0) {
-        unless_read_only(segment.file.sync_data().await)?;
+    for UnsealedSegment { segment, .. } in &unsealed {
+        if segment.batch > 0 {
+            unless_read_only(segment.file.sync_data().await)?;
+        }
     }
     let mut active = None;
-    for (segment, footer_torn) in unsealed.into_iter().rev() {
+    for UnsealedSegment {
+        segment,
+        footer_torn,
+    } in unsealed.into_iter().rev()
+    {
         let id = segment.id;
         let is_next = segment.batch == 0
             && id > newest
@@ -354,14 +356,13 @@ async fn resume(
                 file,
                 ..
             } = segment;
-            if is_next
-                && shared.pool.offer_ready(PreparedSegment {
-                    id,
-                    generation,
-                    length,
-                    file,
-                })
-            {
+            let prepared = PreparedSegment {
+                id,
+                generation,
+                length,
+                file,
+            };
+            if is_next && shared.pool.offer_ready(prepared) {
                 crate::reach!("prepared-log-kept-at-open");
                 continue;
             }
@@ -382,9 +383,10 @@ async fn resume(
 /// Loads a segment's entries from its footer or, failing that, by scanning its batches.
 pub(super) async fn load_batches(file: &File, salt: Salt, length: u64) -> Result<LoadedSegment> {
     let page = read(file, length - PAGE_BYTES as u64, PAGE_BYTES).await;
-    let trailer = match page.unreadable.is_empty() {
-        true => FooterTrailer::decode(&page.bytes, salt, length),
-        false => Err(Corrupt::Unreadable.into()),
+    let trailer = if page.unreadable.is_empty() {
+        FooterTrailer::decode(&page.bytes, salt, length)
+    } else {
+        Err(Corrupt::Unreadable.into())
     };
     // If the footer is corrupt: the cause, and the end of the batches according to its trailer.
     let footer = match trailer {
@@ -446,28 +448,28 @@ async fn load_footer(file: &File, trailer: &FooterTrailer) -> Result<Vec<Segment
     decode_entries(&bytes)
 }
 
+/// Loads a segment's entries by reading all of its batches.
 async fn scan(file: &File, salt: Salt, length: u64) -> Result<LoadedSegment> {
     let mut at = PAGE_BYTES as u64;
     let mut loaded = LoadedSegment::empty(at);
-    let mut window = (0, ReadRange::default());
+    let mut window = ReadRange::default();
+    let mut window_start = 0;
     while at < length {
-        let held = window.0 + window.1.bytes.len() as u64;
-        if at < window.0 || (at + MAX_BATCH_BYTES as u64 > held && held < length) {
-            window = (
-                at,
-                read(file, at, SCAN_BYTES.min((length - at) as usize)).await,
-            );
-            let unreadable = |offset: &u64| Damage {
-                segment: salt.segment,
-                offset: *offset,
-                data_id: None,
-                cause: Corrupt::Unreadable,
-            };
-            loaded
-                .bad
-                .extend(window.1.unreadable.iter().map(unreadable));
+        let window_end = window_start + window.bytes.len() as u64;
+        let may_cut_batch = at + MAX_BATCH_BYTES as u64 > window_end && window_end < length;
+        if at < window_start || may_cut_batch {
+            window = read(file, at, SCAN_BYTES.min((length - at) as usize)).await;
+            window_start = at;
+            for &offset in &window.unreadable {
+                loaded.bad.push(Damage {
+                    segment: salt.segment,
+                    offset,
+                    data_id: None,
+                    cause: Corrupt::Unreadable,
+                });
+            }
         }
-        let Some(bytes) = window.1.bytes.get((at - window.0) as usize..) else {
+        let Some(bytes) = window.bytes.get((at - window_start) as usize..) else {
             break;
         };
         let bytes = &bytes[..bytes.len().min((length - at) as usize)];
@@ -476,15 +478,8 @@ async fn scan(file: &File, salt: Salt, length: u64) -> Result<LoadedSegment> {
         let later = if whole {
             None
         } else {
-            find_later(
-                file,
-                salt,
-                at + PAGE_BYTES as u64,
-                length,
-                &found,
-                loaded.batch,
-            )
-            .await?
+            let next_page = at + PAGE_BYTES as u64;
+            find_later(file, salt, next_page, length, &found, loaded.batch).await?
         };
         match decide(found, at, salt.segment, loaded.batch, later) {
             BatchAction::Replay {

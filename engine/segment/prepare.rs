@@ -136,14 +136,10 @@ impl Shared {
                 .await
                 .map_err(|error| failed(&error));
         }
-        let claim = self
-            .config
-            .disk
-            .claim(
-                self.config.sizes.log_segment_bytes,
-                self.config.reserve_bytes / 2,
-            )
-            .await;
+        let length = self.config.sizes.log_segment_bytes;
+        // Deletes need log segments, so these may use half of the reserve.
+        let reserve = self.config.reserve_bytes / 2;
+        let claim = self.config.disk.claim(length, reserve).await;
         self.pool.starved.set(claim.is_none());
         crate::reach!("no-space-for-a-log-segment", claim.is_none());
         let Some(growth) = claim else {
@@ -160,8 +156,8 @@ impl Shared {
             Err(error) => {
                 crate::reach!("filling-a-segment-failed");
                 // The likely reason is lack of space: remove the partial file.
-                if let Err(error) =
-                    io::remove_file(&self.dir.join(file_name(Role::New, name))).await
+                let path = self.dir.join(file_name(Role::New, name));
+                if let Err(error) = io::remove_file(&path).await
                     && error.kind() != ErrorKind::NotFound
                 {
                     tracing::warn!(segment = name, %error, "cannot remove an unfinished log segment");

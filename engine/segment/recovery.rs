@@ -214,15 +214,11 @@ pub(super) fn entries_of(
         RecordKind::Publish => EntryKind::Publish(Publish::decode(body)?),
     };
     let blob = &header.blob;
-    let data_id = blob.data_id;
-    let shard = blob.shard;
-    let extent = blob.extent;
-    let last = blob.last;
     Ok(vec![SegmentEntry {
-        data_id,
-        shard,
-        extent,
-        last,
+        data_id: blob.data_id,
+        shard: blob.shard,
+        extent: blob.extent,
+        last: blob.last,
         record,
         kind,
     }])
@@ -303,9 +299,9 @@ pub fn decide(
 
 /// Returns the offset of the first batch in `bytes` with a number above `last`. `bytes` starts at `offset`.
 pub fn later_batch(bytes: &[u8], offset: u64, salt: Salt, last: u32) -> Option<u64> {
-    let starts =
-        |page: &[u8]| matches!(first_header(page, salt), Ok(Some(header)) if header.batch > last);
-    let at = bytes.chunks_exact(PAGE_BYTES).position(starts)?;
+    let at = bytes.chunks_exact(PAGE_BYTES).position(
+        |page| matches!(first_header(page, salt), Ok(Some(header)) if header.batch > last),
+    )?;
     Some(offset + (at * PAGE_BYTES) as u64)
 }
 

@@ -39,6 +39,15 @@ impl Deletion {
     }
 }
 
+/// When the space of a dead extent may be reused.
+#[derive(Clone, Copy)]
+enum Reuse {
+    /// The record that makes it dead is already durable.
+    Now,
+    /// Once its tombstone is durable.
+    AfterTombstone,
+}
+
 pub(super) fn blob_bytes(length: u32) -> u64 {
     record_bytes(length as usize) as u64
 }
@@ -158,7 +167,9 @@ impl State {
     fn copy_done(&mut self, data_id: DataId) {
         match self.queued_copies.get_mut(&data_id) {
             Some(copies @ 2..) => *copies -= 1,
-            _ => drop(self.queued_copies.remove(&data_id)),
+            _ => {
+                self.queued_copies.remove(&data_id);
+            }
         }
     }
 
@@ -185,7 +196,7 @@ impl State {
             }
             EntryKind::Tombstone { oldest, newest } => {
                 for (_, slot) in self.index.remove_blob(entry.data_id) {
-                    self.forget(slot, true);
+                    self.forget(slot, Reuse::Now);
                 }
                 self.logs.add_tombstone(log, (oldest, newest));
             }
@@ -194,21 +205,19 @@ impl State {
 
     /// Indexes a record. A record that it replaces is dead, and stays in its segment as an older copy.
     fn add(&mut self, key: Key, slot: IndexSlot, log: u32) {
-        self.logs.add_live(
-            log,
-            if slot.in_extent {
-                PUBLISH_RECORD_BYTES
-            } else {
-                blob_bytes(slot.length)
-            },
-        );
+        let record_bytes = if slot.in_extent {
+            PUBLISH_RECORD_BYTES
+        } else {
+            blob_bytes(slot.length)
+        };
+        self.logs.add_live(log, record_bytes);
         let Some(old) = self.index.insert(key, slot) else {
             return;
         };
         if (old.segment, old.offset, old.in_extent) == (slot.segment, slot.offset, slot.in_extent) {
             return;
         }
-        if let Some(holder) = self.forget(old, true)
+        if let Some(holder) = self.forget(old, Reuse::Now)
             && holder != log
         {
             crate::reach!("older-copy-replayed");
@@ -216,19 +225,17 @@ impl State {
         }
     }
 
-    /// Counts the record at `slot` as dead and returns the log segment that holds it. `durably`: its space may be
-    /// reused at once.
-    fn forget(&mut self, slot: IndexSlot, durably: bool) -> Option<u32> {
+    /// Counts the record at `slot` as dead and returns the log segment that holds it.
+    fn forget(&mut self, slot: IndexSlot, reuse: Reuse) -> Option<u32> {
         if !slot.in_extent {
             self.logs.sub_live(slot.segment, blob_bytes(slot.length));
             return Some(slot.segment);
         }
         let offset = slot_offset(slot);
-        let publisher = if durably {
-            self.extents.replay_delete(slot.segment, offset)
-        } else {
-            self.extents.begin_delete(slot.segment, offset)
-        }?;
+        let publisher = match reuse {
+            Reuse::Now => self.extents.replay_delete(slot.segment, offset)?,
+            Reuse::AfterTombstone => self.extents.begin_delete(slot.segment, offset)?,
+        };
         self.logs.sub_live(publisher, PUBLISH_RECORD_BYTES);
         Some(publisher)
     }
@@ -247,25 +254,21 @@ impl State {
         );
         let mut deletion = self.failed_deletes.remove(&data_id).unwrap_or_default();
         for (_, slot) in self.index.remove_blob(data_id) {
-            if let Some(holder) = self.forget(slot, false) {
+            if let Some(holder) = self.forget(slot, Reuse::AfterTombstone) {
                 deletion.widen(holder, holder);
             }
             if slot.in_extent {
                 deletion.extents.push((slot.segment, slot_offset(slot)));
             }
         }
-        deletion.range = deletion.range.map(|(oldest, newest)| {
-            let (oldest, newest) = self.logs.tombstone_range(oldest, newest);
+        if let Some((oldest, newest)) = deletion.range {
+            let (oldest, mut newest) = self.logs.tombstone_range(oldest, newest);
             // A queued copy lands before the tombstone, in a segment that is not known yet: use the widest range.
-            (
-                oldest,
-                if self.queued_copies.contains_key(&data_id) {
-                    u32::MAX
-                } else {
-                    newest
-                },
-            )
-        });
+            if self.queued_copies.contains_key(&data_id) {
+                newest = u32::MAX;
+            }
+            deletion.range = Some((oldest, newest));
+        }
         deletion
     }
 }

@@ -1,6 +1,5 @@
 //! [`Store`], the public interface to one core's segments: append, reserve, publish, locate, pin and delete.
 
-use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -163,21 +162,12 @@ impl Store {
     /// Allocates from `least` to `step` bytes of disk space for extents, in a hole or at the end of a segment.
     async fn allocate(&self, least: u64, step: u64) -> Result<()> {
         let shared = &self.shared;
-        let config = &shared.config;
-        let extend = |error: &std::io::Error| Error::io("extend an extent segment", error);
         let sparse = shared.state.borrow_mut().extents.take_sparse(least, step);
         if let Some(at) = sparse {
-            let backed = async {
-                let file = shared
-                    .files
-                    .get(config.core, Class::Extent, at.segment)
-                    .await?;
-                shared
-                    .track(file.allocate(at.offset, at.length))
-                    .await
-                    .map_err(|error| extend(&error))
+            let backed = match shared.segment_file(Class::Extent, at.segment).await {
+                Ok(file) => self.allocate_range(&file, at.offset, at.length).await,
+                Err(error) => Err(error),
             };
-            let backed = backed.await;
             let extents = &mut shared.state.borrow_mut().extents;
             crate::reach!("hollow-range-backed", backed.is_ok());
             crate::reach!("hollow-range-not-backed", backed.is_err());
@@ -187,52 +177,56 @@ impl Store {
             }
             return backed;
         }
-        let found = shared
-            .state
-            .borrow()
-            .extents
-            .growable(step, config.sizes.extent_segment_bytes);
+        let limit = shared.config.sizes.extent_segment_bytes;
+        let found = shared.state.borrow().extents.growable(step, limit);
         let (id, grown, file) = match found {
             Some((id, grown)) => {
                 crate::reach!("extent-segment-grown");
-                (
-                    id,
-                    grown,
-                    shared.files.get(config.core, Class::Extent, id).await?,
-                )
+                (id, grown, shared.segment_file(Class::Extent, id).await?)
             }
             None => {
                 crate::reach!("extent-segment-created");
                 let id = shared.take_id();
-                let path = shared.dir.join(file_name(Role::Extent, id));
-                let file = shared
-                    .track(File::create(&path))
-                    .await
-                    .map_err(|error| Error::io("create an extent segment", &error))?;
-                io::sync_dir(&shared.dir)
-                    .await
-                    .map_err(|error| Error::io("sync a data directory", &error))?;
-                shared.state.borrow_mut().extents.add_segment(id, 0, false);
-                let file = Rc::new(file);
-                shared
-                    .files
-                    .insert((config.core, Class::Extent, id), file.clone());
-                (id, 0, file)
+                (id, 0, self.create_extent_segment(id).await?)
             }
         };
-        shared
-            .track(file.allocate(grown, step))
-            .await
-            .map_err(|error| extend(&error))?;
+        self.allocate_range(&file, grown, step).await?;
         // A publish record may become durable before the bytes of its extent, but must not point beyond its file. The
         // sync goes through the shared rounds, because a failure may also lose other writers' bytes in this file.
-        let synced = async { shared.start_sync(id).await?.get().await }.await;
+        let synced = match shared.start_sync(id).await {
+            Ok(round) => round.get().await,
+            Err(error) => Err(error),
+        };
         let extents = &mut shared.state.borrow_mut().extents;
         // Record the growth of a sealed segment too, so that its free space is punched out.
         if synced.is_ok() || extents.is_sealed(id) {
             extents.grow(id, grown + step);
         }
         synced
+    }
+
+    async fn allocate_range(&self, file: &File, offset: u64, length: u64) -> Result<()> {
+        let allocated = self.shared.track(file.allocate(offset, length)).await;
+        allocated.map_err(|error| Error::io("extend an extent segment", &error))
+    }
+
+    /// Creates and registers an empty extent segment.
+    async fn create_extent_segment(&self, id: u32) -> Result<Rc<File>> {
+        let shared = &self.shared;
+        let path = shared.dir.join(file_name(Role::Extent, id));
+        let file = shared
+            .track(File::create(&path))
+            .await
+            .map_err(|error| Error::io("create an extent segment", &error))?;
+        io::sync_dir(&shared.dir)
+            .await
+            .map_err(|error| Error::io("sync a data directory", &error))?;
+        shared.state.borrow_mut().extents.add_segment(id, 0);
+        let file = Rc::new(file);
+        shared
+            .files
+            .insert((shared.config.core, Class::Extent, id), file.clone());
+        Ok(file)
     }
 
     /// Releases a reservation whose writer has no write in flight any more. Returns false if it is not a reservation.
@@ -478,16 +472,15 @@ impl Store {
     pub fn mark(&self, data_id: DataId) -> bool {
         let mut state = self.shared.state.borrow_mut();
         let is_complete = state.index.mark(data_id);
-        let in_file = |slot: IndexSlot| {
-            state
-                .extents
-                .in_file(slot.segment, slot_offset(slot) + u64::from(slot.length))
-        };
         is_complete
             && state
                 .index
                 .slots_of(data_id)
-                .all(|slot| !slot.in_extent || in_file(slot))
+                .filter(|slot| slot.in_extent)
+                .all(|slot| {
+                    let end = slot_offset(slot) + u64::from(slot.length);
+                    state.extents.in_file(slot.segment, end)
+                })
     }
 
     /// Removes all marks. Blobs that are stored from now on are marked.
@@ -618,27 +611,34 @@ impl Store {
     }
 }
 
+/// Whether the store may still change its files. The path of a missing drive may lead to another
+/// drive's files by now.
+fn is_open(shared: &Shared) -> bool {
+    !shared.queue.is_closed() && shared.config.disk.missing_cause().is_none()
+}
+
 async fn reclaim_loop(shared: Rc<Shared>) {
-    let failures = Cell::new(0u32);
-    // The path of a missing drive may lead to another drive's files by now.
-    let is_open = || !shared.queue.is_closed() && shared.config.disk.missing_cause().is_none();
-    while is_open() {
+    let mut failures = 0u32;
+    while is_open(&shared) {
         let _ = io::timeout(RECLAIM_EVERY, shared.reclaim.wait()).await;
-        while is_open() {
+        while is_open(&shared) {
             shared.publish_usage();
             let reclaimed = shared.reclaim_once().await;
-            if is_open() {
+            if is_open(&shared) {
                 shared.publish_usage();
             }
             match reclaimed {
-                Ok(true) => failures.set(0),
+                Ok(true) => failures = 0,
                 Ok(false) => break,
                 Err(error) => {
                     tracing::warn!(core = shared.config.core, %error, "compaction failed and will be retried");
                     // The disk is failing: back off exponentially, up to a minute.
-                    failures.set((failures.get() + 1).min(6));
-                    // A drive that is closed must not stay mounted for that long.
-                    for _ in (0..1 << failures.get()).take_while(|_| is_open()) {
+                    failures = (failures + 1).min(6);
+                    // Sleep in steps, so that a closed drive can be unmounted sooner.
+                    for _ in 0..(1 << failures) {
+                        if !is_open(&shared) {
+                            break;
+                        }
                         io::sleep(RECLAIM_EVERY).await;
                     }
                     break;

@@ -64,25 +64,20 @@ impl Shared {
     }
 
     fn check_sealed(&self, segment: u32) -> Result<()> {
-        match self.state.borrow().extents.is_sealed(segment) {
-            true => {
-                crate::reach!("sealed-extents-refused");
-                Err(Error::Busy(
-                    "an earlier sync of the extent's segment failed",
-                ))
-            }
-            false => Ok(()),
+        if self.state.borrow().extents.is_sealed(segment) {
+            crate::reach!("sealed-extents-refused");
+            return Err(Error::Busy(
+                "an earlier sync of the extent's segment failed",
+            ));
         }
+        Ok(())
     }
 
     async fn sync_now(&self, segment: u32) -> Result<()> {
         let sealed = self.check_sealed(segment);
         crate::reach!("extent-sync-refused-after-one-that-failed", sealed.is_err());
         sealed?;
-        let file = self
-            .files
-            .get(self.config.core, Class::Extent, segment)
-            .await?;
+        let file = self.segment_file(Class::Extent, segment).await?;
         self.counters.borrow_mut().extent_syncs += 1;
         let synced = self.track(file.sync_data()).await;
         #[cfg(test)]
@@ -91,11 +86,12 @@ impl Shared {
         } else {
             synced
         };
-        synced.map_err(|error| {
+        if let Err(error) = synced {
             tracing::error!(core = self.config.core, segment, %error, "cannot sync an extent segment");
             self.state.borrow_mut().extents.seal(segment);
-            Error::io("sync an extent", &error)
-        })
+            return Err(Error::io("sync an extent", &error));
+        }
+        Ok(())
     }
 }
 

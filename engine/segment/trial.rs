@@ -1,4 +1,5 @@
-//! The trial that a store must pass after its drive has failed writes: what a real write of a large blob does, with one page.
+//! The trial that a store must pass after its drive has failed writes. It writes one page in the
+//! same way as a large blob is written.
 
 use super::{Class, Reservation, Store};
 use crate::buf::Buf;
@@ -19,10 +20,7 @@ impl Store {
 
     async fn write_and_compare(&self, at: Reservation) -> Result<()> {
         let shared = self.shared();
-        let file = shared
-            .files
-            .get(shared.config.core, Class::Extent, at.segment)
-            .await?;
+        let file = shared.segment_file(Class::Extent, at.segment).await?;
         let mut page = Buf::with_capacity(ALIGNMENT);
         page.set_len(ALIGNMENT);
         io::fill_random(&mut page);

@@ -39,11 +39,9 @@ pub struct RemoteDrive {
     is_last_resort: bool,
 }
 
-const NO_CHANNEL: Error = Error::Busy("all channels to another node are in use");
-
 fn link_error(end: End) -> Error {
     if end == End::Busy {
-        NO_CHANNEL
+        Error::Busy("all channels to another node are in use")
     } else {
         Error::Unreachable
     }
@@ -72,10 +70,12 @@ async fn send(channel: &mut Channel, message: Message) -> Result<()> {
         return Ok(());
     };
     let response = channel.receive().await.map_err(link_error)?;
-    expect(response, ShardOp::Done).and(Err(link_error(end)))
+    expect(response, ShardOp::Done)?;
+    Err(link_error(end))
 }
 
-/// Returns a request of `bytes` without effect, which tests a link. Every version answers it, and ignores its bulk.
+/// Returns a no-op request with `bytes` of bulk, to test a link. Every version answers it and
+/// ignores the bulk.
 pub(super) fn probe_request(bytes: usize) -> Message {
     let mut bulk = Buf::with_capacity(bytes);
     bulk.set_len(bytes);
@@ -137,10 +137,8 @@ impl RemoteDrive {
     }
 
     async fn call(&self, request: Message, expected: ShardOp) -> Result<Message> {
-        expect(
-            self.link()?.call(request).await.map_err(link_error)?,
-            expected,
-        )
+        let response = self.link()?.call(request).await.map_err(link_error)?;
+        expect(response, expected)
     }
 
     /// Stores a small blob. It is durable on return.
@@ -158,33 +156,40 @@ impl RemoteDrive {
 
     /// Returns the subset of `blobs` whose writes are still in flight on the peer, which must have created them.
     pub(super) async fn filter_in_flight(&self, blobs: &[DataId]) -> Result<Vec<DataId>> {
-        let mut held = Vec::new();
-        for some in blobs.chunks(IDS_PER_REQUEST) {
-            let request = message(ShardOp::InFlight, &BlobIds::all(some), Buf::empty());
+        let mut in_flight = Vec::new();
+        for batch in blobs.chunks(IDS_PER_REQUEST) {
+            let request = message(ShardOp::InFlight, &BlobIds::all(batch), Buf::empty());
             let response = wait_for_read(pin!(self.call(request, ShardOp::InFlight))).await?;
             let BlobIds { ids, .. } =
                 BlobIds::decode(&response.body[..]).map_err(|_| Corrupt::Body)?;
-            held.extend(data_ids_of(&ids)?);
+            in_flight.extend(data_ids_of(&ids)?);
         }
-        Ok(held)
+        Ok(in_flight)
     }
 
-    /// Pins the named shards that the node has, until the returned channel is dropped.
+    /// Pins those of the named shards that the node has, until the returned channel is dropped.
     ///
     /// # Errors
     /// [`Error::NotFound`] if it has none; [`Error::Busy`] if no stream is free; [`Error::Unreachable`].
     pub(super) async fn pin(&self, names: &[ShardName]) -> Result<Channel> {
+        let channel = self.try_pin(names).await?;
+        channel.ok_or_else(|| link_error(End::Busy))
+    }
+
+    /// Like [`RemoteDrive::pin`], but returns `None` if no stream is free.
+    async fn try_pin(&self, names: &[ShardName]) -> Result<Option<Channel>> {
         let shards = Shards {
             shards: names.iter().copied().map(BlobIds::one).collect(),
         };
         let open = pin!(async {
-            let mut channel = self
-                .link()?
-                .open(message(ShardOp::Pin, &shards, Buf::empty()))
-                .await
-                .map_err(link_error)?;
+            let request = message(ShardOp::Pin, &shards, Buf::empty());
+            let mut channel = match self.link()?.open(request).await {
+                Ok(channel) => channel,
+                Err(End::Busy) => return Ok(None),
+                Err(end) => return Err(link_error(end)),
+            };
             expect(channel.receive().await.map_err(link_error)?, ShardOp::Done)?;
-            Ok(channel)
+            Ok(Some(channel))
         });
         wait_for_read(open).await
     }
@@ -196,12 +201,9 @@ impl RemoteDrive {
             partition: shard.partition.into(),
             ..BlobIds::all(&[shard.data_id])
         };
-        wait_for_read(pin!(self.call(
-            message(ShardOp::Verify, &shard, Buf::empty()),
-            ShardOp::Done
-        )))
-        .await
-        .map(drop)
+        let request = message(ShardOp::Verify, &shard, Buf::empty());
+        wait_for_read(pin!(self.call(request, ShardOp::Done))).await?;
+        Ok(())
     }
 
     /// Deletes blobs of one partition. The delete is durable on return.
@@ -285,15 +287,9 @@ impl RemoteWriter {
             return self.drive.link().map(drop);
         };
         let finish = pin!(async {
-            send(
-                &mut channel,
-                message(
-                    ShardOp::Finish,
-                    &blob_message(self.drive.id, &blob),
-                    Buf::empty(),
-                ),
-            )
-            .await?;
+            let header = blob_message(self.drive.id, &blob);
+            let request = message(ShardOp::Finish, &header, Buf::empty());
+            send(&mut channel, request).await?;
             expect(channel.receive().await.map_err(link_error)?, ShardOp::Done).map(drop)
         });
         self.drive.wait_for_write(finish).await?;
@@ -333,16 +329,27 @@ impl RemoteReader {
     /// # Errors
     /// [`Error::NotFound`] if the shard is already deleted; [`Error::Unreachable`].
     pub(super) async fn hold(&self) -> Result<()> {
+        if self.try_hold().await? {
+            Ok(())
+        } else {
+            Err(link_error(End::Busy))
+        }
+    }
+
+    /// Like [`RemoteReader::hold`], but returns false if no stream is free.
+    async fn try_hold(&self) -> Result<bool> {
         self.hold
             .borrow_mut()
             .take_if(|channel| channel.link().is_broken());
         if self.hold.borrow().is_some() {
-            return Ok(());
+            return Ok(true);
         }
-        let channel = self.drive.pin(&[self.shard.name]).await?;
+        let Some(channel) = self.drive.try_pin(&[self.shard.name]).await? else {
+            return Ok(false);
+        };
         // A concurrent read may have pinned it first.
         self.hold.borrow_mut().get_or_insert(channel);
-        Ok(())
+        Ok(true)
     }
 
     /// Reads blocks that lie in one extent.
@@ -351,16 +358,8 @@ impl RemoteReader {
             return self.read_unpinned(stripes).await;
         }
         // Without a free stream the shard is read unpinned, which fails only if it is deleted meanwhile.
-        let pinned = async {
-            self.hold().await.or_else(|error| {
-                if error == NO_CHANNEL {
-                    Ok(())
-                } else {
-                    Err(error)
-                }
-            })
-        };
-        Ok(try_zip(pinned, self.read_unpinned(stripes)).await?.1)
+        let (_is_pinned, blocks) = try_zip(self.try_hold(), self.read_unpinned(stripes)).await?;
+        Ok(blocks)
     }
 
     async fn read_unpinned(&self, stripes: Range<u64>) -> Result<Buf> {

@@ -4,8 +4,10 @@
 //! Writes skip a drive that is unreachable, full or faulty. If too few remain, the blob is written with fewer data shards.
 //! If only one node or one drive of several remains, writes are refused: losing it would destroy acknowledged data.
 //!
-//! Writes also skip a node whose links keep failing ([`crate::transport::peer_health`]), or a drive that keeps corrupting shards,
-//! unless they are impossible without it. They avoid a drive that is slow or unstable, or has just failed a write, if that costs no fault tolerance, and few drives are so.
+//! Writes also skip a node whose links keep failing ([`crate::transport::peer_health`]), or a drive
+//! that keeps corrupting shards, unless they cannot succeed without it. They avoid a drive that is
+//! slow or unstable, or has just failed a write, if that costs no fault tolerance and only a few
+//! drives are affected.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -29,7 +31,8 @@ use crate::transport::peer_health::LinkFault;
 /// Links that fail within this time of each other probably have one cause, such as a pause of this node.
 const COMMON_CAUSE_WINDOW: Duration = Duration::from_secs(2);
 
-/// Writes avoid slow and unstable drives while at most one in this many is so. More of them mean overload, not faults.
+/// Writes avoid slow and unstable drives only while at most one in this many drives is affected.
+/// More than that indicates overload, not faults.
 const LIMPING_SHARE: usize = 3;
 
 struct Inner {
@@ -95,25 +98,20 @@ impl ClusterView {
         self.0.links.link(number)?.disk_fault()
     }
 
-    /// What a drive's node last reported of it; `None` if the node is down.
+    /// The status of a drive in its node's last report; `None` if the node is down.
     pub fn drive_status(&self, drive: DriveId) -> Option<DriveStatus> {
         if drive.node() != self.number() {
-            return Some(
-                self.0
-                    .links
-                    .link(drive.node())?
-                    .drive_status(drive.number()),
-            );
+            let link = self.0.links.link(drive.node())?;
+            return Some(link.drive_status(drive.number()));
         }
         let drives = self.0.local.node_drives();
-        Some(
-            drives
-                .get(drive)
-                .map_or(DriveStatus::missing(), |drive| drives.status(drive)),
-        )
+        match drives.get(drive) {
+            Some(drive) => Some(drives.status(drive)),
+            None => Some(DriveStatus::missing()),
+        }
     }
 
-    /// Returns how the links to a node keep failing, if they do.
+    /// Returns the persistent fault of the links to a node, if they have one.
     pub fn link_fault(&self, number: u16) -> Option<LinkFault> {
         self.0.links.fault(number)
     }
@@ -130,43 +128,49 @@ impl ClusterView {
         }
     }
 
-    /// Returns a drive's condition by the report of its node, however bad the links to that node are.
+    /// Returns a drive's condition as its node reports it, ignoring the health of the links to that
+    /// node.
     fn reported_condition(&self, drive: DriveId) -> Condition {
-        match self.drive_status(drive) {
-            None
-            | Some(DriveStatus {
-                fault: Some(DiskFault::Missing),
-                ..
-            }) => Condition::Down,
-            Some(DriveStatus { fault: Some(_), .. }) => Condition::Faulty,
-            Some(DriveStatus {
-                is_corrupting: true,
-                ..
-            }) => Condition::Corrupting,
-            Some(DriveStatus {
-                is_full: true,
-                has_repair_room: true,
-                ..
-            }) => Condition::AlmostFull,
-            Some(DriveStatus { is_full: true, .. }) => Condition::Full,
-            Some(_) => Condition::Up,
+        let Some(status) = self.drive_status(drive) else {
+            return Condition::Down;
+        };
+        match status.fault {
+            Some(DiskFault::Missing) => Condition::Down,
+            Some(_) => Condition::Faulty,
+            None if status.is_corrupting => Condition::Corrupting,
+            None if status.is_full && status.has_repair_room => Condition::AlmostFull,
+            None if status.is_full => Condition::Full,
+            None => Condition::Up,
         }
     }
 
     /// Returns the layout and the present condition of its drives.
     pub fn topology(&self) -> Topology {
         let layout = self.layout();
-        let drives = || layout.drives().iter().map(|drive| drive.id);
-        let is_unverified = |drive: &DriveId| {
-            self.drive_status(*drive).is_some_and(|status| {
-                status.fault.is_none() && (!status.is_verified || status.is_corrupting)
+        let drives = layout.drives().iter().map(|drive| drive.id);
+        let conditions = drives
+            .clone()
+            .map(|drive| {
+                if layout.policy().is_legacy {
+                    self.legacy_condition(drive)
+                } else {
+                    self.condition(drive)
+                }
             })
-        };
-        let condition = |drive| match self.condition(drive) {
-            // All nodes must plan alike, and earlier versions know only whether a drive that works is full.
-            Condition::Full | Condition::AlmostFull | Condition::Corrupting
-                if layout.policy().is_legacy =>
-            {
+            .collect();
+        let unverified = drives.filter(|drive| self.is_unverified(*drive)).collect();
+        Topology {
+            layout,
+            conditions,
+            unverified,
+        }
+    }
+
+    /// Returns a drive's condition as earlier versions see it, because all nodes must plan alike.
+    /// Those versions only know whether a working drive is full.
+    fn legacy_condition(&self, drive: DriveId) -> Condition {
+        match self.condition(drive) {
+            Condition::Full | Condition::AlmostFull | Condition::Corrupting => {
                 let is_full = self
                     .drive_status(drive)
                     .is_some_and(|status| status.is_full);
@@ -177,14 +181,14 @@ impl ClusterView {
                 }
             }
             condition => condition,
-        };
-        let conditions = drives().map(condition).collect();
-        let unverified = drives().filter(is_unverified).collect();
-        Topology {
-            layout,
-            conditions,
-            unverified,
         }
+    }
+
+    /// Whether a drive works, but may have lost shards that are not recorded as damaged yet.
+    fn is_unverified(&self, drive: DriveId) -> bool {
+        self.drive_status(drive).is_some_and(|status| {
+            status.fault.is_none() && (!status.is_verified || status.is_corrupting)
+        })
     }
 
     /// Returns a handle to a drive. One that does not exist is always unreachable.
@@ -213,10 +217,11 @@ impl ClusterView {
         };
         // There is no other drive to choose, so let the write itself find out whether this one has room.
         if let Some(only) = only {
-            return only.check_disk().map(|()| Placement::local(&only));
+            only.check_disk()?;
+            return Ok(Placement::local(&only));
         }
         let wanted = layout.profile().for_size(size.unwrap_or(u64::MAX));
-        let write = Write {
+        let write = NewBlob {
             cluster: self,
             layout: &layout,
             partition,
@@ -247,7 +252,8 @@ impl ClusterView {
         Ok(self.place_on(profile, &drives)?.within(self))
     }
 
-    /// Chooses a working drive, other than those that were `tried`, for a copy of a small blob beside those on the drives `others`.
+    /// Chooses a working drive that was not `tried` yet, for one more copy of a small blob. The
+    /// existing copies are on the drives `others`.
     pub(super) fn place_copy(
         &self,
         partition: Partition,
@@ -296,21 +302,18 @@ impl ClusterView {
 
     /// Returns handles to a blob's shards, in order.
     pub fn holders(&self, shards: impl Iterator<Item = ShardAddress>) -> SmallVec<[Holder; 1]> {
-        let holder = |ShardAddress {
-                          drive,
-                          stored_as,
-                          is_damaged,
-                      }| Holder {
-            drive: self.drive(drive),
-            stored_as: Some(stored_as),
-            is_damaged,
-        };
-        shards.map(holder).collect()
+        shards
+            .map(|shard| Holder {
+                drive: self.drive(shard.drive),
+                stored_as: Some(shard.stored_as),
+                is_damaged: shard.is_damaged,
+            })
+            .collect()
     }
 }
 
 /// A new blob that needs drives.
-struct Write<'a> {
+struct NewBlob<'a> {
     cluster: &'a ClusterView,
     layout: &'a Layout,
     partition: Partition,
@@ -321,7 +324,7 @@ struct Write<'a> {
 
 type Placed = Option<(Profile, DriveIds)>;
 
-impl Write<'_> {
+impl NewBlob<'_> {
     /// Places the blob on drives that have no fault, have room for its shards, and are `allowed`.
     fn place(&self, allowed: impl Fn(DriveId, DriveStatus) -> bool) -> Placed {
         let mut k = self.wanted.k;
@@ -329,8 +332,8 @@ impl Write<'_> {
             let shard_bytes = framed_len(self.size.unwrap_or(0).div_ceil(k.into()));
             let is_writable = |drive| {
                 let status = self.cluster.drive_status(drive);
-                status.is_some_and(|it| {
-                    it.fault.is_none() && it.fits(shard_bytes) && allowed(drive, it)
+                status.is_some_and(|status| {
+                    status.fault.is_none() && status.fits(shard_bytes) && allowed(drive, status)
                 })
             };
             let (profile, drives) = self
@@ -339,12 +342,13 @@ impl Write<'_> {
             if profile.k >= k {
                 return Some((profile, drives));
             }
-            // Fewer data shards are larger.
+            // With fewer data shards each one is larger, so check the drives' room again.
             k = profile.k;
         }
     }
 
-    /// Places the blob without skipped nodes and corrupting drives, and if possible without what is on probation or slow.
+    /// Places the blob without skipped nodes and corrupting drives, and if possible also without
+    /// nodes on probation and slow drives.
     fn on_sound_drives(&self) -> Placed {
         let links = &self.cluster.0.links;
         let is_up = |drive: DriveId, status: DriveStatus| {

@@ -56,7 +56,10 @@ impl ByteStore {
             }
             // A peer that goes down is logged once.
             Error::Unreachable | Error::Closed => return,
-            _ => return tracing::warn!(%blob, drive = %drive.id(), %error, "cannot read a shard"),
+            _ => {
+                tracing::warn!(%blob, drive = %drive.id(), %error, "cannot read a shard");
+                return;
+            }
         }
         let suspect = UnconfirmedShard {
             drive: drive.id(),
@@ -68,11 +71,13 @@ impl ByteStore {
         }
         match drive {
             Drive::Local(_) => self.add_suspect(suspect),
-            Drive::Remote(drive) => drop(spawn(async move {
-                if let Err(error) = drive.report_suspect(suspect).await {
-                    tracing::warn!(%blob, drive = %drive.id, %error, "cannot report a shard that failed to read");
-                }
-            })),
+            Drive::Remote(drive) => {
+                spawn(async move {
+                    if let Err(error) = drive.report_suspect(suspect).await {
+                        tracing::warn!(%blob, drive = %drive.id, %error, "cannot report a shard that failed to read");
+                    }
+                });
+            }
         }
     }
 

@@ -33,7 +33,9 @@ pub(super) async fn wait<F: Future>(
             return Poll::Ready(Some(output));
         }
         loop {
-            ready!(Pin::new(timer.get_or_insert_with(|| sleep(CHECK_INTERVAL))).poll(cx));
+            // The timer is created only if the operation does not complete at once.
+            let interval = timer.get_or_insert_with(|| sleep(CHECK_INTERVAL));
+            ready!(Pin::new(interval).poll(cx));
             timer = None;
             limit = limit.saturating_sub(CHECK_INTERVAL);
             if limit.is_zero() || should_abort() {
@@ -93,9 +95,10 @@ impl LocalDrive {
             hung_checks.update(|checks| checks + u32::from(self.disk().is_hung()));
             hung_checks.get() >= HUNG_READ_CHECKS
         };
-        wait(read, DISK_TIMEOUT, is_stuck).await.ok_or_else(|| {
+        let Some(output) = wait(read, DISK_TIMEOUT, is_stuck).await else {
             timed_out.set(true);
-            DISK_STALLED
-        })
+            return Err(DISK_STALLED);
+        };
+        Ok(output)
     }
 }

@@ -69,6 +69,11 @@ impl Drive {
         }
     }
 
+    /// Whether it is a drive of this node.
+    pub(crate) fn is_local(&self) -> bool {
+        matches!(self, Drive::Local(_))
+    }
+
     /// Whether it is down, faulty, slow, unstable or corrupting.
     pub(crate) fn is_avoided(&self) -> bool {
         match self {

@@ -88,7 +88,7 @@ impl Durable {
     /// Records which shards are missing: bit i is shard i.
     pub(crate) fn set_missing(&mut self, missing: u64) {
         for (shard, drive) in self.drives.iter_mut().enumerate() {
-            if missing & 1 << shard != 0 {
+            if missing & (1 << shard) != 0 {
                 *drive = DriveId::NONE;
             }
         }
@@ -262,16 +262,14 @@ type ShardResults = SmallVec<[Result<()>; 4]>;
 async fn join_shards(shards: SmallVec<[JoinHandle<Result<()>>; 1]>) -> ShardResults {
     let mut results = ShardResults::new();
     for shard in shards {
-        results.push(
-            shard
-                .await
-                .unwrap_or(Err(Error::Closed))
-                .inspect_err(log_failed_shard),
-        );
+        let result = shard.await.unwrap_or(Err(Error::Closed));
+        results.push(result.inspect_err(log_failed_shard));
     }
     results
 }
 
+/// Decides whether a write with these results succeeds. Returns the missing shards: bit i is shard
+/// i.
 fn acknowledge(profile: Profile, drives: &[DriveId], results: ShardResults) -> Result<u64> {
     let mut states: SmallVec<[ShardState; 8]> = SmallVec::new();
     let mut failed = None;
@@ -290,10 +288,9 @@ fn acknowledge(profile: Profile, drives: &[DriveId], results: ShardResults) -> R
         {
             Ok(missing)
         }
-        _ => Err(
-            failed.map_or(Error::Busy("too few shards are durable"), |error| {
-                failure_of_shard(error, states.len())
-            }),
-        ),
+        _ => match failed {
+            Some(error) => Err(failure_of_shard(error, states.len())),
+            None => Err(Error::Busy("too few shards are durable")),
+        },
     }
 }

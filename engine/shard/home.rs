@@ -125,9 +125,8 @@ impl Home {
             hold,
         } = request
         {
-            return replier.send(MeshResponse::Bytes(
-                self.locate(data_id, shard, hold).map(Reply::Located),
-            ));
+            let reply = self.locate(data_id, shard, hold).map(Reply::Located);
+            return replier.send(MeshResponse::Bytes(reply));
         }
         let home = self.clone();
         let disk = self.0.store.disk().clone();
@@ -183,7 +182,7 @@ impl Home {
             }
             Request::TryWrite => store.try_write().await.map(|()| Reply::Done),
             Request::Unmarked => Ok(Reply::Blobs(store.unmarked().await)),
-            Request::Withhold(is_needed) => {
+            Request::Withhold { is_needed } => {
                 if !is_needed {
                     store.end_withholding();
                 }
@@ -228,7 +227,9 @@ impl Home {
             .collect();
         let published = self.0.store.publish(&items).await;
         if published.is_ok() {
-            extents.into_iter().for_each(|extent| extent.space.keep());
+            for extent in extents {
+                extent.space.keep();
+            }
         }
         published
     }

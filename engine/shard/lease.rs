@@ -73,7 +73,8 @@ pub struct LocatedShard {
     pub store: usize,
     /// The record of a small blob, or the extents of a large one in order.
     pub locations: SmallVec<[Location; 1]>,
-    /// The opening of the drive that has located it, if that is known. A later opening knows nothing of the pins, and may reuse the space.
+    /// The slot that the drive had when the shard was located, if known. A drive that is reopened
+    /// gets a new slot, forgets its pins, and may reuse the space.
     pub(super) slot: Option<usize>,
     returns: Option<Returns>,
 }

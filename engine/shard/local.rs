@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::deadline;
 use super::slots::DriveState;
@@ -20,7 +21,7 @@ use crate::segment::{Files, Location};
 pub(super) const DRIVE_MISSING: Error = Error::Busy("a drive is missing");
 
 /// How often a drive is checked for a trial that is due.
-const TRIAL_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(500);
+const TRIAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A drive of this node. Cheap to clone.
 #[derive(Clone)]
@@ -60,17 +61,16 @@ impl ByteStore {
             .flat_map(|slot| self.0.slots.state(slot).homes.iter().flatten())
     }
 
-    /// Closes this core's stores. Durable data is kept, and further operations are refused. It does not wait for a hung
-    /// drive, and returns whether there was none.
+    /// Closes this core's stores. Durable data is kept, and further operations are refused. It does
+    /// not wait for a hung drive. Returns whether all stores were closed.
     pub async fn close(&self) -> bool {
-        let mut all = true;
+        let mut all_closed = true;
         for home in self.homes() {
             let is_hung = || home.segments().disk().is_hung();
-            all &= deadline::wait(pin!(home.close()), std::time::Duration::MAX, is_hung)
-                .await
-                .is_some();
+            let closed = deadline::wait(pin!(home.close()), Duration::MAX, is_hung).await;
+            all_closed &= closed.is_some();
         }
-        all
+        all_closed
     }
 }
 
@@ -85,7 +85,7 @@ impl LocalDrive {
         &self.bytes.0.drives
     }
 
-    /// Whether both are the same opening of the same drive.
+    /// Whether both handles refer to the same drive, and it was not reopened in between.
     pub fn is_same(&self, other: &LocalDrive) -> bool {
         self.slot == other.slot
     }
@@ -110,10 +110,8 @@ impl LocalDrive {
 
     /// The core that owns a partition's store.
     pub fn core_of(&self, partition: Partition) -> usize {
-        self.bytes
-            .0
-            .drives
-            .core_of(self.shared(), self.shared().store_of(partition))
+        let drive = self.shared();
+        self.node_drives().core_of(drive, drive.store_of(partition))
     }
 
     /// A partition's store, if this core owns it.
@@ -164,24 +162,19 @@ impl LocalDrive {
         shard: u8,
         hold: Hold,
     ) -> Result<LocatedShard> {
-        let mut located = match self.home(partition) {
-            Some(home) => self
-                .check_present()
-                .and_then(|()| home.locate(data_id, shard, hold))?,
-            None => match self
-                .call(
-                    partition,
-                    Request::Locate {
-                        data_id,
-                        shard,
-                        hold,
-                    },
-                )
-                .await?
-            {
+        let mut located = if let Some(home) = self.home(partition) {
+            self.check_present()?;
+            home.locate(data_id, shard, hold)?
+        } else {
+            let request = Request::Locate {
+                data_id,
+                shard,
+                hold,
+            };
+            match self.call(partition, request).await? {
                 Reply::Located(located) => located,
                 other => return unexpected(&other),
-            },
+            }
         };
         located.slot = Some(self.slot);
         Ok(located)
@@ -248,12 +241,8 @@ impl LocalDrive {
     pub async fn unmarked(&self) -> Result<Vec<(Partition, DataId)>> {
         let mut found = Vec::new();
         for store in self.stores() {
-            found.extend(
-                self.call_for_ids(store, Request::Unmarked)
-                    .await?
-                    .into_iter()
-                    .map(|id| (store, id)),
-            );
+            let data_ids = self.call_for_ids(store, Request::Unmarked).await?;
+            found.extend(data_ids.into_iter().map(|id| (store, id)));
         }
         Ok(found)
     }
@@ -264,8 +253,8 @@ impl LocalDrive {
         shards: impl IntoIterator<Item = (Partition, DataId)>,
     ) -> Result<()> {
         for (store, data_ids) in self.by_store(shards) {
-            for some in data_ids.chunks(crate::limits::ORPHANS_PER_BATCH) {
-                self.call(store, Request::DeleteOrphans(some.to_vec()))
+            for batch in data_ids.chunks(crate::limits::ORPHANS_PER_BATCH) {
+                self.call(store, Request::DeleteOrphans(batch.to_vec()))
                     .await?;
             }
         }
@@ -283,10 +272,8 @@ impl LocalDrive {
             let is_needed = hidden
                 .clone()
                 .any(|partition| self.shared().store_of(partition) == usize::from(store));
-            withholds |= matches!(
-                self.call(store, Request::Withhold(is_needed)).await?,
-                Reply::Withholds(true)
-            );
+            let reply = self.call(store, Request::Withhold { is_needed }).await?;
+            withholds |= matches!(reply, Reply::Withholds(true));
         }
         Ok(withholds)
     }
@@ -344,17 +331,9 @@ impl LocalDrive {
         } else {
             Lane::Write
         };
-        match self
-            .bytes
-            .0
-            .mesh
-            .call(
-                self.core_of(partition),
-                lane,
-                MeshRequest::Bytes(store, request),
-            )
-            .await?
-        {
+        let mesh = &self.bytes.0.mesh;
+        let request = MeshRequest::Bytes(store, request);
+        match mesh.call(self.core_of(partition), lane, request).await? {
             MeshResponse::Bytes(reply) => reply,
             _ => Err(Error::Closed),
         }

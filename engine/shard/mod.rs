@@ -113,13 +113,17 @@ impl BlobRef {
         }
     }
 
-    /// Returns the framed length of a shard's blocks in these stripes, in bytes.
-    pub(crate) fn framed(&self, shard: u8, stripes: &Range<u64>) -> usize {
-        let layout = Layout {
+    /// Returns how the blob's blocks are distributed over its shards.
+    pub(crate) fn layout(&self) -> Layout {
+        Layout {
             profile: self.profile,
             size: self.size,
-        };
-        let last = layout.payload(Position {
+        }
+    }
+
+    /// Returns the framed length of a shard's blocks in these stripes, in bytes.
+    pub(crate) fn framed(&self, shard: u8, stripes: &Range<u64>) -> usize {
+        let last = self.layout().payload(Position {
             shard,
             stripe: stripes.end - 1,
         });
@@ -128,11 +132,11 @@ impl BlobRef {
 
     /// Returns the position of payload block `block`, as covered by its checksum.
     pub(crate) fn place(&self, block: u64) -> BlockId {
-        let Position { shard, stripe: row } = Position::of_block(self.profile, block);
+        let Position { shard, stripe } = Position::of_block(self.profile, block);
         BlockId {
             data_id: self.data_id,
             shard,
-            block: row as u32,
+            block: stripe as u32,
         }
     }
 }
@@ -191,7 +195,7 @@ pub struct WrittenExtent {
 pub enum Request {
     /// Stores a small blob, durably.
     Store(SmallBlob),
-    /// The same, but refused if the blob is stored already.
+    /// Like `Store`, but refused if the blob is stored already.
     StoreNew(SmallBlob),
     /// Reserves space for an extent of this many framed bytes.
     Reserve {
@@ -211,7 +215,7 @@ pub enum Request {
     },
     /// Deletes blobs, durably. Blobs that are not stored are not an error.
     Delete(Vec<DataId>),
-    /// The same, but counts them as orphans.
+    /// Like `Delete`, but counts the blobs as orphans.
     DeleteOrphans(Vec<DataId>),
     /// Removes all marks.
     Unmark,
@@ -219,8 +223,11 @@ pub enum Request {
     Mark(Vec<DataId>),
     /// Finds the shards that are not marked.
     Unmarked,
-    /// Tells whether the space that recovery withheld is still needed.
-    Withhold(bool),
+    /// Keeps or releases the space that recovery withheld from reuse.
+    Withhold {
+        /// Whether the space must still be withheld.
+        is_needed: bool,
+    },
     /// Tests whether the store can be written.
     TryWrite,
 }
@@ -306,6 +313,35 @@ pub fn mesh_inits(cores: usize) -> Vec<ByteStoreInit> {
 
 type RequestHandler = Box<dyn Fn(Box<dyn Any + Send>, Responder)>;
 
+/// Executes the requests that the cores of this node send to this core.
+struct MeshServer {
+    slots: Rc<slots::Slots>,
+    in_flight: InFlightWrites,
+    handler: Rc<OnceCell<RequestHandler>>,
+}
+
+impl MeshServer {
+    fn serve(&self, request: MeshRequest, replier: Replier<MeshResponse>) {
+        match request {
+            MeshRequest::Bytes(StoreId { slot, store }, request) => {
+                match &self.slots.state(slot).homes[store] {
+                    Some(home) => home.serve(request, replier),
+                    None => replier.send(MeshResponse::Bytes(Err(local::DRIVE_MISSING))),
+                }
+            }
+            MeshRequest::Slot(slot, request) => self.slots.serve(slot, request, replier),
+            MeshRequest::InFlight(blobs) => {
+                replier.send(MeshResponse::InFlight(self.in_flight.filter(blobs)))
+            }
+            MeshRequest::Other(request) => {
+                if let Some(handle) = self.handler.get() {
+                    handle(request, Responder(replier));
+                }
+            }
+        }
+    }
+}
+
 struct Inner {
     drives: Arc<NodeDrives>,
     slots: Rc<slots::Slots>,
@@ -344,28 +380,14 @@ impl ByteStore {
         let ByteStoreInit { mesh: init, memory } = init;
         crate::buf::limit_pool(memory.buffer_pool);
         let slots = Rc::new(slots::Slots::open(drives.clone(), init.core(), configure).await?);
-        let server = slots.clone();
         let handler = Rc::<OnceCell<RequestHandler>>::default();
-        let shared_handler = handler.clone();
         let in_flight = InFlightWrites::default();
-        let held = in_flight.clone();
-        let mesh = init.start(move |request, replier| match request {
-            MeshRequest::Bytes(StoreId { slot, store }, request) => {
-                match &server.state(slot).homes[store] {
-                    Some(home) => home.serve(request, replier),
-                    None => replier.send(MeshResponse::Bytes(Err(local::DRIVE_MISSING))),
-                }
-            }
-            MeshRequest::Slot(slot, request) => server.serve(slot, request, replier),
-            MeshRequest::InFlight(blobs) => {
-                replier.send(MeshResponse::InFlight(held.filter(blobs)))
-            }
-            MeshRequest::Other(request) => {
-                if let Some(handle) = shared_handler.get() {
-                    handle(request, Responder(replier));
-                }
-            }
-        });
+        let server = MeshServer {
+            slots: slots.clone(),
+            in_flight: in_flight.clone(),
+            handler: handler.clone(),
+        };
+        let mesh = init.start(move |request, replier| server.serve(request, replier));
         Ok(ByteStore(Rc::new(Inner {
             drives,
             slots,
@@ -417,12 +439,8 @@ impl ByteStore {
         lane: Lane,
         request: impl Any + Send,
     ) -> Result<A> {
-        match self
-            .0
-            .mesh
-            .call(core, lane, MeshRequest::Other(Box::new(request)))
-            .await?
-        {
+        let request = MeshRequest::Other(Box::new(request));
+        match self.0.mesh.call(core, lane, request).await? {
             MeshResponse::Other(response) => response
                 .downcast()
                 .map(|response| *response)
@@ -488,36 +506,29 @@ impl ByteStore {
     /// [`Error::Busy`] if another incarnation of this node created any of them. Its last commands may still be
     /// committed until the Raft group learns of its successor.
     pub(crate) async fn filter_in_flight(&self, blobs: Vec<DataId>) -> Result<Vec<DataId>> {
-        let mut held = Vec::new();
+        let mut in_flight = Vec::new();
         let mut by_core = vec![Vec::new(); self.cores()];
         for blob in blobs {
             let origin = Origin::of(blob.0)
                 .map(|(origin, _)| origin)
                 .unwrap_or_default();
             let is_mine = self.0.incarnation.get() == Some(origin.incarnation);
-            let of_core = by_core
-                .get_mut(usize::from(origin.core))
-                .filter(|_| is_mine);
-            of_core
-                .ok_or(Error::Busy("another incarnation created the blob"))?
-                .push(blob);
+            match by_core.get_mut(usize::from(origin.core)) {
+                Some(of_core) if is_mine => of_core.push(blob),
+                _ => return Err(Error::Busy("another incarnation created the blob")),
+            }
         }
-        for (core, blobs) in by_core
-            .into_iter()
-            .enumerate()
-            .filter(|(_, blobs)| !blobs.is_empty())
-        {
-            match self
-                .0
-                .mesh
-                .call(core, Lane::Read, MeshRequest::InFlight(blobs))
-                .await
-            {
-                Ok(MeshResponse::InFlight(found)) => held.extend(found),
+        for (core, blobs) in by_core.into_iter().enumerate() {
+            if blobs.is_empty() {
+                continue;
+            }
+            let request = MeshRequest::InFlight(blobs);
+            match self.0.mesh.call(core, Lane::Read, request).await {
+                Ok(MeshResponse::InFlight(found)) => in_flight.extend(found),
                 _ => return Err(Error::Closed),
             }
         }
-        Ok(held)
+        Ok(in_flight)
     }
 }
 

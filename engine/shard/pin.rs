@@ -5,7 +5,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use smallvec::SmallVec;
@@ -80,20 +80,15 @@ impl ByteStore {
         hold: Hold,
     ) -> Result<Rc<LocatedShard>> {
         let drive = self.drive(name.drive).ok_or(DRIVE_MISSING)?;
-        let pinned = self
-            .0
-            .pins
-            .0
-            .borrow()
-            .get(&name)
-            .map(|(located, _)| located.clone());
-        match pinned.filter(|located| located.slot == Some(drive.slot)) {
-            Some(located) => Ok(located),
-            None => drive
-                .locate(name.partition, name.data_id, name.shard, hold)
-                .await
-                .map(Rc::new),
+        if let Some((located, _)) = self.0.pins.0.borrow().get(&name)
+            && located.slot == Some(drive.slot)
+        {
+            return Ok(located.clone());
         }
+        let located = drive
+            .locate(name.partition, name.data_id, name.shard, hold)
+            .await?;
+        Ok(Rc::new(located))
     }
 
     /// Pins those of the named shards of one drive that it has.
@@ -126,9 +121,38 @@ impl ByteStore {
 
 /// Pins the shards of some blobs at their nodes until it is dropped.
 #[derive(Default)]
-pub struct Pins(Rc<RefCell<Vec<NodePins>>>);
+pub struct Pins(Rc<RefCell<Vec<DrivePins>>>);
 
-type NodePins = (Option<LocalPins>, Option<Channel>);
+/// The pins on one drive, which last until this is dropped.
+enum DrivePins {
+    Local { _pins: LocalPins },
+    Remote { _channel: Channel },
+}
+
+/// Pins shards on one drive, and adds the pins to `all` if the download still runs.
+async fn pin_on_drive(drive: Drive, names: Vec<ShardName>, all: Weak<RefCell<Vec<DrivePins>>>) {
+    let pinned = match &drive {
+        Drive::Local(drive) => drive
+            .bytes
+            .pin(names)
+            .await
+            .map(|pins| DrivePins::Local { _pins: pins }),
+        Drive::Remote(drive) => drive
+            .pin(&names)
+            .await
+            .map(|channel| DrivePins::Remote { _channel: channel }),
+    };
+    match pinned {
+        Ok(pinned) => {
+            if let Some(all) = all.upgrade() {
+                all.borrow_mut().push(pinned);
+            }
+        }
+        Err(error) => {
+            tracing::debug!(%error, drive = %drive.id(), "cannot pin the parts of a download");
+        }
+    }
+}
 
 impl Pins {
     /// Pins all shards of at most [`crate::limits::LOCATED_PARTS`] blobs, each given with its holders. It takes one stream
@@ -144,27 +168,10 @@ impl Pins {
             }
         }
         let pins = Pins::default();
-        let start = |(id, (drive, names)): (DriveId, (Drive, Vec<ShardName>))| {
-            let pins = Rc::downgrade(&pins.0);
-            spawn(async move {
-                let pinned = match drive {
-                    Drive::Local(drive) => {
-                        drive.bytes.pin(names).await.map(|pins| (Some(pins), None))
-                    }
-                    Drive::Remote(drive) => {
-                        drive.pin(&names).await.map(|channel| (None, Some(channel)))
-                    }
-                };
-                match (pinned, pins.upgrade()) {
-                    (Ok(pinned), Some(pins)) => pins.borrow_mut().push(pinned),
-                    (Err(error), _) => {
-                        tracing::debug!(%error, drive = %id, "cannot pin the parts of a download")
-                    }
-                    (Ok(_), None) => {}
-                }
-            })
-        };
-        let tasks = by_drive.into_iter().map(start).collect::<Vec<_>>();
+        let tasks: Vec<_> = by_drive
+            .into_values()
+            .map(|(drive, names)| spawn(pin_on_drive(drive, names, Rc::downgrade(&pins.0))))
+            .collect();
         let deadline = now() + PIN_TIMEOUT;
         for task in tasks {
             if timeout(deadline - now(), task).await.is_err() {

@@ -19,7 +19,7 @@ pub struct Placement {
     in_flight: InFlightWrites,
     /// Whether the drive is the only one of the cluster.
     is_alone: bool,
-    /// `None` if the drives are prescribed.
+    /// `None` if the caller has chosen the drives, so that no others may be used.
     alternatives: Option<Rc<Alternatives>>,
 }
 

@@ -44,7 +44,7 @@ pub(super) async fn read_located(
         let read = drive.disk().track(IoSource::Reads, read).await;
         read.map_err(|error| Error::io("read a blob", &error))
     });
-    let buf = drive.wait_for_read(read).await??;
+    let buf = drive.wait_for_read(read).await.flatten()?;
     if (buf.len() as u64) < start + len - from {
         return Err(Corrupt::Short.into());
     }
@@ -130,13 +130,9 @@ impl LocalReader {
     /// [`Error::NotFound`], [`Error::Corrupt`] if the shard is shorter, [`Error::Io`].
     pub(crate) async fn read(&self, stripes: Range<u64>) -> Result<(Buf, usize)> {
         let located = self.locate().await?;
-        read_located(
-            &self.drive,
-            &located,
-            stripes.start * BLOCK_BYTES as u64,
-            self.shard.blob.framed(self.shard.name.shard, &stripes),
-        )
-        .await
+        let offset = stripes.start * BLOCK_BYTES as u64;
+        let len = self.shard.blob.framed(self.shard.name.shard, &stripes);
+        read_located(&self.drive, &located, offset, len).await
     }
 
     /// Whether to retry, at a new location, a read that failed with `error` or returned corrupt bytes. The record of a
@@ -161,10 +157,9 @@ impl LocalReader {
         crate::reach!("record-located-again");
         // The file may be a different one by now, or removed and kept alive by the handle.
         let files = self.drive.files();
-        stale
-            .locations
-            .iter()
-            .for_each(|at| files.forget(stale.store, at.class, at.segment));
+        for at in &stale.locations {
+            files.forget(stale.store, at.class, at.segment);
+        }
         self.not_found_at.set(location);
         true
     }

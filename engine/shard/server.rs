@@ -24,7 +24,7 @@ use crate::budget::Class;
 use crate::buf::Buf;
 use crate::drives::UnconfirmedShard;
 use crate::erasure::REED_SOLOMON;
-use crate::error::{Corrupt, Error, Result};
+use crate::error::{Corrupt, Error, IoOperation, Result};
 use crate::format::BlobHeader;
 use crate::frame::{block_count, framed_len};
 use crate::hash::Ranges;
@@ -128,19 +128,12 @@ impl BlobIds {
     }
 
     /// Identifies one shard.
-    pub(super) fn one(
-        ShardName {
-            drive,
-            partition,
-            data_id,
-            shard,
-        }: ShardName,
-    ) -> BlobIds {
+    pub(super) fn one(name: ShardName) -> BlobIds {
         BlobIds {
-            drive: drive.0,
-            partition: partition.into(),
-            ids: vec![data_id.0.to_vec()],
-            shard: shard.into(),
+            drive: name.drive.0,
+            partition: name.partition.into(),
+            ids: vec![name.data_id.0.to_vec()],
+            shard: name.shard.into(),
         }
     }
 
@@ -232,7 +225,7 @@ impl From<Failed> for Error {
                 let printable = failed.message.chars().filter(|letter| !letter.is_control());
                 let message = printable.take(MESSAGE_CHARS).collect::<String>().into();
                 Error::Io {
-                    during: "at another node",
+                    during: IoOperation::Other("at another node"),
                     kind,
                     message,
                 }
@@ -334,7 +327,8 @@ pub async fn serve(bytes: ByteStore, mut channel: Channel) {
     }
     let response =
         result.unwrap_or_else(|error| message(ShardOp::Failed, &Failed::from(error), Buf::empty()));
-    // If the response is lost, the other node sees the channel close. A shard that it then abandons is among the arrivals.
+    // If the response is lost, the other node sees the channel close. If it then abandons the
+    // shard, the list of arrivals lets this node delete it.
     channel.finish(response).await.ok();
 }
 
@@ -373,89 +367,77 @@ async fn handle(bytes: &ByteStore, channel: &mut Channel, request: Message) -> R
     match ShardOp::try_from(i32::from(kind)) {
         Ok(ShardOp::Store) => {
             let blob = decode::<Blob>(&body)?;
-            store(&drive_of(bytes, blob.drive)?, blob.header()?, bulk)
-                .await
-                .map(|()| done())
+            store(&drive_of(bytes, blob.drive)?, blob.header()?, bulk).await?;
+            Ok(done())
         }
         Ok(ShardOp::Verify) => {
-            let ShardName {
-                drive,
-                partition,
-                data_id,
-                ..
-            } = decode::<BlobIds>(&body)?.shard_name()?;
+            let name = decode::<BlobIds>(&body)?.shard_name()?;
             bytes.add_suspect(UnconfirmedShard {
-                drive: drive_of(bytes, drive.0)?.id(),
-                partition,
-                data_id,
+                drive: drive_of(bytes, name.drive.0)?.id(),
+                partition: name.partition,
+                data_id: name.data_id,
             });
             Ok(done())
         }
-        Ok(ShardOp::Write) => write(bytes, channel, decode(&body)?).await.map(|()| done()),
+        Ok(ShardOp::Write) => {
+            write(bytes, channel, decode(&body)?).await?;
+            Ok(done())
+        }
         Ok(ShardOp::Delete) => {
-            let BlobIds {
-                drive,
-                partition,
-                ids,
-                ..
-            } = decode(&body)?;
+            let blobs = decode::<BlobIds>(&body)?;
+            let drive = drive_of(bytes, blobs.drive)?;
+            let partition = partition_of(blobs.partition)?;
             // The shards stay among the arrivals: one of them may be stored only after this delete.
-            drive_of(bytes, drive)?
-                .delete(partition_of(partition)?, data_ids_of(&ids)?)
-                .await
-                .map(|()| done())
+            drive.delete(partition, data_ids_of(&blobs.ids)?).await?;
+            Ok(done())
         }
         Ok(ShardOp::InFlight) => {
             let BlobIds { ids, .. } = decode(&body)?;
-            let held = bytes.filter_in_flight(data_ids_of(&ids)?).await?;
-            Ok(message(
-                ShardOp::InFlight,
-                &BlobIds::all(&held),
-                Buf::empty(),
-            ))
+            let in_flight = bytes.filter_in_flight(data_ids_of(&ids)?).await?;
+            let response = BlobIds::all(&in_flight);
+            Ok(message(ShardOp::InFlight, &response, Buf::empty()))
         }
         Ok(ShardOp::Pin) => {
             let Shards { shards } = decode(&body)?;
             if shards.len() > LOCATED_PARTS {
                 return Err(MALFORMED);
             }
-            let _pins = bytes
-                .pin(
-                    shards
-                        .iter()
-                        .map(BlobIds::shard_name)
-                        .collect::<Result<_>>()?,
-                )
-                .await?;
+            let names: Result<Vec<_>> = shards.iter().map(BlobIds::shard_name).collect();
+            let _pins = bytes.pin(names?).await?;
+            // The pins may last for hours, so free the request now.
             drop((shards, body));
             if channel.send(done()).await.is_ok() {
-                // Until the other node drops the channel.
+                // Keep the pins until the other node drops the channel.
                 let _ = channel.receive().await;
             }
             Ok(done())
         }
         Ok(ShardOp::Read) => {
-            let ReadBlocks {
-                shard,
-                start,
-                bytes: len,
-            } = decode(&body)?;
-            let len = usize::try_from(len)
-                .ok()
-                .filter(|len| (1..=LINK_BULK_BYTES).contains(len))
-                .ok_or(MALFORMED)?;
-            let name = shard.ok_or(MALFORMED)?.shard_name()?;
-            let located = bytes.locate_pinned(name, Hold::Extents).await?;
-            let offset = start.checked_mul(BLOCK_BYTES as u64).ok_or(MALFORMED)?;
-            let (mut blocks, from) =
-                read_located(&drive_of(bytes, name.drive.0)?, &located, offset, len).await?;
-            // The record of a small blob may begin anywhere in a page.
-            blocks.copy_within(from..from + len, 0);
-            blocks.set_len(len);
+            let blocks = read(bytes, decode(&body)?).await?;
             Ok(message(ShardOp::Blocks, &(), blocks))
         }
         _ => Err(Error::Unsupported("a request of a later version")),
     }
+}
+
+/// Reads consecutive blocks of a shard.
+async fn read(bytes: &ByteStore, request: ReadBlocks) -> Result<Buf> {
+    if !(1..=LINK_BULK_BYTES as u64).contains(&request.bytes) {
+        return Err(MALFORMED);
+    }
+    let len = request.bytes as usize;
+    let name = request.shard.ok_or(MALFORMED)?.shard_name()?;
+    let located = bytes.locate_pinned(name, Hold::Extents).await?;
+    let offset = request
+        .start
+        .checked_mul(BLOCK_BYTES as u64)
+        .ok_or(MALFORMED)?;
+    let drive = drive_of(bytes, name.drive.0)?;
+    let (mut blocks, from) = read_located(&drive, &located, offset, len).await?;
+    // The record of a small blob may begin anywhere in a page.
+    blocks.copy_within(from..from + len, 0);
+    blocks.set_len(len);
+    Ok(blocks)
 }
 
 /// Stores one copy of a small blob.
@@ -470,13 +452,9 @@ async fn store(drive: &LocalDrive, header: BlobHeader, framed: Buf) -> Result<()
     }
     drive.check_disk()?;
     let store = async {
-        drive
-            .call(
-                header.partition,
-                Request::StoreNew(SmallBlob { header, framed }),
-            )
-            .await
-            .map(drop)
+        let request = Request::StoreNew(SmallBlob { header, framed });
+        drive.call(header.partition, request).await?;
+        Ok(())
     };
     arrive(drive, header, store).await
 }

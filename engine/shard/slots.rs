@@ -94,11 +94,16 @@ impl Slots {
 
     fn begin_opening(&self, slot: usize, configure: impl Fn(Config) -> Config) -> Opening {
         let drive = self.drives.in_slot(slot);
-        let start = |store: usize| {
-            let is_own = self.drives.core_of(drive, store) == self.core && !drive.is_gone();
-            is_own.then(|| spawn(Home::open(configure(Config::new(&drive.disk, store)))))
-        };
-        (0..drive.stores).map(start).collect()
+        let mut opening = Opening::new();
+        for store in 0..drive.stores {
+            if self.drives.core_of(drive, store) == self.core && !drive.is_gone() {
+                let config = configure(Config::new(&drive.disk, store));
+                opening.push(Some(spawn(Home::open(config))));
+            } else {
+                opening.push(None);
+            }
+        }
+        opening
     }
 
     async fn finish_opening(&self, slot: usize, opening: Opening) -> Result<()> {
@@ -153,9 +158,8 @@ impl Slots {
                 let slots = self.clone();
                 spawn(async move {
                     let opening = slots.begin_opening(slot, |config| Config { sizes, ..config });
-                    replier.send(MeshResponse::Slot(
-                        slots.finish_opening(slot, opening).await.is_ok(),
-                    ));
+                    let opened = slots.finish_opening(slot, opening).await;
+                    replier.send(MeshResponse::Slot(opened.is_ok()));
                 });
             }
             SlotRequest::IsUnpinned => {
@@ -176,7 +180,7 @@ impl Slots {
     async fn close(self: Rc<Self>, slot: usize) {
         let state = self.state(slot);
         state.files.close();
-        // A writer that gets a slot later finds the drive gone.
+        // Wait for the writes in flight. A writer that gets a slot later finds the drive gone.
         drop(state.write_slots.acquire(WRITES_PER_DRIVE).await);
         for home in state.homes.iter().flatten() {
             home.release().await;
@@ -191,8 +195,9 @@ impl Slots {
 }
 
 impl ByteStore {
-    /// Opens a drive on all cores, and takes it into use. If it was open before, that opening must be closed. A drive whose stores
-    /// cannot be opened is marked as missing. Call it on the core that runs the monitors.
+    /// Opens a drive on all cores, and starts using it. If it was open before, its old handle must
+    /// be closed first. A drive whose stores cannot be opened is marked as missing. Call it on the
+    /// core that runs the monitors.
     ///
     /// # Errors
     /// [`Error::Busy`] if the node has opened too many drives since its start, or is overloaded; [`Error::Closed`] if it is stopping.
@@ -204,20 +209,11 @@ impl ByteStore {
             slot,
         };
         drive.disk().start_monitor(&drives.system);
-        // The slot must be open on all cores before anything else is asked of it, so an overloaded core is asked again.
-        let ask = |drive: LocalDrive, core: usize| async move {
-            loop {
-                match drive.ask(core, SlotRequest::Open(sizes)).await {
-                    Err(Error::Busy(_)) => continue,
-                    result => return result,
-                }
-            }
-        };
         let tasks: Vec<_> = (0..self.cores())
-            .map(|core| spawn(ask(drive.clone(), core)))
+            .map(|core| spawn(drive.clone().open_on(core, sizes)))
             .collect();
         for task in tasks {
-            task.await.ok_or(Error::Closed)??;
+            task.await.unwrap_or(Err(Error::Closed))?;
         }
         drives.make_current(slot);
         spawn(drive.clone().run_trials());
@@ -226,14 +222,20 @@ impl ByteStore {
 }
 
 impl LocalDrive {
+    /// Opens the drive's stores on one core. An overloaded core is asked again, because the slot
+    /// must be open on all cores before it gets any other request.
+    async fn open_on(self, core: usize, sizes: Sizes) -> Result<bool> {
+        loop {
+            match self.ask(core, SlotRequest::Open(sizes)).await {
+                Err(Error::Busy(_)) => continue,
+                result => return result,
+            }
+        }
+    }
+
     async fn ask(&self, core: usize, request: SlotRequest) -> Result<bool> {
-        match self
-            .bytes
-            .0
-            .mesh
-            .call(core, Lane::Write, MeshRequest::Slot(self.slot, request))
-            .await?
-        {
+        let request = MeshRequest::Slot(self.slot, request);
+        match self.bytes.0.mesh.call(core, Lane::Write, request).await? {
             MeshResponse::Slot(answer) => Ok(answer),
             _ => Err(Error::Closed),
         }
@@ -255,8 +257,8 @@ impl LocalDrive {
         self.ask_all(SlotRequest::IsUnpinned).await
     }
 
-    /// Makes the drive refuse all operations, and begins to close its files. Returns whether that is complete. Call it again until
-    /// it is, which takes for ever on a drive that hangs.
+    /// Makes the drive refuse all operations, and begins to close its files. Returns whether that
+    /// is complete. Call it again until it returns true, which never happens while the drive hangs.
     ///
     /// # Errors
     /// A core is overloaded or stopping.

@@ -70,16 +70,14 @@ impl LocalWriter {
         shard: u8,
         total: Option<u64>,
     ) -> LocalWriter {
-        let extents = Vec::new();
-        let writes = VecDeque::new();
         LocalWriter {
             drive: drive.clone(),
             partition,
             shard,
             total,
-            extents,
+            extents: Vec::new(),
             framed: 0,
-            writes,
+            writes: VecDeque::new(),
         }
     }
 
@@ -146,7 +144,7 @@ impl LocalWriter {
                 .await?;
             Ok::<_, Error>((place, file))
         };
-        let (place, file) = self.drive.wait_for_write(pin!(open)).await??;
+        let (place, file) = self.drive.wait_for_write(pin!(open)).await.flatten()?;
         self.extents.push(Extent {
             space,
             lease: Rc::new(place),
@@ -164,7 +162,8 @@ impl LocalWriter {
             .wait_for_write(pin!(self.drive.state().write_slots.acquire(1)))
             .await?;
         // The drive may have been closed meanwhile.
-        self.drive.check_present().map(|()| slot)
+        self.drive.check_present()?;
+        Ok(slot)
     }
 
     /// Writes some pages of the incomplete next block, starting at byte `from` of that block.
@@ -192,11 +191,9 @@ impl LocalWriter {
             drop((place, slot));
             result
         });
-        self.drive
-            .wait_for_task(write)
-            .await?
-            .map(drop)
-            .map_err(|error| Error::io("write an extent", &error))
+        let written = self.drive.wait_for_task(write).await?;
+        written.map_err(|error| Error::io("write an extent", &error))?;
+        Ok(())
     }
 
     /// Reads the first `len` bytes of the next block, which were spilled.
@@ -205,11 +202,8 @@ impl LocalWriter {
             .extents
             .last()
             .ok_or(Error::Invalid("nothing was spilled"))?;
-        let read = pin!(
-            extent
-                .file
-                .read_at(extent.lease.at.offset + extent.framed, len)
-        );
+        let position = extent.lease.at.offset + extent.framed;
+        let read = pin!(extent.file.read_at(position, len));
         let read = self.drive.wait_for_read(read).await?;
         read.map_err(|error| Error::io("read an extent", &error))
     }
@@ -302,11 +296,11 @@ impl LocalWriter {
             k: blob.k,
             m: blob.m,
         };
-        let mut payload_left = Layout {
+        let layout = Layout {
             profile,
             size: blob.payload_bytes,
-        }
-        .shard_payload(self.shard);
+        };
+        let mut payload_left = layout.shard_payload(self.shard);
         if framed_len(payload_left) != self.framed {
             return Err(Error::Invalid(
                 "the length of the shard does not match its header",

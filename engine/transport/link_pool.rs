@@ -44,7 +44,7 @@ pub struct Peer {
     pub node: u16,
     /// Whether a link to it works.
     pub is_reachable: bool,
-    /// The fault that it reports of its disk.
+    /// The disk fault that it reports.
     pub disk_fault: Option<DiskFault>,
     /// How long the last answered ping took.
     pub round_trip: Option<Duration>,
@@ -132,10 +132,9 @@ impl PeerLinks {
     fn describe(&self, node: u16) -> Peer {
         let link = self.link();
         let mut traffic = self.earlier.get();
-        self.links
-            .borrow()
-            .iter()
-            .for_each(|link| traffic += link.traffic());
+        for link in self.links.borrow().iter() {
+            traffic += link.traffic();
+        }
         let round_trip = link.as_ref().and_then(Link::round_trip);
         let disk_fault = link.as_ref().and_then(Link::disk_fault);
         Peer {
@@ -167,9 +166,8 @@ impl Links {
 
     /// Creates a set of links that cannot connect, for a single node.
     pub fn none() -> Links {
-        let refused = || Box::pin(async { Err(io::ErrorKind::NotConnected.into()) });
         Links::new(
-            Box::new(move |_, _| refused()),
+            Box::new(|_, _| Box::pin(async { Err(io::ErrorKind::NotConnected.into()) })),
             Box::new(|_, _| ()),
             PeerHealthTable::default(),
         )
@@ -204,7 +202,9 @@ impl Links {
     /// Closes the links to a node. The node is dialled again.
     pub fn close(&self, node: u16) {
         if let Some(peer) = self.0.nodes.borrow().get(&node) {
-            peer.links.borrow().iter().for_each(Link::close);
+            for link in peer.links.borrow().iter() {
+                link.close();
+            }
         }
     }
 
@@ -281,24 +281,25 @@ impl Links {
             .collect()
     }
 
-    /// Whether large uploads avoid a node while other nodes can take them, because its links have failed repeatedly of late.
-    /// If those to most peers have, the cause is at this node, and avoiding them would only cost redundancy.
+    /// Whether large uploads should prefer other nodes, because the links to this one have recently
+    /// failed several times. If that is true of most peers, the cause is local, and avoiding them
+    /// would only cost redundancy.
     pub fn is_on_probation(&self, node: u16) -> bool {
         let peers = self.0.nodes.borrow();
-        if !peers
+        let is_on_probation = peers
             .get(&node)
-            .is_some_and(|peer| peer.health.is_on_probation())
-        {
+            .is_some_and(|peer| peer.health.is_on_probation());
+        if !is_on_probation {
             return false;
         }
-        2 * peers
+        let affected = peers
             .values()
             .filter(|peer| peer.health.is_on_probation())
-            .count()
-            <= peers.len()
+            .count();
+        2 * affected <= peers.len()
     }
 
-    /// Returns how the links to a node keep failing, if they do.
+    /// Returns the persistent fault of the links to a node, if they have one.
     pub fn fault(&self, node: u16) -> Option<LinkFault> {
         self.0.nodes.borrow().get(&node)?.health.fault()
     }

@@ -165,7 +165,7 @@ impl<Q: Send + 'static, R: Send + 'static> MeshInit<Q, R> {
             permits: self
                 .to_cores
                 .iter()
-                .map(|_| [0; LANES].map(|_| Semaphore::new(self.capacity)))
+                .map(|_| std::array::from_fn(|_| Semaphore::new(self.capacity)))
                 .collect(),
             to_cores: self.to_cores,
             open,
@@ -299,15 +299,18 @@ impl<Q: Send + 'static, R: Send + 'static> Mesh<Q, R> {
 
     /// Returns the current queue depths.
     pub fn depths(&self) -> Depths {
-        let open = |lanes: &[Semaphore; LANES]| {
-            lanes
-                .iter()
-                .map(|permits| self.0.capacity - permits.available())
-                .sum()
-        };
+        let shared = &self.0;
+        let open = shared
+            .permits
+            .iter()
+            .map(|lanes| {
+                let available: usize = lanes.iter().map(Semaphore::available).sum();
+                LANES * shared.capacity - available
+            })
+            .collect();
         Depths {
-            requests: self.0.calls_waiting.get(),
-            open: self.0.permits.iter().map(open).collect(),
+            requests: shared.calls_waiting.get(),
+            open,
         }
     }
 }

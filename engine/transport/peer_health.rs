@@ -60,22 +60,18 @@ impl PeerHealth {
     fn update<T>(&self, change: impl FnOnce(&mut Record) -> T) -> T {
         let mut record = self.record.lock().unwrap_or_else(PoisonError::into_inner);
         let result = change(&mut record);
-        self.is_open.store(
-            record.breaker.state() == BreakerState::Open,
-            Ordering::Relaxed,
-        );
-        self.is_half_open.store(
-            record.breaker.state() == BreakerState::HalfOpen,
-            Ordering::Relaxed,
-        );
-        self.probation_end.store(
-            record.breaker.probation_end().map_or(0, Instant::as_nanos),
-            Ordering::Relaxed,
-        );
+        let state = record.breaker.state();
+        let probation_end = record.breaker.probation_end().map_or(0, Instant::as_nanos);
+        self.is_open
+            .store(state == BreakerState::Open, Ordering::Relaxed);
+        self.is_half_open
+            .store(state == BreakerState::HalfOpen, Ordering::Relaxed);
+        self.probation_end.store(probation_end, Ordering::Relaxed);
         result
     }
 
-    /// Whether large uploads avoid the peer, because its links have failed repeatedly of late. Repair and reads still use it.
+    /// Whether large uploads avoid the peer, because its links have recently failed several times.
+    /// Repair and reads still use it.
     pub fn is_on_probation(&self) -> bool {
         let end = self.probation_end.load(Ordering::Relaxed);
         end > 0 && now().as_nanos() < end
@@ -91,7 +87,8 @@ impl PeerHealth {
         self.update(|record| record.failed_at)
     }
 
-    /// Returns the fault that an operator should know of. A single broken connection is none: the peer may have stopped.
+    /// Returns the fault that an operator should know of. A single broken connection does not
+    /// count, because the peer may just have stopped.
     pub fn fault(&self) -> Option<LinkFault> {
         self.update(|record| {
             let is_slow = record.last_fault == LinkFault::Slow
@@ -126,7 +123,8 @@ impl PeerHealth {
         self.is_skipped() && self.update(|record| record.breaker.begin_probe(now()))
     }
 
-    /// Returns whether it is this core's turn to send full-sized packets over a link that seems sound.
+    /// Returns whether it is this core's turn to send full-sized packets over a link that seems
+    /// healthy.
     pub(super) fn begin_exercise(&self) -> bool {
         self.update(|record| {
             let is_due = record.breaker.state() != BreakerState::Open

@@ -20,7 +20,7 @@ pub(super) struct Copies {
     pub(super) untried: SmallVec<[(u8, Holder); 2]>,
     /// The copies whose reads a hedged read has overtaken. They are retried if all others fail.
     pub(super) overtaken: Vec<ShardReader>,
-    /// The last other error, returned if no copy can be read.
+    /// The last error other than "not found", which is returned if no copy can be read.
     pub(super) failed: Option<Error>,
 }
 
@@ -47,30 +47,34 @@ impl Copies {
             });
             or(async { (None, read.await) }, hedged).await
         };
-        self.overtaken
-            .extend(winner.map(|winner| std::mem::replace(first, winner)));
+        if let Some(winner) = winner {
+            self.overtaken.push(std::mem::replace(first, winner));
+        }
         read
     }
 
     /// Reads another copy whenever a read is slow or fails, and returns the first that succeeds. If all fail, it never
     /// returns, so the original read determines the result.
     async fn hedge(&mut self, blob: BlobRef, blocks: Range<u64>) -> (ShardReader, Run) {
-        let reader = |(index, holder): &(u8, Holder)| {
-            ShardReader::new(holder, blob, *index, Hold::Extents, None)
-        };
         let mut reads = Reads::default();
         let mut untried = (0..self.untried.len()).rev();
         loop {
             if let Some(at) = untried.next() {
-                reads.start(at as u8, Rc::new(reader(&self.untried[at])), blocks.clone());
+                let reader = open_copy(blob, &self.untried[at]);
+                reads.start(at as u8, Rc::new(reader), blocks.clone());
             }
             match reads.next().await {
                 Some((at, Event::Done(Ok(run)))) => {
-                    return (reader(&self.untried.remove(at.into())), run);
+                    return (open_copy(blob, &self.untried.remove(at.into())), run);
                 }
                 Some(_) => {}
                 None => return pending().await,
             }
         }
     }
+}
+
+/// Creates a reader for one of [`Copies::untried`].
+pub(super) fn open_copy(blob: BlobRef, (index, holder): &(u8, Holder)) -> ShardReader {
+    ShardReader::new(holder, blob, *index, Hold::Extents, None)
 }

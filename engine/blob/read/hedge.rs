@@ -68,11 +68,12 @@ impl Reads {
         let Some((late_at, at)) = deadlines.min() else {
             return Some(self.next_done().await);
         };
-        let done = timeout(late_at - now(), self.next_done()).await;
-        Some(done.unwrap_or_else(|_| {
-            self.0[at].late_at = None;
-            (self.0[at].index, Event::Late)
-        }))
+        if let Ok(done) = timeout(late_at - now(), self.next_done()).await {
+            return Some(done);
+        }
+        let late = &mut self.0[at];
+        late.late_at = None;
+        Some((late.index, Event::Late))
     }
 
     async fn next_done(&mut self) -> (u8, Event) {

@@ -17,7 +17,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::rc::Rc;
 
-use copies::Copies;
+use copies::{Copies, open_copy};
 use piece::{Piece, Slot};
 use sharded::ShardedReader;
 use smallvec::SmallVec;
@@ -36,9 +36,7 @@ use crate::limits::{
     SMALL_BLOB_BYTES,
 };
 use crate::placement::Profile;
-use crate::shard::{
-    BlobRef, ByteStore, Drive, Hold, Holder, LocalDrive, LocatedShard, ShardReader,
-};
+use crate::shard::{BlobRef, ByteStore, Hold, Holder, LocalDrive, LocatedShard, ShardReader};
 
 /// Reads one range of one blob from front to back.
 pub struct BlobReader {
@@ -137,17 +135,12 @@ impl BlobReader {
                     .untried
                     .sort_by_key(|(_, copy)| Reverse(copy.read_rank()));
                 let (index, first) = copies.untried.remove(shards.len() - 1);
-                let is_local = |copy: &Holder| matches!(copy.drive, Drive::Local(_));
-                let located = located.filter(|_| {
-                    is_local(&first) && !copies.untried.iter().any(|(_, copy)| is_local(copy))
-                });
-                Source::Whole(ShardReader::new(
-                    &first,
-                    blob,
-                    index,
-                    Hold::Extents,
-                    located,
-                ))
+                // The location is ambiguous if this node has several copies.
+                let is_only_local_copy = first.drive.is_local()
+                    && !copies.untried.iter().any(|(_, copy)| copy.drive.is_local());
+                let located = if is_only_local_copy { located } else { None };
+                let reader = ShardReader::new(&first, blob, index, Hold::Extents, located);
+                Source::Whole(reader)
             }
             _ => Source::Sharded(Rc::new(ShardedReader::new(shards, blob))),
         };
@@ -211,11 +204,13 @@ impl BlobReader {
 
     /// Whether memory is held for the next block, because it is loaded or being read ahead.
     pub fn holds_next(&self) -> bool {
-        !self.ahead.is_empty()
-            || self
-                .piece
-                .as_ref()
-                .is_some_and(|piece| piece.blocks.contains(&self.blocks.start))
+        !self.ahead.is_empty() || self.is_loaded(self.blocks.start)
+    }
+
+    fn is_loaded(&self, block: u64) -> bool {
+        self.piece
+            .as_ref()
+            .is_some_and(|piece| piece.blocks.contains(&block))
     }
 
     /// Reports that the first `count` bytes of [`BlobReader::slices`] were consumed.
@@ -285,20 +280,18 @@ impl BlobReader {
     /// Loads the next block, with retries and failover.
     async fn load_verified(&mut self) -> Result<()> {
         loop {
-            match self.try_load_verified().await {
-                Ok(()) => return Ok(()),
-                Err(error) if matches!(&self.source, Source::Whole(shard) if shard.should_retry(&error)) =>
-                {
+            let Err(error) = self.try_load_verified().await else {
+                return Ok(());
+            };
+            if let Source::Whole(shard) = &self.source {
+                if shard.should_retry(&error) {
                     self.piece = None;
+                    continue;
                 }
-                Err(error) => {
-                    if let Source::Whole(shard) = &self.source {
-                        self.bytes.note_failed_read(shard, &error);
-                    }
-                    self.piece = None;
-                    self.fail_over(error)?;
-                }
+                self.bytes.note_failed_read(shard, &error);
             }
+            self.piece = None;
+            self.fail_over(error)?;
         }
     }
 
@@ -309,8 +302,10 @@ impl BlobReader {
             overtaken,
             failed,
         } = &mut self.copies;
-        let reader = |(index, copy)| ShardReader::new(&copy, self.blob, index, Hold::Extents, None);
-        let next = untried.pop().map(reader).or_else(|| overtaken.pop());
+        let next = match untried.pop() {
+            Some(copy) => Some(open_copy(self.blob, &copy)),
+            None => overtaken.pop(),
+        };
         match error {
             Error::NotFound | Error::Corrupt(_) if next.is_some() => {}
             Error::NotFound => {}
@@ -327,17 +322,15 @@ impl BlobReader {
     /// Loads the next block and verifies it, and the blocks after it that one write can send with it.
     async fn try_load_verified(&mut self) -> Result<()> {
         let block = self.blocks.start;
-        if self
-            .piece
-            .as_ref()
-            .is_none_or(|piece| !piece.blocks.contains(&block))
-        {
+        if !self.is_loaded(block) {
+            // Release the old piece's memory before waiting for more.
             self.piece = None;
             self.piece = Some(self.load().await?);
         }
         let mut verified = self.verify(block);
-        if let (Source::Sharded(sharded), Some(piece), Err(_)) =
-            (&self.source, &mut self.piece, &verified)
+        if verified.is_err()
+            && let Source::Sharded(sharded) = &self.source
+            && let Some(piece) = &mut self.piece
         {
             let restored = Box::pin(sharded.restore(&self.bytes, piece, block)).await?;
             piece
@@ -386,10 +379,8 @@ impl BlobReader {
         }
         let first = block * BLOCK_PAYLOAD_BYTES as u64;
         let from = self.range.start.saturating_sub(first) as usize;
-        self.verified.push((
-            buf,
-            start + from..start + (self.range.end - first).min(len as u64) as usize,
-        ));
+        let to = (self.range.end - first).min(len as u64) as usize;
+        self.verified.push((buf, start + from..start + to));
         Ok(())
     }
 
@@ -398,7 +389,7 @@ impl BlobReader {
         let is_first = self.ahead.is_empty();
         let piece = match self.ahead.pop_front() {
             Some((blocks, read)) if blocks.start == self.blocks.start => {
-                read.await.ok_or(Error::Closed)??
+                read.await.unwrap_or(Err(Error::Closed))?
             }
             _ => {
                 self.ahead.clear();
@@ -407,7 +398,8 @@ impl BlobReader {
         };
         self.window = (self.window * SLICE_BLOCKS).min(PIECE_BLOCKS);
         // The read-ahead grows as the client consumes it, so that a client that stalls early holds little.
-        for _ in 0..if is_first { 1 } else { 3 } {
+        let new_reads = if is_first { 1 } else { 3 };
+        for _ in 0..new_reads {
             let from = self
                 .ahead
                 .back()
@@ -444,9 +436,11 @@ impl BlobReader {
         }
     }
 
-    /// Starts reading the piece at `from`, unless the blocks from `first` up to it cover the network's delay. A client that does
-    /// not read its bytes must not hold several pieces when others wait, and a copy must leave memory for its writer, so half of
-    /// the budget must stay free.
+    /// Starts reading the piece at `from`, unless the blocks from `first` up to it already cover
+    /// the network's delay.
+    ///
+    /// Half of the budget must stay free: a slow client must not hold several pieces while others
+    /// wait, and a copy must leave memory for its writer.
     fn read_ahead(&self, first: u64, from: u64) -> Option<(Range<u64>, JoinHandle<Result<Piece>>)> {
         if from >= self.blocks.end || self.window < PIECE_BLOCKS {
             return None;
@@ -459,33 +453,33 @@ impl BlobReader {
         if (from - first) as usize * BLOCK_BYTES > delay_bytes.min(READ_AHEAD_BYTES) {
             return None;
         }
-        let acquire = |bytes| {
-            self.bytes
-                .budget()
-                .can_spare(bytes)
-                .then(|| self.holder.try_acquire(self.class, bytes))?
-        };
+
         let wanted = blocks.clone();
         let read = match &self.source {
             Source::Whole(shard) => {
                 let shard = shard.clone();
-                let held = acquire(buffer_bytes(&self.blob, &blocks))?;
+                let held = self.try_acquire_spare(buffer_bytes(&self.blob, &blocks))?;
                 io::spawn(async move {
-                    Ok(Piece::contiguous(
-                        wanted.clone(),
-                        shard.read(wanted).await?,
-                        held,
-                    ))
+                    let read = shard.read(wanted.clone()).await?;
+                    Ok(Piece::contiguous(wanted, read, held))
                 })
             }
             Source::Sharded(sharded) => {
-                let held = acquire(sharded.buffer_bytes(&blocks))?;
+                let held = self.try_acquire_spare(sharded.buffer_bytes(&blocks))?;
                 let sharded = sharded.clone();
                 let bytes = self.bytes.clone();
                 io::spawn(async move { sharded.read(&bytes, wanted, false, held).await })
             }
         };
         Some((blocks, read))
+    }
+
+    /// Takes memory for read-ahead without waiting, if the budget can spare it.
+    fn try_acquire_spare(&self, bytes: usize) -> Option<BudgetPermit> {
+        if !self.bytes.budget().can_spare(bytes) {
+            return None;
+        }
+        self.holder.try_acquire(self.class, bytes)
     }
 
     /// Returns the blocks of the piece that starts at `from`: within the range, and within one extent of each shard.
@@ -509,11 +503,10 @@ impl BlobReader {
             Source::Whole(_) if self.blob.size <= SMALL_BLOB_BYTES as u64 => {
                 Ok(from..self.blocks.end)
             }
-            Source::Whole(_) => Ok(from..self
-                .blocks
-                .end
-                .min(from + window as u64)
-                .min(end_of_piece(from))),
+            Source::Whole(_) => {
+                let limit = end_of_piece(from).min(from + window as u64);
+                Ok(from..self.blocks.end.min(limit))
+            }
         }
     }
 }

@@ -8,8 +8,43 @@ use crate::budget::BudgetPermit;
 use crate::buf::Buf;
 use crate::limits::BLOCK_BYTES;
 
-/// A set of shards: bit i is shard i.
-pub(super) type ShardSet = u64;
+/// A set of shard indexes.
+#[derive(Clone, Copy, Default)]
+pub(super) struct ShardSet(u64);
+
+impl ShardSet {
+    pub(super) fn insert(&mut self, shard: u8) {
+        self.0 |= 1 << shard;
+    }
+
+    pub(super) fn remove(&mut self, shard: u8) {
+        self.0 &= !(1 << shard);
+    }
+
+    pub(super) fn contains(self, shard: u8) -> bool {
+        self.0 & (1 << shard) != 0
+    }
+
+    pub(super) fn len(self) -> u32 {
+        self.0.count_ones()
+    }
+
+    pub(super) fn is_empty(self) -> bool {
+        self.0 == 0
+    }
+
+    pub(super) fn union(self, other: ShardSet) -> ShardSet {
+        ShardSet(self.0 | other.0)
+    }
+
+    pub(super) fn without(self, other: ShardSet) -> ShardSet {
+        ShardSet(self.0 & !other.0)
+    }
+
+    pub(super) fn overlaps(self, other: ShardSet) -> bool {
+        self.0 & other.0 != 0
+    }
+}
 
 /// The position of a framed block in a piece.
 #[derive(Clone, Copy)]
@@ -39,18 +74,19 @@ impl Piece {
         (buf, start): (Buf, usize),
         held: BudgetPermit,
     ) -> Piece {
-        let slot = |index| Slot {
-            buf: 0,
-            start: start + index as usize * BLOCK_BYTES,
-        };
-        let slots = (0..blocks.end - blocks.start).map(slot).collect();
+        let slots = (0..blocks.end - blocks.start)
+            .map(|index| Slot {
+                buf: 0,
+                start: start + index as usize * BLOCK_BYTES,
+            })
+            .collect();
         Piece {
             blocks,
             bufs: smallvec![buf],
             slots,
             held,
-            delivered: 0,
-            missing: 0,
+            delivered: ShardSet::default(),
+            missing: ShardSet::default(),
         }
     }
 

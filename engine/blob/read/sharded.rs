@@ -13,7 +13,7 @@ use super::hedge::{Event, Reads, Run};
 use super::piece::{Piece, ShardSet, Slot};
 use crate::budget::BudgetPermit;
 use crate::buf::Buf;
-use crate::erasure::{Layout, Position, restore_block};
+use crate::erasure::{Position, restore_block};
 use crate::error::{Corrupt, Error, Result};
 use crate::frame::{BlockId, Content, block_count, block_len, verify_block};
 use crate::io;
@@ -26,6 +26,42 @@ const PIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Blocks that were read, each run with its shard index.
 type Runs = SmallVec<[(u8, Run); 4]>;
 
+/// The state of each shard while one piece is read.
+#[derive(Default)]
+struct Progress {
+    /// Data shards that hold blocks of the piece and have not delivered them yet.
+    wanted: ShardSet,
+    /// Shards that were asked for all stripes of the piece, as reconstruction requires.
+    requested: ShardSet,
+    /// Shards that have delivered all stripes of the piece, or have no blocks in them.
+    complete: ShardSet,
+    /// Shards that are late, or were avoided from the start.
+    slow: ShardSet,
+    failed: ShardSet,
+    /// Failed shards that are not stored or are corrupt.
+    missing: ShardSet,
+    /// Failed shards whose node is unreachable or busy.
+    unavailable: ShardSet,
+}
+
+impl Progress {
+    /// Whether blocks may have to be reconstructed, and fewer than `k` shards are expected for
+    /// that.
+    fn needs_hedge(&self, k: u32) -> bool {
+        let doubtful = self.slow.union(self.failed);
+        let expected = self.complete.union(self.requested.without(doubtful));
+        self.wanted.overlaps(doubtful) && expected.len() < k
+    }
+
+    /// Chooses one of `shards` for a hedged read, and prefers one that is not slow.
+    fn next_hedge(&self, shards: Range<u8>) -> Option<u8> {
+        let used = self.requested.union(self.complete).union(self.failed);
+        shards
+            .filter(|shard| !used.contains(*shard))
+            .min_by_key(|shard| self.slow.contains(*shard))
+    }
+}
+
 /// Reads the shards of one blob.
 pub(super) struct ShardedReader {
     blob: BlobRef,
@@ -36,9 +72,10 @@ pub(super) struct ShardedReader {
 
 impl ShardedReader {
     pub(super) fn new(holders: &[Holder], blob: BlobRef) -> ShardedReader {
-        let reader =
-            |(index, holder)| Rc::new(ShardReader::new(holder, blob, index, Hold::All, None));
-        let shards = (0..=u8::MAX).zip(holders).map(reader).collect();
+        let shards = (0..=u8::MAX)
+            .zip(holders)
+            .map(|(index, holder)| Rc::new(ShardReader::new(holder, blob, index, Hold::All, None)))
+            .collect();
         ShardedReader {
             blob,
             shards,
@@ -57,7 +94,8 @@ impl ShardedReader {
     /// Returns the memory needed to read `blocks`. Reconstruction needs the other shards' blocks besides its result.
     pub(super) fn buffer_bytes(&self, blocks: &Range<u64>) -> usize {
         let is_degraded = self.data_shards().any(|shard| shard.is_avoided());
-        ((blocks.end - blocks.start) as usize * BLOCK_BYTES) << u8::from(is_degraded)
+        let bytes = (blocks.end - blocks.start) as usize * BLOCK_BYTES;
+        if is_degraded { 2 * bytes } else { bytes }
     }
 
     /// Pins the shards that can be reached, unless k are pinned already. Returns whether k are pinned now.
@@ -70,10 +108,10 @@ impl ShardedReader {
         order.sort_by_key(|index| self.shard(*index).is_avoided());
         for index in order {
             let shard = self.shard(index);
-            let is_empty = self.layout().shard_payload(index) == 0;
-            pinned += u8::from(
-                is_empty || matches!(io::timeout(PIN_TIMEOUT, shard.hold()).await, Ok(Ok(()))),
-            );
+            let is_empty = self.blob.layout().shard_payload(index) == 0;
+            if is_empty || matches!(io::timeout(PIN_TIMEOUT, shard.hold()).await, Ok(Ok(()))) {
+                pinned += 1;
+            }
             if pinned == self.blob.profile.k {
                 self.is_pinned.set(true);
                 break;
@@ -84,13 +122,6 @@ impl ShardedReader {
 
     fn data_shards(&self) -> impl Iterator<Item = &Rc<ShardReader>> {
         self.shards.iter().take(self.blob.profile.k.into())
-    }
-
-    fn layout(&self) -> Layout {
-        Layout {
-            profile: self.blob.profile,
-            size: self.blob.size,
-        }
     }
 
     fn indexes(&self) -> Range<u8> {
@@ -113,7 +144,9 @@ impl ShardedReader {
             ));
         }
         let k = u64::from(self.blob.profile.k);
-        let end = blocks.start + (window as u64).max(if self.is_pinned.get() { 1 } else { k });
+        // The first piece spans a whole stripe, so that reading it pins k shards.
+        let min_blocks = if self.is_pinned.get() { 1 } else { k };
+        let end = blocks.start + (window as u64).max(min_blocks);
         let aligned = end - end % k;
         let end = if end < blocks.end && aligned >= blocks.start + k {
             aligned
@@ -135,17 +168,19 @@ impl ShardedReader {
         is_all: bool,
         mut held: BudgetPermit,
     ) -> Result<Piece> {
-        self.shards
-            .iter()
-            .for_each(|shard| shard.pin_on_read(!is_all));
+        for shard in &self.shards {
+            shard.pin_on_read(!is_all);
+        }
         let (runs, missing) = self.fetch(bytes, &blocks).await?;
         if !is_all && blocks.end - blocks.start >= self.blob.profile.k.into() {
             self.is_pinned.set(true);
         }
-        let position = |block| Position::of_block(self.blob.profile, block);
-        let absent = blocks
+        let positions = blocks
             .clone()
-            .filter(|block| self.find(&runs, position(*block)).is_none())
+            .map(|block| Position::of_block(self.blob.profile, block));
+        let absent = positions
+            .clone()
+            .filter(|at| self.find(&runs, *at).is_none())
             .count();
         let mut restored = if absent == 0 {
             Buf::empty()
@@ -154,7 +189,7 @@ impl ShardedReader {
         };
         let mut slots: SmallVec<[Slot; 1]> =
             SmallVec::with_capacity((blocks.end - blocks.start) as usize);
-        for at in blocks.clone().map(position) {
+        for at in positions {
             if let Some(slot) = self.slot(&runs, at) {
                 slots.push(slot);
                 continue;
@@ -173,20 +208,15 @@ impl ShardedReader {
             }
             io::yield_if_needed().await;
         }
-        let delivered = runs.iter().fold(0, |set, (index, _)| set | 1 << index);
-        let if_used = |(at, (_, run)): (usize, (u8, Run))| {
-            if slots.iter().any(|slot| slot.buf == at) {
-                run.buf
-            } else {
-                Buf::empty()
-            }
-        };
-        let bufs: SmallVec<_> = runs
-            .into_iter()
-            .enumerate()
-            .map(if_used)
-            .chain([restored])
-            .collect();
+        let mut delivered = ShardSet::default();
+        let mut bufs = SmallVec::with_capacity(runs.len() + 1);
+        for (at, (index, run)) in runs.into_iter().enumerate() {
+            delivered.insert(index);
+            // A buffer that was only needed for reconstruction is freed now.
+            let is_used = slots.iter().any(|slot| slot.buf == at);
+            bufs.push(if is_used { run.buf } else { Buf::empty() });
+        }
+        bufs.push(restored);
         held.shrink(held.bytes().min(bufs.iter().map(Buf::capacity).sum()));
         Ok(Piece {
             blocks,
@@ -201,80 +231,84 @@ impl ShardedReader {
     /// Reads until the data shards have delivered `blocks`, or any k shards all the stripes that `blocks` touch. Also
     /// returns the shards that are missing or corrupt.
     async fn fetch(&self, bytes: &ByteStore, blocks: &Range<u64>) -> Result<(Runs, ShardSet)> {
-        let k = u64::from(self.blob.profile.k);
-        let stripes = |index: u8| {
-            blocks.start / k
-                ..blocks
-                    .end
-                    .div_ceil(k)
-                    .min(block_count(self.layout().shard_payload(index)))
-        };
+        let k = u32::from(self.blob.profile.k);
         let mut reads = Reads::default();
         let mut runs = Runs::new();
-        // `requested` and `complete` count only reads of all the stripes.
-        let [
-            mut wanted,
-            mut requested,
-            mut complete,
-            mut slow,
-            mut failed,
-            mut missing,
-        ]: [ShardSet; 6] = [0; 6];
-        for index in self.indexes() {
-            let stripe_from = |block: u64| block.saturating_sub(index.into()).div_ceil(k);
-            let own = stripe_from(blocks.start)..stripe_from(blocks.end);
-            let is_wanted = u64::from(index) < k && !own.is_empty();
-            let bit = 1 << index;
-            wanted |= ShardSet::from(is_wanted) << index;
-            if stripes(index).is_empty() {
-                complete |= bit;
-            } else if self.shard(index).is_avoided() {
-                slow |= bit;
-            } else if is_wanted {
-                requested |= ShardSet::from(own == stripes(index)) << index;
-                reads.start(index, self.shard(index).clone(), own);
-            }
-        }
-        let is_enough = |set: ShardSet| u64::from(set.count_ones()) >= k;
-        let mut unavailable = ShardSet::MIN;
-        while wanted != 0 && !is_enough(complete) {
-            while wanted & (slow | failed) != 0
-                && !is_enough(complete | (requested & !slow & !failed))
+        let mut progress = self.start_reads(blocks, &mut reads);
+        while !progress.wanted.is_empty() && progress.complete.len() < k {
+            while progress.needs_hedge(k)
+                && let Some(index) = progress.next_hedge(self.indexes())
             {
-                let unused = self
-                    .indexes()
-                    .filter(|index| (requested | complete | failed) >> index & 1 == 0);
-                let Some(index) = unused.min_by_key(|index| slow >> index & 1) else {
-                    break;
-                };
-                requested |= 1 << index;
-                reads.start(index, self.shard(index).clone(), stripes(index));
+                progress.requested.insert(index);
+                reads.start(
+                    index,
+                    self.shard(index).clone(),
+                    self.stripes(index, blocks),
+                );
             }
-            match reads.next().await {
-                None => break,
-                Some((index, Event::Late)) => slow |= 1 << index,
-                Some((index, Event::Done(Ok(run)))) => {
-                    wanted &= !(1 << index);
-                    complete |= ShardSet::from(run.stripes == stripes(index)) << index;
+            let Some((index, event)) = reads.next().await else {
+                break;
+            };
+            match event {
+                Event::Late => progress.slow.insert(index),
+                Event::Done(Ok(run)) => {
+                    progress.wanted.remove(index);
+                    if run.stripes == self.stripes(index, blocks) {
+                        progress.complete.insert(index);
+                    }
                     runs.push((index, run));
                 }
-                Some((index, Event::Done(Err(error)))) => {
-                    failed |= 1 << index;
-                    missing |= ShardSet::from(matches!(error, Error::NotFound | Error::Corrupt(_)))
-                        << index;
+                Event::Done(Err(error)) => {
+                    progress.failed.insert(index);
+                    if matches!(error, Error::NotFound | Error::Corrupt(_)) {
+                        progress.missing.insert(index);
+                    }
                     bytes.note_failed_read(self.shard(index), &error);
                     if matches!(error, Error::Unreachable | Error::Busy(_)) {
-                        unavailable |= 1 << index;
-                        if wanted & unavailable != 0
-                            && unavailable.count_ones() > self.blob.profile.m.into()
-                        {
+                        progress.unavailable.insert(index);
+                        let needs_parity = progress.wanted.overlaps(progress.unavailable);
+                        if needs_parity && progress.unavailable.len() > self.blob.profile.m.into() {
                             return Err(error);
                         }
                     }
                 }
             }
         }
-        Ok((runs, missing))
+        Ok((runs, progress.missing))
+    }
+
+    /// Starts reading `blocks` from the data shards that hold them, unless a shard is avoided.
+    fn start_reads(&self, blocks: &Range<u64>, reads: &mut Reads) -> Progress {
+        let k = u64::from(self.blob.profile.k);
+        let mut progress = Progress::default();
+        for index in self.indexes() {
+            // The stripes in which this shard has one of `blocks`.
+            let first = blocks.start.saturating_sub(index.into()).div_ceil(k);
+            let end = blocks.end.saturating_sub(index.into()).div_ceil(k);
+            let is_wanted = u64::from(index) < k && first < end;
+            if is_wanted {
+                progress.wanted.insert(index);
+            }
+            let stripes = self.stripes(index, blocks);
+            if stripes.is_empty() {
+                progress.complete.insert(index);
+            } else if self.shard(index).is_avoided() {
+                progress.slow.insert(index);
+            } else if is_wanted {
+                if stripes == (first..end) {
+                    progress.requested.insert(index);
+                }
+                reads.start(index, self.shard(index).clone(), first..end);
+            }
+        }
+        progress
+    }
+
+    /// Returns the stripes that `blocks` touch, up to the end of the shard with this index.
+    fn stripes(&self, index: u8, blocks: &Range<u64>) -> Range<u64> {
+        let k = u64::from(self.blob.profile.k);
+        let shard_end = block_count(self.blob.layout().shard_payload(index));
+        blocks.start / k..blocks.end.div_ceil(k).min(shard_end)
     }
 
     /// The run that holds the whole block at a position, and the block's offset in it.
@@ -284,19 +318,19 @@ impl ShardedReader {
             .position(|(index, run)| *index == at.shard && run.stripes.contains(&at.stripe))?;
         let run = &runs[buf].1;
         let start = run.start + (at.stripe - run.stripes.start) as usize * BLOCK_BYTES;
-        (start + block_len(self.layout().payload(at)) <= run.buf.len())
+        (start + block_len(self.blob.layout().payload(at)) <= run.buf.len())
             .then_some(Slot { buf, start })
     }
 
     /// The framed block at a position, if it was read.
     fn find<'a>(&self, runs: &'a Runs, at: Position) -> Option<&'a [u8]> {
         let Slot { buf, start } = self.slot(runs, at)?;
-        Some(&runs[buf].1.buf[start..start + block_len(self.layout().payload(at))])
+        Some(&runs[buf].1.buf[start..start + block_len(self.blob.layout().payload(at))])
     }
 
     /// The content of the block at a position, if it was read and is intact. A position past the blob's end is empty.
     fn verified<'a>(&self, runs: &'a Runs, at: Position) -> Option<Content<'a>> {
-        let len = self.layout().payload(at);
+        let len = self.blob.layout().payload(at);
         if len == 0 {
             return Some(Content {
                 payload: &[],
@@ -319,12 +353,13 @@ impl ShardedReader {
         let intact = others
             .filter_map(|shard| Some((shard, self.verified(runs, Position { shard, ..lost })?)));
         let known: SmallVec<[_; 4]> = intact.take(self.blob.profile.k.into()).collect();
-        let len = restore_block(self.layout(), self.blob.data_id, lost, &known, area)?;
+        let len = restore_block(self.blob.layout(), self.blob.data_id, lost, &known, area)?;
         crate::reach!("block-restored");
         Ok(len)
     }
 
-    /// Restores an invalid block of a piece, framed, from the first k intact others of its stripe that arrive.
+    /// Reconstructs an invalid block of a piece from the first k intact blocks of its stripe that
+    /// arrive. Returns the framed block.
     pub(super) async fn restore(
         &self,
         bytes: &ByteStore,
@@ -332,13 +367,11 @@ impl ShardedReader {
         block: u64,
     ) -> Result<Vec<u8>> {
         let lost = Position::of_block(self.blob.profile, block);
-        if piece.delivered >> lost.shard & 1 == 1 {
-            bytes.note_failed_read(
-                self.shard(lost.shard),
-                &Corrupt::Block(lost.stripe as u32).into(),
-            );
+        let corrupt = Error::from(Corrupt::Block(lost.stripe as u32));
+        if piece.delivered.contains(lost.shard) {
+            bytes.note_failed_read(self.shard(lost.shard), &corrupt);
         }
-        let has_responded = (piece.delivered | piece.missing) >> lost.shard & 1 == 1;
+        let has_responded = piece.delivered.union(piece.missing).contains(lost.shard);
         let mut reads = Reads::default();
         let mut runs = Runs::new();
         let mut failed = Error::NotFound;
@@ -347,7 +380,7 @@ impl ShardedReader {
             .indexes()
             .filter(|shard| *shard != lost.shard || !has_responded)
         {
-            if self.layout().payload(Position { shard, ..lost }) > 0 {
+            if self.blob.layout().payload(Position { shard, ..lost }) > 0 {
                 reads.start(
                     shard,
                     self.shard(shard).clone(),
@@ -361,28 +394,18 @@ impl ShardedReader {
                 Event::Late => {}
                 Event::Done(Err(error)) => {
                     bytes.note_failed_read(self.shard(index), &error);
-                    failed = if error == Error::NotFound {
-                        failed
-                    } else {
-                        error
-                    };
+                    if error != Error::NotFound {
+                        failed = error;
+                    }
                 }
                 Event::Done(Ok(run)) => {
                     runs.push((index, run));
-                    if self
-                        .verified(
-                            &runs,
-                            Position {
-                                shard: index,
-                                ..lost
-                            },
-                        )
-                        .is_none()
-                    {
-                        bytes.note_failed_read(
-                            self.shard(index),
-                            &Corrupt::Block(lost.stripe as u32).into(),
-                        );
+                    let position = Position {
+                        shard: index,
+                        ..lost
+                    };
+                    if self.verified(&runs, position).is_none() {
+                        bytes.note_failed_read(self.shard(index), &corrupt);
                     }
                     if let Some(framed) = self.verified(&runs, lost).and(self.find(&runs, lost)) {
                         return Ok(framed.to_vec());

@@ -188,10 +188,7 @@ impl Stored {
     }
 
     fn framed(&self, index: usize) -> u64 {
-        let layout = Layout {
-            profile: self.blob.profile,
-            size: self.blob.size,
-        };
+        let layout = self.blob.layout();
         framed_len(layout.shard_payload(self.blob.shard_at(index as u8)))
     }
 

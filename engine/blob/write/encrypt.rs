@@ -1,9 +1,8 @@
 //! Encrypts the blocks of a blob on the write path, after they have been hashed.
 
-use super::BlobWriter;
+use super::{BlobWriter, block_id};
 use crate::crypto::{Encryptor, Tag};
-use crate::erasure::Position;
-use crate::frame::{BlockId, close_block, payload_of_block, tag_of};
+use crate::frame::{close_block, payload_of_block, tag_of};
 use crate::io;
 use crate::limits::BLOCK_BYTES;
 use crate::placement::Profile;
@@ -29,12 +28,7 @@ impl BlobWriter {
                 Some(encryptor) => Some(encryptor.encrypt(&mut area[..payload])),
                 None => tag_of(area),
             };
-            let Position { shard, stripe: row } = Position::of_block(profile, block);
-            let place = BlockId {
-                data_id: self.blob.data_id,
-                shard,
-                block: row as u32,
-            };
+            let place = block_id(self.blob.data_id, profile, block);
             close_block(area, payload, tag, place);
             io::yield_if_needed().await;
         }

@@ -36,7 +36,7 @@ use crate::erasure::{Layout, Position, REED_SOLOMON};
 use crate::error::{Error, Result};
 use crate::format::BlobHeader;
 use crate::frame::{BlockId, block_len, close_block, framed_len};
-use crate::hash::{BodyHash, Digests, Plan, Ranges};
+use crate::hash::{BodyHash, Digests, Plan, Ranges, Urgency};
 use crate::ids::DataId;
 use crate::io::{self, ALIGNMENT, oneshot};
 use crate::limits::{
@@ -156,13 +156,25 @@ impl Finished {
     }
 }
 
+/// Returns the identity of payload block `block` in the shard that stores it.
+fn block_id(data_id: DataId, profile: Profile, block: u64) -> BlockId {
+    let Position { shard, stripe } = Position::of_block(profile, block);
+    BlockId {
+        data_id,
+        shard,
+        block: stripe as u32,
+    }
+}
+
 /// Returns the size of the next buffer in blocks: large while memory is plentiful, otherwise small, so that many slow
 /// clients can share the rest.
 pub(crate) fn piece_blocks(budget: &Budget) -> usize {
-    match budget.free() {
-        _ if budget.is_plentiful() => PIECE_BLOCKS,
-        free if free >= budget.memory().bodies / 4 => SLICE_BLOCKS,
-        _ => 1,
+    if budget.is_plentiful() {
+        PIECE_BLOCKS
+    } else if budget.free() >= budget.memory().bodies / 4 {
+        SLICE_BLOCKS
+    } else {
+        1
     }
 }
 
@@ -210,11 +222,10 @@ impl BlobWriter {
             created_ms: io::unix_ms(),
             ..BlobHeader::default()
         };
-        let total =
-            |shard| size.map(|size| framed_len(Layout { profile, size }.shard_payload(shard)));
-        let shards = (0..)
-            .zip(placement.drives())
-            .map(|(shard, drive)| ShardWriter::new(drive, partition, shard, total(shard)));
+        let shards = (0..).zip(placement.drives()).map(|(shard, drive)| {
+            let payload = size.map(|size| Layout { profile, size }.shard_payload(shard));
+            ShardWriter::new(drive, partition, shard, payload.map(framed_len))
+        });
         let hash = (plan != Plan::default()).then(|| bytes.hashes().open(plan));
         Ok(Box::new(BlobWriter {
             bytes: bytes.clone(),
@@ -288,7 +299,7 @@ impl BlobWriter {
     /// Allocates a buffer for at most `left` bytes plus the parked bytes.
     async fn open_buffer(&mut self, left: u64) -> Result<()> {
         for index in 0..self.shards.len() {
-            if self.lost & 1 << index == 0
+            if !self.is_lost(index)
                 && let Err(error) = self.shards[index].make_room().await
             {
                 self.skip_shard(index, error)?;
@@ -306,7 +317,8 @@ impl BlobWriter {
         // Buffers hold whole stripes.
         let k = usize::from(self.blob.k);
         let kept = start / BLOCK_BYTES;
-        let limit = (blocks / k).max(kept / k + 1).min(self.shards[0].room()) * k * BLOCK_BYTES;
+        let stripes = (blocks / k).max(kept / k + 1).min(self.shards[0].room());
+        let limit = stripes * k * BLOCK_BYTES;
         let (class, limit, wanted) = match self.size {
             // A small blob stays in one buffer.
             Some(size) if size <= SMALL_BLOB_BYTES as u64 => {
@@ -331,12 +343,12 @@ impl BlobWriter {
             .await?;
         let mut buf = Buf::with_capacity(wanted);
         buf.set_len(buf.capacity());
-        let spilled = self.filling.take().and_then(|parked| {
+        let mut spilled = None;
+        if let Some(parked) = self.filling.take() {
             let from = parked.spilled.as_ref().map_or(0, |spilled| spilled.bytes);
             buf[from..start + fill].copy_from_slice(&parked.buf[..start + fill - from]);
-            parked.spilled
-        });
-        let unhashed = Ranges::new();
+            spilled = parked.spilled;
+        }
         self.filling = Some(Filling {
             buf,
             held,
@@ -344,7 +356,7 @@ impl BlobWriter {
             start,
             fill,
             spilled,
-            unhashed,
+            unhashed: Ranges::new(),
             limit,
         });
         Ok(())
@@ -375,9 +387,9 @@ impl BlobWriter {
             return Err(Error::Invalid("the blob exceeds its declared size"));
         }
         let at = filling.start + filling.fill;
-        match filling.unhashed.last_mut().filter(|range| range.end == at) {
-            Some(range) => range.end += count,
-            None => filling.unhashed.push(at..at + count),
+        match filling.unhashed.last_mut() {
+            Some(range) if range.end == at => range.end += count,
+            _ => filling.unhashed.push(at..at + count),
         }
         filling.fill += count;
         self.received += count as u64;
@@ -390,24 +402,16 @@ impl BlobWriter {
     /// Ends the current block, hashes the blocks that are due, and flushes a full buffer.
     async fn close_block(&mut self) -> Result<()> {
         self.unspill().await?;
-        let Position { shard, stripe: row } =
-            Position::of_block(self.profile(), self.closed_blocks);
+        let place = block_id(self.blob.data_id, self.profile(), self.closed_blocks);
         let Some(filling) = &mut self.filling else {
             return Ok(());
         };
-        let place = BlockId {
-            data_id: self.blob.data_id,
-            shard,
-            block: row as u32,
-        };
-        filling.start += match self.encryptor {
-            Some(_) => block_len(filling.fill),
-            None => close_block(
-                &mut filling.buf[filling.start..],
-                filling.fill,
-                self.tag.take(),
-                place,
-            ),
+        // An encrypted block gets its trailer later, after it is hashed.
+        filling.start += if self.encryptor.is_some() {
+            block_len(filling.fill)
+        } else {
+            let area = &mut filling.buf[filling.start..];
+            close_block(area, filling.fill, self.tag.take(), place)
         };
         filling.fill = 0;
         self.closed_blocks += 1;
@@ -415,6 +419,7 @@ impl BlobWriter {
         // The last blocks of a large blob are hashed later.
         let left = self.size.map(|size| size - self.received);
         let due = match left {
+            // A lone request has no others to be hashed with.
             _ if io::requests_in_flight() < 2 => true,
             Some(0) => false,
             Some(left) if left <= BLOCK_PAYLOAD_BYTES as u64 && !full => false,
@@ -460,7 +465,7 @@ impl BlobWriter {
         };
         self.handing_off = true;
         filling.buf = hash
-            .update(filling.buf, take(&mut filling.unhashed), false)
+            .update(filling.buf, take(&mut filling.unhashed), Urgency::Prompt)
             .await;
         self.handing_off = false;
         self.chunk_ends = 0;
@@ -494,17 +499,13 @@ impl BlobWriter {
         }
         let extent_bytes = self.extent_bytes();
         if let [shard] = &mut self.shards[..] {
+            let blocks = Blocks {
+                buf,
+                held: Some(held),
+                unhashed,
+            };
             return shard
-                .append(
-                    &self.holder,
-                    extent_bytes,
-                    Blocks {
-                        buf,
-                        held: Some(held),
-                        unhashed,
-                    },
-                    start,
-                )
+                .append(&self.holder, extent_bytes, blocks, start)
                 .await;
         }
         let layout = Layout {
@@ -516,12 +517,8 @@ impl BlobWriter {
         let pieces = encode_stripes(layout, self.blob.data_id, first, &buf[..start])?;
         drop(buf);
         let share = held.bytes() / pieces.len();
-        for (index, (buf, len)) in pieces
-            .into_iter()
-            .enumerate()
-            .filter(|(_, (_, len))| *len > 0)
-        {
-            if self.lost & 1 << index != 0 {
+        for (index, (buf, len)) in pieces.into_iter().enumerate() {
+            if len == 0 || self.is_lost(index) {
                 continue;
             }
             let blocks = Blocks {
@@ -539,12 +536,16 @@ impl BlobWriter {
         Ok(())
     }
 
+    fn is_lost(&self, shard: usize) -> bool {
+        self.lost & (1 << shard) != 0
+    }
+
     /// Skips a shard that cannot be written, if enough other shards remain.
     fn skip_shard(&mut self, shard: usize, error: Error) -> Result<()> {
         log_failed_shard(&error);
         self.placement
             .note_failure(self.placement.drives()[shard].id(), &error);
-        let lost = self.lost | 1 << shard;
+        let lost = self.lost | (1 << shard);
         if self.shards.len() - (lost.count_ones() as usize) < write_quorum(self.profile()) {
             return Err(failure_of_shard(error, self.shards.len()));
         }
@@ -590,65 +591,77 @@ impl BlobWriter {
         self.end().await?;
         self.blob.payload_bytes = self.received;
         if self.received <= SMALL_BLOB_BYTES as u64 {
-            self.hash().await;
-            let digests = self.hash.take().map(BodyHash::finish).unwrap_or_default();
-            let (framed, held) = match self.filling.take() {
-                Some(Filling {
-                    mut buf,
-                    mut held,
-                    start,
-                    ..
-                }) => {
-                    if self.blob.k > 1 || self.encryptor.is_some() {
-                        // The trailers are missing or name different shards, but each copy holds all blocks.
-                        self.finalise_blocks(&mut buf[..start], self.profile().for_small())
-                            .await;
-                    }
-                    buf.set_len(start);
-                    // Shrink a buffer that was allocated for a blob of unknown length.
-                    if 2 * start.next_multiple_of(ALIGNMENT) < buf.capacity() {
-                        buf = buf.clone();
-                    }
-                    held.shrink(buf.capacity());
-                    (buf, Some(held))
-                }
-                None => (Buf::empty(), None),
-            };
-            let placement = self
-                .placement
-                .for_small(self.blob.partition, self.received)?;
-            let profile = placement.profile().for_small();
-            let header = BlobHeader {
-                k: profile.k,
-                m: profile.m,
-                codec: 0,
-                last: true,
-                blocks: self.closed_blocks as u32,
-                ..self.blob
-            };
-            let blob = SmallBlob { header, framed };
-            return Ok((
-                Finished::Small {
-                    blob,
-                    placement,
-                    held,
-                },
-                digests,
-            ));
+            return self.finish_small().await;
         }
         let (sender, finished) = oneshot();
         io::spawn(async move {
             // If too few shards can be stored, dropping `durable` deletes the others.
             let guard = self.in_flight.take();
             let mut durable = Durable::new(self.placement.clone(), self.blob_ref(), guard);
-            sender.send(self.store().await.map(|(missing, digests)| {
-                durable.set_missing(missing);
-                (durable, digests)
-            }));
+            match self.store().await {
+                Ok((missing, digests)) => {
+                    durable.set_missing(missing);
+                    sender.send(Ok((durable, digests)));
+                }
+                Err(error) => {
+                    drop(durable);
+                    sender.send(Err(error));
+                }
+            }
         });
         // Each wait for a drive has its own deadline.
-        let (durable, digests) = finished.await.map_err(|_| Error::Closed)??;
+        let (durable, digests) = finished.await.unwrap_or(Err(Error::Closed))?;
         Ok((Finished::Stored(durable), digests))
+    }
+
+    /// Hashes and frames a small blob, whose bytes are all in one buffer.
+    async fn finish_small(mut self: Box<Self>) -> Result<(Finished, Digests)> {
+        self.hash().await;
+        let digests = self.hash.take().map(BodyHash::finish).unwrap_or_default();
+        let (framed, held) = match self.filling.take() {
+            Some(Filling {
+                mut buf,
+                mut held,
+                start,
+                ..
+            }) => {
+                if self.blob.k > 1 || self.encryptor.is_some() {
+                    // The trailers are missing or name different shards, but each copy holds all
+                    // blocks.
+                    self.finalise_blocks(&mut buf[..start], self.profile().for_small())
+                        .await;
+                }
+                buf.set_len(start);
+                // Shrink a buffer that was allocated for a blob of unknown length.
+                if 2 * start.next_multiple_of(ALIGNMENT) < buf.capacity() {
+                    buf = buf.clone();
+                }
+                held.shrink(buf.capacity());
+                (buf, Some(held))
+            }
+            None => (Buf::empty(), None),
+        };
+        let placement = self
+            .placement
+            .for_small(self.blob.partition, self.received)?;
+        let profile = placement.profile().for_small();
+        let header = BlobHeader {
+            k: profile.k,
+            m: profile.m,
+            codec: 0,
+            last: true,
+            blocks: self.closed_blocks as u32,
+            ..self.blob
+        };
+        let blob = SmallBlob { header, framed };
+        Ok((
+            Finished::Small {
+                blob,
+                placement,
+                held,
+            },
+            digests,
+        ))
     }
 
     fn blob_ref(&self) -> BlobRef {
@@ -678,19 +691,21 @@ impl BlobWriter {
         let mut written = SmallVec::<[Result<ShardWriter>; 1]>::new();
         let mut unhashed = None;
         for (index, mut shard) in take(&mut self.shards).into_iter().enumerate() {
-            let is_lost = self.lost & 1 << index != 0;
-            let result = if is_lost {
+            let result = if self.is_lost(index) {
                 Err(Error::Unreachable)
             } else {
                 shard.flush().await
             };
-            written.push(result.map(|last| {
-                unhashed = last;
-                shard
-            }));
+            match result {
+                Ok(last) => {
+                    unhashed = last;
+                    written.push(Ok(shard));
+                }
+                Err(error) => written.push(Err(error)),
+            }
         }
         let hash = self.hash.take();
-        let hurry = hash.as_ref().map(BodyHash::flush_handle);
+        let flush_handle = hash.as_ref().map(BodyHash::flush_handle);
         let hashed = async {
             let Some(mut hash) = hash else {
                 return Digests::default();
@@ -701,25 +716,22 @@ impl BlobWriter {
                 held,
             }) = unhashed
             {
-                drop(hash.update(buf, unhashed, true).await);
+                drop(hash.update(buf, unhashed, Urgency::Deferred).await);
                 drop(held);
             }
             hash.finish()
         };
         let published = async {
             // Concurrently, because each needs a sync.
-            let finish = |shard: Result<ShardWriter>| {
-                let blob = self.blob;
-                io::spawn(async move { shard?.finish(blob).await })
-            };
-            let durable = all_durable(
-                &self.placement,
-                profile,
-                written.into_iter().map(finish).collect(),
-            )
-            .await;
-            if let Some(hurry) = hurry {
-                hurry.flush();
+            let blob = self.blob;
+            let tasks = written
+                .into_iter()
+                .map(|shard| io::spawn(async move { shard?.finish(blob).await }))
+                .collect();
+            let durable = all_durable(&self.placement, profile, tasks).await;
+            // The sync is over, so the last blocks must not wait for other streams any longer.
+            if let Some(flush_handle) = flush_handle {
+                flush_handle.flush();
             }
             durable
         };

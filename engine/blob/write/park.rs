@@ -4,8 +4,6 @@
 //! whole pages received are written to the block's final position on disk, and read back when the block is complete. If
 //! the blob is erasure-coded or goes to another node, the whole stripes are sent and the incomplete stripe stays.
 
-use std::ops::Range;
-
 use super::{BlobWriter, Filling, piece_blocks};
 use crate::buf::Buf;
 use crate::crypto::{Encryptor, Tag};
@@ -15,7 +13,6 @@ use crate::hash::{Crc32c, Ranges};
 use crate::ids::DataId;
 use crate::io::{ALIGNMENT, align_down};
 use crate::limits::{BLOCK_BYTES, PIECE_BLOCKS, SLICE_BLOCKS};
-use crate::shard::ShardWriter;
 
 /// The start of an incomplete block, written to the block's final position on disk.
 pub(super) struct Spilled {
@@ -58,6 +55,12 @@ impl Spilled {
     }
 }
 
+fn copy_of(bytes: &[u8]) -> Buf {
+    let mut copy = Buf::with_capacity(bytes.len());
+    copy.extend_from_slice(bytes);
+    copy
+}
+
 impl BlobWriter {
     /// Returns the size of the next buffer in blocks. With much parity, a whole piece could exceed what the budget can ever grant.
     pub(super) fn next_blocks(&self) -> usize {
@@ -90,7 +93,9 @@ impl BlobWriter {
                 self.flush_stripes().await?
             }
         }
-        self.shards.iter_mut().for_each(ShardWriter::park);
+        for shard in &mut self.shards {
+            shard.park();
+        }
         let Some(filling) = self.filling.as_mut().filter(|filling| !filling.parked) else {
             return Ok(());
         };
@@ -162,13 +167,9 @@ impl BlobWriter {
         let mut spilled = filling.spilled.take().unwrap_or_else(Spilled::empty);
         let from = spilled.bytes;
         let to = align_down(fill as u64) as usize;
-        let copy = |range: Range<usize>| {
-            let mut copy = Buf::with_capacity(range.len());
-            copy.extend_from_slice(&filling.buf[start + range.start..start + range.end]);
-            copy
-        };
-        let pages = (to > from).then(|| copy(from..to));
-        let rest = copy(to..fill);
+        let block = &filling.buf[start..];
+        let pages = (to > from).then(|| copy_of(&block[from..to]));
+        let rest = copy_of(&block[to..fill]);
         let mut held = filling.held.split(to - from + rest.capacity());
         self.handing_off = true;
         self.flush().await?;
@@ -186,16 +187,14 @@ impl BlobWriter {
         }
         self.handing_off = false;
         held.shrink(rest.capacity());
-        let unhashed = Ranges::new();
-        let spilled = Some(spilled);
         self.filling = (fill > 0).then_some(Filling {
             buf: rest,
             held,
             parked: true,
             start: 0,
             fill,
-            spilled,
-            unhashed,
+            spilled: Some(spilled),
+            unhashed: Ranges::new(),
             limit,
         });
         self.holder.may_shrink_again();
@@ -215,7 +214,7 @@ impl BlobWriter {
             return Ok(());
         };
         let mut pages = shard.read_spilled(spilled.bytes).await?;
-        let mut crc = Spilled::empty().crc;
+        let mut crc = Crc32c::new();
         crc.update(&pages);
         if crc.finish() != spilled.crc.finish() {
             // A failed sync loses earlier writes. The client still has the whole body and can retry.

@@ -11,8 +11,8 @@ use crate::ids::DataId;
 use crate::limits::BLOCK_BYTES;
 use crate::placement::Profile;
 
-/// Maximum number of data blocks or of parity blocks in a stripe of any profile.
-const STRIPE_MAX: usize = 4;
+/// Stripes with up to this many data blocks and parity blocks need no allocation for their lists.
+const INLINE_BLOCKS: usize = 4;
 
 /// One shard's blocks, and their framed length.
 pub(super) type Piece = (Buf, usize);
@@ -36,33 +36,32 @@ pub(super) fn encode_stripes(
     for (stripe, blocks) in (first..).zip(framed.chunks(BLOCK_BYTES * usize::from(k))) {
         let start = (stripe - first) as usize * BLOCK_BYTES;
         let (data, parity) = pieces.split_at_mut(k.into());
-        let mut payloads: SmallVec<[&[u8]; STRIPE_MAX]> =
+        let mut payloads: SmallVec<[&[u8]; INLINE_BLOCKS]> =
             SmallVec::from_elem(&framed[..0], k.into());
-        let mut tags: SmallVec<[_; STRIPE_MAX]> = (0..k).map(|shard| (shard, None)).collect();
+        let mut tags: SmallVec<[_; INLINE_BLOCKS]> = (0..k).map(|shard| (shard, None)).collect();
         for (shard, block) in blocks.chunks(BLOCK_BYTES).enumerate() {
             let (buf, len) = &mut data[shard];
             buf[start..start + block.len()].copy_from_slice(block);
             *len += block.len();
             tags[shard].1 = tag_of(block);
-            payloads[shard] = &block[..layout.payload(Position {
+            let position = Position {
                 shard: shard as u8,
                 stripe,
-            })];
+            };
+            payloads[shard] = &block[..layout.payload(position)];
         }
         let payload = layout.payload(Position { shard: k, stripe });
         if k == 1 {
-            parity
-                .iter_mut()
-                .for_each(|(buf, _)| buf[start..start + payload].copy_from_slice(payloads[0]));
+            // The parity of a single data block is a copy of it.
+            for (buf, _) in parity.iter_mut() {
+                buf[start..start + payload].copy_from_slice(payloads[0]);
+            }
         } else {
-            let areas = parity
+            let mut areas: SmallVec<[_; INLINE_BLOCKS]> = parity
                 .iter_mut()
-                .map(|(buf, _)| &mut buf[start..start + payload]);
-            encode(
-                layout.profile,
-                &payloads,
-                &mut areas.collect::<SmallVec<[_; STRIPE_MAX]>>(),
-            )?;
+                .map(|(buf, _)| &mut buf[start..start + payload])
+                .collect();
+            encode(layout.profile, &payloads, &mut areas)?;
         }
         for (shard, (buf, len)) in (k..).zip(parity) {
             let place = BlockId {

@@ -69,7 +69,9 @@ impl Core {
                 .iter()
                 .filter_map(|(_, waker)| waker.clone())
                 .collect();
-            wakers.into_iter().for_each(Waker::wake);
+            for waker in wakers {
+                waker.wake();
+            }
             yield_now().await;
         }
         while self.operations.get() > 0 {

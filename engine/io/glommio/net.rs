@@ -61,7 +61,9 @@ impl Accepted {
 impl Drop for Accepted {
     fn drop(&mut self) {
         // glommio closes only sockets that are bound to an executor. If no executor runs here, the process is ending.
-        if let Some(accepted) = self.0.take().filter(|_| executor::is_running()) {
+        if let Some(accepted) = self.0.take()
+            && executor::is_running()
+        {
             drop(accepted.bind_to_executor());
         }
     }

@@ -6,7 +6,7 @@
 //! | failing | the probe or the Raft log fails in [`FAILING_TICKS`] without a success | with a success |
 //! | failing | writes of segments fail in as many ticks, even among successes | when a trial passes, after a back-off |
 //! | unstable | the disk has hung or failed repeatedly | after a probation; see [`CircuitBreaker`] |
-//! | slow writes | all writes of segments were slow in [`SLOW_WRITE_TICKS`] | with fast writes, or when none tell for a while |
+//! | slow writes | all writes of segments were slow in [`SLOW_WRITE_TICKS`] | with fast writes, or after a while without writes |
 
 use super::{DiskFault, IoSource, SOURCES, TICK};
 use crate::io::{BreakerState, CircuitBreaker, Instant};
@@ -21,7 +21,8 @@ const FAILING_TICKS: u32 = 3;
 const ERROR_MEMORY_TICKS: u32 = 10;
 /// Writes count as slow after this many ticks in which all that completed were slow.
 const SLOW_WRITE_TICKS: u32 = 3;
-/// That is forgotten after this many ticks without a write, because new data avoids a slow disk.
+/// Slow writes are forgotten after this many ticks without a write, because new data avoids a slow
+/// disk.
 const SLOW_MEMORY_TICKS: u32 = 30;
 
 /// The operations of one source during one tick.
@@ -75,7 +76,8 @@ pub(super) struct Detector {
 }
 
 impl Detector {
-    /// Takes the samples of a tick, and whether a trial that has ended in it has passed.
+    /// Processes the samples of one tick. If a trial ended during the tick, `trial` says whether it
+    /// passed.
     pub(super) fn tick(&mut self, samples: [Sample; SOURCES], trial: Option<bool>) -> Verdict {
         self.now += TICK;
         self.update_histories(&samples);
@@ -92,19 +94,22 @@ impl Detector {
             self.errors.record_success();
             self.sources[IoSource::Segments as usize].failed_ticks = 0;
         }
-        let keeps_failing =
-            |source: IoSource| self.sources[source as usize].failed_ticks >= FAILING_TICKS;
-        let has_proven_fault = keeps_failing(IoSource::Probe) || keeps_failing(IoSource::RaftLog);
-        if keeps_failing(IoSource::Segments) {
+
+        let has_proven_fault =
+            self.keeps_failing(IoSource::Probe) || self.keeps_failing(IoSource::RaftLog);
+        if self.keeps_failing(IoSource::Segments) {
             self.errors.record_failure(self.now);
         }
         let is_failing = has_proven_fault || self.errors.state() != BreakerState::Closed;
+        let fault = if is_hung {
+            Some(DiskFault::Hung)
+        } else if is_failing {
+            Some(DiskFault::Failing)
+        } else {
+            None
+        };
         Verdict {
-            fault: if is_hung {
-                Some(DiskFault::Hung)
-            } else {
-                is_failing.then_some(DiskFault::Failing)
-            },
+            fault,
             is_unstable: self.errors.keeps_failing(self.now) || self.hangs.keeps_failing(self.now),
             has_slow_writes: self.has_slow_writes(&samples[IoSource::Segments as usize]),
             begins_trial: !is_hung && !has_proven_fault && self.errors.begin_probe(self.now),
@@ -118,6 +123,10 @@ impl Detector {
             .map(|history| history.stalled_ticks)
             .max()
             .unwrap_or(0)
+    }
+
+    fn keeps_failing(&self, source: IoSource) -> bool {
+        self.sources[source as usize].failed_ticks >= FAILING_TICKS
     }
 
     fn update_histories(&mut self, samples: &[Sample; SOURCES]) {

@@ -1,7 +1,9 @@
-//! What is known of a drive over its whole life: the counts of its faults, and whether it keeps corrupting shards.
+//! The lifetime history of a drive: the counts of its faults, and whether it keeps corrupting
+//! shards.
 //!
-//! One bad region can cost hundreds of shards, so a count alone does not condemn a drive. A burst of corrupt shards has it
-//! scrubbed at once, which finds all that were damaged by then. Only a further burst shows that the drive goes on corrupting.
+//! One bad region can cost hundreds of shards, so a count alone does not condemn a drive. A burst
+//! of corrupt shards triggers a scrub, which finds all that were damaged by then. Only a further
+//! burst shows that the drive goes on corrupting.
 
 use crate::io::unix_ms;
 
@@ -44,7 +46,7 @@ pub struct DriveHistory {
 pub enum Integrity {
     /// It has had no burst of corrupt shards lately.
     Sound,
-    /// It has a burst, and a scrub must find the extent of the damage.
+    /// It has just had a burst, and a scrub must find the extent of the damage.
     Suspect,
     /// It has had a burst, whose shards are all known.
     Scarred,
@@ -70,7 +72,7 @@ impl DriveHistory {
         }
     }
 
-    /// Records that a scrub has read the whole drive. `is_clean` tells that it has found no damage.
+    /// Records that a scrub has read the whole drive. `is_clean` means that it found no damage.
     pub fn end_scrub(&mut self, is_clean: bool) {
         match self.integrity() {
             // A drained drive is always clean, so only an operator can give it another chance.
@@ -84,7 +86,8 @@ impl DriveHistory {
         self.recent_corrupt_shards = 0;
     }
 
-    /// Whether a recent scrub has found the shards of a corrupting drive intact. Mending its cause does not mend them.
+    /// Whether a recent scrub has found the shards of a corrupting drive intact. Fixing the cause
+    /// of the corruption does not repair the shards.
     pub fn is_found_clean(&self) -> bool {
         unix_ms().saturating_sub(self.found_clean_ms) < CLEAN_SCRUB_VALID_MS
     }

@@ -104,7 +104,7 @@ pub enum IoSource {
 
 const SOURCES: usize = 5;
 
-/// The block device of a disk, as far as the system tells.
+/// The block device of a disk, as far as the system reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Device {
     /// Its name, such as `sdb1`.
@@ -139,8 +139,9 @@ pub(super) struct Health {
     history: Mutex<DriveHistory>,
     trial: Mutex<Trial>,
     device: OnceLock<Device>,
-    /// Whether the monitor is to end, and whether its probe has not ended yet.
+    /// Whether the monitor has been asked to stop.
     is_stopped: AtomicBool,
+    /// Whether the probe task is still running.
     is_probing: AtomicBool,
     /// Why the drive is missing.
     missing: OnceLock<String>,
@@ -160,7 +161,9 @@ pub(super) struct Health {
 /// count shows that the data directory was replaced by an older copy.
 pub fn probe_count(file: &[u8]) -> Option<u64> {
     let (count, rest) = file.get(COUNT_OFFSET..)?.split_first_chunk()?;
-    Some(u64::from_le_bytes(*count)).filter(|count| rest.starts_with(&(!count).to_le_bytes()))
+    let count = u64::from_le_bytes(*count);
+    let is_intact = rest.starts_with(&(!count).to_le_bytes());
+    is_intact.then_some(count)
 }
 
 /// Returns the contents of a [`PROBE_FILE`] with this count.
@@ -195,13 +198,12 @@ impl Counters {
             micros: self.micros.swap(0, Relaxed),
         };
         if let Some(mean) = sample.micros.checked_div(sample.completed()) {
-            let before = Some(self.latency_micros.load(Relaxed))
-                .filter(|micros| *micros > 0)
-                .unwrap_or(mean);
-            self.latency_micros.store(
-                (before * (LATENCY_SMOOTHING - 1) + mean) / LATENCY_SMOOTHING,
-                Relaxed,
-            );
+            let before = match self.latency_micros.load(Relaxed) {
+                0 => mean,
+                before => before,
+            };
+            let smoothed = (before * (LATENCY_SMOOTHING - 1) + mean) / LATENCY_SMOOTHING;
+            self.latency_micros.store(smoothed, Relaxed);
         }
         sample
     }
@@ -249,7 +251,7 @@ impl DiskSpace {
         self.health.has_slow_probes.load(Relaxed) || self.health.has_slow_writes.load(Relaxed)
     }
 
-    /// Whether the disk has hung or failed repeatedly, and has not worked for long since.
+    /// Whether the disk has hung or failed repeatedly, and is still on probation.
     pub fn is_unstable(&self) -> bool {
         self.health.is_unstable.load(Relaxed)
     }
@@ -282,9 +284,11 @@ impl DiskSpace {
             .is_corrupting
             .store(after == Integrity::Corrupting, Relaxed);
         drop(history);
+        if after == before {
+            return;
+        }
         let path = self.path().display();
         match after {
-            _ if after == before => {}
             Integrity::Suspect => {
                 tracing::error!(%path, "the drive has many corrupt shards, and is scrubbed now")
             }
@@ -383,7 +387,8 @@ impl DiskSpace {
         self.health.stores.get_or_init(|| directories);
     }
 
-    /// Sets the [`probe_count`] from which this disk goes on. Call it before [`DiskSpace::start_monitor`].
+    /// Sets the [`probe_count`] from which this disk continues. Call it before
+    /// [`DiskSpace::start_monitor`].
     pub fn set_probe_count(&self, count: u64) {
         self.health.probe_count.store(count, Relaxed);
     }
@@ -408,27 +413,21 @@ impl DiskSpace {
         };
         // A single bad read proves nothing.
         for _ in 0..MARKER_READS {
-            match File::open(path).await {
-                Err(error)
-                    if matches!(
-                        error.kind(),
-                        io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
-                    ) =>
-                {
+            let file = match File::open(path).await {
+                Ok(file) => file,
+                Err(error) if is_gone(&error) => {
                     self.set_missing(format!(
                         "{} is gone, so the drive was unmounted or emptied",
                         path.display()
                     ));
                     return Ok(());
                 }
-                file => {
-                    let file = file?;
-                    let read = file.read_at(0, ALIGNMENT).await;
-                    let closed = file.close().await;
-                    if closed.and(read)?[..] == expected[..] {
-                        return Ok(());
-                    }
-                }
+                Err(error) => return Err(error),
+            };
+            let read = file.read_at(0, ALIGNMENT).await;
+            file.close().await?;
+            if read?[..] == expected[..] {
+                return Ok(());
             }
         }
         self.set_missing(format!(
@@ -542,15 +541,15 @@ impl DiskSpace {
                 *lock(&self.health.trial) = Trial::Due;
             }
             let path = self.path().display();
-            if !self.health.is_unstable.swap(verdict.is_unstable, Relaxed) && verdict.is_unstable {
+            let was_unstable = self.health.is_unstable.swap(verdict.is_unstable, Relaxed);
+            if verdict.is_unstable && !was_unstable {
                 tracing::warn!(%path, "the disk hangs or fails again and again; requests prefer other drives");
             }
-            if !self
+            let had_slow_writes = self
                 .health
                 .has_slow_writes
-                .swap(verdict.has_slow_writes, Relaxed)
-                && verdict.has_slow_writes
-            {
+                .swap(verdict.has_slow_writes, Relaxed);
+            if verdict.has_slow_writes && !had_slow_writes {
                 tracing::warn!(%path, "the disk is slow: each write takes {SLOW_OPERATION:?} or more");
             }
             if detector.stalled_ticks() == SLOW_TICKS {
@@ -561,15 +560,14 @@ impl DiskSpace {
 
     /// Adds a tick to the lasting counts. Call it before the fault is updated.
     fn count(&self, samples: &[Sample; SOURCES], verdict: Verdict) {
-        let of = |source: IoSource| samples[source as usize];
-        let writes = [IoSource::Segments, IoSource::RaftLog].map(of);
-        let reads = of(IoSource::Reads);
+        let segments = samples[IoSource::Segments as usize];
+        let raft_log = samples[IoSource::RaftLog as usize];
+        let reads = samples[IoSource::Reads as usize];
         let begins_to_hang = verdict.fault == Some(DiskFault::Hung) && !self.is_hung();
         self.update_history(|history| {
             history.read_errors += reads.failed;
-            history.write_errors += writes.iter().map(|sample| sample.failed).sum::<u64>();
-            history.slow_operations +=
-                reads.slow + writes.iter().map(|sample| sample.slow).sum::<u64>();
+            history.write_errors += segments.failed + raft_log.failed;
+            history.slow_operations += reads.slow + segments.slow + raft_log.slow;
             history.hangs += u64::from(begins_to_hang);
         });
     }
@@ -602,6 +600,33 @@ impl DiskSpace {
         }
     }
 
+    /// Checks that the drive is still the right one, and writes and syncs the probe file. `open`
+    /// keeps the file between probes, unless one fails.
+    async fn write_probe(
+        &self,
+        path: &Path,
+        open: &mut Option<File>,
+        system: &DiskSpace,
+    ) -> io::Result<()> {
+        self.check_marker().await?;
+        self.check_stores().await?;
+        if self.missing_cause().is_some() {
+            return Ok(());
+        }
+        let file = match open.take() {
+            Some(file) => file,
+            None => self.open_probe_file(path).await?,
+        };
+        // Only the data directory advances the count; see `probe_count`.
+        let is_system = std::ptr::eq(self, system);
+        let count = system.health.probe_count.load(Relaxed) + u64::from(is_system);
+        file.write_at(probe_page(count), 0).await?;
+        file.sync_data().await?;
+        self.set_probe_count(count);
+        *open = Some(file);
+        Ok(())
+    }
+
     async fn probe(self: Arc<DiskSpace>, system: Arc<DiskSpace>) {
         let path = self.path().join(PROBE_FILE);
         let mut open = None;
@@ -613,24 +638,7 @@ impl DiskSpace {
                 break;
             }
             let began = now();
-            let write = async {
-                self.check_marker().await?;
-                self.check_stores().await?;
-                if self.missing_cause().is_some() {
-                    return Ok(());
-                }
-                let file = match open.take() {
-                    Some(file) => file,
-                    None => self.open_probe_file(&path).await?,
-                };
-                let count = system.health.probe_count.load(Relaxed)
-                    + u64::from(Arc::ptr_eq(&self, &system));
-                file.write_at(probe_page(count), 0).await?;
-                file.sync_data().await?;
-                self.set_probe_count(count);
-                open = Some(file);
-                Ok(())
-            };
+            let write = self.write_probe(&path, &mut open, &system);
             let result = self.track(IoSource::Probe, write).await;
             if !was_failing && let Err(error) = &result {
                 tracing::warn!(path = %path.display(), %error, "cannot write the disk probe");
@@ -644,6 +652,13 @@ impl DiskSpace {
         drop(open);
         self.health.is_probing.store(false, Relaxed);
     }
+}
+
+fn is_gone(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
+    )
 }
 
 fn is_fault(error: &io::Error) -> bool {

@@ -62,8 +62,10 @@ impl Executors {
                         "sched_setaffinity failed: {error}; allow it in the sandbox"
                     ));
                 }
-                let report = move |result| drop(sender.send(result));
-                executor.run(async move { main(core).await }, report);
+                executor.run(async move { main(core).await }, move |result| {
+                    // The receiver waits for this message, so the send cannot fail.
+                    let _ = sender.send(result);
+                });
             };
             threads.push(
                 std::thread::Builder::new()
@@ -87,7 +89,8 @@ pub fn block_on<E: Executor, T>(future: impl Future<Output = T>) -> io::Result<T
     let executor = Arc::new(E::new()?);
     let _watchdog = Watchdog::start(vec![executor.clone()])?;
     let value = executor.run(future, |started| result = started);
-    result.map(|()| value.unwrap_or_else(|| unreachable!("a started executor returns a value")))
+    result?;
+    Ok(value.unwrap_or_else(|| unreachable!("a started executor returns a value")))
 }
 
 /// Pins this thread to one of the CPUs that the process may use, unless a cgroup quota grants only a share of them: all

@@ -28,9 +28,8 @@ pub async fn list_or_create_dir(path: &Path) -> io::Result<Vec<PathBuf>> {
     // On a frozen file system, even an attempt to create an existing directory blocks.
     match query(path, |path| read_dir(&path)).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            change(path, std::fs::create_dir_all)
-                .await
-                .map(|()| Vec::new())
+            change(path, std::fs::create_dir_all).await?;
+            Ok(Vec::new())
         }
         listed => listed,
     }
@@ -76,7 +75,7 @@ pub fn file_identity(path: &Path) -> io::Result<u128> {
         .created()
         .ok()
         .and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
-    Ok(birth.unwrap_or_default().as_nanos() << 64 | u128::from(metadata.ino()))
+    Ok((birth.unwrap_or_default().as_nanos() << 64) | u128::from(metadata.ino()))
 }
 
 /// Reads a whole small file of at most `limit` bytes. Blocking; use it only at start-up.

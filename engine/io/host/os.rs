@@ -58,10 +58,8 @@ pub fn spawn_thread(
 /// Gives this thread the CPU affinity of the main thread, which is never pinned.
 fn unpin() -> io::Result<()> {
     use rustix::thread::{sched_getaffinity, sched_setaffinity};
-    Ok(sched_setaffinity(
-        None,
-        &sched_getaffinity(Some(rustix::process::getpid()))?,
-    )?)
+    let allowed = sched_getaffinity(Some(rustix::process::getpid()))?;
+    Ok(sched_setaffinity(None, &allowed)?)
 }
 
 /// Starts a plain OS thread that runs one future to completion. Wakers of that future may be called from any core.

@@ -6,11 +6,13 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::spawn_thread;
 
-type Lookups = BTreeMap<String, Vec<flume::Sender<Result<Vec<SocketAddr>, String>>>>;
+/// The result of a lookup. Its error is shared by all callers.
+type Resolved = Result<Vec<SocketAddr>, Arc<io::Error>>;
+type Lookups = BTreeMap<String, Vec<flume::Sender<Resolved>>>;
 
 /// The lookups in progress, with their callers.
 fn lookups() -> MutexGuard<'static, Lookups> {
@@ -37,21 +39,18 @@ pub async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
         callers.retain(|caller| !caller.is_disconnected());
         callers.push(caller);
     }
-    result
-        .recv_async()
-        .await
-        .map_err(io::Error::other)?
-        .map_err(io::Error::other)
+    let resolved = result.recv_async().await.map_err(io::Error::other)?;
+    resolved.map_err(io::Error::other)
 }
 
 fn look_up(address: &str) {
     let result = address
         .to_socket_addrs()
         .map(Vec::from_iter)
-        .map_err(|error| error.to_string());
+        .map_err(Arc::new);
     let callers = lookups().remove(address).unwrap_or_default();
-    // A send fails only if the caller has timed out.
-    callers
-        .iter()
-        .for_each(|caller| drop(caller.send(result.clone())));
+    for caller in callers {
+        // A send fails only if the caller has timed out.
+        let _ = caller.send(result.clone());
+    }
 }

@@ -83,10 +83,9 @@ impl<S: Socket> Buffered<S> {
             self.buffer = vec![0; READ_AHEAD_BYTES].into();
         }
         let polled = Pin::new(&mut self.socket).poll_read(cx, &mut self.buffer);
-        self.unread = 0..if let Poll::Ready(Ok(count)) = polled {
-            count
-        } else {
-            0
+        self.unread = match polled {
+            Poll::Ready(Ok(count)) => 0..count,
+            _ => 0..0,
         };
         self.release_if_empty();
         polled.map_ok(drop)
@@ -209,9 +208,8 @@ impl<S: Socket> Stream<S> {
             reads_ahead: true,
             ..self.into_plain()?
         };
-        Ok(Stream::new(Transport::Tls(Box::new(
-            TlsAcceptor::from(config).accept(buffered).await?,
-        ))))
+        let stream = TlsAcceptor::from(config).accept(buffered).await?;
+        Ok(Stream::new(Transport::Tls(Box::new(stream))))
     }
 
     /// Performs the server side of a TLS 1.3 handshake on a new connection of the cluster port. `config` must enable secret

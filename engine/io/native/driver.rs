@@ -23,7 +23,7 @@ pub enum Driver {
 /// Whether the process uses epoll instead of io_uring. Unit tests select it with `HAMSTER_IO=epoll`.
 fn uses_epoll() -> bool {
     Fallback::Epoll.is_enabled()
-        || cfg!(test) && std::env::var("HAMSTER_IO").is_ok_and(|io| io == "epoll")
+        || (cfg!(test) && std::env::var("HAMSTER_IO").is_ok_and(|io| io == "epoll"))
 }
 
 impl Driver {

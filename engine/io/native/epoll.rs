@@ -130,14 +130,14 @@ impl Epoll {
             };
             if flags.intersects(READABLE) {
                 readiness.readable.set(true);
-                readiness
-                    .hung_up
-                    .set(readiness.hung_up.get() || flags.intersects(HUNG_UP));
-                wakers.extend(readiness.reader.take());
+                if flags.intersects(HUNG_UP) {
+                    readiness.hung_up.set(true);
+                }
+                readiness.take_reader(wakers);
             }
             if flags.intersects(WRITABLE) {
                 readiness.writes.set(None);
-                wakers.extend(readiness.writer.take());
+                readiness.take_writer(wakers);
             }
         }
         Ok(())
@@ -146,11 +146,8 @@ impl Epoll {
     fn fetch(&mut self, timeout: Duration) -> rustix::io::Result<()> {
         let mut limit = Timespec::try_from(timeout).map_err(|_| Errno::INVAL)?;
         if !timeout.is_zero() && timeout < PRECISE_BELOW {
-            if poll(
-                &mut [PollFd::from_borrowed_fd(self.fd.as_fd(), PollFlags::IN)],
-                Some(&limit),
-            )? == 0
-            {
+            let mut polled = [PollFd::from_borrowed_fd(self.fd.as_fd(), PollFlags::IN)];
+            if poll(&mut polled, Some(&limit))? == 0 {
                 return Ok(());
             }
             limit = Timespec::default();

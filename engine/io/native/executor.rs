@@ -38,8 +38,28 @@ const POLLS_PER_CLOCK_READ: u32 = 16;
 /// Larger futures are boxed before they are spawned, which is cheaper than moving them into the task.
 const UNBOXED_BYTES_MAX: usize = 256;
 
-/// A task that is ready, and whether it is urgent.
-type Runnable = async_task::Runnable<bool>;
+/// A task that is ready.
+type Runnable = async_task::Runnable<Priority>;
+
+/// Which queue a task joins when it is ready.
+#[derive(Clone, Copy)]
+enum Priority {
+    Ordinary,
+    Urgent,
+}
+
+/// The tasks that are ready to run.
+#[derive(Default)]
+struct ReadyQueues {
+    ordinary: VecDeque<Runnable>,
+    urgent: VecDeque<Runnable>,
+}
+
+impl ReadyQueues {
+    fn is_empty(&self) -> bool {
+        self.ordinary.is_empty() && self.urgent.is_empty()
+    }
+}
 
 thread_local! {
     static CURRENT: RefCell<Option<Rc<Core>>> = const { RefCell::new(None) };
@@ -72,11 +92,9 @@ impl Remote {
         let _ = CURRENT.try_with(|current| {
             if let Some(core) = current.borrow().as_ref()
                 && Arc::ptr_eq(&core.remote, self)
+                && let Some(runnable) = runnable.take()
             {
-                runnable
-                    .take()
-                    .into_iter()
-                    .for_each(|runnable| core.enqueue(runnable));
+                core.enqueue(runnable);
             }
         });
         if let Some(runnable) = runnable {
@@ -133,8 +151,7 @@ impl Executor for Remote {
 /// The executor of this thread.
 pub struct Core {
     remote: Arc<Remote>,
-    /// The ordinary tasks, and the urgent ones.
-    ready: RefCell<[VecDeque<Runnable>; 2]>,
+    ready: RefCell<ReadyQueues>,
     /// A waker of each unfinished task, so that the tasks can be cancelled when the executor stops.
     tasks: RefCell<Slab<Waker>>,
     pub timers: RefCell<Timers>,
@@ -220,9 +237,13 @@ impl Core {
 
     /// Runs ready tasks until none is left or the time slice is over.
     fn run_ready(&self) {
-        // Not those that become ready meanwhile: they could starve the others, and would send smaller batches.
-        let urgent = self.ready.borrow()[1].len();
-        for runnable in (0..urgent).map_while(|_| self.ready.borrow_mut()[1].pop_front()) {
+        // Urgent tasks that become ready meanwhile do not go first: they could starve the others,
+        // and would send smaller batches.
+        let urgent = self.ready.borrow().urgent.len();
+        for _ in 0..urgent {
+            let Some(runnable) = self.ready.borrow_mut().urgent.pop_front() else {
+                break;
+            };
             runnable.run();
         }
         self.was_preempted.set(false);
@@ -231,7 +252,7 @@ impl Core {
             runnable.run();
             polls += 1;
             if self.was_preempted.get()
-                || polls.is_multiple_of(POLLS_PER_CLOCK_READ) && self.slice_is_over()
+                || (polls.is_multiple_of(POLLS_PER_CLOCK_READ) && self.slice_is_over())
             {
                 return;
             }
@@ -239,14 +260,19 @@ impl Core {
     }
 
     fn next_ready(&self) -> Option<Runnable> {
-        self.ready
-            .borrow_mut()
-            .iter_mut()
-            .find_map(VecDeque::pop_front)
+        let mut ready = self.ready.borrow_mut();
+        ready
+            .ordinary
+            .pop_front()
+            .or_else(|| ready.urgent.pop_front())
     }
 
     fn enqueue(&self, runnable: Runnable) {
-        self.ready.borrow_mut()[usize::from(*runnable.metadata())].push_back(runnable);
+        let mut ready = self.ready.borrow_mut();
+        match runnable.metadata() {
+            Priority::Ordinary => ready.ordinary.push_back(runnable),
+            Priority::Urgent => ready.urgent.push_back(runnable),
+        }
     }
 
     fn slice_is_over(&self) -> bool {
@@ -256,7 +282,7 @@ impl Core {
     /// Ends a round: polls for I/O events, blocking if no task is ready, and queues the woken tasks.
     fn poll_io(&self, more_to_do: impl Fn() -> bool) {
         let mut wakers = self.wakers.take();
-        let result = if self.ready.borrow().iter().any(|queue| !queue.is_empty()) || more_to_do() {
+        let result = if !self.ready.borrow().is_empty() || more_to_do() {
             self.driver.borrow_mut().poll_events(&mut wakers)
         } else {
             self.remote.asleep.store(true, Ordering::SeqCst);
@@ -281,7 +307,9 @@ impl Core {
             panic!("waiting for I/O events failed: {error}");
         }
         self.timers.borrow_mut().expire(now(), &mut wakers);
-        wakers.drain(..).for_each(Waker::wake);
+        for waker in wakers.drain(..) {
+            waker.wake();
+        }
         self.wakers.set(wakers);
         while let Some(runnable) = self.remote.woken.pop() {
             self.enqueue(runnable);
@@ -297,7 +325,9 @@ impl Core {
                 .iter()
                 .map(|(_, waker)| waker.clone())
                 .collect();
-            wakers.into_iter().for_each(Waker::wake);
+            for waker in wakers {
+                waker.wake();
+            }
             while let Some(runnable) = self.next_ready().or_else(|| self.remote.woken.pop()) {
                 drop(runnable);
             }
@@ -307,8 +337,8 @@ impl Core {
     fn spawn<T: 'static>(
         &self,
         future: impl Future<Output = T> + 'static,
-        is_urgent: bool,
-    ) -> async_task::Task<T, bool> {
+        priority: Priority,
+    ) -> async_task::Task<T, Priority> {
         let mut tasks = self.tasks.borrow_mut();
         let slot = tasks.vacant_entry();
         let entry = TaskEntry(slot.key());
@@ -317,7 +347,7 @@ impl Core {
             future.await
         };
         let remote = self.remote.clone();
-        let builder = async_task::Builder::new().metadata(is_urgent);
+        let builder = async_task::Builder::new().metadata(priority);
         // SAFETY: the future is made, run and dropped on this thread only: a runnable is run by the executor of the
         // thread that spawned it, or dropped there by `cancel_tasks`, which leaves no unfinished task; future and
         // output are 'static; the schedule function is Send, Sync and 'static.
@@ -376,7 +406,7 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> io::Result<T> {
 }
 
 /// A future for a task's result. Dropping it detaches the task.
-pub struct JoinHandle<T>(Option<async_task::FallibleTask<T, bool>>);
+pub struct JoinHandle<T>(Option<async_task::FallibleTask<T, Priority>>);
 
 impl<T> Future for JoinHandle<T> {
     type Output = Option<T>;
@@ -398,23 +428,23 @@ impl<T> Drop for JoinHandle<T> {
 
 /// Starts a task on this core, once the caller yields. It runs to completion whether or not the handle is kept.
 pub fn spawn<T: 'static>(future: impl Future<Output = T> + 'static) -> JoinHandle<T> {
-    spawn_task(future, false)
+    spawn_task(future, Priority::Ordinary)
 }
 
 /// Like [`spawn`], for a task that must not wait behind the requests of clients: consensus, liveness and administration.
 pub fn spawn_urgent<T: 'static>(future: impl Future<Output = T> + 'static) -> JoinHandle<T> {
-    spawn_task(future, true)
+    spawn_task(future, Priority::Urgent)
 }
 
 fn spawn_task<T: 'static>(
     future: impl Future<Output = T> + 'static,
-    is_urgent: bool,
+    priority: Priority,
 ) -> JoinHandle<T> {
     let task = if size_of_val(&future) > UNBOXED_BYTES_MAX {
         let future = Box::pin(future);
-        with(|core| core.spawn(future, is_urgent))
+        with(|core| core.spawn(future, priority))
     } else {
-        with(|core| core.spawn(future, is_urgent))
+        with(|core| core.spawn(future, priority))
     };
     JoinHandle(Some(task.fallible()))
 }

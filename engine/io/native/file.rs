@@ -78,16 +78,11 @@ impl Drop for FileOperations {
 
 /// Opens a file, with direct I/O if the file system has it. Blocking.
 fn open(path: &Path, flags: OFlags) -> rustix::io::Result<OwnedFd> {
-    let open = |direct| {
-        rustix::fs::open(
-            path,
-            flags | direct | OFlags::CLOEXEC,
-            Mode::RUSR | Mode::WUSR,
-        )
-    };
-    match open(OFlags::DIRECT) {
+    let flags = flags | OFlags::CLOEXEC;
+    let mode = Mode::RUSR | Mode::WUSR;
+    match rustix::fs::open(path, flags | OFlags::DIRECT, mode) {
         Err(Errno::INVAL) => {
-            let buffered = open(OFlags::empty())?;
+            let buffered = rustix::fs::open(path, flags, mode)?;
             Fallback::BufferedIo.enable(&format!(
                 "the file system has no direct I/O: {USE_A_LOCAL_DISK}"
             ));
@@ -141,10 +136,9 @@ impl Drop for Operation {
     fn drop(&mut self) {
         if let Some(key) = self.0 {
             executor::try_with(|core| {
-                core.driver
-                    .borrow_mut()
-                    .ring()
-                    .map(|ring| ring.abandon(key))
+                if let Some(ring) = core.driver.borrow_mut().ring() {
+                    ring.abandon(key);
+                }
             });
         }
     }
@@ -244,7 +238,8 @@ impl File {
         let slot = self.read_slots.acquire(1).await;
         let mut buf = Buf::with_capacity(len);
         buf.set_len(len);
-        let (count, mut buf) = if with_ring(|_| ()).is_some() {
+        let has_ring = with_ring(|_| ()).is_some();
+        let (count, mut buf) = if has_ring {
             self.read_on_ring(pos, buf, slot).await?
         } else {
             self.read_on_thread(pos, buf, slot).await?
@@ -291,12 +286,10 @@ impl File {
         len: u64,
         fallback: Fallback,
     ) -> io::Result<bool> {
-        match self
-            .call(&self.workers().changes, move |file| {
-                rustix::fs::fallocate(file.writable()?, mode, pos, len)
-            })
-            .await
-        {
+        let allocate = self.call(&self.workers().changes, move |file| {
+            rustix::fs::fallocate(file.writable()?, mode, pos, len)
+        });
+        match allocate.await {
             Err(error) if matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::ENOSYS)) => {
                 fallback.enable(&format!(
                     "the file system does not support it: {USE_A_LOCAL_DISK}"
@@ -310,10 +303,10 @@ impl File {
     /// Reserves space for `len` bytes from `pos` on, both multiples of the alignment, and extends the file if necessary. The
     /// range must hold no data: without `fallocate`, it is filled with zeros.
     pub async fn allocate(&self, pos: u64, len: u64) -> io::Result<()> {
-        if self
+        let is_allocated = self
             .fallocate(FallocateFlags::empty(), pos, len, Fallback::NoPreallocation)
-            .await?
-        {
+            .await?;
+        if is_allocated {
             return Ok(());
         }
         let mut zeros = Buf::with_capacity(ZERO_FILL_BYTES);

@@ -48,11 +48,11 @@ static BULK_SOCKETS: AtomicUsize = AtomicUsize::new(0);
 
 impl BulkPermit {
     fn new() -> Option<BulkPermit> {
-        let more = |count| Some(count + 1).filter(|count| *count <= BULK_SOCKETS_MAX);
-        BULK_SOCKETS
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, more)
-            .ok()
-            .map(|_| BulkPermit)
+        let taken = BULK_SOCKETS.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| {
+            (count < BULK_SOCKETS_MAX).then_some(count + 1)
+        });
+        // A permit must not even be created on failure: dropping it would lower the count.
+        taken.ok().map(|_| BulkPermit)
     }
 }
 
@@ -87,12 +87,8 @@ impl Socket {
         } else {
             AddressFamily::INET6
         };
-        Ok(Socket::new(socket_with(
-            family,
-            SocketType::STREAM,
-            FLAGS,
-            None,
-        )?))
+        let fd = socket_with(family, SocketType::STREAM, FLAGS, None)?;
+        Ok(Socket::new(fd))
     }
 
     /// Runs `attempt` when there may be something to read.
@@ -103,11 +99,7 @@ impl Socket {
     ) -> Poll<io::Result<T>> {
         loop {
             if !self.readiness.readable.get() {
-                executor::with(|core| {
-                    core.driver
-                        .borrow_mut()
-                        .watch_reads(&self.fd, &self.readiness, cx)
-                });
+                self.watch_reads(cx);
                 return Poll::Pending;
             }
             match attempt(&self.fd) {
@@ -131,10 +123,26 @@ impl Socket {
         {
             self.readiness.drained();
         }
-        if polled.is_ready() && self.sent.take() > BULK_AFTER_BYTES && self.bulk.take().is_some() {
-            let _ = limit_unsent(&self.fd, UNSENT_BYTES);
+        if polled.is_ready() {
+            self.end_response();
         }
         polled
+    }
+
+    /// Notes that the client has sent something again, which ends its time as a bulk client.
+    fn end_response(&self) {
+        let sent = self.sent.take();
+        if sent > BULK_AFTER_BYTES && self.bulk.take().is_some() {
+            let _ = limit_unsent(&self.fd, UNSENT_BYTES);
+        }
+    }
+
+    fn watch_reads(&self, cx: &Context<'_>) {
+        executor::with(|core| {
+            core.driver
+                .borrow_mut()
+                .watch_reads(&self.fd, &self.readiness, cx)
+        });
     }
 
     fn watch_writes(&self, cx: &Context<'_>) {
@@ -168,7 +176,7 @@ impl Socket {
 
     fn count_sent(&self, count: u64) {
         let before = self.sent.get();
-        let after = self.sent.get() + count;
+        let after = before + count;
         self.sent.set(after);
         if before <= BULK_AFTER_BYTES
             && after > BULK_AFTER_BYTES
@@ -198,11 +206,7 @@ impl stream::Socket for Socket {
         if self.readiness.readable.get() {
             return Poll::Ready(());
         }
-        executor::with(|core| {
-            core.driver
-                .borrow_mut()
-                .watch_reads(&self.fd, &self.readiness, cx)
-        });
+        self.watch_reads(cx);
         Poll::Pending
     }
 
@@ -374,7 +378,8 @@ impl Stream {
                     Poll::Pending
                 })
                 .await;
-                sockopt::socket_error(&socket.fd)??;
+                let connected = sockopt::socket_error(&socket.fd)?;
+                connected?;
             }
             result => result?,
         }

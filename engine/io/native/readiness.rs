@@ -24,6 +24,20 @@ impl Readiness {
         self.readable.set(self.hung_up.get());
     }
 
+    /// Moves the task that waits to read, if there is one, to the tasks to wake.
+    pub fn take_reader(&self, wakers: &mut Vec<Waker>) {
+        if let Some(waker) = self.reader.take() {
+            wakers.push(waker);
+        }
+    }
+
+    /// Moves the task that waits to write, if there is one, to the tasks to wake.
+    pub fn take_writer(&self, wakers: &mut Vec<Waker>) {
+        if let Some(waker) = self.writer.take() {
+            wakers.push(waker);
+        }
+    }
+
     /// Whether a wait for the socket to become writable is still in progress.
     pub fn is_write_blocked(&self) -> bool {
         self.writes.get().is_some()

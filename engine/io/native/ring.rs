@@ -72,6 +72,7 @@ pub struct Ring {
     entries: Slab<InFlight>,
     /// Number of operations in flight that hold memory.
     in_flight: usize,
+    /// Whether the kernel can wait for a batch of completions with a timeout of its own.
     min_wait: bool,
     doorbell: RawFd,
     doorbell_polled: bool,
@@ -110,7 +111,11 @@ impl Ring {
             .register_iowq_max_workers(&mut [KERNEL_WORKERS_MAX, 0])
         {
             // Before Linux 5.15.
-            tracing::warn!(%error, "cannot raise the number of io_uring's workers, so a hung drive can hold up the reads of others; use --io epoll");
+            tracing::warn!(
+                %error,
+                "cannot raise the number of io_uring's workers, so a hung drive can hold up the \
+                 reads of others; use --io epoll"
+            );
         }
         Ok(Ring {
             ring,
@@ -179,7 +184,9 @@ impl Ring {
     /// Stops waiting for an operation. The operation itself continues.
     pub fn abandon(&mut self, key: usize) {
         match &mut self.entries[key] {
-            InFlight::Operation(_, State::Done(_)) => drop(self.entries.remove(key)),
+            InFlight::Operation(_, State::Done(_)) => {
+                self.entries.remove(key);
+            }
             InFlight::Operation(_, state) => *state = State::Abandoned,
             _ => unreachable!("entry {key} is not an awaited operation"),
         }
@@ -212,15 +219,10 @@ impl Ring {
     /// Cancels the polls of a socket that is about to be closed, because they would keep it open. Removing them does
     /// not work: the kernel refuses to remove a poll with an unreported event.
     pub fn deregister(&mut self, readiness: &Readiness) {
-        for key in [readiness.reads.get(), readiness.writes.get()]
-            .into_iter()
-            .flatten()
-        {
-            self.push(
-                &opcode::AsyncCancel::new(key as u64)
-                    .build()
-                    .user_data(IGNORED),
-            );
+        let keys = [readiness.reads.get(), readiness.writes.get()];
+        for key in keys.into_iter().flatten() {
+            let cancel = opcode::AsyncCancel::new(key as u64).build();
+            self.push(&cancel.user_data(IGNORED));
         }
     }
 
@@ -262,7 +264,9 @@ impl Ring {
             args = args.timespec(&spec);
         }
         let mut want = 1;
-        if let Some((count, duration)) = batch.filter(|_| self.min_wait) {
+        if self.min_wait
+            && let Some((count, duration)) = batch
+        {
             want = count;
             args = args.min_wait_usec(u32::try_from(duration.as_micros()).unwrap_or(u32::MAX));
         }
@@ -308,8 +312,11 @@ fn complete(
         InFlight::Operation(_, state) => {
             *in_flight -= 1;
             match std::mem::replace(state, State::Done(result)) {
-                State::Waiting(waker) => wakers.extend(waker),
-                State::Abandoned => drop(entries.remove(key)),
+                State::Waiting(Some(waker)) => wakers.push(waker),
+                State::Waiting(None) => {}
+                State::Abandoned => {
+                    entries.remove(key);
+                }
                 State::Done(_) => unreachable!("operation {key} completed twice"),
             }
         }
@@ -318,14 +325,14 @@ fn complete(
             if result > 0 && result.cast_unsigned() & HUNG_UP != 0 {
                 readiness.hung_up.set(true);
             }
-            wakers.extend(readiness.reader.take());
+            readiness.take_reader(wakers);
             if !more {
                 readiness.reads.set(None);
                 entries.remove(key);
             }
         }
         InFlight::Writes(readiness) => {
-            wakers.extend(readiness.writer.take());
+            readiness.take_writer(wakers);
             readiness.writes.set(None);
             entries.remove(key);
         }

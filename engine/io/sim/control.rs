@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use super::disk::{Disk, Losses};
+use super::disk::{Completion, Disk, Losses, Unsynced};
 use super::executor::{drive, spawn};
 use super::faults::{Fault, FaultRates};
 pub use super::net::LinkDefect;
 use super::net::NetworkRates;
 use super::random::Random;
 pub use super::world::Trace;
-use super::world::{self, FrozenTime, Node, NodeId, ProcessId, World, run_as, with};
+use super::world::{self, FrozenTime, Node, NodeId, ProcessId, Stop, World, nanos, run_as, with};
 use crate::io::oneshot;
 
 /// Summary of a run.
@@ -60,12 +60,14 @@ pub fn run<T: 'static>(
 }
 
 fn summary(world: &World) -> Summary {
-    let counted = |fault: &Fault| (*fault, world.counts.get(fault).copied().unwrap_or(0));
     Summary {
         steps: world.steps,
         hash: world.hash,
         time: Duration::from_nanos(world.now),
-        faults: Fault::ALL.iter().map(counted).collect(),
+        faults: Fault::ALL
+            .iter()
+            .map(|fault| (*fault, world.counts.get(fault).copied().unwrap_or(0)))
+            .collect(),
         evictions: world.evictions,
         reached: world.reached.clone(),
     }
@@ -135,32 +137,27 @@ pub fn attach(disk: NodeId, attachment: Attachment) {
 /// # Errors
 /// The disk is full.
 pub fn write_file(disk: NodeId, path: &Path, pages: &[u8]) -> std::io::Result<()> {
-    with(
-        |World {
-             nodes, random, now, ..
-         }| {
-            let disk = &mut nodes[disk].disk;
-            let directory = path.parent().unwrap_or(path);
-            disk.make_directory(directory);
-            let file = disk.open(path, disk.find(path).is_none(), *now)?;
-            let write = disk.begin_write(file, 0, pages.into())?;
-            disk.end_write(write, false, random);
-            disk.sync(file, disk.writes());
-            disk.close(file);
-            disk.sync_directory(directory, usize::MAX)
-        },
-    )
+    with(|world| {
+        let World {
+            nodes, random, now, ..
+        } = world;
+        let disk = &mut nodes[disk].disk;
+        let directory = path.parent().unwrap_or(path);
+        disk.make_directory(directory);
+        let file = disk.open(path, disk.find(path).is_none(), *now)?;
+        let write = disk.begin_write(file, 0, pages.into())?;
+        disk.end_write(write, Completion::Whole, random);
+        disk.sync(file, disk.writes());
+        disk.close(file);
+        disk.sync_directory(directory, usize::MAX)
+    })
 }
 
 /// Durably removes the files whose paths match `filter`. Files that are open go on working.
 pub fn remove_files(disk: NodeId, mut filter: impl FnMut(&Path) -> bool) {
     with(|world| {
-        for (path, _) in world.nodes[disk]
-            .disk
-            .files()
-            .into_iter()
-            .filter(|(path, _)| filter(path))
-        {
+        let files = world.nodes[disk].disk.files();
+        for (path, _) in files.into_iter().filter(|(path, _)| filter(path)) {
             world.trace(|| format!("disk {disk} loses {}", path.display()));
             let disk = &mut world.nodes[disk].disk;
             let directory = path.parent().unwrap_or(&path);
@@ -194,7 +191,7 @@ impl DiskImage {
     /// Returns a synced file-level copy: the same contents in files with new identities.
     pub fn copied(mut self) -> DiskImage {
         with(|world| {
-            self.0.power_off(false, false, &mut world.random);
+            self.0.power_off(Unsynced::KEPT, &mut world.random);
             self.0.set_birth_times(world.now);
         });
         self
@@ -202,7 +199,7 @@ impl DiskImage {
 
     /// Returns the image as it would be after a power loss.
     pub fn crashed(mut self) -> DiskImage {
-        with(|world| self.0.power_off(true, true, &mut world.random));
+        with(|world| self.0.power_off(Unsynced::LOST_OR_TORN, &mut world.random));
         self
     }
 
@@ -231,7 +228,7 @@ pub fn start<T>(node: NodeId, body: impl FnOnce() -> T) -> T {
     run_as(process, 0, body)
 }
 
-fn stop(node: NodeId, silently: bool) -> Option<ProcessId> {
+fn stop(node: NodeId, how: Stop) -> Option<ProcessId> {
     let process = with(|world| {
         let process = world.nodes[node].process?;
         for disk in world.disks_of(node) {
@@ -240,7 +237,7 @@ fn stop(node: NodeId, silently: bool) -> Option<ProcessId> {
         }
         // From here on its tasks see no disk, even while they are dropped.
         world.nodes[node].process = None;
-        world.hang_up(process, silently);
+        world.hang_up(process, how);
         world.trace(|| format!("node {node}: process {process} has stopped"));
         Some(process)
     })?;
@@ -252,18 +249,22 @@ fn stop(node: NodeId, silently: bool) -> Option<ProcessId> {
 
 /// Kills the process of a machine. Its completed writes survive, even if unsynced.
 pub fn kill(node: NodeId) {
-    stop(node, false);
+    stop(node, Stop::Killed);
 }
 
 /// Cuts the power of a machine. Unsynced writes may be lost or torn, as its fault rates allow.
 pub fn power_off(node: NodeId) {
-    stop(node, true);
+    stop(node, Stop::PowerLoss);
     with(|world| {
         world.nodes[node].is_off = true;
         for disk in world.disks_of(node) {
             let World { nodes, random, .. } = &mut *world;
-            let FaultRates { lost, torn, .. } = nodes[disk].rates;
-            let Losses { lost, torn } = nodes[disk].disk.power_off(lost, torn, random);
+            let rates = nodes[disk].rates;
+            let unsynced = Unsynced {
+                may_be_lost: rates.lost,
+                may_be_torn: rates.torn,
+            };
+            let Losses { lost, torn } = nodes[disk].disk.power_off(unsynced, random);
             for _ in 0..lost {
                 world.fault(Fault::LostWrite, || format!("disk {disk}"));
             }
@@ -287,7 +288,7 @@ pub fn exit_message(node: NodeId) -> Option<String> {
 /// Pauses one core of a machine for `duration`.
 pub fn stall_core(node: NodeId, core: usize, duration: Duration) {
     with(|world| {
-        let until = world.now + u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
+        let until = world.now + nanos(duration);
         world.nodes[node].stalled = (core, until);
         world.fault(Fault::Pause, || {
             format!("core {core} of node {node} for {duration:?}")
@@ -298,7 +299,7 @@ pub fn stall_core(node: NodeId, core: usize, duration: Duration) {
 /// Pauses a machine for `duration`.
 pub fn pause(node: NodeId, duration: Duration) {
     with(|world| {
-        let until = world.now + u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
+        let until = world.now + nanos(duration);
         world.nodes[node].paused_until = until.max(world.nodes[node].paused_until);
         world.fault(Fault::Pause, || format!("node {node} for {duration:?}"));
     });
@@ -345,10 +346,7 @@ pub fn is_paused(node: NodeId) -> bool {
 /// Makes the disk of a machine, and the threads that use it, slow for a time; `None` makes it fast again.
 pub fn slow_disk(node: NodeId, duration: Option<Duration>) {
     with(|world| {
-        let nanos = duration.map_or(0, |duration| {
-            u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
-        });
-        world.nodes[node].slow_until = world.now + nanos;
+        world.nodes[node].slow_until = world.now + duration.map_or(0, nanos);
         if let Some(duration) = duration {
             world.fault(Fault::SlowDisk, || format!("node {node} for {duration:?}"));
         }

@@ -61,6 +61,25 @@ enum Change {
     Remove(OsString),
 }
 
+impl Change {
+    fn apply(self, entries: &mut BTreeMap<OsString, FileId>) {
+        match self {
+            Change::Add(name, file) => entries.insert(name, file),
+            Change::Remove(name) => entries.remove(&name),
+        };
+    }
+}
+
+impl Directory {
+    /// Whether the directory names a file now, or may name it after a power failure.
+    fn refers_to(&self, file: FileId) -> bool {
+        let mut named = self.current.values().chain(self.durable.values());
+        let mut pending = self.pending.iter();
+        named.any(|other| *other == file)
+            || pending.any(|change| matches!(change, Change::Add(_, added) if *added == file))
+    }
+}
+
 /// A disk with its file system.
 #[derive(Clone)]
 pub struct Disk {
@@ -83,6 +102,47 @@ struct Write {
     file: FileId,
     at: u64,
     bytes: Rc<[u8]>,
+}
+
+/// How much of a write takes effect.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Completion {
+    Whole,
+    /// A random subset of its pages.
+    Partial,
+}
+
+/// What a power failure may do to unsynced data.
+#[derive(Clone, Copy)]
+pub struct Unsynced {
+    /// A page, a length or a directory may have an earlier version than the last.
+    pub may_be_lost: bool,
+    /// A page may be a mixture of the sectors of two versions.
+    pub may_be_torn: bool,
+}
+
+impl Unsynced {
+    pub const KEPT: Unsynced = Unsynced {
+        may_be_lost: false,
+        may_be_torn: false,
+    };
+    pub const LOST: Unsynced = Unsynced {
+        may_be_lost: true,
+        may_be_torn: false,
+    };
+    pub const LOST_OR_TORN: Unsynced = Unsynced {
+        may_be_lost: true,
+        may_be_torn: true,
+    };
+
+    /// Chooses which of `count` versions survives, oldest first.
+    fn survivor(self, count: usize, random: &mut Random) -> usize {
+        if self.may_be_lost {
+            random.index(count)
+        } else {
+            count - 1
+        }
+    }
 }
 
 /// The effects of a power failure.
@@ -171,22 +231,16 @@ impl Inode {
         self.lengths.drain(..last);
     }
 
-    /// Reduces every page and the length to one of their versions. `choose` picks an index among a number of versions.
-    fn settle(
-        &mut self,
-        torn: bool,
-        losses: &mut Losses,
-        random: &mut Random,
-        mut choose: impl FnMut(&mut Random, usize) -> usize,
-    ) {
+    /// Reduces every page and the length to one of their versions.
+    fn settle(&mut self, unsynced: Unsynced, losses: &mut Losses, random: &mut Random) {
         for page in std::mem::take(&mut self.dirty) {
             let Some(Page(versions)) = self.pages.get_mut(&page) else {
                 continue;
             };
-            let chosen = choose(random, versions.len());
+            let chosen = unsynced.survivor(versions.len(), random);
             losses.lost += u64::from(chosen + 1 < versions.len());
             let mut bytes = versions[chosen].1.clone();
-            if torn && random.one_in(3) {
+            if unsynced.may_be_torn && random.one_in(3) {
                 let other = versions[random.index(versions.len())].1.clone();
                 if other != bytes {
                     losses.torn += 1;
@@ -196,7 +250,7 @@ impl Inode {
             *versions = vec![(0, bytes)];
         }
         if self.lengths.len() > 1 {
-            let chosen = choose(random, self.lengths.len());
+            let chosen = unsynced.survivor(self.lengths.len(), random);
             self.lengths = vec![(0, self.lengths[chosen].1)];
         }
         let length = self.length();
@@ -296,7 +350,9 @@ impl Disk {
 
     /// Gives every file a new birth time, as a file-level copy does.
     pub fn set_birth_times(&mut self, now: u64) {
-        self.inodes.values_mut().for_each(|inode| inode.born = now);
+        for inode in self.inodes.values_mut() {
+            inode.born = now;
+        }
     }
 
     /// Opens a file. With `create`, the file is created if it does not exist and truncated if it does.
@@ -344,18 +400,13 @@ impl Disk {
 
     fn delete_unreferenced(&mut self, files: &[FileId]) {
         for file in files {
-            let held = |directory: &Directory| {
-                let adds =
-                    |change: &Change| matches!(change, Change::Add(_, added) if added == file);
-                directory
-                    .current
-                    .values()
-                    .chain(directory.durable.values())
-                    .any(|named| named == file)
-                    || directory.pending.iter().any(adds)
-            };
             let open = self.inodes.get(file).is_some_and(|inode| inode.handles > 0);
-            if !open && !self.directories.values().any(held) {
+            if !open
+                && !self
+                    .directories
+                    .values()
+                    .any(|directory| directory.refers_to(*file))
+            {
                 let space = self.inodes.remove(file).map_or(0, |inode| inode.space());
                 self.pages_used -= space;
             }
@@ -368,7 +419,7 @@ impl Disk {
         let replaced = self.find(to);
         self.unlink(from);
         self.link(to, file)?;
-        self.delete_unreferenced(&replaced.into_iter().collect::<Vec<_>>());
+        self.delete_unreferenced(replaced.as_slice());
         Ok(())
     }
 
@@ -415,10 +466,7 @@ impl Disk {
         let mut files: Vec<FileId> = directory.durable.values().copied().collect();
         let changes = changes.min(directory.pending.len());
         for change in directory.pending.drain(..changes) {
-            match change {
-                Change::Add(name, file) => drop(directory.durable.insert(name, file)),
-                Change::Remove(name) => drop(directory.durable.remove(&name)),
-            }
+            change.apply(&mut directory.durable);
         }
         files.retain(|file| !directory.durable.values().any(|kept| kept == file));
         self.delete_unreferenced(&files);
@@ -487,15 +535,15 @@ impl Disk {
         Ok(number)
     }
 
-    /// Completes a write, so that readers see it. If `part` is set, only some of its pages are written.
-    pub fn end_write(&mut self, number: u64, part: bool, random: &mut Random) {
+    /// Completes a write, so that readers see it.
+    pub fn end_write(&mut self, number: u64, completion: Completion, random: &mut Random) {
         let Some(Write { file, at, bytes }) = self.in_flight.remove(&number) else {
             return;
         };
         let mut length = 0;
         let number = self.next_write();
         for (page, chunk) in bytes.chunks(PAGE as usize).enumerate() {
-            if part && random.one_in(2) {
+            if completion == Completion::Partial && random.one_in(2) {
                 continue;
             }
             let index = at / PAGE + page as u64;
@@ -524,7 +572,7 @@ impl Disk {
         if let Some(write) = self.in_flight.get_mut(&number) {
             write.at = at;
         }
-        self.end_write(number, false, random);
+        self.end_write(number, Completion::Whole, random);
         at
     }
 
@@ -536,10 +584,7 @@ impl Disk {
     /// Fails a sync: each dirty page becomes a random one of its versions, for readers too.
     pub fn fail_sync(&mut self, file: FileId, random: &mut Random) {
         let mut losses = Losses::default();
-        self.inode(file)
-            .settle(false, &mut losses, random, |random, versions| {
-                random.index(versions)
-            });
+        self.inode(file).settle(Unsynced::LOST, &mut losses, random);
     }
 
     /// Reserves space for `length` bytes from `at` on, and extends the file if necessary.
@@ -591,43 +636,35 @@ impl Disk {
         let in_flight: Vec<u64> = self.in_flight.keys().copied().collect();
         for number in in_flight {
             match random.below(3) {
-                0 => drop(self.in_flight.remove(&number)),
-                1 => self.end_write(number, true, random),
-                _ => self.end_write(number, false, random),
+                0 => {
+                    self.in_flight.remove(&number);
+                }
+                1 => self.end_write(number, Completion::Partial, random),
+                _ => self.end_write(number, Completion::Whole, random),
             }
         }
-        self.inodes.values_mut().for_each(|inode| inode.handles = 0);
+        for inode in self.inodes.values_mut() {
+            inode.handles = 0;
+        }
         let files: Vec<FileId> = self.inodes.keys().copied().collect();
         self.delete_unreferenced(&files);
     }
 
-    /// Cuts the power: unsynced data may end up in any state. `lost` and `torn` allow lost writes and torn pages.
-    pub fn power_off(&mut self, lost: bool, torn: bool, random: &mut Random) -> Losses {
+    /// Cuts the power: unsynced data may end up in any state that `unsynced` allows.
+    pub fn power_off(&mut self, unsynced: Unsynced, random: &mut Random) -> Losses {
         self.kill(random);
         let mut losses = Losses::default();
         for directory in self.directories.values_mut() {
-            let kept = if lost {
-                random.index(directory.pending.len() + 1)
-            } else {
-                directory.pending.len()
-            };
+            // Any prefix of the changes may survive, including the empty one.
+            let kept = unsynced.survivor(directory.pending.len() + 1, random);
             losses.lost += (directory.pending.len() - kept) as u64;
             for change in directory.pending.drain(..).take(kept) {
-                match change {
-                    Change::Add(name, file) => drop(directory.durable.insert(name, file)),
-                    Change::Remove(name) => drop(directory.durable.remove(&name)),
-                }
+                change.apply(&mut directory.durable);
             }
             directory.current = directory.durable.clone();
         }
         for inode in self.inodes.values_mut() {
-            inode.settle(torn, &mut losses, random, |random, versions| {
-                if lost {
-                    random.index(versions)
-                } else {
-                    versions - 1
-                }
-            });
+            inode.settle(unsynced, &mut losses, random);
         }
         let files: Vec<FileId> = self.inodes.keys().copied().collect();
         self.delete_unreferenced(&files);
@@ -675,13 +712,12 @@ impl Disk {
 
     /// Returns the paths and ids of all files.
     pub fn files(&self) -> Vec<(PathBuf, FileId)> {
-        let named = |(path, directory): (&PathBuf, &Directory)| {
-            directory
-                .current
-                .iter()
-                .map(|(name, file)| (path.join(name), *file))
-                .collect::<Vec<_>>()
-        };
-        self.directories.iter().flat_map(named).collect()
+        let mut files = Vec::new();
+        for (path, directory) in &self.directories {
+            for (name, file) in &directory.current {
+                files.push((path.join(name), *file));
+            }
+        }
+        files
     }
 }

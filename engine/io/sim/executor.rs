@@ -35,10 +35,25 @@ struct Task {
     waker: Waker,
     process: ProcessId,
     core: usize,
-    /// The task simulates an OS thread.
-    is_thread: bool,
+    kind: TaskKind,
     is_sluggish: bool,
     queued: bool,
+}
+
+/// A task that was taken out of the world to be polled.
+struct PickedTask {
+    id: u64,
+    process: ProcessId,
+    core: usize,
+    body: Body,
+    waker: Waker,
+}
+
+/// What a task simulates.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TaskKind {
+    OnCore,
+    Thread,
 }
 
 /// All tasks of the world.
@@ -88,7 +103,7 @@ pub fn end_process(line: &str, _code: u8) -> ! {
 }
 
 impl World {
-    fn add_task(&mut self, process: ProcessId, core: usize, is_thread: bool, body: Body) {
+    fn add_task(&mut self, process: ProcessId, core: usize, kind: TaskKind, body: Body) {
         self.tasks.last_id += 1;
         let id = self.tasks.last_id;
         let waker = Waker::from(Arc::new(TaskWaker(id)));
@@ -99,7 +114,7 @@ impl World {
             waker,
             process,
             core,
-            is_thread,
+            kind,
             is_sluggish,
             queued: false,
         };
@@ -117,12 +132,14 @@ impl World {
                 continue;
             }
             let process = task.process;
-            let is_thread = task.is_thread;
+            let is_thread = task.kind == TaskKind::Thread;
             let is_sluggish = task.is_sluggish;
-            let longest = match self.node_of(process).filter(|_| is_sluggish) {
-                _ if is_thread => THREAD_LAG[usize::from(self.random.one_in(32))],
-                Some(node) => Duration::from_micros(self.nodes[node].rates.lag_us.into()),
-                None => Duration::ZERO,
+            let longest = if is_thread {
+                THREAD_LAG[usize::from(self.random.one_in(32))]
+            } else if is_sluggish && let Some(node) = self.node_of(process) {
+                Duration::from_micros(self.nodes[node].rates.lag_us.into())
+            } else {
+                Duration::ZERO
             };
             if longest.is_zero() {
                 self.tasks.ready.push(id);
@@ -149,7 +166,7 @@ impl World {
     }
 
     /// Picks a random ready task whose core is not paused.
-    fn pick(&mut self) -> Option<(u64, ProcessId, usize, Body, Waker)> {
+    fn pick(&mut self) -> Option<PickedTask> {
         while !self.tasks.ready.is_empty() {
             let index = self.random.index(self.tasks.ready.len());
             let id = self.tasks.ready.swap_remove(index);
@@ -175,7 +192,13 @@ impl World {
             let waker = task.waker.clone();
             let body = task.body.take();
             if let Some(body) = body {
-                return Some((id, process, core, body, waker));
+                return Some(PickedTask {
+                    id,
+                    process,
+                    core,
+                    body,
+                    waker,
+                });
             }
         }
         None
@@ -183,13 +206,12 @@ impl World {
 
     /// Removes all tasks of a process and returns them.
     pub fn take_tasks(&mut self, process: ProcessId) -> Vec<(usize, Body)> {
-        let is_owned = |_: &u64, task: &mut Task| task.process == process;
         self.tasks
             .requests_in_flight
             .retain(|(owner, _), _| *owner != process);
         self.tasks
             .all
-            .extract_if(.., is_owned)
+            .extract_if(.., |_, task| task.process == process)
             .filter_map(|(_, task)| Some((task.core, task.body?)))
             .collect()
     }
@@ -205,14 +227,22 @@ pub fn step() -> bool {
             world.run_due();
             world.take_woken();
             if let Some(picked) = world.pick() {
-                world.hash_number(picked.0);
+                world.hash_number(picked.id);
                 return Some(picked);
             }
             // Only events are left: jump to the time of the next one.
-            world.now = world.events.first_key_value()?.0.0.max(world.now);
+            let (&(next_event_at, _), _) = world.events.first_key_value()?;
+            world.now = world.now.max(next_event_at);
         }
     });
-    let Some((id, process, core, mut body, waker)) = picked else {
+    let Some(PickedTask {
+        id,
+        process,
+        core,
+        mut body,
+        waker,
+    }) = picked
+    else {
         return false;
     };
     let polled = run_as(process, core, || {
@@ -264,7 +294,7 @@ impl<T> Future for JoinHandle<T> {
 
 fn spawn_on<T: 'static>(
     core: usize,
-    is_thread: bool,
+    kind: TaskKind,
     future: impl Future<Output = T> + 'static,
 ) -> JoinHandle<T> {
     let (sender, receiver) = oneshot();
@@ -274,7 +304,7 @@ fn spawn_on<T: 'static>(
         if world.is_alive(process)
             && let Some(body) = body.take()
         {
-            world.add_task(process, core, is_thread, body);
+            world.add_task(process, core, kind, body);
         }
     });
     // If the process was killed, the task was not added and is dropped here.
@@ -284,7 +314,7 @@ fn spawn_on<T: 'static>(
 
 /// Starts a task on this core. It runs to completion whether or not the handle is kept.
 pub fn spawn<T: 'static>(future: impl Future<Output = T> + 'static) -> JoinHandle<T> {
-    spawn_on(current().1, false, future)
+    spawn_on(current().1, TaskKind::OnCore, future)
 }
 
 /// Starts a task that simulates an OS thread and runs one future to completion.
@@ -292,7 +322,7 @@ pub fn spawn_worker<F: Future<Output = ()> + 'static>(
     _name: &str,
     body: impl FnOnce() -> F + Send + 'static,
 ) -> io::Result<()> {
-    spawn_on(usize::MAX, true, body());
+    spawn_on(usize::MAX, TaskKind::Thread, body());
     Ok(())
 }
 
@@ -308,12 +338,10 @@ pub async fn preemption_point() {
             1..3 => THREAD_LAG[1],
             _ => THREAD_LAG[0],
         };
-        slow.or_else(|| {
-            world
-                .random
-                .one_in(4)
-                .then(|| world.delay(Duration::ZERO, longest))
-        })
+        if slow.is_none() && world.random.one_in(4) {
+            return Some(world.delay(Duration::ZERO, longest));
+        }
+        slow
     });
     if let Some(pause) = pause {
         super::sleep(pause).await;
@@ -363,7 +391,7 @@ where
     for core in 0..cores {
         let main = main.clone();
         let left = left.clone();
-        spawn_on(core, false, async move {
+        spawn_on(core, TaskKind::OnCore, async move {
             main(core).await;
             left.set(left.get() - 1);
         });

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::disk::{Disk, FileId};
+use super::disk::{Completion, Disk, FileId};
 use super::faults::{Fault, FaultRates};
 use super::world::{Event, NodeId, ProcessId, SLOW, World, current, try_with, with};
 use crate::buf::Buf;
@@ -184,7 +184,9 @@ impl File {
         operate(self.disk()?, length, move |world, node| {
             if let Err(error) = may_fail_to_write(world, node, &path) {
                 let World { nodes, random, .. } = world;
-                nodes[node].disk.end_write(number, true, random);
+                nodes[node]
+                    .disk
+                    .end_write(number, Completion::Partial, random);
                 return Err(error);
             }
             let rates = world.nodes[node].rates;
@@ -198,7 +200,9 @@ impl File {
                     format!("{}: {length} bytes for {pos} at {at}", path.display())
                 });
             } else {
-                nodes[node].disk.end_write(number, false, random);
+                nodes[node]
+                    .disk
+                    .end_write(number, Completion::Whole, random);
             }
             Ok(())
         })
@@ -210,19 +214,19 @@ impl File {
     pub async fn sync_data(&self) -> io::Result<()> {
         let file = self.file;
         let path = self.path.clone();
-        let upto = self
-            .disk()
-            .map(|node| with(|world| world.nodes[node].disk.writes()))?;
+        let node = self.disk()?;
+        let upto = with(|world| world.nodes[node].disk.writes());
         let extra = |world: &mut World, node: NodeId| {
             let longest = world.nodes[node].rates.sync_us;
             world.delay(Duration::ZERO, Duration::from_micros(longest.into()))
         };
         operate_for(self.disk()?, extra, 0, move |world, node| {
             world.trace(|| format!("sync {}", path.display()));
-            may_fail_to_sync(world, node, &path).inspect_err(|_| {
-                let World { nodes, random, .. } = &mut *world;
+            if let Err(error) = may_fail_to_sync(world, node, &path) {
+                let World { nodes, random, .. } = world;
                 nodes[node].disk.fail_sync(file, random);
-            })?;
+                return Err(error);
+            }
             world.nodes[node].disk.sync(file, upto);
             Ok(())
         })

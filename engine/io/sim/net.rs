@@ -12,7 +12,7 @@ use std::time::Duration;
 use rustls::pki_types::{CertificateDer, ServerName};
 
 use super::faults::Fault;
-use super::world::{Event, NodeId, ProcessId, World, current, try_with, with};
+use super::world::{Event, NodeId, ProcessId, Stop, World, current, nanos, try_with, with};
 
 /// Maximum number of bytes that one direction of a connection holds, sent but not read.
 const WINDOW: usize = 64 << 10;
@@ -79,7 +79,7 @@ pub struct NetworkRates {
     pub stall: u32,
 }
 
-/// How the links of a machine half work.
+/// A partial failure of a machine's links.
 #[derive(Clone, Copy, Debug)]
 pub enum LinkDefect {
     /// Packets of more than 1,400 bytes are lost. TCP repeats them, so their connection stands still.
@@ -107,14 +107,24 @@ fn reset() -> io::Error {
     io::Error::from(io::ErrorKind::ConnectionReset)
 }
 
+fn wake(waker: Option<Waker>) {
+    if let Some(waker) = waker {
+        waker.wake();
+    }
+}
+
+impl Pipe {
+    /// Whether the sender has finished, and everything that it sent has arrived.
+    fn is_complete(&self) -> bool {
+        self.ended && self.pieces == 0
+    }
+}
+
 impl Connection {
     fn wake_all(&mut self) {
         for pipe in &mut self.pipes {
-            pipe.reader
-                .take()
-                .into_iter()
-                .chain(pipe.writer.take())
-                .for_each(Waker::wake);
+            wake(pipe.reader.take());
+            wake(pipe.writer.take());
         }
     }
 }
@@ -143,6 +153,21 @@ impl World {
             .get(&(from, to))
             .copied()
             .unwrap_or_default()
+    }
+
+    /// Returns how long the current process must wait before it tries again to connect to a host;
+    /// `None` if it can connect now.
+    fn connect_delay(&self, remote: Host) -> Option<Duration> {
+        let here = self.node_of(current().0);
+        // A machine that is powered off sends no refusal.
+        if here.is_some() && remote.is_some_and(|node| self.nodes[node].is_off) {
+            return Some(Duration::from_nanos(OFF_CHECK_NANOS));
+        }
+        // Connecting needs both directions.
+        let until = self
+            .reachable_from(here, remote)
+            .max(self.reachable_from(remote, here));
+        (until > self.now).then(|| Duration::from_nanos(until - self.now))
     }
 
     fn connect(&mut self, address: SocketAddr) -> io::Result<ConnectionId> {
@@ -179,7 +204,7 @@ impl World {
         listening.backlog.push_back(id);
         let waker = listening.waker.take();
         self.network.connections.insert(id, connection);
-        waker.into_iter().for_each(Waker::wake);
+        wake(waker);
         Ok(id)
     }
 
@@ -199,7 +224,7 @@ impl World {
         }
         let available = pipe.arrived.len().min(buf.len());
         if available == 0 {
-            if pipe.ended && pipe.pieces == 0 || buf.is_empty() {
+            if pipe.is_complete() || buf.is_empty() {
                 return Poll::Ready(Ok(0));
             }
             pipe.reader = Some(waker.clone());
@@ -216,36 +241,34 @@ impl World {
         buf[..of_front].copy_from_slice(&front[..of_front]);
         buf[of_front..taken].copy_from_slice(&back[..taken - of_front]);
         pipe.arrived.drain(..taken);
-        pipe.writer.take().into_iter().for_each(Waker::wake);
+        wake(pipe.writer.take());
         Poll::Ready(Ok(taken))
     }
 
-    /// Ready if a read or write would make progress; otherwise keeps the waker.
-    fn poll_ready(
-        &mut self,
-        id: ConnectionId,
-        pipe: Side,
-        to_write: bool,
-        waker: &Waker,
-    ) -> Poll<()> {
+    /// Ready if a read by this side would make progress; otherwise keeps the waker.
+    fn poll_readable(&mut self, id: ConnectionId, side: Side, waker: &Waker) -> Poll<()> {
         let Some(connection) = self.network.connections.get_mut(&id) else {
             return Poll::Ready(());
         };
-        let over = connection.reset || to_write && connection.closed[pipe];
-        let pipe = &mut connection.pipes[pipe];
-        let ready = match to_write {
-            true => pipe.arrived.len() + pipe.in_flight < WINDOW,
-            false => !pipe.arrived.is_empty() || pipe.ended && pipe.pieces == 0,
-        };
-        if over || ready {
+        let pipe = &mut connection.pipes[side];
+        if connection.reset || !pipe.arrived.is_empty() || pipe.is_complete() {
             return Poll::Ready(());
         }
-        let slot = if to_write {
-            &mut pipe.writer
-        } else {
-            &mut pipe.reader
+        pipe.reader = Some(waker.clone());
+        Poll::Pending
+    }
+
+    /// Ready if a write by this side would make progress or fail; otherwise keeps the waker.
+    fn poll_writable(&mut self, id: ConnectionId, side: Side, waker: &Waker) -> Poll<()> {
+        let Some(connection) = self.network.connections.get_mut(&id) else {
+            return Poll::Ready(());
         };
-        *slot = Some(waker.clone());
+        let is_over = connection.reset || connection.closed[1 - side];
+        let pipe = &mut connection.pipes[1 - side];
+        if is_over || pipe.arrived.len() + pipe.in_flight < WINDOW {
+            return Poll::Ready(());
+        }
+        pipe.writer = Some(waker.clone());
         Poll::Pending
     }
 
@@ -301,10 +324,9 @@ impl World {
         if let Some(route @ (Some(sender), Some(receiver))) =
             hosts.map(|places| (places[1 - to], places[to]))
         {
-            self.nodes[sender]
-                .awaits_send
-                .drain(..)
-                .for_each(|waiter| waiter.send(()));
+            for waiter in self.nodes[sender].awaits_send.drain(..) {
+                waiter.send(());
+            }
             let delay = self
                 .network
                 .delays
@@ -319,7 +341,7 @@ impl World {
         let reachable = hosts
             .map_or(0, |places| self.reachable_from(places[1 - to], places[to]))
             .max(self.now);
-        let earliest = reachable + u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);
+        let earliest = reachable + nanos(latency);
         let Some(connection) = self.network.connections.get_mut(&id) else {
             return;
         };
@@ -348,7 +370,7 @@ impl World {
         pipe.pieces = pipe.pieces.saturating_sub(1);
         pipe.in_flight -= piece.len();
         pipe.arrived.extend(piece);
-        pipe.reader.take().into_iter().for_each(Waker::wake);
+        wake(pipe.reader.take());
     }
 
     /// Shuts down the sending direction of a side.
@@ -365,7 +387,7 @@ impl World {
 
     /// Blocks the traffic from one host to another for `duration`.
     pub fn partition_one_way(&mut self, from: Host, to: Host, duration: Duration) {
-        let until = self.now + u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
+        let until = self.now + nanos(duration);
         let blocked = self.network.blocked_until.entry((from, to)).or_default();
         *blocked = until.max(*blocked);
     }
@@ -401,18 +423,14 @@ impl World {
         if connection.reset {
             connection.wake_all();
         }
-        connection.pipes[side]
-            .writer
-            .take()
-            .into_iter()
-            .for_each(Waker::wake);
+        wake(connection.pipes[side].writer.take());
         if connection.closed == [true; 2] {
             self.network.connections.remove(&id);
         }
     }
 
     /// Resets the connections of a stopped process: immediately, or after a delay if its machine lost power.
-    pub fn hang_up(&mut self, process: ProcessId, silently: bool) {
+    pub fn hang_up(&mut self, process: ProcessId, how: Stop) {
         self.network
             .listeners
             .retain(|_, listening| listening.process != process);
@@ -426,11 +444,12 @@ impl World {
             }
         }
         for id in gone {
-            if silently {
-                let silence = self.delay(Duration::ZERO, Duration::from_secs(5));
-                self.after(silence, Event::Run(Box::new(move |world| world.cut(id))));
-            } else {
-                self.cut(id);
+            match how {
+                Stop::Killed => self.cut(id),
+                Stop::PowerLoss => {
+                    let silence = self.delay(Duration::ZERO, Duration::from_secs(5));
+                    self.after(silence, Event::Run(Box::new(move |world| world.cut(id))));
+                }
             }
         }
         self.network
@@ -525,10 +544,9 @@ impl Drop for Listener {
     fn drop(&mut self) {
         try_with(|world| {
             if let Some(listening) = world.network.listeners.remove(&self.id) {
-                listening
-                    .backlog
-                    .iter()
-                    .for_each(|connection| world.close(*connection, 1));
+                for connection in listening.backlog {
+                    world.close(connection, 1);
+                }
             }
         });
     }
@@ -554,21 +572,8 @@ impl Stream {
         let latency = with(|world| world.delay(LATENCY[0], LATENCY[1]));
         super::sleep(latency).await;
         let remote = host_of(address);
-        // Connecting needs both directions. A machine that is powered off sends no refusal.
-        while let Some(wait) = with(|world| {
-            let here = world.node_of(current().0);
-            let off = here.is_some() && remote.is_some_and(|node| world.nodes[node].is_off);
-            let until = world
-                .reachable_from(here, remote)
-                .max(world.reachable_from(remote, here));
-            if off {
-                Some(OFF_CHECK_NANOS)
-            } else {
-                until.checked_sub(world.now)
-            }
-        }) && wait > 0
-        {
-            super::sleep(Duration::from_nanos(wait)).await;
+        while let Some(wait) = with(|world| world.connect_delay(remote)) {
+            super::sleep(wait).await;
         }
         let connection = with(|world| world.connect(address))?;
         Ok(Stream {
@@ -672,12 +677,12 @@ impl Stream {
 
     /// Waits until there may be something to read.
     pub fn poll_readable(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        with(|world| world.poll_ready(self.connection, self.side, false, cx.waker()))
+        with(|world| world.poll_readable(self.connection, self.side, cx.waker()))
     }
 
     /// Waits until there may be room to write.
     pub fn poll_writable(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        with(|world| world.poll_ready(self.connection, 1 - self.side, true, cx.waker()))
+        with(|world| world.poll_writable(self.connection, self.side, cx.waker()))
     }
 
     /// Writes some of `bytes`; returns how many.

@@ -1,5 +1,7 @@
 //! The simulator's pseudo-random generator. A seed yields the same sequence regardless of library versions.
 
+use crate::ids::mix64;
+
 /// A generator of 64-bit numbers (xoshiro256**, Blackman and Vigna 2018), seeded by splitmix64.
 #[derive(Clone, Debug)]
 pub struct Random([u64; 4]);
@@ -10,9 +12,7 @@ impl Random {
         let mut state = seed;
         Random(std::array::from_fn(|_| {
             state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-            let mixed = (state ^ state >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-            let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-            mixed ^ mixed >> 31
+            mix64(state)
         }))
     }
 
@@ -23,7 +23,7 @@ impl Random {
         self.0 = [
             a ^ d ^ b,
             b ^ c ^ a,
-            c ^ a ^ b << 17,
+            c ^ a ^ (b << 17),
             (d ^ b).rotate_left(45),
         ];
         result

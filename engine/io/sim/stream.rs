@@ -20,17 +20,13 @@ impl Stream {
         overflow: &mut [u8],
     ) -> Poll<io::Result<usize>> {
         let count = ready!(self.poll_read(cx, buf))?;
-        let more = if count == buf.len() && !overflow.is_empty() {
-            self.poll_read(cx, overflow)?
-        } else {
-            Poll::Pending
-        };
-        Poll::Ready(Ok(count
-            + if let Poll::Ready(more) = more {
-                more
-            } else {
-                0
-            }))
+        if count == buf.len()
+            && !overflow.is_empty()
+            && let Poll::Ready(more) = self.poll_read(cx, overflow)?
+        {
+            return Poll::Ready(Ok(count + more));
+        }
+        Poll::Ready(Ok(count))
     }
 
     /// Writes some bytes of consecutive slices, none of which is empty; returns how many.

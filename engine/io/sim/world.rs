@@ -39,6 +39,20 @@ pub const SLOW: [Duration; 2] = [Duration::from_millis(5), Duration::from_secs(2
 /// The wall clock when the world begins: 2026-01-01, milliseconds since 1970.
 const EPOCH_MS: u64 = 1_767_225_600_000;
 
+/// Why a process stops.
+#[derive(Clone, Copy)]
+pub enum Stop {
+    /// Its machine resets its connections at once.
+    Killed,
+    /// Its peers notice only after a while.
+    PowerLoss,
+}
+
+/// Converts a duration to the world's unit of time.
+pub fn nanos(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
+}
+
 /// A scheduled event.
 pub enum Event {
     /// Wakes the task that waits for this time.
@@ -242,11 +256,7 @@ impl World {
 
     /// Schedules an event after `delay` and returns its key.
     pub fn after(&mut self, delay: Duration, event: Event) -> (u64, u64) {
-        self.at(
-            self.now
-                .saturating_add(u64::try_from(delay.as_nanos()).unwrap_or(u64::MAX)),
-            event,
-        )
+        self.at(self.now.saturating_add(nanos(delay)), event)
     }
 
     /// Schedules an event at a time and returns its key.
@@ -259,7 +269,6 @@ impl World {
 
     /// Returns a random duration between `shortest` and `longest`.
     pub fn delay(&mut self, shortest: Duration, longest: Duration) -> Duration {
-        let nanos = |duration: Duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         Duration::from_nanos(self.random.between(nanos(shortest), nanos(longest)))
     }
 
@@ -297,10 +306,10 @@ impl World {
 
     /// Returns the monotonic time of the current process, nanoseconds.
     pub fn monotonic(&self) -> u64 {
-        self.now
-            - self
-                .node_of(current().0)
-                .map_or(0, |node| self.nodes[node].frozen.lag(self.now))
+        match self.node_of(current().0) {
+            Some(node) => self.now - self.nodes[node].frozen.lag(self.now),
+            None => self.now,
+        }
     }
 
     /// Returns the Unix time in milliseconds by the wall clock of a process.

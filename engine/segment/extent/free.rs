@@ -29,7 +29,8 @@ impl FreeRanges {
         {
             assert!(before + len <= offset, "free ranges must not overlap");
             if before + len == offset {
-                (offset, length) = (before, length + self.remove(segment, before));
+                length += self.remove(segment, before);
+                offset = before;
             }
         }
         length += self.remove(segment, offset + length);

@@ -15,7 +15,7 @@ fn key(n: u8) -> Key {
 
 fn grown(pages: u64) -> Extents {
     let mut extents = Extents::default();
-    extents.add_segment(1, 0, false);
+    extents.add_segment(1, 0);
     extents.grow(1, pages * PAGE);
     extents
 }
@@ -70,7 +70,7 @@ fn a_reservation_that_was_published_does_not_release_its_successor() {
 #[test]
 fn after_recovery_every_unclaimed_range_is_free_and_sparse() {
     let mut extents = Extents::default();
-    extents.add_segment(1, 10 * PAGE, false);
+    extents.add_segment(1, 10 * PAGE);
     assert!(extents.replay(1, 2 * PAGE, 3000, key(1), 5).is_empty());
     assert!(extents.replay(1, 4 * PAGE, 3 * PAGE, key(2), 5).is_empty());
     assert_eq!(

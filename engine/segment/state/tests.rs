@@ -9,7 +9,7 @@ fn published() -> (State, [SegmentEntry; 2]) {
     for id in 1..=3 {
         state.logs.add(id, 1, 1 << 20, Stage::Sealed);
     }
-    state.extents.add_segment(9, 1 << 20, false);
+    state.extents.add_segment(9, 1 << 20);
     let entries = [0, 1].map(|extent| SegmentEntry {
         data_id: BLOB,
         shard: 0,

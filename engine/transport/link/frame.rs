@@ -145,6 +145,11 @@ pub fn decode_greeting(bytes: &[u8]) -> Result<Option<(usize, usize)>, wire::Fau
     )))
 }
 
+/// Reads the 32-bit field at an offset of a header.
+fn word_at(head: &[u8; HEAD_BYTES], at: usize) -> usize {
+    u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]) as usize
+}
+
 fn checksum(head: &[u8], body: &[u8]) -> [u8; 4] {
     let mut crc = Crc32c::new();
     crc.update(head);
@@ -156,7 +161,12 @@ fn checksum(head: &[u8], body: &[u8]) -> [u8; 4] {
 pub fn encode(head: &Head, body: &[u8], out: &mut Vec<u8>) {
     let mut bytes = [0; HEAD_BYTES];
     bytes[0] = head.frame as u8;
-    bytes[1] = if head.opens { OPENS } else { 0 } | if head.last { LAST } else { 0 };
+    if head.opens {
+        bytes[1] |= OPENS;
+    }
+    if head.last {
+        bytes[1] |= LAST;
+    }
     bytes[2..4].copy_from_slice(&head.kind.to_le_bytes());
     bytes[4..8].copy_from_slice(&(body.len() as u32).to_le_bytes());
     bytes[8..16].copy_from_slice(&head.channel.to_le_bytes());
@@ -176,13 +186,11 @@ pub fn decode(bytes: &[u8]) -> Result<Option<(Head, &[u8])>, Fault> {
     let Some((head, rest)) = bytes.split_first_chunk::<HEAD_BYTES>() else {
         return Ok(None);
     };
-    let word = |at: usize| {
-        u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]) as usize
-    };
-    if word(4) > LINK_BODY_BYTES {
+    let body_len = word_at(head, 4);
+    if body_len > LINK_BODY_BYTES {
         return Err(Fault::TooLong);
     }
-    let Some(body) = rest.get(..word(4)) else {
+    let Some(body) = rest.get(..body_len) else {
         return Ok(None);
     };
     if head[24..] != checksum(&head[..24], body) {
@@ -202,9 +210,9 @@ pub fn decode(bytes: &[u8]) -> Result<Option<(Head, &[u8])>, Fault> {
         opens: head[1] & OPENS != 0,
         last: head[1] & LAST != 0,
         kind: u16::from_le_bytes([head[2], head[3]]),
-        channel: word(8) as u64 | (word(12) as u64) << 32,
-        bulk: word(16),
-        part: word(20),
+        channel: word_at(head, 8) as u64 | ((word_at(head, 12) as u64) << 32),
+        bulk: word_at(head, 16),
+        part: word_at(head, 20),
     };
     Ok(Some((head, body)))
 }

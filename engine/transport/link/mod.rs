@@ -94,6 +94,27 @@ impl AddAssign for Traffic {
     }
 }
 
+/// The two kinds of channels, each with its own slots.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ChannelKind {
+    /// One request and its reply.
+    Call,
+    /// Any number of messages in both directions.
+    Stream,
+}
+
+/// The position of a message among those that one end sends on a channel.
+#[derive(Clone, Copy)]
+enum Position {
+    /// Opens the channel, and more messages may follow.
+    First,
+    Middle,
+    /// Ends this direction of the channel.
+    Last,
+    /// Opens the channel and ends this direction of it.
+    Only,
+}
+
 /// The state shared by the link's task and all users of the link.
 struct Shared {
     table: RefCell<Table>,
@@ -118,7 +139,8 @@ struct Shared {
 
 impl Shared {
     fn record_round_trip(&self, took: Duration) {
-        if self.round_trip.replace(Some(took)).is_none() || took < self.min_round_trip.get() {
+        let is_first = self.round_trip.replace(Some(took)).is_none();
+        if is_first || took < self.min_round_trip.get() {
             self.min_round_trip.set(took);
         }
         if took < self.min_round_trip.get() + LINK_QUEUEING_DELAY {
@@ -166,7 +188,7 @@ impl Link {
     /// If the message is too long, like every method that sends a message.
     pub async fn open(&self, first: Message) -> Result<Channel, End> {
         let slot = self.0.streams.try_acquire(1).ok_or(End::Busy)?;
-        self.begin(slot, first, false).await
+        self.begin(slot, first, ChannelKind::Stream).await
     }
 
     /// Sends a request and returns its reply, which the other end sends by [`Channel::finish`]: two frames in all, if they
@@ -197,19 +219,23 @@ impl Link {
             .acquire_within(1, QUEUE_TIMEOUT)
             .await
             .ok_or(End::Busy)?;
-        self.begin(slot, request, true).await
+        self.begin(slot, request, ChannelKind::Call).await
     }
 
-    async fn begin(&self, slot: Permit, first: Message, last: bool) -> Result<Channel, End> {
+    async fn begin(&self, slot: Permit, first: Message, kind: ChannelKind) -> Result<Channel, End> {
         if self.is_broken() {
             return Err(End::Broken);
         }
-        let id = self.0.table.borrow_mut().open(slot, !last);
+        let id = self.0.table.borrow_mut().open(slot, kind);
         let channel = Channel {
             link: self.clone(),
             id,
         };
-        channel.push(first, true, last).await?;
+        let position = match kind {
+            ChannelKind::Call => Position::Only,
+            ChannelKind::Stream => Position::First,
+        };
+        channel.push(first, position).await?;
         Ok(channel)
     }
 
@@ -223,8 +249,9 @@ impl Link {
         self.0.min_round_trip.get()
     }
 
-    /// Whether messages have waited in a queue for some seconds: the network carries less than is sent. The other node's
-    /// disks have no part in that, because pings do not wait for them.
+    /// Whether pings have been delayed by queueing for some seconds, because more is sent than the
+    /// network carries. Slow disks on the other node cannot cause this, because pings do not wait
+    /// for them.
     pub fn is_congested(&self) -> bool {
         self.0.late_intervals.get() >= LINK_CONGESTED_INTERVALS
     }
@@ -252,12 +279,10 @@ impl Link {
     /// The status of one of the other node's drives when it last answered a ping. Until it has, a drive counts as working
     /// and unverified.
     pub fn drive_status(&self, number: u16) -> DriveStatus {
-        self.0
-            .peer_drives
-            .borrow()
-            .as_ref()
-            .map(|report| DriveStatus::in_report(report, number))
-            .unwrap_or_default()
+        match &*self.0.peer_drives.borrow() {
+            Some(report) => DriveStatus::in_report(report, number),
+            None => DriveStatus::default(),
+        }
     }
 
     /// Returns the bytes sent and received on this link.
@@ -271,7 +296,9 @@ impl Link {
             .reason
             .get_or_init(|| Rc::new(io::ErrorKind::ConnectionAborted.into()));
         let task = self.0.table.borrow_mut().task.take();
-        task.into_iter().for_each(std::task::Waker::wake);
+        if let Some(task) = task {
+            task.wake();
+        }
     }
 
     /// Whether the connection has ended.
@@ -330,7 +357,7 @@ impl Channel {
     /// # Errors
     /// The other end has stopped receiving.
     pub async fn send(&mut self, message: Message) -> Result<(), End> {
-        self.push(message, false, false).await
+        self.push(message, Position::Middle).await
     }
 
     /// Sends the last message, and waits until it has been handed to the connection.
@@ -338,7 +365,7 @@ impl Channel {
     /// # Errors
     /// The other end has stopped receiving.
     pub async fn finish(self, last: Message) -> Result<(), End> {
-        self.push(last, false, true).await?;
+        self.push(last, Position::Last).await?;
         self.wait_for_window(0).await
     }
 
@@ -350,7 +377,7 @@ impl Channel {
         poll_fn(|cx| self.link.0.table.borrow_mut().poll_receive(self.id, cx)).await
     }
 
-    async fn push(&self, message: Message, opens: bool, last: bool) -> Result<(), End> {
+    async fn push(&self, message: Message, position: Position) -> Result<(), End> {
         let body = message.body.len();
         let bulk = message.bulk.len();
         assert!(
@@ -361,8 +388,8 @@ impl Channel {
         self.link.0.table.borrow_mut().send(Outgoing {
             channel: self.id,
             message,
-            opens,
-            last,
+            opens: matches!(position, Position::First | Position::Only),
+            last: matches!(position, Position::Last | Position::Only),
             sent: 0,
         });
         Ok(())

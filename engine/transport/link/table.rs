@@ -11,7 +11,7 @@ use std::task::{Context, Poll, Waker};
 use hashbrown::HashMap;
 
 use super::frame::{self, Fault, FrameType, Head};
-use super::{End, Message};
+use super::{ChannelKind, End, Message};
 use crate::FixedState;
 use crate::buf::Buf;
 use crate::io::{ALIGNMENT, Permit, Semaphore};
@@ -36,6 +36,11 @@ fn share(channel: u64) -> usize {
     } else {
         LINK_STREAM_SHARE_BYTES
     }
+}
+
+/// Returns how many of a channel's `bytes` in flight are drawn from the shared pool.
+fn pooled(channel: u64, bytes: usize) -> usize {
+    bytes.saturating_sub(share(channel))
 }
 
 /// Returns the bytes of window that a message uses: at least the memory that it needs at the receiver.
@@ -190,22 +195,21 @@ struct Pool {
 impl Pool {
     /// Whether a channel with `bytes` in flight may add `more`.
     fn has_room(&self, channel: u64, bytes: usize, more: usize) -> bool {
-        let pooled = |bytes: usize| bytes.saturating_sub(share(channel));
-        let extra = pooled(bytes + more) - pooled(bytes);
+        let extra = pooled(channel, bytes + more) - pooled(channel, bytes);
         let window = if self.used > LINK_POOL_BYTES / 2 {
             self.crowded_window
         } else {
             self.window
         };
-        (more == 0 || bytes + more <= window)
-            && (extra == 0 || self.used + extra <= LINK_POOL_BYTES)
+        let fits_window = more == 0 || bytes + more <= window;
+        let fits_pool = extra == 0 || self.used + extra <= LINK_POOL_BYTES;
+        fits_window && fits_pool
     }
 
     /// Updates a channel's bytes in flight, and the pool with them.
     fn change(&mut self, channel: u64, bytes: &mut usize, change: impl FnOnce(usize) -> usize) {
         let to = change(*bytes);
-        self.used =
-            self.used + to.saturating_sub(share(channel)) - bytes.saturating_sub(share(channel));
+        self.used = self.used + pooled(channel, to) - pooled(channel, *bytes);
         *bytes = to;
     }
 }
@@ -286,12 +290,11 @@ impl Table {
     }
 
     /// Opens a channel and returns its id.
-    pub fn open(&mut self, slot: Permit, is_stream: bool) -> u64 {
+    pub fn open(&mut self, slot: Permit, kind: ChannelKind) -> u64 {
         self.opened += 2;
-        let channel = if is_stream {
-            self.opened | STREAM
-        } else {
-            self.opened
+        let channel = match kind {
+            ChannelKind::Call => self.opened,
+            ChannelKind::Stream => self.opened | STREAM,
         };
         self.entries.insert(
             channel,
@@ -311,7 +314,9 @@ impl Table {
         cx: &Context<'_>,
     ) -> Poll<Result<(), End>> {
         let entry = self.entry(channel);
-        if let Some(end) = entry.remote_end.filter(|_| entry.send_refused) {
+        if entry.send_refused
+            && let Some(end) = entry.remote_end
+        {
             return Poll::Ready(Err(end));
         }
         let sending = entry.sending;
@@ -521,9 +526,9 @@ impl Table {
                 }
                 entry.end(End::Dropped);
                 // The opener may be waiting for a slow client, and must not keep its part of the pool until then.
-                if !head.channel.is_multiple_of(2)
-                    && !std::mem::replace(&mut entry.local_closed, true)
-                {
+                let is_opener = !head.channel.is_multiple_of(2);
+                if is_opener && !entry.local_closed {
+                    entry.local_closed = true;
                     self.send_control(FrameType::Dropped, head.channel, 0);
                 }
                 self.release_if_closed(head.channel);
@@ -547,7 +552,7 @@ impl Table {
         };
         if let Some(whole) = entry
             .arriving
-            .take_if(|it| it.filled == it.message.bulk.len())
+            .take_if(|arriving| arriving.filled == arriving.message.bulk.len())
         {
             entry.arrived.push_back(whole.message);
             wake(&mut entry.receiver);

@@ -18,6 +18,13 @@ const READ_BYTES: usize = 16 << 10;
 /// Bulk data is read directly into the message's buffer while at least this many bytes of the frame are missing.
 const DIRECT_BYTES: usize = 4096;
 
+/// A ping whose pong has not arrived yet.
+struct UnansweredPing {
+    sent_at: Instant,
+    /// The number of timer ticks since the ping was sent, or since the peer last used a channel.
+    ticks: u32,
+}
+
 /// Reads and writes one connection.
 pub struct Task<S> {
     link: Rc<Shared>,
@@ -39,8 +46,7 @@ pub struct Task<S> {
     bulk: Option<(Outgoing, Range<usize>)>,
     /// Whether the socket refused the last write.
     is_full: bool,
-    /// When the unanswered ping was sent, and the number of timer ticks since the peer last sent a frame.
-    pinged: Option<(Instant, u32)>,
+    ping: Option<UnansweredPing>,
     /// The time of the next tick, and the timer that wakes the task then.
     next_tick: Instant,
     alarm: Sleep,
@@ -61,7 +67,7 @@ impl<S: Fn(Channel)> Task<S> {
             written: 0,
             bulk: None,
             is_full: false,
-            pinged: None,
+            ping: None,
             next_tick: now(),
             alarm: sleep(LINK_PING_INTERVAL),
         }
@@ -181,8 +187,8 @@ impl<S: Fn(Channel)> Task<S> {
                     FrameType::Pong => {
                         body.clone_into(self.link.peer_drives.borrow_mut().get_or_insert_default());
                         self.link.peer_fault.set(DiskFault::decode(head.bulk as u8));
-                        if let Some((at, _)) = self.pinged.take() {
-                            self.link.record_round_trip(at.elapsed());
+                        if let Some(ping) = self.ping.take() {
+                            self.link.record_round_trip(ping.sent_at.elapsed());
                             table.set_window(
                                 self.link.bandwidth_delay(),
                                 self.window_max.unwrap_or_default(),
@@ -191,8 +197,8 @@ impl<S: Fn(Channel)> Task<S> {
                     }
                     _ => {
                         // The pong may be queued behind blocks. A peer that works on channels is busy, not down.
-                        if let Some((_, ticks)) = &mut self.pinged {
-                            *ticks = 1;
+                        if let Some(ping) = &mut self.ping {
+                            ping.ticks = 1;
                         }
                         table.receive(&head, body)?;
                     }
@@ -217,6 +223,7 @@ impl<S: Fn(Channel)> Task<S> {
             // Cheaper than another write that would block.
             ready!(self.stream.poll_writable(cx));
         }
+        // This stays set if the write below returns `Pending`.
         self.is_full = true;
         if self.written < self.output.len() {
             let count = ready!(self.stream.poll_write(cx, &self.output[self.written..]))?;
@@ -258,16 +265,21 @@ impl<S: Fn(Channel)> Task<S> {
         if now < self.next_tick {
             return Ok(());
         }
-        match &mut self.pinged {
-            Some((_, LINK_TIMEOUT_INTERVALS)) => return Err(io::ErrorKind::TimedOut.into()),
-            Some((_, ticks)) => {
-                *ticks += 1;
+        match &mut self.ping {
+            Some(ping) if ping.ticks == LINK_TIMEOUT_INTERVALS => {
+                return Err(io::ErrorKind::TimedOut.into());
+            }
+            Some(ping) => {
+                ping.ticks += 1;
                 self.link
                     .late_intervals
                     .update(|count| count.saturating_add(1));
             }
             None => {
-                self.pinged = Some((now, 1));
+                self.ping = Some(UnansweredPing {
+                    sent_at: now,
+                    ticks: 1,
+                });
                 self.link
                     .table
                     .borrow_mut()

@@ -584,7 +584,7 @@ fn small_messages_go_first_and_long_ones_round_robin() {
     let mut table = Table::new();
     let slots = Semaphore::new(9);
     let send = |table: &mut Table, length| {
-        let channel = table.open(slots.try_acquire(1).expect("a slot"), false);
+        let channel = table.open(slots.try_acquire(1).expect("a slot"), ChannelKind::Call);
         table.send(Outgoing {
             channel,
             message: message(KEEP, length),
@@ -665,7 +665,10 @@ fn the_window_grows_with_the_delay_but_not_beyond_the_peers_limit() {
         let mut table = Table::new();
         let cx = std::task::Context::from_waker(std::task::Waker::noop());
         table.set_window(bandwidth_delay, limit);
-        let channel = table.open(Semaphore::new(1).try_acquire(1).expect("a slot"), true);
+        let channel = table.open(
+            Semaphore::new(1).try_acquire(1).expect("a slot"),
+            ChannelKind::Stream,
+        );
         let mut sent = 0;
         while table
             .poll_room(channel, table::cost(8, LINK_BULK_BYTES), &cx)

@@ -28,11 +28,8 @@ pub async fn connect(
     config: Arc<ClientConfig>,
     name: ServerName<'static>,
 ) -> io::Result<Session> {
-    run(
-        UnbufferedClientConnection::new(config, name).map_err(invalid)?,
-        socket,
-    )
-    .await
+    let connection = UnbufferedClientConnection::new(config, name).map_err(invalid)?;
+    run(connection, socket).await
 }
 
 /// Performs the server side of a handshake.
@@ -40,11 +37,8 @@ pub async fn accept(
     socket: &mut (impl AsyncRead + AsyncWrite + Unpin),
     config: Arc<ServerConfig>,
 ) -> io::Result<Session> {
-    run(
-        UnbufferedServerConnection::new(config).map_err(invalid)?,
-        socket,
-    )
-    .await
+    let connection = UnbufferedServerConnection::new(config).map_err(invalid)?;
+    run(connection, socket).await
 }
 
 /// The methods that rustls has for both sides, but in no common trait.

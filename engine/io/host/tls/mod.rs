@@ -155,7 +155,7 @@ impl Session {
             into[filled..][..count].copy_from_slice(&buf[plaintext.start..][..count]);
             plaintext.start += count;
             filled += count;
-            if filled == into.len() || filled > 0 && end.is_some() {
+            if filled == into.len() || (filled > 0 && end.is_some()) {
                 return Poll::Ready(Ok(filled));
             }
             if let Some(end) = end {
@@ -180,12 +180,13 @@ impl Session {
             empty_records,
             end,
         } = &mut self.incoming;
-        let Some((kind, length, record_bytes)) = keys.decrypt(&mut buf[ciphertext.clone()])? else {
+        let Some(record) = keys.decrypt(&mut buf[ciphertext.clone()])? else {
             return Ok(false);
         };
-        let content = ciphertext.start + HEADER_BYTES..ciphertext.start + HEADER_BYTES + length;
-        ciphertext.start += record_bytes;
-        *empty_records = if kind == APPLICATION_DATA && length > 0 {
+        let start = ciphertext.start + HEADER_BYTES;
+        let content = start..start + record.content_bytes;
+        ciphertext.start += record.total_bytes;
+        *empty_records = if record.kind == APPLICATION_DATA && !content.is_empty() {
             0
         } else {
             *empty_records + 1
@@ -193,7 +194,7 @@ impl Session {
         if *empty_records > EMPTY_RECORDS_MAX {
             return Err(rustls::PeerMisbehaved::TooManyEmptyFragments.into());
         }
-        match (kind, &buf[content.clone()]) {
+        match (record.kind, &buf[content.clone()]) {
             (APPLICATION_DATA, _) => *plaintext = content,
             (ALERT, [_, 0]) => *end = Some(Ok(())),
             (ALERT, [_, description]) => {
@@ -229,9 +230,9 @@ impl Session {
         }
         let mut written = 0;
         for piece in bytes.chunks(PLAINTEXT_BYTES) {
-            if self.outgoing.buf.len() + piece.len() + 2 * OVERHEAD_BYTES + OWN_KEY_UPDATE.len()
-                > BUFFER_BYTES
-            {
+            // Leave room for a key update before the record.
+            let needed = piece.len() + 2 * OVERHEAD_BYTES + OWN_KEY_UPDATE.len();
+            if self.outgoing.buf.len() + needed > BUFFER_BYTES {
                 if written > 0 {
                     break;
                 }

@@ -46,6 +46,16 @@ pub fn record_bytes(header: &[u8; HEADER_BYTES]) -> Result<usize, rustls::Error>
     }
 }
 
+/// A record that was decrypted in place. Its content follows its header.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Decrypted {
+    /// The content type.
+    pub kind: u8,
+    pub content_bytes: usize,
+    /// The length of the record as it was received.
+    pub total_bytes: usize,
+}
+
 /// The key of one direction, and the sequence number of its next record.
 pub struct Keys {
     key: LessSafeKey,
@@ -79,10 +89,10 @@ impl Keys {
 
     fn next_nonce(&mut self) -> Nonce {
         let mut nonce = self.iv;
-        nonce[NONCE_LEN - 8..]
-            .iter_mut()
-            .zip(self.sequence.to_be_bytes())
-            .for_each(|(iv, byte)| *iv ^= byte);
+        let tail = &mut nonce[NONCE_LEN - 8..];
+        for (iv, byte) in tail.iter_mut().zip(self.sequence.to_be_bytes()) {
+            *iv ^= byte;
+        }
         self.sequence += 1;
         Nonce::assume_unique_for_key(nonce)
     }
@@ -108,15 +118,11 @@ impl Keys {
         Ok(())
     }
 
-    /// Decrypts the record at the start of `bytes`, so that its content follows its header. Returns its content type, the length
-    /// of its content, and its whole length; `None` while it is incomplete.
+    /// Decrypts the record at the start of `bytes` in place; `None` while it is incomplete.
     ///
     /// # Errors
     /// The record is too long, is not authentic, or has no content type.
-    pub fn decrypt(
-        &mut self,
-        bytes: &mut [u8],
-    ) -> Result<Option<(u8, usize, usize)>, rustls::Error> {
+    pub fn decrypt(&mut self, bytes: &mut [u8]) -> Result<Option<Decrypted>, rustls::Error> {
         let Some(header) = bytes.first_chunk().copied() else {
             return Ok(None);
         };
@@ -130,7 +136,11 @@ impl Keys {
             .open_in_place(nonce, Aad::from(header), ciphertext)
             .map_err(|_| rustls::Error::DecryptError)?;
         match inner.iter().rposition(|byte| *byte != 0) {
-            Some(content @ ..=PLAINTEXT_BYTES) => Ok(Some((inner[content], content, length))),
+            Some(content @ ..=PLAINTEXT_BYTES) => Ok(Some(Decrypted {
+                kind: inner[content],
+                content_bytes: content,
+                total_bytes: length,
+            })),
             Some(_) => Err(rustls::Error::PeerSentOversizedRecord),
             None => Err(rustls::PeerMisbehaved::IllegalTlsInnerPlaintext.into()),
         }
