@@ -26,6 +26,8 @@ pub enum Error {
     Full,
     /// Temporarily unavailable; the same call may succeed later.
     Busy(&'static str),
+    /// A disk of this node does not respond. Like [`Error::Busy`], this may be temporary.
+    DiskStalled,
     /// The store is shutting down.
     Closed,
     /// The peer node is unreachable.
@@ -107,6 +109,9 @@ impl fmt::Display for Error {
             Error::NotFound => f.write_str("shard not found"),
             Error::Full => f.write_str("out of disk space: delete objects or add disk space"),
             Error::Busy(why) => write!(f, "temporarily unavailable: {why}"),
+            Error::DiskStalled => {
+                f.write_str("temporarily unavailable: a disk of this node does not respond")
+            }
             Error::Closed => f.write_str("the store is shutting down"),
             Error::Unreachable => f.write_str("a peer node is unreachable"),
             Error::Corrupt(corrupt) => write!(f, "stored data is corrupt: {corrupt}"),

@@ -202,12 +202,12 @@ impl ClusterView {
     /// Chooses the drives for the shards of a new blob. `size` is its length in bytes, if that is known.
     ///
     /// # Errors
-    /// [`Error::Busy`] if too few drives work, or the disk with this node's metadata is hung; [`Error::Full`] if the others
-    /// have no room.
+    /// [`Error::Busy`] if too few drives work; [`Error::DiskStalled`] if the disk with this node's
+    /// metadata is hung; [`Error::Full`] if the others have no room.
     pub fn place(&self, partition: Partition, size: Option<u64>) -> Result<Placement> {
         // This node could not apply the commit.
         if self.0.local.node_drives().system.is_hung() {
-            return Err(super::deadline::DISK_STALLED);
+            return Err(Error::DiskStalled);
         }
         let layout = self.0.layout.borrow();
         let only = match layout.drives() {

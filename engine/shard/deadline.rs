@@ -17,9 +17,6 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A read times out after this many checks in which its drive was hung.
 const HUNG_READ_CHECKS: u32 = 4;
 
-/// The error of an operation that a drive of this node has not completed in time.
-pub const DISK_STALLED: Error = Error::Busy("a disk of this node does not respond");
-
 /// Waits for `operation`. Returns `None` after `limit`, or soon after `should_abort` becomes true. A pause of this
 /// process counts as one interval.
 pub(super) async fn wait<F: Future>(
@@ -53,14 +50,14 @@ pub(super) async fn wait_for_write<F: Future>(
 ) -> Result<F::Output> {
     wait(write, DISK_TIMEOUT, || disk.is_hung())
         .await
-        .ok_or(DISK_STALLED)
+        .ok_or(Error::DiskStalled)
 }
 
 impl LocalDrive {
     /// Refuses work for a missing drive, or work that would only queue up behind a hung drive.
     pub(super) fn check_disk(&self) -> Result<()> {
         if self.disk().is_hung() {
-            Err(DISK_STALLED)
+            Err(Error::DiskStalled)
         } else {
             self.check_present()
         }
@@ -69,7 +66,8 @@ impl LocalDrive {
     /// Waits for an operation that writes to this drive.
     ///
     /// # Errors
-    /// [`Error::Busy`] once the drive is hung, or after [`DISK_TIMEOUT`]. The write may still happen.
+    /// [`Error::DiskStalled`] once the drive is hung, or after [`DISK_TIMEOUT`]. The write may
+    /// still happen.
     pub async fn wait_for_write<F: Future>(&self, write: Pin<&mut F>) -> Result<F::Output> {
         wait_for_write(self.disk(), write).await
     }
@@ -97,7 +95,7 @@ impl LocalDrive {
         };
         let Some(output) = wait(read, DISK_TIMEOUT, is_stuck).await else {
             timed_out.set(true);
-            return Err(DISK_STALLED);
+            return Err(Error::DiskStalled);
         };
         Ok(output)
     }

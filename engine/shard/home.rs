@@ -131,7 +131,7 @@ impl Home {
         let home = self.clone();
         let disk = self.0.store.disk().clone();
         if disk.is_hung() {
-            return replier.send(MeshResponse::Bytes(Err(deadline::DISK_STALLED)));
+            return replier.send(MeshResponse::Bytes(Err(Error::DiskStalled)));
         }
         self.0.executing.update(|count| count + 1);
         io::spawn(async move {

@@ -37,7 +37,6 @@ use std::sync::Arc;
 use cache::HotBlobs;
 pub use client::RemoteDrive;
 pub use cluster_view::ClusterView;
-pub use deadline::DISK_STALLED;
 pub use drive::{Drive, Holder};
 pub(crate) use drive::{ShardReader, ShardWriter};
 pub use durable::{Claim, Durable};

@@ -197,7 +197,7 @@ impl From<Error> for Failed {
         let reason = match &error {
             Error::NotFound => Reason::NotFound,
             Error::Full => Reason::Full,
-            Error::Busy(_) => Reason::Busy,
+            Error::Busy(_) | Error::DiskStalled => Reason::Busy,
             Error::Corrupt(_) => Reason::Corrupt,
             Error::Closed | Error::Unreachable => Reason::Closed,
             Error::Invalid(_)

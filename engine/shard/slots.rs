@@ -121,7 +121,7 @@ impl Slots {
             if opened.is_none() {
                 abandoned.push(task);
             }
-            match opened.flatten().unwrap_or(Err(deadline::DISK_STALLED)) {
+            match opened.flatten().unwrap_or(Err(Error::DiskStalled)) {
                 Ok(home) => homes.push(Some(home)),
                 Err(error) if is_system => return Err(error),
                 Err(error) => {

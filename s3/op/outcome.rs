@@ -88,6 +88,9 @@ impl From<engine::Error> for S3Error {
         match error {
             engine::Error::Full => Code::InsufficientStorage.into(),
             engine::Error::Busy(why) => Code::SlowDown.with(why),
+            engine::Error::DiskStalled => {
+                Code::SlowDown.with("a disk of this node does not respond")
+            }
             engine::Error::Closed => Code::ServiceUnavailable.into(),
             engine::Error::Unreachable => Code::SlowDown.with("too few nodes can be reached"),
             other => Code::InternalError.with(other.to_string()),
@@ -156,6 +159,7 @@ mod tests {
             code_and_status(raft::Error::Unavailable("the group has no leader")),
             code_and_status(raft::Error::OutcomeUnknown),
             code_and_status(engine::Error::Busy("too many requests")),
+            code_and_status(engine::Error::DiskStalled),
             code_and_status(engine::Error::Closed),
         ];
         assert!(

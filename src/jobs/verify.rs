@@ -14,7 +14,6 @@ use engine::drives::UnconfirmedShard;
 use engine::io::{DriveHistory, spawn};
 use engine::placement::DriveId;
 use engine::placement::group::BlobCount;
-use engine::shard::DISK_STALLED;
 use raft::state::command::Outcome;
 use raft::state::record::BlobRecord;
 
@@ -62,7 +61,7 @@ impl Context {
             let holder = self.cluster.holders([address].into_iter()).remove(0);
             engine::reach!("shard-keeps-stalling", keeps_stalling);
             let verdict = if keeps_stalling {
-                Verdict::Damaged(DISK_STALLED)
+                Verdict::Damaged(engine::Error::DiskStalled)
             } else {
                 verify_shard(&self.bytes, &holder, blob, index, None).await?
             };
@@ -162,7 +161,7 @@ async fn settle(
     for (shard, result) in shards.iter().zip(&mut results) {
         if result
             .as_ref()
-            .is_err_and(|error| error.downcast_ref() == Some(&DISK_STALLED))
+            .is_err_and(|error| error.downcast_ref() == Some(&engine::Error::DiskStalled))
         {
             // In a batch, the read may only have queued behind another.
             let count = stalls.borrow().get(shard).unwrap_or(&0) + u32::from(shards.len() == 1);

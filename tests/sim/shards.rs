@@ -383,7 +383,7 @@ async fn read(rig: &Rig, stores: &Stores, written: Written, whole: bool, random:
     match found {
         Ok(bytes) if bytes == contents[from..to] => {}
         Ok(_) => rig.violation(format!("{} are wrong", what())),
-        Err(Error::Busy(_)) => {}
+        Err(Error::Busy(_) | Error::DiskStalled) => {}
         Err(error) if !deleted.get() && !may_fail => {
             rig.violation(format!("{} can't be read: {error}", what()))
         }
@@ -426,7 +426,9 @@ async fn client(rig: Rc<Rig>, stores: Rc<Stores>, mut random: Random) {
             _ if !stores.all_opened => {}
             _ => {
                 let mut written = write(&rig, &stores, &mut random).await;
-                while rig.faultless.get() && matches!(written, Err(Error::Busy(_))) {
+                while rig.faultless.get()
+                    && matches!(written, Err(Error::Busy(_) | Error::DiskStalled))
+                {
                     sleep(Duration::from_millis(10)).await;
                     written = write(&rig, &stores, &mut random).await;
                 }

@@ -264,7 +264,10 @@ impl ShardedReader {
                         progress.missing.insert(index);
                     }
                     bytes.note_failed_read(self.shard(index), &error);
-                    if matches!(error, Error::Unreachable | Error::Busy(_)) {
+                    if matches!(
+                        error,
+                        Error::Unreachable | Error::Busy(_) | Error::DiskStalled
+                    ) {
                         progress.unavailable.insert(index);
                         let needs_parity = progress.wanted.overlaps(progress.unavailable);
                         if needs_parity && progress.unavailable.len() > self.blob.profile.m.into() {
