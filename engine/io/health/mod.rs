@@ -550,7 +550,8 @@ impl DiskSpace {
                 .has_slow_writes
                 .swap(verdict.has_slow_writes, Relaxed);
             if verdict.has_slow_writes && !had_slow_writes {
-                tracing::warn!(%path, "the disk is slow: each write takes {SLOW_OPERATION:?} or more");
+                let seconds = SLOW_OPERATION.as_secs();
+                tracing::warn!(%path, "the disk is slow: each write takes {seconds}s or more");
             }
             if detector.stalled_ticks() == SLOW_TICKS {
                 tracing::warn!(%path, "the disk is slow: an operation has waited for {SLOW_TICKS} s");

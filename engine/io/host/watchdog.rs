@@ -105,8 +105,9 @@ fn watch<P: Heartbeat>(cores: &[Arc<P>], stop: &AtomicBool) {
 #[allow(clippy::print_stderr)]
 fn report_and_abort(core: usize) -> ! {
     super::close_sockets();
+    let seconds = STUCK_AFTER.as_secs();
     eprintln!(
-        "hamster: core {core} has been stuck in one task for {STUCK_AFTER:?}; \
+        "hamster: core {core} has been stuck in one task for {seconds}s; \
          aborting the process so that it can be restarted"
     );
     std::process::abort();

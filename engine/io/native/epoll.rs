@@ -91,9 +91,9 @@ impl Epoll {
             }
             Err(error) => {
                 // No event would ever wake the task, so its next read or write has to end the connection.
-                let closed = shutdown(socket, Shutdown::Both);
+                let is_closed = shutdown(socket, Shutdown::Both).is_ok();
                 tracing::error!(
-                    ?closed,
+                    is_closed,
                     "cannot watch a connection: {error}; raise fs.epoll.max_user_watches"
                 );
                 readiness.readable.set(true);
