@@ -132,19 +132,19 @@ impl Budget {
 
     /// Creates a holder without an account.
     pub fn holder(&self) -> Rc<BudgetHolder> {
-        self.new_holder(false)
+        self.new_holder(HolderKind::Request)
     }
 
     /// Creates a holder for background work. It defers to clients, so that slow clients are not evicted for its sake
     /// alone.
     pub fn background_holder(&self) -> Rc<BudgetHolder> {
-        self.new_holder(true)
+        self.new_holder(HolderKind::Background)
     }
 
-    fn new_holder(&self, is_background: bool) -> Rc<BudgetHolder> {
+    fn new_holder(&self, kind: HolderKind) -> Rc<BudgetHolder> {
         let holder = Rc::new(BudgetHolder {
             budget: self.clone(),
-            is_background,
+            is_background: kind == HolderKind::Background,
             account: Cell::default(),
             input: Cell::new(0),
             bodies: Cell::new(0),
@@ -334,6 +334,13 @@ impl Budget {
         stalled.sort_by_key(|stalled| (stalled.is_below_share, Reverse(stalled.stall)));
         stalled
     }
+}
+
+/// The work for which a holder takes memory.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum HolderKind {
+    Request,
+    Background,
 }
 
 /// A holder that waits for its client.

@@ -26,10 +26,8 @@ impl Autotuner {
         let variant = self.next();
         let began: Instant = now();
         work(variant);
-        self.record(
-            variant,
-            began.elapsed().as_nanos() as f32 / units.max(1) as f32,
-        );
+        let cost = began.elapsed().as_nanos() as f32 / units.max(1) as f32;
+        self.record(variant, cost);
     }
 
     fn next(&self) -> usize {

@@ -44,7 +44,7 @@ impl DriveId {
 
     /// The drive with this number on a node.
     pub const fn new(node: u16, number: u16) -> DriveId {
-        DriveId((number as u32) << 16 | node as u32)
+        DriveId(((number as u32) << 16) | node as u32)
     }
 
     /// The number of its node.

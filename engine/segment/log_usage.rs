@@ -150,9 +150,9 @@ impl Logs {
         let removed = self.segments.remove(&id)?;
         for witness in &removed.witnesses {
             if let Some(filed) = self.tombstones.get_mut(witness) {
-                filed
-                    .extract_if((id, (0, 0))..=(id, (u32::MAX, u32::MAX)), |_, _| true)
-                    .for_each(drop);
+                // `extract_if` removes only the entries that are iterated over.
+                let own = (id, (0, 0))..=(id, (u32::MAX, u32::MAX));
+                filed.extract_if(own, |_, _| true).for_each(drop);
             }
         }
         for ((holder, range), bytes) in self.tombstones.remove(&id).unwrap_or_default() {

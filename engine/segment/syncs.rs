@@ -24,16 +24,24 @@ pub(super) type Round = Rc<Outcome<()>>;
 #[derive(Default)]
 pub(super) struct Syncs(RefCell<BTreeMap<u32, Option<Round>>>);
 
+/// The round that a caller waits for.
+enum Joined {
+    /// No sync is running, so the caller must start this round.
+    First(Round),
+    /// This round starts when the running one has ended.
+    Next(Round),
+}
+
 impl Syncs {
-    /// Returns the first round that covers everything written until now, and whether the caller has to run it.
-    fn join(&self, segment: u32) -> (Round, bool) {
+    /// Returns the first round that covers everything written until now.
+    fn join(&self, segment: u32) -> Joined {
         let mut running = self.0.borrow_mut();
         if let Some(next) = running.get_mut(&segment) {
             crate::reach!("extent-sync-shared", next.is_some());
-            return (next.get_or_insert_default().clone(), false);
+            return Joined::Next(next.get_or_insert_default().clone());
         }
         running.insert(segment, None);
-        (Round::default(), true)
+        Joined::First(Round::default())
     }
 
     /// Returns the next round to run, after the current round has ended.
@@ -55,12 +63,14 @@ impl Shared {
     /// [`Error::Busy`] if the segment is already sealed.
     pub(super) async fn start_sync(self: &Rc<Self>, segment: u32) -> Result<Round> {
         self.check_sealed(segment)?;
-        let (round, must_run) = self.syncs.join(segment);
-        if must_run {
-            self.spawn_task(run_rounds(self.clone(), segment, round.clone()))
-                .await;
+        match self.syncs.join(segment) {
+            Joined::First(round) => {
+                self.spawn_task(run_rounds(self.clone(), segment, round.clone()))
+                    .await;
+                Ok(round)
+            }
+            Joined::Next(round) => Ok(round),
         }
-        Ok(round)
     }
 
     fn check_sealed(&self, segment: u32) -> Result<()> {

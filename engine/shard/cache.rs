@@ -44,10 +44,11 @@ impl HotBlobs {
             return;
         }
         let hash = FixedState.hash_one(blob.0);
-        let mut read = self.recent_reads.borrow_mut();
-        let place = &mut read[hash as usize % CACHE_FILTER_SLOTS];
-        let mark = (hash >> 32) as u32;
-        if replace(place, mark) == mark {
+        let mut recent_reads = self.recent_reads.borrow_mut();
+        let slot = &mut recent_reads[hash as usize % CACHE_FILTER_SLOTS];
+        let fingerprint = (hash >> 32) as u32;
+        let was_read_recently = replace(slot, fingerprint) == fingerprint;
+        if was_read_recently {
             self.blobs
                 .borrow_mut()
                 .insert(key(&blob), payload.into(), payload.len(), |_| false);

@@ -35,9 +35,8 @@ impl InFlightWrites {
     /// Marks a blob, and all that this core created before it, as permanently in flight. Cheaper than tracking each.
     pub(crate) fn raise_watermark(&self, blob: DataId) {
         // Blobs may be stored in a different order than they were created.
-        self.0
-            .watermark
-            .set(self.0.watermark.get().max(number(&blob) + 1));
+        let watermark = &self.0.watermark;
+        watermark.set(watermark.get().max(number(&blob) + 1));
     }
 
     /// Returns the subset of `blobs` that is in flight. This core must have created them.

@@ -19,7 +19,7 @@ use std::rc::Rc;
 
 use copies::{Copies, open_copy};
 use piece::{Piece, Slot};
-use sharded::ShardedReader;
+use sharded::{Pinning, ShardedReader};
 use smallvec::SmallVec;
 
 use super::write::{first_window, piece_blocks};
@@ -420,8 +420,12 @@ impl BlobReader {
                     .holder
                     .acquire(self.class, sharded.buffer_bytes(&blocks))
                     .await?;
-                let is_all = blocks.end == self.blocks.end;
-                Box::pin(sharded.read(&self.bytes, blocks, is_all, held)).await
+                let pinning = if blocks.end == self.blocks.end {
+                    Pinning::NotNeeded
+                } else {
+                    Pinning::Needed
+                };
+                Box::pin(sharded.read(&self.bytes, blocks, pinning, held)).await
             }
             Source::Whole(shard) => {
                 check_is_whole(&self.blob)?;
@@ -468,7 +472,7 @@ impl BlobReader {
                 let held = self.try_acquire_spare(sharded.buffer_bytes(&blocks))?;
                 let sharded = sharded.clone();
                 let bytes = self.bytes.clone();
-                io::spawn(async move { sharded.read(&bytes, wanted, false, held).await })
+                io::spawn(async move { sharded.read(&bytes, wanted, Pinning::Needed, held).await })
             }
         };
         Some((blocks, read))

@@ -26,6 +26,14 @@ const PIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Blocks that were read, each run with its shard index.
 type Runs = SmallVec<[(u8, Run); 4]>;
 
+/// Whether a read must pin the shards, so that they outlast a delete of the blob.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Pinning {
+    Needed,
+    /// The read covers the rest of the range.
+    NotNeeded,
+}
+
 /// The state of each shard while one piece is read.
 #[derive(Default)]
 struct Progress {
@@ -156,8 +164,8 @@ impl ShardedReader {
         Ok(blocks.start..blocks.end.min(end).min(end_of_piece(blocks.start / k) * k))
     }
 
-    /// Reads framed blocks. A block that could be neither read nor reconstructed is left invalid, for
-    /// [`ShardedReader::restore`]. `is_all` says that the range has no other blocks, so that the shards need no pins.
+    /// Reads framed blocks. A block that could be neither read nor reconstructed is left invalid,
+    /// for [`ShardedReader::restore`].
     ///
     /// # Errors
     /// [`Error::Unreachable`] or [`Error::Busy`] if too few nodes answer.
@@ -165,14 +173,15 @@ impl ShardedReader {
         &self,
         bytes: &ByteStore,
         blocks: Range<u64>,
-        is_all: bool,
+        pinning: Pinning,
         mut held: BudgetPermit,
     ) -> Result<Piece> {
+        let needs_pins = pinning == Pinning::Needed;
         for shard in &self.shards {
-            shard.pin_on_read(!is_all);
+            shard.pin_on_read(needs_pins);
         }
         let (runs, missing) = self.fetch(bytes, &blocks).await?;
-        if !is_all && blocks.end - blocks.start >= self.blob.profile.k.into() {
+        if needs_pins && blocks.end - blocks.start >= self.blob.profile.k.into() {
             self.is_pinned.set(true);
         }
         let positions = blocks

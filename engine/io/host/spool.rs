@@ -71,7 +71,7 @@ impl Spool {
     /// Reads up to `len` bytes from `offset` on; fewer only at the end.
     pub async fn read_at(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
         let file = self.0.clone();
-        let read = move || {
+        let fill = move || {
             let mut bytes = vec![0; len];
             let mut read = 0;
             while read < len {
@@ -83,7 +83,7 @@ impl Spool {
             bytes.truncate(read);
             Ok(bytes)
         };
-        self.0.workers.reads.run(read).await
+        self.0.workers.reads.run(fill).await
     }
 
     /// Writes `bytes` at `offset`.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use super::disk::{Completion, Disk, Losses, Unsynced};
+use super::disk::{Completion, Disk, Losses, OpenMode, Unsynced};
 use super::executor::{drive, spawn};
 use super::faults::{Fault, FaultRates};
 pub use super::net::LinkDefect;
@@ -144,7 +144,11 @@ pub fn write_file(disk: NodeId, path: &Path, pages: &[u8]) -> std::io::Result<()
         let disk = &mut nodes[disk].disk;
         let directory = path.parent().unwrap_or(path);
         disk.make_directory(directory);
-        let file = disk.open(path, disk.find(path).is_none(), *now)?;
+        let mode = match disk.find(path) {
+            Some(_) => OpenMode::Existing,
+            None => OpenMode::Create,
+        };
+        let file = disk.open(path, mode, *now)?;
         let write = disk.begin_write(file, 0, pages.into())?;
         disk.end_write(write, Completion::Whole, random);
         disk.sync(file, disk.writes());

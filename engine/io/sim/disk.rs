@@ -104,6 +104,14 @@ struct Write {
     bytes: Rc<[u8]>,
 }
 
+/// How a file is opened.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum OpenMode {
+    Existing,
+    /// The file is created if it does not exist, and truncated if it does.
+    Create,
+}
+
 /// How much of a write takes effect.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Completion {
@@ -355,8 +363,9 @@ impl Disk {
         }
     }
 
-    /// Opens a file. With `create`, the file is created if it does not exist and truncated if it does.
-    pub fn open(&mut self, path: &Path, create: bool, now: u64) -> io::Result<FileId> {
+    /// Opens a file.
+    pub fn open(&mut self, path: &Path, mode: OpenMode, now: u64) -> io::Result<FileId> {
+        let create = mode == OpenMode::Create;
         let file = match self.find(path) {
             Some(file) => file,
             None if create => self.create(path, now)?,

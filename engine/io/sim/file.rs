@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::disk::{Completion, Disk, FileId};
+use super::disk::{Completion, Disk, FileId, OpenMode};
 use super::faults::{Fault, FaultRates};
 use super::world::{Event, NodeId, ProcessId, SLOW, World, current, try_with, with};
 use crate::buf::Buf;
@@ -98,7 +98,8 @@ async fn operate_for<T: 'static>(
 }
 
 impl File {
-    async fn open_with(path: &Path, create: bool) -> io::Result<File> {
+    async fn open_with(path: &Path, mode: OpenMode) -> io::Result<File> {
+        let create = mode == OpenMode::Create;
         let path: Rc<Path> = path.into();
         let process = current().0;
         let opened = path.clone();
@@ -107,10 +108,8 @@ impl File {
                 may_fail_to_write(world, node, &opened)?;
             }
             world.trace(|| format!("open {} create={create}", opened.display()));
-            Ok((
-                node,
-                world.nodes[node].disk.open(&opened, create, world.now)?,
-            ))
+            let file = world.nodes[node].disk.open(&opened, mode, world.now)?;
+            Ok((node, file))
         })
         .await?;
         Ok(File {
@@ -128,12 +127,12 @@ impl File {
 
     /// Opens an existing file for reading and writing.
     pub async fn open(path: &Path) -> io::Result<File> {
-        File::open_with(path, false).await
+        File::open_with(path, OpenMode::Existing).await
     }
 
     /// Creates a file, or truncates an existing one.
     pub async fn create(path: &Path) -> io::Result<File> {
-        File::open_with(path, true).await
+        File::open_with(path, OpenMode::Create).await
     }
 
     /// Reads up to `len` bytes at `pos`, both multiples of the alignment. Returns fewer at the file's end.
