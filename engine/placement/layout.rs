@@ -7,13 +7,15 @@
 //!
 //! A profile that the drives cannot hold is *narrowed*: it keeps its parity and gets fewer data shards, so 8+4 becomes 7+4.
 
+mod legacy;
+
 use std::cell::{Ref, RefCell};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use smallvec::{SmallVec, smallvec};
 
-use super::rendezvous::{Candidate, Orders, correct_weights, legacy_weight};
+use super::rendezvous::{Candidate, Orders, correct_weights};
 use super::spread::{
     self, Crowding, Domains, FILE_SYSTEM, HOST, LEVELS, Limit, NODE, Positions, Spread, Thresholds,
     Tolerated, ZONE,
@@ -166,16 +168,9 @@ impl Layout {
             None => self.drives.iter().filter(|drive| stays(drive)).count(),
         };
         let basic = Profile::for_nodes(domains);
-        let Policy {
-            pinned,
-            kept,
-            is_legacy,
-            ..
-        } = self.policy;
-        if is_legacy {
-            self.profile = pinned
-                .filter(|pinned| self.allows(*pinned))
-                .unwrap_or(basic);
+        let Policy { pinned, kept, .. } = self.policy;
+        if self.policy.is_legacy {
+            self.profile = self.legacy_profile(basic);
             self.required_parity = self.profile.m;
         } else if let Some(narrowed) = pinned.and_then(|pinned| self.narrow(pinned, stays)) {
             self.profile = narrowed;
@@ -579,41 +574,6 @@ impl Layout {
             weights[position] = weight;
         }
         weights
-    }
-
-    /// Returns the weights of versions before generation 8. They are corrected only for the cluster's profile, and only if that
-    /// has fewer shards than there are domains on the widest level.
-    fn legacy_weights(&self) -> Vec<u64> {
-        let shards = self.profile.shards();
-        for level in ZONE..=FILE_SYSTEM {
-            let domain = |at: usize| {
-                if level == FILE_SYSTEM {
-                    at as u16
-                } else {
-                    self.domains[at][level]
-                }
-            };
-            let mut sums: BTreeMap<u16, u128> = BTreeMap::new();
-            for at in (0..self.drives.len()).filter(|at| self.is_active(*at)) {
-                *sums.entry(domain(at)).or_default() += u128::from(self.drives[at].weight.max(1));
-            }
-            if (2..sums.len()).contains(&shards) {
-                let total = sums.values().sum();
-                let weights =
-                    self.drives
-                        .iter()
-                        .enumerate()
-                        .map(|(at, drive)| match sums.get(&domain(at)) {
-                            Some(sum) => legacy_weight(drive.weight, *sum, total, shards),
-                            None => 1,
-                        });
-                return weights.collect();
-            }
-            if sums.len() > 1 {
-                break;
-            }
-        }
-        self.drives.iter().map(|drive| drive.weight).collect()
     }
 }
 

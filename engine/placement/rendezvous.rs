@@ -172,18 +172,6 @@ fn solve(wanted: f64, function: impl Fn(f64) -> f64) -> f64 {
     high
 }
 
-/// Returns the weight of a drive as versions before generation 8 correct it, if a blob takes at most one of its `shards` from
-/// the drive's domain. `total` is the weight of all domains.
-pub(super) fn legacy_weight(weight: u64, domain_weight: u128, total: u128, shards: usize) -> u64 {
-    // As a fraction of 2^32. No domain can get more than one shard of every blob.
-    let share = ((domain_weight * shards as u128) << 32) / total;
-    let left_out = (1u128 << 32)
-        .saturating_sub(share)
-        .clamp(1 << 24, (1 << 32) - 1);
-    let corrected = u128::from(minus_log2((left_out << 32) as u64)) << 16;
-    u64::try_from(corrected * u128::from(weight) / domain_weight).unwrap_or(u64::MAX)
-}
-
 /// Fractional bits of a fixed-point distance.
 const FRACTION_BITS: u32 = 32;
 
@@ -193,7 +181,7 @@ fn distance(partition: Partition, drive: DriveId) -> u64 {
 }
 
 /// Returns -log2 of a positive fraction of 2^64, with [`FRACTION_BITS`] fractional bits.
-fn minus_log2(fraction: u64) -> u64 {
+pub(super) fn minus_log2(fraction: u64) -> u64 {
     let whole = fraction.leading_zeros();
     // In [1, 2), with 63 fractional bits. Squaring doubles the logarithm, whose next bit is 1 if the square reaches 2.
     let mut mantissa = fraction << whole;
