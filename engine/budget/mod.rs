@@ -69,7 +69,7 @@ struct Waiter {
 }
 
 #[derive(Default)]
-struct Inner {
+struct BudgetInner {
     ledger: RefCell<Ledger>,
     waiters: RefCell<BTreeMap<u64, Waiter>>,
     holders: RefCell<Vec<Weak<BudgetHolder>>>,
@@ -81,7 +81,7 @@ struct Inner {
 
 /// The memory budget of one core. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Budget(Rc<Inner>);
+pub struct Budget(Rc<BudgetInner>);
 
 /// The budget handle of a connection or another user of memory. Tracks its usage and how long its client has stalled.
 pub struct BudgetHolder {

@@ -11,7 +11,7 @@ use std::task::{Context, Poll, Waker};
 
 use crossbeam::queue::ArrayQueue;
 
-struct Shared<T> {
+struct Mailbox<T> {
     queue: ArrayQueue<T>,
     receiver: Mutex<Option<Waker>>,
     receiver_sleeps: AtomicBool,
@@ -22,10 +22,10 @@ struct Shared<T> {
 }
 
 /// The sending half of a mailbox; cloned freely, usable from any thread.
-pub struct Sender<T>(Arc<Shared<T>>);
+pub struct Sender<T>(Arc<Mailbox<T>>);
 
 /// The receiving half of a mailbox.
-pub struct Receiver<T>(Arc<Shared<T>>);
+pub struct Receiver<T>(Arc<Mailbox<T>>);
 
 /// The receiver was dropped. Contains the unsent message.
 #[derive(Debug)]
@@ -33,7 +33,7 @@ pub struct SendError<T>(pub T);
 
 /// Creates a mailbox that holds at most `capacity` messages.
 pub fn mailbox<T: Send>(capacity: usize) -> (Sender<T>, Receiver<T>) {
-    let shared = Arc::new(Shared {
+    let shared = Arc::new(Mailbox {
         queue: ArrayQueue::new(capacity),
         receiver: Mutex::new(None),
         receiver_sleeps: AtomicBool::new(false),
@@ -56,7 +56,7 @@ fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
         .unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
-impl<T> Shared<T> {
+impl<T> Mailbox<T> {
     fn wake_receiver(&self) {
         // Pairs with the fence in poll_recv: either we see that the receiver sleeps, or it sees our message.
         std::sync::atomic::fence(Ordering::SeqCst);

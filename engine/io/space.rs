@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::health::Health;
+use super::health::DiskHealth;
 use super::{Isolation, isolate, measure_file_system};
 use crate::limits::RESERVE_BYTES;
 
@@ -47,7 +47,7 @@ pub struct DiskSpace {
     reusable: AtomicU64,
     /// How often a failed write or delete may have left an orphan.
     orphan_events: AtomicU64,
-    pub(super) health: Health,
+    pub(super) health: DiskHealth,
     _threads: Isolation,
 }
 
@@ -72,7 +72,7 @@ impl DiskSpace {
             live: AtomicU64::new(0),
             reusable: AtomicU64::new(0),
             orphan_events: AtomicU64::new(0),
-            health: Health::default(),
+            health: DiskHealth::default(),
         })
     }
 

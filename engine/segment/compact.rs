@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use super::batch::{Moved, NewRecord, Outcome, PendingEntry};
 use super::extent::Reservation;
-use super::log::Shared;
+use super::log::SharedStore;
 use super::log_usage::Stage;
 use super::open::ReadRange;
 use super::recovery::Damage;
@@ -31,7 +31,7 @@ const LOW_SPACE_FREE_SEGMENTS: usize = 2;
 /// Records of tombstones that compaction queues in one step. Other writers wait for the step, and it fits the queue.
 const TOMBSTONE_RECORDS_PER_STEP: usize = 32;
 
-impl Shared {
+impl SharedStore {
     /// Runs one reclaim pass, compacting at most one segment. Returns whether it reclaimed anything.
     pub(super) async fn reclaim_once(self: &Rc<Self>) -> Result<bool> {
         let _one = self.reclaiming.acquire(1).await;

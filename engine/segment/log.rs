@@ -14,7 +14,7 @@ use super::file_cache::Files;
 use super::log_usage::Stage;
 use super::prepare::{Pool, PreparedSegment};
 use super::recovery::Report;
-use super::state::State;
+use super::state::StoreState;
 use super::stats::Counters;
 use super::syncs::Syncs;
 use super::{Class, Config};
@@ -29,10 +29,10 @@ use crate::limits::{MAX_QUEUED_BYTES, ZERO_FILL_BYTES};
 const MAX_TASKS: usize = 1024;
 
 /// The state that the tasks of one core's store share.
-pub(super) struct Shared {
+pub(super) struct SharedStore {
     pub(super) config: Config,
     pub(super) dir: PathBuf,
-    pub(super) state: RefCell<State>,
+    pub(super) state: RefCell<StoreState>,
     pub(super) queue: Queue,
     /// Bytes that may still be queued.
     pub(super) room: Semaphore,
@@ -140,11 +140,16 @@ fn encoded_bytes(entries: usize) -> u64 {
     (entries * crate::format::ENTRY_BYTES) as u64
 }
 
-impl Shared {
-    pub(super) fn new(config: Config, dir: PathBuf, next_id: u32, state: State) -> Shared {
+impl SharedStore {
+    pub(super) fn new(
+        config: Config,
+        dir: PathBuf,
+        next_id: u32,
+        state: StoreState,
+    ) -> SharedStore {
         let max_batch = (config.sizes.log_segment_bytes / 4) as usize;
         let writers = io::Writers::default();
-        Shared {
+        SharedStore {
             files: Files::new(config.data_dir.clone()),
             dir,
             state: RefCell::new(state),
@@ -265,7 +270,7 @@ impl Shared {
 }
 
 /// Runs until the queue is closed and empty.
-pub(super) async fn run(shared: Rc<Shared>, mut active: Option<ActiveSegment>) {
+pub(super) async fn run(shared: Rc<SharedStore>, mut active: Option<ActiveSegment>) {
     loop {
         let queued = shared.queue.records();
         if queued > 0 {
@@ -283,7 +288,7 @@ pub(super) async fn run(shared: Rc<Shared>, mut active: Option<ActiveSegment>) {
     shared.ended.set(Ok(()));
 }
 
-async fn flush(shared: &Rc<Shared>, active: &mut Option<ActiveSegment>, mut batch: Batch) {
+async fn flush(shared: &Rc<SharedStore>, active: &mut Option<ActiveSegment>, mut batch: Batch) {
     let started = io::now();
     match write(shared, active, &mut batch).await {
         Ok(placed) => {
@@ -330,7 +335,7 @@ fn placed_bytes(active: &Option<ActiveSegment>, placed: BatchLocation) -> u64 {
 
 /// Writes and syncs a batch. On success its entries' offsets count from the segment's start.
 async fn write(
-    shared: &Rc<Shared>,
+    shared: &Rc<SharedStore>,
     active: &mut Option<ActiveSegment>,
     batch: &mut Batch,
 ) -> Result<BatchLocation> {
@@ -370,7 +375,7 @@ async fn write(
     }
 }
 
-async fn write_synced(shared: &Shared, file: &File, buf: Buf, offset: u64) -> Result<()> {
+async fn write_synced(shared: &SharedStore, file: &File, buf: Buf, offset: u64) -> Result<()> {
     #[cfg(test)]
     let fail = shared.fail.take();
     #[cfg(test)]
@@ -398,7 +403,7 @@ async fn write_synced(shared: &Shared, file: &File, buf: Buf, offset: u64) -> Re
 }
 
 /// Seals the active segment and opens the next.
-async fn rotate(shared: &Rc<Shared>, active: &mut Option<ActiveSegment>) -> Result<()> {
+async fn rotate(shared: &Rc<SharedStore>, active: &mut Option<ActiveSegment>) -> Result<()> {
     if let Some(full) = active.take() {
         shared
             .state
@@ -424,7 +429,7 @@ async fn rotate(shared: &Rc<Shared>, active: &mut Option<ActiveSegment>) -> Resu
 }
 
 /// Prepares the segment after the active one.
-pub(super) async fn prepare_in_background(shared: &Rc<Shared>) {
+pub(super) async fn prepare_in_background(shared: &Rc<SharedStore>) {
     let ahead = shared.clone();
     let task = async move {
         // If this fails, the next rotation retries and reports the error. Space reclaimed in the meantime may help.
@@ -437,7 +442,7 @@ pub(super) async fn prepare_in_background(shared: &Rc<Shared>) {
 }
 
 /// Writes a footer after the batches. Without it the segment is just as valid, only slower to open.
-pub(super) async fn seal(shared: Rc<Shared>, full: ActiveSegment) {
+pub(super) async fn seal(shared: Rc<SharedStore>, full: ActiveSegment) {
     let stage = match write_footer(&full).await {
         Ok(()) => Stage::Sealed,
         Err(error) => {

@@ -39,12 +39,12 @@ use std::path::Path;
 use std::rc::Rc;
 
 use super::extent::Extents;
-use super::log::{ActiveSegment, Shared};
+use super::log::{ActiveSegment, SharedStore};
 use super::log_usage::Stage;
 use super::names::{self, Role, file_name};
 use super::prepare::PreparedSegment;
 use super::recovery::{BatchAction, Damage, ParsedBatch, Report, decide, later_batch, read_batch};
-use super::state::State;
+use super::state::StoreState;
 use super::{Class, Config, core_dir};
 use crate::buf::Buf;
 use crate::error::{Corrupt, Error, Result};
@@ -103,7 +103,7 @@ fn unless_read_only(result: std::io::Result<()>) -> Result<()> {
 }
 
 /// Opens a core's directory, creating it if necessary. Returns the shared state and the segment to append to.
-pub(super) async fn open(config: Config) -> Result<(Rc<Shared>, Option<ActiveSegment>)> {
+pub(super) async fn open(config: Config) -> Result<(Rc<SharedStore>, Option<ActiveSegment>)> {
     let dir = core_dir(&config.data_dir, config.core);
     let mut files: BTreeMap<Role, Vec<u32>> = BTreeMap::new();
     let paths = io::list_or_create_dir(&dir)
@@ -120,7 +120,7 @@ pub(super) async fn open(config: Config) -> Result<(Rc<Shared>, Option<ActiveSeg
         crate::reach!("unfilled-segment-removed");
         unless_read_only(io::remove_file(&dir.join(file_name(Role::New, id))).await)?;
     }
-    let mut state = State::default();
+    let mut state = StoreState::default();
     load_extents(&dir, &ids(Role::Extent), &mut state.extents).await?;
     let report = Report::default();
     let mut replay = Replay {
@@ -148,7 +148,7 @@ pub(super) async fn open(config: Config) -> Result<(Rc<Shared>, Option<ActiveSeg
     state.index.end_recovery();
     report.entries = state.index.len();
     let damaged = report.damaged;
-    let shared = Rc::new(Shared::new(config.clone(), dir.clone(), next, state));
+    let shared = Rc::new(SharedStore::new(config.clone(), dir.clone(), next, state));
     *shared.report.borrow_mut() = report;
     shared.counters.borrow_mut().damaged = damaged;
     for id in ids(Role::Free) {
@@ -171,7 +171,7 @@ async fn load_extents(dir: &Path, ids: &[u32], extents: &mut Extents) -> Result<
     Ok(())
 }
 
-async fn adopt_free(shared: &Shared, id: u32) -> Result<()> {
+async fn adopt_free(shared: &SharedStore, id: u32) -> Result<()> {
     let path = shared.dir.join(file_name(Role::Free, id));
     let file = File::open(&path).await.map_err(|error| failed(&error))?;
     let length = file.len().await.map_err(|error| failed(&error))?;
@@ -194,7 +194,7 @@ struct UnsealedSegment {
 struct Replay<'a> {
     config: &'a Config,
     dir: &'a Path,
-    state: State,
+    state: StoreState,
     report: Report,
     /// In the order of their ids.
     unsealed: Vec<UnsealedSegment>,
@@ -314,7 +314,7 @@ impl Replay<'_> {
 /// The recovered state may not be durable: a killed process may have written it without syncing. So the directory and
 /// the batches are synced first. Otherwise a later power failure could lose data on which acknowledged writes depend.
 async fn resume(
-    shared: &Rc<Shared>,
+    shared: &Rc<SharedStore>,
     unsealed: Vec<UnsealedSegment>,
     newest: u32,
 ) -> Result<Option<ActiveSegment>> {

@@ -8,7 +8,7 @@ use std::cell::{Cell, RefCell};
 use std::io::ErrorKind;
 use std::rc::Rc;
 
-use super::log::Shared;
+use super::log::SharedStore;
 use super::names::{Role, file_name};
 use crate::buf::Buf;
 use crate::error::{Error, Result};
@@ -89,7 +89,7 @@ fn failed(error: &std::io::Error) -> Error {
     Error::io("prepare a log segment", error)
 }
 
-impl Shared {
+impl SharedStore {
     /// Takes the next segment, preparing it now if it is not ready.
     pub(super) async fn take_prepared(&self) -> Result<PreparedSegment> {
         let _busy = self.pool.busy.acquire(1).await;

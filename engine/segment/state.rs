@@ -14,7 +14,7 @@ use crate::ids::DataId;
 pub(super) const PUBLISH_RECORD_BYTES: u64 = record_bytes(Publish::BYTES) as u64;
 
 #[derive(Default)]
-pub(super) struct State {
+pub(super) struct StoreState {
     pub(super) index: Index,
     pub(super) logs: Logs,
     pub(super) extents: Extents,
@@ -88,7 +88,7 @@ pub(super) fn slot_offset(slot: IndexSlot) -> u64 {
     u64::from(slot.offset) * UNIT_BYTES
 }
 
-impl State {
+impl StoreState {
     /// Applies a record that has just become durable in log segment `log`.
     pub(super) fn apply_durable(&mut self, pending: &PendingEntry, log: u32) {
         let entry = &pending.entry;

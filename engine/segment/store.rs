@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 use super::batch::{NewRecord, PendingEntry};
 use super::extent::Reservation;
 use super::index::IndexSlot;
-use super::log::{Shared, prepare_in_background, run};
+use super::log::{SharedStore, prepare_in_background, run};
 use super::names::{Role, file_name};
 use super::recovery::Report;
 use super::state::{blob_slot, slot_offset};
@@ -31,7 +31,7 @@ const RECLAIM_EVERY: Duration = Duration::from_secs(1);
 /// One core's store. It is cheap to clone and stays on its core.
 #[derive(Clone)]
 pub struct Store {
-    shared: Rc<Shared>,
+    shared: Rc<SharedStore>,
 }
 
 /// An extent to publish.
@@ -606,18 +606,18 @@ impl Store {
         self.shared.fail_extent_sync.set(true);
     }
 
-    pub(super) fn shared(&self) -> &Rc<Shared> {
+    pub(super) fn shared(&self) -> &Rc<SharedStore> {
         &self.shared
     }
 }
 
 /// Whether the store may still change its files. The path of a missing drive may lead to another
 /// drive's files by now.
-fn is_open(shared: &Shared) -> bool {
+fn is_open(shared: &SharedStore) -> bool {
     !shared.queue.is_closed() && shared.config.disk.missing_cause().is_none()
 }
 
-async fn reclaim_loop(shared: Rc<Shared>) {
+async fn reclaim_loop(shared: Rc<SharedStore>) {
     let mut failures = 0u32;
     while is_open(&shared) {
         let _ = io::timeout(RECLAIM_EVERY, shared.reclaim.wait()).await;

@@ -14,7 +14,7 @@ use std::rc::Rc;
 
 use super::Class;
 use super::batch::Outcome;
-use super::log::Shared;
+use super::log::SharedStore;
 use crate::error::{Error, Result};
 
 /// The outcome of one sync.
@@ -55,7 +55,7 @@ impl Syncs {
     }
 }
 
-impl Shared {
+impl SharedStore {
     /// Starts to make everything written to an extent segment before this call durable. The round gives the outcome:
     /// [`Error::Io`] if the sync fails, and [`Error::Busy`] for later rounds, because the segment is sealed.
     ///
@@ -105,7 +105,7 @@ impl Shared {
     }
 }
 
-async fn run_rounds(shared: Rc<Shared>, segment: u32, first: Round) {
+async fn run_rounds(shared: Rc<SharedStore>, segment: u32, first: Round) {
     let mut round = Some(first);
     while let Some(current) = round {
         current.set(shared.sync_now(segment).await);

@@ -35,7 +35,7 @@ const COMMON_CAUSE_WINDOW: Duration = Duration::from_secs(2);
 /// More than that indicates overload, not faults.
 const LIMPING_SHARE: usize = 3;
 
-struct Inner {
+struct ClusterViewInner {
     local: ByteStore,
     links: Links,
     layout: RefCell<Rc<Layout>>,
@@ -43,14 +43,14 @@ struct Inner {
 
 /// The drives of the cluster. Cheap to clone.
 #[derive(Clone)]
-pub struct ClusterView(Rc<Inner>);
+pub struct ClusterView(Rc<ClusterViewInner>);
 
 impl ClusterView {
     /// Creates the view of a node that reaches its peers through `links`. It is alone until a layout is set.
     pub fn new(local: ByteStore, links: Links) -> ClusterView {
         links.report_drives(local.node_drives());
         links.probe_with(super::client::probe_request);
-        ClusterView(Rc::new(Inner {
+        ClusterView(Rc::new(ClusterViewInner {
             local,
             links,
             layout: RefCell::default(),

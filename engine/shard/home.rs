@@ -9,8 +9,8 @@ use crossbeam::queue::SegQueue;
 
 use super::lease::{Returned, Returns};
 use super::{
-    Hold, LocatedShard, MeshResponse, Reply, Request, ReservedSpace, SmallBlob, WrittenExtent,
-    deadline,
+    Hold, LocatedShard, MeshResponse, ReservedSpace, SmallBlob, StoreReply, StoreRequest,
+    WrittenExtent, deadline,
 };
 use crate::error::{Error, Result};
 use crate::ids::DataId;
@@ -27,9 +27,9 @@ pub(super) const ALREADY_STORED: Error =
 
 /// A store of one drive, on the core that owns it (its home core). Cheap to clone.
 #[derive(Clone)]
-pub struct Home(Rc<Inner>);
+pub struct Home(Rc<HomeInner>);
 
-struct Inner {
+struct HomeInner {
     /// The store's number on its drive.
     number: usize,
     store: Store,
@@ -39,7 +39,7 @@ struct Inner {
     is_released: Cell<bool>,
 }
 
-impl Inner {
+impl HomeInner {
     fn release_leases(&self) {
         while let Some(returned) = self.returns.pop() {
             match returned {
@@ -53,7 +53,7 @@ impl Inner {
     }
 }
 
-async fn release_periodically(inner: Weak<Inner>) {
+async fn release_periodically(inner: Weak<HomeInner>) {
     while let Some(inner) = inner.upgrade() {
         inner.release_leases();
         drop(inner);
@@ -64,7 +64,7 @@ async fn release_periodically(inner: Weak<Inner>) {
 impl Home {
     /// Wraps the open store with this number on its drive.
     pub fn new(number: usize, store: Store) -> Home {
-        let inner = Rc::new(Inner {
+        let inner = Rc::new(HomeInner {
             number,
             store,
             returns: Returns::new(SegQueue::new()),
@@ -114,18 +114,18 @@ impl Home {
     }
 
     /// Executes a request. The reply is sent at once, or from a task if it takes time.
-    pub(super) fn serve(&self, request: Request, replier: Replier<MeshResponse>) {
+    pub(super) fn serve(&self, request: StoreRequest, replier: Replier<MeshResponse>) {
         if self.0.is_released.get() {
             return replier.send(MeshResponse::Bytes(Err(super::local::DRIVE_MISSING)));
         }
         self.release_leases();
-        if let Request::Locate {
+        if let StoreRequest::Locate {
             data_id,
             shard,
             hold,
         } = request
         {
-            let reply = self.locate(data_id, shard, hold).map(Reply::Located);
+            let reply = self.locate(data_id, shard, hold).map(StoreReply::Located);
             return replier.send(MeshResponse::Bytes(reply));
         }
         let home = self.clone();
@@ -151,42 +151,47 @@ impl Home {
         });
     }
 
-    async fn execute(&self, request: Request) -> Result<Reply> {
+    async fn execute(&self, request: StoreRequest) -> Result<StoreReply> {
         let store = &self.0.store;
         match request {
-            Request::StoreNew(blob) if store.locate(blob.header.data_id, 0).is_ok() => {
+            StoreRequest::StoreNew(blob) if store.locate(blob.header.data_id, 0).is_ok() => {
                 Err(ALREADY_STORED)
             }
-            Request::Store(blob) | Request::StoreNew(blob) => {
+            StoreRequest::Store(blob) | StoreRequest::StoreNew(blob) => {
                 let _writer = self.writer();
-                self.store(&blob).await.map(Reply::Stored)
+                self.store(&blob).await.map(StoreReply::Stored)
             }
-            Request::Reserve { bytes } => self.reserve(bytes).await.map(Reply::Reserved),
-            Request::Publish(extents) => self.publish(extents).await.map(|()| Reply::Done),
-            Request::Delete(data_ids) => self.delete(&data_ids).await.map(|()| Reply::Done),
-            Request::Locate {
+            StoreRequest::Reserve { bytes } => self.reserve(bytes).await.map(StoreReply::Reserved),
+            StoreRequest::Publish(extents) => {
+                self.publish(extents).await.map(|()| StoreReply::Done)
+            }
+            StoreRequest::Delete(data_ids) => {
+                self.delete(&data_ids).await.map(|()| StoreReply::Done)
+            }
+            StoreRequest::Locate {
                 data_id,
                 shard,
                 hold,
-            } => self.locate(data_id, shard, hold).map(Reply::Located),
-            Request::DeleteOrphans(data_ids) => {
-                store.delete_orphans(&data_ids).await.map(|()| Reply::Done)
-            }
-            Request::Unmark => {
+            } => self.locate(data_id, shard, hold).map(StoreReply::Located),
+            StoreRequest::DeleteOrphans(data_ids) => store
+                .delete_orphans(&data_ids)
+                .await
+                .map(|()| StoreReply::Done),
+            StoreRequest::Unmark => {
                 store.unmark().await;
-                Ok(Reply::Done)
+                Ok(StoreReply::Done)
             }
-            Request::Mark(mut data_ids) => {
+            StoreRequest::Mark(mut data_ids) => {
                 data_ids.retain(|data_id| !store.mark(*data_id));
-                Ok(Reply::Blobs(data_ids))
+                Ok(StoreReply::Blobs(data_ids))
             }
-            Request::TryWrite => store.try_write().await.map(|()| Reply::Done),
-            Request::Unmarked => Ok(Reply::Blobs(store.unmarked().await)),
-            Request::Withhold { is_needed } => {
+            StoreRequest::TryWrite => store.try_write().await.map(|()| StoreReply::Done),
+            StoreRequest::Unmarked => Ok(StoreReply::Blobs(store.unmarked().await)),
+            StoreRequest::Withhold { is_needed } => {
                 if !is_needed {
                     store.end_withholding();
                 }
-                Ok(Reply::Withholds(store.withholds_space()))
+                Ok(StoreReply::Withholds(store.withholds_space()))
             }
         }
     }

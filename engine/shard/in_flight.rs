@@ -12,10 +12,10 @@ use crate::ids::{DataId, Origin};
 
 /// The set of blobs in flight. Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct InFlightWrites(Rc<Inner>);
+pub(crate) struct InFlightWrites(Rc<InFlightTable>);
 
 #[derive(Default)]
-struct Inner {
+struct InFlightTable {
     /// The number of guards of each blob.
     held: RefCell<HashMap<DataId, u32, FixedState>>,
     /// Blobs of this core with a lower sequence number count as in flight, without an entry in `held`.

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::deadline;
-use super::slots::DriveState;
+use super::slots::DriveResources;
 use super::{
-    ByteStore, Hold, Home, Lane, LocatedShard, MeshRequest, MeshResponse, Reply, Request,
-    ReservedSpace, SmallBlob, StoreId, WrittenExtent,
+    ByteStore, Hold, Home, Lane, LocatedShard, MeshRequest, MeshResponse, ReservedSpace, SmallBlob,
+    StoreId, StoreReply, StoreRequest, WrittenExtent,
 };
 use crate::drives::{NodeDrive, NodeDrives};
 use crate::error::{Error, Result};
@@ -100,7 +100,7 @@ impl LocalDrive {
         &self.shared().disk
     }
 
-    pub(super) fn state(&self) -> &DriveState {
+    pub(super) fn state(&self) -> &DriveResources {
         self.bytes.0.slots.state(self.slot)
     }
 
@@ -128,25 +128,28 @@ impl LocalDrive {
     /// Stores a small blob. It is durable on return.
     pub async fn store(&self, blob: SmallBlob) -> Result<Location> {
         match self
-            .call(blob.header.partition, Request::Store(blob))
+            .call(blob.header.partition, StoreRequest::Store(blob))
             .await?
         {
-            Reply::Stored(location) => Ok(location),
+            StoreReply::Stored(location) => Ok(location),
             other => unexpected(&other),
         }
     }
 
     /// Reserves space for an extent of `bytes` framed bytes.
     pub async fn reserve(&self, partition: Partition, bytes: u64) -> Result<ReservedSpace> {
-        match self.call(partition, Request::Reserve { bytes }).await? {
-            Reply::Reserved(space) => Ok(space),
+        match self
+            .call(partition, StoreRequest::Reserve { bytes })
+            .await?
+        {
+            StoreReply::Reserved(space) => Ok(space),
             other => unexpected(&other),
         }
     }
 
     /// Syncs and publishes the extents of one shard. They are durable on return.
     pub async fn publish(&self, partition: Partition, extents: Vec<WrittenExtent>) -> Result<()> {
-        self.call(partition, Request::Publish(extents))
+        self.call(partition, StoreRequest::Publish(extents))
             .await
             .map(drop)
     }
@@ -166,13 +169,13 @@ impl LocalDrive {
             self.check_present()?;
             home.locate(data_id, shard, hold)?
         } else {
-            let request = Request::Locate {
+            let request = StoreRequest::Locate {
                 data_id,
                 shard,
                 hold,
             };
             match self.call(partition, request).await? {
-                Reply::Located(located) => located,
+                StoreReply::Located(located) => located,
                 other => return unexpected(&other),
             }
         };
@@ -182,7 +185,7 @@ impl LocalDrive {
 
     /// Deletes blobs of one partition. The delete is durable on return.
     pub async fn delete(&self, partition: Partition, data_ids: Vec<DataId>) -> Result<()> {
-        self.call(partition, Request::Delete(data_ids))
+        self.call(partition, StoreRequest::Delete(data_ids))
             .await
             .map(drop)
     }
@@ -220,7 +223,7 @@ impl LocalDrive {
     /// Begins an inventory: removes all marks. Shards that are stored from now on are marked.
     pub async fn unmark(&self) -> Result<()> {
         for store in self.stores() {
-            self.call(store, Request::Unmark).await?;
+            self.call(store, StoreRequest::Unmark).await?;
         }
         Ok(())
     }
@@ -232,7 +235,10 @@ impl LocalDrive {
     ) -> Result<Vec<DataId>> {
         let mut missing = Vec::new();
         for (store, data_ids) in self.by_store(shards) {
-            missing.extend(self.call_for_ids(store, Request::Mark(data_ids)).await?);
+            missing.extend(
+                self.call_for_ids(store, StoreRequest::Mark(data_ids))
+                    .await?,
+            );
         }
         Ok(missing)
     }
@@ -241,7 +247,7 @@ impl LocalDrive {
     pub async fn unmarked(&self) -> Result<Vec<(Partition, DataId)>> {
         let mut found = Vec::new();
         for store in self.stores() {
-            let data_ids = self.call_for_ids(store, Request::Unmarked).await?;
+            let data_ids = self.call_for_ids(store, StoreRequest::Unmarked).await?;
             found.extend(data_ids.into_iter().map(|id| (store, id)));
         }
         Ok(found)
@@ -254,7 +260,7 @@ impl LocalDrive {
     ) -> Result<()> {
         for (store, data_ids) in self.by_store(shards) {
             for batch in data_ids.chunks(crate::limits::ORPHANS_PER_BATCH) {
-                self.call(store, Request::DeleteOrphans(batch.to_vec()))
+                self.call(store, StoreRequest::DeleteOrphans(batch.to_vec()))
                     .await?;
             }
         }
@@ -272,8 +278,10 @@ impl LocalDrive {
             let is_needed = hidden
                 .clone()
                 .any(|partition| self.shared().store_of(partition) == usize::from(store));
-            let reply = self.call(store, Request::Withhold { is_needed }).await?;
-            withholds |= matches!(reply, Reply::Withholds(true));
+            let reply = self
+                .call(store, StoreRequest::Withhold { is_needed })
+                .await?;
+            withholds |= matches!(reply, StoreReply::Withholds(true));
         }
         Ok(withholds)
     }
@@ -296,7 +304,7 @@ impl LocalDrive {
 
     async fn try_writes(&self) -> Result<()> {
         for store in self.stores() {
-            match self.call(store, Request::TryWrite).await {
+            match self.call(store, StoreRequest::TryWrite).await {
                 // A full drive must get the deletes that make room on it.
                 Ok(_) | Err(Error::Full) => {}
                 Err(error) => return Err(error),
@@ -305,9 +313,13 @@ impl LocalDrive {
         Ok(())
     }
 
-    async fn call_for_ids(&self, partition: Partition, request: Request) -> Result<Vec<DataId>> {
+    async fn call_for_ids(
+        &self,
+        partition: Partition,
+        request: StoreRequest,
+    ) -> Result<Vec<DataId>> {
         match self.call(partition, request).await? {
-            Reply::Blobs(data_ids) => Ok(data_ids),
+            StoreReply::Blobs(data_ids) => Ok(data_ids),
             other => unexpected(&other),
         }
     }
@@ -320,13 +332,17 @@ impl LocalDrive {
         }
     }
 
-    pub(super) async fn call(&self, partition: Partition, request: Request) -> Result<Reply> {
+    pub(super) async fn call(
+        &self,
+        partition: Partition,
+        request: StoreRequest,
+    ) -> Result<StoreReply> {
         self.check_present()?;
         let store = StoreId {
             slot: self.slot,
             store: self.shared().store_of(partition),
         };
-        let lane = if matches!(request, Request::Locate { .. }) {
+        let lane = if matches!(request, StoreRequest::Locate { .. }) {
             Lane::Read
         } else {
             Lane::Write
@@ -341,7 +357,7 @@ impl LocalDrive {
 }
 
 /// A reply of a different kind than the request.
-fn unexpected<T>(reply: &Reply) -> Result<T> {
+fn unexpected<T>(reply: &StoreReply) -> Result<T> {
     debug_assert!(false, "unexpected {reply:?}");
     Err(Error::Invalid(
         "another core sent an unexpected kind of response",

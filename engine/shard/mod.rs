@@ -191,7 +191,7 @@ pub struct WrittenExtent {
 
 /// An operation at a home core.
 #[derive(Debug)]
-pub enum Request {
+pub enum StoreRequest {
     /// Stores a small blob, durably.
     Store(SmallBlob),
     /// Like `Store`, but refused if the blob is stored already.
@@ -239,9 +239,9 @@ pub struct StoreId {
     store: usize,
 }
 
-/// The reply to the [`Request`] of the same kind.
+/// The reply to the [`StoreRequest`] of the same kind.
 #[derive(Debug)]
-pub enum Reply {
+pub enum StoreReply {
     /// The location of the small blob.
     Stored(Location),
     /// The reserved space.
@@ -259,7 +259,7 @@ pub enum Reply {
 /// A request from one core to another.
 pub enum MeshRequest {
     /// An operation on a store.
-    Bytes(StoreId, Request),
+    Bytes(StoreId, StoreRequest),
     /// A request about the drive in a slot.
     Slot(usize, SlotRequest),
     /// Asks which of these blobs are in flight on the target core.
@@ -271,7 +271,7 @@ pub enum MeshRequest {
 /// The response to the [`MeshRequest`] of the same kind.
 pub enum MeshResponse {
     /// The result of the operation.
-    Bytes(Result<Reply>),
+    Bytes(Result<StoreReply>),
     /// The answer.
     Slot(bool),
     /// The blobs that are in flight.
@@ -341,7 +341,7 @@ impl MeshServer {
     }
 }
 
-struct Inner {
+struct ByteStoreInner {
     drives: Arc<NodeDrives>,
     slots: Rc<slots::Slots>,
     mesh: Mesh<MeshRequest, MeshResponse>,
@@ -364,7 +364,7 @@ struct Inner {
 /// One core's access to all shards on the node, and the resources that its requests share: open files, the budget of
 /// buffer memory, and the hashing service.
 #[derive(Clone)]
-pub struct ByteStore(Rc<Inner>);
+pub struct ByteStore(Rc<ByteStoreInner>);
 
 impl ByteStore {
     /// Opens this core's stores on all drives, and starts its mesh endpoint. `configure` adjusts each store's defaults.
@@ -387,7 +387,7 @@ impl ByteStore {
             handler: handler.clone(),
         };
         let mesh = init.start(move |request, replier| server.serve(request, replier));
-        Ok(ByteStore(Rc::new(Inner {
+        Ok(ByteStore(Rc::new(ByteStoreInner {
             drives,
             slots,
             mesh,

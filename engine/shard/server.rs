@@ -19,7 +19,7 @@ use super::local::DRIVE_MISSING;
 use super::pin::ShardName;
 use super::reader::read_located;
 use super::writer::LocalWriter;
-use super::{Blocks, ByteStore, Hold, LocalDrive, Request, SmallBlob};
+use super::{Blocks, ByteStore, Hold, LocalDrive, SmallBlob, StoreRequest};
 use crate::budget::Class;
 use crate::buf::Buf;
 use crate::drives::UnconfirmedShard;
@@ -452,7 +452,7 @@ async fn store(drive: &LocalDrive, header: BlobHeader, framed: Buf) -> Result<()
     }
     drive.check_disk()?;
     let store = async {
-        let request = Request::StoreNew(SmallBlob { header, framed });
+        let request = StoreRequest::StoreNew(SmallBlob { header, framed });
         drive.call(header.partition, request).await?;
         Ok(())
     };

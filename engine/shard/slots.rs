@@ -18,7 +18,7 @@ use crate::segment::{Config, Files, Sizes};
 use crate::transport::mesh::Replier;
 
 /// One core's state of one drive.
-pub(super) struct DriveState {
+pub(super) struct DriveResources {
     /// By store; `None` for the stores of other cores, and of a missing drive.
     pub(super) homes: Vec<Option<Home>>,
     pub(super) files: Rc<Files>,
@@ -53,7 +53,7 @@ pub enum SlotRequest {
 pub(super) struct Slots {
     drives: Arc<NodeDrives>,
     core: usize,
-    states: Box<[OnceCell<Box<DriveState>>]>,
+    states: Box<[OnceCell<Box<DriveResources>>]>,
 }
 
 /// The tasks that open one core's stores of a drive, by store.
@@ -86,7 +86,7 @@ impl Slots {
     }
 
     /// Returns the state of a drive that all cores have opened.
-    pub(super) fn state(&self, slot: usize) -> &DriveState {
+    pub(super) fn state(&self, slot: usize) -> &DriveResources {
         self.states[slot]
             .get()
             .unwrap_or_else(|| unreachable!("the drive in slot {slot} is not open"))
@@ -134,7 +134,7 @@ impl Slots {
         let files = Rc::new(Files::with_limit(disk.path(), limit));
         spawn(Files::keep_closing_idle(Rc::downgrade(&files)));
         let write_slots = Semaphore::new(WRITES_PER_DRIVE);
-        let state = DriveState {
+        let state = DriveResources {
             homes,
             files,
             read_timed_out: Cell::new(false),

@@ -87,7 +87,7 @@ fn update_p95(estimate: Duration, took: Duration) -> Duration {
     changed.clamp(HEDGE_DELAY_MIN, HEDGE_DELAY_MAX)
 }
 
-struct Inner {
+struct LinksInner {
     dial: Dial,
     serve: Rc<Serve>,
     /// The drives whose status the links report.
@@ -149,12 +149,12 @@ impl PeerLinks {
 
 /// The links of one core. Cheap to clone.
 #[derive(Clone)]
-pub struct Links(Rc<Inner>);
+pub struct Links(Rc<LinksInner>);
 
 impl Links {
     /// Creates an empty set of links. All sets of a node share `health`.
     pub fn new(dial: Dial, serve: Serve, health: PeerHealthTable) -> Links {
-        Links(Rc::new(Inner {
+        Links(Rc::new(LinksInner {
             dial,
             serve: Rc::new(serve),
             drives: OnceCell::new(),
@@ -404,7 +404,7 @@ async fn probe(link: Link, request: Message, health: Arc<PeerHealth>) {
 }
 
 /// Dials a node whenever no link to it works, for as long as it is not forgotten.
-async fn keep_linked(links: Weak<Inner>, node: u16, peer: Weak<PeerLinks>) {
+async fn keep_linked(links: Weak<LinksInner>, node: u16, peer: Weak<PeerLinks>) {
     let mut dialled: Option<Instant> = None;
     loop {
         let Some(known) = peer.upgrade() else { return };

@@ -108,7 +108,7 @@ impl<R> OpenTable<R> {
 /// Not `FnMut`: a task spawned by the handler runs immediately, and may re-enter it with a request to the same core.
 type Handler<Q, R> = Rc<dyn Fn(Q, Replier<R>)>;
 
-struct Shared<Q, R> {
+struct MeshInner<Q, R> {
     core: usize,
     capacity: usize,
     to_cores: Vec<Sender<Call<Q>>>,
@@ -119,7 +119,7 @@ struct Shared<Q, R> {
 }
 
 /// A running core's end of a mesh.
-pub struct Mesh<Q, R>(Rc<Shared<Q, R>>);
+pub struct Mesh<Q, R>(Rc<MeshInner<Q, R>>);
 
 impl<Q, R> Clone for Mesh<Q, R> {
     fn clone(&self) -> Self {
@@ -159,7 +159,7 @@ impl<Q: Send + 'static, R: Send + 'static> MeshInit<Q, R> {
             waiting,
         ));
         io::spawn(take_replies(self.replies, open.clone()));
-        Mesh(Rc::new(Shared {
+        Mesh(Rc::new(MeshInner {
             core: self.core,
             capacity: self.capacity,
             permits: self

@@ -128,7 +128,7 @@ enum Trial {
 
 /// The shared state of one disk.
 #[derive(Debug, Default)]
-pub(super) struct Health {
+pub(super) struct DiskHealth {
     sources: [Counters; SOURCES],
     fault: AtomicU8,
     has_slow_probes: AtomicBool,

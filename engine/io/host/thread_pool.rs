@@ -14,17 +14,17 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 type Call = Box<dyn FnOnce() + Send>;
 
 /// Threads that take calls in FIFO order. The callers bound the queue.
-pub struct ThreadPool(Arc<Shared>);
+pub struct ThreadPool(Arc<PoolInner>);
 
-struct Shared {
+struct PoolInner {
     name: &'static str,
     threads_max: usize,
-    state: Mutex<State>,
+    state: Mutex<PoolState>,
     queued: Condvar,
 }
 
 #[derive(Default)]
-struct State {
+struct PoolState {
     calls: VecDeque<Call>,
     threads: usize,
     /// The threads that are not in a call.
@@ -34,7 +34,7 @@ struct State {
 impl ThreadPool {
     /// Creates a pool that has no threads yet.
     pub fn new(name: &'static str, threads_max: usize) -> ThreadPool {
-        ThreadPool(Arc::new(Shared {
+        ThreadPool(Arc::new(PoolInner {
             name,
             threads_max,
             state: Mutex::default(),
@@ -88,8 +88,8 @@ impl ThreadPool {
     }
 }
 
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
+impl PoolInner {
+    fn lock(&self) -> MutexGuard<'_, PoolState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -50,14 +50,14 @@ pub struct Resources {
 }
 
 enum InFlight {
-    Operation(Resources, State),
+    Operation(Resources, OperationState),
     /// A poll of a socket for bytes to read.
     Reads(Rc<Readiness>),
     /// A poll of a socket for room to write.
     Writes(Rc<Readiness>),
 }
 
-enum State {
+enum OperationState {
     /// Submitted. The waker belongs to the task that waits, once it has polled.
     Waiting(Option<Waker>),
     /// Submitted, but the task has stopped waiting.
@@ -161,9 +161,10 @@ impl Ring {
 
     /// Queues an operation that uses `resources`, and returns its key.
     pub fn begin(&mut self, entry: squeue::Entry, resources: Resources) -> usize {
-        let key = self
-            .entries
-            .insert(InFlight::Operation(resources, State::Waiting(None)));
+        let key = self.entries.insert(InFlight::Operation(
+            resources,
+            OperationState::Waiting(None),
+        ));
         self.in_flight += 1;
         self.push(&entry.user_data(key as u64));
         key
@@ -171,12 +172,14 @@ impl Ring {
 
     /// Polls for the result of an operation.
     pub fn poll_operation(&mut self, key: usize, cx: &Context<'_>) -> Poll<(i32, Resources)> {
-        if let InFlight::Operation(_, State::Waiting(waker)) = &mut self.entries[key] {
+        if let InFlight::Operation(_, OperationState::Waiting(waker)) = &mut self.entries[key] {
             *waker = Some(cx.waker().clone());
             return Poll::Pending;
         }
         match self.entries.remove(key) {
-            InFlight::Operation(resources, State::Done(result)) => Poll::Ready((result, resources)),
+            InFlight::Operation(resources, OperationState::Done(result)) => {
+                Poll::Ready((result, resources))
+            }
             _ => unreachable!("entry {key} is not an awaited operation"),
         }
     }
@@ -184,10 +187,10 @@ impl Ring {
     /// Stops waiting for an operation. The operation itself continues.
     pub fn abandon(&mut self, key: usize) {
         match &mut self.entries[key] {
-            InFlight::Operation(_, State::Done(_)) => {
+            InFlight::Operation(_, OperationState::Done(_)) => {
                 self.entries.remove(key);
             }
-            InFlight::Operation(_, state) => *state = State::Abandoned,
+            InFlight::Operation(_, state) => *state = OperationState::Abandoned,
             _ => unreachable!("entry {key} is not an awaited operation"),
         }
     }
@@ -311,13 +314,13 @@ fn complete(
     match entry {
         InFlight::Operation(_, state) => {
             *in_flight -= 1;
-            match std::mem::replace(state, State::Done(result)) {
-                State::Waiting(Some(waker)) => wakers.push(waker),
-                State::Waiting(None) => {}
-                State::Abandoned => {
+            match std::mem::replace(state, OperationState::Done(result)) {
+                OperationState::Waiting(Some(waker)) => wakers.push(waker),
+                OperationState::Waiting(None) => {}
+                OperationState::Abandoned => {
                     entries.remove(key);
                 }
-                State::Done(_) => unreachable!("operation {key} completed twice"),
+                OperationState::Done(_) => unreachable!("operation {key} completed twice"),
             }
         }
         InFlight::Reads(readiness) => {

@@ -4,8 +4,8 @@ use crate::segment::log_usage::Stage;
 const BLOB: DataId = DataId([1; 16]);
 
 /// Returns a state with a blob of two extents, published in log segment 1. Segments 2 and 3 exist too.
-fn published() -> (State, [SegmentEntry; 2]) {
-    let mut state = State::default();
+fn published() -> (StoreState, [SegmentEntry; 2]) {
+    let mut state = StoreState::default();
     for id in 1..=3 {
         state.logs.add(id, 1, 1 << 20, Stage::Sealed);
     }
@@ -27,7 +27,7 @@ fn published() -> (State, [SegmentEntry; 2]) {
 }
 
 /// Queues a compaction's copy of a record in log segment 1.
-fn copy(state: &mut State, entry: SegmentEntry) -> PendingEntry {
+fn copy(state: &mut StoreState, entry: SegmentEntry) -> PendingEntry {
     state.copy_queued(entry.data_id);
     PendingEntry {
         entry,

@@ -116,7 +116,7 @@ enum Position {
 }
 
 /// The state shared by the link's task and all users of the link.
-struct Shared {
+struct LinkState {
     table: RefCell<Table>,
     /// Calls and streams that this end may still open.
     calls: Semaphore,
@@ -137,7 +137,7 @@ struct Shared {
     broke: Event,
 }
 
-impl Shared {
+impl LinkState {
     fn record_round_trip(&self, took: Duration) {
         let is_first = self.round_trip.replace(Some(took)).is_none();
         if is_first || took < self.min_round_trip.get() {
@@ -155,13 +155,13 @@ impl Shared {
 
 /// One end of a connection between two nodes. The connection is closed when all clones and channels are dropped.
 #[derive(Clone)]
-pub struct Link(Rc<Shared>);
+pub struct Link(Rc<LinkState>);
 
 impl Link {
     /// Starts a link on a connection; the other end must do the same. `serve` is called with every channel that the
     /// other end opens. It must not block, nor own this link, which would form a reference cycle.
     pub fn start(connection: Stream, serve: impl Fn(Channel) + 'static) -> Link {
-        let shared = Rc::new(Shared {
+        let shared = Rc::new(LinkState {
             table: RefCell::new(Table::new()),
             calls: Semaphore::new(LINK_CALLS),
             streams: Semaphore::new(LINK_STREAMS),

@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 
 use super::frame::{self, Fault, FrameType, HEAD_BYTES, Head};
 use super::table::Outgoing;
-use super::{Channel, Link, Shared, Traffic};
+use super::{Channel, Link, LinkState, Traffic};
 use crate::io::{DiskFault, Instant, Sleep, Stream, now, sleep, yield_if_needed};
 use crate::limits::{LINK_BODY_BYTES, LINK_PING_INTERVAL, LINK_TIMEOUT_INTERVALS};
 
@@ -27,7 +27,7 @@ struct UnansweredPing {
 
 /// Reads and writes one connection.
 pub struct Task<S> {
-    link: Rc<Shared>,
+    link: Rc<LinkState>,
     stream: Stream,
     serve: S,
     /// The read buffer. The range `read` is received but not yet parsed.
@@ -53,7 +53,7 @@ pub struct Task<S> {
 }
 
 impl<S: Fn(Channel)> Task<S> {
-    pub fn new(link: Rc<Shared>, stream: Stream, serve: S) -> Task<S> {
+    pub fn new(link: Rc<LinkState>, stream: Stream, serve: S) -> Task<S> {
         Task {
             link,
             stream,
