@@ -26,6 +26,8 @@ pub enum Error {
     Full,
     /// Temporarily unavailable; the same call may succeed later.
     Busy(&'static str),
+    /// A disk of this node does not respond. Like [`Error::Busy`], this may be temporary.
+    DiskStalled,
     /// The store is shutting down.
     Closed,
     /// The peer node is unreachable.
@@ -37,12 +39,22 @@ pub enum Error {
     /// An I/O error from the operating system.
     Io {
         /// The operation that failed.
-        during: &'static str,
+        during: IoOperation,
         /// The kind of the error.
         kind: std::io::ErrorKind,
         /// The operating system's message.
         message: Arc<str>,
     },
+}
+
+/// The operation of an [`Error::Io`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum IoOperation {
+    /// Opening a segment file. It can fail for reasons that say nothing about the stored data, such
+    /// as a lack of file descriptors.
+    OpenSegment,
+    /// An operation that no caller treats specially, with its description for messages.
+    Other(&'static str),
 }
 
 /// How stored bytes fail their checks.
@@ -65,8 +77,14 @@ pub enum Corrupt {
 }
 
 impl Error {
-    /// Wraps an operating system's error; a full file system becomes [`Error::Full`].
-    pub fn io(during: &'static str, error: &std::io::Error) -> Error {
+    /// Wraps an operating system's error; a full file system becomes [`Error::Full`]. `description`
+    /// names the operation in the message.
+    pub fn io(description: &'static str, error: &std::io::Error) -> Error {
+        Error::io_during(IoOperation::Other(description), error)
+    }
+
+    /// Like [`Error::io`], for an operation that callers need to recognise.
+    pub fn io_during(during: IoOperation, error: &std::io::Error) -> Error {
         match error.kind() {
             std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => Error::Full,
             kind => Error::Io {
@@ -91,6 +109,9 @@ impl fmt::Display for Error {
             Error::NotFound => f.write_str("shard not found"),
             Error::Full => f.write_str("out of disk space: delete objects or add disk space"),
             Error::Busy(why) => write!(f, "temporarily unavailable: {why}"),
+            Error::DiskStalled => {
+                f.write_str("temporarily unavailable: a disk of this node does not respond")
+            }
             Error::Closed => f.write_str("the store is shutting down"),
             Error::Unreachable => f.write_str("a peer node is unreachable"),
             Error::Corrupt(corrupt) => write!(f, "stored data is corrupt: {corrupt}"),
@@ -107,6 +128,15 @@ impl fmt::Display for Error {
                 during, message, ..
             } => write!(f, "{during}: {message}"),
         }
+    }
+}
+
+impl fmt::Display for IoOperation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            IoOperation::OpenSegment => "open a segment",
+            IoOperation::Other(description) => description,
+        })
     }
 }
 

@@ -14,7 +14,7 @@ use super::file_cache::Files;
 use super::log_usage::Stage;
 use super::prepare::{Pool, PreparedSegment};
 use super::recovery::Report;
-use super::state::State;
+use super::state::StoreState;
 use super::stats::Counters;
 use super::syncs::Syncs;
 use super::{Class, Config};
@@ -29,10 +29,10 @@ use crate::limits::{MAX_QUEUED_BYTES, ZERO_FILL_BYTES};
 const MAX_TASKS: usize = 1024;
 
 /// The state that the tasks of one core's store share.
-pub(super) struct Shared {
+pub(super) struct SharedStore {
     pub(super) config: Config,
     pub(super) dir: PathBuf,
-    pub(super) state: RefCell<State>,
+    pub(super) state: RefCell<StoreState>,
     pub(super) queue: Queue,
     /// Bytes that may still be queued.
     pub(super) room: Semaphore,
@@ -61,7 +61,7 @@ pub(super) struct Shared {
     /// The number of pins of locations.
     pub(super) pins: Cell<usize>,
     /// Set when the writer has ended.
-    pub(super) ended: Outcome,
+    pub(super) ended: Outcome<()>,
     #[cfg(test)]
     pub(super) fail: Cell<Option<Fail>>,
     /// The next sync of an extent segment fails.
@@ -140,11 +140,16 @@ fn encoded_bytes(entries: usize) -> u64 {
     (entries * crate::format::ENTRY_BYTES) as u64
 }
 
-impl Shared {
-    pub(super) fn new(config: Config, dir: PathBuf, next_id: u32, state: State) -> Shared {
+impl SharedStore {
+    pub(super) fn new(
+        config: Config,
+        dir: PathBuf,
+        next_id: u32,
+        state: StoreState,
+    ) -> SharedStore {
         let max_batch = (config.sizes.log_segment_bytes / 4) as usize;
         let writers = io::Writers::default();
-        Shared {
+        SharedStore {
             files: Files::new(config.data_dir.clone()),
             dir,
             state: RefCell::new(state),
@@ -188,10 +193,19 @@ impl Shared {
     /// other writers request more syncs.
     pub(super) async fn spawn_task(&self, task: impl Future<Output = ()> + 'static) {
         let permit = self.tasks.acquire(1).await;
-        drop(io::spawn(async move {
+        io::spawn(async move {
             task.await;
             drop(permit);
-        }));
+        });
+    }
+
+    /// Returns the handle of one of this store's segments.
+    pub(super) fn segment_file(
+        &self,
+        class: Class,
+        id: u32,
+    ) -> impl Future<Output = Result<Rc<File>>> {
+        self.files.get(self.config.core, class, id)
     }
 
     /// Runs a write or a sync and reports it to the disk monitor.
@@ -247,18 +261,19 @@ impl Shared {
 
     /// Whether there is too little space to grow by a whole step.
     pub(super) fn low_on_space(&self) -> bool {
-        !self.has_room(
-            self.config
-                .extent_growth_bytes
-                .max(self.config.sizes.log_segment_bytes),
-        )
+        let config = &self.config;
+        let step = config
+            .extent_growth_bytes
+            .max(config.sizes.log_segment_bytes);
+        !self.has_room(step)
     }
 }
 
 /// Runs until the queue is closed and empty.
-pub(super) async fn run(shared: Rc<Shared>, mut active: Option<ActiveSegment>) {
+pub(super) async fn run(shared: Rc<SharedStore>, mut active: Option<ActiveSegment>) {
     loop {
-        if let queued @ 1.. = shared.queue.records() {
+        let queued = shared.queue.records();
+        if queued > 0 {
             shared.pacer.wait(queued).await;
         }
         match shared.queue.take() {
@@ -270,23 +285,20 @@ pub(super) async fn run(shared: Rc<Shared>, mut active: Option<ActiveSegment>) {
             None => shared.work.wait().await,
         }
     }
-    shared.ended.set(Ok(BatchLocation {
-        segment: 0,
-        offset: 0,
-    }));
+    shared.ended.set(Ok(()));
 }
 
-async fn flush(shared: &Rc<Shared>, active: &mut Option<ActiveSegment>, mut batch: Batch) {
+async fn flush(shared: &Rc<SharedStore>, active: &mut Option<ActiveSegment>, mut batch: Batch) {
     let started = io::now();
     match write(shared, active, &mut batch).await {
         Ok(placed) => {
             let took_us = started.elapsed().as_micros() as u64;
             let records = batch.records();
             let mut state = shared.state.borrow_mut();
-            let mut dead = false;
+            let mut frees_space = false;
             for pending in &batch.pending {
                 state.apply_durable(pending, placed.segment);
-                dead |= pending.moved.is_some() || !pending.frees.is_empty();
+                frees_space |= pending.moved.is_some() || !pending.frees.is_empty();
             }
             drop(state);
             shared.counters.borrow_mut().record_batch(
@@ -295,7 +307,7 @@ async fn flush(shared: &Rc<Shared>, active: &mut Option<ActiveSegment>, mut batc
                 took_us,
             );
             batch.outcome.set(Ok(placed));
-            if dead {
+            if frees_space {
                 shared.reclaim.notify();
             }
         }
@@ -303,10 +315,9 @@ async fn flush(shared: &Rc<Shared>, active: &mut Option<ActiveSegment>, mut batc
             crate::reach!("batch-failed");
             tracing::error!(core = shared.config.core, %error, "group commit to the log failed");
             let mut state = shared.state.borrow_mut();
-            batch
-                .pending
-                .iter()
-                .for_each(|pending| state.apply_failed(pending));
+            for pending in &batch.pending {
+                state.apply_failed(pending);
+            }
             drop(state);
             shared.counters.borrow_mut().failed_batches += 1;
             // The next start may still find the batch's blobs, or the blobs that it should have deleted.
@@ -324,7 +335,7 @@ fn placed_bytes(active: &Option<ActiveSegment>, placed: BatchLocation) -> u64 {
 
 /// Writes and syncs a batch. On success its entries' offsets count from the segment's start.
 async fn write(
-    shared: &Rc<Shared>,
+    shared: &Rc<SharedStore>,
     active: &mut Option<ActiveSegment>,
     batch: &mut Batch,
 ) -> Result<BatchLocation> {
@@ -364,7 +375,7 @@ async fn write(
     }
 }
 
-async fn write_synced(shared: &Shared, file: &File, buf: Buf, offset: u64) -> Result<()> {
+async fn write_synced(shared: &SharedStore, file: &File, buf: Buf, offset: u64) -> Result<()> {
     #[cfg(test)]
     let fail = shared.fail.take();
     #[cfg(test)]
@@ -392,7 +403,7 @@ async fn write_synced(shared: &Shared, file: &File, buf: Buf, offset: u64) -> Re
 }
 
 /// Seals the active segment and opens the next.
-async fn rotate(shared: &Rc<Shared>, active: &mut Option<ActiveSegment>) -> Result<()> {
+async fn rotate(shared: &Rc<SharedStore>, active: &mut Option<ActiveSegment>) -> Result<()> {
     if let Some(full) = active.take() {
         shared
             .state
@@ -418,7 +429,7 @@ async fn rotate(shared: &Rc<Shared>, active: &mut Option<ActiveSegment>) -> Resu
 }
 
 /// Prepares the segment after the active one.
-pub(super) async fn prepare_in_background(shared: &Rc<Shared>) {
+pub(super) async fn prepare_in_background(shared: &Rc<SharedStore>) {
     let ahead = shared.clone();
     let task = async move {
         // If this fails, the next rotation retries and reports the error. Space reclaimed in the meantime may help.
@@ -431,7 +442,7 @@ pub(super) async fn prepare_in_background(shared: &Rc<Shared>) {
 }
 
 /// Writes a footer after the batches. Without it the segment is just as valid, only slower to open.
-pub(super) async fn seal(shared: Rc<Shared>, full: ActiveSegment) {
+pub(super) async fn seal(shared: Rc<SharedStore>, full: ActiveSegment) {
     let stage = match write_footer(&full).await {
         Ok(()) => Stage::Sealed,
         Err(error) => {

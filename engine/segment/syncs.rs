@@ -14,7 +14,7 @@ use std::rc::Rc;
 
 use super::Class;
 use super::batch::Outcome;
-use super::log::Shared;
+use super::log::SharedStore;
 use crate::error::{Error, Result};
 
 /// The outcome of one sync.
@@ -24,16 +24,24 @@ pub(super) type Round = Rc<Outcome<()>>;
 #[derive(Default)]
 pub(super) struct Syncs(RefCell<BTreeMap<u32, Option<Round>>>);
 
+/// The round that a caller waits for.
+enum Joined {
+    /// No sync is running, so the caller must start this round.
+    First(Round),
+    /// This round starts when the running one has ended.
+    Next(Round),
+}
+
 impl Syncs {
-    /// Returns the first round that covers everything written until now, and whether the caller has to run it.
-    fn join(&self, segment: u32) -> (Round, bool) {
+    /// Returns the first round that covers everything written until now.
+    fn join(&self, segment: u32) -> Joined {
         let mut running = self.0.borrow_mut();
         if let Some(next) = running.get_mut(&segment) {
             crate::reach!("extent-sync-shared", next.is_some());
-            return (next.get_or_insert_default().clone(), false);
+            return Joined::Next(next.get_or_insert_default().clone());
         }
         running.insert(segment, None);
-        (Round::default(), true)
+        Joined::First(Round::default())
     }
 
     /// Returns the next round to run, after the current round has ended.
@@ -47,7 +55,7 @@ impl Syncs {
     }
 }
 
-impl Shared {
+impl SharedStore {
     /// Starts to make everything written to an extent segment before this call durable. The round gives the outcome:
     /// [`Error::Io`] if the sync fails, and [`Error::Busy`] for later rounds, because the segment is sealed.
     ///
@@ -55,34 +63,31 @@ impl Shared {
     /// [`Error::Busy`] if the segment is already sealed.
     pub(super) async fn start_sync(self: &Rc<Self>, segment: u32) -> Result<Round> {
         self.check_sealed(segment)?;
-        let (round, must_run) = self.syncs.join(segment);
-        if must_run {
-            self.spawn_task(run_rounds(self.clone(), segment, round.clone()))
-                .await;
+        match self.syncs.join(segment) {
+            Joined::First(round) => {
+                self.spawn_task(run_rounds(self.clone(), segment, round.clone()))
+                    .await;
+                Ok(round)
+            }
+            Joined::Next(round) => Ok(round),
         }
-        Ok(round)
     }
 
     fn check_sealed(&self, segment: u32) -> Result<()> {
-        match self.state.borrow().extents.is_sealed(segment) {
-            true => {
-                crate::reach!("sealed-extents-refused");
-                Err(Error::Busy(
-                    "an earlier sync of the extent's segment failed",
-                ))
-            }
-            false => Ok(()),
+        if self.state.borrow().extents.is_sealed(segment) {
+            crate::reach!("sealed-extents-refused");
+            return Err(Error::Busy(
+                "an earlier sync of the extent's segment failed",
+            ));
         }
+        Ok(())
     }
 
     async fn sync_now(&self, segment: u32) -> Result<()> {
         let sealed = self.check_sealed(segment);
         crate::reach!("extent-sync-refused-after-one-that-failed", sealed.is_err());
         sealed?;
-        let file = self
-            .files
-            .get(self.config.core, Class::Extent, segment)
-            .await?;
+        let file = self.segment_file(Class::Extent, segment).await?;
         self.counters.borrow_mut().extent_syncs += 1;
         let synced = self.track(file.sync_data()).await;
         #[cfg(test)]
@@ -91,15 +96,16 @@ impl Shared {
         } else {
             synced
         };
-        synced.map_err(|error| {
+        if let Err(error) = synced {
             tracing::error!(core = self.config.core, segment, %error, "cannot sync an extent segment");
             self.state.borrow_mut().extents.seal(segment);
-            Error::io("sync an extent", &error)
-        })
+            return Err(Error::io("sync an extent", &error));
+        }
+        Ok(())
     }
 }
 
-async fn run_rounds(shared: Rc<Shared>, segment: u32, first: Round) {
+async fn run_rounds(shared: Rc<SharedStore>, segment: u32, first: Round) {
     let mut round = Some(first);
     while let Some(current) = round {
         current.set(shared.sync_now(segment).await);

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::deadline;
-use super::slots::DriveState;
+use super::slots::DriveResources;
 use super::{
-    ByteStore, Hold, Home, Lane, LocatedShard, MeshRequest, MeshResponse, Reply, Request,
-    ReservedSpace, SmallBlob, StoreId, WrittenExtent,
+    ByteStore, Hold, Home, Lane, LocatedShard, MeshRequest, MeshResponse, ReservedSpace, SmallBlob,
+    StoreId, StoreReply, StoreRequest, WrittenExtent,
 };
 use crate::drives::{NodeDrive, NodeDrives};
 use crate::error::{Error, Result};
@@ -20,7 +21,7 @@ use crate::segment::{Files, Location};
 pub(super) const DRIVE_MISSING: Error = Error::Busy("a drive is missing");
 
 /// How often a drive is checked for a trial that is due.
-const TRIAL_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(500);
+const TRIAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A drive of this node. Cheap to clone.
 #[derive(Clone)]
@@ -60,17 +61,16 @@ impl ByteStore {
             .flat_map(|slot| self.0.slots.state(slot).homes.iter().flatten())
     }
 
-    /// Closes this core's stores. Durable data is kept, and further operations are refused. It does not wait for a hung
-    /// drive, and returns whether there was none.
+    /// Closes this core's stores. Durable data is kept, and further operations are refused. It does
+    /// not wait for a hung drive. Returns whether all stores were closed.
     pub async fn close(&self) -> bool {
-        let mut all = true;
+        let mut all_closed = true;
         for home in self.homes() {
             let is_hung = || home.segments().disk().is_hung();
-            all &= deadline::wait(pin!(home.close()), std::time::Duration::MAX, is_hung)
-                .await
-                .is_some();
+            let closed = deadline::wait(pin!(home.close()), Duration::MAX, is_hung).await;
+            all_closed &= closed.is_some();
         }
-        all
+        all_closed
     }
 }
 
@@ -85,7 +85,7 @@ impl LocalDrive {
         &self.bytes.0.drives
     }
 
-    /// Whether both are the same opening of the same drive.
+    /// Whether both handles refer to the same drive, and it was not reopened in between.
     pub fn is_same(&self, other: &LocalDrive) -> bool {
         self.slot == other.slot
     }
@@ -100,7 +100,7 @@ impl LocalDrive {
         &self.shared().disk
     }
 
-    pub(super) fn state(&self) -> &DriveState {
+    pub(super) fn state(&self) -> &DriveResources {
         self.bytes.0.slots.state(self.slot)
     }
 
@@ -110,10 +110,8 @@ impl LocalDrive {
 
     /// The core that owns a partition's store.
     pub fn core_of(&self, partition: Partition) -> usize {
-        self.bytes
-            .0
-            .drives
-            .core_of(self.shared(), self.shared().store_of(partition))
+        let drive = self.shared();
+        self.node_drives().core_of(drive, drive.store_of(partition))
     }
 
     /// A partition's store, if this core owns it.
@@ -130,25 +128,28 @@ impl LocalDrive {
     /// Stores a small blob. It is durable on return.
     pub async fn store(&self, blob: SmallBlob) -> Result<Location> {
         match self
-            .call(blob.header.partition, Request::Store(blob))
+            .call(blob.header.partition, StoreRequest::Store(blob))
             .await?
         {
-            Reply::Stored(location) => Ok(location),
+            StoreReply::Stored(location) => Ok(location),
             other => unexpected(&other),
         }
     }
 
     /// Reserves space for an extent of `bytes` framed bytes.
     pub async fn reserve(&self, partition: Partition, bytes: u64) -> Result<ReservedSpace> {
-        match self.call(partition, Request::Reserve { bytes }).await? {
-            Reply::Reserved(space) => Ok(space),
+        match self
+            .call(partition, StoreRequest::Reserve { bytes })
+            .await?
+        {
+            StoreReply::Reserved(space) => Ok(space),
             other => unexpected(&other),
         }
     }
 
     /// Syncs and publishes the extents of one shard. They are durable on return.
     pub async fn publish(&self, partition: Partition, extents: Vec<WrittenExtent>) -> Result<()> {
-        self.call(partition, Request::Publish(extents))
+        self.call(partition, StoreRequest::Publish(extents))
             .await
             .map(drop)
     }
@@ -164,24 +165,19 @@ impl LocalDrive {
         shard: u8,
         hold: Hold,
     ) -> Result<LocatedShard> {
-        let mut located = match self.home(partition) {
-            Some(home) => self
-                .check_present()
-                .and_then(|()| home.locate(data_id, shard, hold))?,
-            None => match self
-                .call(
-                    partition,
-                    Request::Locate {
-                        data_id,
-                        shard,
-                        hold,
-                    },
-                )
-                .await?
-            {
-                Reply::Located(located) => located,
+        let mut located = if let Some(home) = self.home(partition) {
+            self.check_present()?;
+            home.locate(data_id, shard, hold)?
+        } else {
+            let request = StoreRequest::Locate {
+                data_id,
+                shard,
+                hold,
+            };
+            match self.call(partition, request).await? {
+                StoreReply::Located(located) => located,
                 other => return unexpected(&other),
-            },
+            }
         };
         located.slot = Some(self.slot);
         Ok(located)
@@ -189,7 +185,7 @@ impl LocalDrive {
 
     /// Deletes blobs of one partition. The delete is durable on return.
     pub async fn delete(&self, partition: Partition, data_ids: Vec<DataId>) -> Result<()> {
-        self.call(partition, Request::Delete(data_ids))
+        self.call(partition, StoreRequest::Delete(data_ids))
             .await
             .map(drop)
     }
@@ -227,7 +223,7 @@ impl LocalDrive {
     /// Begins an inventory: removes all marks. Shards that are stored from now on are marked.
     pub async fn unmark(&self) -> Result<()> {
         for store in self.stores() {
-            self.call(store, Request::Unmark).await?;
+            self.call(store, StoreRequest::Unmark).await?;
         }
         Ok(())
     }
@@ -239,7 +235,10 @@ impl LocalDrive {
     ) -> Result<Vec<DataId>> {
         let mut missing = Vec::new();
         for (store, data_ids) in self.by_store(shards) {
-            missing.extend(self.call_for_ids(store, Request::Mark(data_ids)).await?);
+            missing.extend(
+                self.call_for_ids(store, StoreRequest::Mark(data_ids))
+                    .await?,
+            );
         }
         Ok(missing)
     }
@@ -248,12 +247,8 @@ impl LocalDrive {
     pub async fn unmarked(&self) -> Result<Vec<(Partition, DataId)>> {
         let mut found = Vec::new();
         for store in self.stores() {
-            found.extend(
-                self.call_for_ids(store, Request::Unmarked)
-                    .await?
-                    .into_iter()
-                    .map(|id| (store, id)),
-            );
+            let data_ids = self.call_for_ids(store, StoreRequest::Unmarked).await?;
+            found.extend(data_ids.into_iter().map(|id| (store, id)));
         }
         Ok(found)
     }
@@ -264,8 +259,8 @@ impl LocalDrive {
         shards: impl IntoIterator<Item = (Partition, DataId)>,
     ) -> Result<()> {
         for (store, data_ids) in self.by_store(shards) {
-            for some in data_ids.chunks(crate::limits::ORPHANS_PER_BATCH) {
-                self.call(store, Request::DeleteOrphans(some.to_vec()))
+            for batch in data_ids.chunks(crate::limits::ORPHANS_PER_BATCH) {
+                self.call(store, StoreRequest::DeleteOrphans(batch.to_vec()))
                     .await?;
             }
         }
@@ -283,10 +278,10 @@ impl LocalDrive {
             let is_needed = hidden
                 .clone()
                 .any(|partition| self.shared().store_of(partition) == usize::from(store));
-            withholds |= matches!(
-                self.call(store, Request::Withhold(is_needed)).await?,
-                Reply::Withholds(true)
-            );
+            let reply = self
+                .call(store, StoreRequest::Withhold { is_needed })
+                .await?;
+            withholds |= matches!(reply, StoreReply::Withholds(true));
         }
         Ok(withholds)
     }
@@ -309,7 +304,7 @@ impl LocalDrive {
 
     async fn try_writes(&self) -> Result<()> {
         for store in self.stores() {
-            match self.call(store, Request::TryWrite).await {
+            match self.call(store, StoreRequest::TryWrite).await {
                 // A full drive must get the deletes that make room on it.
                 Ok(_) | Err(Error::Full) => {}
                 Err(error) => return Err(error),
@@ -318,9 +313,13 @@ impl LocalDrive {
         Ok(())
     }
 
-    async fn call_for_ids(&self, partition: Partition, request: Request) -> Result<Vec<DataId>> {
+    async fn call_for_ids(
+        &self,
+        partition: Partition,
+        request: StoreRequest,
+    ) -> Result<Vec<DataId>> {
         match self.call(partition, request).await? {
-            Reply::Blobs(data_ids) => Ok(data_ids),
+            StoreReply::Blobs(data_ids) => Ok(data_ids),
             other => unexpected(&other),
         }
     }
@@ -333,28 +332,24 @@ impl LocalDrive {
         }
     }
 
-    pub(super) async fn call(&self, partition: Partition, request: Request) -> Result<Reply> {
+    pub(super) async fn call(
+        &self,
+        partition: Partition,
+        request: StoreRequest,
+    ) -> Result<StoreReply> {
         self.check_present()?;
         let store = StoreId {
             slot: self.slot,
             store: self.shared().store_of(partition),
         };
-        let lane = if matches!(request, Request::Locate { .. }) {
+        let lane = if matches!(request, StoreRequest::Locate { .. }) {
             Lane::Read
         } else {
             Lane::Write
         };
-        match self
-            .bytes
-            .0
-            .mesh
-            .call(
-                self.core_of(partition),
-                lane,
-                MeshRequest::Bytes(store, request),
-            )
-            .await?
-        {
+        let mesh = &self.bytes.0.mesh;
+        let request = MeshRequest::Bytes(store, request);
+        match mesh.call(self.core_of(partition), lane, request).await? {
             MeshResponse::Bytes(reply) => reply,
             _ => Err(Error::Closed),
         }
@@ -362,7 +357,7 @@ impl LocalDrive {
 }
 
 /// A reply of a different kind than the request.
-fn unexpected<T>(reply: &Reply) -> Result<T> {
+fn unexpected<T>(reply: &StoreReply) -> Result<T> {
     debug_assert!(false, "unexpected {reply:?}");
     Err(Error::Invalid(
         "another core sent an unexpected kind of response",

@@ -108,7 +108,7 @@ impl<R> OpenTable<R> {
 /// Not `FnMut`: a task spawned by the handler runs immediately, and may re-enter it with a request to the same core.
 type Handler<Q, R> = Rc<dyn Fn(Q, Replier<R>)>;
 
-struct Shared<Q, R> {
+struct MeshInner<Q, R> {
     core: usize,
     capacity: usize,
     to_cores: Vec<Sender<Call<Q>>>,
@@ -119,7 +119,7 @@ struct Shared<Q, R> {
 }
 
 /// A running core's end of a mesh.
-pub struct Mesh<Q, R>(Rc<Shared<Q, R>>);
+pub struct Mesh<Q, R>(Rc<MeshInner<Q, R>>);
 
 impl<Q, R> Clone for Mesh<Q, R> {
     fn clone(&self) -> Self {
@@ -159,13 +159,13 @@ impl<Q: Send + 'static, R: Send + 'static> MeshInit<Q, R> {
             waiting,
         ));
         io::spawn(take_replies(self.replies, open.clone()));
-        Mesh(Rc::new(Shared {
+        Mesh(Rc::new(MeshInner {
             core: self.core,
             capacity: self.capacity,
             permits: self
                 .to_cores
                 .iter()
-                .map(|_| [0; LANES].map(|_| Semaphore::new(self.capacity)))
+                .map(|_| std::array::from_fn(|_| Semaphore::new(self.capacity)))
                 .collect(),
             to_cores: self.to_cores,
             open,
@@ -299,15 +299,18 @@ impl<Q: Send + 'static, R: Send + 'static> Mesh<Q, R> {
 
     /// Returns the current queue depths.
     pub fn depths(&self) -> Depths {
-        let open = |lanes: &[Semaphore; LANES]| {
-            lanes
-                .iter()
-                .map(|permits| self.0.capacity - permits.available())
-                .sum()
-        };
+        let shared = &self.0;
+        let open = shared
+            .permits
+            .iter()
+            .map(|lanes| {
+                let available: usize = lanes.iter().map(Semaphore::available).sum();
+                LANES * shared.capacity - available
+            })
+            .collect();
         Depths {
-            requests: self.0.calls_waiting.get(),
-            open: self.0.permits.iter().map(open).collect(),
+            requests: shared.calls_waiting.get(),
+            open,
         }
     }
 }

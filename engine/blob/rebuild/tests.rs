@@ -11,8 +11,8 @@ use crate::hash::Plan;
 use crate::io::DiskFault;
 use crate::limits::{BLOCK_PAYLOAD_BYTES, BODY_BUDGET_BYTES};
 use crate::shard::LocalDrive;
-use crate::shard::harness::{directory, drives_in, fill, flip, keep, open, pattern};
 use crate::shard::mesh_inits;
+use crate::shard::test_harness::{directory, drives_in, fill, flip, keep, open, pattern};
 
 const PARTITION: u16 = 7;
 
@@ -188,10 +188,7 @@ impl Stored {
     }
 
     fn framed(&self, index: usize) -> u64 {
-        let layout = Layout {
-            profile: self.blob.profile,
-            size: self.blob.size,
-        };
+        let layout = self.blob.layout();
         framed_len(layout.shard_payload(self.blob.shard_at(index as u8)))
     }
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::disk::{Disk, FileId};
+use super::disk::{Completion, Disk, FileId, OpenMode};
 use super::faults::{Fault, FaultRates};
 use super::world::{Event, NodeId, ProcessId, SLOW, World, current, try_with, with};
 use crate::buf::Buf;
@@ -98,7 +98,8 @@ async fn operate_for<T: 'static>(
 }
 
 impl File {
-    async fn open_with(path: &Path, create: bool) -> io::Result<File> {
+    async fn open_with(path: &Path, mode: OpenMode) -> io::Result<File> {
+        let create = mode == OpenMode::Create;
         let path: Rc<Path> = path.into();
         let process = current().0;
         let opened = path.clone();
@@ -107,10 +108,8 @@ impl File {
                 may_fail_to_write(world, node, &opened)?;
             }
             world.trace(|| format!("open {} create={create}", opened.display()));
-            Ok((
-                node,
-                world.nodes[node].disk.open(&opened, create, world.now)?,
-            ))
+            let file = world.nodes[node].disk.open(&opened, mode, world.now)?;
+            Ok((node, file))
         })
         .await?;
         Ok(File {
@@ -128,12 +127,12 @@ impl File {
 
     /// Opens an existing file for reading and writing.
     pub async fn open(path: &Path) -> io::Result<File> {
-        File::open_with(path, false).await
+        File::open_with(path, OpenMode::Existing).await
     }
 
     /// Creates a file, or truncates an existing one.
     pub async fn create(path: &Path) -> io::Result<File> {
-        File::open_with(path, true).await
+        File::open_with(path, OpenMode::Create).await
     }
 
     /// Reads up to `len` bytes at `pos`, both multiples of the alignment. Returns fewer at the file's end.
@@ -184,7 +183,9 @@ impl File {
         operate(self.disk()?, length, move |world, node| {
             if let Err(error) = may_fail_to_write(world, node, &path) {
                 let World { nodes, random, .. } = world;
-                nodes[node].disk.end_write(number, true, random);
+                nodes[node]
+                    .disk
+                    .end_write(number, Completion::Partial, random);
                 return Err(error);
             }
             let rates = world.nodes[node].rates;
@@ -198,7 +199,9 @@ impl File {
                     format!("{}: {length} bytes for {pos} at {at}", path.display())
                 });
             } else {
-                nodes[node].disk.end_write(number, false, random);
+                nodes[node]
+                    .disk
+                    .end_write(number, Completion::Whole, random);
             }
             Ok(())
         })
@@ -210,19 +213,19 @@ impl File {
     pub async fn sync_data(&self) -> io::Result<()> {
         let file = self.file;
         let path = self.path.clone();
-        let upto = self
-            .disk()
-            .map(|node| with(|world| world.nodes[node].disk.writes()))?;
+        let node = self.disk()?;
+        let upto = with(|world| world.nodes[node].disk.writes());
         let extra = |world: &mut World, node: NodeId| {
             let longest = world.nodes[node].rates.sync_us;
             world.delay(Duration::ZERO, Duration::from_micros(longest.into()))
         };
         operate_for(self.disk()?, extra, 0, move |world, node| {
             world.trace(|| format!("sync {}", path.display()));
-            may_fail_to_sync(world, node, &path).inspect_err(|_| {
-                let World { nodes, random, .. } = &mut *world;
+            if let Err(error) = may_fail_to_sync(world, node, &path) {
+                let World { nodes, random, .. } = world;
                 nodes[node].disk.fail_sync(file, random);
-            })?;
+                return Err(error);
+            }
             world.nodes[node].disk.sync(file, upto);
             Ok(())
         })

@@ -91,9 +91,9 @@ impl Epoll {
             }
             Err(error) => {
                 // No event would ever wake the task, so its next read or write has to end the connection.
-                let closed = shutdown(socket, Shutdown::Both);
+                let is_closed = shutdown(socket, Shutdown::Both).is_ok();
                 tracing::error!(
-                    ?closed,
+                    is_closed,
                     "cannot watch a connection: {error}; raise fs.epoll.max_user_watches"
                 );
                 readiness.readable.set(true);
@@ -130,14 +130,14 @@ impl Epoll {
             };
             if flags.intersects(READABLE) {
                 readiness.readable.set(true);
-                readiness
-                    .hung_up
-                    .set(readiness.hung_up.get() || flags.intersects(HUNG_UP));
-                wakers.extend(readiness.reader.take());
+                if flags.intersects(HUNG_UP) {
+                    readiness.hung_up.set(true);
+                }
+                readiness.take_reader(wakers);
             }
             if flags.intersects(WRITABLE) {
                 readiness.writes.set(None);
-                wakers.extend(readiness.writer.take());
+                readiness.take_writer(wakers);
             }
         }
         Ok(())
@@ -146,11 +146,8 @@ impl Epoll {
     fn fetch(&mut self, timeout: Duration) -> rustix::io::Result<()> {
         let mut limit = Timespec::try_from(timeout).map_err(|_| Errno::INVAL)?;
         if !timeout.is_zero() && timeout < PRECISE_BELOW {
-            if poll(
-                &mut [PollFd::from_borrowed_fd(self.fd.as_fd(), PollFlags::IN)],
-                Some(&limit),
-            )? == 0
-            {
+            let mut polled = [PollFd::from_borrowed_fd(self.fd.as_fd(), PollFlags::IN)];
+            if poll(&mut polled, Some(&limit))? == 0 {
                 return Ok(());
             }
             limit = Timespec::default();
