@@ -8,8 +8,6 @@
 
 use engine::io::Instant;
 
-use crate::xml::write::Xml;
-
 /// The category of an error, by its cause.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
@@ -245,6 +243,12 @@ impl S3Error {
         }
     }
 
+    /// The added fields, in the order in which they were added.
+    pub fn fields(&self) -> impl Iterator<Item = (&'static str, &str)> {
+        let fields = self.detail.iter().flat_map(|detail| &detail.fields);
+        fields.map(|(name, value)| (*name, value.as_str()))
+    }
+
     /// The value of an added field.
     pub fn field_value(&self, name: &str) -> Option<&str> {
         self.detail
@@ -289,41 +293,6 @@ impl S3Error {
     pub fn has_body(&self) -> bool {
         self.code != Code::NotModified
     }
-
-    /// Appends the body. `resource` is the requested path, `request_id` the value of `x-amz-request-id`.
-    pub fn to_xml(&self, resource: &str, request_id: &str, out: &mut Vec<u8>) {
-        let mut xml = Xml::document(out);
-        xml.open("Error");
-        xml.text("Code", self.code.name());
-        xml.text("Message", self.message());
-        for (name, value) in self.detail.iter().flat_map(|d| &d.fields) {
-            xml.text(name, value);
-        }
-        xml.text("Resource", resource);
-        xml.text("RequestId", request_id);
-        xml.text("HostId", "hamster");
-        xml.close("Error");
-    }
-
-    /// Appends the body in the form of the security token service.
-    pub fn to_sts_xml(&self, request_id: &str, out: &mut Vec<u8>) {
-        let mut xml = Xml::document(out);
-        xml.open("ErrorResponse xmlns=\"https://sts.amazonaws.com/doc/2011-06-15/\"");
-        xml.open("Error");
-        xml.text(
-            "Type",
-            if self.status() < 500 {
-                "Sender"
-            } else {
-                "Receiver"
-            },
-        );
-        xml.text("Code", self.code.name());
-        xml.text("Message", self.message());
-        xml.close("Error");
-        xml.text("RequestId", request_id);
-        xml.close("ErrorResponse");
-    }
 }
 
 impl From<Code> for S3Error {
@@ -355,18 +324,6 @@ mod tests {
             );
             assert_eq!(server, code.status() >= 500, "{code:?}");
         }
-    }
-
-    #[test]
-    fn the_body_has_awss_shape_and_is_escaped() {
-        let mut out = Vec::new();
-        let error = Code::NoSuchKey.with("no <key>").field("Key", "a&b");
-        error.to_xml("/b/a&b", "7", &mut out);
-        let want = "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<Error><Code>NoSuchKey</Code>\
-            <Message>no &lt;key&gt;</Message><Key>a&amp;b</Key><Resource>/b/a&amp;b</Resource>\
-            <RequestId>7</RequestId><HostId>hamster</HostId></Error>";
-        assert_eq!(String::from_utf8(out).unwrap(), want);
-        assert_eq!(error.field_value("Key"), Some("a&b"));
     }
 
     #[test]

@@ -8,8 +8,10 @@ pub mod error;
 pub mod http;
 pub mod iam;
 pub mod limits;
+pub mod name;
 mod op;
 pub mod operation;
+mod pipeline;
 pub mod request;
 pub mod route;
 mod server;
@@ -22,7 +24,7 @@ pub use iam::{ACCOUNT_ID, OWNER_ID};
 pub use server::{Forwarded, serve, serve_forwarded};
 pub use service::{Balancer, Inbox};
 
-/// The header with which an administrator imports a version from another server; see `op/import.rs`.
+/// The header with which an administrator imports a version from another server; see `pipeline/import.rs`.
 pub const IMPORT_HEADER: &str = "x-amz-hamster-import";
 
 /// The parameter that makes ListObjectVersions give times in milliseconds. `hamster import` recognises its copies by them.

@@ -6,8 +6,8 @@
 use crate::error::{Code, S3Error};
 use crate::http::head::{Method, RequestHead};
 use crate::http::uri::{self, Query};
+use crate::name::{BucketName, ObjectKey};
 use crate::operation::{self, Operation, ROWS, Row, Target, rows_for};
-use crate::request::name::{BucketName, ObjectKey};
 
 /// The operation and the resource of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]

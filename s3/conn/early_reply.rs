@@ -18,6 +18,7 @@ use crate::http::head::RequestHead;
 use crate::http::response::ResponseHead;
 use crate::limits::{DEFERRED_AFTER, KEEPALIVE_INTERVAL};
 use crate::service::{RequestId, Service};
+use crate::xml;
 use crate::xml::write::DECLARATION;
 
 /// The progress of an early reply.
@@ -196,7 +197,7 @@ impl EarlyReply {
                 let error = other.err().unwrap_or_else(|| Code::InternalError.into());
                 let mut document = Vec::new();
                 let resource = String::from_utf8_lossy(resource);
-                error.to_xml(&resource, self.request_id.as_str(), &mut document);
+                xml::error::write(&error, &resource, self.request_id.as_str(), &mut document);
                 document
             }
         };

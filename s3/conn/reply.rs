@@ -17,6 +17,7 @@ use crate::http::response::ResponseHead;
 use crate::limits::UNCHARGED_REPLY_BYTES;
 use crate::service::fair_semaphore::FairPermit;
 use crate::service::{RequestId, Service};
+use crate::xml;
 
 /// Bodies up to this size are sent in one write with their head.
 const ONE_WRITE_BYTES: usize = 64 << 10;
@@ -106,7 +107,7 @@ impl Reply {
         let mut reply = Reply::empty(error.status());
         if error.has_body() {
             let mut body = Vec::new();
-            error.to_xml(resource, request_id.as_str(), &mut body);
+            xml::error::write(error, resource, request_id.as_str(), &mut body);
             reply.body = ReplyBody::Bytes(body);
             reply.lines().header("Content-Type", "application/xml");
         }

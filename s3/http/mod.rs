@@ -38,6 +38,21 @@ impl Step {
     }
 }
 
+/// Appends a number in decimal.
+pub fn push_u64(mut number: u64, out: &mut Vec<u8>) {
+    let mut digits = [0u8; 20];
+    let mut at = digits.len();
+    loop {
+        at -= 1;
+        digits[at] = b'0' + (number % 10) as u8;
+        number /= 10;
+        if number == 0 {
+            break;
+        }
+    }
+    out.extend_from_slice(&digits[at..]);
+}
+
 /// Collects one line that may arrive in pieces, up to a maximum length.
 #[derive(Debug, Default)]
 pub(crate) struct LineBuffer {

@@ -1,6 +1,6 @@
 //! Writes HTTP response heads (status line and headers) directly into a buffer that is reused for each response.
 
-use crate::xml::write::push_u64;
+use super::push_u64;
 
 /// The text of the `Date` header, formatted once a second.
 #[derive(Debug)]

@@ -14,7 +14,7 @@ use super::condition::Condition;
 use super::context::Key;
 use super::json::{Json, Members};
 use super::policy::{Holder, S3_ARN, Statement};
-use crate::request::name::BucketName;
+use crate::name::BucketName;
 
 /// The actions of features that Hamster lacks, which published policies list next to the others. No request escapes a Deny of them.
 static NEVER_PERFORMED: LazyLock<ActionSet> = LazyLock::new(|| {

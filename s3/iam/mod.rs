@@ -19,3 +19,19 @@ pub const OWNER_ID: &str = "75aa57f09aa0c8caeab4f8c24e99d10f8e7faeebf76c078efc7c
 
 /// The id of that account, twelve digits.
 pub const ACCOUNT_ID: &str = "426783700000";
+
+/// The single owner of all buckets and objects, as shown in responses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Owner<'a> {
+    /// The canonical user id.
+    pub id: &'a str,
+    /// The twelve-digit account id, which requests give as the expected bucket owner. Responses show it as the display
+    /// name, since S3 has no other field for it.
+    pub account_id: &'a str,
+}
+
+/// The one account that owns everything: every credential acts for it.
+pub(crate) const OWNER: Owner<'static> = Owner {
+    id: OWNER_ID,
+    account_id: ACCOUNT_ID,
+};

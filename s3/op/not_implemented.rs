@@ -1,10 +1,10 @@
 //! The handler for the S3 operations that Hamster does not implement.
 
-use super::Exchange;
 use crate::conn::Reply;
 use crate::error::S3Result;
+use crate::pipeline::Exchange;
 
 /// Returns a NotImplemented error that names the operation.
-pub(super) async fn not_implemented(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+pub(crate) async fn not_implemented(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     Err(ex.route.operation.not_implemented())
 }

@@ -5,17 +5,18 @@
 
 use engine::io::random_u128;
 
-use super::{ACCOUNT_ID, Exchange, xml_body};
 use crate::auth::identities::SessionToken;
 use crate::auth::web_identity;
 use crate::conn::Reply;
 use crate::error::{Code, S3Error, S3Result};
 use crate::http::uri::{Query, QueryIndex};
+use crate::iam::ACCOUNT_ID;
 use crate::iam::access::Reason;
 use crate::iam::action::Action;
 use crate::iam::context::{CallerKey, Value};
 use crate::iam::policy::{Holder, Policy, key_of_arn};
 use crate::iam::principal::key_arn;
+use crate::pipeline::{Exchange, xml_body};
 use crate::request::checksum::DeclaredDigests;
 use crate::xml::write::Xml;
 
@@ -38,7 +39,7 @@ const PARAMETERS: [&str; 7] = [
 ];
 
 /// Handles all actions. The parameters are in the body or in the query.
-pub(super) async fn call(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+pub(crate) async fn call(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     if ex
         .body
         .declared_length()

@@ -1,9 +1,9 @@
 //! Parses `x-amz-copy-source`, which names the object that CopyObject and UploadPartCopy read.
 
-use super::name::{BucketName, ObjectKey};
 use crate::error::{Code, S3Error};
 use crate::http::head::RequestHead;
 use crate::http::uri::{self, Query};
+use crate::name::{BucketName, ObjectKey};
 
 /// A copy's source.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -5,7 +5,6 @@ pub mod condition;
 pub mod copy_source;
 pub mod encryption;
 pub mod ineffective;
-pub mod name;
 pub mod object_headers;
 pub mod object_lock;
 pub mod part_number;

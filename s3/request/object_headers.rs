@@ -13,8 +13,8 @@ use crate::http::head::RequestHead;
 use crate::http::response::ResponseHead;
 use crate::http::rfc2047;
 use crate::http::uri::Query;
+use crate::iam::Owner;
 use crate::operation::Feature;
-use crate::xml::Owner;
 
 /// The limit on user metadata, in bytes: names (without prefix) and values.
 pub const USER_METADATA_BYTES_MAX: usize = 2048;

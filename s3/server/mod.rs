@@ -14,7 +14,6 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-pub use accept::{Forwarded, serve, serve_forwarded};
 use engine::io::{self, Stream};
 
 use crate::auth::sigv4::{PayloadMode, Verified};
@@ -25,15 +24,17 @@ use crate::conn::wire::Wire;
 use crate::error::{Code, Fault, S3Error, S3Result};
 use crate::http::head::{Method, RequestHead};
 use crate::iam::principal::Principal;
-use crate::limits;
-use crate::op::{self, Access, Exchange, HeadValues};
+use crate::name::{BucketName, ObjectKey};
 use crate::operation::{Class, Operation};
-use crate::request::name::{BucketName, ObjectKey};
+use crate::pipeline::{self, Access, Exchange, HeadValues};
 use crate::service::admission::account;
 use crate::service::deadline::Deadline;
 use crate::service::scheduler::Turns;
 use crate::service::stages::{Stage, Stopwatch};
 use crate::service::{Peer, RequestId, RequestRecord, Service};
+use crate::{limits, op, xml};
+
+pub use accept::{Forwarded, serve, serve_forwarded};
 
 /// The connection's next step after a reply.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -407,7 +408,7 @@ async fn handle(
     };
     let run = async {
         let operation = exchange.route.operation;
-        let checked = op::check_head(&mut exchange, operation).await;
+        let checked = pipeline::check_head(&mut exchange, operation).await;
         exchange.access.stopwatch.lap(Stage::Auth);
         checked?;
         if operation.authenticates_late() {
@@ -450,7 +451,7 @@ async fn cors_headers(
     }
     let bucket = Box::pin(service.metadata.bucket(bucket.as_str())).await?;
     Ok(bucket
-        .and_then(|bucket| op::cors::headers(bucket.cors.as_ref()?, head))
+        .and_then(|bucket| op::bucket::cors::headers(bucket.cors.as_ref()?, head))
         .unwrap_or_default())
 }
 
@@ -482,7 +483,9 @@ impl ReplySender<'_> {
                 if record.operation == Some(Operation::SecurityTokenService) {
                     return Reply {
                         status: error.status(),
-                        ..Reply::xml(|out| error.to_sts_xml(self.request_id.as_str(), out))
+                        ..Reply::xml(|out| {
+                            xml::error::write_sts(&error, self.request_id.as_str(), out)
+                        })
                     };
                 }
                 Reply::error(

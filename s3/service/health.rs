@@ -4,7 +4,7 @@
 //! under these paths is S3, so signed requests can still reach a bucket of that name.
 
 use crate::http::head::{Method, RequestHead};
-use crate::request::name::BucketName;
+use crate::name::BucketName;
 use crate::route::bucket_of_host;
 
 /// The longest path, bytes.

@@ -9,7 +9,7 @@ use super::tree::Element;
 use super::write::Xml;
 use crate::error::{Code, S3Error, S3Result};
 use crate::http::time::parse_iso8601_ms;
-use crate::request::name::KEY_BYTES_MAX;
+use crate::name::KEY_BYTES_MAX;
 use crate::request::tags::{self, OBJECT_TAGS_MAX};
 
 const DOCUMENT_BYTES_MAX: usize = 256 << 10;

@@ -7,12 +7,14 @@
 use engine::hash::ChecksumAlgorithm;
 use raft::state::record::{ChecksumSpec, ChecksumType};
 
+use crate::iam::Owner;
 use crate::request::checksum;
 
 pub mod acl;
 pub mod bucket;
 pub mod cors;
 pub mod encryption;
+pub mod error;
 pub mod lifecycle;
 pub mod list;
 pub mod multipart;
@@ -24,16 +26,6 @@ pub mod tags;
 pub(crate) mod tree;
 pub mod unconfigured;
 pub mod write;
-
-/// The single owner of all buckets and objects, as shown in responses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Owner<'a> {
-    /// The canonical user id.
-    pub id: &'a str,
-    /// The twelve-digit account id, which requests give as the expected bucket owner. Responses show it as the display
-    /// name, since S3 has no other field for it.
-    pub account_id: &'a str,
-}
 
 impl Owner<'_> {
     fn write(&self, element: &str, xml: &mut write::Xml<'_>) {

@@ -12,7 +12,7 @@ use crate::limits::{
     DELETE_OBJECTS_MAX, DELETE_XML_BYTES_MAX, PART_NUMBER_MAX, SETTING_XML_BYTES_MAX,
     XML_BODY_BYTES_MAX,
 };
-use crate::request::name::ObjectKey;
+use crate::name::ObjectKey;
 use crate::request::part_number::PartNumber;
 use crate::request::{checksum, tags};
 

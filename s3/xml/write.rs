@@ -8,6 +8,7 @@
 //! references, are written as U+FFFD. (AWS writes the references, and parsers then reject the whole document, including
 //! an error's code.) Lists with `encoding-type=url` preserve such keys.
 
+use crate::http::push_u64;
 /// The namespace of S3's documents.
 pub const NAMESPACE: &str = "http://s3.amazonaws.com/doc/2006-03-01/";
 
@@ -120,21 +121,6 @@ impl<'a> Xml<'a> {
             self.out.extend_from_slice(part.as_bytes());
         }
     }
-}
-
-/// Appends a number in decimal.
-pub fn push_u64(mut number: u64, out: &mut Vec<u8>) {
-    let mut digits = [0u8; 20];
-    let mut at = digits.len();
-    loop {
-        at -= 1;
-        digits[at] = b'0' + (number % 10) as u8;
-        number /= 10;
-        if number == 0 {
-            break;
-        }
-    }
-    out.extend_from_slice(&digits[at..]);
 }
 
 /// Whether XML 1.0 allows a character (its section 2.2, production `Char`).

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use raft::state::command::{ChangeUsage, CommandKind, Outcome};
 use raft::state::key;
 use raft::state::record::{Quota, UsageRecord};
-use s3::request::name::BucketName;
+use s3::name::BucketName;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

@@ -29,7 +29,7 @@ pub struct Flags {
 }
 
 fn parse_bucket(name: &str) -> std::result::Result<String, &'static str> {
-    let valid = s3::request::name::BucketName::parse(name).map(|_| name.to_owned());
+    let valid = s3::name::BucketName::parse(name).map(|_| name.to_owned());
     valid.map_err(|_| "a bucket name has 3 to 63 lowercase letters, digits, dots and hyphens")
 }
 

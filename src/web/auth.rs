@@ -21,7 +21,7 @@ use s3::error::{Code, S3Result};
 use s3::http::head::RequestHead;
 use s3::iam::policy::S3_ARN;
 use s3::iam::principal::Principal;
-use s3::request::name::BucketName;
+use s3::name::BucketName;
 use serde_json::Value;
 
 use super::error::{ApiError, ApiResult};

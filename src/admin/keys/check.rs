@@ -11,7 +11,7 @@ use s3::iam::action::Action;
 use s3::iam::context::{Context, Key, Value};
 use s3::iam::policy::{Holder, Policy, S3_ARN, key_of_arn};
 use s3::iam::principal::{Identity, Principal, ROOT_NAME};
-use s3::request::name::KEY_BYTES_MAX;
+use s3::name::KEY_BYTES_MAX;
 
 use super::{ANONYMOUS, CheckReport, CheckRequest, find, invalid, state};
 use crate::admin::Admin;

@@ -14,7 +14,7 @@ use s3::auth::{secrets, web_identity};
 use s3::http::time::{LAST_SECOND, iso8601_string};
 use s3::iam::policy::{Holder, Policy};
 use s3::iam::principal::{ROOT_NAME, key_arn, shorthand_policy};
-use s3::request::name::BucketName;
+use s3::name::BucketName;
 pub use types::{
     CheckReport, CheckRequest, KeyName, KeyPage, KeyReport, KeyRequest, Pair, Permissions,
     PreviousPair, RotateRequest,

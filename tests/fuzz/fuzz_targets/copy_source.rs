@@ -6,7 +6,7 @@ use hamster_fuzz::{Source, bounded, percent_decode, percent_encode};
 use libfuzzer_sys::fuzz_target;
 use s3::http::head::RequestHead;
 use s3::request::copy_source::CopySource;
-use s3::request::name::{BucketName, ObjectKey};
+use s3::name::{BucketName, ObjectKey};
 
 type Named = (String, String, Option<String>);
 

@@ -88,14 +88,8 @@ fn only_limits_and_io_differ_in_the_simulator() {
 
 #[test]
 fn modules_have_no_import_cycles() {
-    let mut sources = rust_sources();
+    let sources = rust_sources();
     assert_none(modules_in_cycles(&sources, "src/"));
-    // The pure modules of `s3` are left out: an error is written as XML, and the XML parser returns errors.
-    sources.retain(|source| {
-        !["s3/error", "s3/http", "s3/xml", "s3/request"]
-            .iter()
-            .any(|pure| source.path.starts_with(pure))
-    });
     assert_none(modules_in_cycles(&sources, "s3/"));
 }
 

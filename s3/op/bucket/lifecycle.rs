@@ -1,0 +1,68 @@
+//! The operations on a bucket's lifecycle rules (AWS, "PutBucketLifecycleConfiguration").
+
+use engine::io::random_u64;
+use raft::state::command::Setting;
+use raft::state::record::Lifecycle;
+
+use crate::conn::Reply;
+use crate::error::{Code, S3Result};
+use crate::pipeline::{Exchange, xml_body};
+use crate::xml::lifecycle as xml;
+
+/// A setting for transitions, which Hamster lacks. It is stored all the same, because Terraform waits until it reads it back.
+const MINIMUM_SIZE: &str = "x-amz-transition-default-minimum-object-size";
+const SAME_FOR_ALL_CLASSES: &str = "all_storage_classes_128K";
+const VARIES_BY_CLASS: &str = "varies_by_storage_class";
+
+fn with_minimum_size(mut reply: Reply, varies: bool) -> Reply {
+    reply.lines().header(
+        MINIMUM_SIZE,
+        if varies {
+            VARIES_BY_CLASS
+        } else {
+            SAME_FOR_ALL_CLASSES
+        },
+    );
+    reply
+}
+
+/// Handles GetBucketLifecycleConfiguration.
+pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    let Some(lifecycle) = &ex.bucket_record().await?.lifecycle else {
+        return Err(Code::NoSuchLifecycleConfiguration.field("BucketName", ex.bucket()?));
+    };
+    Ok(with_minimum_size(
+        Reply::xml(|out| xml::write(&lifecycle.rules, out)),
+        lifecycle.minimum_size_varies,
+    ))
+}
+
+/// Handles PutBucketLifecycleConfiguration.
+pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    let minimum_size_varies = match ex.head.header_str(MINIMUM_SIZE) {
+        None | Some(SAME_FOR_ALL_CLASSES) => false,
+        Some(VARIES_BY_CLASS) => true,
+        Some(other) => {
+            return Err(Code::InvalidRequest.with(format!(
+                "{MINIMUM_SIZE} must be {SAME_FOR_ALL_CLASSES} or {VARIES_BY_CLASS}, not {other:?}."
+            )));
+        }
+    };
+    let mut rules = xml::parse(&xml_body::read(ex).await?).await?;
+    for rule in rules.iter_mut().filter(|rule| rule.id.is_empty()) {
+        rule.id = format!("{:016x}", random_u64());
+    }
+    let lifecycle = Lifecycle {
+        rules,
+        revision: random_u64(),
+        minimum_size_varies,
+    };
+    let reply = ex.change_bucket(Setting::Lifecycle(lifecycle), 200).await?;
+    Ok(with_minimum_size(reply, minimum_size_varies))
+}
+
+/// Handles DeleteBucketLifecycle.
+pub(crate) async fn delete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    ex.change_bucket(Setting::Lifecycle(Lifecycle::default()), 204)
+        .await
+}

@@ -1,0 +1,131 @@
+//! The operations on a bucket: CreateBucket, HeadBucket, DeleteBucket and GetBucketLocation here, and
+//! one module for each sub-resource.
+
+pub(crate) mod cors;
+pub(super) mod encryption;
+pub(super) mod lifecycle;
+pub(super) mod object_lock;
+pub(super) mod ownership;
+pub(super) mod policy;
+pub(super) mod tagging;
+pub(super) mod unconfigured;
+pub(super) mod versioning;
+
+use raft::state::command::{CommandKind, CreateBucket, Outcome};
+use raft::state::generation::TENANCY_GENERATION;
+use raft::state::record::Ownership;
+
+use crate::conn::Reply;
+use crate::error::{Code, S3Result};
+use crate::iam::OWNER;
+use crate::iam::access::arn;
+use crate::iam::acl::Acl;
+use crate::pipeline::commit::ATTEMPTS_MAX;
+use crate::pipeline::write_checks::authorise_settings;
+use crate::pipeline::{Exchange, import, no_such_bucket, outcome, xml_body};
+use crate::xml;
+
+/// Handles CreateBucket (AWS, "CreateBucket").
+pub(crate) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    let document = xml_body::read(ex).await?;
+    let own_region = ex.service.region();
+    let (region, tags) = xml::request::create_bucket(&document).await?;
+    if let Some(region) = region.filter(|region| *region != own_region) {
+        return Err(Code::IllegalLocationConstraintException.with(format!(
+            "The {region} location constraint is incompatible for the region specific endpoint this request was sent to."
+        )));
+    }
+    let name = ex.bucket()?.to_owned();
+    let location = format!("/{name}");
+    let locks = ex.head.header("x-amz-bucket-object-lock-enabled");
+    let object_lock = locks.is_some_and(|value| value.eq_ignore_ascii_case(b"true"));
+    let unknown = || Code::InvalidArgument.field("ArgumentName", "x-amz-object-ownership");
+    let ownership = ex
+        .head
+        .header_str("x-amz-object-ownership")
+        .map(|name| xml::acl::ownership_named(name).ok_or_else(unknown));
+    let ownership = ownership.transpose()?;
+    let Acl { grants, .. } = Acl::from_head(ex.head)?.unwrap_or_default();
+    // A cluster that is being upgraded has no other ownership, and cannot store the choice.
+    let is_implied = |it: &Ownership| {
+        *it == Ownership::BucketOwnerEnforced
+            && ex.service.metadata.generation() < TENANCY_GENERATION
+    };
+    let owner = OWNER.id.to_owned();
+    let ownership = ownership.filter(|it| !is_implied(it)).map(Into::into);
+    let create = CreateBucket {
+        name,
+        owner,
+        object_lock,
+        tags,
+        ownership,
+        grants,
+    };
+    let has_settings = authorise_settings(ex, &create)?;
+    match ex.commit(CommandKind::CreateBucket(create)).await {
+        Err(error) if error.code() == Code::AccessControlListNotSupported => {
+            return Err(Code::InvalidBucketAclWithObjectOwnership.into());
+        }
+        // In us-east-1, creating a bucket that the caller already owns succeeds (AWS, "CreateBucket"), unless the
+        // request has settings, which would not be applied.
+        Err(error)
+            if error.code() == Code::BucketAlreadyOwnedByYou
+                && own_region == "us-east-1"
+                && !has_settings => {}
+        created => drop(created?),
+    }
+    let mut reply = Reply::empty(200);
+    reply
+        .lines()
+        .header("Location", location)
+        .header("x-amz-bucket-arn", arn(ex.bucket()?, None));
+    Ok(reply)
+}
+
+/// Handles HeadBucket (AWS, "HeadBucket").
+pub(crate) async fn head(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    ex.existing_bucket().await?;
+    let mut reply = Reply::empty(200);
+    reply
+        .lines()
+        .header("x-amz-bucket-region", ex.service.region())
+        .header("x-amz-bucket-arn", arn(ex.bucket()?, None))
+        .header("x-amz-access-point-alias", "false");
+    if import::fields(ex)?.is_some() {
+        reply.lines().header(crate::IMPORT_HEADER, "supported");
+    }
+    Ok(reply)
+}
+
+/// Handles DeleteBucket (AWS, "DeleteBucket").
+pub(crate) async fn delete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    let name = ex.bucket()?.to_owned();
+    let _in_flight = ex
+        .service
+        .admission
+        .admit_command_bytes(ex.share(), ex.bucket_bytes())
+        .await?;
+    if ex.is_authorisation_due() {
+        ex.renew_authorisation().await?;
+    }
+    for _ in 0..ATTEMPTS_MAX {
+        match ex
+            .service
+            .metadata
+            .delete_bucket(&name, ex.authority().as_ref())
+            .await?
+        {
+            Outcome::Stale(_) => ex.authorise_after_change().await?,
+            Outcome::NoSuchBucket => return Err(no_such_bucket(&name)),
+            other => return outcome::to_result(other).map(|_| Reply::empty(204)),
+        }
+    }
+    Err(outcome::permissions_keep_changing())
+}
+
+/// Handles GetBucketLocation (AWS, "GetBucketLocation").
+pub(crate) async fn location(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    ex.existing_bucket().await?;
+    let region = ex.service.region();
+    Ok(Reply::xml(|out| xml::list::location(&region, out)))
+}

@@ -1,0 +1,54 @@
+//! ListBuckets (AWS, "ListBuckets").
+
+use super::params::{limit, read_token, write_token};
+use crate::conn::Reply;
+use crate::error::{Code, S3Result};
+use crate::iam::OWNER;
+use crate::pipeline::Exchange;
+use crate::xml;
+
+/// The maximum number of buckets per page (AWS, "ListBuckets").
+const PAGE_MAX: u32 = 10_000;
+
+/// Handles ListBuckets (AWS, "ListBuckets").
+pub(crate) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    let query = ex.head.query();
+    let max = limit(&query, "max-buckets", PAGE_MAX)?;
+    if max == 0 {
+        return Err(Code::InvalidArgument.with("max-buckets must be at least 1"));
+    }
+    let prefix = query.get("prefix")?;
+    let region = query.get("bucket-region")?;
+    // AWS documents an empty token here, but not for objects.
+    let token = query
+        .get("continuation-token")?
+        .filter(|token| !token.is_empty());
+    let marker = token.map(|token| read_token(&token)).transpose()?;
+    let own_region = ex.service.region();
+    let (buckets, more) = if region.as_deref().is_some_and(|region| region != own_region) {
+        (Vec::new(), false)
+    } else {
+        let prefix = prefix.as_deref().unwrap_or_default();
+        let marker = marker.as_deref().unwrap_or_default();
+        ex.scan(
+            ex.service
+                .metadata
+                .list_buckets(prefix, marker, max as usize),
+        )
+        .await?
+    };
+    let next = buckets
+        .last()
+        .filter(|_| more)
+        .map(|bucket| write_token(&bucket.name));
+    Ok(Reply::xml(|out| {
+        xml::list::buckets(
+            OWNER,
+            prefix.as_deref(),
+            &own_region,
+            &buckets,
+            next.as_deref(),
+            out,
+        );
+    }))
+}

@@ -1,0 +1,241 @@
+//! CompleteMultipartUpload (AWS, "CompleteMultipartUpload").
+//!
+//! The operation is idempotent: a client that retries after a lost response gets the same response. By then the upload
+//! record is deleted, so checks that need it run here only while the upload is open. The state machine checks the rest.
+
+use engine::hash::{self, ChecksumAlgorithm};
+use raft::state::command::{CommandKind, CompleteUpload, CompletedPart, Outcome};
+use raft::state::read::UploadState;
+use raft::state::record::{Bytes16, Checksum, ChecksumSpec, ChecksumType};
+
+use super::{commit, missing_upload, no_such_upload, upload_id};
+use crate::conn::Reply;
+use crate::error::{Code, S3Error, S3Result};
+use crate::http::uri;
+use crate::pipeline::xml_body::{self, Document};
+use crate::pipeline::{Exchange, expiry, headers, import};
+use crate::request::checksum::{self, DeclaredDigests};
+use crate::request::encryption;
+use crate::xml;
+use crate::xml::request::{self, CompletePart};
+
+/// Handles CompleteMultipartUpload.
+pub(crate) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    let upload_id = upload_id(ex).await?;
+    let mut precondition = headers::parse_precondition(ex);
+    if let Some(precondition) = &precondition {
+        headers::authorise_precondition(ex, precondition, ex.current_object().await?.as_deref())?;
+    }
+    let kind = checksum::checksum_type_from_head(ex.head)?;
+    let mut value = object_checksum(ex)?;
+    let expected_size = object_size(ex)?;
+    // Some clients repeat the encryption headers here.
+    let customer_key = ex.customer_key_for_write()?;
+    // The document's memory stays charged until the commit, and so covers the list that is parsed from it.
+    let document = read_document(ex).await?;
+    let parts = request::complete(&document).await?;
+    let state = ex
+        .scan(
+            ex.service
+                .metadata
+                .upload_state(ex.bucket()?, ex.key()?, upload_id),
+        )
+        .await?;
+    let spec = match &state {
+        Some(UploadState::Open(upload)) => {
+            ex.access.upload = Some(Box::new(upload.clone()));
+            ex.authorise_upload().await?;
+            encryption::check_upload_key_if_needed(upload, customer_key.as_ref())?;
+            if let Some((algorithm, kind)) = upload.checksum.and_then(ChecksumSpec::known) {
+                check_parts(&parts, algorithm, kind)?;
+            }
+            if precondition.is_some() || upload.is_conditional {
+                precondition.get_or_insert_default().base_version = upload.base_version;
+            }
+            upload.checksum
+        }
+        Some(UploadState::Completed(version)) => {
+            engine::reach!("complete-of-a-completed-upload");
+            if customer_key.is_some() {
+                encryption::check_customer_key(version, customer_key.as_ref())?;
+            }
+            // The version does not tell whether the default was asked for.
+            version
+                .checksum
+                .as_ref()
+                .map(|checksum| checksum.spec())
+                .filter(|spec| *spec != ChecksumSpec::DEFAULT)
+        }
+        None => return Err(missing_upload(ex).await),
+    };
+    let has_no_algorithm = spec.is_none();
+    let spec = spec.unwrap_or(ChecksumSpec::DEFAULT);
+    if let Some(kind) = kind.filter(|kind| *kind != spec.kind()) {
+        return Err(Code::InvalidRequest.with(format!(
+            "The checksum type {} is not that of the upload, {}.",
+            checksum::type_name(kind),
+            checksum::type_name(spec.kind())
+        )));
+    }
+    // The parts of an upload without an algorithm have only the default checksum, from which no other can be computed. AWS
+    // ignores another one too. BadDigest would report intact data as damaged.
+    if has_no_algorithm {
+        value.take_if(|(value, _)| Some(value.algorithm()) != spec.algorithm());
+    }
+    let bucket = ex.bucket()?.to_owned();
+    let key = ex.key()?.to_owned();
+    let command = CompleteUpload {
+        bucket: bucket.clone(),
+        key: key.clone(),
+        upload_id,
+        parts: parts
+            .iter()
+            .map(|part| to_completed_part(part, spec))
+            .collect::<S3Result<_>>()?,
+        version_id: ex.service.new_id(ex.now_ms).into(),
+        precondition: import::add_to(ex, precondition)?,
+        expected_checksum: value
+            .map(|(value, kind)| Checksum::new(&value, kind.unwrap_or(spec.kind()))),
+        expected_size,
+    };
+    let outcome = match state {
+        // In apply, the search for this version would cost every node as much as it has just cost this one.
+        Some(UploadState::Completed(version)) => command.repeated(version),
+        _ => commit(ex, CommandKind::CompleteUpload(Box::new(command))).await?,
+    };
+    let version = match outcome {
+        Outcome::Written { version } => version,
+        Outcome::NoSuchUpload => return Err(no_such_upload(ex)),
+        _ => return Err(Code::InternalError.into()),
+    };
+    let location = location(ex, &bucket, &key);
+    // Without the key of an SSE-C object, its checksum would help to guess its bytes.
+    let may_read = encryption::check_customer_key(&version, customer_key.as_ref()).is_ok();
+    let checksum = headers::checksum_of(&version).filter(|_| may_read);
+    let mut reply = Reply::xml(|out| {
+        xml::multipart::completed(
+            &location,
+            &bucket,
+            &key,
+            &version.etag(),
+            checksum.as_ref(),
+            out,
+        );
+    });
+    let mut lines = reply.lines();
+    headers::write_version_id(&mut lines, &version);
+    expiry::write_expiration(ex, &version, &mut lines);
+    encryption::write_version_headers(&version, customer_key.as_ref(), &mut lines);
+    Ok(reply)
+}
+
+/// Reads the body. Its checksum headers describe the object; only Content-MD5 describes the body.
+async fn read_document(ex: &mut Exchange<'_, '_>) -> S3Result<Document> {
+    let content_md5 = ex
+        .head
+        .header("content-md5")
+        .map(checksum::parse_content_md5)
+        .transpose()?;
+    xml_body::read_with_digests(
+        ex,
+        &DeclaredDigests {
+            content_md5,
+            ..DeclaredDigests::default()
+        },
+    )
+    .await
+}
+
+/// Checks the part list of an upload that was created with a checksum: its numbers have no gaps, and for a composite
+/// checksum each part states its own (AWS, "CompletedPart"; "Checking object integrity").
+fn check_parts(
+    parts: &[CompletePart],
+    algorithm: ChecksumAlgorithm,
+    kind: ChecksumType,
+) -> S3Result<()> {
+    for (part, number) in parts.iter().zip(1_u32..) {
+        match part.checksum.map(|checksum| checksum.algorithm()) {
+            Some(other) if other != algorithm => return Err(invalid_part(part)),
+            None if kind == ChecksumType::Composite => {
+                return Err(Code::InvalidRequest.with(format!(
+                    "The upload was created using a {} checksum. The complete request must include the checksum for \
+                     each part. It was missing for part {} in the request.",
+                    checksum::name(algorithm).to_lowercase(),
+                    u32::from(part.number)
+                )));
+            }
+            _ => {}
+        }
+        if u32::from(part.number) != number {
+            return Err(Code::InvalidPartOrder.with(
+                "The part numbers of an upload with a checksum must start at 1 and have no gaps.",
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Converts a listed part to the form that the state machine compares. Drops a checksum whose algorithm differs from
+/// the upload's, since no such value is stored.
+fn to_completed_part(part: &CompletePart, spec: ChecksumSpec) -> S3Result<CompletedPart> {
+    let checksum = part
+        .checksum
+        .filter(|checksum| Some(checksum.algorithm()) == spec.algorithm());
+    Ok(CompletedPart {
+        number: part.number.into(),
+        md5: Bytes16::from_hex(&part.etag).ok_or_else(|| invalid_part(part))?,
+        checksum: checksum
+            .map(|checksum| checksum.as_bytes().to_vec())
+            .unwrap_or_default(),
+    })
+}
+
+fn invalid_part(part: &CompletePart) -> S3Error {
+    Code::InvalidPart.field("PartNumber", u32::from(part.number).to_string())
+}
+
+/// Returns the object's URL in the request's addressing style (path or virtual host).
+pub(crate) fn location(ex: &Exchange<'_, '_>, bucket: &str, key: &str) -> String {
+    let scheme = if ex.service.is_secure(ex.access.peer, ex.head) {
+        "https"
+    } else {
+        "http"
+    };
+    let mut url = format!("{scheme}://{}/", String::from_utf8_lossy(ex.head.host())).into_bytes();
+    if !ex.route.virtual_host {
+        url.extend_from_slice(bucket.as_bytes());
+        url.push(b'/');
+    }
+    uri::encode_into(key.as_bytes(), uri::EncodeSet::Path, &mut url);
+    String::from_utf8_lossy(&url).into_owned()
+}
+
+/// The size that the client expects the object to have, bytes.
+fn object_size(ex: &Exchange<'_, '_>) -> S3Result<Option<u64>> {
+    let size = ex
+        .head
+        .header_str("x-amz-mp-object-size")
+        .map(str::parse)
+        .transpose();
+    size.map_err(|_| Code::InvalidArgument.with("x-amz-mp-object-size must be a number of bytes"))
+}
+
+/// The checksum that the client expects the object to have, from a header; a composite one may end in `-N`.
+fn object_checksum(
+    ex: &Exchange<'_, '_>,
+) -> S3Result<Option<(hash::Checksum, Option<ChecksumType>)>> {
+    let mut found = None;
+    for algorithm in ChecksumAlgorithm::ALL {
+        let Some(text) = ex.head.header(checksum::header(algorithm)) else {
+            continue;
+        };
+        let text = String::from_utf8_lossy(text);
+        let (value, parts) = checksum::split_composite(&text);
+        let value = checksum::parse(algorithm, value.as_bytes())?;
+        let kind = parts.map(|_| ChecksumType::Composite);
+        if !checksum::is_placeholder(ex.head, &value) && found.replace((value, kind)).is_some() {
+            return Err(checksum::multiple_checksums_error());
+        }
+    }
+    Ok(found)
+}

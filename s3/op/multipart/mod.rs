@@ -1,0 +1,188 @@
+//! CreateMultipartUpload, UploadPart, AbortMultipartUpload (AWS, "CreateMultipartUpload", "UploadPart",
+//! "AbortMultipartUpload").
+
+pub(super) mod complete;
+
+use std::sync::Arc;
+
+use engine::placement::{self, Partition};
+use raft::state::command::{AbortUpload, CommandKind, CreateUpload, Outcome, Precondition};
+use raft::state::generation::SAFEGUARD_GENERATION;
+use raft::state::record::{Bytes16, ChecksumSpec, UploadRecord};
+
+use crate::conn::Reply;
+use crate::error::{Code, S3Error, S3Result};
+use crate::pipeline::{Exchange, context, expiry, headers, import, receive};
+use crate::request::encryption::{self, CustomerKey};
+use crate::request::part_number::PartNumber;
+use crate::request::{checksum, object_headers, tags};
+use crate::xml;
+
+/// Handles CreateMultipartUpload.
+pub(crate) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    let requested = checksum::multipart_from_head(ex.head)?;
+    let headers = object_headers::stored_headers(ex.head)?;
+    let storage_class = object_headers::storage_class(ex.head)?;
+    let tags = tags::from_head(ex.head)?;
+    let customer_key = ex.customer_key_for_write()?;
+    let current = ex.current_object().await?;
+    let precondition = headers::parse_precondition(ex);
+    if let Some(precondition) = &precondition {
+        headers::check_precondition(ex, precondition, current.as_deref())?;
+    }
+    let lock = ex.new_object_lock().await?;
+    let grants = ex.authorise_new_object(tags.as_ref(), lock).await?;
+    let bucket = ex.bucket()?.to_owned();
+    let key = ex.key()?.to_owned();
+    let upload_id = import::upload_id(ex)?;
+    let mut policy_headers = None;
+    if ex.service.metadata.generation() >= SAFEGUARD_GENERATION {
+        policy_headers = Some(context::policy_headers(ex.head)?);
+    }
+    let upload = UploadRecord {
+        upload_id,
+        bucket: bucket.clone(),
+        key: key.clone(),
+        created_ms: ex.now_ms,
+        headers: Some(headers),
+        checksum: requested,
+        storage_class,
+        lock,
+        tags,
+        grants,
+        customer_key: customer_key.as_ref().map(CustomerKey::fingerprint),
+        base_version: Some(Precondition::base_version_of(current.as_deref())),
+        is_conditional: precondition.is_some(),
+        policy_headers,
+    };
+    ex.commit(CommandKind::CreateUpload(Box::new(CreateUpload { upload })))
+        .await?;
+    let mut reply =
+        Reply::xml(|out| xml::multipart::initiated(&bucket, &key, &upload_id.to_hex(), out));
+    let mut lines = reply.lines();
+    expiry::write_abortion(ex, ex.now_ms, &mut lines);
+    let encrypts = ex.service.master_key().is_some();
+    encryption::write_upload_headers(encrypts, customer_key.as_ref(), &mut lines);
+    if let Some((algorithm, kind)) = requested.and_then(ChecksumSpec::known) {
+        lines
+            .header("x-amz-checksum-algorithm", checksum::name(algorithm))
+            .header("x-amz-checksum-type", checksum::type_name(kind));
+    }
+    Ok(reply)
+}
+
+/// The `uploadId` of a request; NoSuchUpload if it does not have the form of our ids.
+pub(crate) async fn upload_id(ex: &Exchange<'_, '_>) -> S3Result<Bytes16> {
+    let text = ex.head.query().get("uploadId")?.unwrap_or_default();
+    match Bytes16::from_hex(&text) {
+        Some(id) => Ok(id),
+        None => Err(missing_upload(ex).await),
+    }
+}
+
+/// The error for a missing upload. A missing bucket takes precedence.
+pub(crate) async fn missing_upload(ex: &Exchange<'_, '_>) -> S3Error {
+    match ex.existing_bucket().await {
+        Ok(_) => no_such_upload(ex),
+        Err(error) => error,
+    }
+}
+
+/// NoSuchUpload, with the id of the upload.
+pub(crate) fn no_such_upload(ex: &Exchange<'_, '_>) -> S3Error {
+    Code::NoSuchUpload.field(
+        "UploadId",
+        ex.head
+            .query()
+            .get("uploadId")
+            .ok()
+            .flatten()
+            .unwrap_or_default(),
+    )
+}
+
+/// Commits a command on the upload of the request. A refusal names the missing bucket or upload.
+pub(crate) async fn commit(ex: &mut Exchange<'_, '_>, kind: CommandKind) -> S3Result<Outcome> {
+    ex.commit(kind).await.map_err(|error| match error.code() {
+        Code::NoSuchUpload => no_such_upload(ex),
+        _ => error,
+    })
+}
+
+/// The `partNumber` of a request.
+pub(crate) fn part_number(ex: &Exchange<'_, '_>) -> S3Result<PartNumber> {
+    PartNumber::parse(&ex.head.query().get("partNumber")?.unwrap_or_default())
+}
+
+/// The upload of a request, which must exist.
+pub(crate) async fn upload(ex: &Exchange<'_, '_>, id: Bytes16) -> S3Result<Arc<UploadRecord>> {
+    match ex
+        .service
+        .metadata
+        .upload(ex.bucket()?, ex.key()?, id)
+        .await?
+    {
+        Some(upload) => Ok(upload),
+        None => Err(missing_upload(ex).await),
+    }
+}
+
+/// The partition of a part's blob.
+pub(crate) fn part_partition(ex: &Exchange<'_, '_>, number: PartNumber) -> S3Result<Partition> {
+    Ok(placement::partition_of_part(
+        ex.bucket()?,
+        ex.key()?.as_bytes(),
+        number.get(),
+    ))
+}
+
+/// Handles UploadPart.
+pub(crate) async fn upload_part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    let number = part_number(ex)?;
+    let id = upload_id(ex).await?;
+    let customer_key = ex.customer_key(&encryption::OBJECT_KEY_HEADERS)?;
+    let upload = upload(ex, id).await?;
+    encryption::check_upload_key(upload.customer_key, customer_key.as_ref())?;
+    let requested = upload.checksum.and_then(|spec| spec.algorithm());
+    if let (Some(requested), Some(sent)) = (
+        requested,
+        checksum::DeclaredDigests::from_head(ex.head)?.algorithm(),
+    ) && requested != sent
+    {
+        return Err(Code::InvalidRequest.with(format!(
+            "Checksum Type mismatch occurred, expected checksum Type: {}, actual checksum Type: {}",
+            checksum::name(requested).to_lowercase(),
+            checksum::name(sent).to_lowercase()
+        )));
+    }
+    let partition = part_partition(ex, number)?;
+    let algorithm = requested.unwrap_or(checksum::DEFAULT);
+    let received = receive::receive(ex, partition, algorithm, customer_key.as_ref()).await?;
+    let checksum = received.checksum();
+    let part = received.put_part(ex, id, number).await?;
+    let mut reply = Reply::empty(200);
+    let mut lines = reply.lines();
+    lines.etag(&part.md5.to_hex());
+    encryption::write_headers(part.blob.key.as_deref(), customer_key.as_ref(), &mut lines);
+    if let Some(checksum) = &checksum {
+        headers::write_checksum(&mut lines, checksum);
+    }
+    Ok(reply)
+}
+
+/// Handles AbortMultipartUpload.
+pub(crate) async fn abort(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    let id = upload_id(ex).await?;
+    let bucket = ex.bucket()?.to_owned();
+    let key = ex.key()?.to_owned();
+    commit(
+        ex,
+        CommandKind::AbortUpload(AbortUpload {
+            bucket,
+            key,
+            upload_id: id,
+        }),
+    )
+    .await?;
+    Ok(Reply::empty(204))
+}

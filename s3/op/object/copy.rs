@@ -1,0 +1,357 @@
+//! CopyObject and UploadPartCopy (AWS, "CopyObject", "UploadPartCopy"): the server reads the source and writes the copy
+//! as a stream.
+
+use std::ops::Range;
+use std::pin::pin;
+use std::sync::Arc;
+
+use engine::hash::{ChecksumAlgorithm, Plan};
+use engine::io::Permit;
+use engine::limits::SMALL_BLOB_BYTES;
+use engine::placement::Partition;
+use raft::state::command::Selector;
+use raft::state::record::{Bytes16, VersionRecord, Versioning};
+
+use crate::conn::object_stream::Reclaimed;
+use crate::conn::{ObjectStream, Reply};
+use crate::error::{Code, S3Result};
+use crate::http::response::ResponseHead;
+use crate::op::multipart::{part_number, part_partition, upload, upload_id};
+use crate::pipeline::copy_source::find_source;
+use crate::pipeline::receive::{self, NewObject, Received};
+use crate::pipeline::{Exchange, expiry, headers};
+use crate::request::copy_source::CopySource;
+use crate::request::encryption::{self, CustomerKey, KeyResolver};
+use crate::request::object_headers::{self, MetadataDirective};
+use crate::request::range::ByteRange;
+use crate::request::{checksum, tags};
+use crate::service::Service;
+use crate::service::fair_semaphore::{FairPermit, Share};
+use crate::{limits, xml};
+
+/// How far in the future the timestamp of a reserved version id lies, so that writes during the copy get lower ids.
+const RESERVED_AHEAD_MS: u64 = 6 * 60 * 60 * 1000;
+
+/// Handles CopyObject.
+pub(crate) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    let directive = object_headers::metadata_directive(ex.head)?;
+    let storage_class = object_headers::storage_class(ex.head)?;
+    let requested = ex
+        .head
+        .header_str("x-amz-checksum-algorithm")
+        .map(checksum::parse_algorithm)
+        .transpose()?;
+    let new_tags = tags::for_copy(ex.head)?;
+    let customer_key = ex.customer_key_for_write()?;
+    let mut precondition = headers::write_precondition(ex).await?;
+    let bucket = ex.bucket_record().await?;
+    let lock = ex.new_object_lock().await?;
+    let source_name = CopySource::from_head(ex.head)?;
+    let onto_itself =
+        source_name.bucket.as_str() == ex.bucket()? && source_name.key.as_str() == ex.key()?;
+    let reencrypts = customer_key.is_some()
+        || encryption::is_requested(ex.head)
+        || bucket.encryption_configured
+        || ex.customer_key(&encryption::SOURCE_KEY_HEADERS)?.is_some();
+    let changes = directive == MetadataDirective::Replace
+        || ex.head.header("x-amz-storage-class").is_some()
+        || reencrypts;
+    if onto_itself && !changes && source_name.version_id.is_none() {
+        return Err(Code::InvalidRequest.with(
+            "This copy request is illegal because it is trying to copy an object to itself without changing the \
+             object's metadata, storage class, website redirect location or encryption attributes.",
+        ));
+    }
+    let is_versioned = bucket.versioning() == Versioning::Enabled;
+    let reserved = if is_versioned {
+        Some(reserve_version_id(ex).await?)
+    } else {
+        None
+    };
+    let early = early_headers(ex, reserved, customer_key.as_ref());
+    let source = Source::open(ex, &source_name, &early, |version| {
+        if version.size > limits::OBJECT_PUT_BYTES_MAX {
+            return Err(Code::InvalidRequest
+                .with("The specified copy source is larger than the maximum allowable size for a copy source: 5368709120"));
+        }
+        Ok(0..version.size)
+    });
+    let source = source.await?;
+    let source_id = source.id.clone();
+    let headers = match directive {
+        MetadataDirective::Copy => source.version.headers.clone(),
+        MetadataDirective::Replace => Some(object_headers::stored_headers(ex.head)?),
+    };
+    let tags = new_tags.unwrap_or_else(|| source.version.tags.clone());
+    let grants = ex.authorise_new_object(tags.as_ref(), lock).await?;
+    // A copy keeps the algorithm of its source. The value is computed again, since a composite one does not apply to a
+    // single blob.
+    let stored = source.version.checksum.as_ref();
+    let algorithm = requested
+        .or_else(|| stored?.spec().algorithm())
+        .unwrap_or(checksum::DEFAULT);
+    let copied = source
+        .copy(ex, ex.partition()?, algorithm, customer_key.as_ref())
+        .await?;
+    let mut version_id = ex.service.new_id(ex.now_ms).into();
+    match reserved {
+        Some(reserved) if ex.early_reply.has_begun() => {
+            version_id = reserved;
+            precondition.get_or_insert_default().keeps_version_id = true;
+        }
+        // The state machine decides the id, so the reply waits for the commit.
+        Some(_) => ex.early_reply.forbid(),
+        None => {}
+    }
+    let version = copied
+        .put_version(
+            ex,
+            NewObject {
+                version_id,
+                headers,
+                storage_class,
+                lock,
+                tags,
+                grants,
+                precondition,
+            },
+        )
+        .await?;
+    let checksum = headers::checksum_of(&version);
+    let mut reply = Reply::xml(|out| {
+        xml::object::copied(&version.etag(), version.modified_ms, checksum.as_ref(), out)
+    });
+    let mut lines = reply.lines();
+    // Unlike PutObject, a copy reports the id `null` while versioning is suspended.
+    if !version.null_version || bucket.versioning() != Versioning::Unversioned {
+        lines.header("x-amz-version-id", version.public_id());
+    }
+    expiry::write_expiration(ex, &version, &mut lines);
+    encryption::write_version_headers(&version, customer_key.as_ref(), &mut lines);
+    write_source_id(&mut lines, source_id.as_deref());
+    Ok(reply)
+}
+
+/// Reserves a version id for a copy whose reply begins before its commit. The ids of a key ascend, so this id must
+/// still be the highest at the commit; only another slow copy to the same key can overtake it.
+async fn reserve_version_id(ex: &Exchange<'_, '_>) -> S3Result<Bytes16> {
+    /// The bits of a UUIDv7 below its time in milliseconds.
+    const RANDOM_BITS: u32 = 80;
+    let newest = ex
+        .service
+        .metadata
+        .resolve(ex.bucket()?, ex.key()?, Selector::Current(true))
+        .await?;
+    let newest = newest.map_or(0, |newest| {
+        u128::from_be_bytes(newest.version_id.to_bytes())
+    });
+    let fresh = u128::from_be_bytes(ex.service.new_id(ex.now_ms));
+    let behind_ms = (newest >> RANDOM_BITS).saturating_sub(fresh >> RANDOM_BITS);
+    Ok(fresh
+        .saturating_add((behind_ms + u128::from(RESERVED_AHEAD_MS)) << RANDOM_BITS)
+        .to_be_bytes()
+        .into())
+}
+
+/// The header lines that describe the target, for a reply that begins before the copy ends.
+fn early_headers(
+    ex: &Exchange<'_, '_>,
+    version_id: Option<Bytes16>,
+    key: Option<&CustomerKey>,
+) -> Vec<u8> {
+    let mut out = Vec::new();
+    let mut lines = ResponseHead::lines(&mut out);
+    if let Some(id) = version_id {
+        lines.header("x-amz-version-id", id.to_hex());
+    }
+    encryption::write_upload_headers(ex.service.master_key().is_some(), key, &mut lines);
+    out
+}
+
+fn write_source_id(lines: &mut ResponseHead<'_>, id: Option<&str>) {
+    if let Some(id) = id {
+        lines.header("x-amz-copy-source-version-id", id);
+    }
+}
+
+/// Handles UploadPartCopy.
+pub(crate) async fn part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    let number = part_number(ex)?;
+    let id = upload_id(ex).await?;
+    let source_name = CopySource::from_head(ex.head)?;
+    let range = ex
+        .head
+        .header("x-amz-copy-source-range")
+        .map(ByteRange::parse_copy_source)
+        .transpose()?;
+    let customer_key = ex.customer_key(&encryption::OBJECT_KEY_HEADERS)?;
+    let upload = upload(ex, id).await?;
+    encryption::check_upload_key(upload.customer_key, customer_key.as_ref())?;
+    let early = early_headers(ex, None, customer_key.as_ref());
+    let source = Source::open(ex, &source_name, &early, |version| {
+        let range = match &range {
+            None => 0..version.size,
+            Some(range) => {
+                let extent = range.resolve_copy_source(version.size)?;
+                extent.start..extent.start + extent.length
+            }
+        };
+        if range.end - range.start > limits::OBJECT_PUT_BYTES_MAX {
+            return Err(Code::EntityTooLarge.into());
+        }
+        Ok(range)
+    });
+    let source = source.await?;
+    let source_id = source.id.clone();
+    let algorithm = upload
+        .checksum
+        .and_then(|spec| spec.algorithm())
+        .unwrap_or(checksum::DEFAULT);
+    let copied = source
+        .copy(
+            ex,
+            part_partition(ex, number)?,
+            algorithm,
+            customer_key.as_ref(),
+        )
+        .await?;
+    // As at AWS, the reply has a checksum only if the upload has asked for one.
+    let checksum = upload.checksum.and(copied.checksum());
+    let part = copied.put_part(ex, id, number).await?;
+    let mut reply = Reply::xml(|out| {
+        xml::multipart::part_copied(&part.md5.to_hex(), part.modified_ms, checksum.as_ref(), out);
+    });
+    let mut lines = reply.lines();
+    encryption::write_headers(part.blob.key.as_deref(), customer_key.as_ref(), &mut lines);
+    write_source_id(&mut lines, source_id.as_deref());
+    Ok(reply)
+}
+
+/// The source of a copy.
+struct Source {
+    version: Arc<VersionRecord>,
+    /// The version id reported to the client.
+    id: Option<String>,
+    stream: ObjectStream,
+    size: u64,
+    /// Limits concurrent copies: each holds read buffers while it waits for write buffers, so too many could deadlock.
+    _permit: (FairPermit, Permit),
+}
+
+/// Waits for a permit to copy `size` bytes. Keys take turns, so the long copies of one do not keep the others waiting.
+async fn copy_permit(service: &Service, share: Share, size: u64) -> S3Result<(FairPermit, Permit)> {
+    let both = async {
+        let place = service
+            .admission
+            .admit_copy(share, size <= SMALL_BLOB_BYTES as u64)
+            .await?;
+        Some((place, service.bytes.copy_permit(size).await))
+    };
+    let permits = engine::io::timeout(limits::COPY_QUEUE_TIMEOUT, both)
+        .await
+        .ok()
+        .flatten();
+    permits.ok_or_else(|| Code::SlowDown.with("Too many copies are in progress."))
+}
+
+impl Source {
+    /// Resolves the version that `name` refers to, checks the conditions on it, and opens the part of it that `range`
+    /// selects. From then on the reply may begin, with the header lines `early` and the version id of the source.
+    async fn open(
+        ex: &mut Exchange<'_, '_>,
+        name: &CopySource,
+        early: &[u8],
+        range: impl Fn(&VersionRecord) -> S3Result<Range<u64>>,
+    ) -> S3Result<Source> {
+        let bytes = &ex.service.bytes;
+        let key = ex.customer_key(&encryption::SOURCE_KEY_HEADERS)?;
+        let mut reclaimed = Reclaimed::default();
+        let mut acquired = None;
+        let mut chosen = None;
+        loop {
+            // Resolve first, so that an invalid or missing source fails without waiting for a permit. After a wait, the
+            // key may resolve to another version.
+            let version = match chosen.take() {
+                Some(version) => version,
+                None => find_source(ex, name, key.as_ref()).await?,
+            };
+            let range = range(&version)?;
+            let id = headers::reported_version_id(ex, name.bucket.as_str(), &version).await?;
+            let mut lines = early.to_vec();
+            write_source_id(&mut ResponseHead::lines(&mut lines), id.as_deref());
+            if !ex.early_reply.allow(lines) {
+                return Err(
+                    Code::SlowDown.with("The source changed while the copy waited. Try again.")
+                );
+            }
+            let size = range.end - range.start;
+            let small = size <= SMALL_BLOB_BYTES as u64;
+            let Some((_, permit)) = acquired.take().filter(|(for_small, _)| *for_small == small)
+            else {
+                let permit = pin!(copy_permit(ex.service, ex.share(), size));
+                acquired = Some((small, ex.with_keepalive(permit).await?));
+                // An early reply has already sent the source's version id, so keep that version.
+                chosen = (ex.early_reply.has_begun() && !version.null_version).then_some(version);
+                continue;
+            };
+            let opened = ObjectStream::open(
+                (
+                    bytes,
+                    &ex.service.cluster,
+                    KeyResolver::new(&ex.service.keys, key.as_ref()),
+                ),
+                ex.holder,
+                &mut reclaimed,
+                version.clone(),
+                None,
+                range,
+            );
+            if let Some(mut stream) = opened.await? {
+                stream.follow_moves(
+                    &ex.service.metadata,
+                    name.bucket.as_str(),
+                    name.key.as_str(),
+                );
+                return Ok(Source {
+                    version,
+                    id,
+                    stream,
+                    size,
+                    _permit: permit,
+                });
+            }
+        }
+    }
+
+    /// Copies the source into a new blob of `partition`.
+    async fn copy(
+        mut self,
+        ex: &mut Exchange<'_, '_>,
+        partition: Partition,
+        checksum: ChecksumAlgorithm,
+        customer_key: Option<&CustomerKey>,
+    ) -> S3Result<Received> {
+        let plan = Plan {
+            md5: true,
+            checksum: Some(checksum),
+            ..Plan::default()
+        };
+        let (mut writer, key) =
+            receive::new_writer(ex, partition, Some(self.size), plan, customer_key)?;
+        let copy = async move {
+            while self.stream.left() > 0 {
+                let slice = self.stream.fill().await?;
+                let space = writer.space().await?;
+                let count = space.len().min(slice.len());
+                space[..count].copy_from_slice(&slice[..count]);
+                self.stream.consume(count);
+                writer.advance(count).await?;
+                engine::io::yield_if_needed().await;
+            }
+            Received::finish(writer, key).await
+        };
+        let mut copied = ex.with_keepalive(pin!(copy)).await?;
+        copied.hide_md5(ex, customer_key)?;
+        Ok(copied)
+    }
+}

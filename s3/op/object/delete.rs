@@ -1,0 +1,436 @@
+//! DeleteObject and DeleteObjects (AWS, "DeleteObject", "DeleteObjects").
+
+use std::pin::pin;
+
+use engine::io::{self, Semaphore};
+use raft::state::command::{CommandKind, DeleteVersion, Outcome, Precondition, Selector};
+use raft::state::record::{Versioning, public_id};
+
+use crate::conn::Reply;
+use crate::error::{Code, S3Error, S3Result};
+use crate::iam::action::Action;
+use crate::iam::context::ConditionCache;
+use crate::limits::{DELETE_CONCURRENCY, UNCHARGED_REPLY_BYTES, XML_BODY_BYTES_MAX};
+use crate::pipeline::authorise::Check;
+use crate::pipeline::commit::ATTEMPTS_MAX;
+use crate::pipeline::context::Details;
+use crate::pipeline::lookup::{parse_version_id, version_selector};
+use crate::pipeline::write_checks::authorise_bypass;
+use crate::pipeline::{Exchange, headers, import, no_such_bucket, outcome, xml_body};
+use crate::request::checksum::DeclaredDigests;
+use crate::request::object_lock::{BYPASS, asks_to_bypass};
+use crate::service::audit::ListedDelete;
+use crate::xml::object::{Deleted, deleted};
+use crate::xml::request::{self, DeleteObject};
+
+/// No version id and no ETag of an object is longer.
+const LISTED_ID_BYTES_MAX: usize = 64;
+
+/// Handles DeleteObject.
+pub(crate) async fn one(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    let bypasses_governance = bypasses_governance(ex).await?;
+    authorise_bypass(ex, bypasses_governance)?;
+    let selector = version_selector(ex.head.query())?;
+    let names_version = selector.is_some();
+    if names_version && headers::parse_precondition(ex).is_some() {
+        return Err(conditional_delete_of_version().field("Header", "If-Match"));
+    }
+    let precondition = import::add_to(ex, headers::write_precondition(ex).await?)?;
+    let delete = CommandKind::DeleteVersion(DeleteVersion {
+        bucket: ex.bucket()?.to_owned(),
+        key: ex.key()?.to_owned(),
+        selector: Some(selector.unwrap_or(Selector::Current(true))),
+        marker_version_id: ex.service.new_id(ex.now_ms).into(),
+        precondition,
+        bypasses_governance,
+    });
+    let mut reply = Reply::empty(204);
+    if let Outcome::Deleted {
+        version_id,
+        null_version,
+        delete_marker,
+        ..
+    } = ex.commit(delete).await?
+    {
+        if !null_version {
+            ex.access.audit.get_mut().version = version_id;
+        }
+        if delete_marker {
+            reply.lines().header("x-amz-delete-marker", "true");
+        }
+        // A plain delete in an unversioned bucket reports no version id.
+        if let Some(id) = version_id.filter(|_| names_version || delete_marker) {
+            reply
+                .lines()
+                .header("x-amz-version-id", public_id(id, null_version));
+        }
+    }
+    Ok(reply)
+}
+
+/// Returns the error for a conditional delete with a version id. AWS rejects it too: it evaluates conditions only on
+/// the current object ("How to perform conditional deletes").
+fn conditional_delete_of_version() -> S3Error {
+    Code::NotImplemented.with("Conditional deletes of a version by its id are not implemented.")
+}
+
+/// Whether the request asks to bypass retentions in governance mode. Only buckets with Object Lock have them.
+async fn bypasses_governance(ex: &Exchange<'_, '_>) -> S3Result<bool> {
+    let bypasses = asks_to_bypass(ex.head);
+    if !bypasses || ex.bucket_record().await?.object_lock.is_some() {
+        return Ok(bypasses);
+    }
+    Err(Code::InvalidArgument
+        .with(format!(
+            "{BYPASS} is only applicable to Object Lock enabled buckets."
+        ))
+        .field("ArgumentName", BYPASS))
+}
+
+/// The result for one object of a DeleteObjects request: the id of the delete marker that was added or removed, if any.
+type KeyResult = S3Result<Option<String>>;
+
+/// Handles DeleteObjects.
+pub(crate) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    let bypasses_governance = bypasses_governance(ex).await?;
+    let declared = DeclaredDigests::from_head(ex.head)?;
+    if declared == DeclaredDigests::default() {
+        // A body damaged in transit could delete objects other than the intended ones.
+        return Err(
+            Code::InvalidRequest.with("Missing required header for this request: Content-MD5")
+        );
+    }
+    let document = xml_body::read_with_digests(ex, &declared).await?;
+    let mut request = request::delete(&document).await?;
+    ex.bucket_for_write().await?;
+    drop_empty_version_ids(ex, &mut request.objects).await?;
+    let reply_bytes = request.objects.iter().map(result_bytes).sum();
+    if reply_bytes > XML_BODY_BYTES_MAX {
+        return Err(Code::MaxMessageLengthExceeded
+            .with("The result would be too long: list fewer objects."));
+    }
+    // A short reply takes hardly any memory, so it need not queue behind long ones that nobody reads.
+    let mut share = None;
+    if reply_bytes > UNCHARGED_REPLY_BYTES {
+        share = Some(
+            ex.service
+                .admission
+                .admit_reply(ex.share(), reply_bytes)
+                .await?,
+        );
+    }
+    let reserved = Reply::reserve(ex.holder, reply_bytes).await?;
+    let results = delete_all(ex, &request.objects, bypasses_governance).await?;
+    let entries = request
+        .objects
+        .iter()
+        .zip(&results)
+        .map(|(object, result)| match result {
+            Ok(marker) => Deleted::Done {
+                key: &object.key,
+                version_id: object.version_id.as_deref(),
+                delete_marker: marker.as_deref(),
+            },
+            Err(error) => Deleted::Failed {
+                key: &object.key,
+                version_id: object.version_id.as_deref(),
+                error,
+            },
+        });
+    let mut reply = Reply::xml(|out| deleted(request.quiet, entries, out));
+    reply.reserved = Some(reserved);
+    reply.share = share;
+    let listed = request
+        .objects
+        .into_iter()
+        .zip(results)
+        .map(|(object, result)| ListedDelete {
+            key: object.key,
+            error: result.as_ref().err().map(S3Error::code),
+            version_id: object.version_id.or(result.unwrap_or_default()),
+        });
+    ex.access.audit.get_mut().listed = listed.collect();
+    Ok(reply)
+}
+
+/// Returns about how long the reply's entry for an object can be.
+fn result_bytes(object: &DeleteObject) -> usize {
+    const MARKUP_BYTES: usize = 256;
+    let version_id = object.version_id.as_deref().unwrap_or_default();
+    // The longest entity, `&quot;`, has six bytes.
+    let echoed = object.key.bytes().chain(version_id.bytes());
+    let escaped: usize = echoed
+        .map(|byte| if b"&<>\"\r".contains(&byte) { 6 } else { 1 })
+        .sum();
+    MARKUP_BYTES + escaped
+}
+
+/// Treats an empty version id as none if the bucket was never versioned, where it can only mean the one version of its key.
+/// minio-js sends one for each object of a listing.
+async fn drop_empty_version_ids(
+    ex: &Exchange<'_, '_>,
+    objects: &mut [DeleteObject],
+) -> S3Result<()> {
+    let has_empty_id = objects
+        .iter()
+        .any(|object| object.version_id.as_deref() == Some(""));
+    if has_empty_id && ex.bucket_record().await?.versioning() == Versioning::Unversioned {
+        for object in objects {
+            object.version_id.take_if(|id| id.is_empty());
+        }
+    }
+    Ok(())
+}
+
+/// Deletes the objects of a DeleteObjects request. Those whose commands apply hands back are authorised and proposed again.
+async fn delete_all(
+    ex: &mut Exchange<'_, '_>,
+    objects: &[DeleteObject],
+    bypasses_governance: bool,
+) -> S3Result<Vec<KeyResult>> {
+    if ex.is_authorisation_due() {
+        ex.renew_authorisation().await?;
+    }
+    let mut results = vec![None; objects.len()];
+    let mut failure = outcome::permissions_keep_changing();
+    for _ in 0..ATTEMPTS_MAX {
+        delete_remaining(ex, objects, bypasses_governance, &mut results).await?;
+        if results.iter().all(Option::is_some) {
+            break;
+        }
+        if let Err(error) = ex.authorise_after_change().await {
+            failure = error;
+            break;
+        }
+    }
+    if results.iter().all(Option::is_none) {
+        return Err(failure);
+    }
+    Ok(results
+        .into_iter()
+        .map(|result| result.unwrap_or_else(|| Err(failure.clone())))
+        .collect())
+}
+
+/// Makes one attempt at each object that has no result yet.
+async fn delete_remaining(
+    ex: &mut Exchange<'_, '_>,
+    objects: &[DeleteObject],
+    bypasses_governance: bool,
+    results: &mut [Option<KeyResult>],
+) -> S3Result<()> {
+    let permits = Semaphore::new(DELETE_CONCURRENCY);
+    // The caller and the policies change only between two attempts.
+    let cache = ConditionCache::default();
+    let mut tasks = Vec::with_capacity(objects.len());
+    for (object, result) in objects
+        .iter()
+        .zip(results)
+        .filter(|(_, result)| result.is_none())
+    {
+        let permit = ex.wait_for_commit(pin!(permits.acquire(1))).await;
+        match listed_command(ex, object, bypasses_governance, &cache) {
+            Ok(command) => {
+                let service = ex.service.clone();
+                let share = ex.share();
+                let cancellation = ex.body.wire().cancellation();
+                let task = io::spawn(async move {
+                    let _permit = permit;
+                    let _in_flight = service.admission.admit_command(share, &command).await?;
+                    service
+                        .metadata
+                        .commit_cancellable(command, cancellation)
+                        .await
+                        .map_err(S3Error::from)
+                });
+                tasks.push((result, task));
+            }
+            Err(error) => *result = Some(Err(error)),
+        }
+        io::yield_if_needed().await;
+    }
+    for (result, task) in tasks {
+        *result = match ex
+            .wait_for_commit(pin!(task))
+            .await
+            .ok_or(Code::InternalError)?
+        {
+            Ok(Outcome::Stale(_)) => None,
+            Ok(Outcome::NoSuchBucket) => Some(Err(no_such_bucket(ex.bucket()?))),
+            Ok(Outcome::Deleted {
+                version_id: Some(id),
+                delete_marker: true,
+                null_version,
+                ..
+            }) => Some(Ok(Some(public_id(id, null_version)))),
+            Ok(other) => Some(outcome::to_result(other).map(|_| None)),
+            Err(error) => Some(Err(error)),
+        };
+        if let Some(Err(error)) = result
+            && error.code() == Code::InternalError
+        {
+            tracing::error!(%error, "DeleteObjects cannot delete a key");
+        }
+    }
+    Ok(())
+}
+
+/// Authorises the delete of one object of a DeleteObjects request.
+fn authorise_listed(
+    ex: &Exchange<'_, '_>,
+    object: &DeleteObject,
+    bypasses_governance: bool,
+    cache: &ConditionCache,
+) -> S3Result<()> {
+    let details = Details {
+        version_id: object.version_id.as_deref(),
+        etag: object.etag.as_deref(),
+        cache: Some(cache),
+        ..Details::default()
+    };
+    let require = |action| {
+        ex.require(&Check {
+            key: Some(&object.key),
+            details,
+            ..ex.check(action)
+        })
+    };
+    require(if object.version_id.is_some() {
+        Action::DELETE_OBJECT_VERSION
+    } else {
+        Action::DELETE_OBJECT
+    })?;
+    if object.etag.is_some() {
+        require(Action::GET_OBJECT)?;
+    }
+    if bypasses_governance {
+        require(Action::BYPASS_GOVERNANCE_RETENTION)
+    } else {
+        Ok(())
+    }
+}
+
+/// Validates and authorises the delete of one object of a DeleteObjects request, and returns its command.
+fn listed_command(
+    ex: &Exchange<'_, '_>,
+    object: &DeleteObject,
+    bypasses_governance: bool,
+    cache: &ConditionCache,
+) -> S3Result<CommandKind> {
+    // The time of an evaluation grows with the lengths of the key, the version id and the ETag, so these come first.
+    let key = object.checked_key()?;
+    if [&object.version_id, &object.etag]
+        .into_iter()
+        .flatten()
+        .any(|text| text.len() > LISTED_ID_BYTES_MAX)
+    {
+        return Err(Code::InvalidArgument.with(format!(
+            "A VersionId or an ETag has at most {LISTED_ID_BYTES_MAX} bytes."
+        )));
+    }
+    authorise_listed(ex, object, bypasses_governance, cache)?;
+    if object.size.is_some() || object.modified_s.is_some() {
+        return Err(
+            Code::NotImplemented.with("Deletes conditional on size or time are not implemented.")
+        );
+    }
+    if object.version_id.is_some() && object.etag.is_some() {
+        return Err(conditional_delete_of_version());
+    }
+    let selector = match object.version_id.as_deref() {
+        None => Selector::Current(true),
+        // The client may have meant an older version. The code is that of AWS.
+        Some("") => {
+            return Err(Code::NoSuchVersion
+                .with("The VersionId is empty: give an id, or omit the element."));
+        }
+        Some(text) => parse_version_id(text)?,
+    };
+    let precondition = object.etag.as_deref().map(|etag| match etag {
+        "*" => Precondition {
+            if_match_any: true,
+            ..Precondition::default()
+        },
+        etag => Precondition {
+            if_match: vec![etag.to_owned()],
+            ..Precondition::default()
+        },
+    });
+    let delete = CommandKind::DeleteVersion(DeleteVersion {
+        bucket: ex.bucket()?.to_owned(),
+        key: key.into_string(),
+        selector: Some(selector),
+        marker_version_id: ex.service.new_id(ex.now_ms).into(),
+        precondition,
+        bypasses_governance,
+    });
+    Ok(delete.under(ex.authority()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use engine::budget::Class;
+    use futures_lite::future::poll_once;
+
+    use crate::iam::principal::Principal;
+    use crate::limits::COMMAND_BYTES_IN_FLIGHT;
+    use crate::request::checksum::base64_encode;
+    use crate::service::fair_semaphore::Share;
+    use crate::test_support::{Client, on_a_node};
+
+    /// Regression: a request that wanted more memory than there is waited for it, and kept all others from getting any.
+    #[test]
+    fn overlong_entries_are_refused_before_they_cost_memory_or_time() {
+        on_a_node(async |_, address| {
+            for (length, expected) in [
+                (1_000_000, "MaxMessageLengthExceeded"),
+                (65, "at most 64 bytes"),
+            ] {
+                let id = "\"".repeat(length);
+                let list = format!(
+                    "<Delete><Object><Key>k</Key><VersionId>{id}</VersionId></Object></Delete>"
+                );
+                let md5 = base64_encode(&<md5::Md5 as md5::Digest>::digest(&list));
+                let mut client = Client::connect(address).await;
+                let (_, body) = client
+                    .request("POST /bucket?delete=", &[("content-md5", &md5)], &list)
+                    .await;
+                assert!(body.contains(expected), "{body}");
+            }
+        });
+    }
+
+    /// Regression: the objects were deleted, and then the reply was refused with `SlowDown`.
+    #[test]
+    fn a_long_result_is_sent_although_the_memory_has_run_out_during_the_deletes() {
+        on_a_node(async |service, address| {
+            let root = Share::of(&Principal::Root("id".into()));
+            let commands = service
+                .admission
+                .admit_command_bytes(root, COMMAND_BYTES_IN_FLIGHT)
+                .await
+                .unwrap();
+            // The reply is much longer than the document, whose memory is released before it.
+            let object = format!("<Object><Key>{}</Key></Object>", "\"".repeat(1000));
+            let list = format!("<Delete>{}</Delete>", object.repeat(10));
+            let md5 = base64_encode(&<md5::Md5 as md5::Digest>::digest(&list));
+            let headers = [("content-md5", md5.as_str())];
+            let mut client = Client::connect(address).await;
+            let mut reply = pin!(client.request("POST /bucket?delete=", &headers, &list));
+            while !service.admission.has_waiting_commands() {
+                assert!(poll_once(&mut reply).await.is_none());
+                engine::io::yield_now().await;
+            }
+            let budget = service.bytes.budget();
+            let _all = budget
+                .holder()
+                .try_acquire(Class::Small, budget.free())
+                .unwrap();
+            drop(commands);
+            let (head, body) = reply.await;
+            assert!(head.starts_with("HTTP/1.1 200 "), "{head}{body}");
+        });
+    }
+}

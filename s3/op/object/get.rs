@@ -1,0 +1,325 @@
+//! GetObject and HeadObject (AWS, "GetObject", "HeadObject").
+
+use std::rc::Rc;
+
+use engine::ids::DataId;
+use engine::limits::HOT_BLOB_BYTES;
+use engine::shard::ByteStore;
+use raft::state::command::Selector;
+use raft::state::record::{ChecksumType, ObjectHeaders, ObjectLock, VersionRecord};
+
+use crate::conn::object_stream::Reclaimed;
+use crate::conn::{ObjectStream, Reply, ReplyBody};
+use crate::error::{Code, S3Error, S3Result};
+use crate::http::head::RequestHead;
+use crate::http::response::ResponseHead;
+use crate::http::time::http_date_string;
+use crate::iam::action::Action;
+use crate::pipeline::lookup::{FoundObject, find, version_selector};
+use crate::pipeline::{Exchange, expiry, headers};
+use crate::request::condition::{Conditions, if_range_holds};
+use crate::request::encryption::{self, CustomerKey, KeyResolver};
+use crate::request::object_headers::{self, Overrides};
+use crate::request::part_number::PartNumber;
+use crate::request::range::{ByteRange, ResolvedRange};
+use crate::request::{checksum, object_lock};
+
+/// Handles GetObject.
+pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    let read = ReadRequest::parse(ex)?;
+    let mut reclaimed = Reclaimed::default();
+    loop {
+        let found = find(ex, &read.version, true).await?;
+        let selection = read.select(&found)?;
+        let mut reply = read.reply_head(ex, &found, &selection);
+        if selection.length == 0 {
+            return Ok(reply);
+        }
+        let range = selection.offset..selection.offset + selection.length;
+        let bytes = &ex.service.bytes;
+        if let Some(payload) = cached_payload(bytes, &found.version) {
+            reply.body = ReplyBody::Memory(payload, selection.offset as usize..range.end as usize);
+            return Ok(reply);
+        }
+        let opened = ObjectStream::open(
+            (
+                bytes,
+                &ex.service.cluster,
+                KeyResolver::new(&ex.service.keys, read.customer_key.as_ref()),
+            ),
+            ex.holder,
+            &mut reclaimed,
+            found.version,
+            found.located,
+            range,
+        );
+        if let Some(mut stream) = opened.await? {
+            stream.follow_moves(&ex.service.metadata, ex.bucket()?, ex.key()?);
+            reply.body = ReplyBody::Object(selection.length, Box::new(stream));
+            return Ok(reply);
+        }
+    }
+}
+
+/// Returns all bytes of a version if they are in the blob cache.
+fn cached_payload(bytes: &ByteStore, version: &VersionRecord) -> Option<Rc<[u8]>> {
+    match version.blobs.as_slice() {
+        [blob] if version.size <= HOT_BLOB_BYTES as u64 => bytes
+            .cached(DataId(blob.data_id.to_bytes()))
+            .filter(|payload| payload.len() as u64 == version.size),
+        _ => None,
+    }
+}
+
+/// Handles HeadObject: like GetObject, but without the body.
+pub(crate) async fn head(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    let read = ReadRequest::parse(ex)?;
+    let found = find(ex, &read.version, false).await?;
+    let selection = read.select(&found)?;
+    let mut reply = read.reply_head(ex, &found, &selection);
+    reply.lines().number("Content-Length", selection.length);
+    Ok(reply)
+}
+
+/// The parameters of a GET or HEAD. All of them are parsed, and refused if invalid, before the key is looked up.
+struct ReadRequest<'h> {
+    head: &'h RequestHead,
+    version: Option<Selector>,
+    part: Option<PartNumber>,
+    range: Option<ByteRange>,
+    conditions: Conditions,
+    overrides: Overrides<'h>,
+    customer_key: Option<CustomerKey>,
+}
+
+/// The bytes of an object to send.
+struct Selection {
+    offset: u64,
+    length: u64,
+    /// A part or a range was requested.
+    partial: bool,
+    /// The number of the part, if the bytes are a part of a multipart object.
+    part: Option<u32>,
+}
+
+impl<'h> ReadRequest<'h> {
+    fn parse(ex: &Exchange<'h, '_>) -> S3Result<ReadRequest<'h>> {
+        let head = ex.head;
+        let query = head.query();
+        let part = query
+            .get("partNumber")?
+            .map(|text| PartNumber::parse(&text))
+            .transpose()?;
+        let mut ranges = head.header_all("range");
+        let range = ranges.next();
+        if part.is_some() && range.is_some() {
+            return Err(Code::InvalidRequest
+                .with("Cannot specify both Range header and partNumber query parameter"));
+        }
+        let overrides = Overrides::from_query(query)?;
+        // Otherwise a link could make a browser run any public object as a page.
+        if ex.access.principal.name().is_none() && !overrides.is_empty() {
+            return Err(Code::InvalidRequest.with(
+                "Request specific response headers cannot be used for anonymous GET requests.",
+            ));
+        }
+        Ok(ReadRequest {
+            head,
+            version: version_selector(query)?,
+            part,
+            // Several ranges are ignored even if they are on separate lines.
+            range: range
+                .filter(|_| ranges.next().is_none())
+                .and_then(ByteRange::parse),
+            conditions: Conditions::from_head(head).without_future_date(ex.now_ms),
+            overrides,
+            customer_key: ex.customer_key(&encryption::OBJECT_KEY_HEADERS)?,
+        })
+    }
+
+    /// Checks the client's key and the conditions, then selects the requested bytes.
+    fn select(&self, found: &FoundObject) -> S3Result<Selection> {
+        let version = &*found.version;
+        encryption::check_customer_key(version, self.customer_key.as_ref())?;
+        if self.conditions != Conditions::default() {
+            self.conditions
+                .check_read(&version.etag(), version.modified_ms)
+                .map_err(|error| match error.code() {
+                    Code::NotModified => self.not_modified(error, found),
+                    _ => error,
+                })?;
+        }
+        if let Some(number) = self.part {
+            return select_part(version, number.into());
+        }
+        let holds = |_: &ByteRange| if_range_holds(self.head, &version.etag(), version.modified_ms);
+        match self.range.filter(holds) {
+            None => Ok(Selection {
+                offset: 0,
+                length: version.size,
+                partial: false,
+                part: None,
+            }),
+            Some(range) => {
+                let ResolvedRange { start, length } = range.resolve(version.size)?;
+                Ok(Selection {
+                    offset: start,
+                    length,
+                    partial: true,
+                    part: None,
+                })
+            }
+        }
+    }
+
+    /// Adds to a 304 the headers of the corresponding 200 that caches use (RFC 9110, 15.4.5). Vary is omitted: no reply
+    /// depends on headers that caches would have to compare.
+    fn not_modified(&self, error: S3Error, found: &FoundObject) -> S3Error {
+        let version = &found.version;
+        let mut error = error
+            .header("ETag", format!("\"{}\"", version.etag()))
+            .header(
+                "Last-Modified",
+                http_date_string(version.modified_ms / 1000),
+            );
+        if let Some(id) = &found.version_id {
+            error = error.header("x-amz-version-id", id);
+        }
+        let none = ObjectHeaders::default();
+        let stored = version.headers.as_ref().unwrap_or(&none);
+        for (name, value) in object_headers::system_headers(stored, &self.overrides) {
+            if matches!(name, "Cache-Control" | "Expires") {
+                error = error.header(name, value);
+            }
+        }
+        error
+    }
+
+    /// Builds the reply's status and headers, without a body.
+    fn reply_head(
+        &self,
+        ex: &Exchange<'_, '_>,
+        found: &FoundObject,
+        selection: &Selection,
+    ) -> Reply {
+        let version = &*found.version;
+        // A 206 must state its range, and an empty range cannot be expressed.
+        let partial = selection.partial && selection.length > 0;
+        let mut reply = Reply::empty(if partial { 206 } else { 200 });
+        let mut lines = reply.lines();
+        lines
+            .etag(&version.etag())
+            .last_modified(version.modified_ms)
+            .header("Accept-Ranges", "bytes");
+        if partial {
+            let last = selection.offset + selection.length - 1;
+            lines.header(
+                "Content-Range",
+                format!("bytes {}-{last}/{}", selection.offset, version.size),
+            );
+        }
+        if let Some(id) = &found.version_id {
+            lines.header("x-amz-version-id", id);
+        }
+        if selection.part.is_some() {
+            lines.number("x-amz-mp-parts-count", u64::from(version.part_count));
+        }
+        let none = ObjectHeaders::default();
+        let stored = version.headers.as_ref().unwrap_or(&none);
+        object_headers::write_headers(stored, &self.overrides, &mut lines);
+        if let Some(class) = &version.storage_class {
+            lines.header("x-amz-storage-class", class);
+        }
+        if self.version.is_none() {
+            expiry::write_expiration(ex, version, &mut lines);
+        }
+        if let Some(lock) = &version.lock {
+            let retention = lock
+                .retention
+                .filter(|_| ex.may_also(Action::GET_OBJECT_RETENTION, version));
+            let legal_hold = lock
+                .legal_hold
+                .filter(|_| ex.may_also(Action::GET_OBJECT_LEGAL_HOLD, version));
+            object_lock::write_headers(
+                &ObjectLock {
+                    retention,
+                    legal_hold,
+                },
+                &mut lines,
+            );
+        }
+        if let Some(tags) = version
+            .tags
+            .as_ref()
+            .filter(|_| ex.may_also(Action::GET_OBJECT_TAGGING, version))
+        {
+            lines.number("x-amz-tagging-count", tags.all.len() as u64);
+        }
+        encryption::write_version_headers(version, self.customer_key.as_ref(), &mut lines);
+        write_checksum(&mut lines, self.head, version, selection);
+        reply
+    }
+}
+
+/// Selects the bytes of the part with this number. An object from a single PUT is its own part 1.
+fn select_part(version: &VersionRecord, number: u32) -> S3Result<Selection> {
+    if version.part_count == 0 && number == 1 {
+        return Ok(Selection {
+            offset: 0,
+            length: version.size,
+            partial: true,
+            part: None,
+        });
+    }
+    let mut offset = 0;
+    for blob in &version.blobs {
+        if blob.part_number == number {
+            return Ok(Selection {
+                offset,
+                length: blob.size,
+                partial: true,
+                part: Some(number),
+            });
+        }
+        offset += blob.size;
+    }
+    Err(Code::InvalidPartNumber
+        .field("PartNumberRequested", number.to_string())
+        .field("ActualPartCount", version.part_count.max(1).to_string()))
+}
+
+/// Writes the stored checksum if the client asked for it: of the whole object, or of the part that is read.
+fn write_checksum(
+    lines: &mut ResponseHead<'_>,
+    head: &RequestHead,
+    version: &VersionRecord,
+    selection: &Selection,
+) {
+    let enabled = head
+        .header("x-amz-checksum-mode")
+        .is_some_and(|mode| mode.eq_ignore_ascii_case(b"enabled"));
+    if !enabled {
+        return;
+    }
+    let Some(whole) = headers::checksum_of(version) else {
+        return;
+    };
+    // As at AWS, the parts of an object with a full-object checksum have none of their own.
+    let part = match whole.kind {
+        ChecksumType::Composite => selection
+            .part
+            .and_then(|number| version.blobs.iter().find(|blob| blob.part_number == number))
+            .map(|blob| &blob.checksum),
+        ChecksumType::FullObject => None,
+    };
+    let text = match part {
+        Some(value) if value.is_empty() => return,
+        Some(value) => checksum::base64_encode(value),
+        // The checksum of the whole does not apply to a range.
+        None if selection.partial && selection.length != version.size => return,
+        None => whole.text,
+    };
+    lines
+        .header(checksum::header(whole.algorithm), text)
+        .header("x-amz-checksum-type", checksum::type_name(whole.kind));
+}

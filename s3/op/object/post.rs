@@ -1,0 +1,343 @@
+//! PostObject: an upload from a browser's form (AWS, "POST Object").
+//!
+//! The form's fields carry the credentials and become the headers of an equivalent PutObject, which is authorised and stored like
+//! any other. The file is streamed.
+
+use std::ops::RangeInclusive;
+
+use engine::blob::write::BlobWriter;
+use engine::budget::{BudgetPermit, Class};
+use engine::hash::Plan;
+use engine::limits::SMALL_BLOB_BYTES;
+use raft::state::record::VersionRecord;
+
+use super::put;
+use crate::auth::post_policy::PostPolicy;
+use crate::auth::sigv4::PayloadMode;
+use crate::conn::{BodyEvent, Reply};
+use crate::error::{Code, S3Result};
+use crate::http::form::{self, FIELDS_BYTES_MAX, Fields, Form};
+use crate::http::head::RequestHead;
+use crate::http::uri::{self, EncodeSet};
+use crate::limits::OBJECT_PUT_BYTES_MAX;
+use crate::name::ObjectKey;
+use crate::op::multipart::complete;
+use crate::operation::Operation;
+use crate::pipeline::receive::{self, Received};
+use crate::pipeline::{Exchange, HeadValues, check_head};
+use crate::request::checksum::{self, DeclaredDigests};
+use crate::request::tags;
+use crate::service::audit;
+use crate::xml;
+use crate::xml::write::Xml;
+
+/// The fields without the prefix `x-amz-` that stand for the header of the same name.
+const HEADER_FIELDS: [&str; 11] = [
+    "cache-control",
+    "content-disposition",
+    "content-encoding",
+    "content-language",
+    "content-md5",
+    "content-type",
+    "expires",
+    "if-match",
+    "if-modified-since",
+    "if-none-match",
+    "if-unmodified-since",
+];
+const SIGNATURE_FIELDS: [&str; 5] = [
+    "x-amz-algorithm",
+    "x-amz-credential",
+    "x-amz-date",
+    "x-amz-security-token",
+    "x-amz-signature",
+];
+
+/// The bytes of the body that were read and not yet used.
+struct Buffer {
+    bytes: Vec<u8>,
+    filled: usize,
+    _memory: BudgetPermit,
+}
+
+impl Buffer {
+    async fn new(ex: &mut Exchange<'_, '_>) -> S3Result<Buffer> {
+        ex.body.ready().await?;
+        let class = if FIELDS_BYTES_MAX <= SMALL_BLOB_BYTES {
+            Class::Small
+        } else {
+            Class::Large
+        };
+        let _memory = ex.holder.acquire(class, FIELDS_BYTES_MAX).await?;
+        Ok(Buffer {
+            bytes: vec![0; FIELDS_BYTES_MAX],
+            filled: 0,
+            _memory,
+        })
+    }
+
+    fn unused(&self) -> &[u8] {
+        &self.bytes[..self.filled]
+    }
+
+    fn consume(&mut self, count: usize) {
+        self.bytes.copy_within(count..self.filled, 0);
+        self.filled -= count;
+    }
+
+    /// Reads more of the body. Returns false at its end.
+    async fn fill(
+        &mut self,
+        ex: &mut Exchange<'_, '_>,
+        mut writer: Option<&mut BlobWriter>,
+    ) -> S3Result<bool> {
+        if self.filled == self.bytes.len() {
+            return Err(Code::MaxPostPreDataLengthExceededError
+                .field("MaxPostPreDataLengthBytes", FIELDS_BYTES_MAX.to_string()));
+        }
+        loop {
+            match ex.body.read(&mut self.bytes[self.filled..]).await? {
+                BodyEvent::Data(count) => {
+                    self.filled += count;
+                    return Ok(true);
+                }
+                BodyEvent::End => return Ok(false),
+                BodyEvent::Shrink | BodyEvent::ChunkEnd => {
+                    if let Some(writer) = &mut writer {
+                        Box::pin(writer.park()).await?;
+                    }
+                    ex.body.ready().await?;
+                }
+            }
+        }
+    }
+}
+
+/// Handles PostObject.
+pub(crate) async fn post(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    let mut form = Form::new(ex.head.header_str("content-type").unwrap_or_default())?;
+    let mut buffer = Buffer::new(ex).await?;
+    loop {
+        if let Some(start) = form.parse_fields(buffer.unused())? {
+            break buffer.consume(start);
+        }
+        if !buffer.fill(ex, None).await? {
+            return Err(form::malformed());
+        }
+    }
+    form.expand_filename()?;
+    ex.route.key = Some(ObjectKey::parse(form::required(&form.fields, "key")?)?);
+    let named = form
+        .fields
+        .insert("bucket".to_owned(), ex.bucket()?.to_owned());
+    let claimed = match form.fields.get("x-amz-credential") {
+        Some(credential) => audit::access_key_of(credential),
+        None => form.fields.get("awsaccesskeyid").map(String::as_str),
+    };
+    ex.access.audit.get_mut().form_access_key = claimed.map(str::to_owned);
+    let verified = ex
+        .service
+        .authenticate(ex.access.client, |verifier| {
+            verifier.verify_form(&form.fields, ex.now_ms / 1000)
+        })
+        .await?;
+    let admitted = ex.admit_caller(&verified).await?;
+    let policy = form
+        .fields
+        .get("policy")
+        .map(|text| PostPolicy::parse(text))
+        .transpose()?;
+    policy
+        .iter()
+        .try_for_each(|policy| policy.check(&form.fields, engine::io::unix_ms()))?;
+    if named.is_some_and(|named| Some(&named) != form.fields.get("bucket")) {
+        return Err(Code::AccessDenied
+            .with("The form's bucket field names another bucket than the request."));
+    }
+    let head = equivalent_head(ex.head, &form.fields).await?;
+    let mut put = Exchange {
+        service: ex.service,
+        head: &head,
+        head_values: HeadValues::default(),
+        access: &mut *ex.access,
+        route: ex.route.clone(),
+        now_ms: ex.now_ms,
+        payload: PayloadMode::Unsigned,
+        holder: ex.holder,
+        early_reply: &mut *ex.early_reply,
+        body: &mut *ex.body,
+        turns: ex.turns,
+    };
+    let sizes = policy.map_or(0..=u64::MAX, |policy| policy.sizes);
+    let (version, stored) = admitted
+        .run(
+            ex.holder,
+            Box::pin(store(&mut put, &form, buffer, sizes)).as_mut(),
+        )
+        .await?;
+    respond(ex, &form.fields, &version, &stored)
+}
+
+/// Builds the head of the PutObject that the fields describe. Of the real headers it keeps only those that describe the client.
+async fn equivalent_head(real: &RequestHead, fields: &Fields) -> S3Result<RequestHead> {
+    let mut text = b"PUT / HTTP/1.0\r\n".to_vec();
+    let mut add = |name: &str, value: &[u8]| {
+        if value.contains(&b'\r')
+            || value.contains(&b'\n')
+            || !name
+                .bytes()
+                .all(|byte| byte.is_ascii_graphic() && byte != b':')
+        {
+            return Err(
+                Code::InvalidArgument.with(format!("The field {name:?} is not valid as a header."))
+            );
+        }
+        text.extend([name.as_bytes(), b": ", value, b"\r\n"].concat());
+        Ok(())
+    };
+    for name in ["referer", "user-agent", "x-forwarded-proto"] {
+        real.header_all(name)
+            .try_for_each(|value| add(name, value))?;
+    }
+    for (name, value) in fields {
+        match name.as_str() {
+            "acl" => add("x-amz-acl", value.as_bytes())?,
+            "tagging" => {
+                let mut query = Vec::new();
+                for tag in xml::tags::parse(value.as_bytes(), tags::OBJECT_TAGS_MAX)
+                    .await?
+                    .all
+                {
+                    for (text, separator) in [(tag.key, b'='), (tag.value, b'&')] {
+                        uri::encode_into(text.as_bytes(), EncodeSet::Unreserved, &mut query);
+                        query.push(separator);
+                    }
+                }
+                add("x-amz-tagging", &query)?;
+            }
+            name if HEADER_FIELDS.contains(&name)
+                || name.starts_with("x-amz-") && !SIGNATURE_FIELDS.contains(&name) =>
+            {
+                add(name, value.as_bytes())?;
+            }
+            _ => {}
+        }
+    }
+    let mut head = RequestHead::new();
+    head.parse(&[&text[..], b"\r\n"].concat())?
+        .map(|_| head)
+        .ok_or_else(form::malformed)
+}
+
+/// Authorises the upload and stores the file. Returns the version, and the reply of a PutObject.
+async fn store(
+    ex: &mut Exchange<'_, '_>,
+    form: &Form,
+    mut buffer: Buffer,
+    sizes: RangeInclusive<u64>,
+) -> S3Result<(std::sync::Arc<VersionRecord>, Reply)> {
+    check_head(ex, Operation::PutObject).await?;
+    let (new, customer_key) = put::describe(ex).await?;
+    let declared = DeclaredDigests::from_head(ex.head)?;
+    let plan = Plan {
+        md5: true,
+        checksum: Some(declared.algorithm().unwrap_or(checksum::DEFAULT)),
+        ..Plan::default()
+    };
+    let (mut writer, key) =
+        receive::new_writer(ex, ex.partition()?, None, plan, customer_key.as_ref())?;
+    let largest = OBJECT_PUT_BYTES_MAX.min(*sizes.end());
+    loop {
+        let (length, is_last) = form.file_content(buffer.unused());
+        if writer.received() + length as u64 > largest {
+            return Err(Code::EntityTooLarge.field("MaxSizeAllowed", largest.to_string()));
+        }
+        let mut content = &buffer.unused()[..length];
+        while !content.is_empty() {
+            let space = writer.space().await?;
+            let count = space.len().min(content.len());
+            space[..count].copy_from_slice(&content[..count]);
+            writer.advance(count).await?;
+            content = &content[count..];
+        }
+        buffer.consume(length);
+        if is_last {
+            break;
+        }
+        if !buffer.fill(ex, Some(&mut writer)).await? {
+            return Err(form::malformed());
+        }
+    }
+    while buffer.fill(ex, Some(&mut writer)).await? {}
+    form.check_end(buffer.unused())?;
+    drop(buffer);
+    if writer.received() < *sizes.start() {
+        return Err(Code::EntityTooSmall
+            .field("ProposedSize", writer.received().to_string())
+            .field("MinSizeAllowed", sizes.start().to_string()));
+    }
+    let mut received = Received::finish(writer, key).await?;
+    received.hide_md5(ex, customer_key.as_ref())?;
+    let received = received.verify(ex, &declared).await?;
+    put::commit(ex, received, new, customer_key.as_ref()).await
+}
+
+/// Builds the reply that the form asks for: a redirect, a document, or none.
+fn respond(
+    ex: &Exchange<'_, '_>,
+    fields: &Fields,
+    version: &VersionRecord,
+    stored: &Reply,
+) -> S3Result<Reply> {
+    let bucket = ex.bucket()?;
+    let key = ex.key()?;
+    let etag = version.etag();
+    let mut location = complete::location(ex, bucket, key).into_bytes();
+    let redirect = fields
+        .get("success_action_redirect")
+        .or(fields.get("redirect"));
+    let redirect = redirect.filter(|url| url.starts_with("https://") || url.starts_with("http://"));
+    let mut reply = match (
+        redirect,
+        fields.get("success_action_status").map(String::as_str),
+    ) {
+        (Some(url), _) => {
+            location = url.split('#').next().unwrap_or_default().into();
+            for (name, value) in [
+                ("bucket", bucket),
+                ("key", key),
+                ("etag", &format!("\"{etag}\"")),
+            ] {
+                location.extend(
+                    [if location.contains(&b'?') { "&" } else { "?" }, name, "="]
+                        .concat()
+                        .bytes(),
+                );
+                uri::encode_into(value.as_bytes(), EncodeSet::Unreserved, &mut location);
+            }
+            Reply::empty(303)
+        }
+        (None, Some("200")) => Reply::empty(200),
+        (None, Some("201")) => {
+            let document = Reply::xml(|out| {
+                let mut xml = Xml::document(out);
+                xml.open("PostResponse");
+                xml.text("Location", &String::from_utf8_lossy(&location));
+                xml.text("Bucket", bucket);
+                xml.text("Key", key);
+                xml.etag(&etag);
+                xml.close("PostResponse");
+            });
+            Reply {
+                status: 201,
+                ..document
+            }
+        }
+        (None, _) => Reply::empty(204),
+    };
+    reply
+        .lines()
+        .raw(&stored.headers)
+        .header("Location", location);
+    Ok(reply)
+}

@@ -1,0 +1,98 @@
+//! PutObject (AWS, "PutObject").
+
+use std::sync::Arc;
+
+use raft::state::record::{Bytes16, VersionRecord, Versioning};
+
+use crate::conn::Reply;
+use crate::error::{Code, S3Result};
+use crate::pipeline::receive::{self, NewObject, Received};
+use crate::pipeline::{Exchange, expiry, headers, import};
+use crate::request::encryption::{self, CustomerKey};
+use crate::request::{checksum, object_headers, tags};
+
+/// From this size on, in bytes, the quota is checked before the body is read too.
+const EARLY_QUOTA_BYTES: u64 = 16 << 20;
+
+/// Handles PutObject.
+pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    let (new, customer_key) = describe(ex).await?;
+    if let Some(size) = ex
+        .body
+        .declared_length()
+        .filter(|size| *size >= EARLY_QUOTA_BYTES)
+    {
+        Box::pin(check_quota(ex, size)).await?;
+    }
+    let partition = ex.partition()?;
+    let received =
+        receive::receive(ex, partition, checksum::DEFAULT, customer_key.as_ref()).await?;
+    Ok(commit(ex, received, new, customer_key.as_ref()).await?.1)
+}
+
+/// Parses and authorises the headers of a new object. [`commit`] gives it its version id.
+pub(crate) async fn describe(ex: &Exchange<'_, '_>) -> S3Result<(NewObject, Option<CustomerKey>)> {
+    let headers = Some(object_headers::stored_headers(ex.head)?);
+    let storage_class = object_headers::storage_class(ex.head)?;
+    let tags = tags::from_head(ex.head)?;
+    let customer_key = ex.customer_key_for_write()?;
+    let precondition = import::add_to(ex, headers::write_precondition(ex).await?)?;
+    ex.bucket_for_write().await?;
+    let lock = ex.new_object_lock().await?;
+    let grants = ex.authorise_new_object(tags.as_ref(), lock).await?;
+    Ok((
+        NewObject {
+            version_id: Bytes16::default(),
+            headers,
+            storage_class,
+            lock,
+            tags,
+            grants,
+            precondition,
+        },
+        customer_key,
+    ))
+}
+
+/// Refuses a body that certainly exceeds the quota. Apply checks again and decides.
+async fn check_quota(ex: &Exchange<'_, '_>, size: u64) -> S3Result<()> {
+    let usage = ex.service.metadata.usage(ex.bucket()?).await?;
+    if usage.allows(0, size) {
+        return Ok(());
+    }
+    let replaced = match ex.bucket_record().await?.versioning() {
+        Versioning::Enabled => 0,
+        Versioning::Unversioned => ex.current_object().await?.map_or(0, |current| current.size),
+        Versioning::Suspended => size,
+    };
+    if usage.allows(0, size.saturating_sub(replaced)) {
+        Ok(())
+    } else {
+        Err(Code::QuotaExceeded.into())
+    }
+}
+
+/// Commits a received body as the new object. Returns the version and the reply.
+pub(crate) async fn commit(
+    ex: &mut Exchange<'_, '_>,
+    received: Received,
+    new: NewObject,
+    customer_key: Option<&CustomerKey>,
+) -> S3Result<(Arc<VersionRecord>, Reply)> {
+    let checksum = received.checksum();
+    let version_id = ex.service.new_id(ex.now_ms).into();
+    let version = received
+        .put_version(ex, NewObject { version_id, ..new })
+        .await?;
+    let mut reply = Reply::empty(200);
+    let mut lines = reply.lines();
+    lines.etag(&version.etag());
+    headers::write_version_id(&mut lines, &version);
+    expiry::write_expiration(ex, &version, &mut lines);
+    encryption::write_version_headers(&version, customer_key, &mut lines);
+    if let Some(checksum) = &checksum {
+        headers::write_checksum(&mut lines, checksum);
+        lines.header("x-amz-checksum-type", "FULL_OBJECT");
+    }
+    Ok((version, reply))
+}

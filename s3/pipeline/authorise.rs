@@ -1,0 +1,481 @@
+//! Authorises requests: the action of the operation's row before its handler runs, and each further action when the handler meets it.
+//!
+//! A decision that depends on an object's tags or ACL is made again for the very version that the handler then uses, so that a
+//! concurrent write cannot put another object behind it. [`super::commit`] keeps a write authorised until it takes effect.
+
+use std::cell::{Cell, RefCell};
+use std::net::SocketAddr;
+
+use engine::io::{self, Instant};
+use raft::state::command::Selector;
+use raft::state::generation::SAFEGUARD_GENERATION;
+use raft::state::record::{ObjectLock, Tags, UploadRecord, VersionRecord};
+
+use super::context::{Details, RequestContext};
+use super::copy_source::AuthorisedSource;
+use super::lookup::version_selector;
+use super::{Exchange, no_such_bucket};
+use crate::auth::sigv4::{Signature, Verified};
+use crate::error::{Code, S3Error, S3Result};
+use crate::iam::access::{self, Decision, Object, Reason, Request};
+use crate::iam::acl::Acl;
+use crate::iam::action::Action;
+use crate::iam::principal::Principal;
+use crate::operation::Operation;
+use crate::service::Peer;
+use crate::service::access::LoadedBucket;
+use crate::service::audit::Audit;
+use crate::service::stages::Stopwatch;
+
+/// The caller of a request, and the state of its authorisation.
+pub(crate) struct Access {
+    pub(crate) principal: Principal,
+    pub(crate) signature: Option<Signature>,
+    /// The other end of the connection, and the client behind any trusted proxies.
+    pub(crate) peer: Peer,
+    pub(crate) client: Option<SocketAddr>,
+    /// The request's bucket, as of its authorisation.
+    pub(crate) bucket: Option<LoadedBucket>,
+    /// The request has passed a read barrier, which its first read need not repeat.
+    pub(crate) is_fresh: Cell<bool>,
+    /// The permission for the operation depends on the object's tags or ACL.
+    pub(crate) depends_on_object: bool,
+    /// The object that a copy reads.
+    pub(crate) source: Option<Box<AuthorisedSource>>,
+    /// The open upload that the request completes.
+    pub(crate) upload: Option<Box<UploadRecord>>,
+    /// When the request was last authorised.
+    pub(crate) authorised_at: Option<Instant>,
+    /// The same time in milliseconds since 1970, if it was authorised more than once.
+    pub(crate) reauthorised_ms: Option<u64>,
+    /// At that time every member stored access versions, so apply can tell whether the authorisation still holds.
+    pub(crate) is_checked_in_apply: bool,
+    /// The reason for the first denial.
+    pub(crate) denial: RefCell<Option<String>>,
+    /// Notes for the access log.
+    pub(crate) audit: RefCell<Audit>,
+    pub(crate) stopwatch: Stopwatch,
+}
+
+impl Access {
+    /// Starts with an anonymous caller.
+    pub(crate) fn new(peer: Peer, client: Option<SocketAddr>, stopwatch: Stopwatch) -> Access {
+        let (signature, bucket, is_fresh, denial) = Default::default();
+        Access {
+            principal: Principal::Anonymous,
+            signature,
+            peer,
+            client,
+            bucket,
+            is_fresh,
+            depends_on_object: false,
+            source: None,
+            upload: None,
+            authorised_at: None,
+            reauthorised_ms: None,
+            is_checked_in_apply: false,
+            denial,
+            audit: RefCell::default(),
+            stopwatch,
+        }
+    }
+
+    /// Takes the caller from a result of [`Service::authenticate`](crate::service::Service::authenticate).
+    pub(crate) fn adopt(&mut self, verified: &Verified) {
+        self.principal = verified.principal.clone();
+        self.signature = verified.signature;
+        self.is_fresh.set(!self.principal.is_root());
+    }
+}
+
+/// One action on a bucket or an object.
+#[derive(Clone, Copy)]
+pub(crate) struct Check<'a> {
+    pub(crate) action: Action,
+    pub(crate) bucket_name: &'a str,
+    pub(crate) bucket: Option<&'a LoadedBucket>,
+    pub(crate) key: Option<&'a str>,
+    pub(crate) object: Object<'a>,
+    pub(crate) details: Details<'a>,
+}
+
+impl Check<'_> {
+    /// The check whether the caller may learn that the key does not exist.
+    fn listing(&self) -> Check<'_> {
+        Check {
+            action: Action::LIST_BUCKET,
+            key: None,
+            details: Details {
+                prefix: self.key,
+                ..Details::default()
+            },
+            ..*self
+        }
+    }
+}
+
+impl Exchange<'_, '_> {
+    /// Returns a check of an action on the request's bucket or object.
+    pub(crate) fn check(&self, action: Action) -> Check<'_> {
+        Check {
+            action,
+            bucket_name: self.route.bucket.as_ref().map_or("", |name| name.as_str()),
+            bucket: self.access.bucket.as_ref(),
+            key: self.route.key.as_ref().map(|key| key.as_str()),
+            object: Object::Missing,
+            details: Details::default(),
+        }
+    }
+
+    fn with_request<T>(
+        &self,
+        check: &Check<'_>,
+        resource: &str,
+        then: impl FnOnce(&Request<'_>) -> T,
+    ) -> T {
+        let Check {
+            action,
+            object,
+            details,
+            ..
+        } = *check;
+        let principal = &self.access.principal;
+        let bucket = check.bucket.map(LoadedBucket::borrowed);
+        let context = &RequestContext {
+            ex: self,
+            action,
+            details,
+        };
+        then(&Request {
+            principal,
+            action,
+            resource,
+            bucket,
+            object,
+            context,
+        })
+    }
+
+    pub(crate) fn decide(&self, check: &Check<'_>) -> Decision {
+        if self.access.principal.is_root()
+            && check.bucket.is_none_or(|it| it.record.policy.is_none())
+        {
+            return Decision {
+                is_allowed: true,
+                reason: Reason::Admin,
+                depends_on_object: false,
+            };
+        }
+        self.decide_on(check, &access::arn(check.bucket_name, check.key))
+    }
+
+    /// Decides a check on any ARN.
+    pub(crate) fn decide_on(&self, check: &Check<'_>, resource: &str) -> Decision {
+        self.with_request(check, resource, |request| request.decide())
+    }
+
+    /// Records a denial for the access log, and returns its error. Only the log names the statement.
+    pub(crate) fn deny(&self, action: Action, resource: &str, reason: &Reason) -> S3Error {
+        self.access
+            .denial
+            .borrow_mut()
+            .get_or_insert_with(|| format!("{action} on {resource}: {reason}"));
+        let how = if matches!(reason, Reason::Statement(..)) {
+            "a policy denies it"
+        } else {
+            "no policy allows it"
+        };
+        match self.access.principal.arn() {
+            Some(caller) => Code::AccessDenied.with(format!(
+                "{caller} is not authorized to perform {action} on {resource}, because {how}."
+            )),
+            None => Code::AccessDenied.into(),
+        }
+    }
+
+    fn refusal(&self, check: &Check<'_>, reason: &Reason) -> S3Error {
+        self.deny(
+            check.action,
+            &access::arn(check.bucket_name, check.key),
+            reason,
+        )
+    }
+
+    /// Fails unless the check is allowed.
+    pub(crate) fn require(&self, check: &Check<'_>) -> S3Result<()> {
+        let decision = self.decide(check);
+        if decision.is_allowed {
+            Ok(())
+        } else {
+            Err(self.refusal(check, &decision.reason))
+        }
+    }
+
+    /// Fails unless the caller may learn that the object of a check does not exist. The error is that for an object which exists.
+    pub(crate) fn require_listing(&self, check: &Check<'_>) -> S3Result<()> {
+        let decision = self.decide(&check.listing());
+        if decision.is_allowed {
+            return Ok(());
+        }
+        self.refusal(&check.listing(), &decision.reason);
+        let own = self.decide(check);
+        Err(self.refusal(
+            check,
+            if own.is_allowed {
+                &Reason::NoAllow
+            } else {
+                &own.reason
+            },
+        ))
+    }
+
+    /// Calls `then` with the check of the request's operation.
+    pub(crate) fn with_own_check<T>(
+        &self,
+        object: Object<'_>,
+        then: impl FnOnce(Check<'_>) -> T,
+    ) -> T {
+        let action = self
+            .route
+            .operation
+            .row()
+            .action
+            .unwrap_or(Action::PUT_OBJECT);
+        let version_id = self
+            .head
+            .query()
+            .get("versionId")
+            .ok()
+            .flatten()
+            .filter(|_| self.route.operation.takes_version());
+        let action = if version_id.is_some() {
+            action.of_version()
+        } else {
+            action
+        };
+        then(Check {
+            object,
+            details: Details {
+                version_id: version_id.as_deref(),
+                ..Details::default()
+            },
+            ..self.check(action)
+        })
+    }
+
+    /// Authorises the request's operation. The root credential has passed no read barrier, so it is denied only after one.
+    pub(crate) async fn authorise(&mut self) -> S3Result<()> {
+        self.access.authorised_at = Some(io::now());
+        self.access.is_checked_in_apply =
+            self.service.metadata.generation() >= SAFEGUARD_GENERATION;
+        loop {
+            if let Some(name) = &self.route.bucket {
+                self.access.bucket = self.service.load_bucket(name.as_str()).await?;
+            }
+            let decision = self.with_own_check(Object::Unknown, |check| self.decide(&check));
+            if decision.is_allowed && !decision.depends_on_object {
+                return Ok(());
+            }
+            if self.access.is_fresh.get() {
+                self.access.depends_on_object = decision.depends_on_object;
+                return Box::pin(self.authorise_slowly(decision)).await;
+            }
+            self.service.metadata.read_barrier().await?;
+            self.access.is_fresh.set(true);
+        }
+    }
+
+    /// Continues after a denial, or after a decision that needs the object.
+    async fn authorise_slowly(&self, mut decision: Decision) -> S3Result<()> {
+        let operation = self.route.operation;
+        if let Some(name) = self
+            .route
+            .bucket
+            .as_ref()
+            .filter(|_| self.access.bucket.is_none() && operation != Operation::CreateBucket)
+        {
+            return Err(no_such_bucket(name.as_str()));
+        }
+        // Each object is authorised separately.
+        if operation == Operation::DeleteObjects
+            && [Action::DELETE_OBJECT, Action::DELETE_OBJECT_VERSION]
+                .into_iter()
+                .any(|action| {
+                    self.with_request(&self.check(action), "", |request| request.may_allow())
+                })
+        {
+            return Ok(());
+        }
+        let may_list = matches!(operation, Operation::GetObject | Operation::HeadObject)
+            && decision.reason == Reason::NoAllow
+            && self
+                .decide(&self.check(Action::GET_OBJECT).listing())
+                .is_allowed;
+        if decision.depends_on_object || may_list {
+            let selector = version_selector(self.head.query())?;
+            let missing = if selector.is_some() {
+                Code::NoSuchVersion
+            } else {
+                Code::NoSuchKey
+            };
+            let selector = selector.unwrap_or(Selector::Current(true));
+            let found = self
+                .service
+                .metadata
+                .resolve_local(self.bucket()?, self.key()?, selector)
+                .await?;
+            let object = found
+                .as_deref()
+                .filter(|version| !version.is_delete_marker())
+                .map_or(Object::Missing, Object::Found);
+            decision = self.with_own_check(object, |check| self.decide(&check));
+            if !decision.is_allowed && may_list && matches!(object, Object::Missing) {
+                return Err(missing.field("Key", self.key()?));
+            }
+        }
+        if decision.is_allowed {
+            Ok(())
+        } else {
+            Err(self.with_own_check(Object::Missing, |check| {
+                self.refusal(&check, &decision.reason)
+            }))
+        }
+    }
+
+    /// Authorises the request again for the version that it has resolved; `None` if there is none.
+    pub(crate) fn authorise_found(&self, version: Option<&VersionRecord>) -> S3Result<()> {
+        match version.filter(|version| !version.is_delete_marker()) {
+            Some(_) if !self.access.depends_on_object => Ok(()),
+            Some(version) => {
+                self.with_own_check(Object::Found(version), |check| self.require(&check))
+            }
+            None => self.with_own_check(Object::Missing, |check| self.require_listing(&check)),
+        }
+    }
+
+    /// Whether the caller may perform a further action on the version that it reads.
+    pub(crate) fn may_also(&self, action: Action, version: &VersionRecord) -> bool {
+        self.with_own_check(Object::Found(version), |check| {
+            let action = if check.details.version_id.is_some() {
+                action.of_version()
+            } else {
+                action
+            };
+            self.decide(&Check { action, ..check }).is_allowed
+        })
+    }
+
+    /// Fails if a policy denies a further action on the version that the caller reads. That action needs no Allow.
+    pub(crate) fn require_not_denied(
+        &self,
+        action: Action,
+        version: &VersionRecord,
+    ) -> S3Result<()> {
+        self.with_own_check(Object::Found(version), |own| {
+            let action = if own.details.version_id.is_some() {
+                action.of_version()
+            } else {
+                action
+            };
+            let check = Check { action, ..own };
+            match self.decide(&check) {
+                Decision {
+                    is_allowed: false,
+                    reason: reason @ Reason::Statement(..),
+                    ..
+                } => Err(self.refusal(&check, &reason)),
+                _ => Ok(()),
+            }
+        })
+    }
+
+    /// Returns the grants of an ACL for the request's bucket or one of its objects, if the bucket accepts them.
+    pub(crate) async fn accepted_grants(&self, acl: Acl) -> S3Result<u32> {
+        if acl.needs_acls {
+            let bucket = self.bucket_record().await?;
+            if !bucket.has_acls() {
+                return Err(Code::AccessControlListNotSupported.into());
+            }
+            if acl.grants != 0
+                && bucket
+                    .public_access_block
+                    .is_some_and(|block| block.block_acls)
+            {
+                return Err(Code::AccessDenied.with(
+                    "The bucket's public access block refuses public ACLs (BlockPublicAcls).",
+                ));
+            }
+        }
+        Ok(acl.grants)
+    }
+
+    /// Authorises the tags, the lock and the ACL of a new object. Returns the grants of its ACL.
+    pub(crate) async fn authorise_new_object(
+        &self,
+        tags: Option<&Tags>,
+        lock: Option<ObjectLock>,
+    ) -> S3Result<u32> {
+        let grants = self
+            .accepted_grants(Acl::from_head(self.head)?.unwrap_or_default())
+            .await?;
+        self.authorise_properties(tags, lock, grants)?;
+        Ok(grants)
+    }
+
+    /// Authorises the object that a completion creates, as if the caller created its upload now. Otherwise an open upload would
+    /// keep rights that its key has lost.
+    pub(crate) async fn authorise_upload(&self) -> S3Result<()> {
+        let upload = self.access.upload.as_ref().ok_or(Code::InternalError)?;
+        self.authorise_grants(upload.grants).await?;
+        self.authorise_properties(upload.tags.as_ref(), upload.lock, upload.grants)
+    }
+
+    /// Authorises the actions that the properties of a new object need.
+    fn authorise_properties(
+        &self,
+        tags: Option<&Tags>,
+        lock: Option<ObjectLock>,
+        grants: u32,
+    ) -> S3Result<()> {
+        let ObjectLock {
+            retention,
+            legal_hold,
+        } = lock.unwrap_or_default();
+        let no_tags = Tags::default();
+        // The first check of these operations could not know all properties.
+        let was_deferred = matches!(
+            self.route.operation,
+            Operation::CopyObject | Operation::CompleteMultipartUpload
+        );
+        let details = Details {
+            tags: Some(tags.unwrap_or(&no_tags)),
+            ..Details::default()
+        };
+        let check = |action| Check {
+            details,
+            ..self.check(action)
+        };
+        for (action, is_needed) in [
+            (Action::PUT_OBJECT, was_deferred),
+            (Action::PUT_OBJECT_RETENTION, retention.is_some()),
+            (Action::PUT_OBJECT_LEGAL_HOLD, legal_hold.is_some()),
+            (Action::PUT_OBJECT_TAGGING, tags.is_some()),
+            (Action::PUT_OBJECT_ACL, grants != 0),
+        ] {
+            let Some(decision) = is_needed
+                .then(|| self.decide(&check(action)))
+                .filter(|it| !it.is_allowed)
+            else {
+                continue;
+            };
+            // A writer whom the bucket's ACL admits may describe its own object.
+            let is_own = matches!(action, Action::PUT_OBJECT_TAGGING | Action::PUT_OBJECT_ACL)
+                && decision.reason == Reason::NoAllow
+                && self.decide(&check(Action::PUT_OBJECT)).reason == Reason::Acl("bucket");
+            if !is_own {
+                return Err(self.refusal(&check(action), &decision.reason));
+            }
+        }
+        Ok(())
+    }
+}

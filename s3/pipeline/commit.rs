@@ -1,0 +1,212 @@
+//! Commits the write of a request, under the authority that allowed it.
+//!
+//! A client can hold back its body for as long as it likes, and a copy can take hours. So the command names the versions of the
+//! key and the buckets that allowed it ([`Authority`]), and apply hands it back if one has changed. Every check that the write
+//! needs is then repeated. If it is still allowed, it is proposed again with the same blob; if not, the blob is deleted.
+//!
+//! While an upgrade is in progress, apply cannot make that comparison. The checks are then repeated before every commit, after a
+//! read barrier.
+
+use std::pin::{Pin, pin};
+use std::time::Duration;
+
+use engine::blob::write::Finished;
+use engine::io;
+use raft::state::command::{Authority, CommandKind, Outcome};
+
+use super::exchange::poll_alongside;
+use super::{Exchange, outcome};
+use crate::error::{Code, S3Result};
+use crate::service::audit;
+
+/// An older authorisation is repeated before the commit, because a policy may depend on the time.
+const AUTHORISATION_TTL: Duration = Duration::from_secs(1);
+/// The interval at which a request that waits for a commit checks that its client is still there. A quicker commit is never
+/// cancelled, so a client that only closes its sending half is served.
+const DISCONNECT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// How often a write is proposed while its permissions keep changing. After that the client gets SlowDown.
+pub(crate) const ATTEMPTS_MAX: usize = 20;
+
+impl Exchange<'_, '_> {
+    /// Commits a write that the handler has authorised. Returns its outcome, or an error if it was refused.
+    pub(crate) async fn commit(&mut self, write: CommandKind) -> S3Result<Outcome> {
+        self.commit_with_blob(write, None).await
+    }
+
+    /// Like [`Exchange::commit`], for a write that may refer to a new blob. The blob is deleted if the write is not allowed.
+    pub(crate) async fn commit_with_blob(
+        &mut self,
+        mut write: CommandKind,
+        mut blob: Option<Finished>,
+    ) -> S3Result<Outcome> {
+        if self.is_authorisation_due() {
+            Box::pin(self.renew_authorisation()).await?;
+            Box::pin(self.authorise_write(&mut write)).await?;
+        }
+        let mut attempts = 1;
+        loop {
+            let claim = blob.as_ref().and_then(Finished::claim);
+            let outcome = self.propose(write.under(self.authority()), blob).await?;
+            if let Outcome::Written { version } = &outcome {
+                self.access.audit.get_mut().version = audit::id_of(version);
+            }
+            let Outcome::Stale(returned) = outcome else {
+                return outcome::to_result(outcome);
+            };
+            blob = claim.map(|claim| Finished::Stored(claim.take_back()));
+            if attempts == ATTEMPTS_MAX {
+                return Err(outcome::permissions_keep_changing());
+            }
+            attempts += 1;
+            write = *returned;
+            Box::pin(self.authorise_after_change()).await?;
+            Box::pin(self.authorise_write(&mut write)).await?;
+        }
+    }
+
+    /// Proposes a command once. The bytes of a small blob travel with it.
+    async fn propose(&mut self, command: CommandKind, blob: Option<Finished>) -> S3Result<Outcome> {
+        let metadata = &self.service.metadata;
+        let admission = &self.service.admission;
+        let share = self.share();
+        let cost_bytes = self.cost_bytes(&command);
+        let cancellation = self.body.wire().cancellation();
+        let work = pin!(async {
+            let _in_flight = admission.admit_command_bytes(share, cost_bytes).await?;
+            let outcome = match blob {
+                // An empty object has a record but no bytes.
+                Some(Finished::Small {
+                    blob,
+                    placement,
+                    held: _held,
+                }) if !blob.framed.is_empty() => {
+                    metadata
+                        .store_and_commit(placement, blob, command, cancellation)
+                        .await
+                }
+                Some(Finished::Stored(durable)) => {
+                    metadata
+                        .commit_durable(durable, command, cancellation)
+                        .await
+                }
+                Some(Finished::Small { .. }) | None => {
+                    metadata.commit_cancellable(command, cancellation).await
+                }
+            };
+            Ok(outcome?)
+        });
+        self.wait_for_commit(work).await
+    }
+
+    /// Waits for work that commits this request's commands. Meanwhile it cancels them if the client disconnects, and sends the
+    /// keepalives that are due.
+    pub(crate) async fn wait_for_commit<T>(
+        &mut self,
+        mut work: Pin<&mut impl Future<Output = T>>,
+    ) -> T {
+        let mut until_keepalive = self.early_reply.next_keepalive();
+        loop {
+            let pause = until_keepalive
+                .unwrap_or(Duration::MAX)
+                .min(DISCONNECT_CHECK_INTERVAL);
+            if let Ok(done) = io::timeout(pause, work.as_mut()).await {
+                return done;
+            }
+            if until_keepalive == Some(pause) {
+                let keepalive = self.early_reply.send_keepalive(self.body);
+                if let Some(done) = poll_alongside(work.as_mut(), keepalive).await {
+                    return done;
+                }
+                until_keepalive = self.early_reply.next_keepalive();
+            } else {
+                self.body.wire().cancel_if_disconnected().await;
+                until_keepalive = until_keepalive.map(|left| left - pause);
+            }
+        }
+    }
+
+    /// Returns the versions of the records that have allowed the request; `None` while apply cannot check them.
+    pub(crate) fn authority(&self) -> Option<Authority> {
+        if !self.access.is_checked_in_apply {
+            return None;
+        }
+        let identity = self.access.principal.identity();
+        Some(Authority {
+            keys: identity
+                .map(|identity| identity.records.clone())
+                .unwrap_or_default(),
+            bucket: self
+                .access
+                .bucket
+                .as_ref()
+                .and_then(|bucket| bucket.record.access_version),
+            source: self
+                .access
+                .source
+                .as_ref()
+                .map(|source| source.access_version()),
+            expires_ms: identity.and_then(|identity| identity.expires_ms),
+        })
+    }
+
+    /// Whether the request must be authorised again before its first commit.
+    pub(crate) fn is_authorisation_due(&self) -> bool {
+        self.needs_barrier()
+            || self
+                .access
+                .authorised_at
+                .is_some_and(|at| at.elapsed() > AUTHORISATION_TTL)
+    }
+
+    /// Whether only a read barrier can reveal that the caller has lost its rights. The root credential never passes one.
+    fn needs_barrier(&self) -> bool {
+        !self.access.is_checked_in_apply && !self.access.principal.is_root()
+    }
+
+    /// Authorises the request's operation again, by this node's state.
+    pub(crate) async fn renew_authorisation(&mut self) -> S3Result<()> {
+        let needs_barrier = self.needs_barrier();
+        if needs_barrier {
+            self.service.metadata.read_barrier().await?;
+        }
+        self.authorise_again(needs_barrier).await
+    }
+
+    /// Authorises the request's operation again, after apply has handed back its command.
+    pub(crate) async fn authorise_after_change(&mut self) -> S3Result<()> {
+        // The change precedes the command in the log, so this node has applied it, but this core may not have seen it yet.
+        self.service.metadata.wait_for_cores().await?;
+        self.authorise_again(true).await
+    }
+
+    /// Authorises the operation of a request that succeeds without a command, because it would change nothing.
+    pub(crate) async fn authorise_without_commit(&mut self) -> S3Result<()> {
+        self.service.metadata.read_barrier().await?;
+        self.authorise_again(true).await
+    }
+
+    /// `is_fresh` says whether this core has seen every change that was acknowledged before the request began.
+    async fn authorise_again(&mut self, is_fresh: bool) -> S3Result<()> {
+        let now_ms = io::unix_ms();
+        self.access.is_fresh.set(is_fresh);
+        self.access.reauthorised_ms = Some(now_ms);
+        if let Some(old) = self.access.principal.identity() {
+            let token = old.session.as_ref().map(|session| &session.token[..]);
+            let signer = self.service.verifier.borrow_mut().identities.find(
+                &old.access_key,
+                token,
+                now_ms / 1000,
+            )?;
+            // The signature has proved nothing about a key that has taken over the id.
+            if signer
+                .principal
+                .identity()
+                .is_none_or(|new| new.created_ms != old.created_ms)
+            {
+                return Err(Code::InvalidAccessKeyId.field("AWSAccessKeyId", &*old.access_key));
+            }
+            self.access.principal = signer.principal;
+        }
+        self.authorise().await
+    }
+}

@@ -1,0 +1,322 @@
+//! The values of the condition keys of a request.
+//!
+//! A key has a value only in the operations that act on it. Otherwise a caller could meet a condition with a header or a parameter
+//! that has no effect.
+
+use std::borrow::Cow;
+use std::cell::OnceCell;
+
+use raft::state::record::{ObjectLock, PolicyHeaders, Tags};
+
+use super::Exchange;
+use crate::error::{Code, S3Result};
+use crate::http::head::RequestHead;
+use crate::http::time::iso8601_string;
+use crate::iam::action::Action;
+use crate::iam::context::{ConditionCache, Context, Key, OBJECT_HEADERS, VALUE_BYTES_MAX, Value};
+use crate::operation::{Class, Feature, Operation};
+use crate::request::condition::Conditions;
+use crate::request::copy_source::CopySource;
+use crate::request::{object_lock, tags};
+
+const DAY_MS: u64 = 86_400_000;
+/// No version id is longer than this, in bytes.
+const VERSION_ID_BYTES_MAX: usize = 64;
+
+/// The values that conditions have read from the head of one request. A policy can ask for a key hundreds of times, and a
+/// request can evaluate its policies thousands of times, so each value is parsed only once.
+#[derive(Default)]
+pub(crate) struct HeadValues {
+    tags: OnceCell<Option<Tags>>,
+    lock: OnceCell<ObjectLock>,
+    texts: OnceCell<Box<ParsedText>>,
+}
+
+/// An entry of a list that only grows, so that its values can be borrowed. It has at most one entry for each condition key
+/// that names a header or a parameter.
+struct ParsedText {
+    key: Key,
+    text: Option<String>,
+    next: OnceCell<Box<ParsedText>>,
+}
+
+impl HeadValues {
+    /// Returns the value of a key. Only the first call for that key runs `parse`.
+    fn text<T: Into<String>>(&self, key: &Key, parse: impl FnOnce() -> Option<T>) -> Value<'_> {
+        let mut slot = &self.texts;
+        while let Some(other) = slot.get().filter(|entry| entry.key != *key) {
+            slot = &other.next;
+        }
+        let entry = slot.get_or_init(|| {
+            Box::new(ParsedText {
+                key: key.clone(),
+                text: parse().map(T::into),
+                next: OnceCell::new(),
+            })
+        });
+        entry.text.as_deref().into()
+    }
+}
+
+/// The values that do not come from the request's head.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Details<'a> {
+    /// The version that the action addresses.
+    pub(crate) version_id: Option<&'a str>,
+    /// The ETag that an entry of DeleteObjects requires.
+    pub(crate) etag: Option<&'a str>,
+    /// The tags that it sets.
+    pub(crate) tags: Option<&'a Tags>,
+    /// The retention or legal hold that it sets.
+    pub(crate) lock: Option<ObjectLock>,
+    /// The prefix of a listing that the request would not otherwise make.
+    pub(crate) prefix: Option<&'a str>,
+    /// The results that the entries of a DeleteObjects share.
+    pub(crate) cache: Option<&'a ConditionCache>,
+}
+
+pub(crate) struct RequestContext<'a, 'r, 'w> {
+    pub(crate) ex: &'a Exchange<'r, 'w>,
+    pub(crate) action: Action,
+    pub(crate) details: Details<'a>,
+}
+
+impl Context for RequestContext<'_, '_, '_> {
+    fn get(&self, key: &Key) -> Value<'_> {
+        use Operation::{
+            CompleteMultipartUpload, CopyObject, CreateMultipartUpload, UploadPart, UploadPartCopy,
+        };
+        let Exchange {
+            head,
+            access,
+            now_ms,
+            route,
+            service,
+            head_values,
+            ..
+        } = self.ex;
+        let operation = route.operation;
+        let signature = access.signature;
+        let header = |name| head.header(name).map(String::from_utf8_lossy);
+        let continues_upload = matches!(
+            operation,
+            UploadPart | UploadPartCopy | CompleteMultipartUpload
+        );
+        let is_copy = matches!(operation, CopyObject | UploadPartCopy);
+        let takes_conditions = matches!(
+            operation,
+            CopyObject | CompleteMultipartUpload | Operation::PutObject | Operation::PostObject
+        ) || *key == Key::IfMatch && operation == Operation::DeleteObject;
+        let current_ms = access.reauthorised_ms.unwrap_or(*now_ms);
+        match key {
+            Key::CurrentTime => Some(iso8601_string(current_ms)).into(),
+            Key::EpochTime => Some((current_ms / 1000).to_string()).into(),
+            Key::SecureTransport => head_values.text(key, || {
+                Some(service.is_secure(access.peer, head).to_string())
+            }),
+            Key::SourceIp => access
+                .client
+                .map(|client| client.ip().to_canonical().to_string())
+                .into(),
+            Key::Region => Some(service.region()).into(),
+            Key::AuthType => signature.map(|it| it.place).into(),
+            Key::SignatureVersion => signature
+                .map(|it| it.signed_s.map_or("AWS", |_| "AWS4-HMAC-SHA256"))
+                .into(),
+            // Version 2 does not state its time, so it counts as made in 1970.
+            Key::SignatureAge => signature
+                .map(|it| {
+                    now_ms
+                        .saturating_sub(it.signed_s.unwrap_or(0) * 1000)
+                        .to_string()
+                })
+                .into(),
+            Key::Header(name) => head_values.text(key, || header(name)),
+            Key::ListParameter("prefix") if self.details.prefix.is_some() => {
+                self.details.prefix.into()
+            }
+            Key::ListParameter(_)
+                if operation.row().class != Class::List || !key.applies_to(self.action) =>
+            {
+                Value::Absent
+            }
+            Key::ListParameter(name) => {
+                head_values.text(key, || head.query().get(name).ok().flatten())
+            }
+            Key::CopySource if !is_copy => Value::Absent,
+            Key::CopySource => head_values.text(key, || {
+                CopySource::from_head(head).ok().map(|it| it.canonical())
+            }),
+            Key::MetadataDirective if operation != CopyObject => Value::Absent,
+            Key::MetadataDirective => head_values.text(key, || header("x-amz-metadata-directive")),
+            Key::VersionId => self.details.version_id.map(canonical_version_id).into(),
+            Key::IfMatch if operation == Operation::DeleteObjects => self.details.etag.into(),
+            Key::IfMatch | Key::IfNoneMatch if !takes_conditions => Value::Absent,
+            Key::IfMatch => head_values.text(key, || header("if-match")),
+            // Any other value would let a write replace an object.
+            Key::IfNoneMatch => head_values.text(key, || {
+                Conditions::from_head(head)
+                    .forbidden_tags()
+                    .filter(|tags| tags.is_empty())
+                    .map(|_| "*")
+            }),
+            Key::ObjectCreationOperation => Some(
+                (!matches!(
+                    operation,
+                    CreateMultipartUpload | UploadPart | UploadPartCopy
+                ))
+                .to_string(),
+            )
+            .into(),
+            Key::Account | Key::Caller(_) | Key::ExistingTag(_) => Value::Absent,
+            // The remaining keys describe the target of a write, and not the source of a copy.
+            _ if self.action.name().starts_with("s3:Get") || self.action == Action::LIST_BUCKET => {
+                Value::Absent
+            }
+            // The upload is checked with them when it is created, and when its completion has found it.
+            _ if continues_upload && access.upload.is_none() => Value::Deferred,
+            Key::ObjectHeader(name) => self.object_header(key, name),
+            Key::RequestTag(_) | Key::RequestTagKeys => self.tag(key),
+            Key::LockMode | Key::LockUntil | Key::LockDays | Key::LegalHold => self.lock(key),
+        }
+    }
+
+    fn cache(&self) -> Option<&ConditionCache> {
+        self.details.cache
+    }
+}
+
+/// Returns the one spelling of a version id that policies see. Longer text names no version, and is not worth a copy.
+fn canonical_version_id(text: &str) -> Cow<'_, str> {
+    if text.len() > VERSION_ID_BYTES_MAX {
+        text.into()
+    } else {
+        text.to_ascii_lowercase().into()
+    }
+}
+
+/// Returns the value that takes effect: every line of a grant, but only the first line of another header.
+fn object_header<'h>(head: &'h RequestHead, name: &str) -> Option<Cow<'h, str>> {
+    if name.starts_with("x-amz-grant-") {
+        head.header_list(name)
+    } else {
+        head.header(name).map(String::from_utf8_lossy)
+    }
+}
+
+/// Returns the headers that a new upload keeps, so that its completion can be authorised with them.
+///
+/// # Errors
+/// InvalidArgument if a header is too long for a policy to compare.
+pub(crate) fn policy_headers(head: &RequestHead) -> S3Result<PolicyHeaders> {
+    let mut headers = PolicyHeaders::default();
+    for name in OBJECT_HEADERS {
+        let Some(value) = object_header(head, name) else {
+            continue;
+        };
+        if value.len() > VALUE_BYTES_MAX {
+            return Err(Code::InvalidArgument
+                .with(format!(
+                    "The header {name} may have at most {VALUE_BYTES_MAX} bytes."
+                ))
+                .field("ArgumentName", name));
+        }
+        headers.values.insert(name.to_owned(), value.into_owned());
+    }
+    Ok(headers)
+}
+
+impl RequestContext<'_, '_, '_> {
+    fn supports(&self, feature: Feature) -> bool {
+        self.ex.route.operation.row().features.contains(&feature)
+    }
+
+    fn object_header(&self, key: &Key, name: &str) -> Value<'_> {
+        if let Some(upload) = &self.ex.access.upload {
+            return upload
+                .policy_headers
+                .as_ref()
+                .map_or(Value::Deferred, |headers| headers.values.get(name).into());
+        }
+        let is_grant = name.starts_with("x-amz-grant-");
+        // Exactly the operations that create an object take tags in a header.
+        if !self.supports(if is_grant || name == "x-amz-acl" {
+            Feature::Acl
+        } else {
+            Feature::Tags
+        }) {
+            return Value::Absent;
+        }
+        self.ex
+            .head_values
+            .text(key, || object_header(self.ex.head, name))
+    }
+
+    fn tag(&self, key: &Key) -> Value<'_> {
+        let tags = match (self.details.tags, self.ex.route.operation) {
+            (Some(tags), _) => Some(tags),
+            (None, Operation::CompleteMultipartUpload) => self
+                .ex
+                .access
+                .upload
+                .as_ref()
+                .and_then(|upload| upload.tags.as_ref()),
+            // The handler checks again, with the tags of the body or of the source.
+            (None, Operation::PutObjectTagging | Operation::CopyObject) => return Value::Deferred,
+            (None, _) if !self.supports(Feature::Tags) => None,
+            (None, _) => self
+                .ex
+                .head_values
+                .tags
+                .get_or_init(|| tags::from_head(self.ex.head).ok().flatten())
+                .as_ref(),
+        };
+        let mut tags = tags.into_iter().flat_map(|tags| &tags.all);
+        match key {
+            Key::RequestTag(name) => tags
+                .find(|tag| tag.key == *name)
+                .map(|tag| &tag.value)
+                .into(),
+            _ => Value::Many(tags.map(|tag| Cow::from(&tag.key)).collect()),
+        }
+    }
+
+    fn lock(&self, key: &Key) -> Value<'_> {
+        let upload = self.ex.access.upload.as_ref();
+        // The days count from the start of a write, so that an unchanged policy allows a slow upload to end.
+        let now_ms = upload.map_or(self.ex.now_ms, |upload| upload.created_ms);
+        let ObjectLock {
+            retention,
+            legal_hold,
+        } = match (self.details.lock, self.ex.route.operation) {
+            (Some(lock), _) => lock,
+            (None, Operation::CompleteMultipartUpload) => {
+                upload.and_then(|upload| upload.lock).unwrap_or_default()
+            }
+            // The handler checks again, with the body.
+            (None, Operation::PutObjectRetention | Operation::PutObjectLegalHold) => {
+                return Value::Deferred;
+            }
+            (None, _) if !self.supports(Feature::Tags) => ObjectLock::default(),
+            (None, _) => *self.ex.head_values.lock.get_or_init(|| {
+                object_lock::from_head(self.ex.head, now_ms)
+                    .ok()
+                    .flatten()
+                    .unwrap_or_default()
+            }),
+        };
+        match key {
+            Key::LockMode => retention.map(|it| object_lock::mode_name(it.mode())).into(),
+            Key::LockUntil => retention.map(|it| iso8601_string(it.until_ms)).into(),
+            Key::LockDays => retention
+                .map(|it| {
+                    it.until_ms
+                        .saturating_sub(now_ms)
+                        .div_ceil(DAY_MS)
+                        .to_string()
+                })
+                .into(),
+            _ => legal_hold.map(object_lock::hold_name).into(),
+        }
+    }
+}

@@ -1,0 +1,140 @@
+//! Finds and authorises the object that a copy reads.
+
+use std::sync::Arc;
+
+use raft::state::command::{AccessVersion, Selector};
+use raft::state::record::VersionRecord;
+
+use super::authorise::Check;
+use super::context::Details;
+use super::lookup::parse_version_id;
+use super::{Exchange, no_such_bucket};
+use crate::error::{Code, S3Result};
+use crate::iam::access::Object;
+use crate::iam::action::Action;
+use crate::operation::Operation;
+use crate::request::condition::Conditions;
+use crate::request::copy_source::CopySource;
+use crate::request::encryption::{self, CustomerKey};
+use crate::request::tags;
+use crate::service::access::LoadedBucket;
+use crate::service::audit;
+
+/// The object that a copy reads, with the bucket that has allowed it.
+pub(crate) struct AuthorisedSource {
+    name: CopySource,
+    bucket: LoadedBucket,
+    version: Arc<VersionRecord>,
+}
+
+impl AuthorisedSource {
+    pub(crate) fn access_version(&self) -> AccessVersion {
+        AccessVersion {
+            name: self.bucket.record.name.clone(),
+            version: self.bucket.record.access_version,
+        }
+    }
+}
+
+/// Authorises the reading of a copy's source; `found` is `None` if it has no such object.
+fn authorise_source(
+    ex: &Exchange<'_, '_>,
+    name: &CopySource,
+    bucket: &LoadedBucket,
+    found: Option<&VersionRecord>,
+) -> S3Result<()> {
+    let [read, read_tags] = [Action::GET_OBJECT, Action::GET_OBJECT_TAGGING].map(|action| {
+        if name.version_id.is_some() {
+            action.of_version()
+        } else {
+            action
+        }
+    });
+    let check = Check {
+        action: read,
+        bucket_name: name.bucket.as_str(),
+        bucket: Some(bucket),
+        key: Some(name.key.as_str()),
+        object: found.map_or(Object::Missing, Object::Found),
+        details: Details {
+            version_id: name.version_id.as_deref(),
+            ..Details::default()
+        },
+    };
+    let Some(version) = found else {
+        return ex.require_listing(&check);
+    };
+    ex.require(&check)?;
+    if version.tags.is_some()
+        && ex.route.operation == Operation::CopyObject
+        && tags::for_copy(ex.head)?.is_none()
+    {
+        ex.require(&Check {
+            action: read_tags,
+            ..check
+        })?;
+    }
+    Ok(())
+}
+
+/// Authorises the request's source again, if it is a copy, with the current settings of the source's bucket.
+pub(crate) async fn authorise_source_again(ex: &mut Exchange<'_, '_>) -> S3Result<()> {
+    let Some(source) = &mut ex.access.source else {
+        return Ok(());
+    };
+    // If the bucket was deleted after the read, its last settings decide.
+    if let Some(bucket) = ex.service.load_bucket(source.name.bucket.as_str()).await? {
+        source.bucket = bucket;
+    }
+    ex.access.source.iter().try_for_each(|source| {
+        authorise_source(ex, &source.name, &source.bucket, Some(&source.version))
+    })
+}
+
+/// Resolves and authorises the source version, and checks its SSE-C key and the `x-amz-copy-source-if-*` conditions.
+pub(crate) async fn find_source(
+    ex: &mut Exchange<'_, '_>,
+    name: &CopySource,
+    customer_key: Option<&CustomerKey>,
+) -> S3Result<Arc<VersionRecord>> {
+    let bucket = name.bucket.as_str();
+    let key = name.key.as_str();
+    let selector = name
+        .version_id
+        .as_deref()
+        .map_or(Ok(Selector::Current(true)), parse_version_id)?;
+    let found = ex.service.metadata.resolve(bucket, key, selector).await?;
+    let loaded = ex
+        .service
+        .load_bucket(bucket)
+        .await?
+        .ok_or_else(|| no_such_bucket(bucket))?;
+    authorise_source(
+        ex,
+        name,
+        &loaded,
+        found
+            .as_deref()
+            .filter(|version| !version.is_delete_marker()),
+    )?;
+    let version = match found {
+        Some(version) if !version.is_delete_marker() => version,
+        Some(_) if name.version_id.is_some() => {
+            return Err(Code::InvalidRequest.with(
+                "The source of a copy request may not specifically refer to a delete marker by version id.",
+            ));
+        }
+        _ if name.version_id.is_some() => return Err(Code::NoSuchVersion.field("Key", key)),
+        _ => return Err(Code::NoSuchKey.field("Key", key)),
+    };
+    encryption::check_customer_key(&version, customer_key)?;
+    let conditions = Conditions::from_copy_source(ex.head).without_future_date(ex.now_ms);
+    conditions.check_copy_source(&version.etag(), version.modified_ms)?;
+    ex.access.audit.get_mut().source_version = audit::id_of(&version);
+    ex.access.source = Some(Box::new(AuthorisedSource {
+        name: name.clone(),
+        bucket: loaded,
+        version: version.clone(),
+    }));
+    Ok(version)
+}

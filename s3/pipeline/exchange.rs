@@ -1,0 +1,335 @@
+//! The context of one request, and the steps that many handlers share.
+
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::Poll;
+
+use engine::budget::BudgetHolder;
+use engine::io;
+use engine::placement::{self, Partition};
+use raft::state::command::{
+    ChangeBucket, ChangeVersion, CommandKind, Outcome, Selector, Setting, VersionChange,
+};
+use raft::state::record::{BucketRecord, ObjectLock, VersionRecord};
+
+use super::{Access, HeadValues, headers, import, lookup};
+use crate::auth::sigv4::{PayloadMode, Verified};
+use crate::conn::{Body, EarlyReply, Reply};
+use crate::error::{Code, S3Error, S3Result};
+use crate::http::head::RequestHead;
+use crate::iam::OWNER;
+use crate::operation::Operation;
+use crate::request::encryption::{CustomerKey, KeyHeaders};
+use crate::request::{condition, encryption as sse, ineffective, object_headers, object_lock};
+use crate::route::Route;
+use crate::service::Service;
+use crate::service::admission::{Admitted, account};
+use crate::service::fair_semaphore::Share;
+use crate::service::scheduler::Turns;
+use crate::service::stages::Stage;
+
+/// The context of one request, passed to its handler.
+pub(crate) struct Exchange<'r, 'w> {
+    pub(crate) service: &'r Rc<Service>,
+    pub(crate) head: &'r RequestHead,
+    /// The values of condition keys that were parsed from `head`.
+    pub(crate) head_values: HeadValues,
+    pub(crate) access: &'r mut Access,
+    pub(crate) route: Route,
+    pub(crate) now_ms: u64,
+    pub(crate) payload: PayloadMode,
+    /// The connection's handle to the memory budget.
+    pub(crate) holder: &'r Rc<BudgetHolder>,
+    pub(crate) early_reply: &'r mut EarlyReply,
+    pub(crate) body: &'r mut Body<'w>,
+    pub(crate) turns: &'r Turns<'r>,
+}
+
+impl<'r> Exchange<'r, '_> {
+    /// Moves a request that [authenticates late](Operation::authenticates_late) to the share of its caller, and admits it there.
+    /// Until then it holds no place, so strangers cannot keep it out.
+    pub(crate) async fn admit_caller(&mut self, verified: &Verified) -> S3Result<Admitted<'r>> {
+        self.access.adopt(verified);
+        self.access.stopwatch.lap(Stage::Auth);
+        let admission = &self.service.admission;
+        let class = self.route.operation.row().class;
+        self.holder
+            .set_account(account(&verified.principal, self.access.client));
+        admission
+            .first_turn(self.turns, &verified.principal, class)
+            .await?;
+        let admitted = admission.admit(&verified.principal, class).await;
+        self.access.stopwatch.lap(Stage::Queue);
+        admitted
+    }
+
+    pub(crate) fn bucket(&self) -> S3Result<&str> {
+        self.route
+            .bucket
+            .as_ref()
+            .map(|name| name.as_str())
+            .ok_or_else(|| Code::InvalidBucketName.into())
+    }
+
+    pub(crate) fn key(&self) -> S3Result<&str> {
+        self.route
+            .key
+            .as_ref()
+            .map(|key| key.as_str())
+            .ok_or_else(|| Code::InvalidURI.into())
+    }
+
+    /// Passes the read barrier, unless the request's authentication has just done so.
+    pub(crate) async fn read_barrier(&self) -> S3Result<()> {
+        if self.access.is_fresh.take() {
+            Ok(())
+        } else {
+            Ok(self.service.metadata.read_barrier().await?)
+        }
+    }
+
+    /// Returns the name of the request's bucket; fails if the bucket does not exist.
+    pub(crate) async fn existing_bucket(&self) -> S3Result<&str> {
+        self.bucket_record().await?;
+        self.bucket()
+    }
+
+    /// Returns the record of the request's bucket; fails if the bucket does not exist.
+    pub(crate) async fn bucket_record(&self) -> S3Result<Arc<BucketRecord>> {
+        let name = self.bucket()?;
+        self.read_barrier().await?;
+        self.service
+            .metadata
+            .local_bucket(name)
+            .await?
+            .ok_or_else(|| no_such_bucket(name))
+    }
+
+    /// Like `existing_bucket`, but may use stale state. For requests that end in a Raft command: the command fails if
+    /// another node has just deleted the bucket, so no read barrier is needed.
+    pub(crate) async fn bucket_for_write(&self) -> S3Result<&str> {
+        let name = self.bucket()?;
+        self.service
+            .metadata
+            .known_bucket(name)
+            .await?
+            .map(|_| name)
+            .ok_or_else(|| no_such_bucket(name))
+    }
+
+    /// The current object of the request's key, if it has one. Its bucket must exist.
+    pub(crate) async fn current_object(&self) -> S3Result<Option<Arc<VersionRecord>>> {
+        let newest = self
+            .service
+            .metadata
+            .resolve(self.bucket()?, self.key()?, Selector::Current(true))
+            .await?;
+        if newest.is_none() {
+            self.existing_bucket().await?;
+        }
+        Ok(newest.filter(|version| !version.is_delete_marker()))
+    }
+
+    /// Parses the SSE-C key in `headers`, if the request has one.
+    pub(crate) fn customer_key(&self, headers: &KeyHeaders) -> S3Result<Option<CustomerKey>> {
+        CustomerKey::from_head(
+            self.head,
+            headers,
+            self.service.allows_sse_c(self.access.peer),
+        )
+    }
+
+    /// Parses the SSE-C key for a new object, if any, and validates the request's other encryption headers.
+    pub(crate) fn customer_key_for_write(&self) -> S3Result<Option<CustomerKey>> {
+        let key = self.customer_key(&sse::OBJECT_KEY_HEADERS)?;
+        sse::check_requested(
+            self.head,
+            key.is_some(),
+            self.service.master_key().is_some(),
+        )?;
+        Ok(key)
+    }
+
+    /// Parses the Object Lock headers for a new object; fails if they are present and the bucket has no Object Lock.
+    pub(crate) async fn new_object_lock(&self) -> S3Result<Option<ObjectLock>> {
+        // An imported retention may have ended.
+        let earliest_ms = if import::fields(self)?.is_some() {
+            0
+        } else {
+            self.now_ms
+        };
+        let lock = object_lock::from_head(self.head, earliest_ms)?;
+        if lock.is_some() && self.bucket_record().await?.object_lock.is_none() {
+            return Err(object_lock::not_enabled());
+        }
+        Ok(lock)
+    }
+
+    /// Changes a setting of the request's bucket, and replies with `status`.
+    pub(crate) async fn change_bucket(&mut self, setting: Setting, status: u16) -> S3Result<Reply> {
+        let name = self.bucket()?.to_owned();
+        match self
+            .commit(CommandKind::ChangeBucket(ChangeBucket {
+                name: name.clone(),
+                setting: Some(setting),
+            }))
+            .await
+        {
+            Err(error) if error.code() == Code::NoSuchBucket => Err(no_such_bucket(&name)),
+            changed => changed.map(|_| Reply::empty(status)),
+        }
+    }
+
+    /// Changes the version that the request names, and replies with `status`.
+    pub(crate) async fn change_version(
+        &mut self,
+        change: VersionChange,
+        status: u16,
+    ) -> S3Result<Reply> {
+        let mut change = ChangeVersion {
+            bucket: self.bucket()?.to_owned(),
+            key: self.key()?.to_owned(),
+            selector: Some(
+                lookup::version_selector(self.head.query())?.unwrap_or(Selector::Current(true)),
+            ),
+            change: Some(change),
+            expected: None,
+        };
+        self.authorise_change(&mut change).await?;
+        // Another version may have become current by the time of the commit.
+        let Outcome::Written { version } = self.commit(CommandKind::ChangeVersion(change)).await?
+        else {
+            return Err(Code::InternalError.into());
+        };
+        let mut reply = Reply::empty(status);
+        if let Some(id) = &headers::reported_version_id(self, self.bucket()?, &version).await? {
+            reply.lines().header("x-amz-version-id", id);
+        }
+        Ok(reply)
+    }
+
+    /// The caller's share of the core's resources.
+    pub(crate) fn share(&self) -> Share {
+        Share::of(&self.access.principal)
+    }
+
+    /// Runs a scan of the metadata within the caller's share of the scanning threads.
+    pub(crate) async fn scan<T>(&self, scan: impl Future<Output = raft::Result<T>>) -> S3Result<T> {
+        let _permit = self.service.admission.admit_scan(self.share()).await?;
+        Ok(scan.await?)
+    }
+
+    /// Returns about how many bytes a command makes every node write.
+    pub(crate) fn cost_bytes(&self, kind: &CommandKind) -> usize {
+        match kind.operation() {
+            CommandKind::ChangeBucket(_) => kind.encoded_len() + self.bucket_bytes(),
+            _ => kind.encoded_len(),
+        }
+    }
+
+    /// The size of the record of the request's bucket, bytes. Each change of a bucket rewrites all its settings.
+    pub(crate) fn bucket_bytes(&self) -> usize {
+        self.access
+            .bucket
+            .as_ref()
+            .map_or(0, |bucket| prost::Message::encoded_len(&*bucket.record))
+    }
+
+    /// Waits for work that may take a long time. Meanwhile the client of a copy is sent keepalives.
+    /// The caller pins the work, so that its state, several KiB for a PUT, is not moved.
+    pub(crate) async fn with_keepalive<T>(
+        &mut self,
+        mut work: Pin<&mut impl Future<Output = T>>,
+    ) -> T {
+        while let Some(due) = self.early_reply.next_keepalive() {
+            if let Ok(done) = io::timeout(due, work.as_mut()).await {
+                return done;
+            }
+            if let Some(done) =
+                poll_alongside(work.as_mut(), self.early_reply.send_keepalive(self.body)).await
+            {
+                return done;
+            }
+        }
+        work.await
+    }
+
+    pub(crate) fn partition(&self) -> S3Result<Partition> {
+        Ok(placement::partition_of_key(
+            self.bucket()?,
+            self.key()?.as_bytes(),
+        ))
+    }
+}
+
+/// Runs `keepalive` to completion while polling `work`. Returns the output of `work` if it completed too.
+pub(crate) async fn poll_alongside<T>(
+    mut work: Pin<&mut impl Future<Output = T>>,
+    keepalive: impl Future<Output = ()>,
+) -> Option<T> {
+    let mut done = None;
+    let mut keepalive = pin!(keepalive);
+    poll_fn(|cx| {
+        if done.is_none()
+            && let Poll::Ready(value) = work.as_mut().poll(cx)
+        {
+            done = Some(value);
+        }
+        keepalive.as_mut().poll(cx)
+    })
+    .await;
+    done
+}
+
+pub(crate) fn no_such_bucket(name: &str) -> S3Error {
+    Code::NoSuchBucket.field("BucketName", name)
+}
+
+/// Makes every check that precedes a handler: of the sizes in the head, of the caller's permission, and for input that
+/// `operation` would ignore. The head that is built from a form's fields passes it too, as that of a PutObject.
+pub(crate) async fn check_head(ex: &mut Exchange<'_, '_>, operation: Operation) -> S3Result<()> {
+    // Conditions of policies parse these lists.
+    condition::check_list_sizes(ex.head)?;
+    if operation.row().action.is_some() {
+        ex.authorise().await?;
+    }
+    // A preflight has the query of the request that it announces.
+    if operation != Operation::PreflightRequest {
+        // A form describes its object in its fields, so its own headers can ask for no feature.
+        let features = if operation == Operation::PostObject {
+            &[]
+        } else {
+            operation.row().features
+        };
+        object_headers::refuse_unsupported(ex.head, features, OWNER)?;
+        ineffective::refuse(ex.head, operation)?;
+    }
+    import::fields(ex)?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    /// Regression: a copy stalled, holding its buffers and its permit, while its client did not read the keepalive.
+    #[test]
+    fn work_continues_while_a_keepalive_waits_for_the_client() {
+        let ended = io::Event::new();
+        let mut work = pin!(async {
+            io::yield_now().await;
+            ended.notify();
+            7
+        });
+        let keepalive = async { ended.wait().await };
+        let done = io::block_on(io::timeout(
+            Duration::from_secs(10),
+            poll_alongside(work.as_mut(), keepalive),
+        ));
+        assert_eq!(done.unwrap(), Ok(Some(7)));
+    }
+}

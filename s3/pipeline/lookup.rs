@@ -1,0 +1,116 @@
+//! Finds the version that a request addresses, and authorises the request for that version.
+
+use std::sync::Arc;
+
+use engine::shard::LocatedShard;
+use raft::metadata::Resolved;
+use raft::state::command::Selector;
+use raft::state::record::{Bytes16, VersionRecord};
+
+use super::{Exchange, headers, no_such_bucket};
+use crate::error::{Code, S3Error, S3Result};
+use crate::http::time::http_date_string;
+use crate::http::uri::Query;
+use crate::service::audit;
+
+/// The object version that a request resolved to.
+pub(crate) struct FoundObject {
+    pub(crate) version: Arc<VersionRecord>,
+    /// The version id reported to the client.
+    pub(crate) version_id: Option<String>,
+    /// The location of the object's data, if requested and known.
+    pub(crate) located: Option<LocatedShard>,
+}
+
+/// Resolves the version that the request addresses; fails if it does not exist.
+pub(crate) async fn existing_object(ex: &Exchange<'_, '_>) -> S3Result<FoundObject> {
+    find(ex, &version_selector(ex.head.query())?, false).await
+}
+
+pub(crate) async fn find(
+    ex: &Exchange<'_, '_>,
+    version: &Option<Selector>,
+    with_location: bool,
+) -> S3Result<FoundObject> {
+    let bucket = ex.bucket()?;
+    let key = ex.key()?;
+    let selector = version.clone().unwrap_or(Selector::Current(true));
+    let metadata = &ex.service.metadata;
+    ex.read_barrier().await?;
+    let Resolved {
+        version: found,
+        located,
+    } = if with_location {
+        metadata.resolve_located(bucket, key, selector).await?
+    } else {
+        Resolved {
+            version: metadata.resolve_local(bucket, key, selector).await?,
+            located: None,
+        }
+    };
+    if found.is_none() && metadata.local_bucket(bucket).await?.is_none() {
+        return Err(no_such_bucket(bucket));
+    }
+    ex.authorise_found(found.as_deref())?;
+    match found {
+        Some(marker) if marker.is_delete_marker() => {
+            use crate::operation::Operation::{
+                DeleteObjectTagging, GetObjectTagging, PutObjectTagging,
+            };
+            let is_tagging = matches!(
+                ex.route.operation,
+                GetObjectTagging | PutObjectTagging | DeleteObjectTagging
+            );
+            Err(delete_marker_error(
+                key,
+                &marker,
+                version.is_some() || is_tagging,
+            ))
+        }
+        Some(version) => {
+            ex.access.audit.borrow_mut().version = audit::id_of(&version);
+            let version_id = headers::reported_version_id(ex, bucket, &version).await?;
+            Ok(FoundObject {
+                version,
+                version_id,
+                located,
+            })
+        }
+        None if version.is_some() => Err(Code::NoSuchVersion.field("Key", key)),
+        None => Err(Code::NoSuchKey.field("Key", key)),
+    }
+}
+
+/// The error for a read that finds a delete marker (AWS, "Working with delete markers").
+fn delete_marker_error(key: &str, marker: &VersionRecord, addresses_marker: bool) -> S3Error {
+    let error = match addresses_marker {
+        true => S3Error::from(Code::MethodNotAllowed)
+            .header("Allow", "DELETE")
+            .header("Last-Modified", http_date_string(marker.modified_ms / 1000)),
+        false => Code::NoSuchKey.field("Key", key),
+    };
+    error
+        .header("x-amz-delete-marker", "true")
+        .header("x-amz-version-id", marker.public_id())
+}
+
+/// The `versionId` of a query, if any.
+pub(crate) fn version_selector(query: Query<'_>) -> S3Result<Option<Selector>> {
+    query
+        .get("versionId")?
+        .map(|text| parse_version_id(&text))
+        .transpose()
+}
+
+/// Parses a version id: `null`, or 32 hexadecimal digits.
+pub(crate) fn parse_version_id(text: &str) -> S3Result<Selector> {
+    if text == "null" {
+        return Ok(Selector::Null(true));
+    }
+    Bytes16::from_hex(text).map(Selector::Id).ok_or_else(|| {
+        Code::InvalidArgument
+            .with("Invalid version id specified")
+            .field("ArgumentName", "versionId")
+            .field("ArgumentValue", text)
+    })
+}

@@ -1,0 +1,20 @@
+//! The steps that a request takes on its way through a handler: authorisation, looking up a version,
+//! receiving a body, and committing a write. Nothing here calls a handler of [`crate::op`].
+
+pub(crate) mod authorise;
+pub(crate) mod commit;
+pub(crate) mod context;
+pub(crate) mod copy_source;
+mod exchange;
+pub(crate) mod expiry;
+pub(crate) mod headers;
+pub(crate) mod import;
+pub(crate) mod lookup;
+pub(crate) mod outcome;
+pub(crate) mod receive;
+pub(crate) mod write_checks;
+pub(crate) mod xml_body;
+
+pub(crate) use self::authorise::Access;
+pub(crate) use self::context::HeadValues;
+pub(crate) use self::exchange::{Exchange, check_head, no_such_bucket};

@@ -1,0 +1,174 @@
+//! Maps the outcomes of Raft commands, and the errors of the `raft` and `engine` crates, to S3 errors.
+
+use raft::state::command::Outcome;
+
+use crate::error::{Code, S3Error, S3Result};
+use crate::request::object_lock;
+
+/// Returns the outcome of a successful command, or the S3 error for a rejected command.
+pub(crate) fn to_result(outcome: Outcome) -> S3Result<Outcome> {
+    let refusal = match outcome {
+        Outcome::Done | Outcome::Written { .. } | Outcome::Deleted { .. } => return Ok(outcome),
+        Outcome::Stale(_) => permissions_keep_changing(),
+        Outcome::CredentialsExpired => Code::ExpiredToken
+            .with("The credentials expired before the write took effect. Renew them, and try again."),
+        Outcome::NoSuchBucket => Code::NoSuchBucket.into(),
+        Outcome::BucketAlreadyExists { same_owner: true } => Code::BucketAlreadyOwnedByYou.into(),
+        Outcome::BucketAlreadyExists { same_owner: false } => Code::BucketAlreadyExists.into(),
+        Outcome::BucketNotEmpty => Code::BucketNotEmpty.into(),
+        Outcome::LockNeedsVersioning => Code::InvalidBucketState
+            .with("Object Lock needs versioning: enable versioning first, and don't suspend it afterwards."),
+        Outcome::NoObjectLock => object_lock::not_enabled(),
+        Outcome::ObjectLocked => {
+            Code::AccessDenied.with("Access Denied because object protected by object lock.")
+        }
+        Outcome::NoSuchKey => Code::NoSuchKey.into(),
+        Outcome::PreconditionFailed => Code::PreconditionFailed.into(),
+        Outcome::Conflict => Code::ConditionalRequestConflict.into(),
+        Outcome::Superseded => {
+            Code::SlowDown.with("A concurrent write conflicted with this request. Try again.")
+        }
+        Outcome::LayoutChanged => {
+            Code::SlowDown.with("The cluster's drives changed during this write. Try again.")
+        }
+        Outcome::NoSuchUpload => Code::NoSuchUpload.into(),
+        Outcome::InvalidPart { number } => Code::InvalidPart.field("PartNumber", number.to_string()),
+        Outcome::InvalidPartOrder => Code::InvalidPartOrder.into(),
+        Outcome::EntityTooSmall { number, size } => Code::EntityTooSmall
+            .field("PartNumber", number.to_string())
+            .field("ProposedSize", size.to_string())
+            .field("MinSizeAllowed", crate::limits::PART_BYTES_MIN.to_string()),
+        Outcome::NotEncrypted => {
+            Code::SlowDown.with("The cluster has just begun to encrypt with another key. Try again.")
+        }
+        Outcome::EntityTooLarge => Code::EntityTooLarge.into(),
+        Outcome::BadChecksum => Code::BadDigest.into(),
+        Outcome::SizeMismatch => {
+            Code::InvalidRequest.with("x-amz-mp-object-size is not the sum of the parts' sizes.")
+        }
+        Outcome::QuotaExceeded => Code::QuotaExceeded.into(),
+        Outcome::AclsDisabled => Code::AccessControlListNotSupported.into(),
+        Outcome::InvalidKey => Code::InvalidURI.into(),
+        // No S3 request produces these outcomes.
+        Outcome::InvalidRecord
+        | Outcome::Cancelled
+        | Outcome::Joined { .. }
+        | Outcome::JoinRefused(_)
+        | Outcome::KeyRefused(_)
+        | Outcome::TopologyRefused(_) => Code::InternalError.into(),
+    };
+    Err(refusal)
+}
+
+/// The error for a write that apply has handed back too often.
+pub(crate) fn permissions_keep_changing() -> S3Error {
+    Code::SlowDown.with(
+        "The permissions of the key or the bucket kept changing during this request. Try again.",
+    )
+}
+
+impl From<raft::Error> for S3Error {
+    fn from(error: raft::Error) -> S3Error {
+        match error {
+            raft::Error::TooLarge { .. } => Code::MaxMessageLengthExceeded.into(),
+            raft::Error::InvalidName(_) => Code::InvalidURI.into(),
+            raft::Error::Bytes(error) => error.into(),
+            raft::Error::Unavailable(why) => Code::SlowDown.with(why),
+            raft::Error::OutcomeUnknown | raft::Error::OutcomeLost => {
+                Code::ServiceUnavailable.with("The outcome of the write is unknown. Try again.")
+            }
+            raft::Error::UpgradeIncomplete(_) => Code::ServiceUnavailable.with(error.to_string()),
+            other => Code::InternalError.with(other.to_string()),
+        }
+    }
+}
+
+impl From<engine::Error> for S3Error {
+    fn from(error: engine::Error) -> S3Error {
+        match error {
+            engine::Error::Full => Code::InsufficientStorage.into(),
+            engine::Error::Busy(why) => Code::SlowDown.with(why),
+            engine::Error::Closed => Code::ServiceUnavailable.into(),
+            engine::Error::Unreachable => Code::SlowDown.with("too few nodes can be reached"),
+            other => Code::InternalError.with(other.to_string()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn code_and_status(refused: impl Into<S3Error>) -> (Code, u16) {
+        let error = refused.into();
+        (error.code(), error.status())
+    }
+
+    /// AWS, "Error responses": the code determines what a client does next, and the status whether it retries.
+    #[test]
+    fn every_refusal_has_its_code_and_status() {
+        let cases = [
+            (Outcome::NoSuchBucket, Code::NoSuchBucket, 404),
+            (
+                Outcome::BucketAlreadyExists { same_owner: true },
+                Code::BucketAlreadyOwnedByYou,
+                409,
+            ),
+            (
+                Outcome::BucketAlreadyExists { same_owner: false },
+                Code::BucketAlreadyExists,
+                409,
+            ),
+            (Outcome::BucketNotEmpty, Code::BucketNotEmpty, 409),
+            (Outcome::LockNeedsVersioning, Code::InvalidBucketState, 409),
+            (Outcome::NoObjectLock, Code::InvalidRequest, 400),
+            (Outcome::ObjectLocked, Code::AccessDenied, 403),
+            (Outcome::NotEncrypted, Code::SlowDown, 503),
+            (Outcome::Superseded, Code::SlowDown, 503),
+            (Outcome::NoSuchKey, Code::NoSuchKey, 404),
+            (Outcome::PreconditionFailed, Code::PreconditionFailed, 412),
+            (Outcome::Conflict, Code::ConditionalRequestConflict, 409),
+            (Outcome::NoSuchUpload, Code::NoSuchUpload, 404),
+            (Outcome::InvalidPart { number: 3 }, Code::InvalidPart, 400),
+            (Outcome::InvalidPartOrder, Code::InvalidPartOrder, 400),
+            (
+                Outcome::EntityTooSmall { number: 1, size: 7 },
+                Code::EntityTooSmall,
+                400,
+            ),
+            (Outcome::EntityTooLarge, Code::EntityTooLarge, 400),
+            (Outcome::BadChecksum, Code::BadDigest, 400),
+            (Outcome::SizeMismatch, Code::InvalidRequest, 400),
+            (Outcome::InvalidKey, Code::InvalidURI, 400),
+            (Outcome::InvalidRecord, Code::InternalError, 500),
+        ];
+        for (outcome, code, status) in cases {
+            let name = format!("{outcome:?}");
+            let error = to_result(outcome).expect_err(&name);
+            assert_eq!((error.code(), error.status()), (code, status), "{name}");
+        }
+        assert!(to_result(Outcome::Done).is_ok());
+    }
+
+    #[test]
+    fn retryable_errors_have_a_retryable_status() {
+        let retryable = [
+            code_and_status(raft::Error::Unavailable("the group has no leader")),
+            code_and_status(raft::Error::OutcomeUnknown),
+            code_and_status(engine::Error::Busy("too many requests")),
+            code_and_status(engine::Error::Closed),
+        ];
+        assert!(
+            retryable.iter().all(|(_, status)| *status == 503),
+            "{retryable:?}"
+        );
+        assert_eq!(
+            code_and_status(engine::Error::Full),
+            (Code::InsufficientStorage, 507)
+        );
+        assert_eq!(
+            code_and_status(raft::Error::Bytes(engine::Error::Full)),
+            (Code::InsufficientStorage, 507)
+        );
+    }
+}

@@ -1,0 +1,379 @@
+//! Streams an upload's body into a new blob (the bytes of one PUT or one part), verifies the signatures and checksums
+//! that the client declared, and commits the blob as an object or a part.
+
+use std::sync::Arc;
+
+use engine::blob::write::{BlobWriter, Finished};
+use engine::hash::{self, ChecksumAlgorithm, ChecksumState, Digests, Plan};
+use engine::io;
+use engine::placement::Partition;
+use raft::state::command::{CommandKind, Outcome, Precondition, PutPart, PutVersion};
+use raft::state::record::{
+    BlobRecord, Bytes16, Checksum, ChecksumType, ObjectHeaders, ObjectLock, PartRecord, Tags,
+    VersionKind, VersionRecord, WrappedKey,
+};
+
+use super::Exchange;
+use crate::auth::sigv4::PayloadMode;
+use crate::conn::BodyEvent;
+use crate::error::{Code, S3Error, S3Result};
+use crate::limits;
+use crate::operation::Operation;
+use crate::request::checksum::{self, DeclaredDigests};
+use crate::request::encryption::{CustomerKey, new_data_key, rewrap};
+use crate::request::part_number::PartNumber;
+use crate::service::stages::Stage;
+
+/// A blob whose bytes have all arrived.
+pub(crate) struct Received {
+    blob: BlobRecord,
+    /// The digests of the body. The checksum uses the client's algorithm, the upload's, or the default.
+    digests: Digests,
+    finished: Finished,
+}
+
+/// The metadata of a new object, and the write's precondition on the current object.
+pub(crate) struct NewObject {
+    pub(crate) version_id: Bytes16,
+    pub(crate) headers: Option<ObjectHeaders>,
+    /// `None` means STANDARD.
+    pub(crate) storage_class: Option<String>,
+    pub(crate) lock: Option<ObjectLock>,
+    pub(crate) tags: Option<Tags>,
+    /// The grants of its ACL.
+    pub(crate) grants: u32,
+    pub(crate) precondition: Option<Precondition>,
+}
+
+/// Reads the request's body into a new blob of `partition`, encrypted with the client's key if it sends one. `default` is the
+/// checksum to compute if the client sent none; a part is always stored with it. An error leaves nothing behind.
+pub(crate) async fn receive(
+    ex: &mut Exchange<'_, '_>,
+    partition: Partition,
+    default: ChecksumAlgorithm,
+    customer_key: Option<&CustomerKey>,
+) -> S3Result<Received> {
+    let declared = DeclaredDigests::from_head(ex.head)?;
+    if !ex.head.is_chunked() && ex.head.content_length().is_none() {
+        return Err(Code::MissingContentLength.into());
+    }
+    let size = ex.body.declared_length();
+    if size.is_some_and(|size| size > limits::OBJECT_PUT_BYTES_MAX) {
+        return Err(too_large());
+    }
+    let plan = Plan {
+        md5: true,
+        sha256: matches!(ex.payload, PayloadMode::Signed(_)),
+        chunks: ex.body.has_signed_chunks(),
+        checksum: Some(declared.algorithm().unwrap_or(default)),
+    };
+    let (mut writer, key) = new_writer(ex, partition, size, plan, customer_key)?;
+    let needs_both = ex.route.operation == Operation::UploadPart && plan.checksum != Some(default);
+    let mut second = needs_both.then(|| Box::new(ChecksumState::new(default)));
+    ex.access.stopwatch.lap(Stage::Metadata);
+    let filled = fill(ex, &mut writer, second.as_deref_mut()).await;
+    ex.access.stopwatch.lap(Stage::Receive);
+    filled?;
+    let finished = Received::finish(writer, key).await;
+    ex.access.stopwatch.lap(Stage::Sync);
+    let mut received = finished?;
+    received.hide_md5(ex, customer_key)?;
+    if let Some(second) = second {
+        received.blob.checksum = second.finish().as_bytes().to_vec();
+    }
+    received.verify(ex, &declared).await
+}
+
+/// Creates a writer for a new blob. Also returns the wrapped data key if the blob is encrypted, by SSE-C or by cluster
+/// encryption.
+pub(crate) fn new_writer(
+    ex: &Exchange<'_, '_>,
+    partition: Partition,
+    size: Option<u64>,
+    plan: Plan,
+    customer_key: Option<&CustomerKey>,
+) -> S3Result<(Box<BlobWriter>, Option<Box<WrappedKey>>)> {
+    let data_id = ex.service.metadata.new_data_id();
+    let master = ex.service.master_key();
+    let (encryptor, key) = new_data_key(&ex.service.keys, master, customer_key, data_id)?.unzip();
+    let mut writer = BlobWriter::new(
+        &ex.service.bytes,
+        ex.service.cluster.place(partition, size)?,
+        ex.holder,
+        partition,
+        data_id,
+        size,
+        plan,
+    )?;
+    if let Some(encryptor) = encryptor {
+        writer.encrypt(encryptor);
+    }
+    Ok((writer, key))
+}
+
+async fn fill(
+    ex: &mut Exchange<'_, '_>,
+    writer: &mut BlobWriter,
+    mut checksum: Option<&mut ChecksumState>,
+) -> S3Result<()> {
+    let mut overflow = [0; 1];
+    loop {
+        if !writer.has_buffer() {
+            ex.body.ready().await?;
+        }
+        let space = writer.space().await?;
+        let full = space.is_empty();
+        let target = if full { &mut overflow[..] } else { space };
+        match ex.body.read(target).await? {
+            BodyEvent::Data(_) if full => {
+                return Err(
+                    Code::InvalidRequest.with("The body is longer than its declared length.")
+                );
+            }
+            BodyEvent::Data(count) => {
+                if let Some(checksum) = &mut checksum {
+                    checksum.update(&target[..count]);
+                }
+                writer.advance(count).await?;
+                if writer.received() > limits::OBJECT_PUT_BYTES_MAX {
+                    return Err(too_large());
+                }
+            }
+            BodyEvent::Shrink => Box::pin(writer.park()).await?,
+            BodyEvent::ChunkEnd => writer.end_chunk().await,
+            BodyEvent::End => return Ok(()),
+        }
+        while let Some(chunk) = writer.next_chunk() {
+            ex.body.verify_chunk(&chunk)?;
+        }
+    }
+}
+
+fn too_large() -> S3Error {
+    Code::EntityTooLarge.field("MaxSizeAllowed", limits::OBJECT_PUT_BYTES_MAX.to_string())
+}
+
+/// Verifies the body against its declared signatures and checksums. `digests` includes the chunks not yet verified.
+pub(crate) fn verify_body(
+    ex: &mut Exchange<'_, '_>,
+    declared: &DeclaredDigests,
+    digests: &Digests,
+) -> S3Result<()> {
+    for chunk in &digests.chunks {
+        ex.body.verify_chunk(chunk)?;
+    }
+    ex.body.verify_end()?;
+    if let PayloadMode::Signed(expected) = &ex.payload
+        && digests.sha256.as_ref() != Some(expected)
+    {
+        return Err(Code::XAmzContentSHA256Mismatch.into());
+    }
+    if declared.content_md5.is_some() && declared.content_md5 != digests.md5 {
+        return Err(Code::BadDigest.into());
+    }
+    let expected = match (declared.value, declared.trailer) {
+        (Some(value), _) => Some(value),
+        (None, Some(algorithm)) => {
+            let text = ex
+                .body
+                .trailers()
+                .find(|(name, _)| name.eq_ignore_ascii_case(checksum::header(algorithm)))
+                .map(|(_, text)| text)
+                .ok_or_else(|| {
+                    Code::MalformedTrailerError.with("The announced trailer is missing.")
+                })?;
+            Some(checksum::parse(algorithm, text.as_bytes())?)
+        }
+        (None, None) => None,
+    };
+    match expected {
+        Some(expected) if digests.checksum != Some(expected) => Err(Code::BadDigest.with(format!(
+            "The {} you specified did not match the calculated checksum.",
+            checksum::name(expected.algorithm())
+        ))),
+        _ => Ok(()),
+    }
+}
+
+impl Received {
+    /// Finishes a writer whose digests include the MD5. `key` is the blob's wrapped data key.
+    pub(crate) async fn finish(
+        writer: Box<BlobWriter>,
+        key: Option<Box<WrappedKey>>,
+    ) -> S3Result<Received> {
+        let size = writer.received();
+        let (finished, digests) = writer.finish().await?;
+        let blob_ref = finished.blob_ref();
+        let mut blob = BlobRecord {
+            data_id: blob_ref.data_id.0.into(),
+            size,
+            partition: u32::from(blob_ref.partition),
+            k: u32::from(blob_ref.profile.k),
+            m: u32::from(blob_ref.profile.m),
+            codec: u32::from(blob_ref.codec),
+            part_number: 0,
+            md5: digests.md5.map(Bytes16::from),
+            checksum: digests
+                .checksum
+                .map(|value| value.as_bytes().to_vec())
+                .unwrap_or_default(),
+            key,
+            ..BlobRecord::default()
+        };
+        blob.set_drives(&finished.drives());
+        Ok(Received {
+            blob,
+            digests,
+            finished,
+        })
+    }
+
+    /// Verifies the request's body, which this blob holds, and discards the blob if that fails.
+    pub(crate) async fn verify(
+        self,
+        ex: &mut Exchange<'_, '_>,
+        declared: &DeclaredDigests,
+    ) -> S3Result<Received> {
+        if let Err(error) = verify_body(ex, declared, &self.digests) {
+            if let Finished::Stored(durable) = self.finished {
+                durable.discard().await;
+            }
+            return Err(error);
+        }
+        Ok(self)
+    }
+
+    /// With SSE-C, replaces the MD5 that is stored and shown as the ETag by a keyed hash.
+    pub(crate) fn hide_md5(
+        &mut self,
+        ex: &Exchange<'_, '_>,
+        customer_key: Option<&CustomerKey>,
+    ) -> S3Result<()> {
+        if let Some(customer_key) = customer_key {
+            self.blob.md5 = Some(
+                customer_key
+                    .etag(ex.bucket()?, ex.key()?, self.md5().to_bytes())
+                    .into(),
+            );
+        }
+        Ok(())
+    }
+
+    /// Rewraps the data key if the cluster changed its master key while the body was arriving.
+    fn rewrap_key(&mut self, ex: &Exchange<'_, '_>) {
+        if let Some(master) = ex.service.master_key() {
+            rewrap(&ex.service.keys, master, &mut self.blob);
+        }
+    }
+
+    /// The checksum of the bytes.
+    pub(crate) fn checksum(&self) -> Option<hash::Checksum> {
+        self.digests.checksum
+    }
+
+    /// The MD5 of the bytes.
+    pub(crate) fn md5(&self) -> Bytes16 {
+        self.blob.md5.unwrap_or_default()
+    }
+
+    /// Commits the blob as a new version of the request's key. Returns the version as written.
+    pub(crate) async fn put_version(
+        mut self,
+        ex: &mut Exchange<'_, '_>,
+        new: NewObject,
+    ) -> S3Result<Arc<VersionRecord>> {
+        let NewObject {
+            version_id,
+            headers,
+            storage_class,
+            lock,
+            tags,
+            grants,
+            precondition,
+        } = new;
+        self.rewrap_key(ex);
+        // An empty object needs a blob for its key.
+        let has_blob = self.blob.size > 0 || self.blob.key.is_some();
+        let version = VersionRecord {
+            version_id,
+            kind: VersionKind::Object.into(),
+            size: self.blob.size,
+            md5: self.md5(),
+            headers,
+            storage_class,
+            lock,
+            tags,
+            grants,
+            checksum: self
+                .digests
+                .checksum
+                .map(|value| Checksum::new(&value, ChecksumType::FullObject)),
+            blobs: if has_blob {
+                vec![self.blob]
+            } else {
+                Vec::new()
+            },
+            ..VersionRecord::default()
+        };
+        let bucket = ex.bucket()?.to_owned();
+        let key = ex.key()?.to_owned();
+        let put = CommandKind::PutVersion(Box::new(PutVersion {
+            bucket,
+            key,
+            version,
+            precondition,
+        }));
+        match commit(ex, self.finished, put).await? {
+            Outcome::Written { version } => Ok(version),
+            _ => Err(Code::InternalError.into()),
+        }
+    }
+
+    /// Commits the blob as a part of an upload. Returns the part as written.
+    pub(crate) async fn put_part(
+        mut self,
+        ex: &mut Exchange<'_, '_>,
+        upload_id: Bytes16,
+        number: PartNumber,
+    ) -> S3Result<PartRecord> {
+        self.rewrap_key(ex);
+        let md5 = self.md5();
+        let blob = BlobRecord {
+            part_number: number.into(),
+            ..self.blob
+        };
+        let part = PartRecord {
+            number: number.into(),
+            size: blob.size,
+            md5,
+            modified_ms: io::unix_ms(),
+            checksum: blob.checksum.clone(),
+            blob,
+        };
+        let bucket = ex.bucket()?.to_owned();
+        let key = ex.key()?.to_owned();
+        let put = PutPart {
+            bucket,
+            key,
+            upload_id,
+            part: part.clone(),
+        };
+        commit(ex, self.finished, CommandKind::PutPart(Box::new(put))).await?;
+        Ok(part)
+    }
+}
+
+/// Commits a finished blob with the command that refers to it. Returns the outcome, or an error if the command was refused.
+async fn commit(
+    ex: &mut Exchange<'_, '_>,
+    finished: Finished,
+    kind: CommandKind,
+) -> S3Result<Outcome> {
+    ex.access.stopwatch.lap(Stage::Receive);
+    let outcome = Box::pin(ex.commit_with_blob(kind, Some(finished))).await;
+    ex.access.stopwatch.lap(Stage::Commit);
+    outcome
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,198 @@
+//! The checks that a write needs besides the action of its operation. A handler makes them first, and
+//! [`super::commit`] repeats them if permissions change before the write takes effect.
+
+use raft::state::command::{
+    ChangeRetention, ChangeVersion, CommandKind, CreateBucket, Precondition, Setting, VersionChange,
+};
+use raft::state::record::{ObjectLock, Ownership};
+
+use super::authorise::Check;
+use super::context::Details;
+use super::{Exchange, copy_source, headers, import, lookup};
+use crate::error::{Code, S3Error, S3Result};
+use crate::iam::access::Object;
+use crate::iam::acl::Acl;
+use crate::iam::action::Action;
+use crate::iam::policy::{Holder, Policy};
+use crate::operation::Operation;
+
+impl Exchange<'_, '_> {
+    /// Repeats the checks that a write needs besides the action of its operation.
+    pub(crate) async fn authorise_write(&mut self, write: &mut CommandKind) -> S3Result<()> {
+        import::fields(self)?;
+        copy_source::authorise_source_again(self).await?;
+        match write {
+            CommandKind::PutVersion(put) => {
+                self.authorise_new_object(put.version.tags.as_ref(), put.version.lock)
+                    .await?;
+                self.authorise_condition(put.precondition.as_ref()).await
+            }
+            CommandKind::CreateUpload(create) => {
+                self.authorise_new_object(create.upload.tags.as_ref(), create.upload.lock)
+                    .await?;
+                self.authorise_condition(headers::parse_precondition(self).as_ref())
+                    .await
+            }
+            CommandKind::CompleteUpload(complete) => {
+                self.authorise_upload().await?;
+                self.authorise_condition(complete.precondition.as_ref())
+                    .await
+            }
+            CommandKind::DeleteVersion(delete) => {
+                authorise_bypass(self, delete.bypasses_governance)?;
+                self.authorise_condition(delete.precondition.as_ref()).await
+            }
+            CommandKind::ChangeVersion(change) => self.authorise_change(change).await,
+            CommandKind::CreateBucket(create) => authorise_settings(self, create).map(drop),
+            CommandKind::ChangeBucket(change) => match &change.setting {
+                Some(Setting::Policy(text)) if !text.is_empty() => check_policy(self, text).await,
+                Some(Setting::Grants(grants)) => self.authorise_grants(*grants).await,
+                _ => Ok(()),
+            },
+            _ => Ok(()),
+        }
+    }
+
+    async fn authorise_condition(&self, precondition: Option<&Precondition>) -> S3Result<()> {
+        match precondition {
+            Some(precondition) if headers::reveals_etag(precondition) => {
+                headers::authorise_precondition(
+                    self,
+                    precondition,
+                    self.current_object().await?.as_deref(),
+                )
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails unless the request's bucket accepts an ACL with these grants.
+    pub(crate) async fn authorise_grants(&self, grants: u32) -> S3Result<()> {
+        self.accepted_grants(Acl {
+            grants,
+            needs_acls: grants != 0,
+        })
+        .await
+        .map(drop)
+    }
+
+    /// Authorises a change of the version that the request names. If the decision depends on that version, the command is bound
+    /// to it.
+    pub(crate) async fn authorise_change(&self, command: &mut ChangeVersion) -> S3Result<()> {
+        // This lookup gives a more specific not-found error than the state machine does.
+        let found = lookup::existing_object(self).await?.version;
+        let mut details = Details::default();
+        let mut bypasses = false;
+        match &command.change {
+            // DeleteObjectTagging sets no tags.
+            Some(VersionChange::Tags(tags))
+                if self.route.operation == Operation::PutObjectTagging =>
+            {
+                details.tags = Some(tags);
+            }
+            Some(VersionChange::Retention(ChangeRetention {
+                retention,
+                bypasses_governance,
+            })) => {
+                details.lock = Some(ObjectLock {
+                    retention: *retention,
+                    legal_hold: None,
+                });
+                bypasses = *bypasses_governance;
+            }
+            Some(VersionChange::LegalHold(on)) => {
+                details.lock = Some(ObjectLock {
+                    retention: None,
+                    legal_hold: Some(*on),
+                });
+            }
+            Some(VersionChange::Grants(grants)) => self.authorise_grants(*grants).await?,
+            Some(VersionChange::Tags(_)) | None => {}
+        }
+        let depends_on_object = self.with_own_check(Object::Found(&found), |own| {
+            let check = Check {
+                details: Details {
+                    version_id: own.details.version_id,
+                    ..details
+                },
+                ..own
+            };
+            self.require(&check)?;
+            if bypasses {
+                self.require(&Check {
+                    action: Action::BYPASS_GOVERNANCE_RETENTION,
+                    ..check
+                })?;
+            }
+            Ok::<_, S3Error>(self.decide(&check).depends_on_object)
+        })?;
+        command.expected = depends_on_object.then_some(found.version_id);
+        Ok(())
+    }
+}
+
+/// Authorises the governance bypass of a DeleteObject, if it asks for one.
+pub(crate) fn authorise_bypass(ex: &Exchange<'_, '_>, bypasses_governance: bool) -> S3Result<()> {
+    if !bypasses_governance {
+        return Ok(());
+    }
+    ex.with_own_check(Object::Missing, |own| {
+        ex.require(&Check {
+            action: Action::BYPASS_GOVERNANCE_RETENTION,
+            ..own
+        })
+    })
+}
+
+/// Authorises each setting of a new bucket that needs an action of its own. Returns whether there is one.
+pub(crate) fn authorise_settings(ex: &Exchange<'_, '_>, create: &CreateBucket) -> S3Result<bool> {
+    let has_acls = create
+        .ownership
+        .is_some_and(|it| it != i32::from(Ownership::BucketOwnerEnforced));
+    let mut has_settings = false;
+    for (action, is_needed) in [
+        (
+            Action::PUT_BUCKET_OBJECT_LOCK_CONFIGURATION,
+            create.object_lock,
+        ),
+        (Action::PUT_BUCKET_VERSIONING, create.object_lock),
+        (Action::TAG_RESOURCE, create.tags.is_some()),
+        (Action::PUT_BUCKET_OWNERSHIP_CONTROLS, has_acls),
+        (Action::PUT_BUCKET_ACL, create.grants != 0),
+    ] {
+        if is_needed {
+            ex.require(&ex.check(action))?;
+            has_settings = true;
+        }
+    }
+    Ok(has_settings)
+}
+
+/// Fails unless the request's bucket accepts this policy.
+pub(crate) async fn check_policy(ex: &Exchange<'_, '_>, text: &str) -> S3Result<()> {
+    let bucket = ex.bucket_record().await?;
+    let policy =
+        Policy::parse(text, Holder::Bucket(&bucket.name)).map_err(|why| malformed_policy(&why))?;
+    if let Some(name) = policy
+        .key_names()
+        .find(|name| ex.service.metadata.keys().named(name).is_none())
+    {
+        return Err(malformed_policy(&format!(
+            "no access key has the name {name:?} of a principal"
+        )));
+    }
+    if policy.is_public()
+        && bucket
+            .public_access_block
+            .is_some_and(|block| block.block_policy)
+    {
+        return Err(Code::AccessDenied.with(
+            "The bucket's public access block refuses public policies (BlockPublicPolicy).",
+        ));
+    }
+    Ok(())
+}
+
+pub(crate) fn malformed_policy(why: &str) -> S3Error {
+    Code::MalformedPolicy.with(format!("The policy is not valid: {why}."))
+}

@@ -1,0 +1,187 @@
+//! Reads an XML request body (a *document*) into memory, up to a size limit, and verifies its signature and checksums.
+
+use std::ops::Deref;
+
+use engine::budget::{BudgetPermit, Class};
+use engine::hash::{Plan, Sha256};
+use engine::io;
+use engine::limits::SMALL_BLOB_BYTES;
+
+use super::Exchange;
+use super::receive::verify_body;
+use crate::auth::sigv4::PayloadMode;
+use crate::conn::BodyEvent;
+use crate::error::{Code, S3Error, S3Result};
+use crate::limits;
+use crate::request::checksum::DeclaredDigests;
+use crate::service::fair_semaphore::FairPermit;
+use crate::xml::tree;
+
+/// The initial buffer of a document, bytes; it doubles as the document arrives.
+const INITIAL_BYTES: usize = 16 << 10;
+
+/// Bytes hashed between two yields to other tasks.
+const HASH_STEP_BYTES: usize = 64 << 10;
+
+/// An XML request body in memory, charged to the request's memory budget.
+#[derive(Default)]
+pub(crate) struct Document {
+    /// The bytes received, followed by free space.
+    bytes: Vec<u8>,
+    received: usize,
+    memory: Vec<BudgetPermit>,
+    /// A long document's part of its caller's share.
+    share: Option<FairPermit>,
+}
+
+fn no_memory() -> S3Error {
+    Code::SlowDown.with("The memory for documents is in use.")
+}
+
+impl Document {
+    /// Returns free space for the next bytes, growing the buffer if it is full.
+    async fn space(&mut self, ex: &mut Exchange<'_, '_>) -> S3Result<&mut [u8]> {
+        if self.received == self.bytes.len() {
+            // The body of an STS request is small, and its caller must not queue behind strangers in the anonymous share.
+            if self.received > 0 && self.share.is_none() && !ex.route.operation.authenticates_late()
+            {
+                let bytes = ex
+                    .body
+                    .declared_length()
+                    .map_or(limits::XML_BODY_BYTES_MAX, |length| length as usize);
+                self.share = Some(
+                    ex.service
+                        .admission
+                        .admit_document(ex.share(), bytes)
+                        .await?,
+                );
+            }
+            ex.body.ready().await?;
+            // One byte beyond the limit shows that a document is too long.
+            let more = self
+                .bytes
+                .len()
+                .max(INITIAL_BYTES)
+                .min(limits::XML_BODY_BYTES_MAX + 1 - self.bytes.len());
+            self.memory.push(match self.bytes.len() {
+                ..SMALL_BLOB_BYTES => ex.holder.acquire(Class::Small, more).await?,
+                SMALL_BLOB_BYTES => ex.holder.acquire(Class::Large, more).await?,
+                // Documents that wait for more memory while each holds much could deadlock.
+                _ => ex
+                    .holder
+                    .try_acquire(Class::Large, more)
+                    .ok_or_else(no_memory)?,
+            });
+            self.bytes.reserve_exact(more);
+            self.bytes.resize(self.bytes.len() + more, 0);
+        }
+        Ok(&mut self.bytes[self.received..])
+    }
+}
+
+impl Deref for Document {
+    type Target = [u8];
+    fn deref(&self) -> &[u8] {
+        &self.bytes[..self.received]
+    }
+}
+
+/// Reads the document of a setting into memory and verifies it against the digests that its headers declare. Its parsed form
+/// can be many times as large, and is charged to the memory budget too.
+pub(crate) async fn read(ex: &mut Exchange<'_, '_>) -> S3Result<Document> {
+    let declared = DeclaredDigests::from_head(ex.head)?;
+    let mut document = read_with_digests(ex, &declared).await?;
+    let parsed_bytes = tree::memory_bytes(&document);
+    // The buffer of a short document is mostly unused, and covers its parsed form.
+    if parsed_bytes > INITIAL_BYTES {
+        let class = if parsed_bytes <= SMALL_BLOB_BYTES {
+            Class::Small
+        } else {
+            Class::Large
+        };
+        // The request holds memory already, so it must not wait for more.
+        document.memory.push(
+            ex.holder
+                .try_acquire(class, parsed_bytes)
+                .ok_or_else(no_memory)?,
+        );
+    }
+    Ok(document)
+}
+
+/// Reads the body and verifies it against `declared`. Only the bytes of the document are charged to the memory budget.
+pub(crate) async fn read_with_digests(
+    ex: &mut Exchange<'_, '_>,
+    declared: &DeclaredDigests,
+) -> S3Result<Document> {
+    if ex
+        .body
+        .declared_length()
+        .is_some_and(|size| size > limits::XML_BODY_BYTES_MAX as u64)
+    {
+        return Err(Code::MaxMessageLengthExceeded.into());
+    }
+    let mut document = Document::default();
+    let mut chunk = Sha256::new();
+    loop {
+        let space = document.space(ex).await?;
+        match ex.body.read(space).await? {
+            BodyEvent::Data(count) => {
+                chunk.update(&space[..count]);
+                document.received += count;
+                if document.received > limits::XML_BODY_BYTES_MAX {
+                    return Err(Code::MaxMessageLengthExceeded.into());
+                }
+            }
+            BodyEvent::ChunkEnd => ex.body.verify_chunk(&std::mem::take(&mut chunk).finish())?,
+            // The bytes of a document cannot be read again, so no buffer can be released.
+            BodyEvent::Shrink => ex.body.ready().await?,
+            BodyEvent::End => break,
+        }
+    }
+    let plan = Plan {
+        md5: declared.content_md5.is_some(),
+        sha256: matches!(ex.payload, PayloadMode::Signed(_)),
+        checksum: declared.algorithm(),
+        ..Plan::default()
+    };
+    let mut hash = ex.service.bytes.hashes().open(plan);
+    for slice in document.chunks(HASH_STEP_BYTES) {
+        hash.update_now(slice);
+        io::yield_if_needed().await;
+    }
+    verify_body(ex, declared, &hash.finish())?;
+    Ok(document)
+}
+
+#[cfg(test)]
+mod tests {
+    use engine::budget::Class;
+
+    use crate::test_support::{Client, on_a_node};
+
+    /// Regression: five long documents each held a fifth of a small budget, and all waited for more until their timeout.
+    #[test]
+    fn a_long_document_does_not_wait_for_memory_while_it_holds_some() {
+        on_a_node(async |service, address| {
+            let budget = service.bytes.budget();
+            let mut others = Vec::new();
+            others.extend(std::iter::from_fn(|| {
+                budget.holder().try_acquire(Class::Large, 256 << 10)
+            }));
+            others.pop();
+            let mut client = Client::connect(address).await;
+            let (head, body) = client
+                .request(
+                    "POST /bucket?delete=",
+                    &[("content-md5", "1B2M2Y8AsgTpgAmY7PhCfg==")],
+                    &" ".repeat(300_000),
+                )
+                .await;
+            assert!(
+                head.starts_with("HTTP/1.1 503 ") && body.contains("memory for documents"),
+                "{head}{body}"
+            );
+        });
+    }
+}
