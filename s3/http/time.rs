@@ -1,7 +1,7 @@
 //! Formats and parses the dates of HTTP and S3: RFC 9110's IMF-fixdate (and the two obsolete formats, for parsing
-//! only), ISO 8601 with milliseconds, and the basic format of `x-amz-date`. The calendar arithmetic is hand-written for
-//! speed, since a list page prints 1,000 dates.
+//! only), ISO 8601 with milliseconds, and the basic format of `x-amz-date`. Formatting uses hand-written calendar arithmetic for speed, since a list page prints 1,000 dates.
 
+use jiff::civil::DateTime;
 const DAYS: [&[u8; 3]; 7] = [b"Thu", b"Fri", b"Sat", b"Sun", b"Mon", b"Tue", b"Wed"];
 const MONTHS: [&[u8; 3]; 12] = [
     b"Jan", b"Feb", b"Mar", b"Apr", b"May", b"Jun", b"Jul", b"Aug", b"Sep", b"Oct", b"Nov", b"Dec",
@@ -52,31 +52,19 @@ fn civil(unix_s: u64) -> Civil {
 
 /// Converts a date and time to seconds since 1970; `None` if a field is out of range or the year is before 1970.
 fn unix(year: u32, month: u32, day: u32, (hour, minute, second): (u32, u32, u32)) -> Option<u64> {
-    let leap = year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
-    let last = match month {
-        4 | 6 | 9 | 11 => 30,
-        2 => 28 + u32::from(leap),
-        1..=12 => 31,
-        _ => return None,
-    };
+    const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
     // A leap second counts as the second before it.
-    if !(1970..=9999).contains(&year)
-        || day == 0
-        || day > last
-        || hour > 23
-        || minute > 59
-        || second > 60
-    {
-        return None;
-    }
-    let shifted_year = if month <= 2 { year - 1 } else { year };
-    let shifted_month = (month + 9) % 12;
-    let day_of_year = (153 * shifted_month + 2) / 5 + day - 1;
-    let days = shifted_year * 365 + shifted_year / 4 - shifted_year / 100
-        + shifted_year / 400
-        + day_of_year
-        - 719_468;
-    Some(u64::from(days) * 86_400 + u64::from(hour * 3_600 + minute * 60 + second.min(59)))
+    let second = if second == 60 { 59 } else { second };
+    let time = DateTime::new(
+        year.try_into().ok()?,
+        month.try_into().ok()?,
+        day.try_into().ok()?,
+        hour.try_into().ok()?,
+        minute.try_into().ok()?,
+        second.try_into().ok()?,
+        0,
+    );
+    u64::try_from(time.ok()?.duration_since(EPOCH).as_secs()).ok()
 }
 
 fn two_digits(number: u32) -> [u8; 2] {
