@@ -116,12 +116,12 @@ macro_rules! operations {
 
             PreflightRequest Any Options [] "in the handler" Other [] bucket::cors::preflight;
 
-            GetBucketAccelerateConfiguration Bucket Get ["accelerate"] "s3:GetAccelerateConfiguration" Other [] bucket::unconfigured::response;
+            GetBucketAccelerateConfiguration Bucket Get ["accelerate"] "s3:GetAccelerateConfiguration" Other [] bucket::unconfigured::accelerate;
             PutBucketAccelerateConfiguration Bucket Put ["accelerate"] "s3:PutAccelerateConfiguration" Other [] not_implemented::not_implemented;
             GetBucketAcl Bucket Get ["acl"] "s3:GetBucketAcl" Other [] acl::get;
             PutBucketAcl Bucket Put ["acl"] "s3:PutBucketAcl" Other [Acl] acl::put;
-            GetBucketAnalyticsConfiguration Bucket Get ["analytics", "id"] "s3:GetAnalyticsConfiguration" Other [] bucket::unconfigured::response;
-            ListBucketAnalyticsConfigurations Bucket Get ["analytics"] "s3:GetAnalyticsConfiguration" Other [] bucket::unconfigured::response;
+            GetBucketAnalyticsConfiguration Bucket Get ["analytics", "id"] "s3:GetAnalyticsConfiguration" Other [] bucket::unconfigured::by_id;
+            ListBucketAnalyticsConfigurations Bucket Get ["analytics"] "s3:GetAnalyticsConfiguration" Other [] bucket::unconfigured::list_analytics;
             PutBucketAnalyticsConfiguration Bucket Put ["analytics"] "s3:PutAnalyticsConfiguration" Other [] not_implemented::not_implemented;
             DeleteBucketAnalyticsConfiguration Bucket Delete ["analytics"] "s3:PutAnalyticsConfiguration" Other [] not_implemented::not_implemented;
             GetBucketAbac Bucket Get ["abac"] "s3:GetBucketAbac" Other [] not_implemented::not_implemented;
@@ -134,18 +134,18 @@ macro_rules! operations {
             GetBucketEncryption Bucket Get ["encryption"] "s3:GetEncryptionConfiguration" Other [] bucket::encryption::get;
             PutBucketEncryption Bucket Put ["encryption"] "s3:PutEncryptionConfiguration" Other [] bucket::encryption::put;
             DeleteBucketEncryption Bucket Delete ["encryption"] "s3:PutEncryptionConfiguration" Other [] bucket::encryption::delete;
-            GetBucketIntelligentTieringConfiguration Bucket Get ["intelligent-tiering", "id"] "s3:GetIntelligentTieringConfiguration" Other [] bucket::unconfigured::response;
-            ListBucketIntelligentTieringConfigurations Bucket Get ["intelligent-tiering"] "s3:GetIntelligentTieringConfiguration" Other [] bucket::unconfigured::response;
+            GetBucketIntelligentTieringConfiguration Bucket Get ["intelligent-tiering", "id"] "s3:GetIntelligentTieringConfiguration" Other [] bucket::unconfigured::by_id;
+            ListBucketIntelligentTieringConfigurations Bucket Get ["intelligent-tiering"] "s3:GetIntelligentTieringConfiguration" Other [] bucket::unconfigured::list_tiering;
             PutBucketIntelligentTieringConfiguration Bucket Put ["intelligent-tiering"] "s3:PutIntelligentTieringConfiguration" Other [] not_implemented::not_implemented;
             DeleteBucketIntelligentTieringConfiguration Bucket Delete ["intelligent-tiering"] "s3:PutIntelligentTieringConfiguration" Other [] not_implemented::not_implemented;
-            GetBucketInventoryConfiguration Bucket Get ["inventory", "id"] "s3:GetInventoryConfiguration" Other [] bucket::unconfigured::response;
-            ListBucketInventoryConfigurations Bucket Get ["inventory"] "s3:GetInventoryConfiguration" Other [] bucket::unconfigured::response;
+            GetBucketInventoryConfiguration Bucket Get ["inventory", "id"] "s3:GetInventoryConfiguration" Other [] bucket::unconfigured::by_id;
+            ListBucketInventoryConfigurations Bucket Get ["inventory"] "s3:GetInventoryConfiguration" Other [] bucket::unconfigured::list_inventory;
             PutBucketInventoryConfiguration Bucket Put ["inventory"] "s3:PutInventoryConfiguration" Other [] not_implemented::not_implemented;
             DeleteBucketInventoryConfiguration Bucket Delete ["inventory"] "s3:PutInventoryConfiguration" Other [] not_implemented::not_implemented;
             GetBucketLifecycleConfiguration Bucket Get ["lifecycle"] "s3:GetLifecycleConfiguration" Other [] bucket::lifecycle::get;
             PutBucketLifecycleConfiguration Bucket Put ["lifecycle"] "s3:PutLifecycleConfiguration" Other [] bucket::lifecycle::put;
             DeleteBucketLifecycle Bucket Delete ["lifecycle"] "s3:PutLifecycleConfiguration" Other [] bucket::lifecycle::delete;
-            GetBucketLogging Bucket Get ["logging"] "s3:GetBucketLogging" Other [] bucket::unconfigured::response;
+            GetBucketLogging Bucket Get ["logging"] "s3:GetBucketLogging" Other [] bucket::unconfigured::logging;
             PutBucketLogging Bucket Put ["logging"] "s3:PutBucketLogging" Other [] not_implemented::not_implemented;
             GetBucketMetadataConfiguration Bucket Get ["metadataConfiguration"] "s3:GetBucketMetadataTableConfiguration" Other [] not_implemented::not_implemented;
             CreateBucketMetadataConfiguration Bucket Post ["metadataConfiguration"] "s3:CreateBucketMetadataTableConfiguration" Other [] not_implemented::not_implemented;
@@ -156,11 +156,11 @@ macro_rules! operations {
             GetBucketMetadataTableConfiguration Bucket Get ["metadataTable"] "s3:GetBucketMetadataTableConfiguration" Other [] not_implemented::not_implemented;
             CreateBucketMetadataTableConfiguration Bucket Post ["metadataTable"] "s3:CreateBucketMetadataTableConfiguration" Other [] not_implemented::not_implemented;
             DeleteBucketMetadataTableConfiguration Bucket Delete ["metadataTable"] "s3:DeleteBucketMetadataTableConfiguration" Other [] not_implemented::not_implemented;
-            GetBucketMetricsConfiguration Bucket Get ["metrics", "id"] "s3:GetMetricsConfiguration" Other [] bucket::unconfigured::response;
-            ListBucketMetricsConfigurations Bucket Get ["metrics"] "s3:GetMetricsConfiguration" Other [] bucket::unconfigured::response;
+            GetBucketMetricsConfiguration Bucket Get ["metrics", "id"] "s3:GetMetricsConfiguration" Other [] bucket::unconfigured::by_id;
+            ListBucketMetricsConfigurations Bucket Get ["metrics"] "s3:GetMetricsConfiguration" Other [] bucket::unconfigured::list_metrics;
             PutBucketMetricsConfiguration Bucket Put ["metrics"] "s3:PutMetricsConfiguration" Other [] not_implemented::not_implemented;
             DeleteBucketMetricsConfiguration Bucket Delete ["metrics"] "s3:PutMetricsConfiguration" Other [] not_implemented::not_implemented;
-            GetBucketNotificationConfiguration Bucket Get ["notification"] "s3:GetBucketNotification" Other [] bucket::unconfigured::response;
+            GetBucketNotificationConfiguration Bucket Get ["notification"] "s3:GetBucketNotification" Other [] bucket::unconfigured::notification;
             PutBucketNotificationConfiguration Bucket Put ["notification"] "s3:PutBucketNotification" Other [] not_implemented::not_implemented;
             GetObjectLockConfiguration Bucket Get ["object-lock"] "s3:GetBucketObjectLockConfiguration" Other [] bucket::object_lock::get;
             PutObjectLockConfiguration Bucket Put ["object-lock"] "s3:PutBucketObjectLockConfiguration" Other [] bucket::object_lock::put;
@@ -174,10 +174,10 @@ macro_rules! operations {
             GetPublicAccessBlock Bucket Get ["publicAccessBlock"] "s3:GetBucketPublicAccessBlock" Other [] bucket::policy::get_block;
             PutPublicAccessBlock Bucket Put ["publicAccessBlock"] "s3:PutBucketPublicAccessBlock" Other [] bucket::policy::put_block;
             DeletePublicAccessBlock Bucket Delete ["publicAccessBlock"] "s3:PutBucketPublicAccessBlock" Other [] bucket::policy::delete_block;
-            GetBucketReplication Bucket Get ["replication"] "s3:GetReplicationConfiguration" Other [] bucket::unconfigured::response;
+            GetBucketReplication Bucket Get ["replication"] "s3:GetReplicationConfiguration" Other [] bucket::unconfigured::replication;
             PutBucketReplication Bucket Put ["replication"] "s3:PutReplicationConfiguration" Other [] not_implemented::not_implemented;
             DeleteBucketReplication Bucket Delete ["replication"] "s3:PutReplicationConfiguration" Other [] not_implemented::not_implemented;
-            GetBucketRequestPayment Bucket Get ["requestPayment"] "s3:GetBucketRequestPayment" Other [] bucket::unconfigured::response;
+            GetBucketRequestPayment Bucket Get ["requestPayment"] "s3:GetBucketRequestPayment" Other [] bucket::unconfigured::request_payment;
             PutBucketRequestPayment Bucket Put ["requestPayment"] "s3:PutBucketRequestPayment" Other [] not_implemented::not_implemented;
             CreateSession Bucket Get ["session"] "s3express:CreateSession" Other [] not_implemented::not_implemented;
             GetBucketTagging Bucket Get ["tagging"] "s3:GetBucketTagging" Other [] bucket::tagging::get;
@@ -185,7 +185,7 @@ macro_rules! operations {
             DeleteBucketTagging Bucket Delete ["tagging"] "s3:PutBucketTagging" Other [] bucket::tagging::delete;
             GetBucketVersioning Bucket Get ["versioning"] "s3:GetBucketVersioning" Other [] bucket::versioning::get;
             PutBucketVersioning Bucket Put ["versioning"] "s3:PutBucketVersioning" Other [] bucket::versioning::put;
-            GetBucketWebsite Bucket Get ["website"] "s3:GetBucketWebsite" Other [] bucket::unconfigured::response;
+            GetBucketWebsite Bucket Get ["website"] "s3:GetBucketWebsite" Other [] bucket::unconfigured::website;
             PutBucketWebsite Bucket Put ["website"] "s3:PutBucketWebsite" Other [] not_implemented::not_implemented;
             DeleteBucketWebsite Bucket Delete ["website"] "s3:DeleteBucketWebsite" Other [] not_implemented::not_implemented;
             GetBucketLocation Bucket Get ["location"] "s3:GetBucketLocation" Other [] bucket::location;

@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use crate::error::{Code, S3Error, S3Result};
 use crate::http::form::Fields;
 use crate::http::time::parse_iso8601_ms;
+use crate::iam::PolicyError;
 use crate::iam::json::Json;
 use crate::request::checksum::base64_decode;
 
@@ -59,7 +60,7 @@ impl PostPolicy {
                 .collect();
             let text = base64_decode(&encoded)
                 .and_then(|bytes| String::from_utf8(bytes).ok())
-                .ok_or("it is not base64")?;
+                .ok_or_else(|| PolicyError::new("it is not base64"))?;
             // AWS adds the escape `\$` to JSON.
             let text = text
                 .split("\\\\")
@@ -70,12 +71,12 @@ impl PostPolicy {
             let mut members = json.object("the policy")?;
             let expiration = members
                 .remove("expiration")
-                .ok_or("it has no expiration")?
+                .ok_or_else(|| PolicyError::new("it has no expiration"))?
                 .text("expiration")?;
-            let expires_ms =
-                parse_iso8601_ms(expiration.as_bytes()).ok_or("its expiration is not ISO 8601")?;
+            let expires_ms = parse_iso8601_ms(expiration.as_bytes())
+                .ok_or_else(|| PolicyError::new("its expiration is not ISO 8601"))?;
             let Some(Json::List(conditions)) = members.remove("conditions") else {
-                return Err("it has no list of conditions".to_owned());
+                return Err(PolicyError::new("it has no list of conditions"));
             };
             let mut policy = PostPolicy {
                 expires_ms,
@@ -86,40 +87,44 @@ impl PostPolicy {
                 .iter()
                 .try_for_each(|condition| policy.add(condition))?;
             members.keys().next().map_or(Ok(policy), |name| {
-                Err(format!("the element {name:?} is unknown"))
+                Err(PolicyError::new(format!(
+                    "the element {name:?} is unknown"
+                )))
             })
         };
         parse().map_err(|why| Code::InvalidPolicyDocument.with(format!("Invalid Policy: {why}")))
     }
 
-    fn add(&mut self, condition: &Json) -> Result<(), String> {
+    fn add(&mut self, condition: &Json) -> Result<(), PolicyError> {
         let (field, value, is_prefix) = match condition {
             Json::Object(members) => {
                 let [(field, value)] = &members[..] else {
-                    return Err("a condition must have exactly one property".to_owned());
+                    return Err(PolicyError::new(
+                        "a condition must have exactly one property",
+                    ));
                 };
                 (field.as_str(), value.text("a condition's value")?, false)
             }
             list => {
                 let parts = <[&str; 3]>::try_from(list.texts("a condition")?);
                 let [operator, first, second] =
-                    parts.map_err(|_| "a condition must have three parts")?;
+                    parts.map_err(|_| PolicyError::new("a condition must have three parts"))?;
                 match (&operator.to_ascii_lowercase()[..], first.strip_prefix('$')) {
                     ("eq", Some(field)) => (field, second, false),
                     ("starts-with", Some(field)) => (field, second, true),
                     ("content-length-range", _) => {
                         let size = |text: &str| {
                             text.parse::<u64>()
-                                .map_err(|_| format!("{text:?} is not a size"))
+                                .map_err(|_| PolicyError::new(format!("{text:?} is not a size")))
                         };
                         self.sizes = size(first)?.max(*self.sizes.start())
                             ..=size(second)?.min(*self.sizes.end());
                         return Ok(());
                     }
                     _ => {
-                        return Err(format!(
+                        return Err(PolicyError::new(format!(
                             "the condition [{operator:?}, {first:?}] is not supported"
-                        ));
+                        )));
                     }
                 }
             }

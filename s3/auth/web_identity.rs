@@ -2,6 +2,8 @@
 //!
 //! Only public-key algorithms are accepted, so a token cannot turn the issuer's public key into an HMAC secret.
 
+use std::fmt;
+
 use jsonwebtoken::crypto::{CryptoProvider, JwtVerifier, KeyUtils};
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::jwk::{Jwk, PublicKeyUse};
@@ -73,6 +75,29 @@ impl signature::Verifier<Vec<u8>> for Verifier {
     }
 }
 
+/// Why a JSON Web Key Set cannot be used.
+#[derive(Debug)]
+pub enum KeySetError {
+    /// The text is not a key set.
+    Malformed(serde_json::Error),
+    /// The set has this many public signature keys, which is none or too many.
+    KeyCount(usize),
+}
+
+impl fmt::Display for KeySetError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            KeySetError::Malformed(error) => write!(f, "it is not a JSON Web Key Set: {error}"),
+            KeySetError::KeyCount(count) => write!(
+                f,
+                "it has {count} public signature keys, and must have 1 to {KEYS_MAX}"
+            ),
+        }
+    }
+}
+
+impl std::error::Error for KeySetError {}
+
 #[derive(Deserialize)]
 struct Claims {
     /// The library would also accept a list.
@@ -84,13 +109,12 @@ struct Claims {
 }
 
 /// Returns the public signature keys of a JSON Web Key Set. Others are left out.
-fn public_keys(jwks: &str) -> Result<Vec<(Jwk, DecodingKey)>, String> {
+fn public_keys(jwks: &str) -> Result<Vec<(Jwk, DecodingKey)>, KeySetError> {
     #[derive(Deserialize)]
     struct Set {
         keys: Vec<serde_json::Value>,
     }
-    let set: Set = serde_json::from_str(jwks)
-        .map_err(|error| format!("it is not a JSON Web Key Set: {error}"))?;
+    let set: Set = serde_json::from_str(jwks).map_err(KeySetError::Malformed)?;
     let usable = |json| {
         let jwk: Jwk = serde_json::from_value(json).ok()?;
         let key = DecodingKey::from_jwk(&jwk)
@@ -109,13 +133,10 @@ fn public_keys(jwks: &str) -> Result<Vec<(Jwk, DecodingKey)>, String> {
 ///
 /// # Errors
 /// It is not a key set, or has no such key, or too many.
-pub fn normalise_keys(jwks: &str) -> Result<String, String> {
+pub fn normalise_keys(jwks: &str) -> Result<String, KeySetError> {
     let mut keys: Vec<Jwk> = public_keys(jwks)?.into_iter().map(|(jwk, _)| jwk).collect();
     if !(1..=KEYS_MAX).contains(&keys.len()) {
-        return Err(format!(
-            "it has {} public signature keys, and must have 1 to {KEYS_MAX}",
-            keys.len()
-        ));
+        return Err(KeySetError::KeyCount(keys.len()));
     }
     keys.iter_mut().for_each(|key| key.common.x509_chain = None);
     keys.sort_by(|a, b| a.common.key_id.cmp(&b.common.key_id));
@@ -129,7 +150,7 @@ pub fn normalise_keys(jwks: &str) -> Result<String, String> {
 pub fn verify(trust: &WebIdentity, token: &str, now_ms: u64) -> S3Result<String> {
     // It fails only if the provider is installed already.
     let _ = PROVIDER.install_default();
-    let invalid = |why: &dyn std::fmt::Display| {
+    let invalid = |why: &dyn fmt::Display| {
         Code::InvalidIdentityToken.with(format!("The web identity token is not valid: {why}."))
     };
     let header = jsonwebtoken::decode_header(token).map_err(|error| invalid(&error))?;

@@ -29,6 +29,8 @@ const HEADERS_BYTES: usize = 512;
 pub(crate) enum ReplyBody {
     /// No body: `Content-Length: 0`, or no length at all for 204 and 304.
     Empty,
+    /// The reply to a HEAD: it states this length, but has no body.
+    LengthOnly(u64),
     /// XML or other text.
     Bytes(Vec<u8>),
     /// A range of a small object that is in memory.
@@ -123,7 +125,7 @@ impl Reply {
         out: &mut Vec<u8>,
         service: &Service,
         request_id: &RequestId,
-        without_body: bool,
+
         close: bool,
     ) {
         let date = service.date();
@@ -131,8 +133,7 @@ impl Reply {
         head.raw(&self.headers);
         match &self.body {
             ReplyBody::Empty if matches!(self.status, 204 | 304) => {}
-            // If an empty reply to HEAD states the length of its object, the length is among its headers.
-            ReplyBody::Empty if without_body && self.status < 300 && has_length(&self.headers) => {}
+
             ReplyBody::Empty => {
                 head.number("Content-Length", 0);
             }
@@ -142,7 +143,7 @@ impl Reply {
             ReplyBody::Memory(_, range) => {
                 head.number("Content-Length", range.len() as u64);
             }
-            ReplyBody::Object(length, _) => {
+            ReplyBody::LengthOnly(length) | ReplyBody::Object(length, _) => {
                 head.number("Content-Length", *length);
             }
         }
@@ -159,7 +160,7 @@ impl Reply {
     pub(crate) async fn send(self, wire: &mut Wire, out: &mut Vec<u8>) -> Result<Sent, S3Error> {
         let _share = self.share;
         let sent = match self.body {
-            ReplyBody::Empty => wire.write_all(out).await,
+            ReplyBody::Empty | ReplyBody::LengthOnly(_) => wire.write_all(out).await,
             ReplyBody::Bytes(bytes) => {
                 let _held = match self.reserved {
                     Some(mut reserved) => {
@@ -288,8 +289,4 @@ fn slices_of<'a>(
         .chain(stream.slices())
         .map(IoSlice::new)
         .collect()
-}
-
-fn has_length(headers: &[u8]) -> bool {
-    memchr::memmem::find(headers, b"Content-Length: ").is_some()
 }

@@ -29,20 +29,17 @@ impl Cidr {
 
     /// Parses a network of a policy, which may have host bits or the prefix length 0.
     pub(crate) fn parse_any(text: &str) -> Option<Cidr> {
-        let (address, bits) = text
-            .split_once('/')
-            .map_or((text, None), |(address, bits)| (address, Some(bits)));
-        let address = address
-            .parse::<IpAddr>()
-            .ok()
-            .filter(|address| *address == address.to_canonical())?;
-        let prefix = bits.map_or(Some(if address.is_ipv4() { 32 } else { 128 }), |bits| {
-            bits.parse().ok()
-        })?;
-        Some(Cidr {
-            network: masked(address, prefix)?,
-            prefix,
-        })
+        let (address, bits) = split_prefix(text);
+        let address: IpAddr = address.parse().ok()?;
+        if address != address.to_canonical() {
+            return None;
+        }
+        let prefix = match bits {
+            Some(bits) => bits.parse().ok()?,
+            None => address_bits(address),
+        };
+        let network = masked(address, prefix)?;
+        Some(Cidr { network, prefix })
     }
 
     /// Whether AWS would regard a policy for this network as not public.
@@ -64,43 +61,92 @@ fn masked(address: IpAddr, prefix: u8) -> Option<IpAddr> {
     })
 }
 
-impl FromStr for Cidr {
-    type Err = String;
+/// Why a text is not the network of trusted proxies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CidrError {
+    /// It is not in CIDR notation.
+    Malformed,
+    /// Its prefix length is 0, so it contains every address.
+    MatchesEveryone,
+    /// Its address has bits set beyond the prefix.
+    HostBits {
+        /// The address as given.
+        address: IpAddr,
+        /// The network that contains the address.
+        network: Cidr,
+    },
+}
 
-    fn from_str(text: &str) -> Result<Cidr, String> {
-        let form = "expected a network in CIDR notation, such as 10.0.0.0/8 or 2001:db8::/32";
-        let (address, bits) = text
-            .split_once('/')
-            .map_or((text, None), |(address, bits)| (address, Some(bits)));
-        let address: IpAddr = address.parse().map_err(|_| form.to_owned())?;
-        let all = if address.is_ipv4() { 32 } else { 128 };
-        let digits = |bits: &str| {
-            bits.bytes().all(|byte| byte.is_ascii_digit())
-                && !(bits.len() > 1 && bits.starts_with('0'))
+impl fmt::Display for CidrError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            CidrError::Malformed => f.write_str(
+                "expected a network in CIDR notation, such as 10.0.0.0/8 or 2001:db8::/32",
+            ),
+            CidrError::MatchesEveryone => f.write_str(
+                "/0 would let every client spoof its address: give the network of the proxies",
+            ),
+            CidrError::HostBits { address, network } => write!(
+                f,
+                "{address} has host bits set for /{}: use {network}",
+                network.prefix
+            ),
+        }
+    }
+}
+
+impl std::error::Error for CidrError {}
+
+/// Splits `address/bits`. The prefix length is optional.
+fn split_prefix(text: &str) -> (&str, Option<&str>) {
+    match text.split_once('/') {
+        Some((address, bits)) => (address, Some(bits)),
+        None => (text, None),
+    }
+}
+
+/// The length of an address in bits.
+fn address_bits(address: IpAddr) -> u8 {
+    if address.is_ipv4() { 32 } else { 128 }
+}
+
+/// Parses a prefix length that has no sign and no leading zero.
+fn parse_prefix(bits: &str) -> Option<u8> {
+    let has_leading_zero = bits.len() > 1 && bits.starts_with('0');
+    if has_leading_zero || !bits.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    bits.parse().ok()
+}
+
+impl FromStr for Cidr {
+    type Err = CidrError;
+
+    fn from_str(text: &str) -> Result<Cidr, CidrError> {
+        let (address, bits) = split_prefix(text);
+        let mut address: IpAddr = address.parse().map_err(|_| CidrError::Malformed)?;
+        let mut prefix = match bits {
+            Some(bits) => parse_prefix(bits).ok_or(CidrError::Malformed)?,
+            None => address_bits(address),
         };
-        let prefix: u8 = match bits {
-            None => all,
-            Some(bits) if digits(bits) => bits.parse().map_err(|_| form.to_owned())?,
-            Some(_) => return Err(form.to_owned()),
-        };
-        let network = masked(address, prefix).ok_or_else(|| form.to_owned())?;
-        let mapped = address.is_ipv6() && address.to_canonical().is_ipv4() && prefix >= 96;
-        let (address, network, prefix) = match mapped {
-            true => (address.to_canonical(), network.to_canonical(), prefix - 96),
-            false => (address, network, prefix),
-        };
+        let mut network = masked(address, prefix).ok_or(CidrError::Malformed)?;
+        // `contains` compares an IPv4-mapped address as IPv4, so store such a network as IPv4 too.
+        if address.is_ipv6() && address.to_canonical().is_ipv4() && prefix >= 96 {
+            address = address.to_canonical();
+            network = network.to_canonical();
+            prefix -= 96;
+        }
         if prefix == 0 {
-            return Err(
-                "/0 would let every client spoof its address: give the network of the proxies"
-                    .to_owned(),
-            );
+            return Err(CidrError::MatchesEveryone);
         }
+        let cidr = Cidr { network, prefix };
         if network != address {
-            return Err(format!(
-                "{address} has host bits set for /{prefix}: use {network}/{prefix}"
-            ));
+            return Err(CidrError::HostBits {
+                address,
+                network: cidr,
+            });
         }
-        Ok(Cidr { network, prefix })
+        Ok(cidr)
     }
 }
 
@@ -228,6 +274,7 @@ mod tests {
             "10.1.2.3/8"
                 .parse::<Cidr>()
                 .unwrap_err()
+                .to_string()
                 .contains("10.0.0.0/8")
         );
     }

@@ -9,12 +9,11 @@ use std::rc::Rc;
 
 use raft::state::record::{BucketRecord, VersionRecord};
 
-use super::ACCOUNT_ID;
-use super::acl;
 use super::action::Action;
 use super::context::{ConditionCache, Context, Key, Value};
-use super::policy::{Policy, S3_ARN};
+use super::policy::{Policy, PolicySource, S3_ARN};
 use super::principal::Principal;
+use super::{ACCOUNT_ID, acl};
 
 /// A bucket with its parsed policy.
 #[derive(Clone, Copy)]
@@ -68,10 +67,12 @@ pub struct Decision {
 pub enum Reason {
     /// The caller is the root credential or an admin key.
     Admin,
-    /// The statement with this label, in the policy with this name.
-    Statement(Rc<str>, &'static str),
-    /// The ACL of the `bucket` or of the `object`.
-    Acl(&'static str),
+    /// The statement with this label, in this policy.
+    Statement(Rc<str>, PolicySource),
+    /// The ACL of the bucket.
+    BucketAcl,
+    /// The ACL of the object.
+    ObjectAcl,
     /// No policy or ACL allows the action.
     NoAllow,
     /// The session's policy does not allow the action.
@@ -87,7 +88,8 @@ impl fmt::Display for Reason {
         match self {
             Reason::Admin => f.write_str("the caller is root or an admin key"),
             Reason::Statement(label, policy) => write!(f, "statement {label} of {policy}"),
-            Reason::Acl(of) => write!(f, "the ACL of the {of}"),
+            Reason::BucketAcl => f.write_str("the ACL of the bucket"),
+            Reason::ObjectAcl => f.write_str("the ACL of the object"),
             Reason::NoAllow => f.write_str("no statement allows it"),
             Reason::NoSessionAllow => f.write_str("no statement of the session's policy allows it"),
             Reason::Restricted => {
@@ -205,7 +207,7 @@ impl Request<'_> {
         let mut allowing = None;
         for (name, policy) in own
             .map(|(name, policy)| (*name, policy))
-            .chain(of_bucket.map(|it| ("the bucket's policy", it)))
+            .chain(of_bucket.map(|it| (PolicySource::Bucket, it)))
         {
             match policy.evaluate(principal, action, resource, context) {
                 Some(statement) if !statement.allows => {
@@ -224,7 +226,7 @@ impl Request<'_> {
                 Some(statement) => {
                     return (
                         false,
-                        Reason::Statement(statement.label.clone(), "the session's policy"),
+                        Reason::Statement(statement.label.clone(), PolicySource::Session),
                     );
                 }
                 None => return (false, Reason::NoSessionAllow),
@@ -243,7 +245,7 @@ impl Request<'_> {
         }
         if let Some(bucket) = bucket.filter(|bucket| bucket.honours_acls()) {
             if acl::has(bucket.record.grants, is_signed, acl::on_bucket(action)) {
-                return (true, Reason::Acl("bucket"));
+                return (true, Reason::BucketAcl);
             }
             let permission = acl::on_object(action);
             if permission != 0
@@ -251,7 +253,7 @@ impl Request<'_> {
                     .object()
                     .is_some_and(|object| acl::has(object.grants, is_signed, permission))
             {
-                return (true, Reason::Acl("object"));
+                return (true, Reason::ObjectAcl);
             }
         }
         (

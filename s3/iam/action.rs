@@ -233,6 +233,11 @@ impl Action {
             .map_or(self, |(_, of_version)| *of_version)
     }
 
+    /// Whether it is one of the `s3:Get*` actions.
+    pub fn is_get(self) -> bool {
+        self.name().starts_with("s3:Get")
+    }
+
     /// Whether conditions on the tags of the existing object apply to it. As at AWS, writes and deletes have none.
     pub fn sees_object_tags(self) -> bool {
         let name = self.name();

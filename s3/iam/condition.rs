@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use engine::FixedState;
 use hashbrown::HashMap;
 
+use super::PolicyError;
 use super::context::{CallerKey, Context, Key, VALUE_BYTES_MAX, Value};
 use super::json::Json;
 use super::pattern::{Caseless, Pattern};
@@ -50,12 +51,14 @@ enum Test {
 }
 
 /// Parses the `Condition` of a statement.
-pub(super) fn parse(block: &Json, has_variables: bool) -> Result<Vec<Condition>, String> {
+pub(super) fn parse(block: &Json, has_variables: bool) -> Result<Vec<Condition>, PolicyError> {
     let mut conditions = Vec::new();
     for (operator, keys) in block.entries("Condition")? {
         let keys = keys.entries(operator)?;
         if keys.is_empty() {
-            return Err(format!("the operator {operator:?} has no key"));
+            return Err(PolicyError::new(format!(
+                "the operator {operator:?} has no key"
+            )));
         }
         for (key, values) in keys {
             conditions.push(Condition::parse(
@@ -99,17 +102,17 @@ fn parse_all<T>(
     values: &[&str],
     kind: &str,
     parse: impl Fn(&str) -> Option<T>,
-) -> Result<Vec<T>, String> {
+) -> Result<Vec<T>, PolicyError> {
     parse_each(values, |value| {
-        parse(value).ok_or_else(|| format!("{value:?} is not {kind}"))
+        parse(value).ok_or_else(|| PolicyError::new(format!("{value:?} is not {kind}")))
     })
 }
 
 /// Parses values into a list of exactly their number. Collecting results would let the list double as it grows.
 pub(super) fn parse_each<T>(
     values: &[&str],
-    parse: impl Fn(&str) -> Result<T, String>,
-) -> Result<Vec<T>, String> {
+    parse: impl Fn(&str) -> Result<T, PolicyError>,
+) -> Result<Vec<T>, PolicyError> {
     let mut parsed = Vec::with_capacity(values.len());
     for value in values {
         parsed.push(parse(value)?);
@@ -123,8 +126,12 @@ impl Condition {
         key: Key,
         values: &[&str],
         has_variables: bool,
-    ) -> Result<Condition, String> {
-        let unknown = || format!("the condition operator {operator:?} is not supported");
+    ) -> Result<Condition, PolicyError> {
+        let unknown = || {
+            PolicyError::new(format!(
+                "the condition operator {operator:?} is not supported"
+            ))
+        };
         let (quantifier, name) = match operator.split_once(':') {
             None => (None, operator),
             Some(("ForAllValues", name)) => (Some(Quantifier::All), name),

@@ -3,7 +3,9 @@
 use std::borrow::Cow;
 use std::sync::LazyLock;
 
+use super::PolicyError;
 use super::action::{Action, ActionSet};
+
 pub use super::condition::ConditionCache;
 
 /// A longer value is not compared, because the time of a match grows with it. The condition then decides against the caller.
@@ -206,7 +208,7 @@ impl Key {
     }
 
     /// Parses a key. Only the name of a tag is case-sensitive.
-    pub fn parse(name: &str) -> Result<Key, String> {
+    pub fn parse(name: &str) -> Result<Key, PolicyError> {
         let after = |prefix: &str| {
             let (start, rest) = name.split_at_checked(prefix.len())?;
             (start.eq_ignore_ascii_case(prefix) && !rest.is_empty()).then_some(rest)
@@ -224,7 +226,9 @@ impl Key {
             .or_else(|| header().map(Key::ObjectHeader))
             .or_else(|| after("s3:ExistingObjectTag/").map(|tag| Key::ExistingTag(tag.to_owned())))
             .or_else(|| after("s3:RequestObjectTag/").map(|tag| Key::RequestTag(tag.to_owned())))
-            .ok_or_else(|| format!("the condition key {name:?} is not supported"))
+            .ok_or_else(|| {
+                PolicyError::new(format!("the condition key {name:?} is not supported"))
+            })
     }
 
     /// Whether its value is the same for all actions and objects of one request.

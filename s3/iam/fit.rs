@@ -9,6 +9,7 @@
 
 use std::sync::LazyLock;
 
+use super::PolicyError;
 use super::action::{Action, ActionSet};
 use super::condition::Condition;
 use super::context::Key;
@@ -103,16 +104,20 @@ impl ResourceKind {
 /// Checks the statements of a policy that is otherwise valid. `parsed` has the statements of `json`.
 ///
 /// # Errors
-/// A sentence that names the statement, and the action or the condition key that does not fit.
-pub(super) fn check(json: &Json, parsed: &[Statement], holder: Holder<'_>) -> Result<(), String> {
+/// The error names the statement, and the action or the condition key that does not fit.
+pub(super) fn check(
+    json: &Json,
+    parsed: &[Statement],
+    holder: Holder<'_>,
+) -> Result<(), PolicyError> {
     let mut members = json.object("the policy")?;
     let statements = members
         .remove("Statement")
-        .ok_or("the policy has no Statement")?
+        .ok_or_else(|| PolicyError::new("the policy has no Statement"))?
         .items("Statement")?;
     for (number, (statement, parsed)) in (1..).zip(statements.iter().zip(parsed)) {
         check_statement(statement.object("a statement")?, parsed, holder)
-            .map_err(|why| format!("statement {number}: {why}"))?;
+            .map_err(|error| error.in_statement(number))?;
     }
     Ok(())
 }
@@ -128,7 +133,7 @@ fn check_statement(
     mut members: Members<'_>,
     parsed: &Statement,
     holder: Holder<'_>,
-) -> Result<(), String> {
+) -> Result<(), PolicyError> {
     if parsed.allows && holder == Holder::Key {
         return Ok(());
     }
@@ -141,9 +146,9 @@ fn check_statement(
         .flatten()
         .find(|resource| names_an_impossible_bucket(resource))
     {
-        return Err(format!(
+        return Err(PolicyError::new(format!(
             "the resource {resource:?} can match no bucket: a bucket's name has only lower-case letters, digits, dots and hyphens"
-        ));
+        )));
     }
     // NotAction and NotResource cover everything that they do not name, so a slip in them widens the statement.
     let Some(texts) = members.remove("Action") else {
@@ -166,9 +171,9 @@ fn check_statement(
             && let Some(first) = named.iter().next()
         {
             let advice = ResourceKind::of(first).advice();
-            return Err(format!(
+            return Err(PolicyError::new(format!(
                 "the action {text:?} does not apply to any resource in the statement: {advice}"
-            ));
+            )));
         }
         if !(actions & !*NEVER_PERFORMED).is_empty() {
             patterns.push(ActionPattern { text, actions });
@@ -192,7 +197,7 @@ fn names_an_impossible_bucket(resource: &str) -> bool {
 }
 
 /// Returns the names of the keys of a `Condition`, in the order of its parsed conditions.
-fn key_names(block: &Json) -> Result<Vec<&str>, String> {
+fn key_names(block: &Json) -> Result<Vec<&str>, PolicyError> {
     let mut names = Vec::new();
     for (operator, keys) in block.entries("Condition")? {
         names.extend(
@@ -208,7 +213,7 @@ fn check_conditions(
     names: &[&str],
     deny: &Statement,
     patterns: &[ActionPattern<'_>],
-) -> Result<(), String> {
+) -> Result<(), PolicyError> {
     // The actions for which all conditions so far can hold.
     let mut deniable = patterns
         .iter()
@@ -219,18 +224,18 @@ fn check_conditions(
     for (name, condition) in names.iter().zip(&deny.conditions) {
         let with_key = condition.key.actions();
         if (deny.actions & with_key).is_empty() {
-            return Err(format!(
+            return Err(PolicyError::new(format!(
                 "the condition key {name:?} does not apply to any action in the statement"
-            ));
+            )));
         }
         if holds_without_key(condition) {
             continue;
         }
         deniable = deniable & with_key;
         if deniable.is_empty() {
-            return Err(format!(
+            return Err(PolicyError::new(format!(
                 "the condition key {name:?} applies to no action that the statement's resources and other conditions apply to"
-            ));
+            )));
         }
         // The set shrinks only a few times, so the patterns are not searched for each condition.
         if selects_data(&condition.key) && selectable & with_key != selectable {
@@ -239,11 +244,11 @@ fn check_conditions(
                 .iter()
                 .find(|pattern| (pattern.actions & selectable).is_empty())
             {
-                return Err(format!(
-                    "the condition key {name:?} does not apply to the action {:?}, which would never be denied: \
+                return Err(PolicyError::new(format!(
+                    "the condition key {name:?} does not apply to the action \"{}\", which would never be denied: \
                      remove that action, or deny it in a statement of its own",
                     idle.text
-                ));
+                )));
             }
         }
     }

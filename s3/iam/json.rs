@@ -6,6 +6,8 @@ use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 
+use super::PolicyError;
+
 /// A JSON value. Policies do not distinguish numbers and booleans from their text, and have no null.
 #[derive(Debug)]
 pub(crate) enum Json {
@@ -20,12 +22,13 @@ pub(crate) type Members<'a> = BTreeMap<&'a str, &'a Json>;
 
 impl Json {
     /// Parses a document. `serde_json` limits its depth.
-    pub(crate) fn parse(text: &[u8]) -> Result<Json, String> {
-        serde_json::from_slice(text).map_err(|error| format!("the JSON is not valid: {error}"))
+    pub(crate) fn parse(text: &[u8]) -> Result<Json, PolicyError> {
+        serde_json::from_slice(text)
+            .map_err(|error| PolicyError::new(format!("the JSON is not valid: {error}")))
     }
 
     /// Returns the members of an object. `what` names the value in the error.
-    pub(crate) fn object(&self, what: &str) -> Result<Members<'_>, String> {
+    pub(crate) fn object(&self, what: &str) -> Result<Members<'_>, PolicyError> {
         Ok(self
             .entries(what)?
             .iter()
@@ -34,32 +37,32 @@ impl Json {
     }
 
     /// Returns the members of an object in the order of their names.
-    pub(crate) fn entries(&self, what: &str) -> Result<&[(String, Json)], String> {
+    pub(crate) fn entries(&self, what: &str) -> Result<&[(String, Json)], PolicyError> {
         match self {
             Json::Object(members) => Ok(members),
-            _ => Err(format!("{what} must be a JSON object")),
+            _ => Err(PolicyError::new(format!("{what} must be a JSON object"))),
         }
     }
 
-    pub(crate) fn text(&self, what: &str) -> Result<&str, String> {
+    pub(crate) fn text(&self, what: &str) -> Result<&str, PolicyError> {
         match self {
             Json::Text(text) => Ok(text),
-            _ => Err(format!("{what} must be a string")),
+            _ => Err(PolicyError::new(format!("{what} must be a string"))),
         }
     }
 
     /// Returns the items of a list, or any other value as the only item.
-    pub(crate) fn items(&self, what: &str) -> Result<&[Json], String> {
+    pub(crate) fn items(&self, what: &str) -> Result<&[Json], PolicyError> {
         match self {
-            Json::List(items) if items.is_empty() => {
-                Err(format!("{what} must not be an empty list"))
-            }
+            Json::List(items) if items.is_empty() => Err(PolicyError::new(format!(
+                "{what} must not be an empty list"
+            ))),
             Json::List(items) => Ok(items),
             single => Ok(std::slice::from_ref(single)),
         }
     }
 
-    pub(crate) fn texts(&self, what: &str) -> Result<Vec<&str>, String> {
+    pub(crate) fn texts(&self, what: &str) -> Result<Vec<&str>, PolicyError> {
         let items = self.items(what)?;
         let mut texts = Vec::with_capacity(items.len());
         for item in items {
@@ -124,7 +127,7 @@ impl<'de> Visitor<'de> for JsonVisitor {
         let mut members = collect(|| entries.next_entry::<String, Json>())?;
         members.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
         if let Some(pair) = members.windows(2).find(|pair| pair[0].0 == pair[1].0) {
-            return Err(A::Error::custom(format!("{:?} occurs twice", pair[0].0)));
+            return Err(A::Error::custom(format!("\"{}\" occurs twice", pair[0].0)));
         }
         Ok(Json::Object(members.into()))
     }

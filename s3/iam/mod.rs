@@ -5,6 +5,7 @@ pub mod acl;
 pub mod action;
 mod condition;
 pub mod context;
+mod error;
 mod fit;
 pub(crate) mod json;
 pub mod pattern;
@@ -13,6 +14,8 @@ pub mod principal;
 
 #[cfg(test)]
 mod tests;
+
+pub use error::PolicyError;
 
 /// The canonical user id of the one account that owns everything.
 pub const OWNER_ID: &str = "75aa57f09aa0c8caeab4f8c24e99d10f8e7faeebf76c078efc7c6caea54ba06a";

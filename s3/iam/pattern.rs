@@ -6,6 +6,7 @@ use std::cell::OnceCell;
 
 use smallvec::SmallVec;
 
+use super::PolicyError;
 use super::context::{Context, Key, Value};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,14 +69,14 @@ impl Pattern {
         mut text: &str,
         has_wildcards: bool,
         has_variables: bool,
-    ) -> Result<Pattern, String> {
+    ) -> Result<Pattern, PolicyError> {
         // Most patterns have one token, and a policy can have thousands.
         let mut pattern = Pattern(Vec::with_capacity(1));
         while let Some(first) = text.chars().next() {
             if let Some(rest) = text.strip_prefix("${").filter(|_| has_variables) {
-                let (name, rest) = rest
-                    .split_once('}')
-                    .ok_or_else(|| format!("the variable in {text:?} has no end"))?;
+                let (name, rest) = rest.split_once('}').ok_or_else(|| {
+                    PolicyError::new(format!("the variable in {text:?} has no end"))
+                })?;
                 match name {
                     "*" | "?" | "$" => pattern.push_text(name),
                     _ => pattern.0.push(variable(name)?),
@@ -203,7 +204,7 @@ fn without_first(text: &str) -> Option<&str> {
 }
 
 /// Parses `key` or `key, 'default'`.
-fn variable(text: &str) -> Result<Token, String> {
+fn variable(text: &str) -> Result<Token, PolicyError> {
     let (name, default) = text
         .split_once(',')
         .map_or((text, None), |(name, default)| (name, Some(default.trim())));
@@ -211,9 +212,11 @@ fn variable(text: &str) -> Result<Token, String> {
         let inner = default
             .strip_prefix('\'')
             .and_then(|rest| rest.strip_suffix('\''));
-        inner
-            .map(str::to_owned)
-            .ok_or_else(|| format!("the default of the variable {name:?} must be in single quotes"))
+        inner.map(str::to_owned).ok_or_else(|| {
+            PolicyError::new(format!(
+                "the default of the variable {name:?} must be in single quotes"
+            ))
+        })
     };
     match Key::parse(name.trim())? {
         key @ (Key::Caller(_) | Key::SourceIp | Key::Region | Key::Account) => {
@@ -222,8 +225,8 @@ fn variable(text: &str) -> Result<Token, String> {
                 default: default.map(unquoted).transpose()?,
             })))
         }
-        _ => Err(format!(
+        _ => Err(PolicyError::new(format!(
             "{name:?} cannot be a variable: use a key that describes the caller, such as aws:username"
-        )),
+        ))),
     }
 }

@@ -3,6 +3,7 @@
 //! The parser refuses every element, action, operator and key that evaluation does not understand, so no part of a stored policy
 //! is ignored. Evaluation allocates only where a condition asks for a value that must be formatted.
 
+use std::fmt;
 use std::rc::Rc;
 
 use super::action::{Action, ActionSet};
@@ -11,7 +12,7 @@ use super::context::{Context, Key};
 use super::json::{Json, Members};
 use super::pattern::{Pattern, matches_wildcard};
 use super::principal::{Principal, ROOT_NAME};
-use super::{ACCOUNT_ID, OWNER_ID};
+use super::{ACCOUNT_ID, OWNER_ID, PolicyError};
 
 /// The maximum size of a policy, bytes.
 pub const POLICY_BYTES_MAX: usize = 20 << 10;
@@ -27,6 +28,39 @@ pub enum Holder<'a> {
     Key,
     /// The bucket with this name. Its statements name principals, and resources in the bucket.
     Bucket(&'a str),
+}
+
+/// Which of the policies that apply to a request a statement comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PolicySource {
+    /// The policy document of the caller's key.
+    Key,
+    /// The policy that the key's `--read` and `--write` stand for.
+    KeyShorthand,
+    /// The policy of the caller's session.
+    Session,
+    /// The policy of the bucket.
+    Bucket,
+}
+
+impl fmt::Display for PolicySource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            PolicySource::Key => "the key's policy",
+            PolicySource::KeyShorthand => "the key's --read and --write",
+            PolicySource::Session => "the session's policy",
+            PolicySource::Bucket => "the bucket's policy",
+        })
+    }
+}
+
+impl fmt::Display for Holder<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Holder::Key => f.write_str("a key or a session"),
+            Holder::Bucket(name) => write!(f, "bucket {name}"),
+        }
+    }
 }
 
 /// A parsed policy.
@@ -71,8 +105,8 @@ impl Policy {
     /// Parses a new policy.
     ///
     /// # Errors
-    /// A sentence that names the statement, and the element that is not understood or can never take effect.
-    pub fn parse(text: &str, holder: Holder<'_>) -> Result<Policy, String> {
+    /// The error names the statement, and the element that is not understood or can never take effect.
+    pub fn parse(text: &str, holder: Holder<'_>) -> Result<Policy, PolicyError> {
         let json = parse_json(text)?;
         let policy = Policy::read(text, &json, holder)?;
         super::fit::check(&json, &policy.0, holder)?;
@@ -80,7 +114,7 @@ impl Policy {
     }
 
     /// Reads the policy `text` from its `json`, and accepts statements without effect, which earlier versions have stored.
-    fn read(text: &str, json: &Json, holder: Holder<'_>) -> Result<Policy, String> {
+    fn read(text: &str, json: &Json, holder: Holder<'_>) -> Result<Policy, PolicyError> {
         let mut members = json.object("the policy")?;
         let has_variables = match members
             .remove("Version")
@@ -90,19 +124,25 @@ impl Policy {
             Some("2012-10-17") => true,
             None | Some("2008-10-17") if !text.contains("${") => false,
             None | Some("2008-10-17") => {
-                return Err("variables need \"Version\": \"2012-10-17\"".to_owned());
+                return Err(PolicyError::new(
+                    "variables need \"Version\": \"2012-10-17\"",
+                ));
             }
-            Some(other) => return Err(format!("the Version {other:?} is unknown: use 2012-10-17")),
+            Some(other) => {
+                return Err(PolicyError::new(format!(
+                    "the Version {other:?} is unknown: use 2012-10-17"
+                )));
+            }
         };
         members.remove("Id").map(|id| id.text("Id")).transpose()?;
         let statements = members
             .remove("Statement")
-            .ok_or("the policy has no Statement")?
+            .ok_or_else(|| PolicyError::new("the policy has no Statement"))?
             .items("Statement")?;
         refuse_rest(&members)?;
         let parse = |(number, json)| {
             Statement::parse(number, json, holder, has_variables)
-                .map_err(|why| format!("statement {number}: {why}"))
+                .map_err(|error| error.in_statement(number))
         };
         let statements: Vec<_> = (1..).zip(statements).map(parse).collect::<Result<_, _>>()?;
         let cost = |statement: &Statement| {
@@ -112,9 +152,9 @@ impl Policy {
                 .sum::<usize>()
         };
         if statements.iter().map(cost).sum::<usize>() > COST_MAX {
-            return Err(format!(
+            return Err(PolicyError::new(format!(
                 "its patterns have over {COST_MAX} parts after a wildcard: use prefixes, which end with *"
-            ));
+            )));
         }
         Ok(Policy(statements))
     }
@@ -123,7 +163,7 @@ impl Policy {
     pub fn stored(text: &str, holder: Holder<'_>) -> Policy {
         parse_json(text).and_then(|json| Policy::read(text, &json, holder)).unwrap_or_else(|why| {
             tracing::error!(
-                ?holder,
+                %holder,
                 "cannot parse a stored policy, which therefore denies everything: {why}; replace it"
             );
             Policy(vec![Statement {
@@ -198,31 +238,35 @@ impl Policy {
     }
 }
 
-fn parse_json(text: &str) -> Result<Json, String> {
+fn parse_json(text: &str) -> Result<Json, PolicyError> {
     if text.len() > POLICY_BYTES_MAX {
-        return Err(format!(
+        return Err(PolicyError::new(format!(
             "the policy has {} bytes, and the limit is {POLICY_BYTES_MAX}",
             text.len()
-        ));
+        )));
     }
     Json::parse(text.as_bytes())
 }
 
-fn refuse_rest(members: &Members<'_>) -> Result<(), String> {
+fn refuse_rest(members: &Members<'_>) -> Result<(), PolicyError> {
     members.keys().next().map_or(Ok(()), |name| {
-        Err(format!("the element {name:?} is not allowed here"))
+        Err(PolicyError::new(format!(
+            "the element {name:?} is not allowed here"
+        )))
     })
 }
 
 /// Removes the element `name` or its `Not` form. Returns its value, and whether it is negated.
-fn take<'a>(members: &mut Members<'a>, name: &str) -> Result<(&'a Json, bool), String> {
+fn take<'a>(members: &mut Members<'a>, name: &str) -> Result<(&'a Json, bool), PolicyError> {
     match (
         members.remove(name),
         members.remove(format!("Not{name}").as_str()),
     ) {
         (Some(value), None) => Ok((value, false)),
         (None, Some(value)) => Ok((value, true)),
-        _ => Err(format!("it needs either {name} or Not{name}")),
+        _ => Err(PolicyError::new(format!(
+            "it needs either {name} or Not{name}"
+        ))),
     }
 }
 
@@ -232,7 +276,7 @@ impl Statement {
         json: &Json,
         holder: Holder<'_>,
         has_variables: bool,
-    ) -> Result<Statement, String> {
+    ) -> Result<Statement, PolicyError> {
         let mut members = json.object("a statement")?;
         let label = match members
             .remove("Sid")
@@ -244,18 +288,22 @@ impl Statement {
         };
         let allows = match members
             .remove("Effect")
-            .ok_or("it has no Effect")?
+            .ok_or_else(|| PolicyError::new("it has no Effect"))?
             .text("Effect")?
         {
             "Allow" => true,
             "Deny" => false,
-            other => return Err(format!("the Effect {other:?} is neither Allow nor Deny")),
+            other => {
+                return Err(PolicyError::new(format!(
+                    "the Effect {other:?} is neither Allow nor Deny"
+                )));
+            }
         };
         let principals = (holder != Holder::Key)
             .then(|| parse_principals(take(&mut members, "Principal")?))
             .transpose()?;
         if allows && principals.as_ref().is_some_and(|it| it.is_negated) {
-            return Err("NotPrincipal needs the Effect Deny".to_owned());
+            return Err(PolicyError::new("NotPrincipal needs the Effect Deny"));
         }
         let actions = parse_actions(take(&mut members, "Action")?, allows)?;
         let (resources, is_negated) = take(&mut members, "Resource")?;
@@ -271,10 +319,9 @@ impl Statement {
             .any(|it| matches!(it.key, Key::ExistingTag(_)))
             && !actions.iter().any(Action::sees_object_tags)
         {
-            return Err(
-                "s3:ExistingObjectTag applies to none of its actions: writes and deletes do not have it"
-                    .to_owned(),
-            );
+            return Err(PolicyError::new(
+                "s3:ExistingObjectTag applies to none of its actions: writes and deletes do not have it",
+            ));
         }
         refuse_rest(&members)?;
         Ok(Statement {
@@ -304,13 +351,20 @@ impl Statement {
 }
 
 /// Keys have no trust policy, so `*` and `NotAction` never allow `sts:AssumeRole`: it would undo every limit of the policy.
-fn parse_actions((json, is_negated): (&Json, bool), allows: bool) -> Result<ActionSet, String> {
+fn parse_actions(
+    (json, is_negated): (&Json, bool),
+    allows: bool,
+) -> Result<ActionSet, PolicyError> {
     let mut all = 0;
     let mut names_sts = false;
     for pattern in json.texts("Action")? {
         all |= match (pattern.len() <= 64).then(|| ActionSet::matching(pattern)) {
             Some(ActionSet(some @ 1..)) => some,
-            _ => return Err(format!("the action {pattern:?} is not supported")),
+            _ => {
+                return Err(PolicyError::new(format!(
+                    "the action {pattern:?} is not supported"
+                )));
+            }
         };
         names_sts |= !is_negated && pattern.to_ascii_lowercase().starts_with("sts:");
     }
@@ -322,7 +376,7 @@ fn parse_actions((json, is_negated): (&Json, bool), allows: bool) -> Result<Acti
     })
 }
 
-fn check_resource(text: &str, holder: Holder<'_>) -> Result<(), String> {
+fn check_resource(text: &str, holder: Holder<'_>) -> Result<(), PolicyError> {
     let bucket = text
         .strip_prefix(S3_ARN)
         .and_then(|path| path.split('/').next());
@@ -333,14 +387,14 @@ fn check_resource(text: &str, holder: Holder<'_>) -> Result<(), String> {
         {
             Ok(())
         }
-        (Holder::Bucket(own), _) => Err(format!(
+        (Holder::Bucket(own), _) => Err(PolicyError::new(format!(
             "the resource {text:?} is not in this bucket, {S3_ARN}{own}"
-        )),
+        ))),
         (Holder::Key, Some(bucket)) if !bucket.is_empty() => Ok(()),
         (Holder::Key, _) if text.starts_with(&format!("arn:aws:iam::{ACCOUNT_ID}:role/")) => Ok(()),
-        (Holder::Key, _) => Err(format!(
+        (Holder::Key, _) => Err(PolicyError::new(format!(
             "the resource {text:?} is none of *, {S3_ARN}BUCKET[/KEY] and arn:aws:iam::{ACCOUNT_ID}:role/NAME"
-        )),
+        ))),
     }
 }
 
@@ -356,7 +410,7 @@ pub fn key_of_arn(arn: &str) -> Option<&str> {
         .or((rest == ROOT_NAME).then_some(rest))
 }
 
-fn parse_principals((json, is_negated): (&Json, bool)) -> Result<Listed<Grantee>, String> {
+fn parse_principals((json, is_negated): (&Json, bool)) -> Result<Listed<Grantee>, PolicyError> {
     if matches!(json, Json::Text(text) if &**text == "*") {
         return Ok(Listed {
             items: vec![Grantee::Everyone],
@@ -371,15 +425,15 @@ fn parse_principals((json, is_negated): (&Json, bool)) -> Result<Listed<Grantee>
                 ("AWS", ACCOUNT_ID, _) | ("AWS", _, Some(ROOT_NAME)) | ("CanonicalUser", OWNER_ID, _) => Grantee::Account,
                 ("AWS", _, Some(name)) => Grantee::Key(name.to_owned()),
                 _ => {
-                    return Err(format!(
+                    return Err(PolicyError::new(format!(
                         "the principal {value:?} is not in this account: name a key as arn:aws:iam::{ACCOUNT_ID}:user/NAME"
-                    ));
+                    )));
                 }
             });
         }
     }
     if items.is_empty() {
-        Err("its Principal is empty".to_owned())
+        Err(PolicyError::new("its Principal is empty"))
     } else {
         Ok(Listed { items, is_negated })
     }

@@ -9,14 +9,11 @@ use serde_json::json;
 
 use super::ACCOUNT_ID;
 use super::context::{CallerKey, Value};
-use super::policy::{Holder, Policy, S3_ARN};
+use super::policy::{Holder, Policy, PolicySource, S3_ARN};
 use crate::http::time::iso8601_string;
 
 /// The name of the root credential, which no access key may have.
 pub const ROOT_NAME: &str = "root";
-
-/// The name of a key's own policy in explanations.
-const OWN_POLICY: &str = "the key's policy";
 
 /// The actions of `--read`.
 const READ_ACTIONS: [&str; 9] = [
@@ -71,8 +68,8 @@ pub struct Identity {
     pub is_admin: bool,
     /// It may run the admin operations that change nothing. That gives it no right in S3.
     pub is_read_only_admin: bool,
-    /// The key's policies, each with its name in explanations.
-    pub policies: Vec<(&'static str, Policy)>,
+    /// The key's policies.
+    pub policies: Vec<(PolicySource, Policy)>,
     /// When it stops working, milliseconds since 1970.
     pub expires_ms: Option<u64>,
     /// When the key was created, milliseconds since 1970. A revoked key may be imported again with its name and its id.
@@ -140,13 +137,16 @@ pub fn key_arn(name: &str, is_role: bool) -> String {
 impl Identity {
     /// Returns the identity of a key's pair with this access key id.
     pub fn of_key(key: &KeyRecord, access_key: Arc<str>) -> Identity {
-        let own = Some(key.policy.clone()).filter(|policy| !policy.is_empty());
-        let policies = [
-            (OWN_POLICY, own),
-            ("the key's --read and --write", shorthand_policy(key)),
-        ];
-        let parse =
-            |(name, text): (_, Option<String>)| Some((name, Policy::stored(&text?, Holder::Key)));
+        let mut policies = Vec::new();
+        if !key.policy.is_empty() {
+            policies.push((PolicySource::Key, Policy::stored(&key.policy, Holder::Key)));
+        }
+        if let Some(text) = shorthand_policy(key) {
+            policies.push((
+                PolicySource::KeyShorthand,
+                Policy::stored(&text, Holder::Key),
+            ));
+        }
         let grace_ms = key
             .pairs
             .iter()
@@ -157,7 +157,7 @@ impl Identity {
             is_role: key.web_identity.is_some(),
             is_admin: key.is_admin,
             is_read_only_admin: key.is_read_only_admin,
-            policies: policies.into_iter().filter_map(parse).collect(),
+            policies,
             expires_ms: key.expires_ms.into_iter().chain(grace_ms).min(),
             created_ms: key.created_ms,
             records: vec![AccessVersion {
@@ -192,12 +192,17 @@ impl Principal {
     /// Whether the caller may administer the cluster: it is the root credential or an admin key. A session, or an admin key with a
     /// policy of its own, may not: it could create a key without its restrictions.
     pub fn is_administrator(&self) -> bool {
-        let is_unrestricted = |key: &Identity| {
-            key.is_admin
-                && key.session.is_none()
-                && key.policies.iter().all(|(name, _)| *name != OWN_POLICY)
-        };
-        self.is_root() || self.identity().is_some_and(is_unrestricted)
+        match self {
+            Principal::Anonymous => false,
+            Principal::Root(_) => true,
+            Principal::Key(key) => {
+                let has_own_policy = key
+                    .policies
+                    .iter()
+                    .any(|(source, _)| *source == PolicySource::Key);
+                key.is_admin && key.session.is_none() && !has_own_policy
+            }
+        }
     }
 
     /// Whether the caller is a read-only administrator. A session of such a key is not, because its policy could not restrict that.

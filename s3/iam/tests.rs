@@ -125,7 +125,9 @@ fn an_element_that_is_not_understood_is_refused() {
             "Existing",
         ),
     ] {
-        let refusal = Policy::parse(&document(&statement(changes)), Holder::Key).unwrap_err();
+        let refusal = Policy::parse(&document(&statement(changes)), Holder::Key)
+            .unwrap_err()
+            .to_string();
         assert!(
             refusal.starts_with("statement 1") && refusal.contains(named),
             "{named}: {refusal}"
@@ -589,6 +591,7 @@ fn a_statement_that_can_never_take_effect_is_refused_but_still_loads() {
     assert!(
         Policy::parse(&document(&idle), Holder::Key)
             .unwrap_err()
+            .to_string()
             .contains("s3:prefix")
     );
     let stored = key("old", Some(json!([idle, statement(json!({}))])));

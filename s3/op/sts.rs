@@ -3,6 +3,8 @@
 //! Every access key can be named as the role `arn:aws:iam::ACCOUNT:role/NAME`. A key may assume itself, and any key for which it has
 //! `sts:AssumeRole`. A session has the permissions of the assumed key, limited by its own policy.
 
+use std::fmt::Display;
+
 use engine::io::random_u128;
 
 use crate::auth::identities::SessionToken;
@@ -38,6 +40,44 @@ const PARAMETERS: [&str; 7] = [
     "WebIdentityToken",
 ];
 
+/// The actions of the service that Hamster implements.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StsAction {
+    AssumeRole,
+    AssumeRoleWithWebIdentity,
+    GetCallerIdentity,
+    GetSessionToken,
+}
+
+impl StsAction {
+    const ALL: [StsAction; 4] = [
+        StsAction::AssumeRole,
+        StsAction::AssumeRoleWithWebIdentity,
+        StsAction::GetCallerIdentity,
+        StsAction::GetSessionToken,
+    ];
+
+    fn name(self) -> &'static str {
+        match self {
+            StsAction::AssumeRole => "AssumeRole",
+            StsAction::AssumeRoleWithWebIdentity => "AssumeRoleWithWebIdentity",
+            StsAction::GetCallerIdentity => "GetCallerIdentity",
+            StsAction::GetSessionToken => "GetSessionToken",
+        }
+    }
+
+    fn parse(name: &str) -> S3Result<StsAction> {
+        let found = StsAction::ALL
+            .into_iter()
+            .find(|action| action.name() == name);
+        found.ok_or_else(|| {
+            Code::InvalidAction.with(format!(
+                "Hamster does not implement the STS action {name:?}."
+            ))
+        })
+    }
+}
+
 /// Handles all actions. The parameters are in the body or in the query.
 pub(crate) async fn call(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     if ex
@@ -55,15 +95,7 @@ pub(crate) async fn call(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let mut index = QueryIndex::default();
     index.parse(&joined)?;
     let parameters = index.query(&joined);
-    let action = parameters.get("Action")?.unwrap_or_default();
-    if !matches!(
-        &*action,
-        "AssumeRole" | "AssumeRoleWithWebIdentity" | "GetCallerIdentity" | "GetSessionToken"
-    ) {
-        return Err(Code::InvalidAction.with(format!(
-            "Hamster does not implement the STS action {action:?}."
-        )));
-    }
+    let action = StsAction::parse(&parameters.get("Action")?.unwrap_or_default())?;
     if let Some((name, _)) = parameters
         .pairs()
         .find(|(name, _)| !PARAMETERS.iter().any(|known| known.as_bytes() == *name))
@@ -73,10 +105,10 @@ pub(crate) async fn call(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             String::from_utf8_lossy(name)
         )));
     }
-    if action == "AssumeRoleWithWebIdentity" {
+    if action == StsAction::AssumeRoleWithWebIdentity {
         // This needs no place: once the token is verified, nothing waits.
         let token = with_web_identity(ex, parameters).await?;
-        return issue(ex, &action, &token);
+        return issue(ex, action, &token);
     }
     let verified = ex
         .service
@@ -85,11 +117,11 @@ pub(crate) async fn call(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         })
         .await?;
     let _admitted = ex.admit_caller(&verified).await?;
-    if action != "GetCallerIdentity" {
+    if action != StsAction::GetCallerIdentity {
         let token = with_signature(ex, parameters).await?;
-        return issue(ex, &action, &token);
+        return issue(ex, action, &token);
     }
-    Ok(reply(&action, |xml| {
+    Ok(reply(action, |xml| {
         xml.optional("Arn", verified.principal.arn().as_deref());
         if let Value::One(id) = verified.principal.get(CallerKey::Id) {
             xml.text("UserId", &id);
@@ -156,21 +188,21 @@ fn new_session(
 
 /// Validates a session's policy, and returns it without white space.
 fn session_policy(text: &str) -> S3Result<String> {
-    let invalid = |why: String| {
-        Code::MalformedPolicyDocument.with(format!("The session policy is not valid: {why}."))
-    };
-    let compact = serde_json::from_str::<serde_json::Value>(text)
-        .map_err(|error| invalid(error.to_string()))?
-        .to_string();
+    let json: serde_json::Value = serde_json::from_str(text).map_err(invalid_session_policy)?;
+    let compact = json.to_string();
     if compact.len() > POLICY_BYTES_MAX {
-        return Err(invalid(format!(
+        return Err(invalid_session_policy(format!(
             "it has {} bytes, and the limit is {POLICY_BYTES_MAX}",
             compact.len()
         )));
     }
     // The original text is validated, because the compact form has dropped repeated names.
-    Policy::parse(text, Holder::Key).map_err(invalid)?;
+    Policy::parse(text, Holder::Key).map_err(invalid_session_policy)?;
     Ok(compact)
+}
+
+fn invalid_session_policy(why: impl Display) -> S3Error {
+    Code::MalformedPolicyDocument.with(format!("The session policy is not valid: {why}."))
 }
 
 async fn with_signature(ex: &Exchange<'_, '_>, parameters: Query<'_>) -> S3Result<SessionToken> {
@@ -244,7 +276,7 @@ async fn with_web_identity(ex: &Exchange<'_, '_>, parameters: Query<'_>) -> S3Re
     })
 }
 
-fn issue(ex: &mut Exchange<'_, '_>, action: &str, token: &SessionToken) -> S3Result<Reply> {
+fn issue(ex: &mut Exchange<'_, '_>, action: StsAction, token: &SessionToken) -> S3Result<Reply> {
     let signed = {
         let identities = &mut ex.service.verifier.borrow_mut().identities;
         identities.issue(token).and_then(|text| {
@@ -295,7 +327,8 @@ fn issue(ex: &mut Exchange<'_, '_>, action: &str, token: &SessionToken) -> S3Res
     }))
 }
 
-fn reply(action: &str, write_result: impl FnOnce(&mut Xml<'_>)) -> Reply {
+fn reply(action: StsAction, write_result: impl FnOnce(&mut Xml<'_>)) -> Reply {
+    let action = action.name();
     Reply::xml(|out| {
         let mut xml = Xml::document(out);
         xml.open(&format!(

@@ -471,7 +471,7 @@ impl Exchange<'_, '_> {
             // A writer whom the bucket's ACL admits may describe its own object.
             let is_own = matches!(action, Action::PUT_OBJECT_TAGGING | Action::PUT_OBJECT_ACL)
                 && decision.reason == Reason::NoAllow
-                && self.decide(&check(Action::PUT_OBJECT)).reason == Reason::Acl("bucket");
+                && self.decide(&check(Action::PUT_OBJECT)).reason == Reason::BucketAcl;
             if !is_own {
                 return Err(self.refusal(&check(action), &decision.reason));
             }

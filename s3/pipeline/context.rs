@@ -119,7 +119,7 @@ impl Context for RequestContext<'_, '_, '_> {
                 .map(|client| client.ip().to_canonical().to_string())
                 .into(),
             Key::Region => Some(service.region()).into(),
-            Key::AuthType => signature.map(|it| it.place).into(),
+            Key::AuthType => signature.map(|signature| signature.auth_type.name()).into(),
             Key::SignatureVersion => signature
                 .map(|it| it.signed_s.map_or("AWS", |_| "AWS4-HMAC-SHA256"))
                 .into(),
@@ -170,9 +170,7 @@ impl Context for RequestContext<'_, '_, '_> {
             .into(),
             Key::Account | Key::Caller(_) | Key::ExistingTag(_) => Value::Absent,
             // The remaining keys describe the target of a write, and not the source of a copy.
-            _ if self.action.name().starts_with("s3:Get") || self.action == Action::LIST_BUCKET => {
-                Value::Absent
-            }
+            _ if self.action.is_get() || self.action == Action::LIST_BUCKET => Value::Absent,
             // The upload is checked with them when it is created, and when its completion has found it.
             _ if continues_upload && access.upload.is_none() => Value::Deferred,
             Key::ObjectHeader(name) => self.object_header(key, name),

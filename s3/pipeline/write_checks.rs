@@ -1,6 +1,8 @@
 //! The checks that a write needs besides the action of its operation. A handler makes them first, and
 //! [`super::commit`] repeats them if permissions change before the write takes effect.
 
+use std::fmt::Display;
+
 use raft::state::command::{
     ChangeRetention, ChangeVersion, CommandKind, CreateBucket, Precondition, Setting, VersionChange,
 };
@@ -45,11 +47,53 @@ impl Exchange<'_, '_> {
             CommandKind::ChangeVersion(change) => self.authorise_change(change).await,
             CommandKind::CreateBucket(create) => authorise_settings(self, create).map(drop),
             CommandKind::ChangeBucket(change) => match &change.setting {
-                Some(Setting::Policy(text)) if !text.is_empty() => check_policy(self, text).await,
-                Some(Setting::Grants(grants)) => self.authorise_grants(*grants).await,
-                _ => Ok(()),
+                Some(setting) => self.authorise_setting(setting).await,
+                None => Ok(()),
             },
-            _ => Ok(()),
+            // The action of the operation is all that these need.
+            CommandKind::PutPart(_)
+            | CommandKind::AbortUpload(_)
+            | CommandKind::DeleteBucket(_) => Ok(()),
+            // No handler passes these to `commit`.
+            CommandKind::Authorised(_)
+            | CommandKind::ChangeBlob(_)
+            | CommandKind::ChangeCa(_)
+            | CommandKind::ChangeEncryption(_)
+            | CommandKind::ChangeKey(_)
+            | CommandKind::ChangeLabels(_)
+            | CommandKind::ChangeMember(_)
+            | CommandKind::ChangeSettings(_)
+            | CommandKind::ChangeTopology(_)
+            | CommandKind::ChangeUsage(_)
+            | CommandKind::Expire(_)
+            | CommandKind::Join(_)
+            | CommandKind::Noop(_)
+            | CommandKind::Reclaimed(_)
+            | CommandKind::ReportDrives(_)
+            | CommandKind::RewrapKeys(_)
+            | CommandKind::SaveLifecycle(_)
+            | CommandKind::SaveScrub(_)
+            | CommandKind::StartIncarnation(_) => Ok(()),
+        }
+    }
+
+    /// Fails unless the request's bucket accepts a new setting. Every setting is listed, so that the author of a new one has to decide whether it needs a check.
+    async fn authorise_setting(&self, setting: &Setting) -> S3Result<()> {
+        match setting {
+            // An empty text deletes the policy.
+            Setting::Policy(text) if text.is_empty() => Ok(()),
+            Setting::Policy(text) => check_policy(self, text).await,
+            Setting::Grants(grants) => self.authorise_grants(*grants).await,
+            Setting::Cors(_)
+            | Setting::DeleteFence(_)
+            | Setting::EncryptionConfigured(_)
+            | Setting::Lifecycle(_)
+            | Setting::NoPublicAccessBlock(_)
+            | Setting::ObjectLock(_)
+            | Setting::Ownership(_)
+            | Setting::PublicAccessBlock(_)
+            | Setting::Tags(_)
+            | Setting::Versioning(_) => Ok(()),
         }
     }
 
@@ -171,13 +215,12 @@ pub(crate) fn authorise_settings(ex: &Exchange<'_, '_>, create: &CreateBucket) -
 /// Fails unless the request's bucket accepts this policy.
 pub(crate) async fn check_policy(ex: &Exchange<'_, '_>, text: &str) -> S3Result<()> {
     let bucket = ex.bucket_record().await?;
-    let policy =
-        Policy::parse(text, Holder::Bucket(&bucket.name)).map_err(|why| malformed_policy(&why))?;
+    let policy = Policy::parse(text, Holder::Bucket(&bucket.name)).map_err(malformed_policy)?;
     if let Some(name) = policy
         .key_names()
         .find(|name| ex.service.metadata.keys().named(name).is_none())
     {
-        return Err(malformed_policy(&format!(
+        return Err(malformed_policy(format!(
             "no access key has the name {name:?} of a principal"
         )));
     }
@@ -193,6 +236,6 @@ pub(crate) async fn check_policy(ex: &Exchange<'_, '_>, text: &str) -> S3Result<
     Ok(())
 }
 
-pub(crate) fn malformed_policy(why: &str) -> S3Error {
+pub(crate) fn malformed_policy(why: impl Display) -> S3Error {
     Code::MalformedPolicy.with(format!("The policy is not valid: {why}."))
 }

@@ -195,7 +195,7 @@ async fn refuse_head(
     wire.end_idle();
     let reply = Reply::error(error, "", &request_id);
     out.clear();
-    reply.write_head(out, service, &request_id, false, true);
+    reply.write_head(out, service, &request_id, true);
     if let ReplyBody::Bytes(body) = &reply.body {
         out.extend_from_slice(body);
     }
@@ -495,11 +495,11 @@ impl ReplySender<'_> {
                 )
             });
             reply.lines().raw(self.cors);
-            let without_body = self.head.method() == Method::Head;
+
             out.clear();
-            reply.write_head(out, self.service, self.request_id, without_body, self.close);
+            reply.write_head(out, self.service, self.request_id, self.close);
             record.status = reply.status;
-            if without_body {
+            if self.head.method() == Method::Head {
                 reply.body = ReplyBody::Empty;
             }
             match reply.send(wire, out).await {

@@ -37,16 +37,10 @@ pub(super) async fn respond(
         .header("Content-Type", "text/plain; charset=utf-8")
         .header("Cache-Control", "no-store");
     let close = !head.keep_alive() || service.draining();
-    let without_body = head.method() == Method::Head;
+
     out.clear();
-    reply.write_head(
-        out,
-        service,
-        &service.next_request_id(),
-        without_body,
-        close,
-    );
-    if without_body {
+    reply.write_head(out, service, &service.next_request_id(), close);
+    if head.method() == Method::Head {
         reply.body = ReplyBody::Empty;
     }
     match reply.send(wire, out).await {

@@ -3,6 +3,8 @@
 //! A health check is a GET or HEAD without a signature, query or body, on a host that names no bucket. Everything else
 //! under these paths is S3, so signed requests can still reach a bucket of that name.
 
+use std::fmt;
+
 use crate::http::head::{Method, RequestHead};
 use crate::name::BucketName;
 use crate::route::bucket_of_host;
@@ -13,6 +15,18 @@ const PATH_BYTES_MAX: usize = 128;
 /// The path under which the S3 port answers health checks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HealthPath(String);
+
+/// The error for a path that cannot be a [`HealthPath`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct InvalidHealthPath;
+
+impl fmt::Display for InvalidHealthPath {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the path must start with '/' and have only letters, digits and -._~ between slashes, e.g. /-/health")
+    }
+}
+
+impl std::error::Error for InvalidHealthPath {}
 
 /// The type of a health check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,10 +40,7 @@ pub enum Probe {
 impl HealthPath {
     /// Checks a path: `/` and segments of unreserved characters (RFC 3986, section 2.3), which no client or proxy
     /// rewrites.
-    ///
-    /// # Errors
-    /// A description of the form that a path must have.
-    pub fn parse(path: &str) -> Result<HealthPath, String> {
+    pub fn parse(path: &str) -> Result<HealthPath, InvalidHealthPath> {
         let unreserved = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
         let fits =
             |segment: &str| !matches!(segment, "" | "." | "..") && segment.bytes().all(unreserved);
@@ -37,8 +48,7 @@ impl HealthPath {
             Some(rest) if path.len() <= PATH_BYTES_MAX && rest.split('/').all(fits) => {
                 Ok(HealthPath(path.to_owned()))
             }
-            _ => Err("the path must start with '/' and have only letters, digits and -._~ between slashes, e.g. /-/health"
-                .to_owned()),
+            _ => Err(InvalidHealthPath),
         }
     }
 

@@ -1,8 +1,7 @@
 //! Writes and validates `ServerSideEncryptionConfiguration` (AWS, "PutBucketEncryption"). The only supported
 //! configuration is SSE-S3 (`AES256`).
 
-use super::parse::{Elements, malformed};
-use super::request::{boolean, bounded_parser, set_once};
+use super::parse::{Elements, boolean, bounded_parser, malformed, set_once};
 use super::write::Xml;
 use crate::error::{Code, S3Error};
 use crate::limits::SETTING_XML_BYTES_MAX;

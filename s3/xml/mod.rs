@@ -3,6 +3,8 @@
 //! [`mod@write`] is the writer; [`bucket`], [`list`], [`multipart`], [`object`] and [`unconfigured`] write responses.
 //! [`parse`] is the parser; [`request`] parses request bodies. [`acl`], [`cors`], [`encryption`], [`lifecycle`],
 //! [`object_lock`] and [`tags`] do both.
+//!
+//! Every request body goes through [`parse`]. For a new setting, use the tree that `tree` builds on top of it. Read a document as a stream if it can be too large for a tree, like the parts of an upload, or if its tree would not be charged to the memory budget, like the tags in a form.
 
 use engine::hash::ChecksumAlgorithm;
 use raft::state::record::{ChecksumSpec, ChecksumType};

@@ -2,8 +2,7 @@
 
 use raft::state::record::{BucketLock, DefaultRetention, Retention};
 
-use super::parse::{Elements, malformed};
-use super::request::{bounded_parser, set_once};
+use super::parse::{Elements, bounded_parser, malformed, set_once};
 use super::write::Xml;
 use crate::error::{Code, S3Error};
 use crate::http::time::parse_iso8601_ms;

@@ -47,6 +47,31 @@ pub fn malformed() -> S3Error {
     Code::MalformedXML.into()
 }
 
+/// Starts reading a document of at most `max` bytes.
+pub(super) fn bounded_parser(document: &[u8], max: usize) -> Result<Elements<'_>, S3Error> {
+    if document.len() > max {
+        return Err(Code::MaxMessageLengthExceeded.field("MaxMessageLengthBytes", max.to_string()));
+    }
+    Elements::new(document)
+}
+
+/// Stores `value` in `slot`. A repeated element makes the document malformed.
+pub(super) fn set_once<T>(slot: &mut Option<T>, value: T) -> Result<(), S3Error> {
+    match slot.replace(value) {
+        None => Ok(()),
+        Some(_) => Err(malformed()),
+    }
+}
+
+/// Parses a boolean in the spellings that clients use. Empty text is false.
+pub(super) fn boolean(text: &str) -> Result<bool, S3Error> {
+    match text.trim() {
+        "true" | "True" | "1" => Ok(true),
+        "false" | "False" | "0" | "" => Ok(false),
+        _ => Err(malformed()),
+    }
+}
+
 impl<'a> Elements<'a> {
     /// Starts reading. An empty document is only detected later, as a missing root.
     pub fn new(document: &'a [u8]) -> Result<Elements<'a>, S3Error> {

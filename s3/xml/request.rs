@@ -6,7 +6,7 @@
 use engine::hash::Checksum;
 use raft::state::record::Tags;
 
-use super::parse::{Elements, malformed};
+use super::parse::{Elements, boolean, bounded_parser, malformed, set_once};
 use crate::error::{Code, S3Error};
 use crate::limits::{
     DELETE_OBJECTS_MAX, DELETE_XML_BYTES_MAX, PART_NUMBER_MAX, SETTING_XML_BYTES_MAX,
@@ -15,21 +15,6 @@ use crate::limits::{
 use crate::name::ObjectKey;
 use crate::request::part_number::PartNumber;
 use crate::request::{checksum, tags};
-
-pub(super) fn bounded_parser(document: &[u8], max: usize) -> Result<Elements<'_>, S3Error> {
-    if document.len() > max {
-        return Err(Code::MaxMessageLengthExceeded.field("MaxMessageLengthBytes", max.to_string()));
-    }
-    Elements::new(document)
-}
-
-/// Stores `value` in `slot`. A repeated element makes the document malformed.
-pub(super) fn set_once<T>(slot: &mut Option<T>, value: T) -> Result<(), S3Error> {
-    match slot.replace(value) {
-        None => Ok(()),
-        Some(_) => Err(malformed()),
-    }
-}
 
 /// Parses CreateBucketConfiguration into its location constraint, if any, and the bucket's tags; the body may be empty.
 pub async fn create_bucket(document: &[u8]) -> Result<(Option<String>, Option<Tags>), S3Error> {
@@ -238,14 +223,6 @@ async fn complete_part(elements: &mut Elements<'_>) -> Result<CompletePart, S3Er
 fn part_number(text: &str) -> Result<PartNumber, S3Error> {
     let number = text.parse().map_err(|_| malformed())?;
     PartNumber::new(number).ok_or_else(|| PartNumber::invalid(text))
-}
-
-pub(super) fn boolean(text: &str) -> Result<bool, S3Error> {
-    match text.trim() {
-        "true" | "True" | "1" => Ok(true),
-        "false" | "False" | "0" | "" => Ok(false),
-        _ => Err(malformed()),
-    }
 }
 
 fn unquoted(etag: &str) -> String {

@@ -2,8 +2,7 @@
 
 use raft::state::record::{Tag, Tags};
 
-use super::parse::{Elements, malformed};
-use super::request::{bounded_parser, set_once};
+use super::parse::{Elements, bounded_parser, malformed, set_once};
 use super::write::Xml;
 use crate::error::S3Error;
 use crate::limits::SETTING_XML_BYTES_MAX;

@@ -2,8 +2,7 @@
 
 use std::str::FromStr;
 
-use super::parse::{Node, malformed};
-use super::request::bounded_parser;
+use super::parse::{Node, bounded_parser, malformed};
 use crate::error::{Code, S3Error, S3Result};
 
 /// No kind of document that is parsed into a tree may be larger, bytes.

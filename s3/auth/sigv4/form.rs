@@ -1,7 +1,7 @@
 //! Verifies the signature of an upload form, which covers its policy (AWS, "Authenticating Requests: Browser-Based Uploads Using
 //! POST"). Versions 4 and 2 are accepted.
 
-use super::{ALGORITHM, PayloadMode, Signature, Verified, Verifier, hex32, keys, scope};
+use super::{ALGORITHM, AuthType, PayloadMode, Signature, Verified, Verifier, hex32, keys, scope};
 use crate::auth::sigv2;
 use crate::error::{Code, S3Result};
 use crate::http::form::{Fields, required};
@@ -45,7 +45,7 @@ impl Verifier {
             return Err(Code::SignatureDoesNotMatch.field("AWSAccessKeyId", access_key));
         }
         let signature = Some(Signature {
-            place: "POST",
+            auth_type: AuthType::Form,
             signed_s,
         });
         Ok(Verified {

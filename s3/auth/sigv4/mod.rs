@@ -57,10 +57,32 @@ impl Verified {
 /// The properties of a signature that policies can test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Signature {
-    /// The value of `s3:authType`.
-    pub place: &'static str,
+    /// Where in the request the signature is.
+    pub auth_type: AuthType,
     /// When it was made, seconds since 1970; `None` for version 2.
     pub signed_s: Option<u64>,
+}
+
+/// The part of a request that carries its signature.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AuthType {
+    /// The Authorization header.
+    Header,
+    /// The query of a presigned URL.
+    Query,
+    /// The fields of an upload form.
+    Form,
+}
+
+impl AuthType {
+    /// The value of the condition key `s3:authType`.
+    pub fn name(self) -> &'static str {
+        match self {
+            AuthType::Header => "REST-HEADER",
+            AuthType::Query => "REST-QUERY-STRING",
+            AuthType::Form => "POST",
+        }
+    }
 }
 
 /// How the body of a request is framed and verified.
@@ -200,7 +222,7 @@ impl Verifier {
             (None, _) if by_query => self.verify_query(head, now_s),
             (None, true) => {
                 let principal = super::sigv2::verify(head, host_bucket, &mut self.identities, now_s)?;
-                let signature = Some(Signature { place: "REST-QUERY-STRING", signed_s: None });
+                let signature = Some(Signature { auth_type: AuthType::Query, signed_s: None });
                 Ok(Verified { principal, payload: payload_without_version_4(head)?, signature })
             }
             (None, false) => Ok(Verified::anonymous(payload_without_version_4(head)?)),
@@ -283,9 +305,10 @@ impl Verifier {
         content: ContentSha256,
         now_s: u64,
     ) -> Result<Verified, S3Error> {
-        let (malformed, place) = match claim.presigned {
-            true => (Code::AuthorizationQueryParametersError, "REST-QUERY-STRING"),
-            false => (Code::AuthorizationHeaderMalformed, "REST-HEADER"),
+        let (malformed, auth_type) = if claim.presigned {
+            (Code::AuthorizationQueryParametersError, AuthType::Query)
+        } else {
+            (Code::AuthorizationHeaderMalformed, AuthType::Header)
         };
         let scope = &claim.scope;
         self.check_scope(scope, claim.timestamp, claim.service, malformed)?;
@@ -329,7 +352,7 @@ impl Verifier {
         );
         if keys::matches(mac, &claim.signature) {
             let signature = Some(Signature {
-                place,
+                auth_type,
                 signed_s: Some(claim.signed_s),
             });
             Ok(Verified {

@@ -5,50 +5,76 @@
 
 use crate::conn::Reply;
 use crate::error::{Code, S3Result};
-use crate::operation::Operation;
 use crate::pipeline::Exchange;
-use crate::pipeline::lookup::existing_object;
 use crate::xml::unconfigured as xml;
 
-/// Handles an operation that reads a setting. The bucket or object to which the setting belongs must exist.
-pub(crate) async fn response(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    if ex.route.key.is_some() {
-        existing_object(ex).await?;
-    } else {
-        ex.existing_bucket().await?;
-    }
-    let missing = match ex.route.operation {
-        Operation::GetBucketAccelerateConfiguration => return Ok(empty("AccelerateConfiguration")),
-        Operation::GetBucketLogging => return Ok(empty("BucketLoggingStatus")),
-        Operation::GetBucketNotificationConfiguration => {
-            return Ok(empty("NotificationConfiguration"));
-        }
-        Operation::GetBucketRequestPayment => return Ok(Reply::xml(xml::bucket_owner_pays)),
-        Operation::ListBucketAnalyticsConfigurations => {
-            return Ok(no_configurations("ListBucketAnalyticsConfigurationResult"));
-        }
-        Operation::ListBucketIntelligentTieringConfigurations => {
-            return Ok(no_configurations(
-                "ListBucketIntelligentTieringConfigurationsOutput",
-            ));
-        }
-        Operation::ListBucketInventoryConfigurations => {
-            return Ok(no_configurations("ListInventoryConfigurationsResult"));
-        }
-        Operation::ListBucketMetricsConfigurations => {
-            return Ok(no_configurations("ListMetricsConfigurationsResult"));
-        }
-        Operation::GetBucketReplication => Code::ReplicationConfigurationNotFoundError,
-        Operation::GetBucketWebsite => Code::NoSuchWebsiteConfiguration,
-        _ => Code::NoSuchConfiguration,
-    };
-    Err(missing.field("BucketName", ex.bucket()?))
+/// Handles GetBucketAccelerateConfiguration.
+pub(crate) async fn accelerate(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    empty(ex, "AccelerateConfiguration").await
 }
 
-fn empty(root: &str) -> Reply {
-    Reply::xml(|out| xml::empty(root, out))
+/// Handles GetBucketLogging.
+pub(crate) async fn logging(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    empty(ex, "BucketLoggingStatus").await
 }
 
-fn no_configurations(root: &str) -> Reply {
-    Reply::xml(|out| xml::no_configurations(root, out))
+/// Handles GetBucketNotificationConfiguration.
+pub(crate) async fn notification(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    empty(ex, "NotificationConfiguration").await
+}
+
+/// Handles ListBucketAnalyticsConfigurations.
+pub(crate) async fn list_analytics(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    empty_list(ex, "ListBucketAnalyticsConfigurationResult").await
+}
+
+/// Handles ListBucketIntelligentTieringConfigurations.
+pub(crate) async fn list_tiering(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    empty_list(ex, "ListBucketIntelligentTieringConfigurationsOutput").await
+}
+
+/// Handles ListBucketInventoryConfigurations.
+pub(crate) async fn list_inventory(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    empty_list(ex, "ListInventoryConfigurationsResult").await
+}
+
+/// Handles ListBucketMetricsConfigurations.
+pub(crate) async fn list_metrics(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    empty_list(ex, "ListMetricsConfigurationsResult").await
+}
+
+/// Handles GetBucketReplication.
+pub(crate) async fn replication(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    not_found(ex, Code::ReplicationConfigurationNotFoundError).await
+}
+
+/// Handles GetBucketWebsite.
+pub(crate) async fn website(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    not_found(ex, Code::NoSuchWebsiteConfiguration).await
+}
+
+/// Handles the operations that read one analytics, tiering, inventory or metrics configuration by its id.
+pub(crate) async fn by_id(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    not_found(ex, Code::NoSuchConfiguration).await
+}
+
+/// Handles GetBucketRequestPayment.
+pub(crate) async fn request_payment(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    ex.existing_bucket().await?;
+    Ok(Reply::xml(xml::bucket_owner_pays))
+}
+
+async fn empty(ex: &Exchange<'_, '_>, root: &str) -> S3Result<Reply> {
+    ex.existing_bucket().await?;
+    Ok(Reply::xml(|out| xml::empty(root, out)))
+}
+
+async fn empty_list(ex: &Exchange<'_, '_>, root: &str) -> S3Result<Reply> {
+    ex.existing_bucket().await?;
+    Ok(Reply::xml(|out| xml::no_configurations(root, out)))
+}
+
+async fn not_found(ex: &Exchange<'_, '_>, code: Code) -> S3Result<Reply> {
+    let bucket = ex.existing_bucket().await?;
+    Err(code.field("BucketName", bucket))
 }

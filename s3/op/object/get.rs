@@ -77,7 +77,7 @@ pub(crate) async fn head(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let found = find(ex, &read.version, false).await?;
     let selection = read.select(&found)?;
     let mut reply = read.reply_head(ex, &found, &selection);
-    reply.lines().number("Content-Length", selection.length);
+    reply.body = ReplyBody::LengthOnly(selection.length);
     Ok(reply)
 }
 

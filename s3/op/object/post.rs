@@ -188,9 +188,8 @@ async fn equivalent_head(real: &RequestHead, fields: &Fields) -> S3Result<Reques
                 .bytes()
                 .all(|byte| byte.is_ascii_graphic() && byte != b':')
         {
-            return Err(
-                Code::InvalidArgument.with(format!("The field {name:?} is not valid as a header."))
-            );
+            return Err(Code::InvalidArgument
+                .with(format!("The field {name:?} is not valid as a header.")));
         }
         text.extend([name.as_bytes(), b": ", value, b"\r\n"].concat());
         Ok(())

@@ -58,7 +58,7 @@ fn parse_context(pairs: &[String]) -> Result<Given, String> {
         let (name, value) = pair
             .split_once('=')
             .ok_or_else(|| format!("--context {pair} is not KEY=VALUE"))?;
-        match Key::parse(name)? {
+        match Key::parse(name).map_err(|error| error.to_string())? {
             Key::Caller(_) | Key::Account | Key::ExistingTag(_) => Err(format!(
                 "{name} comes from the key or from the stored object"
             )),
