@@ -88,7 +88,7 @@ impl PostPolicy {
                 .try_for_each(|condition| policy.add(condition))?;
             members.keys().next().map_or(Ok(policy), |name| {
                 Err(PolicyError::new(format!(
-                    "the element {name:?} is unknown"
+                    "the element \"{name}\" is unknown"
                 )))
             })
         };
@@ -115,7 +115,7 @@ impl PostPolicy {
                     ("content-length-range", _) => {
                         let size = |text: &str| {
                             text.parse::<u64>()
-                                .map_err(|_| PolicyError::new(format!("{text:?} is not a size")))
+                                .map_err(|_| PolicyError::new(format!("\"{text}\" is not a size")))
                         };
                         self.sizes = size(first)?.max(*self.sizes.start())
                             ..=size(second)?.min(*self.sizes.end());
@@ -123,7 +123,7 @@ impl PostPolicy {
                     }
                     _ => {
                         return Err(PolicyError::new(format!(
-                            "the condition [{operator:?}, {first:?}] is not supported"
+                            "the condition [\"{operator}\", \"{first}\"] is not supported"
                         )));
                     }
                 }
@@ -160,7 +160,7 @@ impl PostPolicy {
             if !holds {
                 let operator = if *is_prefix { "starts-with" } else { "eq" };
                 return Err(denied(format!(
-                    "Policy Condition failed: [{operator:?}, \"${field}\", {value:?}]"
+                    "Policy Condition failed: [\"{operator}\", \"${field}\", \"{value}\"]"
                 )));
             }
         }

@@ -183,7 +183,7 @@ pub fn verify(trust: &WebIdentity, token: &str, now_ms: u64) -> S3Result<String>
             .any(|pattern| matches_wildcard(pattern, &sub))
     {
         return Err(
-            Code::AccessDenied.with(format!("The role does not accept the subject {sub:?}."))
+            Code::AccessDenied.with(format!("The role does not accept the subject \"{sub}\"."))
         );
     }
     Ok(sub)

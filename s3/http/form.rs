@@ -195,7 +195,7 @@ impl Form {
                     }
                     if self.fields.insert(name.clone(), value.to_owned()).is_some() {
                         return Err(Code::InvalidArgument
-                            .with(format!("The form has the field {name:?} twice.")));
+                            .with(format!("The form has the field \"{name}\" twice.")));
                     }
                     State::Head {
                         start: end + needle.len(),

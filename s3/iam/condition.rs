@@ -57,7 +57,7 @@ pub(super) fn parse(block: &Json, has_variables: bool) -> Result<Vec<Condition>,
         let keys = keys.entries(operator)?;
         if keys.is_empty() {
             return Err(PolicyError::new(format!(
-                "the operator {operator:?} has no key"
+                "the operator \"{operator}\" has no key"
             )));
         }
         for (key, values) in keys {
@@ -104,7 +104,7 @@ fn parse_all<T>(
     parse: impl Fn(&str) -> Option<T>,
 ) -> Result<Vec<T>, PolicyError> {
     parse_each(values, |value| {
-        parse(value).ok_or_else(|| PolicyError::new(format!("{value:?} is not {kind}")))
+        parse(value).ok_or_else(|| PolicyError::new(format!("\"{value}\" is not {kind}")))
     })
 }
 
@@ -129,7 +129,7 @@ impl Condition {
     ) -> Result<Condition, PolicyError> {
         let unknown = || {
             PolicyError::new(format!(
-                "the condition operator {operator:?} is not supported"
+                "the condition operator \"{operator}\" is not supported"
             ))
         };
         let (quantifier, name) = match operator.split_once(':') {

@@ -227,7 +227,7 @@ impl Key {
             .or_else(|| after("s3:ExistingObjectTag/").map(|tag| Key::ExistingTag(tag.to_owned())))
             .or_else(|| after("s3:RequestObjectTag/").map(|tag| Key::RequestTag(tag.to_owned())))
             .ok_or_else(|| {
-                PolicyError::new(format!("the condition key {name:?} is not supported"))
+                PolicyError::new(format!("the condition key \"{name}\" is not supported"))
             })
     }
 

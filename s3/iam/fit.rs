@@ -147,7 +147,7 @@ fn check_statement(
         .find(|resource| names_an_impossible_bucket(resource))
     {
         return Err(PolicyError::new(format!(
-            "the resource {resource:?} can match no bucket: a bucket's name has only lower-case letters, digits, dots and hyphens"
+            "the resource \"{resource}\" can match no bucket: a bucket's name has only lower-case letters, digits, dots and hyphens"
         )));
     }
     // NotAction and NotResource cover everything that they do not name, so a slip in them widens the statement.
@@ -172,7 +172,7 @@ fn check_statement(
         {
             let advice = ResourceKind::of(first).advice();
             return Err(PolicyError::new(format!(
-                "the action {text:?} does not apply to any resource in the statement: {advice}"
+                "the action \"{text}\" does not apply to any resource in the statement: {advice}"
             )));
         }
         if !(actions & !*NEVER_PERFORMED).is_empty() {
@@ -225,7 +225,7 @@ fn check_conditions(
         let with_key = condition.key.actions();
         if (deny.actions & with_key).is_empty() {
             return Err(PolicyError::new(format!(
-                "the condition key {name:?} does not apply to any action in the statement"
+                "the condition key \"{name}\" does not apply to any action in the statement"
             )));
         }
         if holds_without_key(condition) {
@@ -234,7 +234,7 @@ fn check_conditions(
         deniable = deniable & with_key;
         if deniable.is_empty() {
             return Err(PolicyError::new(format!(
-                "the condition key {name:?} applies to no action that the statement's resources and other conditions apply to"
+                "the condition key \"{name}\" applies to no action that the statement's resources and other conditions apply to"
             )));
         }
         // The set shrinks only a few times, so the patterns are not searched for each condition.
@@ -245,7 +245,7 @@ fn check_conditions(
                 .find(|pattern| (pattern.actions & selectable).is_empty())
             {
                 return Err(PolicyError::new(format!(
-                    "the condition key {name:?} does not apply to the action \"{}\", which would never be denied: \
+                    "the condition key \"{name}\" does not apply to the action \"{}\", which would never be denied: \
                      remove that action, or deny it in a statement of its own",
                     idle.text
                 )));

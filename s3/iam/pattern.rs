@@ -75,7 +75,7 @@ impl Pattern {
         while let Some(first) = text.chars().next() {
             if let Some(rest) = text.strip_prefix("${").filter(|_| has_variables) {
                 let (name, rest) = rest.split_once('}').ok_or_else(|| {
-                    PolicyError::new(format!("the variable in {text:?} has no end"))
+                    PolicyError::new(format!("the variable in \"{text}\" has no end"))
                 })?;
                 match name {
                     "*" | "?" | "$" => pattern.push_text(name),
@@ -214,7 +214,7 @@ fn variable(text: &str) -> Result<Token, PolicyError> {
             .and_then(|rest| rest.strip_suffix('\''));
         inner.map(str::to_owned).ok_or_else(|| {
             PolicyError::new(format!(
-                "the default of the variable {name:?} must be in single quotes"
+                "the default of the variable \"{name}\" must be in single quotes"
             ))
         })
     };
@@ -226,7 +226,7 @@ fn variable(text: &str) -> Result<Token, PolicyError> {
             })))
         }
         _ => Err(PolicyError::new(format!(
-            "{name:?} cannot be a variable: use a key that describes the caller, such as aws:username"
+            "\"{name}\" cannot be a variable: use a key that describes the caller, such as aws:username"
         ))),
     }
 }

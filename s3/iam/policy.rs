@@ -130,7 +130,7 @@ impl Policy {
             }
             Some(other) => {
                 return Err(PolicyError::new(format!(
-                    "the Version {other:?} is unknown: use 2012-10-17"
+                    "the Version \"{other}\" is unknown: use 2012-10-17"
                 )));
             }
         };
@@ -251,7 +251,7 @@ fn parse_json(text: &str) -> Result<Json, PolicyError> {
 fn refuse_rest(members: &Members<'_>) -> Result<(), PolicyError> {
     members.keys().next().map_or(Ok(()), |name| {
         Err(PolicyError::new(format!(
-            "the element {name:?} is not allowed here"
+            "the element \"{name}\" is not allowed here"
         )))
     })
 }
@@ -295,7 +295,7 @@ impl Statement {
             "Deny" => false,
             other => {
                 return Err(PolicyError::new(format!(
-                    "the Effect {other:?} is neither Allow nor Deny"
+                    "the Effect \"{other}\" is neither Allow nor Deny"
                 )));
             }
         };
@@ -362,7 +362,7 @@ fn parse_actions(
             Some(ActionSet(some @ 1..)) => some,
             _ => {
                 return Err(PolicyError::new(format!(
-                    "the action {pattern:?} is not supported"
+                    "the action \"{pattern}\" is not supported"
                 )));
             }
         };
@@ -388,12 +388,12 @@ fn check_resource(text: &str, holder: Holder<'_>) -> Result<(), PolicyError> {
             Ok(())
         }
         (Holder::Bucket(own), _) => Err(PolicyError::new(format!(
-            "the resource {text:?} is not in this bucket, {S3_ARN}{own}"
+            "the resource \"{text}\" is not in this bucket, {S3_ARN}{own}"
         ))),
         (Holder::Key, Some(bucket)) if !bucket.is_empty() => Ok(()),
         (Holder::Key, _) if text.starts_with(&format!("arn:aws:iam::{ACCOUNT_ID}:role/")) => Ok(()),
         (Holder::Key, _) => Err(PolicyError::new(format!(
-            "the resource {text:?} is none of *, {S3_ARN}BUCKET[/KEY] and arn:aws:iam::{ACCOUNT_ID}:role/NAME"
+            "the resource \"{text}\" is none of *, {S3_ARN}BUCKET[/KEY] and arn:aws:iam::{ACCOUNT_ID}:role/NAME"
         ))),
     }
 }
@@ -426,7 +426,7 @@ fn parse_principals((json, is_negated): (&Json, bool)) -> Result<Listed<Grantee>
                 ("AWS", _, Some(name)) => Grantee::Key(name.to_owned()),
                 _ => {
                     return Err(PolicyError::new(format!(
-                        "the principal {value:?} is not in this account: name a key as arn:aws:iam::{ACCOUNT_ID}:user/NAME"
+                        "the principal \"{value}\" is not in this account: name a key as arn:aws:iam::{ACCOUNT_ID}:user/NAME"
                     )));
                 }
             });

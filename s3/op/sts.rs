@@ -72,7 +72,7 @@ impl StsAction {
             .find(|action| action.name() == name);
         found.ok_or_else(|| {
             Code::InvalidAction.with(format!(
-                "Hamster does not implement the STS action {name:?}."
+                "Hamster does not implement the STS action \"{name}\"."
             ))
         })
     }
@@ -242,7 +242,7 @@ async fn with_signature(ex: &Exchange<'_, '_>, parameters: Query<'_>) -> S3Resul
 
 fn no_such_role(name: &str) -> S3Error {
     Code::AccessDenied.with(format!(
-        "The role {name:?} does not exist, or cannot be assumed in this way."
+        "The role \"{name}\" does not exist, or cannot be assumed in this way."
     ))
 }
 

@@ -221,7 +221,7 @@ pub(crate) async fn check_policy(ex: &Exchange<'_, '_>, text: &str) -> S3Result<
         .find(|name| ex.service.metadata.keys().named(name).is_none())
     {
         return Err(malformed_policy(format!(
-            "no access key has the name {name:?} of a principal"
+            "no access key has the name \"{name}\" of a principal"
         )));
     }
     if policy.is_public()

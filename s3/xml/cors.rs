@@ -40,7 +40,7 @@ fn parse_rule(rule: &Element) -> S3Result<CorsRule> {
     let list = |name, wildcards_max: usize| {
         let checked = |element: &Element| match element.text()?.trim() {
             text if text.matches('*').count() > wildcards_max => Err(Code::InvalidRequest.with(
-                format!("{name} {text:?} can not have more than {wildcards_max} wildcards."),
+                format!("{name} \"{text}\" can not have more than {wildcards_max} wildcards."),
             )),
             text => Ok(text.to_owned()),
         };

@@ -44,7 +44,7 @@ pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         Some(VARIES_BY_CLASS) => true,
         Some(other) => {
             return Err(Code::InvalidRequest.with(format!(
-                "{MINIMUM_SIZE} must be {SAME_FOR_ALL_CLASSES} or {VARIES_BY_CLASS}, not {other:?}."
+                "{MINIMUM_SIZE} must be {SAME_FOR_ALL_CLASSES} or {VARIES_BY_CLASS}, not \"{other}\"."
             )));
         }
     };

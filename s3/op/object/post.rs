@@ -189,7 +189,7 @@ async fn equivalent_head(real: &RequestHead, fields: &Fields) -> S3Result<Reques
                 .all(|byte| byte.is_ascii_graphic() && byte != b':')
         {
             return Err(Code::InvalidArgument
-                .with(format!("The field {name:?} is not valid as a header.")));
+                .with(format!("The field \"{name}\" is not valid as a header.")));
         }
         text.extend([name.as_bytes(), b": ", value, b"\r\n"].concat());
         Ok(())
