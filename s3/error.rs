@@ -218,7 +218,7 @@ impl S3Error {
     pub fn message(&self) -> &str {
         self.detail
             .as_ref()
-            .and_then(|d| d.message.as_deref())
+            .and_then(|detail| detail.message.as_deref())
             .unwrap_or(self.code.message())
     }
 
@@ -251,12 +251,8 @@ impl S3Error {
 
     /// The value of an added field.
     pub fn field_value(&self, name: &str) -> Option<&str> {
-        self.detail
-            .as_ref()?
-            .fields
-            .iter()
-            .find(|(n, _)| *n == name)
-            .map(|(_, v)| v.as_str())
+        let (_, value) = self.fields().find(|(field, _)| *field == name)?;
+        Some(value)
     }
 
     /// Adds a header to the response: the validators of a 304, the `Content-Range` of a 416, the `Allow` of a 405.

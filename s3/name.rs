@@ -28,15 +28,17 @@ impl BucketName {
     fn is_valid(name: &str) -> bool {
         const PREFIXES: [&str; 3] = ["xn--", "sthree-", "amzn-s3-demo-"];
         const SUFFIXES: [&str; 5] = ["-s3alias", "--ol-s3", ".mrap", "--x-s3", "--table-s3"];
-        let label = |label: &[u8]| {
-            let alphanumeric = |b: Option<&u8>| b.is_some_and(u8::is_ascii_alphanumeric);
-            alphanumeric(label.first()) && alphanumeric(label.last())
-        };
-        let labels = || name.as_bytes().split(|b| *b == b'.');
+        let looks_like_ipv4 = name
+            .bytes()
+            .all(|byte| byte.is_ascii_digit() || byte == b'.')
+            && name.split('.').count() == 4;
         (3..=63).contains(&name.len())
             && name.bytes().all(Self::may_contain)
-            && labels().all(label)
-            && !(name.bytes().all(|b| b.is_ascii_digit() || b == b'.') && labels().count() == 4)
+            && name
+                .as_bytes()
+                .split(|byte| *byte == b'.')
+                .all(is_valid_label)
+            && !looks_like_ipv4
             && !PREFIXES.iter().any(|prefix| name.starts_with(prefix))
             && !SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
     }
@@ -50,6 +52,12 @@ impl BucketName {
     pub fn into_string(self) -> String {
         self.0
     }
+}
+
+/// Whether a part of a bucket name between dots starts and ends with a letter or a digit.
+fn is_valid_label(label: &[u8]) -> bool {
+    label.first().is_some_and(u8::is_ascii_alphanumeric)
+        && label.last().is_some_and(u8::is_ascii_alphanumeric)
 }
 
 /// A valid key: 1 to 1024 bytes of UTF-8 without NUL. It is a string of bytes, not a path: nothing is normalised.

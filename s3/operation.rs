@@ -1,7 +1,7 @@
 //! The one table of S3's operations. A row states how a request selects the operation, its name in logs and metrics,
 //! the action by which a policy would allow it, the class under which its latency is counted, the features it supports,
 //! and the handler for it. [`crate::route`], `dispatch` in `op`, metrics, authorisation and the refusal of
-//! headers all use this table, so a new operation is a row here and a file in `op/`.
+//! headers all use this table, so a new operation is a row here and a handler in `op/`. A row names its handler by the path from `op`.
 //!
 //! All of AWS's operations are listed. `not_implemented::not_implemented` handles the operations that Hamster lacks, so a
 //! subresource is never mistaken for the plain request.
@@ -313,13 +313,13 @@ impl Operation {
 
 /// The rows that apply to a kind of resource, and to a method if one is given.
 pub fn rows_for(target: Target, method: Option<Method>) -> impl Iterator<Item = &'static Row> {
-    let applies = move |(on, by): &(Target, Method)| {
-        (*on == target || *on == Target::Any) && method.is_none_or(|method| method == *by)
-    };
     KINDS
         .iter()
         .zip(ROWS)
-        .filter(move |(kind, _)| applies(kind))
+        .filter(move |((row_target, row_method), _)| {
+            let has_target = *row_target == target || *row_target == Target::Any;
+            has_target && method.is_none_or(|method| method == *row_method)
+        })
         .map(|(_, row)| row)
 }
 

@@ -73,41 +73,48 @@ pub fn bucket_of_host<'a>(host: &'a [u8], domains: &[String]) -> Option<&'a str>
         Some((name, port)) if port.bytes().all(|b| b.is_ascii_digit()) => name,
         _ => host,
     };
-    let fits = |domain: &&String| {
-        let Some(at) = host
-            .len()
-            .checked_sub(domain.len() + 1)
-            .filter(|at| *at > 0)
-        else {
-            return false;
-        };
-        host.as_bytes()[at] == b'.'
-            && host.as_bytes()[at + 1..].eq_ignore_ascii_case(domain.as_bytes())
-    };
-    let domain = domains
+    // The longest domain leaves the shortest bucket name.
+    domains
         .iter()
-        .filter(|domain| !domain.is_empty())
-        .filter(fits)
-        .max_by_key(|domain| domain.len())?;
-    Some(&host[..host.len() - domain.len() - 1])
+        .filter_map(|domain| subdomain(host, domain))
+        .min_by_key(|bucket| bucket.len())
+}
+
+/// Returns the part of `host` before `.domain`, if there is one. The case of the domain does not matter.
+fn subdomain<'a>(host: &'a str, domain: &str) -> Option<&'a str> {
+    let dot = host.len().checked_sub(domain.len() + 1)?;
+    let bytes = host.as_bytes();
+    let is_under_domain =
+        bytes[dot] == b'.' && bytes[dot + 1..].eq_ignore_ascii_case(domain.as_bytes());
+    if dot == 0 || domain.is_empty() || !is_under_domain {
+        return None;
+    }
+    Some(&host[..dot])
+}
+
+/// Whether a request meets a selector of a row; see [`Row::selectors`].
+fn has_selector(head: &RequestHead, query: Query<'_>, selector: &str) -> bool {
+    if operation::is_header(selector) {
+        return head.header(selector).is_some();
+    }
+    // Most requests have no query.
+    if query.raw().is_empty() {
+        return false;
+    }
+    match selector.split_once('=') {
+        Some((name, value)) => query.get_raw(name) == Some(value.as_bytes()),
+        None => query.has(selector),
+    }
 }
 
 /// The operation of the first row that matches the request, as if it were sent with `method`.
 fn select(target: Target, method: Method, head: &RequestHead) -> Result<Operation, S3Error> {
     let query = head.query();
-    let has_selector = |selector: &str| {
-        if operation::is_header(selector) {
-            return head.header(selector).is_some();
-        }
-        // Most requests have no query, so this comes first.
-        !query.raw().is_empty()
-            && match selector.split_once('=') {
-                Some((name, value)) => query.get_raw(name) == Some(value.as_bytes()),
-                None => query.has(selector),
-            }
-    };
-    let found =
-        rows_for(target, Some(method)).find(|row| row.selectors.iter().all(|s| has_selector(s)));
+    let found = rows_for(target, Some(method)).find(|row| {
+        row.selectors
+            .iter()
+            .all(|selector| has_selector(head, query, selector))
+    });
     if query.raw().is_empty() {
         return found.map(|row| row.operation).ok_or_else(not_allowed);
     }
@@ -117,25 +124,19 @@ fn select(target: Target, method: Method, head: &RequestHead) -> Result<Operatio
         require_part_params(query)?;
     }
     // A subresource that does not support the method is not a plain request.
-    if is_plain
-        && rows_for(target, None)
-            .filter_map(Row::subresource)
-            .any(|name| query.has(name))
-    {
+    let mut subresources = rows_for(target, None).filter_map(Row::subresource);
+    if is_plain && subresources.any(|name| query.has(name)) {
         return Err(not_allowed());
     }
-    match found {
-        Some(Row {
-            operation: Operation::ListObjects,
-            ..
-        }) if !matches!(query.get_raw("list-type"), None | Some(b"" | b"1")) => {
-            Err(Code::InvalidArgument
-                .with("list-type must be 2.")
-                .field("ArgumentName", "list-type"))
-        }
-        Some(row) => Ok(row.operation),
-        None => Err(not_allowed()),
+    let operation = found.ok_or_else(not_allowed)?.operation;
+    if operation == Operation::ListObjects
+        && !matches!(query.get_raw("list-type"), None | Some(b"" | b"1"))
+    {
+        return Err(Code::InvalidArgument
+            .with("list-type must be 2.")
+            .field("ArgumentName", "list-type"));
     }
+    Ok(operation)
 }
 
 /// Refuses a PUT with only one of the two parameters that select UploadPart.
@@ -164,20 +165,17 @@ fn with_allow(error: S3Error, target: Target, head: &RequestHead) -> S3Error {
         (Method::Delete, "DELETE"),
         (Method::Options, "OPTIONS"),
     ];
-    let is_refusal = |error: &S3Error| error.code() == Code::MethodNotAllowed;
-    if !is_refusal(&error) {
+    if error.code() != Code::MethodNotAllowed {
         return error;
     }
-    let allowed = METHODS
-        .iter()
-        .filter(|(method, _)| !select(target, *method, head).is_err_and(|e| is_refusal(&e)));
-    error.header(
-        "Allow",
-        allowed
-            .map(|(_, name)| *name)
-            .collect::<Vec<_>>()
-            .join(", "),
-    )
+    let mut allowed = Vec::new();
+    for (method, name) in METHODS {
+        match select(target, method, head) {
+            Err(other) if other.code() == Code::MethodNotAllowed => {}
+            _ => allowed.push(name),
+        }
+    }
+    error.header("Allow", allowed.join(", "))
 }
 
 /// The names of the parameters that change which operation a request selects.

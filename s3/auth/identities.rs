@@ -108,13 +108,13 @@ impl Identities {
         }
     }
 
-    /// Forgets the identities that may have changed. Returns the root credentials if they have.
+    /// Empties the cache if any credential has changed. Returns the root credentials if those have changed.
     pub(super) fn refresh(&mut self) -> Option<&CredentialTable> {
         let has_new_roots = self.roots.refresh(&mut self.snapshot);
-        if std::mem::replace(&mut self.cached_at, self.keys.version()) != self.cached_at
-            || has_new_roots
-        {
+        let version = self.keys.version();
+        if has_new_roots || version != self.cached_at {
             self.cache.clear();
+            self.cached_at = version;
         }
         has_new_roots.then_some(&self.snapshot.table)
     }
@@ -127,11 +127,8 @@ impl Identities {
         self.refresh();
         self.guessable.set(None);
         let token = token.filter(|token| !token.is_empty());
-        if let Some((access_key, secret)) = self
-            .snapshot
-            .table
-            .get(access_key)
-            .filter(|_| token.is_none())
+        if token.is_none()
+            && let Some((access_key, secret)) = self.snapshot.table.get(access_key)
         {
             self.note_use(&access_key, secret);
             return Ok(Signer {
@@ -147,15 +144,19 @@ impl Identities {
         } = match self.cache.get(name) {
             Some(known) => known,
             None => {
-                let (secret, identity, bytes) =
-                    token.map_or_else(|| self.key(access_key), |token| self.session(token))?;
+                let (secret, identity, bytes) = match token {
+                    Some(token) => self.session(token)?,
+                    None => self.key(access_key)?,
+                };
                 let found = Cached {
                     secret,
                     identity: Rc::new(identity),
                     guessable: self.guessable.get(),
                 };
+                // An estimate: parsed policies are much larger than their text.
+                let memory_bytes = 1024 + 16 * bytes;
                 self.cache
-                    .insert(name, found.clone(), 1024 + 16 * bytes, |_| true);
+                    .insert(name, found.clone(), memory_bytes, |_| true);
                 found
             }
         };
@@ -183,6 +184,7 @@ impl Identities {
         self.guessable.take()
     }
 
+    /// Notes the use of a secret for [`Identities::take_guessable`].
     fn note_use(&self, access_key: &str, secret: &Secret) {
         if secret.expose().len() < STRONG_SECRET_BYTES {
             self.guessable.set(Some(FixedState.hash_one(access_key)));
@@ -214,14 +216,10 @@ impl Identities {
             .iter()
             .find(|pair| pair.access_key_id == access_key)
             .ok_or_else(|| unknown(access_key))?;
-        let secret =
-            self.snapshot.table.iter().find_map(|(_, root)| secrets::decrypt(root, pair)).ok_or_else(
-                || {
-                    Code::InvalidAccessKeyId.with(
-                    "The server cannot decrypt this key's secret. An operator should run `hamster status`.",
-                )
-                },
-            )?;
+        let mut roots = self.snapshot.table.iter();
+        let Some(secret) = roots.find_map(|(_, root)| secrets::decrypt(root, pair)) else {
+            return Err(Code::InvalidAccessKeyId.with("The server cannot decrypt this key's secret. An operator should run `hamster status`."));
+        };
         self.note_use(access_key, &secret);
         Ok((secret, pair.session_salt.clone()))
     }
@@ -235,12 +233,12 @@ impl Identities {
             .keys
             .with_id(access_key)
             .ok_or_else(|| unknown(access_key))?;
-        Ok((
-            Identity::of_key(&key, access_key.into()),
-            key.policy.len() + 64 * (key.read.len() + key.write.len()),
-        ))
+        // Each bucket of `--read` and `--write` adds about 64 bytes to the generated policy.
+        let text_bytes = key.policy.len() + 64 * (key.read.len() + key.write.len());
+        Ok((Identity::of_key(&key, access_key.into()), text_bytes))
     }
 
+    /// Returns the secret and the identity of an access key, and the length of its policies' text.
     fn key(&self, access_key: &str) -> S3Result<(Secret, Identity, usize)> {
         let (secret, _) = self.secret(access_key)?;
         let (identity, bytes) = self.identity(access_key)?;
@@ -257,11 +255,14 @@ impl Identities {
         Ok(key)
     }
 
+    /// Verifies a session token. Returns the session's secret and identity, and the length of its policies' text.
     fn session(&self, text: &[u8]) -> S3Result<(Secret, Identity, usize)> {
-        let decoded = (text.len() <= TOKEN_BYTES_MAX)
-            .then(|| URL_SAFE_NO_PAD.decode(text).ok())
-            .flatten()
-            .unwrap_or_default();
+        if text.len() > TOKEN_BYTES_MAX {
+            return Err(Code::InvalidToken.into());
+        }
+        let decoded = URL_SAFE_NO_PAD
+            .decode(text)
+            .map_err(|_| Code::InvalidToken)?;
         let (encoded, mac) = decoded
             .split_last_chunk::<MAC_BYTES>()
             .ok_or(Code::InvalidToken)?;
@@ -275,20 +276,19 @@ impl Identities {
             return Err(Code::InvalidToken.into());
         }
         let (mut identity, bytes) = self.identity(&token.key_id)?;
-        let other = token
-            .caller_id
-            .map(|id| self.identity(&id))
-            .transpose()?
-            .map(|(other, _)| other);
+        // The key that asked for the session, if that is not the key whose permissions it has.
+        let other = match &token.caller_id {
+            Some(id) => Some(self.identity(id)?.0),
+            None => None,
+        };
         let caller = other.as_ref().unwrap_or(&identity);
-        let expires_ms = [
+        // A session ends no later than either key.
+        let ends = [
             identity.expires_ms,
             caller.expires_ms,
             Some(token.expires_ms),
-        ]
-        .into_iter()
-        .flatten()
-        .min();
+        ];
+        let expires_ms = ends.into_iter().flatten().min();
         let trust = self
             .keys
             .with_id(&token.key_id)
@@ -302,9 +302,9 @@ impl Identities {
             policy: token.policy.map(|text| Policy::stored(&text, Holder::Key)),
             web_identity: trust.map(|trust| (trust.issuer, trust.audience)),
         });
-        identity
-            .records
-            .extend(other.into_iter().flat_map(|caller| caller.records));
+        if let Some(caller) = other {
+            identity.records.extend(caller.records);
+        }
         identity.access_key = token.access_key_id.into();
         identity.expires_ms = expires_ms;
         let secret = Zeroizing::new(hex::encode(&sign(&key[..], b"secret")[..20]));

@@ -39,6 +39,11 @@ fn denied(why: String) -> S3Error {
     Code::AccessDenied.with(format!("Invalid according to Policy: {why}"))
 }
 
+fn parse_size(text: &str) -> Result<u64, PolicyError> {
+    text.parse()
+        .map_err(|_| PolicyError::new(format!("\"{text}\" is not a size")))
+}
+
 /// Returns the longest prefix that all items of a comma-separated list have.
 fn common_prefix(list: &str) -> &[u8] {
     let mut items = list.split(',').map(|item| item.trim_start().as_bytes());
@@ -53,48 +58,52 @@ fn common_prefix(list: &str) -> &[u8] {
 impl PostPolicy {
     /// Parses the `policy` field, which is base64.
     pub fn parse(field: &str) -> S3Result<PostPolicy> {
-        let parse = || {
-            let encoded: Vec<u8> = field
-                .bytes()
-                .filter(|byte| !byte.is_ascii_whitespace())
-                .collect();
-            let text = base64_decode(&encoded)
-                .and_then(|bytes| String::from_utf8(bytes).ok())
-                .ok_or_else(|| PolicyError::new("it is not base64"))?;
-            // AWS adds the escape `\$` to JSON.
-            let text = text
-                .split("\\\\")
-                .map(|piece| piece.replace("\\$", "$"))
-                .collect::<Vec<_>>()
-                .join("\\\\");
-            let json = Json::parse(text.as_bytes())?;
-            let mut members = json.object("the policy")?;
-            let expiration = members
-                .remove("expiration")
-                .ok_or_else(|| PolicyError::new("it has no expiration"))?
-                .text("expiration")?;
-            let expires_ms = parse_iso8601_ms(expiration.as_bytes())
-                .ok_or_else(|| PolicyError::new("its expiration is not ISO 8601"))?;
-            let Some(Json::List(conditions)) = members.remove("conditions") else {
-                return Err(PolicyError::new("it has no list of conditions"));
-            };
-            let mut policy = PostPolicy {
-                expires_ms,
-                conditions: Vec::new(),
-                sizes: 0..=u64::MAX,
-            };
-            conditions
-                .iter()
-                .try_for_each(|condition| policy.add(condition))?;
-            members.keys().next().map_or(Ok(policy), |name| {
-                Err(PolicyError::new(format!(
-                    "the element \"{name}\" is unknown"
-                )))
-            })
-        };
-        parse().map_err(|why| Code::InvalidPolicyDocument.with(format!("Invalid Policy: {why}")))
+        PostPolicy::decode(field)
+            .map_err(|why| Code::InvalidPolicyDocument.with(format!("Invalid Policy: {why}")))
     }
 
+    fn decode(field: &str) -> Result<PostPolicy, PolicyError> {
+        let encoded: Vec<u8> = field
+            .bytes()
+            .filter(|byte| !byte.is_ascii_whitespace())
+            .collect();
+        let text = base64_decode(&encoded)
+            .and_then(|bytes| String::from_utf8(bytes).ok())
+            .ok_or_else(|| PolicyError::new("it is not base64"))?;
+        // AWS adds the escape `\$` to JSON.
+        let text = text
+            .split("\\\\")
+            .map(|piece| piece.replace("\\$", "$"))
+            .collect::<Vec<_>>()
+            .join("\\\\");
+        let json = Json::parse(text.as_bytes())?;
+        let mut members = json.object("the policy")?;
+        let expiration = members
+            .remove("expiration")
+            .ok_or_else(|| PolicyError::new("it has no expiration"))?
+            .text("expiration")?;
+        let expires_ms = parse_iso8601_ms(expiration.as_bytes())
+            .ok_or_else(|| PolicyError::new("its expiration is not ISO 8601"))?;
+        let Some(Json::List(conditions)) = members.remove("conditions") else {
+            return Err(PolicyError::new("it has no list of conditions"));
+        };
+        let mut policy = PostPolicy {
+            expires_ms,
+            conditions: Vec::new(),
+            sizes: 0..=u64::MAX,
+        };
+        for condition in conditions {
+            policy.add(condition)?;
+        }
+        if let Some(name) = members.keys().next() {
+            return Err(PolicyError::new(format!(
+                "the element \"{name}\" is unknown"
+            )));
+        }
+        Ok(policy)
+    }
+
+    /// Adds a condition: `{"field": "value"}`, or a list of an operator and two operands.
     fn add(&mut self, condition: &Json) -> Result<(), PolicyError> {
         let (field, value, is_prefix) = match condition {
             Json::Object(members) => {
@@ -113,12 +122,9 @@ impl PostPolicy {
                     ("eq", Some(field)) => (field, second, false),
                     ("starts-with", Some(field)) => (field, second, true),
                     ("content-length-range", _) => {
-                        let size = |text: &str| {
-                            text.parse::<u64>()
-                                .map_err(|_| PolicyError::new(format!("\"{text}\" is not a size")))
-                        };
-                        self.sizes = size(first)?.max(*self.sizes.start())
-                            ..=size(second)?.min(*self.sizes.end());
+                        let min = parse_size(first)?.max(*self.sizes.start());
+                        let max = parse_size(second)?.min(*self.sizes.end());
+                        self.sizes = min..=max;
                         return Ok(());
                     }
                     _ => {
@@ -164,17 +170,14 @@ impl PostPolicy {
                 )));
             }
         }
-        let is_covered = |name: &&String| {
-            EXEMPT.contains(&name.as_str())
-                || name.starts_with("x-ignore-")
-                || self.conditions.iter().any(|it| it.field == **name)
-        };
-        fields
-            .keys()
-            .find(|name| !is_covered(name))
-            .map_or(Ok(()), |name| {
-                Err(denied(format!("Extra input fields: {name}")))
-            })
+        for name in fields.keys() {
+            let is_exempt = EXEMPT.contains(&name.as_str()) || name.starts_with("x-ignore-");
+            let mut conditions = self.conditions.iter();
+            if !is_exempt && !conditions.any(|condition| condition.field == *name) {
+                return Err(denied(format!("Extra input fields: {name}")));
+            }
+        }
+        Ok(())
     }
 }
 

@@ -24,12 +24,8 @@ pub fn encrypt(root: &Secret, access_key_id: &str, secret: &Secret) -> Vec<u8> {
         access_key_id.as_bytes(),
         (&mut bytes[..]).into(),
     );
-    [
-        &nonce[..],
-        &bytes,
-        &tag.unwrap_or_else(|_| unreachable!("a secret is shorter than GCM's limit")),
-    ]
-    .concat()
+    let tag = tag.unwrap_or_else(|_| unreachable!("a secret is shorter than GCM's limit"));
+    [&nonce[..], &bytes, &tag].concat()
 }
 
 /// Returns the secret of a pair; `None` if another root credential has encrypted it.

@@ -19,8 +19,10 @@ use super::identities::Identities;
 use super::sigv4::keys::Secret;
 use crate::error::{Code, S3Error};
 use crate::http::head::RequestHead;
+use crate::http::time::{LAST_SECOND, iso8601_string};
 use crate::http::uri;
 use crate::iam::principal::Principal;
+use crate::request::checksum::base64_decode;
 use crate::route;
 
 /// The parameters that the signature covers, sorted.
@@ -69,51 +71,44 @@ pub fn verify(
     now_s: u64,
 ) -> Result<Principal, S3Error> {
     let query = head.query();
-    let missing = || {
-        Code::AccessDenied
-            .with("Query-string authentication requires the Signature, Expires and AWSAccessKeyId parameters")
-    };
-    let id = query.get("AWSAccessKeyId")?.ok_or_else(missing)?;
-    let expires_text = query.get("Expires")?.ok_or_else(missing)?;
-    let signature = query.get("Signature")?.ok_or_else(missing)?;
+
+    let id = query.get("AWSAccessKeyId")?.ok_or_else(missing_parameter)?;
+    let expires_text = query.get("Expires")?.ok_or_else(missing_parameter)?;
+    let signature = query.get("Signature")?.ok_or_else(missing_parameter)?;
     let expires: u64 = expires_text.parse().map_err(|_| {
         Code::AccessDenied.with("Invalid date (should be seconds since epoch): Expires")
     })?;
     if now_s > expires {
         return Err(Code::AccessDenied
             .with("Request has expired")
-            .field(
-                "Expires",
-                crate::http::time::iso8601_string(
-                    expires.min(crate::http::time::LAST_SECOND) * 1000,
-                ),
-            )
-            .field(
-                "ServerTime",
-                crate::http::time::iso8601_string(now_s * 1000),
-            ));
+            .field("Expires", iso8601_string(expires.min(LAST_SECOND) * 1000))
+            .field("ServerTime", iso8601_string(now_s * 1000)));
     }
-    let unsigned = |name: &&str| !SIGNED_PARAMETERS.contains(name) && query.has(name);
-    if let Some(name) = route::selecting_parameters().find(unsigned) {
+    let mut unsigned =
+        route::selecting_parameters().filter(|name| !SIGNED_PARAMETERS.contains(name));
+    if let Some(name) = unsigned.find(|name| query.has(name)) {
         return Err(Code::AccessDenied.with(format!(
             "Version 2 does not sign the parameter {name}: use a version 4 URL."
         )));
     }
     let signer = identities.find(&id, head.header("x-amz-security-token"), now_s)?;
-    if matches(
-        &signer.secret,
-        &string_to_sign(head, host_bucket, expires_text.as_bytes())?,
-        &signature,
-    ) {
+    let text = string_to_sign(head, host_bucket, expires_text.as_bytes())?;
+    if matches(&signer.secret, &text, &signature) {
         Ok(signer.principal)
     } else {
         Err(Code::SignatureDoesNotMatch.field("AWSAccessKeyId", id.as_ref()))
     }
 }
 
+fn missing_parameter() -> S3Error {
+    Code::AccessDenied.with(
+        "Query-string authentication requires the Signature, Expires and AWSAccessKeyId parameters",
+    )
+}
+
 /// Compares a signature in base64 with that of `text`, in constant time.
 pub(super) fn matches(secret: &Secret, text: &[u8], signature: &str) -> bool {
-    let signed = crate::request::checksum::base64_decode(signature.as_bytes()).unwrap_or_default();
+    let signed = base64_decode(signature.as_bytes()).unwrap_or_default();
     let mut mac = Hmac::<Sha1>::new_from_slice(secret.expose())
         .unwrap_or_else(|_| unreachable!("HMAC takes keys of any length"));
     mac.update(text);
@@ -128,11 +123,11 @@ fn string_to_sign(
     expires: &[u8],
 ) -> Result<Vec<u8>, S3Error> {
     let mut out = Vec::with_capacity(256);
-    let header = |name| head.header(name).unwrap_or_default();
+
     for part in [
         head.method_text(),
-        header("content-md5"),
-        header("content-type"),
+        head.header("content-md5").unwrap_or_default(),
+        head.header("content-type").unwrap_or_default(),
         expires,
     ] {
         out.extend_from_slice(part);
@@ -174,7 +169,8 @@ fn string_to_sign(
         let value = uri::decode(value, true)?;
         if contains_signed_parameter(&value) {
             return Err(Code::AccessDenied.with(format!(
-                "The value of {name} contains another parameter, which version 2 cannot sign unambiguously: use a version 4 URL."
+                "The value of {name} contains another parameter, which version 2 cannot sign \
+                 unambiguously: use a version 4 URL."
             )));
         }
         if !value.is_empty() {

@@ -22,7 +22,7 @@ impl Source {
     /// The attempts of an address. One IPv6 client can use any address of its /64.
     pub fn of(address: IpAddr) -> Source {
         let network = match address.to_canonical() {
-            IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+            IpAddr::V6(address) => Ipv6Addr::from_bits((address.to_bits() >> 64) << 64).into(),
             address => address,
         };
         Source {

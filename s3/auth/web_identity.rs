@@ -11,10 +11,13 @@ use jsonwebtoken::{
     Algorithm, AlgorithmFamily, DecodingKey, DecodingKeyKind, Validation, signature,
 };
 use raft::state::record::WebIdentity;
-use ring::signature::{self as algorithms, RsaPublicKeyComponents, UnparsedPublicKey};
+use ring::signature::{
+    self as algorithms, RsaParameters, RsaPublicKeyComponents, UnparsedPublicKey,
+    VerificationAlgorithm,
+};
 use serde::Deserialize;
 
-use crate::error::{Code, S3Result};
+use crate::error::{Code, S3Error, S3Result};
 use crate::iam::pattern::matches_wildcard;
 
 /// The maximum number of keys in a key set.
@@ -26,38 +29,57 @@ const LEEWAY_S: f64 = 60.0;
 
 static PROVIDER: CryptoProvider = CryptoProvider {
     signer_factory: |_, _| Err(ErrorKind::InvalidAlgorithm.into()),
-    verifier_factory: |algorithm, key| Ok(Box::new(Verifier(*algorithm, key.clone()))),
+    verifier_factory: |algorithm, key| {
+        Ok(Box::new(RingVerifier {
+            algorithm: *algorithm,
+            key: key.clone(),
+        }))
+    },
     key_utils: KeyUtils::new_unimplemented(),
 };
 
-struct Verifier(Algorithm, DecodingKey);
+/// Verifies the signatures of one key with `ring`.
+struct RingVerifier {
+    algorithm: Algorithm,
+    key: DecodingKey,
+}
 
-impl JwtVerifier for Verifier {
-    fn algorithm(&self) -> Algorithm {
-        self.0
+impl RingVerifier {
+    fn verify_rsa(&self, parameters: &RsaParameters, message: &[u8], signature: &[u8]) -> bool {
+        let DecodingKeyKind::RsaModulusExponent { n, e } = self.key.kind() else {
+            return false;
+        };
+        // Some issuers write a leading zero, which ring refuses.
+        let n = n.strip_prefix(&[0]).unwrap_or(n);
+        let key = RsaPublicKeyComponents { n, e: &e[..] };
+        key.verify(parameters, message, signature).is_ok()
+    }
+
+    fn verify_curve(
+        &self,
+        algorithm: &'static dyn VerificationAlgorithm,
+        message: &[u8],
+        signature: &[u8],
+    ) -> bool {
+        let Ok(bytes) = self.key.try_get_as_bytes() else {
+            return false;
+        };
+        let key = UnparsedPublicKey::new(algorithm, bytes);
+        key.verify(message, signature).is_ok()
     }
 }
 
-impl signature::Verifier<Vec<u8>> for Verifier {
+impl JwtVerifier for RingVerifier {
+    fn algorithm(&self) -> Algorithm {
+        self.algorithm
+    }
+}
+
+impl signature::Verifier<Vec<u8>> for RingVerifier {
     fn verify(&self, message: &[u8], signature: &Vec<u8>) -> Result<(), signature::Error> {
-        let rsa = |parameters| match self.1.kind() {
-            DecodingKeyKind::RsaModulusExponent { n, e } => {
-                // Some issuers write a leading zero, which ring refuses.
-                let n = n.strip_prefix(&[0]).unwrap_or(n);
-                RsaPublicKeyComponents { n, e: &e[..] }
-                    .verify(parameters, message, signature)
-                    .is_ok()
-            }
-            DecodingKeyKind::SecretOrDer(_) => false,
-        };
-        let curve = |algorithm| {
-            self.1.try_get_as_bytes().is_ok_and(|key| {
-                UnparsedPublicKey::new(algorithm, key)
-                    .verify(message, signature)
-                    .is_ok()
-            })
-        };
-        let is_valid = match self.0 {
+        let rsa = |parameters| self.verify_rsa(parameters, message, signature);
+        let curve = |algorithm| self.verify_curve(algorithm, message, signature);
+        let is_valid = match self.algorithm {
             Algorithm::RS256 => rsa(&algorithms::RSA_PKCS1_2048_8192_SHA256),
             Algorithm::RS384 => rsa(&algorithms::RSA_PKCS1_2048_8192_SHA384),
             Algorithm::RS512 => rsa(&algorithms::RSA_PKCS1_2048_8192_SHA512),
@@ -115,18 +137,19 @@ fn public_keys(jwks: &str) -> Result<Vec<(Jwk, DecodingKey)>, KeySetError> {
         keys: Vec<serde_json::Value>,
     }
     let set: Set = serde_json::from_str(jwks).map_err(KeySetError::Malformed)?;
-    let usable = |json| {
-        let jwk: Jwk = serde_json::from_value(json).ok()?;
-        let key = DecodingKey::from_jwk(&jwk)
-            .ok()
-            .filter(|key| key.family() != AlgorithmFamily::Hmac)?;
-        matches!(
-            jwk.common.public_key_use,
-            None | Some(PublicKeyUse::Signature)
-        )
-        .then_some((jwk, key))
-    };
-    Ok(set.keys.into_iter().filter_map(usable).collect())
+    Ok(set.keys.into_iter().filter_map(public_key).collect())
+}
+
+/// Parses one key of a set; `None` unless it is a public key for signatures.
+fn public_key(json: serde_json::Value) -> Option<(Jwk, DecodingKey)> {
+    let jwk: Jwk = serde_json::from_value(json).ok()?;
+    let key = DecodingKey::from_jwk(&jwk).ok()?;
+    let is_public = key.family() != AlgorithmFamily::Hmac;
+    let is_for_signatures = matches!(
+        jwk.common.public_key_use,
+        None | Some(PublicKeyUse::Signature)
+    );
+    (is_public && is_for_signatures).then_some((jwk, key))
 }
 
 /// Returns a key set with only the public signature keys of `jwks`, in a stable order and without their certificates.
@@ -138,7 +161,9 @@ pub fn normalise_keys(jwks: &str) -> Result<String, KeySetError> {
     if !(1..=KEYS_MAX).contains(&keys.len()) {
         return Err(KeySetError::KeyCount(keys.len()));
     }
-    keys.iter_mut().for_each(|key| key.common.x509_chain = None);
+    for key in &mut keys {
+        key.common.x509_chain = None;
+    }
     keys.sort_by(|a, b| a.common.key_id.cmp(&b.common.key_id));
     Ok(serde_json::json!({ "keys": keys }).to_string())
 }
@@ -150,10 +175,8 @@ pub fn normalise_keys(jwks: &str) -> Result<String, KeySetError> {
 pub fn verify(trust: &WebIdentity, token: &str, now_ms: u64) -> S3Result<String> {
     // It fails only if the provider is installed already.
     let _ = PROVIDER.install_default();
-    let invalid = |why: &dyn fmt::Display| {
-        Code::InvalidIdentityToken.with(format!("The web identity token is not valid: {why}."))
-    };
-    let header = jsonwebtoken::decode_header(token).map_err(|error| invalid(&error))?;
+
+    let header = jsonwebtoken::decode_header(token).map_err(invalid)?;
     let mut validation = Validation::new(header.alg);
     // The library would read the system's clock.
     validation.validate_exp = false;
@@ -161,11 +184,10 @@ pub fn verify(trust: &WebIdentity, token: &str, now_ms: u64) -> S3Result<String>
     validation.set_required_spec_claims(&["exp", "iss", "aud", "sub"]);
     validation.set_issuer(&[&trust.issuer]);
     validation.set_audience(&[&trust.audience]);
-    let mut claims = Err(invalid(&"the issuer has published no key with its id"));
-    for (jwk, key) in public_keys(&trust.jwks).map_err(|why| invalid(&why))? {
+    let mut claims = Err(invalid("the issuer has published no key with its id"));
+    for (jwk, key) in public_keys(&trust.jwks).map_err(invalid)? {
         if claims.is_err() && (header.kid.is_none() || header.kid == jwk.common.key_id) {
-            claims = jsonwebtoken::decode::<Claims>(token, &key, &validation)
-                .map_err(|error| invalid(&error));
+            claims = jsonwebtoken::decode::<Claims>(token, &key, &validation).map_err(invalid);
         }
     }
     let Claims { sub, exp, nbf, .. } = claims?.claims;
@@ -174,17 +196,19 @@ pub fn verify(trust: &WebIdentity, token: &str, now_ms: u64) -> S3Result<String>
         return Err(Code::ExpiredTokenException.into());
     }
     if nbf.is_some_and(|nbf| nbf > now_s + LEEWAY_S) {
-        return Err(invalid(&"its nbf is in the future"));
+        return Err(invalid("its nbf is in the future"));
     }
-    if !(1..=SUBJECT_BYTES_MAX).contains(&sub.len())
-        || !trust
-            .subjects
-            .iter()
-            .any(|pattern| matches_wildcard(pattern, &sub))
-    {
+    let mut patterns = trust.subjects.iter();
+    let is_accepted = (1..=SUBJECT_BYTES_MAX).contains(&sub.len())
+        && patterns.any(|pattern| matches_wildcard(pattern, &sub));
+    if !is_accepted {
         return Err(
             Code::AccessDenied.with(format!("The role does not accept the subject \"{sub}\"."))
         );
     }
     Ok(sub)
+}
+
+fn invalid(why: impl fmt::Display) -> S3Error {
+    Code::InvalidIdentityToken.with(format!("The web identity token is not valid: {why}."))
 }

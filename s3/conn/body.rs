@@ -94,15 +94,11 @@ impl<'a> Body<'a> {
         head: &RequestHead,
         mode: PayloadMode,
     ) -> S3Result<(Body<'a>, PayloadMode)> {
-        let framing = if head.is_chunked() {
-            Framing::Chunked(ChunkedDecoder::new())
+        let (framing, length) = if head.is_chunked() {
+            (Framing::Chunked(ChunkedDecoder::new()), None)
         } else {
-            Framing::Length(head.content_length().unwrap_or(0))
-        };
-        let length = if head.is_chunked() {
-            None
-        } else {
-            Some(head.content_length().unwrap_or(0))
+            let length = head.content_length().unwrap_or(0);
+            (Framing::Length(length), Some(length))
         };
         let (aws, declared_length, mode) = match Coding::of(mode, head)? {
             Coding::AwsChunked(decoder) => {
@@ -111,20 +107,17 @@ impl<'a> Body<'a> {
             }
             Coding::Plain(mode) => (None, length, mode),
         };
-        let expects_continue = head.expect_continue();
-        Ok((
-            Body {
-                wire,
-                framing,
-                front: 0,
-                aws,
-                expects_continue,
-                declared_length,
-                ended: false,
-                failed: false,
-            },
-            mode,
-        ))
+        let body = Body {
+            wire,
+            framing,
+            front: 0,
+            aws,
+            expects_continue: head.expect_continue(),
+            declared_length,
+            ended: false,
+            failed: false,
+        };
+        Ok((body, mode))
     }
 
     /// The length of the content in bytes, if the client declared it.
@@ -211,7 +204,8 @@ impl<'a> Body<'a> {
         let room = usize::try_from(max.min(*left))
             .unwrap_or(usize::MAX)
             .min(dst.len());
-        match self.wire.read(&mut dst[..room], room as u64 == max).await {
+        let ends_chunk = room as u64 == max;
+        match self.wire.read(&mut dst[..room], ends_chunk).await {
             Ok(Transfer::Shrink) => Ok(Some(BodyEvent::Shrink)),
             Ok(Transfer::Bytes(0)) => Err(self.fail(&std::io::ErrorKind::UnexpectedEof.into())),
             Ok(Transfer::Bytes(count)) => {
@@ -222,6 +216,7 @@ impl<'a> Body<'a> {
         }
     }
 
+    /// Like [`Body::read`], for an aws-chunked body.
     async fn read_aws(&mut self, dst: &mut [u8]) -> S3Result<BodyEvent> {
         if let Some(left @ 1..) = self.aws.as_ref().map(|decoder| decoder.content_left())
             && let Some(piece) = self.read_direct(dst, left).await?
@@ -256,16 +251,17 @@ impl<'a> Body<'a> {
                 }
                 Step::Done(_) => {
                     self.take_front(used);
-                    return loop {
+                    // HTTP's framing must end here too.
+                    loop {
                         match self.fill_front().await? {
                             Front::Shrink => {}
-                            Front::End => break self.end_aws(),
+                            Front::End => return self.end_aws(),
                             Front::Content => {
-                                break Err(Code::InvalidRequest
+                                return Err(Code::InvalidRequest
                                     .with("The body continues after its last chunk."));
                             }
                         }
-                    };
+                    }
                 }
                 Step::NeedMore if !more => return self.end_aws(),
                 Step::NeedMore => self.take_front(used),

@@ -23,7 +23,7 @@ use crate::xml::write::DECLARATION;
 
 /// The progress of an early reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum Progress {
     /// The reply must not begin before the work is done.
     Never,
     /// The reply may begin early.
@@ -39,7 +39,7 @@ pub(crate) struct EarlyReply {
     service: Rc<Service>,
     request_id: RequestId,
     since: Instant,
-    state: State,
+    state: Progress,
     /// The header lines of the operation, for a reply that begins early.
     headers: Vec<u8>,
     /// The CORS header lines, for any reply to the request.
@@ -59,7 +59,7 @@ impl EarlyReply {
             service: service.clone(),
             request_id: *request_id,
             since: io::now(),
-            state: State::Never,
+            state: Progress::Never,
             headers: Vec::new(),
             cors: Vec::new(),
             chunked: !head.is_http_1_0(),
@@ -72,7 +72,7 @@ impl EarlyReply {
         if self.has_begun() {
             return self.headers == headers;
         }
-        self.state = State::Waiting;
+        self.state = Progress::Waiting;
         self.headers = headers;
         true
     }
@@ -80,31 +80,31 @@ impl EarlyReply {
     /// Prevents the reply from beginning early, unless it has already begun.
     pub(crate) fn forbid(&mut self) {
         if !self.has_begun() {
-            self.state = State::Never;
+            self.state = Progress::Never;
         }
     }
 
     /// Whether the client may have received the header lines.
     pub(crate) fn has_begun(&self) -> bool {
-        matches!(self.state, State::Begun | State::Lost(_))
+        matches!(self.state, Progress::Begun | Progress::Lost(_))
     }
 
     /// The time until the next keepalive; `None` if the client gets none.
     pub(crate) fn next_keepalive(&self) -> Option<Duration> {
         match self.state {
-            State::Waiting => Some(self.since + DEFERRED_AFTER - io::now()),
-            State::Begun => Some(KEEPALIVE_INTERVAL),
-            State::Never | State::Lost(_) => None,
+            Progress::Waiting => Some(self.since + DEFERRED_AFTER - io::now()),
+            Progress::Begun => Some(KEEPALIVE_INTERVAL),
+            Progress::Never | Progress::Lost(_) => None,
         }
     }
 
     /// Sends the client a keepalive.
     pub(crate) async fn send_keepalive(&mut self, body: &mut Body<'_>) {
         let mut out = Vec::new();
-        if self.state == State::Waiting {
+        if self.state == Progress::Waiting {
             engine::reach!("reply-deferred");
             if body.send_continue().await.is_err() {
-                self.state = State::Lost(Sent::Lost);
+                self.state = Progress::Lost(Sent::Lost);
                 return;
             }
             self.close |= !body.unread().can_discard() || self.service.draining();
@@ -117,8 +117,8 @@ impl EarlyReply {
             self.write_piece(b" ", &mut out);
         }
         self.state = match body.wire().write_all(&out).await {
-            Ok(()) => State::Begun,
-            Err(error) => State::Lost(Sent::of(Err(error))),
+            Ok(()) => Progress::Begun,
+            Err(error) => Progress::Lost(Sent::of(Err(error))),
         };
     }
 
@@ -160,8 +160,8 @@ impl EarlyReply {
             error.log_if_internal(self.request_id.as_str());
         }
         match self.state {
-            State::Never | State::Waiting => return Completion::NotBegun(result),
-            State::Lost(sent) => {
+            Progress::Never | Progress::Waiting => return Completion::NotBegun(result),
+            Progress::Lost(sent) => {
                 engine::reach!("client-of-a-deferred-reply-left");
                 return Completion::Ended {
                     sent,
@@ -169,7 +169,7 @@ impl EarlyReply {
                     close: true,
                 };
             }
-            State::Begun => {}
+            Progress::Begun => {}
         }
         engine::reach!("deferred-reply-ended-in-an-error", error.is_some());
         let document = self.document(result, resource);

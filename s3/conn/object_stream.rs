@@ -28,7 +28,8 @@ use raft::state::record::{BlobRecord, VersionRecord};
 
 use crate::error::{Code, S3Error, S3Result};
 use crate::limits::LOCATE_CONCURRENCY;
-use crate::request::encryption::KeyResolver;
+use crate::request::encryption::{CustomerKey, KeyResolver};
+use crate::service::Service;
 
 /// The window size in blobs: [`LOCATED_PARTS`], but smaller in unit tests.
 const WINDOW: usize = if cfg!(test) { 40 } else { LOCATED_PARTS };
@@ -59,12 +60,37 @@ pub(crate) struct ObjectStream {
     /// The offset in the current blob at which the range leaves it.
     reader_end: u64,
     /// Where to resolve the version again; see [`ObjectStream::follow_moves`].
-    source: Option<Box<(Metadata, String, String)>>,
+    source: Option<Box<Origin>>,
+}
+
+/// The key of a streamed version, and the metadata in which to resolve it.
+struct Origin {
+    metadata: Metadata,
+    bucket: String,
+    key: String,
 }
 
 /// The version whose shards the previous attempt to open did not find, if any.
 #[derive(Default)]
 pub(crate) struct Reclaimed(Option<Arc<VersionRecord>>);
+
+/// What a stream needs in order to read and decrypt blobs.
+pub(crate) struct BlobAccess<'a> {
+    pub(crate) bytes: &'a ByteStore,
+    pub(crate) cluster: &'a ClusterView,
+    pub(crate) key_resolver: KeyResolver,
+}
+
+impl<'a> BlobAccess<'a> {
+    /// Reads through a core's service, with the request's SSE-C key, if it has one.
+    pub(crate) fn new(service: &'a Service, customer_key: Option<&CustomerKey>) -> BlobAccess<'a> {
+        BlobAccess {
+            bytes: &service.bytes,
+            cluster: &service.cluster,
+            key_resolver: KeyResolver::new(&service.keys, customer_key),
+        }
+    }
+}
 
 impl ObjectStream {
     /// Opens a range, which must lie within the version, and loads its first slice. `located` is the location of a
@@ -76,7 +102,7 @@ impl ObjectStream {
     /// # Errors
     /// If the bytes cannot be read, or if those of the same record were already `reclaimed` in the previous attempt.
     pub(crate) async fn open(
-        (bytes, cluster, key_resolver): (&ByteStore, &ClusterView, KeyResolver),
+        access: BlobAccess<'_>,
         holder: &Rc<BudgetHolder>,
         reclaimed: &mut Reclaimed,
         version: Arc<VersionRecord>,
@@ -85,29 +111,23 @@ impl ObjectStream {
     ) -> S3Result<Option<ObjectStream>> {
         let mut offset = range.start;
         let mut next_blob = 0;
-        while let Some(blob) = version
-            .blobs
-            .get(next_blob)
-            .filter(|blob| blob.size <= offset)
+        // Skip the blobs before the range.
+        while let Some(blob) = version.blobs.get(next_blob)
+            && blob.size <= offset
         {
             offset -= blob.size;
             next_blob += 1;
         }
-        let left = range.end - range.start;
-        let located = located.into_iter().map(Some).collect();
-        let bytes = bytes.clone();
-        let cluster = cluster.clone();
-        let holder = holder.clone();
         let mut stream = ObjectStream {
-            bytes,
-            cluster,
-            holder,
-            key_resolver,
+            bytes: access.bytes.clone(),
+            cluster: access.cluster.clone(),
+            holder: holder.clone(),
+            key_resolver: access.key_resolver,
             version,
             next_blob,
             offset,
-            left,
-            located,
+            left: range.end - range.start,
+            located: located.into_iter().map(Some).collect(),
             pins: VecDeque::new(),
             unlocated: 0..0,
             held: None,
@@ -117,12 +137,12 @@ impl ObjectStream {
         };
         match stream.begin().await {
             Ok(()) => Ok(Some(stream)),
-            Err(Unreadable::NotStored)
-                if reclaimed
-                    .0
-                    .replace(stream.version.clone())
-                    .is_none_or(|last| last != stream.version) =>
-            {
+            Err(Unreadable::NotStored) => {
+                let previous = reclaimed.0.replace(stream.version.clone());
+                // If the record has not changed since the last attempt, its bytes are really missing.
+                if previous.is_some_and(|previous| previous == stream.version) {
+                    return Err(Unreadable::NotStored.into());
+                }
                 engine::reach!("reclaimed-version-resolved-again");
                 Ok(None)
             }
@@ -134,18 +154,23 @@ impl ObjectStream {
     pub(crate) fn follow_moves(&mut self, metadata: &Metadata, bucket: &str, key: &str) {
         // A small object is read at once, and stays pinned if its buffer is released.
         if self.version.size > SMALL_BLOB_BYTES as u64 || self.version.blobs.len() > 1 {
-            self.source = Some(Box::new((
-                metadata.clone(),
-                bucket.to_owned(),
-                key.to_owned(),
-            )));
+            self.source = Some(Box::new(Origin {
+                metadata: metadata.clone(),
+                bucket: bucket.to_owned(),
+                key: key.to_owned(),
+            }));
         }
     }
 
     /// Resolves the version again after a failed read, and rewinds to the first byte that was not consumed. Returns false if the
     /// version is gone or its record is unchanged.
     async fn resolve_again(&mut self) -> S3Result<bool> {
-        let Some((metadata, bucket, key)) = self.source.as_deref() else {
+        let Some(Origin {
+            metadata,
+            bucket,
+            key,
+        }) = self.source.as_deref()
+        else {
             return Ok(false);
         };
         let id = self.version.version_id;
@@ -183,19 +208,16 @@ impl ObjectStream {
 
     /// Finds out which blobs the range needs, and accounts for the memory of the window.
     async fn prepare_window(&mut self) -> S3Result<()> {
-        let mut covered = 0;
         let end = self.offset + self.left;
-        let in_range = self
-            .version
-            .blobs
-            .iter()
-            .skip(self.next_blob)
-            .take_while(|blob| {
-                let begins = covered;
-                covered += blob.size;
-                begins < end
-            });
-        let count = in_range.count();
+        let mut covered = 0;
+        let mut count = 0;
+        for blob in self.version.blobs.iter().skip(self.next_blob) {
+            if covered >= end {
+                break;
+            }
+            covered += blob.size;
+            count += 1;
+        }
         self.unlocated = self.next_blob..self.next_blob + count;
         let window = count.min(WINDOW);
         if count > LOCATE_CONCURRENCY {
@@ -209,11 +231,8 @@ impl ObjectStream {
 
     /// Locates and pins the next blobs, a few at a time, until the window is full.
     async fn fill_window(&mut self) -> Result<(), Unreadable> {
-        let added = self.unlocated.start
-            ..self
-                .unlocated
-                .end
-                .min(self.unlocated.start + WINDOW - self.located.len());
+        let start = self.unlocated.start;
+        let added = start..self.unlocated.end.min(start + WINDOW - self.located.len());
         // If the range has a single blob, its reader pins it.
         if self.unlocated.len() + self.located.len() > 1 {
             let remote = self.version.blobs[added.clone()]
@@ -223,26 +242,26 @@ impl ObjectStream {
                 .map(|blob| Ok((blob_ref(blob)?, self.cluster.holders(blob.shards()))))
                 .collect::<S3Result<Vec<_>>>()?;
             if !remote.is_empty() {
-                self.pins
-                    .push_back((added.end, Box::pin(Pins::new(&remote)).await));
+                let pins = Box::pin(Pins::new(&remote)).await;
+                self.pins.push_back((added.end, pins));
             }
         }
         while self.located.len() < WINDOW && !self.unlocated.is_empty() {
             let room = WINDOW - self.located.len();
             let next = self.unlocated.clone().take(LOCATE_CONCURRENCY.min(room));
-            let find = |index| {
-                let record: &BlobRecord = &self.version.blobs[index];
+            let mut tasks = Vec::with_capacity(next.len());
+            for record in next.map(|index| &self.version.blobs[index]) {
                 let here = self.whole_here(record);
                 let blob = blob_ref(record)?;
-                Ok(spawn(async move {
+                tasks.push(spawn(async move {
                     let Some((drive, stored_as)) = here else {
                         return Ok(None);
                     };
                     locate(&drive, &blob, stored_as, Hold::All).await.map(Some)
-                }))
-            };
-            for located in next.map(find).collect::<S3Result<Vec<_>>>()? {
-                let located = located.await.unwrap_or(Err(engine::Error::Closed));
+                }));
+            }
+            for task in tasks {
+                let located = task.await.unwrap_or(Err(engine::Error::Closed));
                 self.located.push_back(located?);
                 self.unlocated.start += 1;
             }
@@ -252,7 +271,10 @@ impl ObjectStream {
 
     /// Returns the drive and the stored id of a blob whose only shard is on this node.
     fn whole_here(&self, blob: &BlobRecord) -> Option<(LocalDrive, DataId)> {
-        let only = blob.shards().next().filter(|_| blob.drives.len() <= 1)?;
+        if blob.drives.len() > 1 {
+            return None;
+        }
+        let only = blob.shards().next()?;
         Some((self.bytes.drive(only.drive)?, only.stored_as))
     }
 
@@ -290,9 +312,11 @@ impl ObjectStream {
 
     /// Loads the next slice, if there is one.
     async fn load(&mut self) -> Result<(), Unreadable> {
-        let is_open =
-            self.reader.as_ref().is_some_and(|(_, left)| *left > 0) || self.open_next().await?;
-        if is_open && let Some((reader, _)) = &mut self.reader {
+        let has_bytes_left = self.reader.as_ref().is_some_and(|(_, left)| *left > 0);
+        if !has_bytes_left && !self.open_next().await? {
+            return Ok(());
+        }
+        if let Some((reader, _)) = &mut self.reader {
             reader.fill().await?;
         }
         Ok(())

@@ -197,11 +197,12 @@ impl Reply {
 }
 
 impl Sent {
+    /// Interprets the result of the last write of a reply.
     pub(crate) fn of(written: std::io::Result<()>) -> Sent {
-        written.map_or_else(
-            |error| abort_code(&error).map_or(Sent::Lost, Sent::Aborted),
-            |()| Sent::Complete,
-        )
+        match written {
+            Ok(()) => Sent::Complete,
+            Err(error) => abort_code(&error).map_or(Sent::Lost, Sent::Aborted),
+        }
     }
 }
 
@@ -210,11 +211,10 @@ fn charge_memory(holder: &Rc<BudgetHolder>, bytes: usize) -> Result<Option<Budge
     if bytes <= UNCHARGED_REPLY_BYTES {
         return Ok(None);
     }
-    let busy = || Code::SlowDown.with("The memory for responses is in use.");
-    holder
-        .try_acquire(class_of(bytes), bytes)
-        .map(Some)
-        .ok_or_else(busy)
+    match holder.try_acquire(class_of(bytes), bytes) {
+        Some(permit) => Ok(Some(permit)),
+        None => Err(Code::SlowDown.with("The memory for responses is in use.")),
+    }
 }
 
 fn class_of(bytes: usize) -> Class {
@@ -283,10 +283,10 @@ fn slices_of<'a>(
     head: &'a [u8],
     stream: &'a ObjectStream,
 ) -> SmallVec<[IoSlice<'a>; SEND_BLOCKS + 1]> {
-    [head]
-        .into_iter()
-        .filter(|head| !head.is_empty())
-        .chain(stream.slices())
-        .map(IoSlice::new)
-        .collect()
+    let mut slices = SmallVec::new();
+    if !head.is_empty() {
+        slices.push(IoSlice::new(head));
+    }
+    slices.extend(stream.slices().map(IoSlice::new));
+    slices
 }

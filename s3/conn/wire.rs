@@ -208,9 +208,10 @@ impl Wire {
                 .windows(END.len())
                 .position(|bytes| bytes == END);
             // Keep the last bytes: they may be the start of the blank line.
-            let count = end.map_or(self.buffered().len().saturating_sub(END.len() - 1), |at| {
-                at + END.len()
-            });
+            let count = match end {
+                Some(at) => at + END.len(),
+                None => self.buffered().len().saturating_sub(END.len() - 1),
+            };
             self.consume(count);
             if end.is_some() {
                 break;
@@ -225,6 +226,7 @@ impl Wire {
         Ok(())
     }
 
+    /// Waits for at most `room` more bytes and buffers them. With `can_shrink`, a demand to release memory ends the wait.
     async fn fill_once(&mut self, room: usize, can_shrink: bool) -> io::Result<Transfer> {
         self.maybe_yield().await;
         if self.input.capacity() > FREE_INPUT_BYTES && !self.input.is_empty() {
@@ -266,15 +268,12 @@ impl Wire {
         // Tiny chunks cost far more than their bytes, so counting bytes does not yield soon enough.
         yield_if_needed().await;
         self.set_body_deadline(&self.rate_in);
-        self.fill_once(
-            if only_header {
-                CHUNK_HEADER_BYTES
-            } else {
-                SCRATCH_BYTES
-            },
-            true,
-        )
-        .await
+        let room = if only_header {
+            CHUNK_HEADER_BYTES
+        } else {
+            SCRATCH_BYTES
+        };
+        self.fill_once(room, true).await
     }
 
     /// Sets the deadline of the next read or write of a body.
@@ -297,12 +296,9 @@ impl Wire {
     fn charge_input(&mut self) -> io::Result<()> {
         let bytes = self.input.len() + self.head_bytes;
         self.release_input(bytes);
-        if bytes > FREE_INPUT_BYTES
-            && self
-                .input_held
-                .as_ref()
-                .is_none_or(|held| held.bytes() < bytes)
-        {
+        let charged = self.input_held.as_ref().map_or(0, |held| held.bytes());
+        if bytes > FREE_INPUT_BYTES && charged < bytes {
+            // Release the old permit first, so that its bytes count as free.
             self.input_held = None;
             self.input_held = self.holder.try_acquire(Class::Input, bytes);
             if self.input_held.is_none() {
@@ -409,6 +405,7 @@ impl Wire {
         let moved = read.await;
         let (mut moved, waited) = self.end_wait(moved)?;
         self.rate_in.record(waited, moved.bytes());
+        // Bytes beyond `dst` belong to the next chunk's header.
         if let Some(count @ 1..) = moved.bytes().checked_sub(dst.len()) {
             append(&mut self.input, &header[..count]);
             moved = Transfer::Bytes(dst.len());

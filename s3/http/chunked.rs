@@ -15,14 +15,15 @@ const EXTRA_BYTES_MAX: usize = 16 * 1024;
 /// The state of one chunked body.
 #[derive(Debug, Default)]
 pub struct ChunkedDecoder {
-    state: State,
+    state: Expecting,
     line: LineBuffer,
     /// Bytes of extensions and trailers so far.
     extra_bytes: usize,
 }
 
+/// The part of the body that the decoder expects next.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum Expecting {
     #[default]
     Size,
     Data(u64),
@@ -45,7 +46,7 @@ impl ChunkedDecoder {
 
     /// Whether the body is complete.
     pub fn is_done(&self) -> bool {
-        self.state == State::Done
+        self.state == Expecting::Done
     }
 
     /// Decodes the next bytes; see [`Step`] for what is consumed. Never returns `ChunkEnd`.
@@ -54,55 +55,61 @@ impl ChunkedDecoder {
         loop {
             let rest = &input[at..];
             match self.state {
-                State::Done => return Ok(Step::Done(at)),
+                Expecting::Done => return Ok(Step::Done(at)),
                 _ if rest.is_empty() => return Ok(Step::NeedMore),
-                State::Data(left) => {
+                Expecting::Data(left) => {
                     let len = left.min(rest.len() as u64);
                     self.state = if left == len {
-                        State::DataEnd
+                        Expecting::DataEnd
                     } else {
-                        State::Data(left - len)
+                        Expecting::Data(left - len)
                     };
                     return Ok(Step::Data(at..at + len as usize));
                 }
-                State::Size | State::DataEnd | State::Trailers => {
-                    let max = if self.state == State::Trailers {
-                        EXTRA_BYTES_MAX
-                    } else {
-                        LINE_BYTES_MAX
-                    };
-                    let bad_line = || malformed("a line is too long or has no CR LF");
-                    let line = match self.line.take(rest, max).map_err(|_| bad_line())? {
+                Expecting::Size | Expecting::DataEnd | Expecting::Trailers => {
+                    match self.take_line(rest)? {
+                        Some(used) => at += used,
                         None => return Ok(Step::NeedMore),
-                        Some(Line { bare_lf: true, .. }) => return Err(bad_line()),
-                        Some(Line { text, used, .. }) => {
-                            at += used;
-                            text
-                        }
-                    };
-                    let extra = match self.state {
-                        State::Size => memchr::memchr(b';', line).map_or(0, |at| line.len() - at),
-                        State::Trailers => line.len(),
-                        _ => 0,
-                    };
-                    self.extra_bytes += extra;
-                    if self.extra_bytes > EXTRA_BYTES_MAX {
-                        return Err(malformed("its extensions and trailers are too large"));
                     }
-                    self.state = match self.state {
-                        State::Size => match size(&line[..line.len() - extra])? {
-                            0 => State::Trailers,
-                            size => State::Data(size),
-                        },
-                        State::DataEnd if line.is_empty() => State::Size,
-                        State::DataEnd => return Err(malformed("a chunk is longer than its size")),
-                        _ if line.is_empty() => State::Done,
-                        state => state,
-                    };
-                    self.line.clear();
                 }
             }
         }
+    }
+
+    /// Takes one line of framing. Returns the number of bytes consumed, or `None` if the line is incomplete.
+    fn take_line(&mut self, rest: &[u8]) -> Result<Option<usize>, S3Error> {
+        let max = if self.state == Expecting::Trailers {
+            EXTRA_BYTES_MAX
+        } else {
+            LINE_BYTES_MAX
+        };
+        let Line { text, used, .. } = match self.line.take(rest, max) {
+            Ok(None) => return Ok(None),
+            Ok(Some(line)) if !line.bare_lf => line,
+            Ok(Some(_)) | Err(_) => return Err(malformed("a line is too long or has no CR LF")),
+        };
+        // The bytes of an extension or a trailer, which are skipped.
+        let extra = match self.state {
+            Expecting::Size => memchr::memchr(b';', text).map_or(0, |at| text.len() - at),
+            Expecting::Trailers => text.len(),
+            _ => 0,
+        };
+        self.extra_bytes += extra;
+        if self.extra_bytes > EXTRA_BYTES_MAX {
+            return Err(malformed("its extensions and trailers are too large"));
+        }
+        self.state = match self.state {
+            Expecting::Size => match size(&text[..text.len() - extra])? {
+                0 => Expecting::Trailers,
+                size => Expecting::Data(size),
+            },
+            Expecting::DataEnd if text.is_empty() => Expecting::Size,
+            Expecting::DataEnd => return Err(malformed("a chunk is longer than its size")),
+            _ if text.is_empty() => Expecting::Done,
+            state => state,
+        };
+        self.line.clear();
+        Ok(Some(used))
     }
 }
 
@@ -116,9 +123,11 @@ pub(crate) fn hex_size(digits: &[u8]) -> Option<u64> {
     if digits.is_empty() || digits.len() > 15 {
         return None;
     }
-    digits.iter().try_fold(0u64, |n, b| {
-        Some(n << 4 | u64::from((*b as char).to_digit(16)?))
-    })
+    let mut size = 0;
+    for &digit in digits {
+        size = size * 16 + u64::from(char::from(digit).to_digit(16)?);
+    }
+    Some(size)
 }
 
 #[cfg(test)]

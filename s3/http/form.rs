@@ -25,7 +25,10 @@ pub type Fields = BTreeMap<String, String>;
 pub fn required<'a>(fields: &'a Fields, name: &'static str) -> S3Result<&'a str> {
     fields.get(name).map(String::as_str).ok_or_else(|| {
         Code::InvalidArgument
-            .with(format!("Bucket POST must contain a field named '{name}'. If it is specified, please check the order of the fields."))
+            .with(format!(
+                "Bucket POST must contain a field named '{name}'. If it is specified, please \
+                 check the order of the fields."
+            ))
             .field("ArgumentName", name)
     })
 }
@@ -55,7 +58,7 @@ fn parameter<'a>(header: &'a str, wanted: &str) -> Option<&'a str> {
 }
 
 /// What the parser waits for. Offsets are in the body.
-enum State {
+enum Expecting {
     FirstDelimiter,
     /// The end of the head of the part that begins at this offset.
     Head {
@@ -103,7 +106,7 @@ pub struct Form {
     delimiter: Finder<'static>,
     /// The empty line that ends the head of a part.
     head_end: Finder<'static>,
-    state: State,
+    state: Expecting,
     /// How many bytes of the body have been searched in vain for the end of the current state. A body that arrives byte by
     /// byte must not be searched again for each.
     searched: usize,
@@ -116,24 +119,21 @@ pub struct Form {
 impl Form {
     /// Starts a form with the boundary of this Content-Type.
     pub fn new(content_type: &str) -> S3Result<Form> {
-        if !content_type
-            .split(';')
-            .next()
-            .is_some_and(|kind| kind.trim().eq_ignore_ascii_case("multipart/form-data"))
-        {
+        let media_type = content_type.split(';').next().unwrap_or_default().trim();
+        if !media_type.eq_ignore_ascii_case("multipart/form-data") {
             return Err(Code::PreconditionFailed.field(
                 "Condition",
                 "Bucket POST must be of the enclosure-type multipart/form-data",
             ));
         }
         let boundary = parameter(content_type, "boundary")
-            .filter(|it| (1..=BOUNDARY_BYTES_MAX).contains(&it.len()));
-        let delimiter =
-            Finder::new(&format!("\r\n--{}", boundary.ok_or_else(malformed)?)).into_owned();
+            .filter(|boundary| (1..=BOUNDARY_BYTES_MAX).contains(&boundary.len()))
+            .ok_or_else(malformed)?;
+        let delimiter = Finder::new(&format!("\r\n--{boundary}")).into_owned();
         Ok(Form {
             delimiter,
             head_end: Finder::new(HEAD_END),
-            state: State::FirstDelimiter,
+            state: Expecting::FirstDelimiter,
             searched: 0,
             fields: Fields::new(),
             filename: String::new(),
@@ -147,26 +147,26 @@ impl Form {
         loop {
             self.state = match &self.state {
                 // The first delimiter needs no line break before it.
-                State::FirstDelimiter if body.starts_with(&needle[2..]) => {
+                Expecting::FirstDelimiter if body.starts_with(&needle[2..]) => {
                     self.searched = 0;
-                    State::Head {
+                    Expecting::Head {
                         start: needle.len() - 2,
                     }
                 }
-                State::FirstDelimiter => {
+                Expecting::FirstDelimiter => {
                     let Some(at) = find_from(&self.delimiter, body, 0, &mut self.searched) else {
                         return Ok(None);
                     };
-                    State::Head {
+                    Expecting::Head {
                         start: at + needle.len(),
                     }
                 }
-                State::Head { start } if body[*start..].starts_with(b"--") => {
+                Expecting::Head { start } if body[*start..].starts_with(b"--") => {
                     return Err(Code::InvalidArgument
                         .with("POST requires exactly one file upload per request.")
                         .field("ArgumentName", "file"));
                 }
-                State::Head { start } => {
+                Expecting::Head { start } => {
                     let Some(end) = find_from(&self.head_end, body, *start, &mut self.searched)
                     else {
                         return Ok(None);
@@ -182,9 +182,9 @@ impl Form {
                             .to_owned();
                         return Ok(Some(start));
                     }
-                    State::Value { name, start }
+                    Expecting::Value { name, start }
                 }
-                State::Value { name, start } => {
+                Expecting::Value { name, start } => {
                     let Some(end) = find_from(&self.delimiter, body, *start, &mut self.searched)
                     else {
                         return Ok(None);
@@ -197,7 +197,7 @@ impl Form {
                         return Err(Code::InvalidArgument
                             .with(format!("The form has the field \"{name}\" twice.")));
                     }
-                    State::Head {
+                    Expecting::Head {
                         start: end + needle.len(),
                     }
                 }
@@ -238,17 +238,17 @@ impl Form {
 
     /// Checks the end of the body, from the delimiter after the file on. Fields after the file are ignored, as at AWS.
     pub fn check_end(&self, rest: &[u8]) -> S3Result<()> {
-        let after = |at: usize| &rest[at + self.delimiter.needle().len()..];
-        let mut ends = self
-            .delimiter
-            .find_iter(rest)
-            .map(after)
-            .take_while(|it| it.starts_with(b"--") || it.starts_with(b"\r\n"));
-        if ends.any(|after| after.starts_with(b"--")) {
-            Ok(())
-        } else {
-            Err(malformed())
+        for at in self.delimiter.find_iter(rest) {
+            let after = &rest[at + self.delimiter.needle().len()..];
+            // Two dashes end the form, and a line break begins another part.
+            if after.starts_with(b"--") {
+                return Ok(());
+            }
+            if !after.starts_with(b"\r\n") {
+                break;
+            }
         }
+        Err(malformed())
     }
 }
 

@@ -220,6 +220,7 @@ impl RequestHead {
         for header in request.headers.iter() {
             // httparse refuses a CR in a value; surrounding white space is not part of it.
             let value = header.value.trim_ascii();
+            // An empty value must still point into the head, for `Span::of`.
             let value = if value.is_empty() {
                 &header.value[..0]
             } else {
@@ -255,10 +256,10 @@ impl RequestHead {
             }
         }
         for (name, value) in adopted {
-            if !name
+            let is_valid_name = name
                 .iter()
-                .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(byte))
-            {
+                .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(byte));
+            if !is_valid_name {
                 return Err(
                     Code::InvalidArgument.with("A header in the query has an invalid name.")
                 );
@@ -270,22 +271,22 @@ impl RequestHead {
                 .any(|byte| byte.is_ascii_control() && *byte != b'\t')
             {
                 return Err(Code::InvalidArgument
-                    .with("A header in the query has a control character, such as a line feed, in its value.")
+                    .with(
+                        "A header in the query has a control character, such as a line feed, \
+                         in its value.",
+                    )
                     .field("ArgumentName", text));
             }
             // The lines of a header are joined, so even an equal second line would change the value that was signed.
             let is_repeated = self.header_all(&text).nth(1).is_some();
-            if is_repeated
-                || self
-                    .header(&text)
-                    .is_some_and(|sent| sent != value.trim_ascii())
-            {
+            let sent = self.header(&text);
+            if is_repeated || sent.is_some_and(|sent| sent != value.trim_ascii()) {
                 return Err(scheme
                     .conflict()
                     .with("A header has different values in the query and in the request headers.")
                     .field("ArgumentName", text));
             }
-            if self.header(&text).is_some() {
+            if sent.is_some() {
                 continue;
             }
             if self.headers.len() == HEADERS_MAX {
@@ -325,12 +326,14 @@ impl RequestHead {
                 if self.content_length.is_some() {
                     return Err(bad("There is more than one Content-Length."));
                 }
-                self.content_length =
-                    Some(decimal(text).ok_or_else(|| bad("Content-Length is not a number."))?);
+                self.content_length = Some(
+                    parse_decimal(text).ok_or_else(|| bad("Content-Length is not a number."))?,
+                );
             } else if name.eq_ignore_ascii_case(b"transfer-encoding") {
                 if self.chunked || self.http_1_0 || !text.eq_ignore_ascii_case(b"chunked") {
                     return Err(bad(
-                        "The only transfer encoding supported is 'chunked', given once, in HTTP/1.1.",
+                        "The only transfer encoding supported is 'chunked', given once, in \
+                         HTTP/1.1.",
                     ));
                 }
                 self.chunked = true;
@@ -415,7 +418,9 @@ impl RequestHead {
         let mut lines = self.header_all(name).map(String::from_utf8_lossy);
         let mut list = lines.next()?;
         for line in lines {
-            list.to_mut().extend([",", &line]);
+            let list = list.to_mut();
+            list.push(',');
+            list.push_str(&line);
         }
         Some(list)
     }
@@ -430,15 +435,15 @@ impl RequestHead {
         name: &[u8],
         among: &'a [(Span, Span)],
     ) -> impl Iterator<Item = &'a [u8]> {
-        let some = if self.name_filter & name_bit(name) == 0 {
+        let candidates = if self.name_filter & name_bit(name) == 0 {
             &[]
         } else {
             among
         };
-        let equal = move |n: &[u8]| n.eq_ignore_ascii_case(name);
-        some.iter()
-            .filter(move |(n, _)| equal(&self.bytes[n.range()]))
-            .map(|(_, v)| &self.bytes[v.range()])
+        candidates
+            .iter()
+            .filter(move |(other, _)| self.bytes[other.range()].eq_ignore_ascii_case(name))
+            .map(|(_, value)| &self.bytes[value.range()])
     }
 
     /// All headers in order, those from a presigned query last: names as sent, values trimmed.
@@ -532,49 +537,55 @@ type Target<'a> = (Option<&'a [u8]>, &'a [u8], &'a [u8]);
 
 /// Splits a request target into authority, path and query (RFC 9112, 3.2).
 fn split_target(target: &[u8]) -> Result<Target<'_>, S3Error> {
-    let refuse = || Code::InvalidURI.with("The request target is neither a path nor an http URI.");
     if target.contains(&b'#') {
         return Err(Code::InvalidURI.with("The request target has a fragment; encode '#' as %23."));
     }
-    let split = |rest: &'_ [u8]| memchr::memchr(b'?', rest).unwrap_or(rest.len());
     let (authority, rest) = match target {
         [b'/', ..] | b"*" => (None, target),
         _ => {
-            let scheme = target
-                .get(..8)
-                .filter(|s| s.eq_ignore_ascii_case(b"https://"))
-                .map(|_| 8);
-            let scheme = scheme.or(target
-                .get(..7)
-                .filter(|s| s.eq_ignore_ascii_case(b"http://"))
-                .map(|_| 7));
-            let after = &target[scheme.ok_or_else(refuse)?..];
-            let end = after
-                .iter()
-                .position(|b| matches!(b, b'/' | b'?'))
-                .unwrap_or(after.len());
-            if end == 0 {
-                return Err(refuse());
-            }
-            (Some(&after[..end]), &after[end..])
+            let (authority, rest) = split_authority(target).ok_or_else(|| {
+                Code::InvalidURI.with("The request target is neither a path nor an http URI.")
+            })?;
+            (Some(authority), rest)
         }
     };
-    let at = split(rest);
-    Ok((
-        authority,
-        &rest[..at],
-        rest.get(at + 1..).unwrap_or(&rest[rest.len()..]),
-    ))
+    let (path, query) = match memchr::memchr(b'?', rest) {
+        Some(at) => (&rest[..at], &rest[at + 1..]),
+        // An empty query must still point into the head, for `Span::of`.
+        None => rest.split_at(rest.len()),
+    };
+    Ok((authority, path, query))
+}
+
+/// Splits an http or https URI into its authority, which must not be empty, and the rest.
+fn split_authority(uri: &[u8]) -> Option<(&[u8], &[u8])> {
+    let after = strip_prefix_ignoring_case(uri, "https://")
+        .or_else(|| strip_prefix_ignoring_case(uri, "http://"))?;
+    let end = memchr::memchr2(b'/', b'?', after).unwrap_or(after.len());
+    if end == 0 {
+        return None;
+    }
+    Some(after.split_at(end))
+}
+
+/// Returns what follows `prefix` in `text`, whatever the case of either.
+pub(crate) fn strip_prefix_ignoring_case<'a>(text: &'a [u8], prefix: &str) -> Option<&'a [u8]> {
+    let (start, rest) = text.split_at_checked(prefix.len())?;
+    start
+        .eq_ignore_ascii_case(prefix.as_bytes())
+        .then_some(rest)
 }
 
 /// Parses 1 to 18 decimal digits, which cannot overflow.
-fn decimal(text: &[u8]) -> Option<u64> {
+pub(crate) fn parse_decimal(text: &[u8]) -> Option<u64> {
     if text.is_empty() || text.len() > 18 {
         return None;
     }
-    text.iter().try_fold(0u64, |n, b| {
-        b.is_ascii_digit().then(|| n * 10 + u64::from(b - b'0'))
-    })
+    let mut number = 0;
+    for &digit in text {
+        number = number * 10 + u64::from(char::from(digit).to_digit(10)?);
+    }
+    Some(number)
 }
 
 #[cfg(test)]

@@ -50,14 +50,17 @@ impl Cidr {
 
 /// Clears all but the first `prefix` bits of an address; `None` if `prefix` is longer than the address.
 fn masked(address: IpAddr, prefix: u8) -> Option<IpAddr> {
-    let zeros = |bits: u32| bits.checked_sub(u32::from(prefix));
+    let host_bits = u32::from(address_bits(address).checked_sub(prefix)?);
+    // With the prefix length 0 the shift overflows, and the mask is empty.
     Some(match address {
         IpAddr::V4(ip) => {
-            IpAddr::V4((ip.to_bits() & u32::MAX.checked_shl(zeros(32)?).unwrap_or(0)).into())
+            let mask = u32::MAX.checked_shl(host_bits).unwrap_or(0);
+            IpAddr::V4((ip.to_bits() & mask).into())
         }
-        IpAddr::V6(ip) => IpAddr::V6(Ipv6Addr::from(
-            ip.to_bits() & u128::MAX.checked_shl(zeros(128)?).unwrap_or(0),
-        )),
+        IpAddr::V6(ip) => {
+            let mask = u128::MAX.checked_shl(host_bits).unwrap_or(0);
+            IpAddr::V6(Ipv6Addr::from_bits(ip.to_bits() & mask))
+        }
     })
 }
 
@@ -208,12 +211,14 @@ fn forwarded_address(entry: &[u8]) -> Option<SocketAddr> {
         // A zone names an interface of the machine that wrote it and means nothing here (RFC 4007, 11).
         return None;
     }
+    if let Ok(with_port) = text.parse() {
+        return Some(with_port);
+    }
     let bare = text
         .strip_prefix('[')
         .and_then(|text| text.strip_suffix(']'))
         .unwrap_or(text);
-    let without_port = || bare.parse().ok().map(|address| SocketAddr::new(address, 0));
-    text.parse().ok().or_else(without_port)
+    Some(SocketAddr::new(bare.parse().ok()?, 0))
 }
 
 #[cfg(test)]

@@ -33,6 +33,14 @@ const SIGNATURE_2: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
 const LINE_BYTES_MAX: usize = 107;
 /// The length of version 2's fixed part: signature, version and command, family and transport, length.
 const FIXED_BYTES: usize = 16;
+// The values of version 2's byte for the version and the command.
+const COMMAND_LOCAL: u8 = 0x20;
+const COMMAND_PROXY: u8 = 0x21;
+// The values of its byte for the address family and the transport.
+const FAMILY_UNSPECIFIED: u8 = 0x00;
+const FAMILY_TCP4: u8 = 0x11;
+const FAMILY_TCP6: u8 = 0x21;
+const FAMILY_UNIX_STREAM: u8 = 0x31;
 /// The type of the extension (TLV) that holds a CRC-32C of the header.
 const CHECKSUM: u8 = 0x03;
 
@@ -41,15 +49,14 @@ const CHECKSUM: u8 = 0x03;
 /// # Errors
 /// If it is malformed or too long.
 pub fn parse(bytes: &[u8]) -> Result<ProxyHeader, Malformed> {
-    let begins = |signature: &[u8]| {
-        let common = signature.len().min(bytes.len());
-        bytes[..common] == signature[..common]
-    };
-    match (begins(SIGNATURE_1), begins(SIGNATURE_2)) {
-        (true, _) if bytes.len() >= SIGNATURE_1.len() => parse_line(bytes),
-        (_, true) if bytes.len() >= SIGNATURE_2.len() => parse_binary(bytes),
-        (false, false) => Ok(ProxyHeader::Absent),
-        _ => Ok(ProxyHeader::Partial),
+    if bytes.starts_with(SIGNATURE_1) {
+        parse_line(bytes)
+    } else if bytes.starts_with(SIGNATURE_2) {
+        parse_binary(bytes)
+    } else if SIGNATURE_1.starts_with(bytes) || SIGNATURE_2.starts_with(bytes) {
+        Ok(ProxyHeader::Partial)
+    } else {
+        Ok(ProxyHeader::Absent)
     }
 }
 
@@ -88,35 +95,43 @@ fn parse_line(bytes: &[u8]) -> Result<ProxyHeader, Malformed> {
 
 /// Validates both endpoints of a connection and returns the source, which is the client.
 fn parse_endpoints<A: std::str::FromStr + Into<IpAddr>>(
-    addresses: [&str; 2],
-    ports: [&str; 2],
+    [from, to]: [&str; 2],
+    [from_port, to_port]: [&str; 2],
 ) -> Result<SocketAddr, Malformed> {
-    let address = |text: &str| text.parse::<A>().map(Into::into).map_err(|_| Malformed);
-    let port = |text: &str| match text.as_bytes() {
-        [b'0'] => Ok(0),
-        [b'1'..=b'9', ..] => text.parse::<u16>().map_err(|_| Malformed),
-        _ => Err(Malformed),
-    };
-    let (client, _) = (address(addresses[0])?, address(addresses[1])?);
-    let (client_port, _) = (port(ports[0])?, port(ports[1])?);
-    Ok(SocketAddr::new(client, client_port))
+    let client: A = from.parse().map_err(|_| Malformed)?;
+    let _server: A = to.parse().map_err(|_| Malformed)?;
+    let client_port = parse_port(from_port)?;
+    let _server_port = parse_port(to_port)?;
+    Ok(SocketAddr::new(client.into(), client_port))
 }
 
+/// Parses a port that has no sign and no leading zero.
+fn parse_port(text: &str) -> Result<u16, Malformed> {
+    match text.as_bytes() {
+        [b'0'] => Ok(0),
+        [b'1'..=b'9', ..] => text.parse().map_err(|_| Malformed),
+        _ => Err(Malformed),
+    }
+}
+
+/// Parses a version 2 header.
 fn parse_binary(bytes: &[u8]) -> Result<ProxyHeader, Malformed> {
     let Some((fixed, rest)) = bytes.split_first_chunk::<FIXED_BYTES>() else {
         return Ok(ProxyHeader::Partial);
     };
     let [.., command, family, high, low] = *fixed;
     let length = usize::from(u16::from_be_bytes([high, low]));
-    if !matches!(command, 0x20 | 0x21) || FIXED_BYTES + length > PROXY_HEADER_BYTES_MAX {
+    if !matches!(command, COMMAND_LOCAL | COMMAND_PROXY)
+        || FIXED_BYTES + length > PROXY_HEADER_BYTES_MAX
+    {
         return Err(Malformed);
     }
     let address_bytes = match (command, family) {
         // The proxy connected on its own behalf, for a health check: the rest must be ignored.
-        (0x20, _) | (_, 0x00) => 0,
-        (_, 0x11) => 12,
-        (_, 0x21) => 36,
-        (_, 0x31) => 216,
+        (COMMAND_LOCAL, _) | (_, FAMILY_UNSPECIFIED) => 0,
+        (_, FAMILY_TCP4) => 12,
+        (_, FAMILY_TCP6) => 36,
+        (_, FAMILY_UNIX_STREAM) => 216,
         // A datagram carries no request.
         _ => return Err(Malformed),
     };
@@ -124,17 +139,17 @@ fn parse_binary(bytes: &[u8]) -> Result<ProxyHeader, Malformed> {
         return Ok(ProxyHeader::Partial);
     };
     let header = &bytes[..FIXED_BYTES + length];
-    if command == 0x20 {
+    if command == COMMAND_LOCAL {
         return Ok(ProxyHeader::Complete(header.len(), None));
     }
     let (addresses, extensions) = rest.split_at_checked(address_bytes).ok_or(Malformed)?;
     check_extensions(header, extensions)?;
     let port = |at: usize| u16::from_be_bytes([addresses[at], addresses[at + 1]]);
     let client = match family {
-        0x11 => addresses
+        FAMILY_TCP4 => addresses
             .first_chunk()
             .map(|ip: &[u8; 4]| SocketAddr::from((*ip, port(8)))),
-        0x21 => addresses
+        FAMILY_TCP6 => addresses
             .first_chunk()
             .map(|ip: &[u8; 16]| SocketAddr::from((*ip, port(32)))),
         _ => None,

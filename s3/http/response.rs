@@ -110,8 +110,10 @@ impl<'a> ResponseHead<'a> {
     /// Writes a header whose name came from a client, such as `x-amz-meta-*`. It is omitted unless the name is a token
     /// (RFC 9110, 5.6.2).
     pub fn client_header(&mut self, prefix: &str, name: &str, value: &[u8]) -> &mut Self {
-        let token = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);
-        if name.bytes().all(token) {
+        let is_token = name
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte));
+        if is_token {
             self.out.extend_from_slice(prefix.as_bytes());
             self.pieces(name, &[value]);
         }

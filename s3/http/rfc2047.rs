@@ -11,9 +11,8 @@ const WORD_BYTES_MAX: usize = 45;
 /// Encodes a value for a header. Printable ASCII that cannot be mistaken for encoded words is unchanged; anything else
 /// becomes base64 encoded words.
 pub fn encode(value: &str) -> Cow<'_, str> {
-    if value.bytes().all(|b| matches!(b, b' '..=b'~' | b'\t'))
-        && (!value.contains("=?") || decode(value) == value)
-    {
+    let is_printable = value.bytes().all(|b| matches!(b, b' '..=b'~' | b'\t'));
+    if is_printable && (!value.contains("=?") || decode(value) == value) {
         return Cow::Borrowed(value);
     }
     let mut out = String::new();
@@ -47,7 +46,8 @@ pub fn decode(value: &str) -> String {
     while let Some(start) = rest.find("=?") {
         let (between, candidate) = rest.split_at(start);
         let decoded = split_word(candidate);
-        if !(after_word && decoded.is_some() && between.bytes().all(|b| b == b' ' || b == b'\t')) {
+        let separates_words = after_word && decoded.is_some() && is_blank(between);
+        if !separates_words {
             out.push_str(between);
         }
         match decoded {
@@ -65,6 +65,10 @@ pub fn decode(value: &str) -> String {
     }
     out.push_str(rest);
     out
+}
+
+fn is_blank(text: &str) -> bool {
+    text.bytes().all(|byte| byte == b' ' || byte == b'\t')
 }
 
 /// Decodes the word at the start of `text`; also returns its length.
@@ -97,6 +101,7 @@ fn split_word(text: &str) -> Option<(String, usize)> {
     Some((decoded, text.len() - rest.len() + end + 2))
 }
 
+/// Decodes the "Q" encoding (RFC 2047, 4.2).
 fn decode_q(body: &[u8]) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(body.len());
     let mut at = 0;

@@ -2,6 +2,9 @@
 //! only), ISO 8601 with milliseconds, and the basic format of `x-amz-date`. Formatting uses hand-written calendar arithmetic for speed, since a list page prints 1,000 dates.
 
 use jiff::civil::DateTime;
+
+use super::head::parse_decimal;
+
 const DAYS: [&[u8; 3]; 7] = [b"Thu", b"Fri", b"Sat", b"Sun", b"Mon", b"Tue", b"Wed"];
 const MONTHS: [&[u8; 3]; 12] = [
     b"Jan", b"Feb", b"Mar", b"Apr", b"May", b"Jun", b"Jul", b"Aug", b"Sep", b"Oct", b"Nov", b"Dec",
@@ -67,37 +70,25 @@ fn unix(year: u32, month: u32, day: u32, (hour, minute, second): (u32, u32, u32)
     u64::try_from(time.ok()?.duration_since(EPOCH).as_secs()).ok()
 }
 
-fn two_digits(number: u32) -> [u8; 2] {
-    [b'0' + (number / 10 % 10) as u8, b'0' + (number % 10) as u8]
-}
-
-/// Fills in a template: each `(offset, number)` as two digits, the year as four.
-fn fill(template: &mut [u8], year_at: usize, year: u32, twos: [(usize, u32); 5]) {
-    template[year_at..year_at + 2].copy_from_slice(&two_digits(year / 100));
-    template[year_at + 2..year_at + 4].copy_from_slice(&two_digits(year % 100));
-    for (at, number) in twos {
-        template[at..at + 2].copy_from_slice(&two_digits(number));
+/// Writes the last digits of a number into `field`, with leading zeros.
+fn write_digits(field: &mut [u8], mut number: u32) {
+    for digit in field.iter_mut().rev() {
+        *digit = b'0' + (number % 10) as u8;
+        number /= 10;
     }
 }
 
 /// `Wed, 21 Oct 2015 07:28:00 GMT` (RFC 9110, 5.6.7).
 pub fn http_date(unix_s: u64) -> [u8; 29] {
-    let c = civil(unix_s);
+    let time = civil(unix_s);
     let mut out = *b"Thu, 01 Jan 1970 00:00:00 GMT";
-    fill(
-        &mut out,
-        12,
-        c.year,
-        [
-            (5, c.day),
-            (17, c.hour),
-            (20, c.minute),
-            (23, c.second),
-            (23, c.second),
-        ],
-    );
-    out[..3].copy_from_slice(DAYS[c.weekday]);
-    out[8..11].copy_from_slice(MONTHS[c.month as usize - 1]);
+    out[..3].copy_from_slice(DAYS[time.weekday]);
+    write_digits(&mut out[5..7], time.day);
+    out[8..11].copy_from_slice(MONTHS[time.month as usize - 1]);
+    write_digits(&mut out[12..16], time.year);
+    write_digits(&mut out[17..19], time.hour);
+    write_digits(&mut out[20..22], time.minute);
+    write_digits(&mut out[23..25], time.second);
     out
 }
 
@@ -108,42 +99,28 @@ pub fn http_date_string(unix_s: u64) -> String {
 
 /// `2015-10-21T07:28:00.123Z`, the format of S3's XML.
 pub fn iso8601_ms(unix_ms: u64) -> [u8; 24] {
-    let c = civil(unix_ms / 1000);
+    let time = civil(unix_ms / 1000);
     let mut out = *b"1970-01-01T00:00:00.000Z";
-    fill(
-        &mut out,
-        0,
-        c.year,
-        [
-            (5, c.month),
-            (8, c.day),
-            (11, c.hour),
-            (14, c.minute),
-            (17, c.second),
-        ],
-    );
-    let ms = (unix_ms % 1000) as u32;
-    out[20] = b'0' + (ms / 100) as u8;
-    out[21..23].copy_from_slice(&two_digits(ms % 100));
+    write_digits(&mut out[..4], time.year);
+    write_digits(&mut out[5..7], time.month);
+    write_digits(&mut out[8..10], time.day);
+    write_digits(&mut out[11..13], time.hour);
+    write_digits(&mut out[14..16], time.minute);
+    write_digits(&mut out[17..19], time.second);
+    write_digits(&mut out[20..23], (unix_ms % 1000) as u32);
     out
 }
 
 /// `20151021T072800Z`, the format of `x-amz-date`; its first eight bytes are the day of a credential scope.
 pub fn amz_date(unix_s: u64) -> [u8; 16] {
-    let c = civil(unix_s);
+    let time = civil(unix_s);
     let mut out = *b"19700101T000000Z";
-    fill(
-        &mut out,
-        0,
-        c.year,
-        [
-            (4, c.month),
-            (6, c.day),
-            (9, c.hour),
-            (11, c.minute),
-            (13, c.second),
-        ],
-    );
+    write_digits(&mut out[..4], time.year);
+    write_digits(&mut out[4..6], time.month);
+    write_digits(&mut out[6..8], time.day);
+    write_digits(&mut out[9..11], time.hour);
+    write_digits(&mut out[11..13], time.minute);
+    write_digits(&mut out[13..15], time.second);
     out
 }
 
@@ -152,13 +129,12 @@ pub fn iso8601_string(unix_ms: u64) -> String {
     iso8601_ms(unix_ms).iter().map(|b| *b as char).collect()
 }
 
+/// Parses one to four decimal digits.
 fn number(text: &[u8]) -> Option<u32> {
-    if text.is_empty() || text.len() > 4 {
+    if text.len() > 4 {
         return None;
     }
-    text.iter().try_fold(0u32, |n, b| {
-        b.is_ascii_digit().then(|| n * 10 + u32::from(b - b'0'))
-    })
+    u32::try_from(parse_decimal(text)?).ok()
 }
 
 fn parse_time_of_day(text: &[u8]) -> Option<(u32, u32, u32)> {
@@ -205,33 +181,37 @@ pub fn parse_http_date(text: &[u8]) -> Option<u64> {
         }
         words.push(word);
     }
-    let utc = |zone: &[u8]| matches!(zone, b"GMT" | b"UTC" | b"+0000" | b"-0000" | b"Z");
-    match *words.as_slice() {
-        [_, d, m, y, t, zone] if utc(zone) && y.len() == 4 => {
-            unix(number(y)?, month(m)?, number(d)?, parse_time_of_day(t)?)
+    let (year, month_name, day, time) = match *words.as_slice() {
+        // IMF-fixdate: Sun, 06 Nov 1994 08:49:37 GMT
+        [_, day, month, year, time, zone] if is_utc(zone) && year.len() == 4 => {
+            (number(year)?, month, day, time)
         }
         // RFC 850: Sunday, 06-Nov-94 08:49:37 GMT
-        [_, date, t, zone] if utc(zone) => {
+        [_, date, time, zone] if is_utc(zone) => {
             let mut fields = date.split(|b| *b == b'-');
-            let d = fields.next()?;
-            let m = fields.next()?;
-            let y = fields.next()?;
-            let y = number(y)?;
-            let year = if y < 70 {
-                y + 2000
-            } else if y < 100 {
-                y + 1900
-            } else {
-                y
+            let day = fields.next()?;
+            let month = fields.next()?;
+            let year = match number(fields.next()?)? {
+                year @ 0..70 => year + 2000,
+                year @ 70..100 => year + 1900,
+                year => year,
             };
-            unix(year, month(m)?, number(d)?, parse_time_of_day(t)?)
+            (year, month, day, time)
         }
         // asctime: Sun Nov  6 08:49:37 1994
-        [_, m, d, t, y] if y.len() == 4 => {
-            unix(number(y)?, month(m)?, number(d)?, parse_time_of_day(t)?)
-        }
-        _ => None,
-    }
+        [_, month, day, time, year] if year.len() == 4 => (number(year)?, month, day, time),
+        _ => return None,
+    };
+    unix(
+        year,
+        month(month_name)?,
+        number(day)?,
+        parse_time_of_day(time)?,
+    )
+}
+
+fn is_utc(zone: &[u8]) -> bool {
+    matches!(zone, b"GMT" | b"UTC" | b"+0000" | b"-0000" | b"Z")
 }
 
 /// Parses ISO 8601 in its extended format, with a zone and an optional fraction, into milliseconds since 1970.
@@ -245,23 +225,24 @@ pub fn parse_iso8601_ms(text: &[u8]) -> Option<u64> {
         number(&text[8..10])?,
         parse_time_of_day(&text[11..19])?,
     )?;
-    let (fraction, zone) =
-        text[19..].split_at(text[19..].iter().position(|byte| b"Z+-".contains(byte))?);
+    let rest = &text[19..];
+    let zone_start = rest.iter().position(|byte| b"Z+-".contains(byte))?;
+    let (fraction, zone) = rest.split_at(zone_start);
     let unix_s = unix_s
         .checked_add_signed(-zone_offset_s(zone)?)
         .filter(|unix_s| *unix_s <= LAST_SECOND)?;
-    let ms = match fraction {
-        [] => 0,
-        [b'.', digits @ ..]
-            if !digits.is_empty() && digits.len() <= 9 && digits.iter().all(u8::is_ascii_digit) =>
-        {
-            (0..3).fold(0, |n, at| {
-                n * 10 + u64::from(digits.get(at).map_or(0, |d| d - b'0'))
-            })
+    Some(unix_s * 1000 + fraction_ms(fraction)?)
+}
+
+/// Parses the fraction of a second into whole milliseconds. It is empty, or a dot and one to nine digits.
+fn fraction_ms(fraction: &[u8]) -> Option<u64> {
+    match fraction {
+        [] => Some(0),
+        [b'.', digits @ ..] if digits.len() <= 9 => {
+            Some(parse_decimal(digits)? * 1000 / 10u64.pow(digits.len() as u32))
         }
-        _ => return None,
-    };
-    Some(unix_s * 1000 + ms)
+        _ => None,
+    }
 }
 
 /// Parses `Z`, `±hh:mm`, `±hhmm` or `±hh` into seconds ahead of UTC.

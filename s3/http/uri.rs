@@ -107,53 +107,46 @@ pub fn recode_into(raw: &[u8], set: EncodeSet, plus_is_space: bool, out: &mut Ve
     }
 }
 
+/// Decodes the escape whose `%` is at this offset.
 fn escape_at(raw: &[u8], at: usize) -> Option<u8> {
-    let digit = |byte: &u8| (*byte as char).to_digit(16).map(|d| d as u8);
-    Some(digit(raw.get(at + 1)?)? << 4 | digit(raw.get(at + 2)?)?)
+    let high = char::from(*raw.get(at + 1)?).to_digit(16)?;
+    let low = char::from(*raw.get(at + 2)?).to_digit(16)?;
+    Some((high * 16 + low) as u8)
 }
 
 /// Decodes once; borrows if nothing was encoded. A broken escape is [`Code::InvalidURI`].
 pub fn decode(raw: &[u8], plus_is_space: bool) -> Result<Cow<'_, [u8]>, S3Error> {
-    let special = |byte: &u8| *byte == b'%' || (plus_is_space && *byte == b'+');
-    let Some(first) = raw.iter().position(special) else {
+    let first_special = raw
+        .iter()
+        .position(|&byte| byte == b'%' || (plus_is_space && byte == b'+'));
+    let Some(first) = first_special else {
         return Ok(Cow::Borrowed(raw));
     };
     let mut out = Vec::with_capacity(raw.len());
     out.extend_from_slice(&raw[..first]);
     let mut at = first;
     while at < raw.len() {
-        match raw[at] {
-            b'%' => {
-                out.push(
-                    escape_at(raw, at)
-                        .ok_or_else(|| Code::InvalidURI.with("The URI has a broken % escape."))?,
-                );
-                at += 3;
-            }
-            byte => {
-                out.push(if byte == b'+' && plus_is_space {
-                    b' '
-                } else {
-                    byte
-                });
-                at += 1;
-            }
-        }
+        let (byte, used) = match raw[at] {
+            b'%' => match escape_at(raw, at) {
+                Some(byte) => (byte, 3),
+                None => return Err(Code::InvalidURI.with("The URI has a broken % escape.")),
+            },
+            b'+' if plus_is_space => (b' ', 1),
+            byte => (byte, 1),
+        };
+        out.push(byte);
+        at += used;
     }
     Ok(Cow::Owned(out))
 }
 
 /// Decodes once to text; [`Code::InvalidURI`] if the result is not UTF-8.
 pub fn decode_str(raw: &[u8], plus_is_space: bool) -> Result<Cow<'_, str>, S3Error> {
-    let not_utf8 = || Code::InvalidURI.with("The URI is not UTF-8 after decoding.");
-    match decode(raw, plus_is_space)? {
-        Cow::Borrowed(bytes) => std::str::from_utf8(bytes)
-            .map(Cow::Borrowed)
-            .map_err(|_| not_utf8()),
-        Cow::Owned(bytes) => String::from_utf8(bytes)
-            .map(Cow::Owned)
-            .map_err(|_| not_utf8()),
-    }
+    let text = match decode(raw, plus_is_space)? {
+        Cow::Borrowed(bytes) => std::str::from_utf8(bytes).ok().map(Cow::Borrowed),
+        Cow::Owned(bytes) => String::from_utf8(bytes).ok().map(Cow::Owned),
+    };
+    text.ok_or_else(|| Code::InvalidURI.with("The URI is not UTF-8 after decoding."))
 }
 
 /// A query string, parsed in place. Names and values are decoded on access. If a name is repeated, the first value is
@@ -269,7 +262,7 @@ impl<'a> Query<'a> {
                 .map(|parameter| &self.raw[parameter.value.clone()]),
             None => self
                 .pairs()
-                .find(|(n, _)| name_is(n, name))
+                .find(|(raw_name, _)| name_is(raw_name, name))
                 .map(|(_, value)| value),
         }
     }

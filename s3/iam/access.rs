@@ -58,7 +58,7 @@ pub struct Decision {
     pub is_allowed: bool,
     /// Why.
     pub reason: Reason,
-    /// The decision has consulted the object's tags or ACL. With [`Object::Unknown`] it is void.
+    /// The decision has consulted the object's tags or ACL. If the object was [`Object::Unknown`], the caller must look it up and decide again.
     pub depends_on_object: bool,
 }
 
@@ -102,13 +102,10 @@ impl fmt::Display for Reason {
 
 /// Returns the ARN of a bucket or an object. The service itself has an empty bucket name.
 pub fn arn(bucket: &str, key: Option<&str>) -> String {
-    [
-        S3_ARN,
-        bucket,
-        key.map_or("", |_| "/"),
-        key.unwrap_or_default(),
-    ]
-    .concat()
+    match key {
+        Some(key) => [S3_ARN, bucket, "/", key].concat(),
+        None => [S3_ARN, bucket].concat(),
+    }
 }
 
 /// Adds the keys of the caller and of the object to a request's context.
@@ -118,6 +115,7 @@ struct FullContext<'a> {
 }
 
 impl FullContext<'_> {
+    /// Returns the existing object, and notes that the decision depends on it.
     fn object(&self) -> Option<&VersionRecord> {
         self.depends_on_object.set(true);
         match self.request.object {
@@ -134,14 +132,11 @@ impl Context for FullContext<'_> {
             Key::Account => Some(ACCOUNT_ID).into(),
             Key::ExistingTag(_) if !self.request.action.sees_object_tags() => Value::Absent,
             Key::ExistingTag(name) => {
-                let mut tags = self
-                    .object()
-                    .into_iter()
-                    .flat_map(|version| &version.tags)
-                    .flat_map(|tags| &tags.all);
-                tags.find(|tag| tag.key == *name)
-                    .map(|tag| &tag.value)
-                    .into()
+                let Some(tags) = self.object().and_then(|version| version.tags.as_ref()) else {
+                    return Value::Absent;
+                };
+                let tag = tags.all.iter().find(|tag| tag.key == *name);
+                tag.map(|tag| &tag.value).into()
             }
             _ => self.request.context.get(key),
         }
@@ -155,11 +150,8 @@ impl Context for FullContext<'_> {
 impl Bucket<'_> {
     /// Whether the ACLs of the bucket and of its objects grant anything.
     pub fn honours_acls(self) -> bool {
-        self.record.has_acls()
-            && self
-                .record
-                .public_access_block
-                .is_none_or(|block| !block.ignore_acls)
+        let block = self.record.public_access_block;
+        self.record.has_acls() && block.is_none_or(|block| !block.ignore_acls)
     }
 }
 
@@ -178,6 +170,7 @@ impl Request<'_> {
         }
     }
 
+    /// Returns whether the request is allowed, and why.
     fn weigh(&self, context: &FullContext<'_>) -> (bool, Reason) {
         let Request {
             principal,
@@ -197,89 +190,100 @@ impl Request<'_> {
                 Principal::Key(_) => {}
             }
         }
-        let own = principal
-            .identity()
-            .into_iter()
-            .flat_map(|identity| &identity.policies);
-        let of_bucket = bucket
-            .and_then(|bucket| bucket.policy)
-            .filter(|_| action != Action::CREATE_BUCKET);
+        let bucket_policy = match bucket {
+            Some(bucket) if action != Action::CREATE_BUCKET => bucket.policy,
+            _ => None,
+        };
+
+        // A Deny in any policy refuses. The first Allow is kept as the reason.
         let mut allowing = None;
-        for (name, policy) in own
-            .map(|(name, policy)| (*name, policy))
-            .chain(of_bucket.map(|it| (PolicySource::Bucket, it)))
-        {
-            match policy.evaluate(principal, action, resource, context) {
-                Some(statement) if !statement.allows => {
-                    return (false, Reason::Statement(statement.label.clone(), name));
-                }
-                Some(statement) => drop(allowing.get_or_insert((statement, name))),
-                None => {}
+        let of_bucket = bucket_policy.map(|policy| (PolicySource::Bucket, policy));
+        for (source, policy) in self.own_policies().chain(of_bucket) {
+            let Some(statement) = policy.evaluate(principal, action, resource, context) else {
+                continue;
+            };
+            if !statement.allows {
+                return (false, Reason::Statement(statement.label.clone(), source));
+            }
+            if allowing.is_none() {
+                allowing = Some((statement, source));
             }
         }
-        if let Some(policy) = principal
-            .session()
-            .and_then(|session| session.policy.as_ref())
+
+        // A session's policy grants nothing, but must allow the action too.
+        if let Some(session) = principal.session()
+            && let Some(policy) = &session.policy
         {
-            match policy.evaluate(principal, action, resource, context) {
-                Some(statement) if statement.allows => {}
-                Some(statement) => {
-                    return (
-                        false,
-                        Reason::Statement(statement.label.clone(), PolicySource::Session),
-                    );
-                }
-                None => return (false, Reason::NoSessionAllow),
+            let Some(statement) = policy.evaluate(principal, action, resource, context) else {
+                return (false, Reason::NoSessionAllow);
+            };
+            if !statement.allows {
+                let label = statement.label.clone();
+                return (false, Reason::Statement(label, PolicySource::Session));
             }
         }
+
         let is_signed = principal.name().is_some();
-        let restricts = bucket
-            .and_then(|it| it.record.public_access_block)
-            .is_some_and(|block| block.restrict_policy);
-        let is_restricted = restricts && !is_signed && of_bucket.is_some_and(Policy::is_public);
-        if let Some((statement, name)) = allowing.filter(|_| !is_restricted) {
-            return (true, Reason::Statement(statement.label.clone(), name));
+        let block = bucket.and_then(|bucket| bucket.record.public_access_block);
+        let is_restricted = block.is_some_and(|block| block.restrict_policy)
+            && !is_signed
+            && bucket_policy.is_some_and(Policy::is_public);
+        if let Some((statement, source)) = allowing
+            && !is_restricted
+        {
+            return (true, Reason::Statement(statement.label.clone(), source));
         }
         if self.is_admin() {
             return (true, Reason::Admin);
         }
-        if let Some(bucket) = bucket.filter(|bucket| bucket.honours_acls()) {
-            if acl::has(bucket.record.grants, is_signed, acl::on_bucket(action)) {
-                return (true, Reason::BucketAcl);
-            }
-            let permission = acl::on_object(action);
-            if permission != 0
-                && context
-                    .object()
-                    .is_some_and(|object| acl::has(object.grants, is_signed, permission))
-            {
-                return (true, Reason::ObjectAcl);
-            }
+        if let Some(reason) = self.granting_acl(context) {
+            return (true, reason);
         }
-        (
-            false,
-            if allowing.is_some() {
-                Reason::Restricted
-            } else {
-                Reason::NoAllow
-            },
-        )
+        if allowing.is_some() {
+            (false, Reason::Restricted)
+        } else {
+            (false, Reason::NoAllow)
+        }
     }
 
-    fn is_admin(&self) -> bool {
-        self.principal.is_root()
-            // Another key may lack the denies of an admin key.
-            || self.action != Action::ASSUME_ROLE && self.principal.identity().is_some_and(|it| it.is_admin)
-    }
-
-    /// Whether the action could be allowed on some object of the bucket. False is certain, and true is not.
-    pub fn may_allow(&self) -> bool {
-        let own = self
-            .principal
-            .identity()
+    /// Returns the policies of the caller's key.
+    fn own_policies(&self) -> impl Iterator<Item = (PolicySource, &Policy)> {
+        let identity = self.principal.identity();
+        identity
             .into_iter()
-            .flat_map(|identity| &identity.policies);
-        let mut policies = own
+            .flat_map(|identity| &identity.policies)
+            .map(|(source, policy)| (*source, policy))
+    }
+
+    /// Returns the ACL that allows the request, if there is one.
+    fn granting_acl(&self, context: &FullContext<'_>) -> Option<Reason> {
+        let bucket = self.bucket.filter(|bucket| bucket.honours_acls())?;
+        let is_signed = self.principal.name().is_some();
+        if acl::has(bucket.record.grants, is_signed, acl::on_bucket(self.action)) {
+            return Some(Reason::BucketAcl);
+        }
+        let permission = acl::on_object(self.action);
+        // Consult the object only if its ACL can matter, because that makes the decision depend on it.
+        if permission != 0 && acl::has(context.object()?.grants, is_signed, permission) {
+            return Some(Reason::ObjectAcl);
+        }
+        None
+    }
+
+    /// Whether the caller may perform the action without an Allow.
+    fn is_admin(&self) -> bool {
+        match self.principal {
+            Principal::Anonymous => false,
+            Principal::Root(_) => true,
+            // By assuming another key, an admin key could escape the Deny statements of its own policy.
+            Principal::Key(key) => key.is_admin && self.action != Action::ASSUME_ROLE,
+        }
+    }
+
+    /// Whether the action could be allowed on some object of the bucket. If not, every object is denied; if so, each object must still be checked.
+    pub fn may_allow(&self) -> bool {
+        let mut policies = self
+            .own_policies()
             .map(|(_, policy)| policy)
             .chain(self.bucket.and_then(|bucket| bucket.policy));
         self.is_admin()

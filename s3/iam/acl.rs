@@ -24,12 +24,15 @@ pub const PERMISSIONS: [(&str, &str, u32); 5] = [
     ("WRITE_ACP", "x-amz-grant-write-acp", WRITE_ACP),
 ];
 
+/// The position of the permissions of authenticated users in the grants.
+const AUTHENTICATED_SHIFT: u32 = 4;
+
 /// The groups: their URIs, and the positions of their bits.
 pub const GROUPS: [(&str, u32); 2] = [
     ("http://acs.amazonaws.com/groups/global/AllUsers", 0),
     (
         "http://acs.amazonaws.com/groups/global/AuthenticatedUsers",
-        4,
+        AUTHENTICATED_SHIFT,
     ),
 ];
 
@@ -43,21 +46,24 @@ pub struct Acl {
 }
 
 fn other_account() -> S3Error {
-    Code::AccessControlListNotSupported
-        .with("An ACL can grant only to the owner, AllUsers and AuthenticatedUsers. Use a bucket policy for an access key.")
+    Code::AccessControlListNotSupported.with(
+        "An ACL can grant only to the owner, AllUsers and AuthenticatedUsers. Use a bucket \
+             policy for an access key.",
+    )
 }
 
 impl Acl {
     /// Adds a grant to a canonical user id or to a group's URI.
     pub fn grant(&mut self, grantee: &str, permission: u32) -> S3Result<()> {
-        if grantee != OWNER_ID {
-            let (_, shift) = GROUPS
-                .into_iter()
-                .find(|(uri, _)| *uri == grantee)
-                .ok_or_else(other_account)?;
-            self.grants |= permission << shift;
+        if grantee == OWNER_ID {
+            self.needs_acls |= permission != FULL_CONTROL;
+            return Ok(());
         }
-        self.needs_acls |= grantee != OWNER_ID || permission != FULL_CONTROL;
+        let Some((_, shift)) = GROUPS.into_iter().find(|(uri, _)| *uri == grantee) else {
+            return Err(other_account());
+        };
+        self.grants |= permission << shift;
+        self.needs_acls = true;
         Ok(())
     }
 
@@ -65,21 +71,18 @@ impl Acl {
     pub fn from_head(head: &RequestHead) -> S3Result<Option<Acl>> {
         let mut granted = None;
         for (_, header, permission) in PERMISSIONS {
-            for grantee in head
-                .header_all(header)
-                .flat_map(|line| line.split(|byte| *byte == b','))
-            {
+            let lines = head.header_all(header);
+            for grantee in lines.flat_map(|line| line.split(|byte| *byte == b',')) {
                 let grantee = std::str::from_utf8(grantee).unwrap_or_default().trim();
                 let grantee = grantee
                     .strip_prefix("id=")
                     .or(grantee.strip_prefix("uri="))
                     .ok_or_else(other_account)?;
-                granted
-                    .get_or_insert(Acl {
-                        grants: 0,
-                        needs_acls: true,
-                    })
-                    .grant(grantee.trim_matches('"'), permission)?;
+                let acl = granted.get_or_insert(Acl {
+                    grants: 0,
+                    needs_acls: true,
+                });
+                acl.grant(grantee.trim_matches('"'), permission)?;
             }
         }
         let grants = match head.header("x-amz-acl") {
@@ -92,7 +95,7 @@ impl Acl {
             Some(b"bucket-owner-read") => 0,
             Some(b"public-read") => READ,
             Some(b"public-read-write") => READ | WRITE,
-            Some(b"authenticated-read") => READ << GROUPS[1].1,
+            Some(b"authenticated-read") => READ << AUTHENTICATED_SHIFT,
             Some(b"aws-exec-read" | b"log-delivery-write") => return Err(other_account()),
             Some(_) => return Err(Code::InvalidArgument.field("ArgumentName", "x-amz-acl")),
         };
@@ -105,7 +108,11 @@ impl Acl {
 
 /// Whether the grants give a caller one of these permissions.
 pub(super) fn has(grants: u32, is_signed: bool, permission: u32) -> bool {
-    (grants | if is_signed { grants >> GROUPS[1].1 } else { 0 }) & permission != 0
+    let mut held = grants;
+    if is_signed {
+        held |= grants >> AUTHENTICATED_SHIFT;
+    }
+    held & permission != 0
 }
 
 /// The permission of a bucket's ACL that allows an action; 0 if there is none.

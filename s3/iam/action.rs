@@ -115,7 +115,7 @@ const NAMES: &[&str] = &[
 /// One more than the length of the longest name.
 const POSITIONS: usize = 56;
 
-/// The names by their letters, as sets of actions. With it a pattern is tried on all names at once: a policy can have thousands of
+/// An index from letters and lengths to the sets of actions whose names have them. With it a pattern is tried on all names at once: a policy can have thousands of
 /// patterns, and trying each on each name would stall a core.
 struct Spelling {
     /// For each ASCII character and position, the names that have it there, in lower case.
@@ -241,9 +241,9 @@ impl Action {
     /// Whether conditions on the tags of the existing object apply to it. As at AWS, writes and deletes have none.
     pub fn sees_object_tags(self) -> bool {
         let name = self.name();
-        name.starts_with("s3:GetObject")
-            || name.starts_with("s3:PutObject") && self != Action::PUT_OBJECT
-            || name.starts_with("s3:DeleteObject") && name.ends_with("Tagging")
+        let changes_object = name.starts_with("s3:PutObject") && self != Action::PUT_OBJECT;
+        let deletes_tags = name.starts_with("s3:DeleteObject") && name.ends_with("Tagging");
+        name.starts_with("s3:GetObject") || changes_object || deletes_tags
     }
 }
 
@@ -291,12 +291,12 @@ impl ActionSet {
             matched.copy_within(..POSITIONS - 1, 1);
             matched[0] = 0;
         }
-        ActionSet(
-            matched
-                .iter()
-                .zip(&SPELLING.with_length)
-                .fold(0, |all, (names, complete)| all | names & complete),
-        )
+        // A name matches if the pattern has matched its whole length.
+        let mut all = 0;
+        for (names, with_length) in matched.iter().zip(&SPELLING.with_length) {
+            all |= names & with_length;
+        }
+        ActionSet(all)
     }
 
     /// The actions that match any of the patterns.
@@ -308,7 +308,7 @@ impl ActionSet {
 
     pub(super) fn such_that(is_member: impl Fn(Action) -> bool) -> ActionSet {
         let members = ActionSet::ALL.iter().filter(|action| is_member(*action));
-        ActionSet(members.fold(0, |all, action| all | 1 << action.0))
+        ActionSet(members.fold(0, |all, action| all | (1 << action.0)))
     }
 
     pub(super) fn is_empty(self) -> bool {
@@ -320,7 +320,7 @@ impl ActionSet {
     }
 
     pub(super) fn contains(self, action: Action) -> bool {
-        self.0 >> action.0 & 1 == 1
+        self.0 & (1 << action.0) != 0
     }
 
     pub(super) fn iter(self) -> impl Iterator<Item = Action> {

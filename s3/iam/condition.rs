@@ -61,10 +61,12 @@ pub(super) fn parse(block: &Json, has_variables: bool) -> Result<Vec<Condition>,
             )));
         }
         for (key, values) in keys {
+            let parsed_key = Key::parse(key)?;
+            let values = values.texts(key)?;
             conditions.push(Condition::parse(
                 operator,
-                Key::parse(key)?,
-                &values.texts(key)?,
+                parsed_key,
+                &values,
                 has_variables,
             )?);
         }
@@ -87,6 +89,7 @@ fn date(text: &str) -> Option<f64> {
         .or_else(|| Some(number(text)? * 1000.0))
 }
 
+/// Returns the orders that satisfy a comparison such as `LessThanEquals`.
 fn orders(comparison: &str) -> Option<&'static [Ordering]> {
     Some(match comparison {
         "Equals" => &[Ordering::Equal],
@@ -98,6 +101,7 @@ fn orders(comparison: &str) -> Option<&'static [Ordering]> {
     })
 }
 
+/// Parses the values of a condition. `kind` says in the error what they must be.
 fn parse_all<T>(
     values: &[&str],
     kind: &str,
@@ -120,6 +124,18 @@ pub(super) fn parse_each<T>(
     Ok(parsed)
 }
 
+fn parse_booleans(values: &[&str]) -> Result<Vec<bool>, PolicyError> {
+    parse_all(values, "true or false", |value| {
+        value.to_ascii_lowercase().parse().ok()
+    })
+}
+
+fn unknown_operator(operator: &str) -> PolicyError {
+    PolicyError::new(format!(
+        "the condition operator \"{operator}\" is not supported"
+    ))
+}
+
 impl Condition {
     fn parse(
         operator: &str,
@@ -127,20 +143,16 @@ impl Condition {
         values: &[&str],
         has_variables: bool,
     ) -> Result<Condition, PolicyError> {
-        let unknown = || {
-            PolicyError::new(format!(
-                "the condition operator \"{operator}\" is not supported"
-            ))
-        };
         let (quantifier, name) = match operator.split_once(':') {
             None => (None, operator),
             Some(("ForAllValues", name)) => (Some(Quantifier::All), name),
             Some(("ForAnyValue", name)) => (Some(Quantifier::Any), name),
-            Some(_) => return Err(unknown()),
+            Some(_) => return Err(unknown_operator(operator)),
         };
-        let (name, if_exists) = name
-            .strip_suffix("IfExists")
-            .map_or((name, false), |name| (name, true));
+        let (name, if_exists) = match name.strip_suffix("IfExists") {
+            Some(name) => (name, true),
+            None => (name, false),
+        };
         let (name, is_negated) = match name.split_once("Not") {
             Some((
                 kind @ ("String" | "Arn" | "Numeric" | "Date"),
@@ -149,43 +161,11 @@ impl Condition {
             | Some((kind @ "", test @ "IpAddress")) => (format!("{kind}{test}"), true),
             _ => (name.to_owned(), false),
         };
-        let patterns = |has_wildcards| {
-            parse_each(values, |value| {
-                Pattern::parse(value, has_wildcards, has_variables)
-            })
-        };
-        let booleans = || {
-            parse_all(values, "true or false", |value| {
-                value.to_ascii_lowercase().parse::<bool>().ok()
-            })
-        };
-        let compared = |kind: &str| name.strip_prefix(kind).and_then(orders);
-        let test = match (&name[..], compared("Numeric"), compared("Date")) {
-            ("StringEquals", ..) => Test::Like(patterns(false)?),
-            ("StringLike" | "ArnEquals" | "ArnLike", ..) => Test::Like(patterns(true)?),
-            ("StringEqualsIgnoreCase", ..) => {
-                let mut patterns = patterns(false)?;
-                patterns.iter_mut().for_each(Pattern::prepare_ignoring_case);
-                Test::EqualsIgnoringCase(patterns)
-            }
-            ("Bool", ..) => {
-                let literal = |value: bool| Pattern::parse(&value.to_string(), false, false);
-                Test::Like(
-                    booleans()?
-                        .into_iter()
-                        .map(literal)
-                        .collect::<Result<_, _>>()?,
-                )
-            }
-            ("Null", ..) if !if_exists && quantifier.is_none() => Test::Null(booleans()?),
-            ("IpAddress", ..) => Test::Address(parse_all(
-                values,
-                "an IP address or network",
-                Cidr::parse_any,
-            )?),
-            (_, Some(orders), _) => Test::Number(orders, parse_all(values, "a number", number)?),
-            (_, _, Some(orders)) => Test::Date(orders, parse_all(values, "a date", date)?),
-            _ => return Err(unknown()),
+        if name == "Null" && (if_exists || quantifier.is_some()) {
+            return Err(unknown_operator(operator));
+        }
+        let Some(test) = Test::parse(&name, values, has_variables)? else {
+            return Err(unknown_operator(operator));
         };
         Ok(Condition {
             key,
@@ -198,17 +178,16 @@ impl Condition {
 
     /// Whether the condition holds in a statement that allows, or that denies.
     pub(super) fn holds(&self, context: &dyn Context, allows: bool) -> bool {
-        match context.cache() {
-            Some(cache) if self.key.is_fixed_in_request() => {
-                let address = std::ptr::from_ref(self).addr();
-                *cache
-                    .0
-                    .borrow_mut()
-                    .entry(address)
-                    .or_insert_with(|| self.evaluate(context, allows))
-            }
-            _ => self.evaluate(context, allows),
+        if let Some(cache) = context.cache()
+            && self.key.is_fixed_in_request()
+        {
+            let address = std::ptr::from_ref(self).addr();
+            let mut results = cache.0.borrow_mut();
+            return *results
+                .entry(address)
+                .or_insert_with(|| self.evaluate(context, allows));
         }
+        self.evaluate(context, allows)
     }
 
     fn evaluate(&self, context: &dyn Context, allows: bool) -> bool {
@@ -222,6 +201,7 @@ impl Condition {
         if let Test::Null(wanted) = &self.test {
             return wanted.contains(&values.is_empty());
         }
+        // A value that is too long to compare decides against the caller: an Allow fails, and a Deny holds.
         if values.iter().any(|value| value.len() > VALUE_BYTES_MAX) {
             return !allows;
         }
@@ -249,26 +229,79 @@ impl Condition {
         use CallerKey::{Account, Arn, Id, Name};
         let is_required =
             !self.is_negated && !self.if_exists && self.quantifier != Some(Quantifier::All);
-        let anonymous = |pattern: &Pattern| pattern.matches("anonymous", &Vec::new());
-        is_required
-            && match (&self.key, &self.test) {
-                (Key::SourceIp, Test::Address(networks)) => networks.iter().all(Cidr::is_narrow),
-                (Key::Caller(Account | Arn | Id | Name), Test::Like(patterns)) => patterns
-                    .iter()
-                    .all(|pattern| pattern.is_fixed() && !anonymous(pattern)),
-                _ => false,
-            }
+        if !is_required {
+            return false;
+        }
+        match (&self.key, &self.test) {
+            (Key::SourceIp, Test::Address(networks)) => networks.iter().all(Cidr::is_narrow),
+            (Key::Caller(Account | Arn | Id | Name), Test::Like(patterns)) => patterns
+                .iter()
+                .all(|pattern| pattern.is_fixed() && !pattern.matches("anonymous", &Vec::new())),
+            _ => false,
+        }
     }
 }
 
+/// Whether a value is in one of these orders to any of the bounds. A value that could not be parsed never is.
+fn compare(value: Option<f64>, orders: &[Ordering], bounds: &[f64]) -> bool {
+    let Some(value) = value else {
+        return false;
+    };
+    bounds
+        .iter()
+        .filter_map(|bound| value.partial_cmp(bound))
+        .any(|order| orders.contains(&order))
+}
+
 impl Test {
-    fn passes(&self, value: &str, context: &dyn Context) -> bool {
-        let compare = |value: Option<f64>, orders: &[Ordering], bounds: &[f64]| {
-            bounds
-                .iter()
-                .filter_map(|bound| value?.partial_cmp(bound))
-                .any(|order| orders.contains(&order))
+    /// Parses the values of an operator, whose `name` is without its quantifier, `Not` and `IfExists`. Returns `None` if the operator is unknown.
+    fn parse(
+        name: &str,
+        values: &[&str],
+        has_variables: bool,
+    ) -> Result<Option<Test>, PolicyError> {
+        if let Some(orders) = name.strip_prefix("Numeric").and_then(orders) {
+            let bounds = parse_all(values, "a number", number)?;
+            return Ok(Some(Test::Number(orders, bounds)));
+        }
+        if let Some(orders) = name.strip_prefix("Date").and_then(orders) {
+            let bounds = parse_all(values, "a date", date)?;
+            return Ok(Some(Test::Date(orders, bounds)));
+        }
+        let test = match name {
+            "StringEquals" => Test::Like(parse_each(values, |value| {
+                Pattern::literal(value, has_variables)
+            })?),
+            "StringLike" | "ArnEquals" | "ArnLike" => Test::Like(parse_each(values, |value| {
+                Pattern::with_wildcards(value, has_variables)
+            })?),
+            "StringEqualsIgnoreCase" => {
+                let mut patterns =
+                    parse_each(values, |value| Pattern::literal(value, has_variables))?;
+                for pattern in &mut patterns {
+                    pattern.prepare_ignoring_case();
+                }
+                Test::EqualsIgnoringCase(patterns)
+            }
+            "Bool" => {
+                let mut patterns = Vec::with_capacity(values.len());
+                for value in parse_booleans(values)? {
+                    patterns.push(Pattern::literal(&value.to_string(), false)?);
+                }
+                Test::Like(patterns)
+            }
+            "Null" => Test::Null(parse_booleans(values)?),
+            "IpAddress" => Test::Address(parse_all(
+                values,
+                "an IP address or network",
+                Cidr::parse_any,
+            )?),
+            _ => return Ok(None),
         };
+        Ok(Some(test))
+    }
+
+    fn passes(&self, value: &str, context: &dyn Context) -> bool {
         match self {
             Test::Like(patterns) => patterns
                 .iter()

@@ -209,26 +209,28 @@ impl Key {
 
     /// Parses a key. Only the name of a tag is case-sensitive.
     pub fn parse(name: &str) -> Result<Key, PolicyError> {
-        let after = |prefix: &str| {
-            let (start, rest) = name.split_at_checked(prefix.len())?;
-            (start.eq_ignore_ascii_case(prefix) && !rest.is_empty()).then_some(rest)
-        };
-        let header = || {
-            OBJECT_HEADERS
-                .into_iter()
-                .find(|header| after("s3:").is_some_and(|rest| rest.eq_ignore_ascii_case(header)))
-        };
-        let listed = KEYS
+        if let Some((_, key)) = KEYS
             .iter()
-            .find(|(known, _)| known.eq_ignore_ascii_case(name));
-        listed
-            .map(|(_, key)| key.clone())
-            .or_else(|| header().map(Key::ObjectHeader))
-            .or_else(|| after("s3:ExistingObjectTag/").map(|tag| Key::ExistingTag(tag.to_owned())))
-            .or_else(|| after("s3:RequestObjectTag/").map(|tag| Key::RequestTag(tag.to_owned())))
-            .ok_or_else(|| {
-                PolicyError::new(format!("the condition key \"{name}\" is not supported"))
-            })
+            .find(|(known, _)| known.eq_ignore_ascii_case(name))
+        {
+            return Ok(key.clone());
+        }
+        if let Some(rest) = after_prefix(name, "s3:")
+            && let Some(header) = OBJECT_HEADERS
+                .into_iter()
+                .find(|header| rest.eq_ignore_ascii_case(header))
+        {
+            return Ok(Key::ObjectHeader(header));
+        }
+        if let Some(tag) = after_prefix(name, "s3:ExistingObjectTag/") {
+            return Ok(Key::ExistingTag(tag.to_owned()));
+        }
+        if let Some(tag) = after_prefix(name, "s3:RequestObjectTag/") {
+            return Ok(Key::RequestTag(tag.to_owned()));
+        }
+        Err(PolicyError::new(format!(
+            "the condition key \"{name}\" is not supported"
+        )))
     }
 
     /// Whether its value is the same for all actions and objects of one request.
@@ -249,6 +251,12 @@ impl Key {
                 | Key::ObjectCreationOperation
         )
     }
+}
+
+/// Returns what follows `prefix` in `name`, unless that is empty. The case of the prefix does not matter.
+fn after_prefix<'a>(name: &'a str, prefix: &str) -> Option<&'a str> {
+    let (start, rest) = name.split_at_checked(prefix.len())?;
+    (start.eq_ignore_ascii_case(prefix) && !rest.is_empty()).then_some(rest)
 }
 
 /// The value of a condition key in a request.

@@ -141,13 +141,11 @@ fn check_statement(
         .remove("Resource")
         .map(|resources| resources.texts("Resource"))
         .transpose()?;
-    if let Some(resource) = resources
-        .iter()
-        .flatten()
-        .find(|resource| names_an_impossible_bucket(resource))
-    {
+    let mut listed = resources.iter().flatten();
+    if let Some(resource) = listed.find(|resource| names_an_impossible_bucket(resource)) {
         return Err(PolicyError::new(format!(
-            "the resource \"{resource}\" can match no bucket: a bucket's name has only lower-case letters, digits, dots and hyphens"
+            "the resource \"{resource}\" can match no bucket: a bucket's name has only \
+             lower-case letters, digits, dots and hyphens"
         )));
     }
     // NotAction and NotResource cover everything that they do not name, so a slip in them widens the statement.
@@ -156,10 +154,11 @@ fn check_statement(
     };
     let mut on_resources = ActionSet::default();
     for kind in ResourceKind::ALL {
-        if resources
-            .as_ref()
-            .is_none_or(|all| all.iter().any(|resource| kind.may_match(resource, holder)))
-        {
+        let may_match = match &resources {
+            Some(all) => all.iter().any(|resource| kind.may_match(resource, holder)),
+            None => true,
+        };
+        if may_match {
             on_resources = on_resources | kind.actions();
         }
     }
@@ -200,15 +199,14 @@ fn names_an_impossible_bucket(resource: &str) -> bool {
 fn key_names(block: &Json) -> Result<Vec<&str>, PolicyError> {
     let mut names = Vec::new();
     for (operator, keys) in block.entries("Condition")? {
-        names.extend(
-            keys.entries(operator)?
-                .iter()
-                .map(|(name, _)| name.as_str()),
-        );
+        for (name, _) in keys.entries(operator)? {
+            names.push(name.as_str());
+        }
     }
     Ok(names)
 }
 
+/// Checks that the conditions of a Deny can hold for its actions. `names` are the names of their keys.
 fn check_conditions(
     names: &[&str],
     deny: &Statement,
@@ -219,7 +217,7 @@ fn check_conditions(
         .iter()
         .fold(ActionSet::default(), |all, pattern| all | pattern.actions);
     deniable = deniable & !*NEVER_PERFORMED;
-    // The same, by only the conditions that select data.
+    // The same, but counting only the conditions that select data.
     let mut selectable = deniable;
     for (name, condition) in names.iter().zip(&deny.conditions) {
         let with_key = condition.key.actions();
@@ -234,19 +232,21 @@ fn check_conditions(
         deniable = deniable & with_key;
         if deniable.is_empty() {
             return Err(PolicyError::new(format!(
-                "the condition key \"{name}\" applies to no action that the statement's resources and other conditions apply to"
+                "the condition key \"{name}\" applies to no action that the statement's \
+                 resources and other conditions apply to"
             )));
         }
         // The set shrinks only a few times, so the patterns are not searched for each condition.
-        if selects_data(&condition.key) && selectable & with_key != selectable {
+        if selects_data(&condition.key) && (selectable & with_key) != selectable {
             selectable = selectable & with_key;
             if let Some(idle) = patterns
                 .iter()
                 .find(|pattern| (pattern.actions & selectable).is_empty())
             {
                 return Err(PolicyError::new(format!(
-                    "the condition key \"{name}\" does not apply to the action \"{}\", which would never be denied: \
-                     remove that action, or deny it in a statement of its own",
+                    "the condition key \"{name}\" does not apply to the action \"{}\", which \
+                     would never be denied: remove that action, or deny it in a statement of \
+                     its own",
                     idle.text
                 )));
             }

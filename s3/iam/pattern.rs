@@ -61,11 +61,21 @@ pub(super) struct Pattern(Vec<Token>);
 
 /// Whether `text` matches a pattern in which `*` stands for any text and `?` for one character.
 pub fn matches_wildcard(pattern: &str, text: &str) -> bool {
-    Pattern::parse(pattern, true, false).is_ok_and(|pattern| pattern.matches(text, &Vec::new()))
+    Pattern::with_wildcards(pattern, false).is_ok_and(|pattern| pattern.matches(text, &Vec::new()))
 }
 
 impl Pattern {
-    pub(super) fn parse(
+    /// Parses text in which `*` and `?` stand for themselves.
+    pub(super) fn literal(text: &str, has_variables: bool) -> Result<Pattern, PolicyError> {
+        Pattern::parse(text, false, has_variables)
+    }
+
+    /// Parses text in which `*` stands for any text and `?` for one character.
+    pub(super) fn with_wildcards(text: &str, has_variables: bool) -> Result<Pattern, PolicyError> {
+        Pattern::parse(text, true, has_variables)
+    }
+
+    fn parse(
         mut text: &str,
         has_wildcards: bool,
         has_variables: bool,
@@ -73,7 +83,7 @@ impl Pattern {
         // Most patterns have one token, and a policy can have thousands.
         let mut pattern = Pattern(Vec::with_capacity(1));
         while let Some(first) = text.chars().next() {
-            if let Some(rest) = text.strip_prefix("${").filter(|_| has_variables) {
+            if has_variables && let Some(rest) = text.strip_prefix("${") {
                 let (name, rest) = rest.split_once('}').ok_or_else(|| {
                     PolicyError::new(format!("the variable in \"{text}\" has no end"))
                 })?;
@@ -109,18 +119,17 @@ impl Pattern {
 
     /// The number of steps that a match can take for each character of the text, beyond a single comparison.
     pub(super) fn cost(&self) -> usize {
-        let first_wildcard = self
-            .0
-            .iter()
-            .position(|token| matches!(token, Token::Any | Token::One));
-        let weight = |token: &Token| {
-            if matches!(token, Token::Variable(..)) {
-                8
-            } else {
-                1
-            }
-        };
-        first_wildcard.map_or(0, |at| self.0[at + 1..].iter().map(weight).sum())
+        let mut tokens = self.0.iter();
+        // Matching never backtracks to the tokens up to the first wildcard.
+        if !tokens.any(|token| matches!(token, Token::Any | Token::One)) {
+            return 0;
+        }
+        tokens
+            .map(|token| match token {
+                Token::Variable(_) => 8,
+                Token::Text(_) | Token::Any | Token::One => 1,
+            })
+            .sum()
     }
 
     /// Whether it matches all of `text`. A variable without a value matches nothing.
@@ -153,17 +162,21 @@ impl Pattern {
                     rest.strip_prefix(&*values[index].1)
                 }
             };
-            (at, rest) = match after {
-                Some(after) => (at + 1, after),
-                None => {
-                    last_star =
-                        last_star.and_then(|(star, from)| Some((star, without_first(from)?)));
-                    let Some((star, from)) = last_star else {
-                        return false;
-                    };
-                    (star + 1, from)
-                }
+            if let Some(after) = after {
+                at += 1;
+                rest = after;
+                continue;
+            }
+            // The token does not match: let the last `*` take one more character, and go on from there.
+            let Some((star, from)) = last_star else {
+                return false;
             };
+            let Some(from) = without_first(from) else {
+                return false;
+            };
+            last_star = Some((star, from));
+            at = star + 1;
+            rest = from;
         }
     }
 
@@ -205,28 +218,31 @@ fn without_first(text: &str) -> Option<&str> {
 
 /// Parses `key` or `key, 'default'`.
 fn variable(text: &str) -> Result<Token, PolicyError> {
-    let (name, default) = text
-        .split_once(',')
-        .map_or((text, None), |(name, default)| (name, Some(default.trim())));
-    let unquoted = |default: &str| {
-        let inner = default
-            .strip_prefix('\'')
-            .and_then(|rest| rest.strip_suffix('\''));
-        inner.map(str::to_owned).ok_or_else(|| {
-            PolicyError::new(format!(
-                "the default of the variable \"{name}\" must be in single quotes"
-            ))
-        })
+    let (name, default) = match text.split_once(',') {
+        Some((name, default)) => (name, Some(default.trim())),
+        None => (text, None),
     };
-    match Key::parse(name.trim())? {
-        key @ (Key::Caller(_) | Key::SourceIp | Key::Region | Key::Account) => {
-            Ok(Token::Variable(Box::new(Variable {
-                key,
-                default: default.map(unquoted).transpose()?,
-            })))
-        }
-        _ => Err(PolicyError::new(format!(
+    let key = Key::parse(name.trim())?;
+    if !matches!(
+        key,
+        Key::Caller(_) | Key::SourceIp | Key::Region | Key::Account
+    ) {
+        return Err(PolicyError::new(format!(
             "\"{name}\" cannot be a variable: use a key that describes the caller, such as aws:username"
-        ))),
+        )));
     }
+    let default = match default.map(without_single_quotes) {
+        None => None,
+        Some(Some(default)) => Some(default.to_owned()),
+        Some(None) => {
+            return Err(PolicyError::new(format!(
+                "the default of the variable \"{name}\" must be in single quotes"
+            )));
+        }
+    };
+    Ok(Token::Variable(Box::new(Variable { key, default })))
+}
+
+fn without_single_quotes(text: &str) -> Option<&str> {
+    text.strip_prefix('\'')?.strip_suffix('\'')
 }

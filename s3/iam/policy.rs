@@ -113,14 +113,10 @@ impl Policy {
         Ok(policy)
     }
 
-    /// Reads the policy `text` from its `json`, and accepts statements without effect, which earlier versions have stored.
+    /// Builds a policy from its `text` and the `json` parsed from it. Statements without effect are accepted, because earlier versions have stored them.
     fn read(text: &str, json: &Json, holder: Holder<'_>) -> Result<Policy, PolicyError> {
         let mut members = json.object("the policy")?;
-        let has_variables = match members
-            .remove("Version")
-            .map(|it| it.text("Version"))
-            .transpose()?
-        {
+        let has_variables = match take_text(&mut members, "Version")? {
             Some("2012-10-17") => true,
             None | Some("2008-10-17") if !text.contains("${") => false,
             None | Some("2008-10-17") => {
@@ -134,47 +130,40 @@ impl Policy {
                 )));
             }
         };
-        members.remove("Id").map(|id| id.text("Id")).transpose()?;
+        // The Id has no effect, but must be a string.
+        take_text(&mut members, "Id")?;
         let statements = members
             .remove("Statement")
             .ok_or_else(|| PolicyError::new("the policy has no Statement"))?
             .items("Statement")?;
         refuse_rest(&members)?;
-        let parse = |(number, json)| {
-            Statement::parse(number, json, holder, has_variables)
-                .map_err(|error| error.in_statement(number))
-        };
-        let statements: Vec<_> = (1..).zip(statements).map(parse).collect::<Result<_, _>>()?;
-        let cost = |statement: &Statement| {
-            let resources = statement.resources.items.iter().map(Pattern::cost);
-            resources
-                .chain(statement.conditions.iter().map(Condition::cost))
-                .sum::<usize>()
-        };
-        if statements.iter().map(cost).sum::<usize>() > COST_MAX {
+        let mut parsed = Vec::new();
+        for (number, json) in (1..).zip(statements) {
+            let statement = Statement::parse(number, json, holder, has_variables);
+            parsed.push(statement.map_err(|error| error.in_statement(number))?);
+        }
+        if parsed.iter().map(Statement::cost).sum::<usize>() > COST_MAX {
             return Err(PolicyError::new(format!(
-                "its patterns have over {COST_MAX} parts after a wildcard: use prefixes, which end with *"
+                "its patterns have over {COST_MAX} parts after a wildcard: use prefixes, which \
+                 end with *"
             )));
         }
-        Ok(Policy(statements))
+        Ok(Policy(parsed))
     }
 
     /// Parses a stored policy. One that this version does not understand denies everything.
     pub fn stored(text: &str, holder: Holder<'_>) -> Policy {
-        parse_json(text).and_then(|json| Policy::read(text, &json, holder)).unwrap_or_else(|why| {
-            tracing::error!(
-                %holder,
-                "cannot parse a stored policy, which therefore denies everything: {why}; replace it"
-            );
-            Policy(vec![Statement {
-                label: "1 (the policy cannot be parsed)".into(),
-                allows: false,
-                principals: None,
-                actions: ActionSet(u128::MAX),
-                resources: Listed { items: Vec::new(), is_negated: true },
-                conditions: Vec::new(),
-            }])
-        })
+        match parse_json(text).and_then(|json| Policy::read(text, &json, holder)) {
+            Ok(policy) => policy,
+            Err(why) => {
+                tracing::error!(
+                    %holder,
+                    "cannot parse a stored policy, which therefore denies everything: {why}; \
+                     replace it"
+                );
+                Policy(vec![Statement::deny_all()])
+            }
+        }
     }
 
     /// Returns the statement that decides a request on the ARN `resource`: the first that denies it, or else the first that allows it.
@@ -187,21 +176,17 @@ impl Policy {
     ) -> Option<&Statement> {
         let mut allowing = None;
         for statement in &self.0 {
-            if (allowing.is_none() || !statement.allows)
-                && statement.concerns(principal, action)
-                && statement
-                    .resources
-                    .matches(|pattern| pattern.matches(resource, context))
-                && statement
-                    .conditions
-                    .iter()
-                    .all(|condition| condition.holds(context, statement.allows))
-            {
-                if !statement.allows {
-                    return Some(statement);
-                }
-                allowing = Some(statement);
+            // After the first Allow, only a Deny can change the result.
+            if statement.allows && allowing.is_some() {
+                continue;
             }
+            if !statement.applies(principal, action, resource, context) {
+                continue;
+            }
+            if !statement.allows {
+                return Some(statement);
+            }
+            allowing = Some(statement);
         }
         allowing
     }
@@ -215,14 +200,7 @@ impl Policy {
 
     /// Whether it grants anything to everyone, as AWS's public access block defines that.
     pub fn is_public(&self) -> bool {
-        self.0.iter().any(|statement| {
-            statement.allows
-                && statement
-                    .principals
-                    .as_ref()
-                    .is_some_and(|it| it.items.contains(&Grantee::Everyone))
-                && !statement.conditions.iter().any(Condition::limits_callers)
-        })
+        self.0.iter().any(Statement::is_public)
     }
 
     /// The names of the keys that its statements have as principals.
@@ -230,7 +208,7 @@ impl Policy {
         self.0
             .iter()
             .flat_map(|statement| &statement.principals)
-            .flat_map(|it| &it.items)
+            .flat_map(|principals| &principals.items)
             .filter_map(|grantee| match grantee {
                 Grantee::Key(name) => Some(name.as_str()),
                 Grantee::Everyone | Grantee::Account => None,
@@ -248,20 +226,26 @@ fn parse_json(text: &str) -> Result<Json, PolicyError> {
     Json::parse(text.as_bytes())
 }
 
+/// Fails if an object has a member that the parser has not taken.
 fn refuse_rest(members: &Members<'_>) -> Result<(), PolicyError> {
-    members.keys().next().map_or(Ok(()), |name| {
-        Err(PolicyError::new(format!(
+    match members.keys().next() {
+        Some(name) => Err(PolicyError::new(format!(
             "the element \"{name}\" is not allowed here"
-        )))
-    })
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Removes the element `name`, which must be a string if it is present.
+fn take_text<'a>(members: &mut Members<'a>, name: &str) -> Result<Option<&'a str>, PolicyError> {
+    members.remove(name).map(|json| json.text(name)).transpose()
 }
 
 /// Removes the element `name` or its `Not` form. Returns its value, and whether it is negated.
 fn take<'a>(members: &mut Members<'a>, name: &str) -> Result<(&'a Json, bool), PolicyError> {
-    match (
-        members.remove(name),
-        members.remove(format!("Not{name}").as_str()),
-    ) {
+    let plain = members.remove(name);
+    let negated = members.remove(format!("Not{name}").as_str());
+    match (plain, negated) {
         (Some(value), None) => Ok((value, false)),
         (None, Some(value)) => Ok((value, true)),
         _ => Err(PolicyError::new(format!(
@@ -278,49 +262,44 @@ impl Statement {
         has_variables: bool,
     ) -> Result<Statement, PolicyError> {
         let mut members = json.object("a statement")?;
-        let label = match members
-            .remove("Sid")
-            .map(|sid| sid.text("Sid"))
-            .transpose()?
-        {
+        let label = match take_text(&mut members, "Sid")? {
             Some(sid) if !sid.is_empty() => format!("{number} ({sid})"),
             _ => number.to_string(),
         };
-        let allows = match members
-            .remove("Effect")
-            .ok_or_else(|| PolicyError::new("it has no Effect"))?
-            .text("Effect")?
-        {
-            "Allow" => true,
-            "Deny" => false,
-            other => {
+        let allows = match take_text(&mut members, "Effect")? {
+            Some("Allow") => true,
+            Some("Deny") => false,
+            None => return Err(PolicyError::new("it has no Effect")),
+            Some(other) => {
                 return Err(PolicyError::new(format!(
                     "the Effect \"{other}\" is neither Allow nor Deny"
                 )));
             }
         };
-        let principals = (holder != Holder::Key)
-            .then(|| parse_principals(take(&mut members, "Principal")?))
-            .transpose()?;
-        if allows && principals.as_ref().is_some_and(|it| it.is_negated) {
+        let principals = match holder {
+            Holder::Key => None,
+            Holder::Bucket(_) => Some(parse_principals(take(&mut members, "Principal")?)?),
+        };
+        if allows && principals.as_ref().is_some_and(|listed| listed.is_negated) {
             return Err(PolicyError::new("NotPrincipal needs the Effect Deny"));
         }
         let actions = parse_actions(take(&mut members, "Action")?, allows)?;
         let (resources, is_negated) = take(&mut members, "Resource")?;
-        let resource = |text: &str| {
-            check_resource(text, holder).and_then(|()| Pattern::parse(text, true, has_variables))
+        let items = condition::parse_each(&resources.texts("Resource")?, |text| {
+            check_resource(text, holder)?;
+            Pattern::with_wildcards(text, has_variables)
+        })?;
+        let conditions = match members.remove("Condition") {
+            Some(block) => condition::parse(block, has_variables)?,
+            None => Vec::new(),
         };
-        let items = condition::parse_each(&resources.texts("Resource")?, resource)?;
-        let conditions = members
-            .remove("Condition")
-            .map_or(Ok(Vec::new()), |it| condition::parse(it, has_variables))?;
-        if conditions
+        let tests_existing_tags = conditions
             .iter()
-            .any(|it| matches!(it.key, Key::ExistingTag(_)))
-            && !actions.iter().any(Action::sees_object_tags)
-        {
+            .any(|condition| matches!(condition.key, Key::ExistingTag(_)));
+        if tests_existing_tags && !actions.iter().any(Action::sees_object_tags) {
             return Err(PolicyError::new(
-                "s3:ExistingObjectTag applies to none of its actions: writes and deletes do not have it",
+                "s3:ExistingObjectTag applies to none of its actions: writes and deletes do \
+                 not have it",
             ));
         }
         refuse_rest(&members)?;
@@ -334,46 +313,101 @@ impl Statement {
         })
     }
 
+    /// Returns the statement that stands in for a policy that cannot be parsed.
+    fn deny_all() -> Statement {
+        Statement {
+            label: "1 (the policy cannot be parsed)".into(),
+            allows: false,
+            principals: None,
+            actions: ActionSet::ALL,
+            resources: Listed {
+                items: Vec::new(),
+                is_negated: true,
+            },
+            conditions: Vec::new(),
+        }
+    }
+
+    /// See [`Pattern::cost`].
+    fn cost(&self) -> usize {
+        let resources: usize = self.resources.items.iter().map(Pattern::cost).sum();
+        let conditions: usize = self.conditions.iter().map(Condition::cost).sum();
+        resources + conditions
+    }
+
+    /// Whether it allows something to everyone, without a condition that limits the callers.
+    fn is_public(&self) -> bool {
+        let principals = self.principals.as_ref();
+        let names_everyone =
+            principals.is_some_and(|listed| listed.items.contains(&Grantee::Everyone));
+        self.allows && names_everyone && !self.conditions.iter().any(Condition::limits_callers)
+    }
+
+    /// Whether it covers the caller, the action and the resource, and all its conditions hold.
+    fn applies(
+        &self,
+        principal: &Principal,
+        action: Action,
+        resource: &str,
+        context: &dyn Context,
+    ) -> bool {
+        self.concerns(principal, action)
+            && self
+                .resources
+                .matches(|pattern| pattern.matches(resource, context))
+            && self
+                .conditions
+                .iter()
+                .all(|condition| condition.holds(context, self.allows))
+    }
+
+    /// Whether it covers the caller and the action.
     fn concerns(&self, principal: &Principal, action: Action) -> bool {
-        let is_caller = |listed: &Listed<Grantee>| {
-            listed.matches(|grantee| match (grantee, principal.name()) {
-                (Grantee::Everyone, _) => true,
-                (_, None) => false,
-                // As at AWS, an Allow for the account leaves the decision to each key's own policy.
-                (Grantee::Account, Some(name)) => {
-                    name == ROOT_NAME || !self.allows && !listed.is_negated
-                }
-                (Grantee::Key(key), Some(name)) => key == name,
-            })
+        if !self.actions.contains(action) {
+            return false;
+        }
+        let Some(principals) = &self.principals else {
+            return true;
         };
-        self.actions.contains(action) && self.principals.as_ref().is_none_or(is_caller)
+        // As at AWS, an Allow for the account leaves the decision to each key's own policy. Only a Deny for it covers all keys.
+        let account_covers_keys = !self.allows && !principals.is_negated;
+        principals.matches(|grantee| match (grantee, principal.name()) {
+            (Grantee::Everyone, _) => true,
+            (_, None) => false,
+            (Grantee::Account, Some(name)) => name == ROOT_NAME || account_covers_keys,
+            (Grantee::Key(key), Some(name)) => key == name,
+        })
     }
 }
 
-/// Keys have no trust policy, so `*` and `NotAction` never allow `sts:AssumeRole`: it would undo every limit of the policy.
+/// Parses `Action` or `NotAction`. Keys have no trust policy, so `*` and `NotAction` never allow `sts:AssumeRole`: it would undo every limit of the policy.
 fn parse_actions(
     (json, is_negated): (&Json, bool),
     allows: bool,
 ) -> Result<ActionSet, PolicyError> {
-    let mut all = 0;
+    /// Longer patterns are refused without trying them.
+    const PATTERN_BYTES_MAX: usize = 64;
+    let mut named = ActionSet::default();
     let mut names_sts = false;
     for pattern in json.texts("Action")? {
-        all |= match (pattern.len() <= 64).then(|| ActionSet::matching(pattern)) {
-            Some(ActionSet(some @ 1..)) => some,
-            _ => {
-                return Err(PolicyError::new(format!(
-                    "the action \"{pattern}\" is not supported"
-                )));
-            }
+        let matching = if pattern.len() <= PATTERN_BYTES_MAX {
+            ActionSet::matching(pattern)
+        } else {
+            ActionSet::default()
         };
+        if matching.is_empty() {
+            return Err(PolicyError::new(format!(
+                "the action \"{pattern}\" is not supported"
+            )));
+        }
+        named = named | matching;
         names_sts |= !is_negated && pattern.to_ascii_lowercase().starts_with("sts:");
     }
-    let actions = ActionSet(if is_negated { !all } else { all });
-    Ok(if allows && !names_sts {
-        actions.without(Action::ASSUME_ROLE)
-    } else {
-        actions
-    })
+    let actions = if is_negated { !named } else { named };
+    if allows && !names_sts {
+        return Ok(actions.without(Action::ASSUME_ROLE));
+    }
+    Ok(actions)
 }
 
 fn check_resource(text: &str, holder: Holder<'_>) -> Result<(), PolicyError> {
@@ -393,7 +427,8 @@ fn check_resource(text: &str, holder: Holder<'_>) -> Result<(), PolicyError> {
         (Holder::Key, Some(bucket)) if !bucket.is_empty() => Ok(()),
         (Holder::Key, _) if text.starts_with(&format!("arn:aws:iam::{ACCOUNT_ID}:role/")) => Ok(()),
         (Holder::Key, _) => Err(PolicyError::new(format!(
-            "the resource \"{text}\" is none of *, {S3_ARN}BUCKET[/KEY] and arn:aws:iam::{ACCOUNT_ID}:role/NAME"
+            "the resource \"{text}\" is none of *, {S3_ARN}BUCKET[/KEY] and \
+             arn:aws:iam::{ACCOUNT_ID}:role/NAME"
         ))),
     }
 }
@@ -405,9 +440,10 @@ pub fn key_of_arn(arn: &str) -> Option<&str> {
         .strip_prefix(ACCOUNT_ID)
         .unwrap_or(rest)
         .strip_prefix(':')?;
-    rest.strip_prefix("user/")
-        .or(rest.strip_prefix("role/"))
-        .or((rest == ROOT_NAME).then_some(rest))
+    if rest == ROOT_NAME {
+        return Some(rest);
+    }
+    rest.strip_prefix("user/").or(rest.strip_prefix("role/"))
 }
 
 fn parse_principals((json, is_negated): (&Json, bool)) -> Result<Listed<Grantee>, PolicyError> {
@@ -422,11 +458,14 @@ fn parse_principals((json, is_negated): (&Json, bool)) -> Result<Listed<Grantee>
         for value in values.texts("Principal")? {
             items.push(match (&kind[..], value, key_of_arn(value)) {
                 ("AWS", "*", _) => Grantee::Everyone,
-                ("AWS", ACCOUNT_ID, _) | ("AWS", _, Some(ROOT_NAME)) | ("CanonicalUser", OWNER_ID, _) => Grantee::Account,
+                ("AWS", ACCOUNT_ID, _)
+                | ("AWS", _, Some(ROOT_NAME))
+                | ("CanonicalUser", OWNER_ID, _) => Grantee::Account,
                 ("AWS", _, Some(name)) => Grantee::Key(name.to_owned()),
                 _ => {
                     return Err(PolicyError::new(format!(
-                        "the principal \"{value}\" is not in this account: name a key as arn:aws:iam::{ACCOUNT_ID}:user/NAME"
+                        "the principal \"{value}\" is not in this account: name a key as \
+                         arn:aws:iam::{ACCOUNT_ID}:user/NAME"
                     )));
                 }
             });

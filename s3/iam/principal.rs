@@ -99,29 +99,35 @@ pub struct Session {
 
 /// Returns the policy that a key's `--read` and `--write` stand for; `None` if it has neither.
 pub fn shorthand_policy(key: &KeyRecord) -> Option<String> {
-    let covers = |list: &[String], bucket: &String| {
-        list.iter().any(|listed| listed == bucket || listed == "*")
-    };
     let mut both: Vec<String> = key.read.iter().chain(&key.write).cloned().collect();
     both.retain(|bucket| covers(&key.read, bucket) && covers(&key.write, bucket));
     both.sort();
     both.dedup();
-    let statement = |(sid, actions, buckets): (&str, &[&str], &[String])| {
-        let arns = buckets
-            .iter()
-            .flat_map(|bucket| [format!("{S3_ARN}{bucket}"), format!("{S3_ARN}{bucket}/*")]);
-        let arns: Vec<String> = arns.collect();
-        (!arns.is_empty())
-            .then(|| json!({"Sid": sid, "Effect": "Allow", "Action": actions, "Resource": arns}))
-    };
-    let parts = [
-        ("Read", &READ_ACTIONS[..], &key.read[..]),
+    let mut statements = Vec::new();
+    for (sid, actions, buckets) in [
+        ("Read", &READ_ACTIONS[..], &key.read),
         ("Write", &WRITE_ACTIONS, &key.write),
         ("Acl", &ACL_ACTIONS, &both),
-    ];
-    let statements: Vec<_> = parts.into_iter().filter_map(statement).collect();
-    (!statements.is_empty())
-        .then(|| json!({"Version": "2012-10-17", "Statement": statements}).to_string())
+    ] {
+        if buckets.is_empty() {
+            continue;
+        }
+        let arns: Vec<String> = buckets
+            .iter()
+            .flat_map(|bucket| [format!("{S3_ARN}{bucket}"), format!("{S3_ARN}{bucket}/*")])
+            .collect();
+        statements
+            .push(json!({"Sid": sid, "Effect": "Allow", "Action": actions, "Resource": arns}));
+    }
+    if statements.is_empty() {
+        return None;
+    }
+    Some(json!({"Version": "2012-10-17", "Statement": statements}).to_string())
+}
+
+/// Whether the list of `--read` or `--write` has a bucket, by its name or as `*`.
+fn covers(list: &[String], bucket: &str) -> bool {
+    list.iter().any(|listed| listed == bucket || listed == "*")
 }
 
 /// Returns the ARN of a key as a user or as a role, or of the root credential.
@@ -147,6 +153,7 @@ impl Identity {
                 Policy::stored(&text, Holder::Key),
             ));
         }
+        // A pair that was replaced works only until the end of its grace period.
         let grace_ms = key
             .pairs
             .iter()
@@ -258,9 +265,11 @@ impl Principal {
         match key {
             CallerKey::Name => name.into(),
             // A session must not escape a Deny that names its key.
-            CallerKey::Id => Some(name.map_or("anonymous", |name| {
-                if name == ROOT_NAME { ACCOUNT_ID } else { name }
-            }))
+            CallerKey::Id => Some(match name {
+                None => "anonymous",
+                Some(ROOT_NAME) => ACCOUNT_ID,
+                Some(name) => name,
+            })
             .into(),
             CallerKey::Arn => self.arn().into(),
             CallerKey::Kind => Some(match (name, session) {
@@ -278,10 +287,8 @@ impl Principal {
                 .into(),
             CallerKey::Issuer => web.map(|(issuer, _)| issuer).into(),
             CallerKey::Audience => web.map(|(_, audience)| audience).into(),
-            CallerKey::Subject => session
-                .filter(|_| web.is_some())
-                .map(|session| &session.caller)
-                .into(),
+            CallerKey::Subject if web.is_none() => Value::Absent,
+            CallerKey::Subject => session.map(|session| &session.caller).into(),
         }
     }
 }

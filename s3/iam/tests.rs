@@ -220,11 +220,19 @@ fn conditions_follow_the_rules_for_absent_and_repeated_keys() {
         ),
         ("Null", "s3:prefix", json!(true), &[], true),
         ("Null", "s3:prefix", json!("true"), &[""], false),
+    ] {
+        assert_condition(operator, name, wanted, values, holds);
+    }
+}
+
+#[test]
+fn conditions_compare_booleans_numbers_dates_and_addresses() {
+    for (operator, name, wanted, values, holds) in [
         (
             "Bool",
             "aws:SecureTransport",
             json!("False"),
-            &["false"],
+            &["false"][..],
             true,
         ),
         (
@@ -257,17 +265,28 @@ fn conditions_follow_the_rules_for_absent_and_repeated_keys() {
             true,
         ),
     ] {
-        let caller = key(
-            "ann",
-            Some(statement(json!({"Condition": {operator: {name: wanted}}}))),
-        );
-        let context: Vec<_> = values.iter().map(|value| (name, *value)).collect();
-        assert_eq!(
-            decide(&caller, None, GET, &context).0,
-            holds,
-            "{operator} {wanted} {values:?}"
-        );
+        assert_condition(operator, name, wanted, values, holds);
     }
+}
+
+/// Asserts whether a condition with the value `wanted` holds for a request in which the key `name` has these `values`.
+fn assert_condition(
+    operator: &str,
+    name: &str,
+    wanted: serde_json::Value,
+    values: &[&str],
+    holds: bool,
+) {
+    let caller = key(
+        "ann",
+        Some(statement(json!({"Condition": {operator: {name: wanted}}}))),
+    );
+    let context: Vec<_> = values.iter().map(|value| (name, *value)).collect();
+    assert_eq!(
+        decide(&caller, None, GET, &context).0,
+        holds,
+        "{operator} {wanted} {values:?}"
+    );
 }
 
 #[test]

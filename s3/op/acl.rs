@@ -18,13 +18,15 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     } else {
         bucket.grants
     };
-    let is_ignored = !bucket.has_acls()
-        || bucket
-            .public_access_block
-            .is_some_and(|block| block.ignore_acls);
-    Ok(Reply::xml(|out| {
-        xml::write(OWNER, if is_ignored { 0 } else { grants }, out)
-    }))
+    let ignores_acls = bucket
+        .public_access_block
+        .is_some_and(|block| block.ignore_acls);
+    let in_effect = if bucket.has_acls() && !ignores_acls {
+        grants
+    } else {
+        0
+    };
+    Ok(Reply::xml(|out| xml::write(OWNER, in_effect, out)))
 }
 
 /// Handles PutBucketAcl and PutObjectAcl.
@@ -54,7 +56,7 @@ pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     ex.change_version(VersionChange::Grants(grants), 200).await
 }
 
-/// Replies to a request that asks for the present state.
+/// Replies to a write that would change nothing, without committing it.
 pub(crate) async fn unchanged(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     ex.authorise_without_commit().await?;
     Ok(Reply::empty(200))

@@ -7,7 +7,7 @@ use std::fmt::Display;
 
 use engine::io::random_u128;
 
-use crate::auth::identities::SessionToken;
+use crate::auth::identities::{SessionToken, Signer};
 use crate::auth::web_identity;
 use crate::conn::Reply;
 use crate::error::{Code, S3Error, S3Result};
@@ -80,11 +80,8 @@ impl StsAction {
 
 /// Handles all actions. The parameters are in the body or in the query.
 pub(crate) async fn call(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    if ex
-        .body
-        .declared_length()
-        .is_none_or(|size| size > BODY_BYTES_MAX)
-    {
+    let declared_length = ex.body.declared_length();
+    if declared_length.is_none_or(|size| size > BODY_BYTES_MAX) {
         return Err(Code::ValidationError.with(format!(
             "The request needs a Content-Length of at most {BODY_BYTES_MAX}."
         )));
@@ -96,17 +93,16 @@ pub(crate) async fn call(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     index.parse(&joined)?;
     let parameters = index.query(&joined);
     let action = StsAction::parse(&parameters.get("Action")?.unwrap_or_default())?;
-    if let Some((name, _)) = parameters
-        .pairs()
-        .find(|(name, _)| !PARAMETERS.iter().any(|known| known.as_bytes() == *name))
-    {
-        return Err(Code::ValidationError.with(format!(
-            "The parameter {} is not supported.",
-            String::from_utf8_lossy(name)
-        )));
+    for (name, _) in parameters.pairs() {
+        if !PARAMETERS.iter().any(|known| known.as_bytes() == name) {
+            let name = String::from_utf8_lossy(name);
+            return Err(
+                Code::ValidationError.with(format!("The parameter {name} is not supported."))
+            );
+        }
     }
     if action == StsAction::AssumeRoleWithWebIdentity {
-        // This needs no place: once the token is verified, nothing waits.
+        // The request need not be admitted: once the token is verified, it waits for nothing.
         let token = with_web_identity(ex, parameters).await?;
         return issue(ex, action, &token);
     }
@@ -132,20 +128,16 @@ pub(crate) async fn call(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 
 /// Returns the name of the key in `RoleArn`.
 fn role_name(parameters: Query<'_>) -> S3Result<Option<String>> {
-    let Some(arn) = parameters
-        .get("RoleArn")?
-        .filter(|arn| !arn.is_empty() && arn != PLACEHOLDER_ARN)
-    else {
+    let arn = parameters.get("RoleArn")?.unwrap_or_default();
+    if arn.is_empty() || arn == PLACEHOLDER_ARN {
         return Ok(None);
-    };
-    let invalid = || {
-        Code::ValidationError.with(format!(
+    }
+    match key_of_arn(&arn) {
+        Some(name) => Ok(Some(name.to_owned())),
+        None => Err(Code::ValidationError.with(format!(
             "RoleArn must be arn:aws:iam::{ACCOUNT_ID}:role/NAME, with the name of a key."
-        ))
-    };
-    key_of_arn(&arn)
-        .map(|name| Some(name.to_owned()))
-        .ok_or_else(invalid)
+        ))),
+    }
 }
 
 /// Describes a session of the key with this access key id.
@@ -154,9 +146,10 @@ fn new_session(
     parameters: Query<'_>,
     key_id: &str,
 ) -> S3Result<SessionToken> {
-    let duration_s = parameters
-        .get("DurationSeconds")?
-        .map_or(Some(DEFAULT_DURATION_S), |text| text.parse().ok());
+    let duration_s = match parameters.get("DurationSeconds")? {
+        Some(text) => text.parse().ok(),
+        None => Some(DEFAULT_DURATION_S),
+    };
     let duration_s = duration_s
         .filter(|seconds| DURATIONS_S.contains(seconds))
         .ok_or_else(|| Code::ValidationError.with("DurationSeconds must be from 900 to 43200."))?;
@@ -164,11 +157,10 @@ fn new_session(
         .get("RoleSessionName")?
         .unwrap_or("session".into())
         .into_owned();
-    if !(2..=64).contains(&name.len())
-        || !name
-            .bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || b"_+=,.@-".contains(&byte))
-    {
+    let has_valid_characters = name
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"_+=,.@-".contains(&byte));
+    if !(2..=64).contains(&name.len()) || !has_valid_characters {
         return Err(Code::ValidationError
             .with("RoleSessionName must have 2 to 64 letters, digits and _+=,.@-"));
     }
@@ -205,14 +197,17 @@ fn invalid_session_policy(why: impl Display) -> S3Error {
     Code::MalformedPolicyDocument.with(format!("The session policy is not valid: {why}."))
 }
 
+/// Describes the session that a signed request asks for: of the caller's own key, or of a role that it may assume.
 async fn with_signature(ex: &Exchange<'_, '_>, parameters: Query<'_>) -> S3Result<SessionToken> {
     let principal = &ex.access.principal;
     // A session could otherwise shed its policy and renew itself for ever.
-    let Some(own_id) = principal
-        .access_key()
-        .filter(|_| principal.session().is_none())
-    else {
-        return Err(Code::AccessDenied.with("Temporary credentials cannot obtain further ones."));
+    let own_id = match principal.access_key() {
+        Some(id) if principal.session().is_none() => id,
+        _ => {
+            return Err(
+                Code::AccessDenied.with("Temporary credentials cannot obtain further ones.")
+            );
+        }
     };
     let role = role_name(parameters)?.filter(|name| Some(name.as_str()) != principal.name());
     let arn = key_arn(
@@ -220,19 +215,18 @@ async fn with_signature(ex: &Exchange<'_, '_>, parameters: Query<'_>) -> S3Resul
         true,
     );
     let decision = ex.decide_on(&ex.check(Action::ASSUME_ROLE), &arn);
-    if !decision.is_allowed && (role.is_some() || decision.reason != Reason::NoAllow) {
+    // A key needs no Allow to assume itself, but a Deny still applies.
+    let is_implied = role.is_none() && decision.reason == Reason::NoAllow;
+    if !decision.is_allowed && !is_implied {
         return Err(ex.deny(Action::ASSUME_ROLE, &arn, &decision.reason));
     }
     let Some(role) = role else {
         return new_session(ex, parameters, own_id);
     };
     ex.read_barrier().await?;
-    let key = ex
-        .service
-        .metadata
-        .keys()
-        .named(&role)
-        .ok_or_else(|| no_such_role(&role))?;
+    let Some(key) = ex.service.metadata.keys().named(&role) else {
+        return Err(no_such_role(&role));
+    };
     let session = new_session(ex, parameters, &key.pairs[0].access_key_id)?;
     Ok(SessionToken {
         caller_id: Some(own_id.to_string()),
@@ -246,57 +240,57 @@ fn no_such_role(name: &str) -> S3Error {
     ))
 }
 
+/// Describes the session that the holder of an OpenID Connect token asks for.
 async fn with_web_identity(ex: &Exchange<'_, '_>, parameters: Query<'_>) -> S3Result<SessionToken> {
-    let missing = || {
-        Code::ValidationError.with("AssumeRoleWithWebIdentity needs RoleArn and WebIdentityToken.")
+    let name = role_name(parameters)?;
+    let token = parameters.get("WebIdentityToken")?;
+    let Some((name, token)) = name.zip(token) else {
+        return Err(Code::ValidationError
+            .with("AssumeRoleWithWebIdentity needs RoleArn and WebIdentityToken."));
     };
-    let (name, token) = role_name(parameters)?
-        .zip(parameters.get("WebIdentityToken")?)
-        .ok_or_else(missing)?;
     ex.read_barrier().await?;
-    let key = ex
-        .service
-        .metadata
-        .keys()
-        .named(&name)
-        .ok_or_else(|| no_such_role(&name))?;
-    let trust = key
-        .web_identity
-        .as_ref()
-        .ok_or_else(|| no_such_role(&name))?;
+    let Some(key) = ex.service.metadata.keys().named(&name) else {
+        return Err(no_such_role(&name));
+    };
+    let Some(trust) = &key.web_identity else {
+        return Err(no_such_role(&name));
+    };
     let verified = web_identity::verify(trust, token.trim(), ex.now_ms);
-    let subject =
-        Some(
-            ex.service
-                .throttled(ex.access.client, None, engine::io::now(), verified)?,
-        );
+    let subject = ex
+        .service
+        .throttled(ex.access.client, None, engine::io::now(), verified)?;
     Ok(SessionToken {
-        subject,
+        subject: Some(subject),
         ..new_session(ex, parameters, &key.pairs[0].access_key_id)?
     })
 }
 
+/// Returns the credentials of a new session, and the text of its token.
+fn sign_session(ex: &Exchange<'_, '_>, token: &SessionToken) -> S3Result<(Signer, String)> {
+    let identities = &mut ex.service.verifier.borrow_mut().identities;
+    let text = identities.issue(token)?;
+    let signer = identities.find(
+        &token.access_key_id,
+        Some(text.as_bytes()),
+        ex.now_ms / 1000,
+    )?;
+    Ok((signer, text))
+}
+
+/// Replies with the credentials of a new session.
 fn issue(ex: &mut Exchange<'_, '_>, action: StsAction, token: &SessionToken) -> S3Result<Reply> {
-    let signed = {
-        let identities = &mut ex.service.verifier.borrow_mut().identities;
-        identities.issue(token).and_then(|text| {
-            Ok((
-                identities.find(
-                    &token.access_key_id,
-                    Some(text.as_bytes()),
-                    ex.now_ms / 1000,
-                )?,
-                text,
-            ))
-        })
-    };
-    let (signer, text) = signed.map_err(|_| {
+    let (signer, text) = sign_session(ex, token).map_err(|_| {
         Code::AccessDenied.with("The role has expired, or the server cannot decrypt its secret.")
     })?;
     // The access log then shows who obtained the new access key id.
     ex.access.principal = signer.principal;
     let principal = &ex.access.principal;
-    let name = ex.access.principal.name().unwrap_or_default();
+    let name = principal.name().unwrap_or_default();
+    // The session ends earlier if its key does.
+    let expires_ms = principal
+        .identity()
+        .and_then(|identity| identity.expires_ms)
+        .unwrap_or(token.expires_ms);
     Ok(reply(action, |xml| {
         xml.open("Credentials");
         xml.text("AccessKeyId", &token.access_key_id);
@@ -305,13 +299,7 @@ fn issue(ex: &mut Exchange<'_, '_>, action: StsAction, token: &SessionToken) -> 
             &String::from_utf8_lossy(signer.secret.expose()),
         );
         xml.text("SessionToken", &text);
-        xml.time(
-            "Expiration",
-            principal
-                .identity()
-                .and_then(|identity| identity.expires_ms)
-                .unwrap_or(token.expires_ms),
-        );
+        xml.time("Expiration", expires_ms);
         xml.close("Credentials");
         xml.open("AssumedRoleUser");
         xml.text(

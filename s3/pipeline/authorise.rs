@@ -1,4 +1,4 @@
-//! Authorises requests: the action of the operation's row before its handler runs, and each further action when the handler meets it.
+//! Authorises requests: the action of the operation's row before its handler runs, and each further action when the handler finds that it is needed.
 //!
 //! A decision that depends on an object's tags or ACL is made again for the very version that the handler then uses, so that a
 //! concurrent write cannot put another object behind it. [`super::commit`] keeps a write authorised until it takes effect.
@@ -48,7 +48,7 @@ pub(crate) struct Access {
     pub(crate) authorised_at: Option<Instant>,
     /// The same time in milliseconds since 1970, if it was authorised more than once.
     pub(crate) reauthorised_ms: Option<u64>,
-    /// At that time every member stored access versions, so apply can tell whether the authorisation still holds.
+    /// Whether apply can tell if the authorisation still holds. It cannot during an upgrade, until every member stores access versions.
     pub(crate) is_checked_in_apply: bool,
     /// The reason for the first denial.
     pub(crate) denial: RefCell<Option<String>>,
@@ -60,21 +60,20 @@ pub(crate) struct Access {
 impl Access {
     /// Starts with an anonymous caller.
     pub(crate) fn new(peer: Peer, client: Option<SocketAddr>, stopwatch: Stopwatch) -> Access {
-        let (signature, bucket, is_fresh, denial) = Default::default();
         Access {
             principal: Principal::Anonymous,
-            signature,
+            signature: None,
             peer,
             client,
-            bucket,
-            is_fresh,
+            bucket: None,
+            is_fresh: Cell::new(false),
             depends_on_object: false,
             source: None,
             upload: None,
             authorised_at: None,
             reauthorised_ms: None,
             is_checked_in_apply: false,
-            denial,
+            denial: RefCell::new(None),
             audit: RefCell::default(),
             stopwatch,
         }
@@ -84,6 +83,7 @@ impl Access {
     pub(crate) fn adopt(&mut self, verified: &Verified) {
         self.principal = verified.principal.clone();
         self.signature = verified.signature;
+        // Authentication passes a read barrier for every caller except the root credential.
         self.is_fresh.set(!self.principal.is_root());
     }
 }
@@ -100,7 +100,17 @@ pub(crate) struct Check<'a> {
 }
 
 impl Check<'_> {
-    /// The check whether the caller may learn that the key does not exist.
+    /// Returns the same check for another action, or for that action's version form if the check names a version.
+    fn for_action(self, action: Action) -> Self {
+        let action = if self.details.version_id.is_some() {
+            action.of_version()
+        } else {
+            action
+        };
+        Check { action, ..self }
+    }
+
+    /// Returns the check that decides whether the caller may learn that the key does not exist.
     fn listing(&self) -> Check<'_> {
         Check {
             action: Action::LIST_BUCKET,
@@ -127,6 +137,7 @@ impl Exchange<'_, '_> {
         }
     }
 
+    /// Calls `then` with the request that policies evaluate for a check.
     fn with_request<T>(
         &self,
         check: &Check<'_>,
@@ -156,10 +167,13 @@ impl Exchange<'_, '_> {
         })
     }
 
+    /// Decides a check on its bucket or object.
     pub(crate) fn decide(&self, check: &Check<'_>) -> Decision {
-        if self.access.principal.is_root()
-            && check.bucket.is_none_or(|it| it.record.policy.is_none())
-        {
+        // Only a bucket policy can deny the root credential anything.
+        let has_policy = check
+            .bucket
+            .is_some_and(|bucket| bucket.record.policy.is_some());
+        if self.access.principal.is_root() && !has_policy {
             return Decision {
                 is_allowed: true,
                 reason: Reason::Admin,
@@ -211,22 +225,21 @@ impl Exchange<'_, '_> {
         }
     }
 
-    /// Fails unless the caller may learn that the object of a check does not exist. The error is that for an object which exists.
+    /// Fails unless the caller may learn that the object of a check does not exist. The error is the same as if the object existed.
     pub(crate) fn require_listing(&self, check: &Check<'_>) -> S3Result<()> {
         let decision = self.decide(&check.listing());
         if decision.is_allowed {
             return Ok(());
         }
+        // The access log gets the real reason, and the client the error that reveals nothing.
         self.refusal(&check.listing(), &decision.reason);
         let own = self.decide(check);
-        Err(self.refusal(
-            check,
-            if own.is_allowed {
-                &Reason::NoAllow
-            } else {
-                &own.reason
-            },
-        ))
+        let reason = if own.is_allowed {
+            Reason::NoAllow
+        } else {
+            own.reason
+        };
+        Err(self.refusal(check, &reason))
     }
 
     /// Calls `then` with the check of the request's operation.
@@ -235,32 +248,23 @@ impl Exchange<'_, '_> {
         object: Object<'_>,
         then: impl FnOnce(Check<'_>) -> T,
     ) -> T {
-        let action = self
-            .route
-            .operation
-            .row()
-            .action
-            .unwrap_or(Action::PUT_OBJECT);
-        let version_id = self
-            .head
-            .query()
-            .get("versionId")
-            .ok()
-            .flatten()
-            .filter(|_| self.route.operation.takes_version());
-        let action = if version_id.is_some() {
-            action.of_version()
-        } else {
-            action
+        let operation = self.route.operation;
+        // PostObject has no action in its row, and is authorised as a PutObject.
+        let action = operation.row().action.unwrap_or(Action::PUT_OBJECT);
+        let version_id = match self.head.query().get("versionId") {
+            Ok(version_id) if operation.takes_version() => version_id,
+            _ => None,
         };
-        then(Check {
+        let details = Details {
+            version_id: version_id.as_deref(),
+            ..Details::default()
+        };
+        let check = Check {
             object,
-            details: Details {
-                version_id: version_id.as_deref(),
-                ..Details::default()
-            },
+            details,
             ..self.check(action)
-        })
+        };
+        then(check.for_action(action))
     }
 
     /// Authorises the request's operation. The root credential has passed no read barrier, so it is denied only after one.
@@ -288,24 +292,17 @@ impl Exchange<'_, '_> {
     /// Continues after a denial, or after a decision that needs the object.
     async fn authorise_slowly(&self, mut decision: Decision) -> S3Result<()> {
         let operation = self.route.operation;
-        if let Some(name) = self
-            .route
-            .bucket
-            .as_ref()
-            .filter(|_| self.access.bucket.is_none() && operation != Operation::CreateBucket)
+        if let Some(name) = &self.route.bucket
+            && self.access.bucket.is_none()
+            && operation != Operation::CreateBucket
         {
             return Err(no_such_bucket(name.as_str()));
         }
-        // Each object is authorised separately.
-        if operation == Operation::DeleteObjects
-            && [Action::DELETE_OBJECT, Action::DELETE_OBJECT_VERSION]
-                .into_iter()
-                .any(|action| {
-                    self.with_request(&self.check(action), "", |request| request.may_allow())
-                })
-        {
+        // The handler authorises each listed object separately.
+        if operation == Operation::DeleteObjects && self.may_delete_some_object() {
             return Ok(());
         }
+        // A caller who may list the bucket may learn that a key is missing, even if it could not read the object.
         let may_list = matches!(operation, Operation::GetObject | Operation::HeadObject)
             && decision.reason == Reason::NoAllow
             && self
@@ -319,27 +316,32 @@ impl Exchange<'_, '_> {
                 Code::NoSuchKey
             };
             let selector = selector.unwrap_or(Selector::Current(true));
-            let found = self
-                .service
-                .metadata
+            let metadata = &self.service.metadata;
+            let found = metadata
                 .resolve_local(self.bucket()?, self.key()?, selector)
                 .await?;
-            let object = found
-                .as_deref()
-                .filter(|version| !version.is_delete_marker())
-                .map_or(Object::Missing, Object::Found);
+            let object = match found.as_deref() {
+                Some(version) if !version.is_delete_marker() => Object::Found(version),
+                _ => Object::Missing,
+            };
             decision = self.with_own_check(object, |check| self.decide(&check));
             if !decision.is_allowed && may_list && matches!(object, Object::Missing) {
                 return Err(missing.field("Key", self.key()?));
             }
         }
         if decision.is_allowed {
-            Ok(())
-        } else {
-            Err(self.with_own_check(Object::Missing, |check| {
-                self.refusal(&check, &decision.reason)
-            }))
+            return Ok(());
         }
+        Err(self.with_own_check(Object::Missing, |check| {
+            self.refusal(&check, &decision.reason)
+        }))
+    }
+
+    /// Whether the caller could be allowed to delete any object or version of the request's bucket.
+    fn may_delete_some_object(&self) -> bool {
+        [Action::DELETE_OBJECT, Action::DELETE_OBJECT_VERSION]
+            .into_iter()
+            .any(|action| self.with_request(&self.check(action), "", |request| request.may_allow()))
     }
 
     /// Authorises the request again for the version that it has resolved; `None` if there is none.
@@ -355,13 +357,8 @@ impl Exchange<'_, '_> {
 
     /// Whether the caller may perform a further action on the version that it reads.
     pub(crate) fn may_also(&self, action: Action, version: &VersionRecord) -> bool {
-        self.with_own_check(Object::Found(version), |check| {
-            let action = if check.details.version_id.is_some() {
-                action.of_version()
-            } else {
-                action
-            };
-            self.decide(&Check { action, ..check }).is_allowed
+        self.with_own_check(Object::Found(version), |own| {
+            self.decide(&own.for_action(action)).is_allowed
         })
     }
 
@@ -372,20 +369,12 @@ impl Exchange<'_, '_> {
         version: &VersionRecord,
     ) -> S3Result<()> {
         self.with_own_check(Object::Found(version), |own| {
-            let action = if own.details.version_id.is_some() {
-                action.of_version()
-            } else {
-                action
-            };
-            let check = Check { action, ..own };
-            match self.decide(&check) {
-                Decision {
-                    is_allowed: false,
-                    reason: reason @ Reason::Statement(..),
-                    ..
-                } => Err(self.refusal(&check, &reason)),
-                _ => Ok(()),
+            let check = own.for_action(action);
+            let decision = self.decide(&check);
+            if !decision.is_allowed && matches!(decision.reason, Reason::Statement(..)) {
+                return Err(self.refusal(&check, &decision.reason));
             }
+            Ok(())
         })
     }
 
@@ -396,11 +385,10 @@ impl Exchange<'_, '_> {
             if !bucket.has_acls() {
                 return Err(Code::AccessControlListNotSupported.into());
             }
-            if acl.grants != 0
-                && bucket
-                    .public_access_block
-                    .is_some_and(|block| block.block_acls)
-            {
+            let blocks_public_acls = bucket
+                .public_access_block
+                .is_some_and(|block| block.block_acls);
+            if acl.grants != 0 && blocks_public_acls {
                 return Err(Code::AccessDenied.with(
                     "The bucket's public access block refuses public ACLs (BlockPublicAcls).",
                 ));
@@ -415,9 +403,8 @@ impl Exchange<'_, '_> {
         tags: Option<&Tags>,
         lock: Option<ObjectLock>,
     ) -> S3Result<u32> {
-        let grants = self
-            .accepted_grants(Acl::from_head(self.head)?.unwrap_or_default())
-            .await?;
+        let acl = Acl::from_head(self.head)?.unwrap_or_default();
+        let grants = self.accepted_grants(acl).await?;
         self.authorise_properties(tags, lock, grants)?;
         Ok(grants)
     }
@@ -451,9 +438,9 @@ impl Exchange<'_, '_> {
             tags: Some(tags.unwrap_or(&no_tags)),
             ..Details::default()
         };
-        let check = |action| Check {
+        let put = Check {
             details,
-            ..self.check(action)
+            ..self.check(Action::PUT_OBJECT)
         };
         for (action, is_needed) in [
             (Action::PUT_OBJECT, was_deferred),
@@ -462,18 +449,21 @@ impl Exchange<'_, '_> {
             (Action::PUT_OBJECT_TAGGING, tags.is_some()),
             (Action::PUT_OBJECT_ACL, grants != 0),
         ] {
-            let Some(decision) = is_needed
-                .then(|| self.decide(&check(action)))
-                .filter(|it| !it.is_allowed)
-            else {
+            if !is_needed {
                 continue;
-            };
-            // A writer whom the bucket's ACL admits may describe its own object.
-            let is_own = matches!(action, Action::PUT_OBJECT_TAGGING | Action::PUT_OBJECT_ACL)
-                && decision.reason == Reason::NoAllow
-                && self.decide(&check(Action::PUT_OBJECT)).reason == Reason::BucketAcl;
-            if !is_own {
-                return Err(self.refusal(&check(action), &decision.reason));
+            }
+            let check = Check { action, ..put };
+            let decision = self.decide(&check);
+            if decision.is_allowed {
+                continue;
+            }
+            // A writer whom the bucket's ACL admits may set the tags and the ACL of its own object.
+            let describes_own_object =
+                matches!(action, Action::PUT_OBJECT_TAGGING | Action::PUT_OBJECT_ACL)
+                    && decision.reason == Reason::NoAllow
+                    && self.decide(&put).reason == Reason::BucketAcl;
+            if !describes_own_object {
+                return Err(self.refusal(&check, &decision.reason));
             }
         }
         Ok(())

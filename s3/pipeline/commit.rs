@@ -53,6 +53,7 @@ impl Exchange<'_, '_> {
             let Outcome::Stale(returned) = outcome else {
                 return outcome::to_result(outcome);
             };
+            // Apply has handed the command back. Keep the blob for the next attempt.
             blob = claim.map(|claim| Finished::Stored(claim.take_back()));
             if attempts == ATTEMPTS_MAX {
                 return Err(outcome::permissions_keep_changing());
@@ -131,31 +132,22 @@ impl Exchange<'_, '_> {
             return None;
         }
         let identity = self.access.principal.identity();
+        let bucket = self.access.bucket.as_ref();
+        let source = self.access.source.as_ref();
         Some(Authority {
             keys: identity
                 .map(|identity| identity.records.clone())
                 .unwrap_or_default(),
-            bucket: self
-                .access
-                .bucket
-                .as_ref()
-                .and_then(|bucket| bucket.record.access_version),
-            source: self
-                .access
-                .source
-                .as_ref()
-                .map(|source| source.access_version()),
+            bucket: bucket.and_then(|bucket| bucket.record.access_version),
+            source: source.map(|source| source.access_version()),
             expires_ms: identity.and_then(|identity| identity.expires_ms),
         })
     }
 
     /// Whether the request must be authorised again before its first commit.
     pub(crate) fn is_authorisation_due(&self) -> bool {
-        self.needs_barrier()
-            || self
-                .access
-                .authorised_at
-                .is_some_and(|at| at.elapsed() > AUTHORISATION_TTL)
+        let authorised_at = self.access.authorised_at;
+        self.needs_barrier() || authorised_at.is_some_and(|at| at.elapsed() > AUTHORISATION_TTL)
     }
 
     /// Whether only a read barrier can reveal that the caller has lost its rights. The root credential never passes one.
@@ -163,7 +155,7 @@ impl Exchange<'_, '_> {
         !self.access.is_checked_in_apply && !self.access.principal.is_root()
     }
 
-    /// Authorises the request's operation again, by this node's state.
+    /// Authorises the request's operation again, against this node's current state.
     pub(crate) async fn renew_authorisation(&mut self) -> S3Result<()> {
         let needs_barrier = self.needs_barrier();
         if needs_barrier {
@@ -185,7 +177,7 @@ impl Exchange<'_, '_> {
         self.authorise_again(true).await
     }
 
-    /// `is_fresh` says whether this core has seen every change that was acknowledged before the request began.
+    /// Looks up the caller again, and authorises the request's operation. `is_fresh` says whether this core has seen every change that was acknowledged before the request began.
     async fn authorise_again(&mut self, is_fresh: bool) -> S3Result<()> {
         let now_ms = io::unix_ms();
         self.access.is_fresh.set(is_fresh);
@@ -197,12 +189,10 @@ impl Exchange<'_, '_> {
                 token,
                 now_ms / 1000,
             )?;
-            // The signature has proved nothing about a key that has taken over the id.
-            if signer
-                .principal
-                .identity()
-                .is_none_or(|new| new.created_ms != old.created_ms)
-            {
+            // If the key was revoked and a new one has the same id, the signature proves nothing about the new key.
+            let new = signer.principal.identity();
+            let is_same_key = new.is_some_and(|new| new.created_ms == old.created_ms);
+            if !is_same_key {
                 return Err(Code::InvalidAccessKeyId.field("AWSAccessKeyId", &*old.access_key));
             }
             self.access.principal = signer.principal;

@@ -6,9 +6,13 @@
 use std::borrow::Cow;
 use std::cell::OnceCell;
 
+use Operation::{
+    CompleteMultipartUpload, CopyObject, CreateMultipartUpload, UploadPart, UploadPartCopy,
+};
 use raft::state::record::{ObjectLock, PolicyHeaders, Tags};
 
 use super::Exchange;
+use crate::auth::sigv4::Signature;
 use crate::error::{Code, S3Result};
 use crate::http::head::RequestHead;
 use crate::http::time::iso8601_string;
@@ -41,6 +45,23 @@ struct ParsedText {
 }
 
 impl HeadValues {
+    /// Returns the tags in the head. Invalid ones count as absent: the handler refuses them.
+    fn tags(&self, head: &RequestHead) -> Option<&Tags> {
+        self.tags
+            .get_or_init(|| tags::from_head(head).ok().flatten())
+            .as_ref()
+    }
+
+    /// Returns the lock in the head. An invalid one counts as absent: the handler refuses it.
+    fn lock(&self, head: &RequestHead, now_ms: u64) -> ObjectLock {
+        *self
+            .lock
+            .get_or_init(|| match object_lock::from_head(head, now_ms) {
+                Ok(Some(lock)) => lock,
+                Ok(None) | Err(_) => ObjectLock::default(),
+            })
+    }
+
     /// Returns the value of a key. Only the first call for that key runs `parse`.
     fn text<T: Into<String>>(&self, key: &Key, parse: impl FnOnce() -> Option<T>) -> Value<'_> {
         let mut slot = &self.texts;
@@ -69,12 +90,13 @@ pub(crate) struct Details<'a> {
     pub(crate) tags: Option<&'a Tags>,
     /// The retention or legal hold that it sets.
     pub(crate) lock: Option<ObjectLock>,
-    /// The prefix of a listing that the request would not otherwise make.
+    /// The prefix for a check of `s3:ListBucket` by a request that is not itself a listing.
     pub(crate) prefix: Option<&'a str>,
     /// The results that the entries of a DeleteObjects share.
     pub(crate) cache: Option<&'a ConditionCache>,
 }
 
+/// Supplies the condition keys for one check of a request.
 pub(crate) struct RequestContext<'a, 'r, 'w> {
     pub(crate) ex: &'a Exchange<'r, 'w>,
     pub(crate) action: Action,
@@ -83,9 +105,6 @@ pub(crate) struct RequestContext<'a, 'r, 'w> {
 
 impl Context for RequestContext<'_, '_, '_> {
     fn get(&self, key: &Key) -> Value<'_> {
-        use Operation::{
-            CompleteMultipartUpload, CopyObject, CreateMultipartUpload, UploadPart, UploadPartCopy,
-        };
         let Exchange {
             head,
             access,
@@ -97,16 +116,18 @@ impl Context for RequestContext<'_, '_, '_> {
         } = self.ex;
         let operation = route.operation;
         let signature = access.signature;
-        let header = |name| head.header(name).map(String::from_utf8_lossy);
+
         let continues_upload = matches!(
             operation,
             UploadPart | UploadPartCopy | CompleteMultipartUpload
         );
         let is_copy = matches!(operation, CopyObject | UploadPartCopy);
-        let takes_conditions = matches!(
+        let creates_object = matches!(
             operation,
             CopyObject | CompleteMultipartUpload | Operation::PutObject | Operation::PostObject
-        ) || *key == Key::IfMatch && operation == Operation::DeleteObject;
+        );
+        let takes_conditions =
+            creates_object || (*key == Key::IfMatch && operation == Operation::DeleteObject);
         let current_ms = access.reauthorised_ms.unwrap_or(*now_ms);
         match key {
             Key::CurrentTime => Some(iso8601_string(current_ms)).into(),
@@ -120,18 +141,11 @@ impl Context for RequestContext<'_, '_, '_> {
                 .into(),
             Key::Region => Some(service.region()).into(),
             Key::AuthType => signature.map(|signature| signature.auth_type.name()).into(),
-            Key::SignatureVersion => signature
-                .map(|it| it.signed_s.map_or("AWS", |_| "AWS4-HMAC-SHA256"))
-                .into(),
-            // Version 2 does not state its time, so it counts as made in 1970.
+            Key::SignatureVersion => signature.map(Signature::version_name).into(),
             Key::SignatureAge => signature
-                .map(|it| {
-                    now_ms
-                        .saturating_sub(it.signed_s.unwrap_or(0) * 1000)
-                        .to_string()
-                })
+                .map(|signature| signature.age_ms(*now_ms).to_string())
                 .into(),
-            Key::Header(name) => head_values.text(key, || header(name)),
+            Key::Header(name) => self.header(key, name),
             Key::ListParameter("prefix") if self.details.prefix.is_some() => {
                 self.details.prefix.into()
             }
@@ -145,33 +159,32 @@ impl Context for RequestContext<'_, '_, '_> {
             }
             Key::CopySource if !is_copy => Value::Absent,
             Key::CopySource => head_values.text(key, || {
-                CopySource::from_head(head).ok().map(|it| it.canonical())
+                CopySource::from_head(head)
+                    .ok()
+                    .map(|source| source.canonical())
             }),
             Key::MetadataDirective if operation != CopyObject => Value::Absent,
-            Key::MetadataDirective => head_values.text(key, || header("x-amz-metadata-directive")),
+            Key::MetadataDirective => self.header(key, "x-amz-metadata-directive"),
             Key::VersionId => self.details.version_id.map(canonical_version_id).into(),
             Key::IfMatch if operation == Operation::DeleteObjects => self.details.etag.into(),
             Key::IfMatch | Key::IfNoneMatch if !takes_conditions => Value::Absent,
-            Key::IfMatch => head_values.text(key, || header("if-match")),
-            // Any other value would let a write replace an object.
+            Key::IfMatch => self.header(key, "if-match"),
+            // Only `*` counts: any other value would let a write replace an object.
             Key::IfNoneMatch => head_values.text(key, || {
-                Conditions::from_head(head)
-                    .forbidden_tags()
-                    .filter(|tags| tags.is_empty())
-                    .map(|_| "*")
+                let conditions = Conditions::from_head(head);
+                conditions.forbidden_tags()?.is_empty().then_some("*")
             }),
-            Key::ObjectCreationOperation => Some(
-                (!matches!(
+            Key::ObjectCreationOperation => {
+                let prepares_upload = matches!(
                     operation,
                     CreateMultipartUpload | UploadPart | UploadPartCopy
-                ))
-                .to_string(),
-            )
-            .into(),
+                );
+                Some((!prepares_upload).to_string()).into()
+            }
             Key::Account | Key::Caller(_) | Key::ExistingTag(_) => Value::Absent,
             // The remaining keys describe the target of a write, and not the source of a copy.
             _ if self.action.is_get() || self.action == Action::LIST_BUCKET => Value::Absent,
-            // The upload is checked with them when it is created, and when its completion has found it.
+            // For a multipart upload they are checked at its creation, and again at its completion, once the upload's record has been read.
             _ if continues_upload && access.upload.is_none() => Value::Deferred,
             Key::ObjectHeader(name) => self.object_header(key, name),
             Key::RequestTag(_) | Key::RequestTagKeys => self.tag(key),
@@ -229,45 +242,46 @@ impl RequestContext<'_, '_, '_> {
         self.ex.route.operation.row().features.contains(&feature)
     }
 
+    /// Returns the first line of a header.
+    fn header(&self, key: &Key, name: &str) -> Value<'_> {
+        let Exchange {
+            head, head_values, ..
+        } = self.ex;
+        head_values.text(key, || head.header(name).map(String::from_utf8_lossy))
+    }
+
+    /// Returns a header that describes a new object, from the request or from the upload that it completes.
     fn object_header(&self, key: &Key, name: &str) -> Value<'_> {
         if let Some(upload) = &self.ex.access.upload {
-            return upload
-                .policy_headers
-                .as_ref()
-                .map_or(Value::Deferred, |headers| headers.values.get(name).into());
+            return match &upload.policy_headers {
+                Some(headers) => headers.values.get(name).into(),
+                // The upload began before uploads kept these headers.
+                None => Value::Deferred,
+            };
         }
-        let is_grant = name.starts_with("x-amz-grant-");
-        // Exactly the operations that create an object take tags in a header.
-        if !self.supports(if is_grant || name == "x-amz-acl" {
-            Feature::Acl
-        } else {
-            Feature::Tags
-        }) {
+        let is_acl = name.starts_with("x-amz-grant-") || name == "x-amz-acl";
+        // The operations that take tags in a header are exactly those that create an object.
+        let feature = if is_acl { Feature::Acl } else { Feature::Tags };
+        if !self.supports(feature) {
             return Value::Absent;
         }
-        self.ex
-            .head_values
-            .text(key, || object_header(self.ex.head, name))
+        let Exchange {
+            head, head_values, ..
+        } = self.ex;
+        head_values.text(key, || object_header(head, name))
     }
 
     fn tag(&self, key: &Key) -> Value<'_> {
         let tags = match (self.details.tags, self.ex.route.operation) {
             (Some(tags), _) => Some(tags),
-            (None, Operation::CompleteMultipartUpload) => self
-                .ex
-                .access
-                .upload
-                .as_ref()
-                .and_then(|upload| upload.tags.as_ref()),
+            (None, Operation::CompleteMultipartUpload) => {
+                let upload = self.ex.access.upload.as_ref();
+                upload.and_then(|upload| upload.tags.as_ref())
+            }
             // The handler checks again, with the tags of the body or of the source.
             (None, Operation::PutObjectTagging | Operation::CopyObject) => return Value::Deferred,
             (None, _) if !self.supports(Feature::Tags) => None,
-            (None, _) => self
-                .ex
-                .head_values
-                .tags
-                .get_or_init(|| tags::from_head(self.ex.head).ok().flatten())
-                .as_ref(),
+            (None, _) => self.ex.head_values.tags(self.ex.head),
         };
         let mut tags = tags.into_iter().flat_map(|tags| &tags.all);
         match key {
@@ -283,10 +297,7 @@ impl RequestContext<'_, '_, '_> {
         let upload = self.ex.access.upload.as_ref();
         // The days count from the start of a write, so that an unchanged policy allows a slow upload to end.
         let now_ms = upload.map_or(self.ex.now_ms, |upload| upload.created_ms);
-        let ObjectLock {
-            retention,
-            legal_hold,
-        } = match (self.details.lock, self.ex.route.operation) {
+        let lock = match (self.details.lock, self.ex.route.operation) {
             (Some(lock), _) => lock,
             (None, Operation::CompleteMultipartUpload) => {
                 upload.and_then(|upload| upload.lock).unwrap_or_default()
@@ -296,25 +307,21 @@ impl RequestContext<'_, '_, '_> {
                 return Value::Deferred;
             }
             (None, _) if !self.supports(Feature::Tags) => ObjectLock::default(),
-            (None, _) => *self.ex.head_values.lock.get_or_init(|| {
-                object_lock::from_head(self.ex.head, now_ms)
-                    .ok()
-                    .flatten()
-                    .unwrap_or_default()
-            }),
+            (None, _) => self.ex.head_values.lock(self.ex.head, now_ms),
         };
-        match key {
-            Key::LockMode => retention.map(|it| object_lock::mode_name(it.mode())).into(),
-            Key::LockUntil => retention.map(|it| iso8601_string(it.until_ms)).into(),
-            Key::LockDays => retention
-                .map(|it| {
-                    it.until_ms
-                        .saturating_sub(now_ms)
-                        .div_ceil(DAY_MS)
-                        .to_string()
-                })
-                .into(),
-            _ => legal_hold.map(object_lock::hold_name).into(),
+        if *key == Key::LegalHold {
+            return lock.legal_hold.map(object_lock::hold_name).into();
         }
+        let Some(retention) = lock.retention else {
+            return Value::Absent;
+        };
+        Value::One(match key {
+            Key::LockMode => object_lock::mode_name(retention.mode()).into(),
+            Key::LockUntil => iso8601_string(retention.until_ms).into(),
+            _ => {
+                let days = retention.until_ms.saturating_sub(now_ms).div_ceil(DAY_MS);
+                days.to_string().into()
+            }
+        })
     }
 }

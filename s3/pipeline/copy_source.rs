@@ -43,13 +43,12 @@ fn authorise_source(
     bucket: &LoadedBucket,
     found: Option<&VersionRecord>,
 ) -> S3Result<()> {
-    let [read, read_tags] = [Action::GET_OBJECT, Action::GET_OBJECT_TAGGING].map(|action| {
-        if name.version_id.is_some() {
-            action.of_version()
-        } else {
-            action
-        }
-    });
+    let mut read = Action::GET_OBJECT;
+    let mut read_tags = Action::GET_OBJECT_TAGGING;
+    if name.version_id.is_some() {
+        read = read.of_version();
+        read_tags = read_tags.of_version();
+    }
     let check = Check {
         action: read,
         bucket_name: name.bucket.as_str(),
@@ -65,10 +64,10 @@ fn authorise_source(
         return ex.require_listing(&check);
     };
     ex.require(&check)?;
-    if version.tags.is_some()
+    let copies_tags = version.tags.is_some()
         && ex.route.operation == Operation::CopyObject
-        && tags::for_copy(ex.head)?.is_none()
-    {
+        && tags::for_copy(ex.head)?.is_none();
+    if copies_tags {
         ex.require(&Check {
             action: read_tags,
             ..check
@@ -86,9 +85,10 @@ pub(crate) async fn authorise_source_again(ex: &mut Exchange<'_, '_>) -> S3Resul
     if let Some(bucket) = ex.service.load_bucket(source.name.bucket.as_str()).await? {
         source.bucket = bucket;
     }
-    ex.access.source.iter().try_for_each(|source| {
-        authorise_source(ex, &source.name, &source.bucket, Some(&source.version))
-    })
+    if let Some(source) = &ex.access.source {
+        authorise_source(ex, &source.name, &source.bucket, Some(&source.version))?;
+    }
+    Ok(())
 }
 
 /// Resolves and authorises the source version, and checks its SSE-C key and the `x-amz-copy-source-if-*` conditions.
@@ -99,29 +99,24 @@ pub(crate) async fn find_source(
 ) -> S3Result<Arc<VersionRecord>> {
     let bucket = name.bucket.as_str();
     let key = name.key.as_str();
-    let selector = name
-        .version_id
-        .as_deref()
-        .map_or(Ok(Selector::Current(true)), parse_version_id)?;
+    let selector = match &name.version_id {
+        Some(id) => parse_version_id(id)?,
+        None => Selector::Current(true),
+    };
     let found = ex.service.metadata.resolve(bucket, key, selector).await?;
-    let loaded = ex
-        .service
-        .load_bucket(bucket)
-        .await?
-        .ok_or_else(|| no_such_bucket(bucket))?;
-    authorise_source(
-        ex,
-        name,
-        &loaded,
-        found
-            .as_deref()
-            .filter(|version| !version.is_delete_marker()),
-    )?;
+    let Some(loaded) = ex.service.load_bucket(bucket).await? else {
+        return Err(no_such_bucket(bucket));
+    };
+    let object = found
+        .as_deref()
+        .filter(|version| !version.is_delete_marker());
+    authorise_source(ex, name, &loaded, object)?;
     let version = match found {
         Some(version) if !version.is_delete_marker() => version,
         Some(_) if name.version_id.is_some() => {
             return Err(Code::InvalidRequest.with(
-                "The source of a copy request may not specifically refer to a delete marker by version id.",
+                "The source of a copy request may not specifically refer to a delete marker by \
+                 version id.",
             ));
         }
         _ if name.version_id.is_some() => return Err(Code::NoSuchVersion.field("Key", key)),

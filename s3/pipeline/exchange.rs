@@ -49,7 +49,7 @@ pub(crate) struct Exchange<'r, 'w> {
 
 impl<'r> Exchange<'r, '_> {
     /// Moves a request that [authenticates late](Operation::authenticates_late) to the share of its caller, and admits it there.
-    /// Until then it holds no place, so strangers cannot keep it out.
+    /// Before that it does not queue in the anonymous share, which strangers could fill.
     pub(crate) async fn admit_caller(&mut self, verified: &Verified) -> S3Result<Admitted<'r>> {
         self.access.adopt(verified);
         self.access.stopwatch.lap(Stage::Auth);
@@ -65,29 +65,29 @@ impl<'r> Exchange<'r, '_> {
         admitted
     }
 
+    /// Returns the name of the request's bucket.
     pub(crate) fn bucket(&self) -> S3Result<&str> {
-        self.route
-            .bucket
-            .as_ref()
-            .map(|name| name.as_str())
-            .ok_or_else(|| Code::InvalidBucketName.into())
+        match &self.route.bucket {
+            Some(name) => Ok(name.as_str()),
+            None => Err(Code::InvalidBucketName.into()),
+        }
     }
 
+    /// Returns the request's key.
     pub(crate) fn key(&self) -> S3Result<&str> {
-        self.route
-            .key
-            .as_ref()
-            .map(|key| key.as_str())
-            .ok_or_else(|| Code::InvalidURI.into())
+        match &self.route.key {
+            Some(key) => Ok(key.as_str()),
+            None => Err(Code::InvalidURI.into()),
+        }
     }
 
     /// Passes the read barrier, unless the request's authentication has just done so.
     pub(crate) async fn read_barrier(&self) -> S3Result<()> {
-        if self.access.is_fresh.take() {
-            Ok(())
-        } else {
-            Ok(self.service.metadata.read_barrier().await?)
+        let is_fresh = self.access.is_fresh.take();
+        if !is_fresh {
+            self.service.metadata.read_barrier().await?;
         }
+        Ok(())
     }
 
     /// Returns the name of the request's bucket; fails if the bucket does not exist.
@@ -100,23 +100,18 @@ impl<'r> Exchange<'r, '_> {
     pub(crate) async fn bucket_record(&self) -> S3Result<Arc<BucketRecord>> {
         let name = self.bucket()?;
         self.read_barrier().await?;
-        self.service
-            .metadata
-            .local_bucket(name)
-            .await?
-            .ok_or_else(|| no_such_bucket(name))
+        let record = self.service.metadata.local_bucket(name).await?;
+        record.ok_or_else(|| no_such_bucket(name))
     }
 
     /// Like `existing_bucket`, but may use stale state. For requests that end in a Raft command: the command fails if
     /// another node has just deleted the bucket, so no read barrier is needed.
     pub(crate) async fn bucket_for_write(&self) -> S3Result<&str> {
         let name = self.bucket()?;
-        self.service
-            .metadata
-            .known_bucket(name)
-            .await?
-            .map(|_| name)
-            .ok_or_else(|| no_such_bucket(name))
+        match self.service.metadata.known_bucket(name).await? {
+            Some(_) => Ok(name),
+            None => Err(no_such_bucket(name)),
+        }
     }
 
     /// The current object of the request's key, if it has one. Its bucket must exist.
@@ -170,15 +165,14 @@ impl<'r> Exchange<'r, '_> {
     /// Changes a setting of the request's bucket, and replies with `status`.
     pub(crate) async fn change_bucket(&mut self, setting: Setting, status: u16) -> S3Result<Reply> {
         let name = self.bucket()?.to_owned();
-        match self
-            .commit(CommandKind::ChangeBucket(ChangeBucket {
-                name: name.clone(),
-                setting: Some(setting),
-            }))
-            .await
-        {
+        let change = ChangeBucket {
+            name: name.clone(),
+            setting: Some(setting),
+        };
+        match self.commit(CommandKind::ChangeBucket(change)).await {
+            Ok(_) => Ok(Reply::empty(status)),
             Err(error) if error.code() == Code::NoSuchBucket => Err(no_such_bucket(&name)),
-            changed => changed.map(|_| Reply::empty(status)),
+            Err(error) => Err(error),
         }
     }
 
@@ -223,10 +217,11 @@ impl<'r> Exchange<'r, '_> {
 
     /// Returns about how many bytes a command makes every node write.
     pub(crate) fn cost_bytes(&self, kind: &CommandKind) -> usize {
-        match kind.operation() {
-            CommandKind::ChangeBucket(_) => kind.encoded_len() + self.bucket_bytes(),
-            _ => kind.encoded_len(),
+        let mut bytes = kind.encoded_len();
+        if let CommandKind::ChangeBucket(_) = kind.operation() {
+            bytes += self.bucket_bytes();
         }
+        bytes
     }
 
     /// The size of the record of the request's bucket, bytes. Each change of a bucket rewrites all its settings.
@@ -247,15 +242,15 @@ impl<'r> Exchange<'r, '_> {
             if let Ok(done) = io::timeout(due, work.as_mut()).await {
                 return done;
             }
-            if let Some(done) =
-                poll_alongside(work.as_mut(), self.early_reply.send_keepalive(self.body)).await
-            {
+            let keepalive = self.early_reply.send_keepalive(self.body);
+            if let Some(done) = poll_alongside(work.as_mut(), keepalive).await {
                 return done;
             }
         }
         work.await
     }
 
+    /// Returns the partition of the request's key.
     pub(crate) fn partition(&self) -> S3Result<Partition> {
         Ok(placement::partition_of_key(
             self.bucket()?,
@@ -283,12 +278,12 @@ pub(crate) async fn poll_alongside<T>(
     done
 }
 
+/// NoSuchBucket, with the name of the bucket.
 pub(crate) fn no_such_bucket(name: &str) -> S3Error {
     Code::NoSuchBucket.field("BucketName", name)
 }
 
-/// Makes every check that precedes a handler: of the sizes in the head, of the caller's permission, and for input that
-/// `operation` would ignore. The head that is built from a form's fields passes it too, as that of a PutObject.
+/// Makes the checks that precede a handler: the sizes of lists in the head, the caller's permission, and input that `operation` would ignore. A form's fields are checked here too, as the head of a PutObject.
 pub(crate) async fn check_head(ex: &mut Exchange<'_, '_>, operation: Operation) -> S3Result<()> {
     // Conditions of policies parse these lists.
     condition::check_list_sizes(ex.head)?;
@@ -306,6 +301,7 @@ pub(crate) async fn check_head(ex: &mut Exchange<'_, '_>, operation: Operation) 
         object_headers::refuse_unsupported(ex.head, features, OWNER)?;
         ineffective::refuse(ex.head, operation)?;
     }
+    // This refuses the import header from a caller or in an operation that may not use it.
     import::fields(ex)?;
     Ok(())
 }

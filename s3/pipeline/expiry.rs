@@ -9,14 +9,14 @@ use crate::http::time::{LAST_SECOND, http_date};
 use crate::http::uri::{self, EncodeSet};
 
 /// Writes `x-amz-expiration` if a rule expires the current version of the request's key.
-pub(crate) fn write_expiration(
+pub(crate) fn write_expiration_header(
     ex: &Exchange<'_, '_>,
     version: &VersionRecord,
     lines: &mut ResponseHead<'_>,
 ) {
     let position = Position::Current { is_only: false };
-    if let Some((due_ms, rule)) =
-        rules(ex).and_then(|(rules, key)| rules.expiry(key, version, position))
+    if let Some((lifecycle, key)) = lifecycle_and_key(ex)
+        && let Some((due_ms, rule)) = lifecycle.expiry(key, version, position)
     {
         let mut id = Vec::new();
         uri::encode_into(rule.id.as_bytes(), EncodeSet::Unreserved, &mut id);
@@ -34,8 +34,13 @@ pub(crate) fn write_expiration(
 }
 
 /// Writes the headers that say when a rule aborts an upload of the request's key.
-pub(crate) fn write_abortion(ex: &Exchange<'_, '_>, created_ms: u64, lines: &mut ResponseHead<'_>) {
-    if let Some((due_ms, rule)) = rules(ex).and_then(|(rules, key)| rules.abortion(key, created_ms))
+pub(crate) fn write_abort_headers(
+    ex: &Exchange<'_, '_>,
+    created_ms: u64,
+    lines: &mut ResponseHead<'_>,
+) {
+    if let Some((lifecycle, key)) = lifecycle_and_key(ex)
+        && let Some((due_ms, rule)) = lifecycle.abortion(key, created_ms)
     {
         lines
             .header("x-amz-abort-date", date(due_ms))
@@ -43,11 +48,11 @@ pub(crate) fn write_abortion(ex: &Exchange<'_, '_>, created_ms: u64, lines: &mut
     }
 }
 
-fn rules<'a>(ex: &'a Exchange<'_, '_>) -> Option<(&'a Lifecycle, &'a str)> {
-    Some((
-        ex.access.bucket.as_ref()?.record.lifecycle.as_ref()?,
-        ex.route.key.as_ref()?.as_str(),
-    ))
+/// Returns the lifecycle rules of the request's bucket, if it has any, and the request's key.
+fn lifecycle_and_key<'a>(ex: &'a Exchange<'_, '_>) -> Option<(&'a Lifecycle, &'a str)> {
+    let lifecycle = ex.access.bucket.as_ref()?.record.lifecycle.as_ref()?;
+    let key = ex.route.key.as_ref()?;
+    Some((lifecycle, key.as_str()))
 }
 
 fn date(ms: u64) -> [u8; 29] {

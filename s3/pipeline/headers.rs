@@ -21,14 +21,13 @@ pub(crate) async fn reported_version_id(
     bucket: &str,
     version: &VersionRecord,
 ) -> S3Result<Option<String>> {
-    let is_reported = !version.null_version
-        || ex
-            .service
-            .metadata
-            .known_bucket(bucket)
-            .await?
-            .is_some_and(|bucket| bucket.versioning() != Versioning::Unversioned);
-    Ok(is_reported.then(|| version.public_id()))
+    if version.null_version {
+        let bucket = ex.service.metadata.known_bucket(bucket).await?;
+        if bucket.is_none_or(|bucket| bucket.versioning() == Versioning::Unversioned) {
+            return Ok(None);
+        }
+    }
+    Ok(Some(version.public_id()))
 }
 
 /// Writes the id of a version that the request created. As at AWS, `null` is omitted.
@@ -88,15 +87,15 @@ pub(crate) fn parse_precondition(ex: &Exchange<'_, '_>) -> Option<Precondition> 
     let conditions = Conditions::from_head(ex.head);
     let required = conditions.required_tags();
     let forbidden = conditions.forbidden_tags();
-    let is_any = |tags: Option<&[String]>| tags.is_some_and(<[String]>::is_empty);
+    // An empty list stands for `*`.
     let precondition = Precondition {
-        if_match_any: is_any(required),
+        if_match_any: required.is_some_and(|tags| tags.is_empty()),
         if_match: required.unwrap_or_default().to_vec(),
-        if_none_match_any: is_any(forbidden),
+        if_none_match_any: forbidden.is_some_and(|tags| tags.is_empty()),
         if_none_match: forbidden.unwrap_or_default().to_vec(),
         ..Precondition::default()
     };
-    Some(precondition).filter(|precondition| *precondition != Precondition::default())
+    (precondition != Precondition::default()).then_some(precondition)
 }
 
 /// A version's checksum in the form that clients read.

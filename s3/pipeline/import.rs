@@ -21,8 +21,7 @@ use crate::http::time::LAST_SECOND;
 use crate::http::uri::Query;
 use crate::operation::Operation;
 
-/// Returns the fields of the header, if the request has it. This is the only way to read it, because a form's fields become headers
-/// after the dispatch.
+/// Returns the fields of the header, if the request has it. Always read the header through this function: a form's fields become headers only after the dispatch, so one check before the dispatch would miss them.
 ///
 /// # Errors
 /// The caller, the operation or the cluster's generation does not allow the header.
@@ -40,12 +39,14 @@ pub(crate) fn fields<'r>(ex: &Exchange<'r, '_>) -> S3Result<Option<Query<'r>>> {
     if ex.service.metadata.generation() < IMPORT_GENERATION {
         return Err(Code::NotImplemented.with("An import needs every node to be upgraded first."));
     }
-    match ex.route.operation {
-        PutObject | CompleteMultipartUpload | DeleteObject | CreateMultipartUpload | HeadBucket => {
-            Ok(Some(Query::new(value)))
-        }
-        _ => Err(invalid()),
+    let takes_header = matches!(
+        ex.route.operation,
+        PutObject | CompleteMultipartUpload | DeleteObject | CreateMultipartUpload | HeadBucket
+    );
+    if !takes_header {
+        return Err(invalid());
     }
+    Ok(Some(Query::new(value)))
 }
 
 fn invalid() -> S3Error {
@@ -77,13 +78,13 @@ pub(crate) fn add_to(
     }))
 }
 
-/// Returns the id of a new upload. No UUID has `ff` where a marked id has.
+/// Returns the id of a new upload. A marked id has `ff` in byte 8, which no UUID has.
 pub(crate) fn upload_id(ex: &Exchange<'_, '_>) -> S3Result<Bytes16> {
     let mut id = ex.service.new_id(ex.now_ms);
     if let Some(fields) = fields(ex)? {
         id[8] = 0xff;
-        hex::decode_to_slice(fields.get_raw("mark").unwrap_or_default(), &mut id[9..])
-            .map_err(|_| invalid())?;
+        let mark = fields.get_raw("mark").unwrap_or_default();
+        hex::decode_to_slice(mark, &mut id[9..]).map_err(|_| invalid())?;
     }
     Ok(id.into())
 }

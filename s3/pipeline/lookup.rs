@@ -24,13 +24,24 @@ pub(crate) struct FoundObject {
 
 /// Resolves the version that the request addresses; fails if it does not exist.
 pub(crate) async fn existing_object(ex: &Exchange<'_, '_>) -> S3Result<FoundObject> {
-    find(ex, &version_selector(ex.head.query())?, false).await
+    let selector = version_selector(ex.head.query())?;
+    find(ex, &selector, Lookup::Record).await
 }
 
+/// What [`find`] looks up.
+#[derive(Clone, Copy)]
+pub(crate) enum Lookup {
+    /// Only the version's record.
+    Record,
+    /// The record and the location of the version's data, for a request that will read the data.
+    RecordAndLocation,
+}
+
+/// Resolves a version of the request's key, or the current one, and authorises the request for it.
 pub(crate) async fn find(
     ex: &Exchange<'_, '_>,
     version: &Option<Selector>,
-    with_location: bool,
+    lookup: Lookup,
 ) -> S3Result<FoundObject> {
     let bucket = ex.bucket()?;
     let key = ex.key()?;
@@ -40,13 +51,12 @@ pub(crate) async fn find(
     let Resolved {
         version: found,
         located,
-    } = if with_location {
-        metadata.resolve_located(bucket, key, selector).await?
-    } else {
-        Resolved {
+    } = match lookup {
+        Lookup::RecordAndLocation => metadata.resolve_located(bucket, key, selector).await?,
+        Lookup::Record => Resolved {
             version: metadata.resolve_local(bucket, key, selector).await?,
             located: None,
-        }
+        },
     };
     if found.is_none() && metadata.local_bucket(bucket).await?.is_none() {
         return Err(no_such_bucket(bucket));
@@ -61,11 +71,8 @@ pub(crate) async fn find(
                 ex.route.operation,
                 GetObjectTagging | PutObjectTagging | DeleteObjectTagging
             );
-            Err(delete_marker_error(
-                key,
-                &marker,
-                version.is_some() || is_tagging,
-            ))
+            let addresses_marker = version.is_some() || is_tagging;
+            Err(delete_marker_error(key, &marker, addresses_marker))
         }
         Some(version) => {
             ex.access.audit.borrow_mut().version = audit::id_of(&version);
@@ -83,11 +90,12 @@ pub(crate) async fn find(
 
 /// The error for a read that finds a delete marker (AWS, "Working with delete markers").
 fn delete_marker_error(key: &str, marker: &VersionRecord, addresses_marker: bool) -> S3Error {
-    let error = match addresses_marker {
-        true => S3Error::from(Code::MethodNotAllowed)
+    let error = if addresses_marker {
+        S3Error::from(Code::MethodNotAllowed)
             .header("Allow", "DELETE")
-            .header("Last-Modified", http_date_string(marker.modified_ms / 1000)),
-        false => Code::NoSuchKey.field("Key", key),
+            .header("Last-Modified", http_date_string(marker.modified_ms / 1000))
+    } else {
+        Code::NoSuchKey.field("Key", key)
     };
     error
         .header("x-amz-delete-marker", "true")

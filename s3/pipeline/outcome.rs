@@ -10,14 +10,17 @@ pub(crate) fn to_result(outcome: Outcome) -> S3Result<Outcome> {
     let refusal = match outcome {
         Outcome::Done | Outcome::Written { .. } | Outcome::Deleted { .. } => return Ok(outcome),
         Outcome::Stale(_) => permissions_keep_changing(),
-        Outcome::CredentialsExpired => Code::ExpiredToken
-            .with("The credentials expired before the write took effect. Renew them, and try again."),
+        Outcome::CredentialsExpired => Code::ExpiredToken.with(
+            "The credentials expired before the write took effect. Renew them, and try again.",
+        ),
         Outcome::NoSuchBucket => Code::NoSuchBucket.into(),
         Outcome::BucketAlreadyExists { same_owner: true } => Code::BucketAlreadyOwnedByYou.into(),
         Outcome::BucketAlreadyExists { same_owner: false } => Code::BucketAlreadyExists.into(),
         Outcome::BucketNotEmpty => Code::BucketNotEmpty.into(),
-        Outcome::LockNeedsVersioning => Code::InvalidBucketState
-            .with("Object Lock needs versioning: enable versioning first, and don't suspend it afterwards."),
+        Outcome::LockNeedsVersioning => Code::InvalidBucketState.with(
+            "Object Lock needs versioning: enable versioning first, and don't suspend it \
+                 afterwards.",
+        ),
         Outcome::NoObjectLock => object_lock::not_enabled(),
         Outcome::ObjectLocked => {
             Code::AccessDenied.with("Access Denied because object protected by object lock.")
@@ -32,15 +35,16 @@ pub(crate) fn to_result(outcome: Outcome) -> S3Result<Outcome> {
             Code::SlowDown.with("The cluster's drives changed during this write. Try again.")
         }
         Outcome::NoSuchUpload => Code::NoSuchUpload.into(),
-        Outcome::InvalidPart { number } => Code::InvalidPart.field("PartNumber", number.to_string()),
+        Outcome::InvalidPart { number } => {
+            Code::InvalidPart.field("PartNumber", number.to_string())
+        }
         Outcome::InvalidPartOrder => Code::InvalidPartOrder.into(),
         Outcome::EntityTooSmall { number, size } => Code::EntityTooSmall
             .field("PartNumber", number.to_string())
             .field("ProposedSize", size.to_string())
             .field("MinSizeAllowed", crate::limits::PART_BYTES_MIN.to_string()),
-        Outcome::NotEncrypted => {
-            Code::SlowDown.with("The cluster has just begun to encrypt with another key. Try again.")
-        }
+        Outcome::NotEncrypted => Code::SlowDown
+            .with("The cluster has just begun to encrypt with another key. Try again."),
         Outcome::EntityTooLarge => Code::EntityTooLarge.into(),
         Outcome::BadChecksum => Code::BadDigest.into(),
         Outcome::SizeMismatch => {

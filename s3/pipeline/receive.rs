@@ -68,6 +68,7 @@ pub(crate) async fn receive(
         checksum: Some(declared.algorithm().unwrap_or(default)),
     };
     let (mut writer, key) = new_writer(ex, partition, size, plan, customer_key)?;
+    // A part is stored with its upload's algorithm, even if the client sends another checksum.
     let needs_both = ex.route.operation == Operation::UploadPart && plan.checksum != Some(default);
     let mut second = needs_both.then(|| Box::new(ChecksumState::new(default)));
     ex.access.stopwatch.lap(Stage::Metadata);
@@ -111,6 +112,7 @@ pub(crate) fn new_writer(
     Ok((writer, key))
 }
 
+/// Reads the whole body into `writer`. `checksum` is computed in addition to the writer's digests.
 async fn fill(
     ex: &mut Exchange<'_, '_>,
     writer: &mut BlobWriter,
@@ -122,10 +124,11 @@ async fn fill(
             ex.body.ready().await?;
         }
         let space = writer.space().await?;
-        let full = space.is_empty();
-        let target = if full { &mut overflow[..] } else { space };
+        // Once the declared length has arrived, read on into one spare byte to see the end of the body.
+        let is_full = space.is_empty();
+        let target = if is_full { &mut overflow[..] } else { space };
         match ex.body.read(target).await? {
-            BodyEvent::Data(_) if full => {
+            BodyEvent::Data(_) if is_full => {
                 return Err(
                     Code::InvalidRequest.with("The body is longer than its declared length.")
                 );
@@ -174,14 +177,12 @@ pub(crate) fn verify_body(
     let expected = match (declared.value, declared.trailer) {
         (Some(value), _) => Some(value),
         (None, Some(algorithm)) => {
-            let text = ex
-                .body
-                .trailers()
-                .find(|(name, _)| name.eq_ignore_ascii_case(checksum::header(algorithm)))
-                .map(|(_, text)| text)
-                .ok_or_else(|| {
-                    Code::MalformedTrailerError.with("The announced trailer is missing.")
-                })?;
+            let header = checksum::header(algorithm);
+            let mut trailers = ex.body.trailers();
+            let Some((_, text)) = trailers.find(|(name, _)| name.eq_ignore_ascii_case(header))
+            else {
+                return Err(Code::MalformedTrailerError.with("The announced trailer is missing."));
+            };
             Some(checksum::parse(algorithm, text.as_bytes())?)
         }
         (None, None) => None,
@@ -250,11 +251,8 @@ impl Received {
         customer_key: Option<&CustomerKey>,
     ) -> S3Result<()> {
         if let Some(customer_key) = customer_key {
-            self.blob.md5 = Some(
-                customer_key
-                    .etag(ex.bucket()?, ex.key()?, self.md5().to_bytes())
-                    .into(),
-            );
+            let etag = customer_key.etag(ex.bucket()?, ex.key()?, self.md5().to_bytes());
+            self.blob.md5 = Some(etag.into());
         }
         Ok(())
     }
@@ -292,7 +290,7 @@ impl Received {
             precondition,
         } = new;
         self.rewrap_key(ex);
-        // An empty object needs a blob for its key.
+        // An empty object needs a blob only if it is encrypted, to hold its wrapped data key.
         let has_blob = self.blob.size > 0 || self.blob.key.is_some();
         let version = VersionRecord {
             version_id,

@@ -45,7 +45,10 @@ impl Exchange<'_, '_> {
                 self.authorise_condition(delete.precondition.as_ref()).await
             }
             CommandKind::ChangeVersion(change) => self.authorise_change(change).await,
-            CommandKind::CreateBucket(create) => authorise_settings(self, create).map(drop),
+            CommandKind::CreateBucket(create) => {
+                authorise_settings(self, create)?;
+                Ok(())
+            }
             CommandKind::ChangeBucket(change) => match &change.setting {
                 Some(setting) => self.authorise_setting(setting).await,
                 None => Ok(()),
@@ -97,27 +100,25 @@ impl Exchange<'_, '_> {
         }
     }
 
+    /// Authorises a condition on the ETag against the current object.
     async fn authorise_condition(&self, precondition: Option<&Precondition>) -> S3Result<()> {
-        match precondition {
-            Some(precondition) if headers::reveals_etag(precondition) => {
-                headers::authorise_precondition(
-                    self,
-                    precondition,
-                    self.current_object().await?.as_deref(),
-                )
-            }
-            _ => Ok(()),
+        if let Some(precondition) = precondition
+            && headers::reveals_etag(precondition)
+        {
+            let current = self.current_object().await?;
+            headers::authorise_precondition(self, precondition, current.as_deref())?;
         }
+        Ok(())
     }
 
     /// Fails unless the request's bucket accepts an ACL with these grants.
     pub(crate) async fn authorise_grants(&self, grants: u32) -> S3Result<()> {
-        self.accepted_grants(Acl {
+        let acl = Acl {
             grants,
             needs_acls: grants != 0,
-        })
-        .await
-        .map(drop)
+        };
+        self.accepted_grants(acl).await?;
+        Ok(())
     }
 
     /// Authorises a change of the version that the request names. If the decision depends on that version, the command is bound
@@ -192,7 +193,7 @@ pub(crate) fn authorise_bypass(ex: &Exchange<'_, '_>, bypasses_governance: bool)
 pub(crate) fn authorise_settings(ex: &Exchange<'_, '_>, create: &CreateBucket) -> S3Result<bool> {
     let has_acls = create
         .ownership
-        .is_some_and(|it| it != i32::from(Ownership::BucketOwnerEnforced));
+        .is_some_and(|ownership| ownership != i32::from(Ownership::BucketOwnerEnforced));
     let mut has_settings = false;
     for (action, is_needed) in [
         (
@@ -216,19 +217,17 @@ pub(crate) fn authorise_settings(ex: &Exchange<'_, '_>, create: &CreateBucket) -
 pub(crate) async fn check_policy(ex: &Exchange<'_, '_>, text: &str) -> S3Result<()> {
     let bucket = ex.bucket_record().await?;
     let policy = Policy::parse(text, Holder::Bucket(&bucket.name)).map_err(malformed_policy)?;
-    if let Some(name) = policy
-        .key_names()
-        .find(|name| ex.service.metadata.keys().named(name).is_none())
-    {
-        return Err(malformed_policy(format!(
-            "no access key has the name \"{name}\" of a principal"
-        )));
+    for name in policy.key_names() {
+        if ex.service.metadata.keys().named(name).is_none() {
+            return Err(malformed_policy(format!(
+                "no access key has the name \"{name}\" of a principal"
+            )));
+        }
     }
-    if policy.is_public()
-        && bucket
-            .public_access_block
-            .is_some_and(|block| block.block_policy)
-    {
+    let blocks_public_policies = bucket
+        .public_access_block
+        .is_some_and(|block| block.block_policy);
+    if blocks_public_policies && policy.is_public() {
         return Err(Code::AccessDenied.with(
             "The bucket's public access block refuses public policies (BlockPublicPolicy).",
         ));

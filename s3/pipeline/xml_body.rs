@@ -30,7 +30,7 @@ pub(crate) struct Document {
     bytes: Vec<u8>,
     received: usize,
     memory: Vec<BudgetPermit>,
-    /// A long document's part of its caller's share.
+    /// Counts a long document against its caller's share of the memory for documents.
     share: Option<FairPermit>,
 }
 
@@ -41,40 +41,35 @@ fn no_memory() -> S3Error {
 impl Document {
     /// Returns free space for the next bytes, growing the buffer if it is full.
     async fn space(&mut self, ex: &mut Exchange<'_, '_>) -> S3Result<&mut [u8]> {
-        if self.received == self.bytes.len() {
-            // The body of an STS request is small, and its caller must not queue behind strangers in the anonymous share.
-            if self.received > 0 && self.share.is_none() && !ex.route.operation.authenticates_late()
-            {
-                let bytes = ex
-                    .body
-                    .declared_length()
-                    .map_or(limits::XML_BODY_BYTES_MAX, |length| length as usize);
-                self.share = Some(
-                    ex.service
-                        .admission
-                        .admit_document(ex.share(), bytes)
-                        .await?,
-                );
-            }
-            ex.body.ready().await?;
-            // One byte beyond the limit shows that a document is too long.
-            let more = self
-                .bytes
-                .len()
-                .max(INITIAL_BYTES)
-                .min(limits::XML_BODY_BYTES_MAX + 1 - self.bytes.len());
-            self.memory.push(match self.bytes.len() {
-                ..SMALL_BLOB_BYTES => ex.holder.acquire(Class::Small, more).await?,
-                SMALL_BLOB_BYTES => ex.holder.acquire(Class::Large, more).await?,
-                // Documents that wait for more memory while each holds much could deadlock.
-                _ => ex
-                    .holder
-                    .try_acquire(Class::Large, more)
-                    .ok_or_else(no_memory)?,
-            });
-            self.bytes.reserve_exact(more);
-            self.bytes.resize(self.bytes.len() + more, 0);
+        if self.received < self.bytes.len() {
+            return Ok(&mut self.bytes[self.received..]);
         }
+        // A document that outgrows its first buffer counts against its caller's share. The body of an STS request is exempt: it is small, and its caller must not queue behind strangers in the anonymous share.
+        let is_long = self.received > 0;
+        if is_long && self.share.is_none() && !ex.route.operation.authenticates_late() {
+            let declared = ex.body.declared_length();
+            let bytes = declared.map_or(limits::XML_BODY_BYTES_MAX, |length| length as usize);
+            let admission = &ex.service.admission;
+            self.share = Some(admission.admit_document(ex.share(), bytes).await?);
+        }
+        ex.body.ready().await?;
+        let size = self.bytes.len();
+        // One byte beyond the limit shows that a document is too long.
+        let more = size
+            .max(INITIAL_BYTES)
+            .min(limits::XML_BODY_BYTES_MAX + 1 - size);
+        let permit = match size {
+            ..SMALL_BLOB_BYTES => ex.holder.acquire(Class::Small, more).await?,
+            SMALL_BLOB_BYTES => ex.holder.acquire(Class::Large, more).await?,
+            // Documents that wait for more memory while each holds much could deadlock.
+            _ => ex
+                .holder
+                .try_acquire(Class::Large, more)
+                .ok_or_else(no_memory)?,
+        };
+        self.memory.push(permit);
+        self.bytes.reserve_exact(more);
+        self.bytes.resize(size + more, 0);
         Ok(&mut self.bytes[self.received..])
     }
 }
@@ -100,11 +95,8 @@ pub(crate) async fn read(ex: &mut Exchange<'_, '_>) -> S3Result<Document> {
             Class::Large
         };
         // The request holds memory already, so it must not wait for more.
-        document.memory.push(
-            ex.holder
-                .try_acquire(class, parsed_bytes)
-                .ok_or_else(no_memory)?,
-        );
+        let permit = ex.holder.try_acquire(class, parsed_bytes);
+        document.memory.push(permit.ok_or_else(no_memory)?);
     }
     Ok(document)
 }
@@ -114,11 +106,8 @@ pub(crate) async fn read_with_digests(
     ex: &mut Exchange<'_, '_>,
     declared: &DeclaredDigests,
 ) -> S3Result<Document> {
-    if ex
-        .body
-        .declared_length()
-        .is_some_and(|size| size > limits::XML_BODY_BYTES_MAX as u64)
-    {
+    let declared_length = ex.body.declared_length();
+    if declared_length.is_some_and(|size| size > limits::XML_BODY_BYTES_MAX as u64) {
         return Err(Code::MaxMessageLengthExceeded.into());
     }
     let mut document = Document::default();

@@ -11,7 +11,7 @@ use engine::hash::{Checksum, ChecksumAlgorithm};
 use raft::state::record::{ChecksumSpec, ChecksumType};
 
 use crate::error::{Code, S3Error};
-use crate::http::head::RequestHead;
+use crate::http::head::{RequestHead, strip_prefix_ignoring_case};
 
 /// The algorithm used if the client specifies none, as at AWS; see [`ChecksumSpec::DEFAULT`].
 pub const DEFAULT: ChecksumAlgorithm = ChecksumAlgorithm::Crc64Nvme;
@@ -158,25 +158,23 @@ impl DeclaredDigests {
             value,
             trailer,
         };
-        let found = declared.algorithm();
-        let sdk = head.sent_header_all("x-amz-sdk-checksum-algorithm").next();
-        let sdk = sdk
-            .and_then(|name| std::str::from_utf8(name).ok())
-            .map(parse_algorithm)
-            .transpose()?;
-        if let (Some(sdk), Some(found)) = (sdk, found)
-            && sdk != found
-        {
-            return Err(Code::InvalidRequest
-                .with("Value for x-amz-sdk-checksum-algorithm header is invalid."));
-        }
-        if let (Some(sdk), None, None) = (sdk, found, content_md5) {
-            return Err(Code::InvalidRequest.with(format!(
-                "x-amz-sdk-checksum-algorithm specified, but no corresponding {} or x-amz-trailer headers were found.",
-                header(sdk)
-            )));
-        }
+        declared.check_sdk_algorithm(head)?;
         Ok(declared)
+    }
+
+    /// Checks that `x-amz-sdk-checksum-algorithm`, if it was sent, agrees with these digests.
+    fn check_sdk_algorithm(&self, head: &RequestHead) -> Result<(), S3Error> {
+        let sent = head.sent_header_all("x-amz-sdk-checksum-algorithm").next();
+        let Some(name) = sent.and_then(|name| std::str::from_utf8(name).ok()) else {
+            return Ok(());
+        };
+        let announced = parse_algorithm(name)?;
+        match self.algorithm() {
+Some(found) if found != announced => Err(Code::InvalidRequest.with("Value for x-amz-sdk-checksum-algorithm header is invalid.")),
+None if self.content_md5.is_none() => Err(Code::InvalidRequest.with(format!("x-amz-sdk-checksum-algorithm specified, but no corresponding {} or x-amz-trailer headers \
+     were found.", header(announced)))),
+Some(_) | None => Ok(()),
+}
     }
 
     /// The algorithm of the checksum that comes with the body, if any.
@@ -203,10 +201,8 @@ pub fn multiple_checksums_error() -> S3Error {
 }
 
 fn checksum_suffix(name: &[u8]) -> Option<&str> {
-    let prefix = name
-        .get(..15)
-        .filter(|p| p.eq_ignore_ascii_case(b"x-amz-checksum-"))?;
-    std::str::from_utf8(&name[prefix.len()..]).ok()
+    let suffix = strip_prefix_ignoring_case(name, "x-amz-checksum-")?;
+    std::str::from_utf8(suffix).ok()
 }
 
 fn algorithm_of_suffix(name: &str) -> Result<ChecksumAlgorithm, S3Error> {
@@ -223,7 +219,8 @@ pub fn parse_algorithm(name: &str) -> Result<ChecksumAlgorithm, S3Error> {
     algorithm_named(name).ok_or_else(|| {
         let valid = ChecksumAlgorithm::ALL.map(self::name).join(", ");
         Code::InvalidRequest.with(format!(
-            "Checksum algorithm provided is unsupported. Please try again with any of the valid types: [{valid}]"
+            "Checksum algorithm provided is unsupported. Please try again with any of the \
+             valid types: [{valid}]"
         ))
     })
 }
@@ -239,7 +236,8 @@ pub fn multipart_from_head(head: &RequestHead) -> Result<Option<ChecksumSpec>, S
         return match kind {
             None => Ok(None),
             Some(_) => Err(Code::InvalidRequest.with(
-                "The x-amz-checksum-type header can only be used with the x-amz-checksum-algorithm header.",
+                "The x-amz-checksum-type header can only be used with the \
+                 x-amz-checksum-algorithm header.",
             )),
         };
     };
@@ -260,15 +258,14 @@ pub fn multipart_from_head(head: &RequestHead) -> Result<Option<ChecksumSpec>, S
 
 /// Parses `x-amz-checksum-type`.
 pub fn checksum_type_from_head(head: &RequestHead) -> Result<Option<ChecksumType>, S3Error> {
-    let invalid = || Code::InvalidRequest.with("Value for x-amz-checksum-type header is invalid.");
-    let Some(text) = head.header("x-amz-checksum-type") else {
-        return Ok(None);
-    };
-    [ChecksumType::Composite, ChecksumType::FullObject]
-        .into_iter()
-        .find(|&kind| type_name(kind).as_bytes() == text)
-        .map(Some)
-        .ok_or_else(invalid)
+    match head.header("x-amz-checksum-type") {
+        None => Ok(None),
+        Some(b"COMPOSITE") => Ok(Some(ChecksumType::Composite)),
+        Some(b"FULL_OBJECT") => Ok(Some(ChecksumType::FullObject)),
+        Some(_) => {
+            Err(Code::InvalidRequest.with("Value for x-amz-checksum-type header is invalid."))
+        }
+    }
 }
 
 /// Parses Content-MD5.

@@ -34,7 +34,8 @@ pub fn check_list_sizes(head: &RequestHead) -> Result<(), S3Error> {
         if bytes > LIST_BYTES_MAX || tags.nth(TAGS_MAX).is_some() {
             return Err(Code::InvalidArgument
                 .with(format!(
-                    "The header {name} may list at most {TAGS_MAX} ETags, in {LIST_BYTES_MAX} bytes."
+                    "The header {name} may list at most {TAGS_MAX} ETags, in {LIST_BYTES_MAX} \
+                     bytes."
                 ))
                 .field("ArgumentName", name));
         }
@@ -169,12 +170,11 @@ impl Conditions {
         [matches, none_match, modified, unmodified]: [&str; 4],
     ) -> Conditions {
         // An invalid date is ignored (RFC 9110, 13.1.3).
-        let date = |name| head.header(name).and_then(time::parse_http_date);
         Conditions {
             if_match: EntityTags::read(head, matches, Comparison::Strong),
             if_none_match: EntityTags::read(head, none_match, Comparison::Weak),
-            if_modified_since: date(modified),
-            if_unmodified_since: date(unmodified),
+            if_modified_since: head.header(modified).and_then(time::parse_http_date),
+            if_unmodified_since: head.header(unmodified).and_then(time::parse_http_date),
         }
     }
 
@@ -189,22 +189,21 @@ impl Conditions {
     /// Checks a GET or HEAD of an object with this tag (without quotes) and time of last modification: NotModified or
     /// PreconditionFailed if a condition does not hold.
     pub fn check_read(&self, etag: &str, modified_ms: u64) -> Result<(), S3Error> {
-        self.check(etag, modified_ms / 1000, true)
+        self.check(etag, modified_ms / 1000, |_| Code::NotModified.into())
     }
 
     /// Checks the source of a copy. Any failed condition gives PreconditionFailed, never NotModified.
     pub fn check_copy_source(&self, etag: &str, modified_ms: u64) -> Result<(), S3Error> {
-        self.check(etag, modified_ms / 1000, false)
+        self.check(etag, modified_ms / 1000, failed)
     }
 
-    fn check(&self, etag: &str, modified_s: u64, read: bool) -> Result<(), S3Error> {
-        let unchanged = |condition| {
-            if read {
-                S3Error::from(Code::NotModified)
-            } else {
-                failed(condition)
-            }
-        };
+    /// Checks all four conditions. `unchanged` makes the error for a failed If-None-Match or If-Modified-Since from its name.
+    fn check(
+        &self,
+        etag: &str,
+        modified_s: u64,
+        unchanged: fn(&'static str) -> S3Error,
+    ) -> Result<(), S3Error> {
         match (&self.if_match, self.if_unmodified_since) {
             (Some(tags), _) if !tags.matches(etag) => return Err(failed("If-Match")),
             (None, Some(since)) if modified_s > since => return Err(failed("If-Unmodified-Since")),

@@ -18,11 +18,6 @@ pub struct CopySource {
 impl CopySource {
     /// Parses the header: `bucket/key` or `/bucket/key`, percent-encoded, optionally followed by `?versionId=`.
     pub fn from_head(head: &RequestHead) -> Result<CopySource, S3Error> {
-        let invalid = |why: &str| {
-            Code::InvalidArgument
-                .with(why)
-                .field("ArgumentName", "x-amz-copy-source")
-        };
         let source = head
             .header("x-amz-copy-source")
             .ok_or_else(|| invalid("x-amz-copy-source is missing."))?;
@@ -40,12 +35,10 @@ impl CopySource {
         // Some clients also encode the first slash. As at AWS, `+` is a space.
         let decoded = uri::decode_str(path, true)?;
         let path = decoded.strip_prefix('/').unwrap_or(&decoded);
-        let (bucket, key) = path
-            .split_once('/')
-            .ok_or_else(|| invalid("The copy source must have the form bucket/key."))?;
-        if key.is_empty() {
-            return Err(invalid("The copy source must have the form bucket/key."));
-        }
+        let (bucket, key) = match path.split_once('/') {
+            Some((bucket, key)) if !key.is_empty() => (bucket, key),
+            _ => return Err(invalid("The copy source must have the form bucket/key.")),
+        };
         let version_id = Query::new(query)
             .get("versionId")?
             .map(|id| id.into_owned());
@@ -63,6 +56,12 @@ impl CopySource {
     pub fn canonical(&self) -> String {
         format!("{}/{}", self.bucket.as_str(), self.key.as_str())
     }
+}
+
+fn invalid(message: &str) -> S3Error {
+    Code::InvalidArgument
+        .with(message)
+        .field("ArgumentName", "x-amz-copy-source")
 }
 
 #[cfg(test)]

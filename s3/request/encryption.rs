@@ -63,11 +63,7 @@ impl CustomerKey {
         if sent == [None; 3] {
             return Ok(None);
         }
-        let incomplete = |what: &str| {
-            Code::InvalidArgument.with(format!(
-                "Requests specifying Server Side Encryption with Customer provided keys must provide {what}."
-            ))
-        };
+
         let [algorithm, key, sum] = sent;
         let algorithm = algorithm.ok_or_else(|| incomplete("a valid encryption algorithm"))?;
         let key = key.ok_or_else(|| incomplete("an appropriate secret key"))?;
@@ -77,7 +73,8 @@ impl CustomerKey {
         }
         if !key_allowed {
             return Err(Code::InvalidRequest.with(
-                "Requests specifying Server Side Encryption with Customer provided keys must be made over a secure connection.",
+                "Requests specifying Server Side Encryption with Customer provided keys must \
+                 be made over a secure connection.",
             ));
         }
         let key = decode(key).ok_or_else(|| {
@@ -108,6 +105,17 @@ impl CustomerKey {
     }
 }
 
+/// The error for a request that has only some of the SSE-C headers.
+fn incomplete(what: &str) -> S3Error {
+    Code::InvalidArgument.with(format!("Requests specifying Server Side Encryption with Customer provided keys must provide {what}."))
+}
+
+fn invalid_method(message: &str) -> S3Result<()> {
+    Err(Code::InvalidArgument
+        .with(message)
+        .field("ArgumentName", METHOD))
+}
+
 /// Decodes a base64 key without leaving copies of it in memory.
 fn decode(text: &[u8]) -> Option<Zeroizing<[u8; KEY_BYTES]>> {
     use base64::Engine;
@@ -120,26 +128,23 @@ fn decode(text: &[u8]) -> Option<Zeroizing<[u8; KEY_BYTES]>> {
 
 /// Validates the encryption requested for a new object. `encrypts` is whether the cluster has encryption enabled.
 pub fn check_requested(head: &RequestHead, has_customer_key: bool, encrypts: bool) -> S3Result<()> {
-    let invalid = |why: &str| {
-        Err(Code::InvalidArgument
-            .with(why)
-            .field("ArgumentName", METHOD))
-    };
     match head.header(METHOD) {
-        Some(_) if has_customer_key => invalid(
-            "Server Side Encryption with Customer provided key is incompatible with the encryption method specified",
+        Some(_) if has_customer_key => invalid_method(
+            "Server Side Encryption with Customer provided key is incompatible with the \
+             encryption method specified",
         ),
         Some(b"aws:kms" | b"aws:kms:dsse") => Err(Code::NotImplemented
             .with("Encryption with KMS keys (SSE-KMS) is not implemented: use AES256.")),
-        None | Some(b"AES256") if has_kms_headers(head) => invalid(
-            "Server Side Encryption with AWS KMS managed key requires HTTP header x-amz-server-side-encryption : aws:kms",
+        None | Some(b"AES256") if has_kms_headers(head) => invalid_method(
+            "Server Side Encryption with AWS KMS managed key requires HTTP header \
+             x-amz-server-side-encryption : aws:kms",
         ),
         None => Ok(()),
         Some(b"AES256") if encrypts => Ok(()),
         Some(b"AES256") => Err(Code::NotImplemented.with(
             "Encryption is not enabled on this cluster. An operator can run `hamster encrypt`.",
         )),
-        Some(_) => invalid("The encryption method specified is not supported"),
+        Some(_) => invalid_method("The encryption method specified is not supported"),
     }
 }
 
@@ -160,13 +165,10 @@ pub fn is_requested(head: &RequestHead) -> bool {
 /// Returns the wrapped key of an object's first part, or `None` if any part is unencrypted, as happens when the upload
 /// began before encryption was enabled.
 fn key_of(version: &VersionRecord) -> Option<&WrappedKey> {
-    let is_encrypted = version.blobs.iter().all(|blob| blob.key.is_some());
-    version
-        .blobs
-        .first()?
-        .key
-        .as_deref()
-        .filter(|_| is_encrypted)
+    if version.blobs.iter().any(|blob| blob.key.is_none()) {
+        return None;
+    }
+    version.blobs.first()?.key.as_deref()
 }
 
 /// Checks that a request supplies the object's SSE-C key, or no key if the object does not use SSE-C.
@@ -176,12 +178,11 @@ pub fn check_customer_key(version: &VersionRecord, sent: Option<&CustomerKey>) -
         (Some(needed), Some(sent)) if needed.by == sent.fingerprint() => Ok(()),
         (Some(_), Some(_)) => Err(Code::AccessDenied.into()),
         (Some(_), None) => Err(Code::InvalidRequest.with(
-            "The object was stored using a form of Server Side Encryption. The correct parameters must be provided to \
-             retrieve the object.",
+            "The object was stored using a form of Server Side Encryption. The correct \
+             parameters must be provided to retrieve the object.",
         )),
-        (None, Some(_)) => {
-            Err(Code::InvalidRequest.with("The encryption parameters are not applicable to this object."))
-        }
+        (None, Some(_)) => Err(Code::InvalidRequest
+            .with("The encryption parameters are not applicable to this object.")),
     }
 }
 
@@ -191,8 +192,8 @@ pub fn check_upload_key(needed: Option<u64>, sent: Option<&CustomerKey>) -> S3Re
     match (needed, sent.map(CustomerKey::fingerprint)) {
         (needed, sent) if needed == sent => Ok(()),
         (Some(_), None) => Err(Code::InvalidRequest.with(
-            "The multipart upload initiate requested encryption. Subsequent part requests must include the appropriate \
-             encryption parameters.",
+            "The multipart upload initiate requested encryption. Subsequent part requests must \
+             include the appropriate encryption parameters.",
         )),
         _ => Err(Code::InvalidRequest
             .with("The provided encryption parameters did not match the ones used originally.")),
@@ -218,7 +219,9 @@ pub fn write_headers(
     response: &mut ResponseHead<'_>,
 ) {
     match (key, sent) {
-        (Some(key), _) if !key.by_client => drop(response.header(METHOD, AES256)),
+        (Some(key), _) if !key.by_client => {
+            response.header(METHOD, AES256);
+        }
         (Some(_), Some(sent)) => write_customer_key(sent, response),
         _ => {}
     }
@@ -242,7 +245,9 @@ pub fn write_upload_headers(
 ) {
     match sent {
         Some(sent) => write_customer_key(sent, response),
-        None if encrypts => drop(response.header(METHOD, AES256)),
+        None if encrypts => {
+            response.header(METHOD, AES256);
+        }
         None => {}
     }
 }
@@ -267,24 +272,20 @@ pub fn new_data_key(
         (None, None) => return Ok(None),
     };
     let (encryptor, bytes) = wrapping.new_data_key(blob);
-    let bytes = bytes.to_vec();
-    let by = wrapping.fingerprint();
-    let by_client = client.is_some();
-    Ok(Some((
-        encryptor,
-        Box::new(WrappedKey {
-            bytes,
-            by,
-            by_client,
-            encrypted_as: None,
-        }),
-    )))
+    let wrapped = WrappedKey {
+        bytes: bytes.to_vec(),
+        by: wrapping.fingerprint(),
+        by_client: client.is_some(),
+        encrypted_as: None,
+    };
+    Ok(Some((encryptor, Box::new(wrapped))))
 }
 
 fn master_key(ring: &KeyRing, fingerprint: u64) -> S3Result<&WrappingKey> {
     ring.get(fingerprint).ok_or_else(|| {
         Code::ServiceUnavailable.with(format!(
-            "This node does not have the master key {fingerprint:016x}. An operator must restart it with that key."
+            "This node does not have the master key {fingerprint:016x}. An operator must \
+             restart it with that key."
         ))
     })
 }
@@ -292,13 +293,12 @@ fn master_key(ring: &KeyRing, fingerprint: u64) -> S3Result<&WrappingKey> {
 /// Rewraps a blob's data key with `master`, if a different master key wraps it and both keys are in the ring.
 pub fn rewrap(ring: &KeyRing, master: u64, blob: &mut BlobRecord) {
     let id = blob.encrypted_as();
-    let Some(key) = blob
-        .key
-        .as_mut()
-        .filter(|key| key.master().is_some_and(|by| by != master))
-    else {
+    let Some(key) = &mut blob.key else {
         return;
     };
+    if key.master().is_none_or(|current| current == master) {
+        return;
+    }
     if let (Some(old), Some(new)) = (ring.get(key.by), ring.get(master))
         && let Some(bytes) = old.rewrap(id, &key.bytes, new)
     {
@@ -327,11 +327,10 @@ impl KeyResolver {
         let Some(key) = &blob.key else {
             return Ok(None);
         };
-        let wrapping = match (key.by_client, &self.client) {
-            (true, client) => client
-                .as_ref()
-                .ok_or_else(|| S3Error::from(Code::AccessDenied))?,
-            (false, _) => master_key(&self.ring, key.by)?,
+        let wrapping = if key.by_client {
+            self.client.as_ref().ok_or(Code::AccessDenied)?
+        } else {
+            master_key(&self.ring, key.by)?
         };
         let unwrapped = wrapping.unwrap(blob.encrypted_as(), &key.bytes);
         unwrapped

@@ -11,7 +11,7 @@ use crate::http::head::{CONDITIONS, Method, RequestHead};
 use crate::http::{time, uri};
 use crate::operation::{Operation, ROWS, Row};
 
-/// The starts of the names of the `x-amz-*` headers whose lines form one list. Of any other, only the first line is read.
+/// The prefixes of the `x-amz-*` headers whose lines form one list. Of any other, only the first line is read.
 const LISTS: [&str; 7] = [
     "x-amz-copy-source-if-match",
     "x-amz-copy-source-if-none-match",
@@ -22,7 +22,7 @@ const LISTS: [&str; 7] = [
     "x-amz-trailer",
 ];
 
-/// The starts of the names of the `x-amz-*` headers that protect an object.
+/// The prefixes of the `x-amz-*` headers that protect an object.
 const PROTECTIVE: [&str; 6] = [
     "x-amz-bucket-object-lock-",
     "x-amz-copy-source-if-",
@@ -50,6 +50,11 @@ static NARROWING: LazyLock<Vec<&str>> = LazyLock::new(|| {
 /// # Errors
 /// NotImplemented for a condition that the operation does not have, and InvalidArgument for input in the wrong form or place.
 pub fn refuse(head: &RequestHead, operation: Operation) -> S3Result<()> {
+    refuse_headers(head, operation)?;
+    refuse_parameters(head, operation)
+}
+
+fn refuse_headers(head: &RequestHead, operation: Operation) -> S3Result<()> {
     for (name, value) in head.headers() {
         if has_one_value(name) && head.header(&String::from_utf8_lossy(name)) != Some(value) {
             // Signatures join the lines with commas, so the holder of a URL could cut a signed value at a comma.
@@ -80,6 +85,10 @@ pub fn refuse(head: &RequestHead, operation: Operation) -> S3Result<()> {
             ));
         }
     }
+    Ok(())
+}
+
+fn refuse_parameters(head: &RequestHead, operation: Operation) -> S3Result<()> {
     for (name, value) in head.query().pairs() {
         // A name with a broken escape is no parameter of S3.
         let Ok(name) = uri::decode(name, true) else {
@@ -92,19 +101,17 @@ pub fn refuse(head: &RequestHead, operation: Operation) -> S3Result<()> {
                 "is a parameter only in a presigned URL: send it as a header",
             ));
         }
-        if *name == *b"versionId"
-            && !value.is_empty()
-            && !is_read(operation)
-            && !operation.takes_version()
-        {
+        // A read that ignores a parameter destroys nothing.
+        if is_read(operation) {
+            continue;
+        }
+        if *name == *b"versionId" && !value.is_empty() && !operation.takes_version() {
             return Err(invalid(
                 &name,
                 &format!("is not a parameter of {}: remove it", operation.name()),
             ));
         }
-        if !is_read(operation)
-            && let Some(meant) = meant_parameter(&name)
-        {
+        if let Some(meant) = meant_parameter(&name) {
             return Err(invalid(
                 &name,
                 &format!("is not a parameter of S3: write {meant}"),
@@ -175,7 +182,7 @@ fn is_protective_date(name: &[u8]) -> bool {
         || is(name, "x-amz-copy-source-if-modified-since")
 }
 
-/// Whether a header is either no condition, or one that the operation evaluates.
+/// Whether the operation evaluates a conditional header. True for every header that is not a condition.
 fn is_evaluated(name: &[u8], operation: Operation) -> bool {
     use Operation::{
         CompleteMultipartUpload, CopyObject, CreateMultipartUpload, DeleteObject, GetObject,

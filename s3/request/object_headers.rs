@@ -9,7 +9,7 @@ use std::borrow::Cow;
 use raft::state::record::{ObjectHeaders, UserMetadata};
 
 use crate::error::{Code, S3Error};
-use crate::http::head::RequestHead;
+use crate::http::head::{RequestHead, strip_prefix_ignoring_case};
 use crate::http::response::ResponseHead;
 use crate::http::rfc2047;
 use crate::http::uri::Query;
@@ -72,7 +72,9 @@ pub fn system_headers<'a>(
         ("Expires", stored.expires.as_deref()),
     ];
     let sent = stored.into_iter().zip(&overrides.values);
-    sent.filter_map(|((name, stored), over)| Some((name, over.as_deref().or(stored)?)))
+    sent.filter_map(|((name, stored), replacement)| {
+        Some((name, replacement.as_deref().or(stored)?))
+    })
 }
 
 /// Writes the stored headers to a response, with the request's `response-*` overrides applied.
@@ -170,7 +172,9 @@ fn content_encoding(head: &RequestHead) -> Option<String> {
 fn user_metadata(head: &RequestHead) -> Result<Vec<UserMetadata>, S3Error> {
     let mut user: Vec<UserMetadata> = Vec::new();
     for (name, value) in head.headers() {
-        let Some(name) = strip_prefix(name, USER_PREFIX).filter(|name| !name.is_empty()) else {
+        let Some(name) =
+            strip_prefix_ignoring_case(name, USER_PREFIX).filter(|name| !name.is_empty())
+        else {
             continue;
         };
         let name = String::from_utf8_lossy(name).to_ascii_lowercase();
@@ -191,12 +195,6 @@ fn user_metadata(head: &RequestHead) -> Result<Vec<UserMetadata>, S3Error> {
         return Err(too_large(bytes, USER_METADATA_BYTES_MAX));
     }
     Ok(user)
-}
-
-fn strip_prefix<'a>(name: &'a [u8], prefix: &str) -> Option<&'a [u8]> {
-    let head = name.get(..prefix.len())?;
-    head.eq_ignore_ascii_case(prefix.as_bytes())
-        .then(|| &name[prefix.len()..])
 }
 
 /// `x-amz-metadata-directive`.
@@ -260,9 +258,10 @@ pub fn refuse_unsupported(
     owner: Owner<'_>,
 ) -> Result<(), S3Error> {
     for (name, value) in head.headers() {
-        let Some(rest) = strip_prefix(name, "x-amz-") else {
+        let Some(rest) = strip_prefix_ignoring_case(name, "x-amz-") else {
             continue;
         };
+        // No header that `check` knows has a longer name.
         let mut buffer = [0u8; 64];
         let Some(lower) = buffer.get_mut(..rest.len()) else {
             continue;
@@ -276,15 +275,7 @@ pub fn refuse_unsupported(
 
 /// Checks the header `x-amz-` + `name`.
 fn check(name: &[u8], value: &[u8], features: &[Feature], owner: Owner<'_>) -> Result<(), S3Error> {
-    let require = |feature: Feature, what: &str| {
-        if features.contains(&feature) {
-            return Ok(());
-        }
-        let header = format!("x-amz-{}", String::from_utf8_lossy(name));
-        Err(Code::NotImplemented
-            .with(format!("{what} not implemented ({header})."))
-            .field("Header", header))
-    };
+    let require = |feature, what| require_feature(name, features, feature, what);
     match name {
         _ if features.contains(&Feature::Acl)
             && (name == b"acl" || name.starts_with(b"grant-")) =>
@@ -354,16 +345,33 @@ fn check(name: &[u8], value: &[u8], features: &[Feature], owner: Owner<'_>) -> R
     }
 }
 
+/// Fails unless the operation supports the `feature` for which the header `x-amz-` + `name` asks. `what` begins the error's message.
+fn require_feature(
+    name: &[u8],
+    supported: &[Feature],
+    feature: Feature,
+    what: &str,
+) -> Result<(), S3Error> {
+    if supported.contains(&feature) {
+        return Ok(());
+    }
+    let header = format!("x-amz-{}", String::from_utf8_lossy(name));
+    Err(Code::NotImplemented
+        .with(format!("{what} not implemented ({header})."))
+        .field("Header", header))
+}
+
 /// Checks an expected bucket owner against the actual owner. Accepts the twelve-digit account id or the canonical user
 /// id.
 fn expected_owner(expected: &[u8], owner: Owner<'_>) -> Result<(), S3Error> {
-    let is_account = expected.len() == 12 && expected.iter().all(u8::is_ascii_digit);
-    match expected {
-        _ if expected == owner.account_id.as_bytes() || expected == owner.id.as_bytes() => Ok(()),
-        _ if is_account => {
-            Err(Code::AccessDenied.with("The bucket's owner is not the one expected."))
-        }
-        _ => Err(Code::InvalidBucketOwnerAWSAccountID.into()),
+    if expected == owner.account_id.as_bytes() || expected == owner.id.as_bytes() {
+        return Ok(());
+    }
+    let is_account_id = expected.len() == 12 && expected.iter().all(u8::is_ascii_digit);
+    if is_account_id {
+        Err(Code::AccessDenied.with("The bucket's owner is not the one expected."))
+    } else {
+        Err(Code::InvalidBucketOwnerAWSAccountID.into())
     }
 }
 

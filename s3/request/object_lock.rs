@@ -54,8 +54,6 @@ pub fn check_until(until_ms: u64, now_ms: u64) -> Result<(), S3Error> {
 
 /// Parses the retention and legal hold that a request sets on a new object.
 pub fn from_head(head: &RequestHead, now_ms: u64) -> Result<Option<ObjectLock>, S3Error> {
-    let invalid =
-        |why: &str, name: &'static str| Code::InvalidArgument.with(why).field("ArgumentName", name);
     let retention = match (head.header(MODE), head.header(UNTIL)) {
         (None, None) => None,
         (Some(mode), Some(until)) => {
@@ -95,7 +93,13 @@ pub fn from_head(head: &RequestHead, now_ms: u64) -> Result<Option<ObjectLock>, 
         retention,
         legal_hold,
     };
-    Ok(Some(lock).filter(|lock| *lock != ObjectLock::default()))
+    Ok((lock != ObjectLock::default()).then_some(lock))
+}
+
+fn invalid(message: &str, header: &str) -> S3Error {
+    Code::InvalidArgument
+        .with(message)
+        .field("ArgumentName", header)
 }
 
 /// Writes the headers that describe an object's lock.

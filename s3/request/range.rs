@@ -70,8 +70,9 @@ impl ByteRange {
             (true, Some(range @ ByteRange::FromTo(..))) => Ok(range),
             _ => Err(Code::InvalidArgument
                 .with(
-                    "The x-amz-copy-source-range value must be of the form bytes=first-last where first and last are \
-                     the zero-based offsets of the first and last bytes to copy",
+                    "The x-amz-copy-source-range value must be of the form bytes=first-last \
+                     where first and last are the zero-based offsets of the first and last \
+                     bytes to copy",
                 )
                 .field("ArgumentName", "x-amz-copy-source-range")),
         }

@@ -30,13 +30,12 @@ pub fn check(mut tags: Tags, max: usize) -> Result<Tags, S3Error> {
     }
     tags.all.sort_by(|a, b| a.key.cmp(&b.key));
     for (index, Tag { key, value }) in tags.all.iter().enumerate() {
-        let is_allowed = |text: &str| {
-            text.chars()
-                .all(|c| c.is_alphanumeric() || c == ' ' || "_.:/=+-@".contains(c))
-        };
-        let why = if key.is_empty() || key.chars().count() > KEY_CHARS_MAX || !is_allowed(key) {
+        let why = if key.is_empty()
+            || key.chars().count() > KEY_CHARS_MAX
+            || !has_valid_characters(key)
+        {
             "The TagKey you have provided is invalid"
-        } else if value.chars().count() > VALUE_CHARS_MAX || !is_allowed(value) {
+        } else if value.chars().count() > VALUE_CHARS_MAX || !has_valid_characters(value) {
             "The TagValue you have provided is invalid"
         } else if key.starts_with("aws:") {
             "System tags cannot be added/updated by requester"
@@ -55,11 +54,7 @@ pub fn from_head(head: &RequestHead) -> Result<Option<Tags>, S3Error> {
     let Some(text) = head.header("x-amz-tagging") else {
         return Ok(None);
     };
-    let invalid = || {
-        Code::InvalidArgument
-            .with("The header 'x-amz-tagging' shall be encoded as UTF-8 then URLEncoded URL query parameters without tag name duplicates.")
-            .field("ArgumentName", "x-amz-tagging")
-    };
+
     let mut tags = Tags::default();
     for pair in text
         .split(|byte| *byte == b'&')
@@ -72,19 +67,18 @@ pub fn from_head(head: &RequestHead) -> Result<Option<Tags>, S3Error> {
             Some(at) => (&pair[..at], &pair[at + 1..]),
             None => (pair, &[][..]),
         };
-        let decode = |text| {
-            uri::decode_str(text, true)
-                .map(|text| text.into_owned())
-                .map_err(|_| invalid())
-        };
+
         let key = decode(key)?;
         let value = decode(value)?;
         if tags.all.iter().any(|tag| tag.key == key) {
-            return Err(invalid());
+            return Err(invalid_header());
         }
         tags.all.push(Tag { key, value });
     }
-    Ok(Some(check(tags, OBJECT_TAGS_MAX)?).filter(|tags| !tags.all.is_empty()))
+    if tags.all.is_empty() {
+        return Ok(None);
+    }
+    check(tags, OBJECT_TAGS_MAX).map(Some)
 }
 
 /// Returns the tags for the target of a copy; `None` if it inherits the source's tags.
@@ -97,6 +91,22 @@ pub fn for_copy(head: &RequestHead) -> Result<Option<Option<Tags>>, S3Error> {
             .field("ArgumentName", "x-amz-tagging-directive")
             .field("ArgumentValue", String::from_utf8_lossy(value))),
     }
+}
+
+fn has_valid_characters(text: &str) -> bool {
+    text.chars()
+        .all(|character| character.is_alphanumeric() || " _.:/=+-@".contains(character))
+}
+
+/// Decodes a key or a value of `x-amz-tagging`.
+fn decode(raw: &[u8]) -> Result<String, S3Error> {
+    let text = uri::decode_str(raw, true).map_err(|_| invalid_header())?;
+    Ok(text.into_owned())
+}
+
+fn invalid_header() -> S3Error {
+    Code::InvalidArgument.with("The header 'x-amz-tagging' shall be encoded as UTF-8 then URLEncoded URL query parameters \
+     without tag name duplicates.").field("ArgumentName", "x-amz-tagging")
 }
 
 #[cfg(test)]

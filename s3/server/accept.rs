@@ -39,13 +39,15 @@ pub struct Forwarded {
 
 /// Serves a forwarded connection on this core, or closes it if the core is full or draining.
 pub fn serve_forwarded(service: &Rc<Service>, Forwarded { socket, peer }: Forwarded) {
-    let permit = service
-        .balancer
-        .acquire_own()
-        .filter(|_| !service.draining());
     let counters = &service.counters;
+    let permit = if service.draining() {
+        None
+    } else {
+        service.balancer.acquire_own()
+    };
     let (Some(permit), Ok(stream)) = (permit, Stream::adopt(socket)) else {
-        return counters.connections_refused.update(|refused| refused + 1);
+        counters.connections_refused.update(|refused| refused + 1);
+        return;
     };
     counters.connections.update(|open| open + 1);
     let service = service.clone();
@@ -56,6 +58,7 @@ pub fn serve_forwarded(service: &Rc<Service>, Forwarded { socket, peer }: Forwar
     });
 }
 
+/// Accepts connections, and assigns each to a core.
 async fn accept(service: Rc<Service>, listener: Listener) {
     while let Some(accepted) = unless_draining(&service, listener.accept_unbound()).await {
         match accepted.map(|connection| service.balancer.assign(connection)) {
@@ -63,7 +66,7 @@ async fn accept(service: Rc<Service>, listener: Listener) {
             Ok(Destination::OtherCore) => {}
             Ok(Destination::Refused) => {
                 let refused = &service.counters.connections_refused;
-                refused.set(refused.get() + 1);
+                refused.update(|count| count + 1);
             }
             Err(error)
                 if matches!(
@@ -79,6 +82,7 @@ async fn accept(service: Rc<Service>, listener: Listener) {
     }
 }
 
+/// Serves the connections that other cores hand over.
 async fn receive(service: Rc<Service>, mut inbox: Inbox) {
     while let Some(Some(assigned)) = unless_draining(&service, inbox.0.recv()).await {
         admit(&service, assigned);
@@ -93,27 +97,28 @@ async fn unless_draining<T>(service: &Service, next: impl Future<Output = T>) ->
         service.drain_begun().await;
         None
     };
-    let next = async { Some(next.await).filter(|_| !service.draining()) };
+    let next = async {
+        let output = next.await;
+        if service.draining() {
+            None
+        } else {
+            Some(output)
+        }
+    };
     future::or(next, drained).await
 }
 
-fn admit(
-    service: &Rc<Service>,
-    Assigned {
-        connection: accepted,
-        permit: seat,
-    }: Assigned,
-) {
-    let counters = &service.counters;
-    counters.connections.set(counters.connections.get() + 1);
+/// Counts a connection, and starts the task that serves it.
+fn admit(service: &Rc<Service>, Assigned { connection, permit }: Assigned) {
+    service.counters.connections.update(|open| open + 1);
     let service = service.clone();
     io::spawn(async move {
-        let deadline = service.deadlines.register(limits::IDLE_TIMEOUT, seat);
-        if let Some((stream, peer)) = handshake(&service, accepted.into_stream(), &deadline).await {
+        let deadline = service.deadlines.register(limits::IDLE_TIMEOUT, permit);
+        if let Some((stream, peer)) = handshake(&service, connection.into_stream(), &deadline).await
+        {
             serve_connection(service.clone(), stream, peer, deadline).await;
         }
-        let counters = &service.counters;
-        counters.connections.set(counters.connections.get() - 1);
+        service.counters.connections.update(|open| open - 1);
     });
 }
 
@@ -134,10 +139,10 @@ async fn handshake(
         is_tls: tls.is_some(),
     };
     if let Some(config) = tls {
-        stream = timeout(limits::HANDSHAKE_TIMEOUT, stream.accept_tls(config))
-            .await
-            .ok()?
-            .ok()?;
+        stream = match timeout(limits::HANDSHAKE_TIMEOUT, stream.accept_tls(config)).await {
+            Ok(Ok(encrypted)) => encrypted,
+            Ok(Err(_)) | Err(_) => return None,
+        };
     }
     Some((stream, peer))
 }

@@ -174,9 +174,11 @@ async fn receive_head(wire: &mut Wire, head: &mut RequestHead, timeout: Duration
                 };
             }
             Err(error) => {
-                return match abort_code(&error).filter(|_| !wire.buffered().is_empty()) {
-                    Some(code) => HeadResult::Refused(code.into()),
-                    None => HeadResult::Lost,
+                // A client that has sent nothing expects no reply.
+                let has_begun = !wire.buffered().is_empty();
+                return match abort_code(&error) {
+                    Some(code) if has_begun => HeadResult::Refused(code.into()),
+                    _ => HeadResult::Lost,
                 };
             }
         }
@@ -239,11 +241,8 @@ async fn answer(
 ) -> Next {
     let client = peer.address.map(|peer| service.client(peer, head));
     let started = io::now();
-    let mut access = Access::new(
-        peer,
-        client,
-        Stopwatch::start(service.is_traced.load(Ordering::Relaxed), started),
-    );
+    let stopwatch = Stopwatch::start(service.is_traced.load(Ordering::Relaxed), started);
+    let mut access = Access::new(peer, client, stopwatch);
     let _request = io::begin_request();
     let request_id = service.next_request_id();
     let bytes_in = wire.bytes_in;
@@ -263,18 +262,19 @@ async fn answer(
     )
     .await;
     access.stopwatch.lap(Stage::Metadata);
-    if let Some(not_before) = result.as_ref().err().and_then(S3Error::not_before) {
+    if let Err(error) = &result
+        && let Some(not_before) = error.not_before()
+    {
         Box::pin(io::sleep(not_before - io::now())).await;
         access.stopwatch.lap(Stage::Queue);
     }
-    let denied = result
-        .as_ref()
-        .err()
-        .filter(|error| error.code().fault() == Fault::Identity);
-    record.denial = access
-        .denial
-        .take()
-        .or_else(|| denied.map(|error| error.message().to_owned()));
+    record.denial = access.denial.take();
+    if record.denial.is_none()
+        && let Err(error) = &result
+        && error.code().fault() == Fault::Identity
+    {
+        record.denial = Some(error.message().to_owned());
+    }
     record.principal = access.principal;
     record.audit = access.audit.into_inner();
     // Ignore an abort for memory pressure that arrived with the last bytes of the body: the work is done, so its reply
@@ -347,7 +347,10 @@ async fn handle(
     let route = service.route(head);
     record.operation = route.as_ref().ok().map(|route| route.operation);
     let now_ms = io::unix_ms();
-    let is_checked_here = record.operation.is_none_or(|it| it.row().action.is_some());
+    // An operation without an action authenticates its requests in its handler.
+    let is_checked_here = record
+        .operation
+        .is_none_or(|operation| operation.row().action.is_some());
     let verified = match service.refusal() {
         Some(reason) => Err(Code::ServiceUnavailable.with(reason)),
         None if is_checked_here => service
@@ -379,55 +382,29 @@ async fn handle(
             return Err(error);
         }
     };
-    // Routing errors are hidden from strangers.
-    let route = route.map_err(|error| {
-        if access.principal == Principal::Anonymous {
-            Code::AccessDenied.into()
-        } else {
-            error
-        }
-    })?;
+    let route = match route {
+        Ok(route) => route,
+        // Routing errors are hidden from strangers.
+        Err(_) if access.principal == Principal::Anonymous => return Err(Code::AccessDenied.into()),
+        Err(error) => return Err(error),
+    };
     let holder = wire.holder().clone();
     holder.set_account(account(&access.principal, record.peer));
     let (mut body, payload) = Body::new(wire, head, payload)?;
-    let holder = &holder;
-    let body = &mut body;
-    let head_values = HeadValues::default();
     let mut exchange = Exchange {
         service,
         head,
-        head_values,
+        head_values: HeadValues::default(),
         access,
         route,
         now_ms,
         payload,
-        holder,
+        holder: &holder,
         early_reply,
-        body,
+        body: &mut body,
         turns,
     };
-    let run = async {
-        let operation = exchange.route.operation;
-        let checked = pipeline::check_head(&mut exchange, operation).await;
-        exchange.access.stopwatch.lap(Stage::Auth);
-        checked?;
-        if operation.authenticates_late() {
-            return op::dispatch(&mut exchange).await;
-        }
-        let admitted = service
-            .admission
-            .admit(&exchange.access.principal, class)
-            .await;
-        exchange.access.stopwatch.lap(Stage::Queue);
-        let mut admitted = admitted?;
-        if matches!(operation, Operation::CopyObject | Operation::UploadPartCopy) {
-            admitted.release();
-        }
-        admitted
-            .run(holder, pin!(op::dispatch(&mut exchange)))
-            .await
-    };
-    let mut result = run.await;
+    let mut result = run_handler(&mut exchange).await;
     record.bucket = exchange.route.bucket.map(BucketName::into_string);
     record.key = exchange.route.key.map(ObjectKey::into_string);
     if result.is_ok()
@@ -438,6 +415,29 @@ async fn handle(
     }
     *rest = body.unread();
     result
+}
+
+/// Authorises a request, waits until it is admitted, and runs its handler.
+async fn run_handler(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    let operation = ex.route.operation;
+    let checked = pipeline::check_head(ex, operation).await;
+    ex.access.stopwatch.lap(Stage::Auth);
+    checked?;
+    // Such a handler admits the request itself, once it knows the caller.
+    if operation.authenticates_late() {
+        return op::dispatch(ex).await;
+    }
+    let admission = &ex.service.admission;
+    let admitted = admission
+        .admit(&ex.access.principal, operation.row().class)
+        .await;
+    ex.access.stopwatch.lap(Stage::Queue);
+    let mut admitted = admitted?;
+    // Copies have a queue of their own.
+    if matches!(operation, Operation::CopyObject | Operation::UploadPartCopy) {
+        admitted.release();
+    }
+    admitted.run(ex.holder, pin!(op::dispatch(ex))).await
 }
 
 /// Returns the CORS header lines of the reply to a request. An error needs them too, or a browser would hide it.
@@ -465,6 +465,22 @@ struct ReplySender<'a> {
 }
 
 impl ReplySender<'_> {
+    /// Records an error, and builds its reply.
+    fn error_reply(&self, error: S3Error, record: &mut RequestRecord<'_>) -> Reply {
+        let request_id = self.request_id.as_str();
+        error.log_if_internal(request_id);
+        let error = with_region(error, self.head, self.service);
+        record.error = Some(error.code());
+        if record.operation == Some(Operation::SecurityTokenService) {
+            return Reply {
+                status: error.status(),
+                ..Reply::xml(|out| xml::error::write_sts(&error, request_id, out))
+            };
+        }
+        let resource = String::from_utf8_lossy(self.head.path());
+        Reply::error(&error, &resource, self.request_id)
+    }
+
     /// Sends the reply of a handler, or the error if the handler, or reading the first byte of its object, failed.
     async fn send(
         &self,
@@ -476,24 +492,7 @@ impl ReplySender<'_> {
         let mut next = result;
         loop {
             let refused = next.is_err();
-            let mut reply = next.unwrap_or_else(|error| {
-                error.log_if_internal(self.request_id.as_str());
-                let error = with_region(error, self.head, self.service);
-                record.error = Some(error.code());
-                if record.operation == Some(Operation::SecurityTokenService) {
-                    return Reply {
-                        status: error.status(),
-                        ..Reply::xml(|out| {
-                            xml::error::write_sts(&error, self.request_id.as_str(), out)
-                        })
-                    };
-                }
-                Reply::error(
-                    &error,
-                    &String::from_utf8_lossy(self.head.path()),
-                    self.request_id,
-                )
-            });
+            let mut reply = next.unwrap_or_else(|error| self.error_reply(error, record));
             reply.lines().raw(self.cors);
 
             out.clear();
@@ -505,6 +504,7 @@ impl ReplySender<'_> {
             match reply.send(wire, out).await {
                 Ok(sent) => return sent,
                 Err(_) if refused => return Sent::Lost,
+                // Nothing has been sent yet, so the client can still get this error.
                 Err(error) => next = Err(error),
             }
         }

@@ -63,11 +63,10 @@ pub(super) async fn read_proxy_header(
     deadline.set_idle(true);
     loop {
         let free = &mut bytes[filled..];
-        let count = deadline
-            .guard(|cx| stream.poll_read(cx, free))
-            .await
-            .ok()
-            .filter(|count| *count > 0)?;
+        let count = match deadline.guard(|cx| stream.poll_read(cx, free)).await {
+            Ok(0) | Err(_) => return None,
+            Ok(count) => count,
+        };
         if filled == 0 {
             deadline.set_idle(false);
             deadline.extend(limits::PROXY_HEADER_TIMEOUT);

@@ -49,6 +49,7 @@ pub async fn authenticate(
     if depends_on_keys {
         metadata.read_barrier().await?;
     }
+    // If the keys have changed meanwhile, the first result may be stale.
     if metadata.keys().version() == version {
         verified
     } else {
@@ -98,6 +99,7 @@ impl Service {
                 policy: None,
             }));
         };
+        // If only another setting of the bucket has changed, its policy need not be parsed again.
         let mut policies = self.policies.borrow_mut();
         let known = match policies.get(name.as_bytes()) {
             Some(known) if Arc::ptr_eq(&known.record, &record) => return Ok(Some(known)),
@@ -106,6 +108,7 @@ impl Service {
         let policy = known
             .and_then(|known| known.policy)
             .unwrap_or_else(|| Rc::new(Policy::stored(text, Holder::Bucket(name))));
+        // An estimate: a parsed policy is several times as large as its text.
         let bytes = 8 * text.len() + prost::Message::encoded_len(&*record);
         let loaded = LoadedBucket {
             record,

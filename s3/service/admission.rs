@@ -225,6 +225,7 @@ impl Admitted<'_> {
         let is_counted = self.permit.is_some();
         poll_fn(|cx| {
             let polled = handler.as_mut().poll(cx);
+            // A request does not count while it waits for its client.
             if client.is_waiting() {
                 self.permit = None;
             } else if is_counted && polled.is_pending() && self.permit.is_none() {

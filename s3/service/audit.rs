@@ -91,16 +91,14 @@ impl RequestRecord<'_> {
     }
 }
 
+/// Returns the access key id in a request's signature, of either version, without verifying it.
 fn claimed_in(head: &RequestHead) -> Option<String> {
     if let Some(authorization) = head.header_str("authorization") {
         if let Some(version_2) = authorization.strip_prefix("AWS ") {
             return Some(version_2.split_once(':')?.0.to_owned());
         }
-        let credential = authorization
-            .split_once("Credential=")?
-            .1
-            .split([',', ' '])
-            .next()?;
+        let (_, rest) = authorization.split_once("Credential=")?;
+        let credential = rest.split([',', ' ']).next()?;
         return access_key_of(credential).map(str::to_owned);
     }
     if let Some(credential) = head.query().get("X-Amz-Credential").ok()? {

@@ -34,6 +34,16 @@ struct Load {
     connections: AtomicUsize,
 }
 
+impl Load {
+    /// Returns the number of active connections, and that of all connections.
+    fn current(&self) -> (usize, usize) {
+        (
+            self.active.load(Ordering::Relaxed),
+            self.connections.load(Ordering::Relaxed),
+        )
+    }
+}
+
 struct Loads {
     cores: Box<[Load]>,
     connections_max: usize,
@@ -50,13 +60,7 @@ impl Loads {
             .assign_lock
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        let now = |load: &Load| {
-            (
-                load.active.load(Ordering::Relaxed),
-                load.connections.load(Ordering::Relaxed),
-            )
-        };
-        let loads: Vec<_> = self.cores.iter().map(now).collect();
+        let loads: Vec<_> = self.cores.iter().map(Load::current).collect();
         let core = choose(&loads)?;
         self.cores[core].active.fetch_add(1, Ordering::Relaxed);
         self.cores[core].connections.fetch_add(1, Ordering::Relaxed);
@@ -72,16 +76,12 @@ impl Loads {
 /// active and of all connections of each core.
 fn choose(loads: &[(usize, usize)], own: usize, connections_max: usize) -> Option<usize> {
     let with_room = (0..loads.len()).filter(|core| loads[*core].1 < connections_max);
-    let weighted = |core: usize| {
-        let weight = if core == 0 {
-            (loads.len() / 2).clamp(1, RAFT_CORE_WEIGHT)
-        } else {
-            1
-        };
+    let raft_core_weight = (loads.len() / 2).clamp(1, RAFT_CORE_WEIGHT);
+    with_room.min_by_key(|&core| {
+        let weight = if core == 0 { raft_core_weight } else { 1 };
         let (active, all) = loads[core];
-        ((active + 1) * weight, all)
-    };
-    with_room.min_by_key(|core| (weighted(*core), *core != own))
+        ((active + 1) * weight, all, core != own)
+    })
 }
 
 /// Counts one connection towards its core's load until it is dropped.
@@ -94,10 +94,11 @@ pub(crate) struct ConnectionPermit {
 impl ConnectionPermit {
     /// Marks the connection as active or inactive.
     pub(crate) fn set_active(&self, active: bool) {
-        match (self.active.replace(active), active) {
-            (false, true) => drop(self.load().active.fetch_add(1, Ordering::Relaxed)),
-            (true, false) => drop(self.load().active.fetch_sub(1, Ordering::Relaxed)),
-            _ => {}
+        let was_active = self.active.replace(active);
+        if active && !was_active {
+            self.load().active.fetch_add(1, Ordering::Relaxed);
+        } else if was_active && !active {
+            self.load().active.fetch_sub(1, Ordering::Relaxed);
         }
     }
 
@@ -151,17 +152,16 @@ impl Balancer {
         let loads = Arc::new(loads);
         let (senders, receivers) = mailboxes(cores, HANDED_CONNECTIONS);
         let inboxes: Arc<[_]> = senders.into();
-        let share = |(core, receiver)| {
-            (
-                Balancer {
-                    core,
-                    loads: loads.clone(),
-                    inboxes: inboxes.clone(),
-                },
-                Inbox(receiver),
-            )
-        };
-        receivers.into_iter().enumerate().map(share).collect()
+        let mut balancers = Vec::with_capacity(cores);
+        for (core, receiver) in receivers.into_iter().enumerate() {
+            let balancer = Balancer {
+                core,
+                loads: loads.clone(),
+                inboxes: inboxes.clone(),
+            };
+            balancers.push((balancer, Inbox(receiver)));
+        }
+        balancers
     }
 
     /// Counts a connection on this core, if it has room.
@@ -184,12 +184,13 @@ impl Balancer {
             return Destination::OtherCore;
         };
         // The chosen core's inbox is full or closed: serve the connection here if this core has room.
-        self.acquire_own().map_or(Destination::Refused, |permit| {
-            Destination::Local(Assigned {
+        match self.acquire_own() {
+            Some(permit) => Destination::Local(Assigned {
                 connection: refused.connection,
                 permit,
-            })
-        })
+            }),
+            None => Destination::Refused,
+        }
     }
 }
 

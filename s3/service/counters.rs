@@ -31,12 +31,13 @@ pub struct Counters {
     pub latency_us: RefCell<[Histogram<u64>; 5]>,
 }
 
+fn latency_histogram() -> Histogram<u64> {
+    Histogram::new_with_bounds(1, LATENCY_MAX_US, 2)
+        .unwrap_or_else(|_| unreachable!("valid bounds"))
+}
+
 impl Default for Counters {
     fn default() -> Counters {
-        let histogram = || {
-            Histogram::new_with_bounds(1, LATENCY_MAX_US, 2)
-                .unwrap_or_else(|_| unreachable!("valid bounds"))
-        };
         Counters {
             connections: Cell::new(0),
             connections_refused: Cell::new(0),
@@ -45,13 +46,7 @@ impl Default for Counters {
             bytes_in: Cell::new(0),
             bytes_out: Cell::new(0),
             requests: RefCell::default(),
-            latency_us: RefCell::new([
-                histogram(),
-                histogram(),
-                histogram(),
-                histogram(),
-                histogram(),
-            ]),
+            latency_us: RefCell::new(Class::ALL.map(|_| latency_histogram())),
         }
     }
 }
@@ -61,11 +56,8 @@ impl Counters {
         let operation = record
             .operation
             .map_or("Unknown", |operation| operation.name());
-        *self
-            .requests
-            .borrow_mut()
-            .entry((operation, record.status))
-            .or_default() += 1;
+        let mut requests = self.requests.borrow_mut();
+        *requests.entry((operation, record.status)).or_default() += 1;
         self.bytes_in.set(self.bytes_in.get() + record.bytes_in);
         self.bytes_out.set(self.bytes_out.get() + record.bytes_out);
         if record.head.is_some() {

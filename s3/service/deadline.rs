@@ -122,12 +122,13 @@ impl Deadlines {
                 eio::sleep(CHECK_INTERVAL).await;
                 let Some(slots) = slots.upgrade() else { return };
                 let now = eio::now();
-                slots.borrow_mut().retain(|slot| match slot.upgrade() {
-                    None => false,
-                    Some(slot) => {
-                        slot.check(now);
-                        true
-                    }
+                // The same pass forgets the connections that have closed.
+                slots.borrow_mut().retain(|slot| {
+                    let Some(deadline) = slot.upgrade() else {
+                        return false;
+                    };
+                    deadline.check(now);
+                    true
                 });
             }
         });
@@ -135,14 +136,10 @@ impl Deadlines {
 
     /// Expires the connections that are waiting between two requests.
     pub(crate) fn expire_idle(&self) {
-        for slot in self
-            .0
-            .borrow()
-            .iter()
-            .filter_map(Weak::upgrade)
-            .filter(|slot| slot.idle.get())
-        {
-            slot.expire(Expiry::TimedOut);
+        for slot in self.0.borrow().iter().filter_map(Weak::upgrade) {
+            if slot.idle.get() {
+                slot.expire(Expiry::TimedOut);
+            }
         }
     }
 

@@ -49,10 +49,9 @@ impl AuthFailures {
         }
         if has_failed {
             throttle.fail(source, now);
-            self.blocks_until.fetch_max(
-                (now + throttle.delay(source, now)).as_nanos(),
-                Ordering::Relaxed,
-            );
+            let blocked_until = now + throttle.delay(source, now);
+            self.blocks_until
+                .fetch_max(blocked_until.as_nanos(), Ordering::Relaxed);
         }
         true
     }
@@ -96,7 +95,8 @@ impl Service {
             self.counters.auth_throttled.update(|count| count + 1);
             tracing::warn!(%address, "an address sends wrong credentials to the S3 port too often; it gets 503 SlowDown");
             let error = Code::SlowDown.with(
-                "Too many requests from this address had wrong credentials. Check them, and try again later.",
+                "Too many requests from this address had wrong credentials. Check them, and \
+                 try again later.",
             );
             return Err(error.delayed_until(began + THROTTLED_DELAY));
         }

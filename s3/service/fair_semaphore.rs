@@ -32,7 +32,7 @@ impl Share {
 
 /// See the module's description. Clones share the units.
 #[derive(Clone)]
-pub(crate) struct FairSemaphore(Rc<RefCell<State>>);
+pub(crate) struct FairSemaphore(Rc<RefCell<Ledger>>);
 
 /// Units of a [`FairSemaphore`]. They are released on drop.
 pub(crate) struct FairPermit {
@@ -41,7 +41,8 @@ pub(crate) struct FairPermit {
     units: usize,
 }
 
-struct State {
+/// Who holds the units of a semaphore, and who waits for them.
+struct Ledger {
     limit: usize,
     held: usize,
     /// The shares that hold units or wait for some.
@@ -63,6 +64,7 @@ struct Waiter {
     sender: OneshotSender<FairPermit>,
 }
 
+/// The position of a waiting share: the one that holds the fewest units comes first, then the one that has waited longest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     held: usize,
@@ -81,7 +83,7 @@ impl Account {
     }
 }
 
-impl State {
+impl Ledger {
     /// Changes an account, and keeps the total and the order in step with it.
     fn change<T>(&mut self, share: Share, change: impl FnOnce(&mut Account) -> T) -> T {
         let account = self.accounts.entry(share).or_default();
@@ -92,8 +94,12 @@ impl State {
         let result = change(account);
         self.held += account.held;
         match account.rank(share) {
-            Some(rank) => drop(self.order.insert(rank)),
-            None if account.held == 0 => drop(self.accounts.remove(&share)),
+            Some(rank) => {
+                self.order.insert(rank);
+            }
+            None if account.held == 0 => {
+                self.accounts.remove(&share);
+            }
             None => {}
         }
         result
@@ -141,7 +147,7 @@ impl State {
 impl FairSemaphore {
     /// Creates a semaphore with `limit` units.
     pub(crate) fn new(limit: usize) -> FairSemaphore {
-        let state = State {
+        let state = Ledger {
             limit,
             held: 0,
             accounts: HashMap::default(),
@@ -187,7 +193,10 @@ impl FairSemaphore {
         let _queued = self.enqueue(share, Waiter { units, sender });
         // This share may hold less than the others that wait.
         self.serve();
-        io::timeout(limit, permit).await.ok()?.ok()
+        match io::timeout(limit, permit).await {
+            Ok(Ok(permit)) => Some(permit),
+            Ok(Err(_)) | Err(_) => None,
+        }
     }
 
     fn enqueue(&self, share: Share, waiter: Waiter) -> Queued<'_> {
@@ -202,6 +211,7 @@ impl FairSemaphore {
         }
     }
 
+    /// Gives units to the waiters, in order, until the next one has to wait.
     fn serve(&self) {
         loop {
             let Some((share, Waiter { units, sender })) = self.0.borrow_mut().next_to_serve()

@@ -22,7 +22,10 @@ pub struct InvalidHealthPath;
 
 impl fmt::Display for InvalidHealthPath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the path must start with '/' and have only letters, digits and -._~ between slashes, e.g. /-/health")
+        f.write_str(
+            "the path must start with '/' and have only letters, digits and -._~ between \
+             slashes, e.g. /-/health",
+        )
     }
 }
 

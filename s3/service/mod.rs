@@ -172,7 +172,7 @@ impl Service {
             balancer: config.balancer,
             dates: RefCell::default(),
             // Within a process, ids differ by core and count; between processes, by the random part.
-            request_prefix: (io::random_u64() << 8 | config.core as u64) << 32,
+            request_prefix: ((io::random_u64() << 8) | config.core as u64) << 32,
             requests: Cell::new(0),
             starting: Cell::new(false),
             draining: Cell::new(false),
@@ -269,10 +269,12 @@ impl Service {
 
     /// Whether a request from `peer` came over TLS: to this port, or to a trusted proxy that says so.
     pub(crate) fn is_secure(&self, peer: Peer, head: &RequestHead) -> bool {
-        let stated = head
-            .header_all("x-forwarded-proto")
-            .last()
-            .filter(|_| peer.address.is_some_and(|peer| self.trusts(peer)));
+        let is_trusted = peer.address.is_some_and(|address| self.trusts(address));
+        let stated = if is_trusted {
+            head.header_all("x-forwarded-proto").last()
+        } else {
+            None
+        };
         match stated.and_then(|protocols| protocols.rsplit(|byte| *byte == b',').next()) {
             Some(protocol) => protocol.trim_ascii().eq_ignore_ascii_case(b"https"),
             None => peer.is_tls,

@@ -31,10 +31,10 @@ const WAKE_MIN: usize = 8;
 
 /// The scheduler of one core.
 #[derive(Default)]
-pub(crate) struct Scheduler(Rc<Inner>);
+pub(crate) struct Scheduler(Rc<Rounds>);
 
 #[derive(Default)]
-struct Inner {
+struct Rounds {
     /// The shares that have requests, or a debt, or have run in this round.
     accounts: RefCell<BTreeMap<Share, Rc<Account>>>,
     /// The task that starts new rounds is running. It is needed only while requests wait.
@@ -54,7 +54,7 @@ struct Account {
     woken_below: Cell<u64>,
 }
 
-/// One request's standing with the scheduler.
+/// The scheduling state of one request.
 pub(crate) struct Turns<'a> {
     scheduler: &'a Scheduler,
     /// Set once the caller is known.
@@ -82,16 +82,13 @@ impl Scheduler {
 
     fn account(&self, share: Share) -> Rc<Account> {
         let mut accounts = self.0.accounts.borrow_mut();
-        let credit_ns = Cell::new(nanoseconds(QUANTUM_MIN));
-        accounts
-            .entry(share)
-            .or_insert_with(|| {
-                Rc::new(Account {
-                    credit_ns,
-                    ..Account::default()
-                })
+        let account = accounts.entry(share).or_insert_with(|| {
+            Rc::new(Account {
+                credit_ns: Cell::new(nanoseconds(QUANTUM_MIN)),
+                ..Account::default()
             })
-            .clone()
+        });
+        account.clone()
     }
 
     fn start_rounds(&self) {
@@ -108,7 +105,7 @@ impl Scheduler {
     }
 }
 
-impl Inner {
+impl Rounds {
     /// Gives each share new credit, and wakes requests to use it. Returns whether any request was waiting.
     fn next_round(&self) -> bool {
         let mut accounts = self.accounts.borrow_mut();
@@ -132,6 +129,12 @@ impl Inner {
 }
 
 impl Account {
+    fn take_ticket(&self) -> u64 {
+        let ticket = self.next_ticket.get();
+        self.next_ticket.set(ticket + 1);
+        ticket
+    }
+
     fn is_busy(&self) -> bool {
         self.polls.get() > 0 || self.credit_ns.get() < 0 || !self.waiting.borrow().is_empty()
     }
@@ -143,7 +146,7 @@ impl Account {
         if self.credit_ns.get() <= 0 {
             return;
         }
-        // Nobody knows how many requests the credit will pay for. Those that find none left keep their places.
+        // It is not known in advance how many requests the credit will cover. Those that wake up to no credit keep their places.
         for (ticket, waker) in self.waiting.borrow().iter().take(WAKE_MIN + 2 * polls) {
             self.woken_below.set(ticket + 1);
             waker.wake_by_ref();
@@ -190,19 +193,17 @@ impl Turns<'_> {
             return true;
         };
         let mut waiting = account.waiting.borrow_mut();
-        let is_next = self.ticket.get().map_or(waiting.is_empty(), |ticket| {
-            ticket < account.woken_below.get()
-        });
+        let is_next = match self.ticket.get() {
+            Some(ticket) => ticket < account.woken_below.get(),
+            None => waiting.is_empty(),
+        };
         if is_next && account.credit_ns.get() > 0 {
             if let Some(ticket) = self.ticket.take() {
                 waiting.remove(&ticket);
             }
             return true;
         }
-        let ticket = self
-            .ticket
-            .get()
-            .unwrap_or_else(|| account.next_ticket.replace(account.next_ticket.get() + 1));
+        let ticket = self.ticket.get().unwrap_or_else(|| account.take_ticket());
         self.ticket.set(Some(ticket));
         waiting.insert(ticket, waker.clone());
         self.scheduler.start_rounds();

@@ -38,12 +38,14 @@ struct Laps {
 impl Stopwatch {
     /// Starts a stopwatch, which does nothing unless it `is_on`.
     pub(crate) fn start(is_on: bool, at: Instant) -> Stopwatch {
-        Stopwatch(is_on.then(|| {
-            Box::new(Laps {
-                last: Cell::new(at),
-                times: Default::default(),
-            })
-        }))
+        if !is_on {
+            return Stopwatch(None);
+        }
+        let laps = Laps {
+            last: Cell::new(at),
+            times: Default::default(),
+        };
+        Stopwatch(Some(Box::new(laps)))
     }
 
     /// Adds the time since the last call to a stage.
@@ -51,7 +53,8 @@ impl Stopwatch {
     pub(crate) fn lap(&self, stage: Stage) {
         if let Some(laps) = &self.0 {
             let at = now();
-            laps.times[stage as usize].update(|time| time + (at - laps.last.replace(at)));
+            let elapsed = at - laps.last.replace(at);
+            laps.times[stage as usize].update(|time| time + elapsed);
         }
     }
 

@@ -15,12 +15,10 @@ const OWNERSHIPS: [(&str, Ownership); 3] = [
     ("BucketOwnerPreferred", Ownership::BucketOwnerPreferred),
     ("ObjectWriter", Ownership::ObjectWriter),
 ];
-const BLOCKS: [&str; 4] = [
-    "BlockPublicAcls",
-    "IgnorePublicAcls",
-    "BlockPublicPolicy",
-    "RestrictPublicBuckets",
-];
+const BLOCK_ACLS: &str = "BlockPublicAcls";
+const IGNORE_ACLS: &str = "IgnorePublicAcls";
+const BLOCK_POLICY: &str = "BlockPublicPolicy";
+const RESTRICT_POLICY: &str = "RestrictPublicBuckets";
 
 /// Returns the object ownership with this name.
 pub fn ownership_named(name: &str) -> Option<Ownership> {
@@ -35,13 +33,9 @@ pub fn write_ownership(ownership: Ownership, out: &mut Vec<u8>) {
     let mut xml = Xml::document(out);
     xml.root("OwnershipControls");
     xml.open("Rule");
-    xml.optional(
-        "ObjectOwnership",
-        OWNERSHIPS
-            .into_iter()
-            .find(|(_, it)| *it == ownership)
-            .map(|(name, _)| name),
-    );
+    if let Some((name, _)) = OWNERSHIPS.iter().find(|(_, known)| *known == ownership) {
+        xml.text("ObjectOwnership", name);
+    }
     xml.close("Rule");
     xml.close("OwnershipControls");
 }
@@ -63,27 +57,15 @@ pub fn write(owner: Owner<'_>, grants: u32, out: &mut Vec<u8>) {
     xml.root("AccessControlPolicy");
     owner.write("Owner", &mut xml);
     xml.open("AccessControlList");
-    let mut grant = |kind: &str, grantee: &[(&str, &str)], permission: &str| {
-        xml.open("Grant");
-        xml.open(&format!(
-            "Grantee xmlns:xsi=\"http://www.w3.org/2001/XMLSchema-instance\" xsi:type=\"{kind}\""
-        ));
-        grantee.iter().for_each(|(name, text)| xml.text(name, text));
-        xml.close("Grantee");
-        xml.text("Permission", permission);
-        xml.close("Grant");
-    };
-    grant(
-        "CanonicalUser",
-        &[("ID", owner.id), ("DisplayName", owner.account_id)],
-        "FULL_CONTROL",
-    );
+    let grantee = [("ID", owner.id), ("DisplayName", owner.account_id)];
+    write_grant("CanonicalUser", &grantee, "FULL_CONTROL", &mut xml);
     for (uri, shift) in GROUPS {
-        let mut left = grants >> shift & FULL_CONTROL;
+        // FULL_CONTROL comes first, and stands for all four permissions.
+        let mut left = (grants >> shift) & FULL_CONTROL;
         for (permission, _, bits) in PERMISSIONS {
             if left & bits == bits {
                 left &= !bits;
-                grant("Group", &[("URI", uri)], permission);
+                write_grant("Group", &[("URI", uri)], permission, &mut xml);
             }
         }
     }
@@ -91,40 +73,44 @@ pub fn write(owner: Owner<'_>, grants: u32, out: &mut Vec<u8>) {
     xml.close("AccessControlPolicy");
 }
 
+/// Writes a `Grant`. `grantee` has the names and texts of the elements that identify the grantee.
+fn write_grant(kind: &str, grantee: &[(&str, &str)], permission: &str, xml: &mut Xml<'_>) {
+    xml.open("Grant");
+    xml.open(&format!(
+        "Grantee xmlns:xsi=\"http://www.w3.org/2001/XMLSchema-instance\" xsi:type=\"{kind}\""
+    ));
+    for (name, text) in grantee {
+        xml.text(name, text);
+    }
+    xml.close("Grantee");
+    xml.text("Permission", permission);
+    xml.close("Grant");
+}
+
 /// Parses `AccessControlPolicy`.
 pub async fn parse(document: &[u8]) -> S3Result<Acl> {
     let root = Element::parse(document, "AccessControlPolicy", SETTING_XML_BYTES_MAX).await?;
-    let list = root
-        .only(&["Owner", "AccessControlList"])?
-        .child("AccessControlList")?;
+    root.only(&["Owner", "AccessControlList"])?;
+    let list = root.child("AccessControlList")?;
+    // A bucket without ACLs accepts only a list with one grant: full control for the owner.
     let mut acl = Acl {
         grants: 0,
         needs_acls: list.is_none_or(|list| list.len() != 1),
     };
-    for grant in list
-        .map(|list| list.only(&["Grant"]))
-        .transpose()?
-        .into_iter()
-        .flat_map(|list| list.all("Grant"))
-    {
-        let grantee = grant
-            .only(&["Grantee", "Permission"])?
-            .child("Grantee")?
-            .ok_or_else(malformed)?;
-        let name = grant
-            .value_of::<String>("Permission")?
-            .ok_or_else(malformed)?;
+    let Some(list) = list else {
+        return Ok(acl);
+    };
+    for grant in list.only(&["Grant"])?.all("Grant") {
+        grant.only(&["Grantee", "Permission"])?;
+        let grantee = grant.child("Grantee")?.ok_or_else(malformed)?;
+        let name: String = grant.value_of("Permission")?.ok_or_else(malformed)?;
         let (.., permission) = PERMISSIONS
             .into_iter()
             .find(|(known, ..)| *known == name)
             .ok_or_else(malformed)?;
-        acl.grant(
-            &grantee
-                .value_of::<String>("ID")?
-                .or(grantee.value_of("URI")?)
-                .unwrap_or_default(),
-            permission,
-        )?;
+        let id: Option<String> = grantee.value_of("ID")?;
+        let uri: Option<String> = grantee.value_of("URI")?;
+        acl.grant(&id.or(uri).unwrap_or_default(), permission)?;
     }
     Ok(acl)
 }
@@ -137,31 +123,31 @@ pub async fn parse_block(document: &[u8]) -> S3Result<PublicAccessBlock> {
         SETTING_XML_BYTES_MAX,
     )
     .await?;
-    root.only(&BLOCKS)?;
-    let flag = |at: usize| match root.value_of::<String>(BLOCKS[at])? {
+    root.only(&[BLOCK_ACLS, IGNORE_ACLS, BLOCK_POLICY, RESTRICT_POLICY])?;
+    Ok(PublicAccessBlock {
+        block_acls: flag(&root, BLOCK_ACLS)?,
+        ignore_acls: flag(&root, IGNORE_ACLS)?,
+        block_policy: flag(&root, BLOCK_POLICY)?,
+        restrict_policy: flag(&root, RESTRICT_POLICY)?,
+    })
+}
+
+/// Parses a child that is `true` or `false` in any case. An absent one is false.
+fn flag(parent: &Element, name: &str) -> S3Result<bool> {
+    match parent.value_of::<String>(name)? {
         Some(text) => text.to_ascii_lowercase().parse().map_err(|_| malformed()),
         None => Ok(false),
-    };
-    Ok(PublicAccessBlock {
-        block_acls: flag(0)?,
-        ignore_acls: flag(1)?,
-        block_policy: flag(2)?,
-        restrict_policy: flag(3)?,
-    })
+    }
 }
 
 /// Appends `PublicAccessBlockConfiguration`.
 pub fn write_block(block: PublicAccessBlock, out: &mut Vec<u8>) {
     let mut xml = Xml::document(out);
     xml.root("PublicAccessBlockConfiguration");
-    for (name, on) in BLOCKS.into_iter().zip([
-        block.block_acls,
-        block.ignore_acls,
-        block.block_policy,
-        block.restrict_policy,
-    ]) {
-        xml.boolean(name, on);
-    }
+    xml.boolean(BLOCK_ACLS, block.block_acls);
+    xml.boolean(IGNORE_ACLS, block.ignore_acls);
+    xml.boolean(BLOCK_POLICY, block.block_policy);
+    xml.boolean(RESTRICT_POLICY, block.restrict_policy);
     xml.close("PublicAccessBlockConfiguration");
 }
 

@@ -37,17 +37,9 @@ fn parse_rule(rule: &Element) -> S3Result<CorsRule> {
         "ExposeHeader",
         "MaxAgeSeconds",
     ])?;
-    let list = |name, wildcards_max: usize| {
-        let checked = |element: &Element| match element.text()?.trim() {
-            text if text.matches('*').count() > wildcards_max => Err(Code::InvalidRequest.with(
-                format!("{name} \"{text}\" can not have more than {wildcards_max} wildcards."),
-            )),
-            text => Ok(text.to_owned()),
-        };
-        rule.all(name).map(checked).collect::<S3Result<Vec<_>>>()
-    };
-    let origins = list("AllowedOrigin", 1)?;
-    let methods = list("AllowedMethod", 1)?;
+
+    let origins = parse_list(rule, "AllowedOrigin", 1)?;
+    let methods = parse_list(rule, "AllowedMethod", 1)?;
     if origins.is_empty() || methods.is_empty() {
         return Err(malformed());
     }
@@ -59,8 +51,8 @@ fn parse_rule(rule: &Element) -> S3Result<CorsRule> {
             "Found unsupported HTTP method in CORS config. Unsupported method is {method}"
         )));
     }
-    let headers = list("AllowedHeader", 1)?;
-    let exposed = list("ExposeHeader", 0)?;
+    let headers = parse_list(rule, "AllowedHeader", 1)?;
+    let exposed = parse_list(rule, "ExposeHeader", 0)?;
     Ok(CorsRule {
         id: rule.text_of("ID")?,
         origins,
@@ -69,6 +61,22 @@ fn parse_rule(rule: &Element) -> S3Result<CorsRule> {
         exposed,
         max_age_s: rule.value_of("MaxAgeSeconds")?,
     })
+}
+
+/// Returns the texts of a rule's children with this name, each of which may have at most `wildcards_max` asterisks.
+fn parse_list(rule: &Element, name: &str, wildcards_max: usize) -> S3Result<Vec<String>> {
+    let mut list = Vec::new();
+    for element in rule.all(name) {
+        let text = element.text()?;
+        let text = text.trim();
+        if text.matches('*').count() > wildcards_max {
+            return Err(Code::InvalidRequest.with(format!(
+                "{name} \"{text}\" can not have more than {wildcards_max} wildcards."
+            )));
+        }
+        list.push(text.to_owned());
+    }
+    Ok(list)
 }
 
 /// Appends `CORSConfiguration`.
@@ -84,11 +92,11 @@ pub fn write(cors: &Cors, out: &mut Vec<u8>) {
             ("AllowedHeader", &rule.headers),
             ("ExposeHeader", &rule.exposed),
         ] {
-            values.iter().for_each(|value| xml.text(name, value));
+            for value in values {
+                xml.text(name, value);
+            }
         }
-        rule.max_age_s
-            .into_iter()
-            .for_each(|seconds| xml.number("MaxAgeSeconds", seconds.into()));
+        xml.optional_number("MaxAgeSeconds", rule.max_age_s);
         xml.close("CORSRule");
     }
     xml.close("CORSConfiguration");

@@ -53,7 +53,9 @@ async fn check_rule(elements: &mut Elements<'_>) -> Result<(), S3Error> {
                 }
             }
             // Only relevant to SSE-KMS.
-            "BucketKeyEnabled" => drop(boolean(&elements.text().await?)?),
+            "BucketKeyEnabled" => {
+                boolean(&elements.text().await?)?;
+            }
             "BlockedEncryptionTypes" => {
                 while elements.child().await?.is_some() {
                     if elements.text().await?.trim() != "NONE" {
@@ -67,13 +69,12 @@ async fn check_rule(elements: &mut Elements<'_>) -> Result<(), S3Error> {
     }
     match algorithm.as_deref() {
         Some("AES256") if has_key_id => Err(Code::InvalidArgument.with(
-            "a KMSMasterKeyID is not applicable if the default sse algorithm is not aws:kms or aws:kms:dsse",
+            "a KMSMasterKeyID is not applicable if the default sse algorithm is not aws:kms or \
+             aws:kms:dsse",
         )),
         None | Some("AES256") => Ok(()),
-        Some("aws:kms" | "aws:kms:dsse") => {
-            Err(Code::NotImplemented
-                .with("Encryption with KMS keys (SSE-KMS) is not implemented: use AES256."))
-        }
+        Some("aws:kms" | "aws:kms:dsse") => Err(Code::NotImplemented
+            .with("Encryption with KMS keys (SSE-KMS) is not implemented: use AES256.")),
         Some(_) => Err(malformed()),
     }
 }

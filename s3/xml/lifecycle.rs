@@ -44,41 +44,38 @@ pub async fn parse(document: &[u8]) -> S3Result<Vec<LifecycleRule>> {
         .map(parse_rule)
         .collect::<S3Result<Vec<_>>>()?;
     let mut ids = BTreeSet::new();
-    match rules
-        .iter()
-        .find(|rule| !rule.id.is_empty() && !ids.insert(&rule.id))
-    {
-        Some(rule) => Err(
-            invalid("Rule ID must be unique. Found same ID for more than one rule")
-                .field("ArgumentValue", &rule.id),
-        ),
-        None => Ok(rules),
+    for rule in &rules {
+        if !rule.id.is_empty() && !ids.insert(&rule.id) {
+            return Err(
+                invalid("Rule ID must be unique. Found same ID for more than one rule")
+                    .field("ArgumentValue", &rule.id),
+            );
+        }
     }
+    Ok(rules)
 }
 
 /// Parses a child that counts days or versions.
 fn positive(element: &Element, name: &str, max: u32) -> S3Result<Option<u32>> {
-    let in_range = |number: i64| {
-        u32::try_from(number)
-            .ok()
-            .filter(|number| (1..=max).contains(number))
+    let Some(number) = element.value_of::<i64>(name)? else {
+        return Ok(None);
     };
-    let checked = |number| {
-        in_range(number)
-            .ok_or_else(|| invalid(format!("'{name}' must be an integer from 1 to {max}")))
-    };
-    element.value_of(name)?.map(checked).transpose()
+    match u32::try_from(number) {
+        Ok(number) if (1..=max).contains(&number) => Ok(Some(number)),
+        _ => Err(invalid(format!(
+            "'{name}' must be an integer from 1 to {max}"
+        ))),
+    }
 }
 
 fn parse_rule(element: &Element) -> S3Result<LifecycleRule> {
-    if element
+    let mut transitions = element
         .all("Transition")
-        .chain(element.all("NoncurrentVersionTransition"))
-        .next()
-        .is_some()
-    {
+        .chain(element.all("NoncurrentVersionTransition"));
+    if transitions.next().is_some() {
         return Err(Code::NotImplemented.with(
-            "Hamster stores all classes alike and does not implement transitions: remove them from the rule.",
+            "Hamster stores all classes alike and does not implement transitions: remove them \
+             from the rule.",
         ));
     }
     element.only(&[
@@ -109,46 +106,55 @@ fn parse_rule(element: &Element) -> S3Result<LifecycleRule> {
         // A forgotten filter must not expire every object.
         (None, None) => {
             return Err(Code::MalformedXML.with(
-                "A lifecycle rule needs a Filter. To apply it to the whole bucket, give an empty Filter.",
+                "A lifecycle rule needs a Filter. To apply it to the whole bucket, give an \
+                 empty Filter.",
             ));
         }
     }
     if let Some(expiration) = element.child("Expiration")? {
-        if expiration
-            .only(&["Days", "Date", "ExpiredObjectDeleteMarker"])?
-            .len()
-            != 1
-        {
-            return Err(Code::MalformedXML.with(
-                "Expiration needs exactly one of Days, Date and ExpiredObjectDeleteMarker.",
-            ));
-        }
-        let midnight = |text: String| {
-            let ms = parse_iso8601_ms(text.trim().as_bytes()).filter(|ms| ms % DAY_MS == 0);
-            ms.ok_or_else(|| invalid("'Date' must be at midnight GMT, in ISO 8601"))
-        };
-        rule.days = positive(expiration, "Days", DAYS_MAX)?;
-        rule.date_ms = expiration.text_of("Date")?.map(midnight).transpose()?;
-        rule.removes_markers = expiration.value_of("ExpiredObjectDeleteMarker")?;
+        parse_expiration(expiration, &mut rule)?;
     }
     if let Some(noncurrent) = element.child("NoncurrentVersionExpiration")? {
         noncurrent.only(&["NoncurrentDays", "NewerNoncurrentVersions"])?;
         rule.noncurrent_days = positive(noncurrent, "NoncurrentDays", DAYS_MAX)?;
         rule.noncurrent_kept =
             positive(noncurrent, "NewerNoncurrentVersions", NONCURRENT_KEPT_MAX)?;
-        rule.noncurrent_days
-            .or(rule.noncurrent_kept)
-            .ok_or_else(malformed)?;
+        if !has_noncurrent_expiration(&rule) {
+            return Err(malformed());
+        }
     }
     if let Some(abort) = element.child("AbortIncompleteMultipartUpload")? {
-        let days = positive(
-            abort.only(&["DaysAfterInitiation"])?,
-            "DaysAfterInitiation",
-            DAYS_MAX,
-        )?;
+        abort.only(&["DaysAfterInitiation"])?;
+        let days = positive(abort, "DaysAfterInitiation", DAYS_MAX)?;
         rule.abort_days = Some(days.ok_or_else(malformed)?);
     }
-    check(&rule).map(|()| rule)
+    check(&rule)?;
+    Ok(rule)
+}
+
+fn parse_expiration(expiration: &Element, rule: &mut LifecycleRule) -> S3Result<()> {
+    expiration.only(&["Days", "Date", "ExpiredObjectDeleteMarker"])?;
+    if expiration.len() != 1 {
+        return Err(Code::MalformedXML
+            .with("Expiration needs exactly one of Days, Date and ExpiredObjectDeleteMarker."));
+    }
+    rule.days = positive(expiration, "Days", DAYS_MAX)?;
+    if let Some(text) = expiration.text_of("Date")? {
+        match parse_iso8601_ms(text.trim().as_bytes()) {
+            Some(ms) if ms.is_multiple_of(DAY_MS) => rule.date_ms = Some(ms),
+            _ => return Err(invalid("'Date' must be at midnight GMT, in ISO 8601")),
+        }
+    }
+    rule.removes_markers = expiration.value_of("ExpiredObjectDeleteMarker")?;
+    Ok(())
+}
+
+fn parse_tag(tag: &Element) -> S3Result<Tag> {
+    tag.only(&["Key", "Value"])?;
+    Ok(Tag {
+        key: tag.text_of("Key")?.ok_or_else(malformed)?,
+        value: tag.text_of("Value")?.unwrap_or_default(),
+    })
 }
 
 fn parse_filter(filter: &Element, rule: &mut LifecycleRule) -> S3Result<()> {
@@ -167,15 +173,10 @@ fn parse_filter(filter: &Element, rule: &mut LifecycleRule) -> S3Result<()> {
         ));
     }
     let predicates = filter.child("And")?.unwrap_or(filter).only(&PREDICATES)?;
-    let tag = |tag: &Element| {
-        let key = tag.only(&["Key", "Value"])?.text_of("Key")?;
-        let value = tag.text_of("Value")?;
-        Ok(Tag {
-            key: key.ok_or_else(malformed)?,
-            value: value.unwrap_or_default(),
-        })
-    };
-    let all = predicates.all("Tag").map(tag).collect::<S3Result<_>>()?;
+    let all = predicates
+        .all("Tag")
+        .map(parse_tag)
+        .collect::<S3Result<_>>()?;
     rule.tags = tags::check(Tags { all }, OBJECT_TAGS_MAX)?.all;
     rule.prefix = predicates.text_of("Prefix")?;
     rule.larger_than = predicates.value_of("ObjectSizeGreaterThan")?;
@@ -187,36 +188,37 @@ fn has_expiration(rule: &LifecycleRule) -> bool {
     rule.days.is_some() || rule.date_ms.is_some() || rule.removes_markers.is_some()
 }
 
+fn has_noncurrent_expiration(rule: &LifecycleRule) -> bool {
+    rule.noncurrent_days.is_some() || rule.noncurrent_kept.is_some()
+}
+
+/// Checks the limits of a rule, and that its parts fit together.
 fn check(rule: &LifecycleRule) -> S3Result<()> {
     if rule.id.chars().count() > ID_CHARS_MAX || rule.key_prefix().len() > KEY_BYTES_MAX {
         return Err(invalid(format!(
-            "A rule's ID has at most {ID_CHARS_MAX} characters, and its prefix at most {KEY_BYTES_MAX} bytes."
+            "A rule's ID has at most {ID_CHARS_MAX} characters, and its prefix at most \
+             {KEY_BYTES_MAX} bytes."
         )));
     }
-    if rule
-        .larger_than
-        .zip(rule.smaller_than)
-        .is_some_and(|(larger, smaller)| larger >= smaller)
+    if let Some(larger) = rule.larger_than
+        && let Some(smaller) = rule.smaller_than
+        && larger >= smaller
     {
         return Err(invalid(
             "ObjectSizeGreaterThan must be less than ObjectSizeLessThan.",
         ));
     }
-    if !has_expiration(rule)
-        && rule
-            .noncurrent_days
-            .or(rule.noncurrent_kept)
-            .or(rule.abort_days)
-            .is_none()
-    {
+    if !has_expiration(rule) && !has_noncurrent_expiration(rule) && rule.abort_days.is_none() {
         return Err(
             Code::InvalidRequest.with("At least one action needs to be specified in a rule")
         );
     }
     let filters_objects = !rule.tags.is_empty() || rule.larger_than.or(rule.smaller_than).is_some();
     if filters_objects && (rule.abort_days.is_some() || rule.removes_markers == Some(true)) {
-        return Err(Code::InvalidRequest
-            .with("AbortIncompleteMultipartUpload and ExpiredObjectDeleteMarker cannot be specified with tags or sizes."));
+        return Err(Code::InvalidRequest.with(
+            "AbortIncompleteMultipartUpload and ExpiredObjectDeleteMarker cannot be \
+                 specified with tags or sizes.",
+        ));
     }
     Ok(())
 }
@@ -233,33 +235,27 @@ pub fn write(rules: &[LifecycleRule], out: &mut Vec<u8>) {
         } else {
             write_filter(rule, &mut xml);
         }
-        xml.text(
-            "Status",
-            if rule.is_enabled {
-                "Enabled"
-            } else {
-                "Disabled"
-            },
-        );
+        let status = if rule.is_enabled {
+            "Enabled"
+        } else {
+            "Disabled"
+        };
+        xml.text("Status", status);
         if has_expiration(rule) {
             xml.open("Expiration");
-            rule.days
-                .into_iter()
-                .for_each(|days| xml.number("Days", days.into()));
-            rule.date_ms.into_iter().for_each(|ms| xml.time("Date", ms));
-            rule.removes_markers
-                .into_iter()
-                .for_each(|on| xml.boolean("ExpiredObjectDeleteMarker", on));
+            xml.optional_number("Days", rule.days);
+            if let Some(ms) = rule.date_ms {
+                xml.time("Date", ms);
+            }
+            if let Some(removes_markers) = rule.removes_markers {
+                xml.boolean("ExpiredObjectDeleteMarker", removes_markers);
+            }
             xml.close("Expiration");
         }
-        if rule.noncurrent_days.or(rule.noncurrent_kept).is_some() {
+        if has_noncurrent_expiration(rule) {
             xml.open("NoncurrentVersionExpiration");
-            rule.noncurrent_days
-                .into_iter()
-                .for_each(|days| xml.number("NoncurrentDays", days.into()));
-            rule.noncurrent_kept
-                .into_iter()
-                .for_each(|count| xml.number("NewerNoncurrentVersions", count.into()));
+            xml.optional_number("NoncurrentDays", rule.noncurrent_days);
+            xml.optional_number("NewerNoncurrentVersions", rule.noncurrent_kept);
             xml.close("NoncurrentVersionExpiration");
         }
         if let Some(days) = rule.abort_days {
@@ -273,24 +269,20 @@ pub fn write(rules: &[LifecycleRule], out: &mut Vec<u8>) {
 }
 
 fn write_filter(rule: &LifecycleRule, xml: &mut Xml<'_>) {
-    let sizes = [
-        ("ObjectSizeGreaterThan", rule.larger_than),
-        ("ObjectSizeLessThan", rule.smaller_than),
-    ];
-    let predicates = rule.prefix.iter().count()
+    let predicates = usize::from(rule.prefix.is_some())
         + rule.tags.len()
-        + sizes.iter().filter(|(_, size)| size.is_some()).count();
+        + usize::from(rule.larger_than.is_some())
+        + usize::from(rule.smaller_than.is_some());
     xml.open("Filter");
     if predicates > 1 {
         xml.open("And");
     }
     xml.optional("Prefix", rule.prefix.as_deref());
-    rule.tags
-        .iter()
-        .for_each(|tag| super::tags::write_tag(tag, xml));
-    for (name, size) in sizes {
-        size.into_iter().for_each(|size| xml.number(name, size));
+    for tag in &rule.tags {
+        super::tags::write_tag(tag, xml);
     }
+    xml.optional_number("ObjectSizeGreaterThan", rule.larger_than);
+    xml.optional_number("ObjectSizeLessThan", rule.smaller_than);
     if predicates > 1 {
         xml.close("And");
     }

@@ -3,7 +3,7 @@
 //! Each function takes the request parameters that the response echoes, and the page.
 
 use raft::state::list::{Listed, ListedObject, ListedVersion, Page, VersionMarker};
-use raft::state::record::{BucketRecord, VersionRecord};
+use raft::state::record::{BucketRecord, Checksum, VersionRecord};
 
 use super::write::Xml;
 use super::{Owner, write_spec, write_storage_class};
@@ -102,13 +102,7 @@ fn objects(xml: &mut Xml<'_>, url: bool, owner: Option<Owner<'_>>, found: &[List
         xml.key("Key", key, url);
         xml.second("LastModified", version.modified_ms);
         xml.etag(&version.etag());
-        write_spec(
-            version
-                .checksum
-                .as_ref()
-                .map(raft::state::record::Checksum::spec),
-            xml,
-        );
+        write_spec(version.checksum.as_ref().map(Checksum::spec), xml);
         xml.number("Size", version.size);
         if let Some(owner) = owner {
             owner.write("Owner", xml);
@@ -131,7 +125,9 @@ pub fn objects_v1(
     echo.write(&mut xml);
     xml.key("Marker", marker, echo.url);
     // Without a delimiter, clients continue after the last key (AWS, "ListObjects").
-    if let Some(next) = page.next.as_ref().filter(|_| echo.delimiter.is_some()) {
+    if echo.delimiter.is_some()
+        && let Some(next) = &page.next
+    {
         xml.key("NextMarker", next, echo.url);
     }
     echo.write_rest(page.next.is_some(), &mut xml);
@@ -188,50 +184,40 @@ pub fn versions(
         xml.optional("NextVersionIdMarker", version.map(marker_text).as_deref());
     }
     echo.write_rest(page.next.is_some(), &mut xml);
-    entries(
-        &mut xml,
-        echo.url,
-        &page.entries,
-        |xml,
-         ListedVersion {
-             key,
-             version,
-             is_latest,
-         }| {
-            let element = if version.is_delete_marker() {
-                "DeleteMarker"
-            } else {
-                "Version"
-            };
-            xml.open(element);
-            xml.key("Key", key, echo.url);
-            xml.text("VersionId", &version.public_id());
-            xml.boolean("IsLatest", *is_latest);
-            if echo.has_milliseconds {
-                xml.time("LastModified", version.modified_ms);
-            } else {
-                xml.second("LastModified", version.modified_ms);
-            }
-            if !version.is_delete_marker() {
-                write_content_fields(version, xml);
-            }
-            owner.write("Owner", xml);
-            xml.close(element);
-        },
-    );
+    entries(&mut xml, echo.url, &page.entries, |xml, listed| {
+        write_version(listed, echo, owner, xml)
+    });
     xml.close("ListVersionsResult");
+}
+
+/// Writes a `Version` or a `DeleteMarker`.
+fn write_version(listed: &ListedVersion, echo: ListEcho<'_>, owner: Owner<'_>, xml: &mut Xml<'_>) {
+    let version = &listed.version;
+    let element = if version.is_delete_marker() {
+        "DeleteMarker"
+    } else {
+        "Version"
+    };
+    xml.open(element);
+    xml.key("Key", &listed.key, echo.url);
+    xml.text("VersionId", &version.public_id());
+    xml.boolean("IsLatest", listed.is_latest);
+    if echo.has_milliseconds {
+        xml.time("LastModified", version.modified_ms);
+    } else {
+        xml.second("LastModified", version.modified_ms);
+    }
+    if !version.is_delete_marker() {
+        write_content_fields(version, xml);
+    }
+    owner.write("Owner", xml);
+    xml.close(element);
 }
 
 /// Writes a version's ETag, checksum algorithm, size and storage class.
 fn write_content_fields(version: &VersionRecord, xml: &mut Xml<'_>) {
     xml.etag(&version.etag());
-    write_spec(
-        version
-            .checksum
-            .as_ref()
-            .map(raft::state::record::Checksum::spec),
-        xml,
-    );
+    write_spec(version.checksum.as_ref().map(Checksum::spec), xml);
     xml.number("Size", version.size);
     write_storage_class(version.storage_class.as_deref(), xml);
 }

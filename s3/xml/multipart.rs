@@ -104,7 +104,9 @@ pub fn parts(echo: PartsEcho<'_>, page: &PartsPage, owner: Owner<'_>, out: &mut 
         xml.second("LastModified", part.modified_ms);
         xml.etag(&part.md5.to_hex());
         xml.number("Size", part.size);
-        if let Some(algorithm) = algorithm.filter(|_| !part.checksum.is_empty()) {
+        if let Some(algorithm) = algorithm
+            && !part.checksum.is_empty()
+        {
             part_checksum(&mut xml, algorithm, &part.checksum);
         }
         xml.close("Part");

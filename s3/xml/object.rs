@@ -47,7 +47,9 @@ pub fn attributes(
         // Without quotes, unlike everywhere else.
         xml.text("ETag", &version.etag());
     }
-    if let Some(checksum) = checksum.filter(|_| wanted.checksum) {
+    if wanted.checksum
+        && let Some(checksum) = checksum
+    {
         xml.open("Checksum");
         checksum.write(&mut xml);
         xml.close("Checksum");
@@ -90,7 +92,9 @@ fn parts(
         xml.open("Part");
         xml.number("PartNumber", blob.part_number.into());
         xml.number("Size", blob.size);
-        if let Some(whole) = whole.filter(|_| !blob.checksum.is_empty()) {
+        if let Some(whole) = whole
+            && !blob.checksum.is_empty()
+        {
             xml.text(
                 checksum::element(whole.algorithm),
                 &checksum::base64_encode(&blob.checksum),

@@ -72,18 +72,15 @@ async fn parse_default(elements: &mut Elements<'_>) -> Result<DefaultRetention, 
     })
 }
 
+/// Parses a default retention period of at most `max` days or years.
 fn period(unit: &'static str, text: &str, max: i64) -> Result<u32, S3Error> {
     let number: i64 = text.parse().map_err(|_| malformed())?;
-    let invalid = |why: &str| Code::InvalidArgument.with(why).field("ArgumentName", unit);
-    match u32::try_from(number) {
-        Ok(0) | Err(_) if number <= 0 => Err(invalid(
-            "Default retention period must be a positive integer value.",
-        )),
-        Ok(period) if number <= max => Ok(period),
-        _ => Err(invalid(&format!(
-            "Default retention period too large: at most {max} {unit}."
-        ))),
-    }
+    let why = match u32::try_from(number) {
+        Ok(period) if (1..=max).contains(&number) => return Ok(period),
+        _ if number <= 0 => "Default retention period must be a positive integer value.".to_owned(),
+        _ => format!("Default retention period too large: at most {max} {unit}."),
+    };
+    Err(Code::InvalidArgument.with(why).field("ArgumentName", unit))
 }
 
 /// Appends `ObjectLockConfiguration`.

@@ -132,10 +132,9 @@ impl<'a> Elements<'a> {
 
     fn open(&mut self, name: String) -> Result<Node, S3Error> {
         // Text between the children of an element must be white space; a child has its own text.
-        if !self.text.trim().is_empty()
-            || self.depth == DEPTH_MAX
-            || (self.depth == 0 && self.seen_root)
-        {
+        let follows_text = !self.text.trim().is_empty();
+        let is_second_root = self.depth == 0 && self.seen_root;
+        if follows_text || is_second_root || self.depth == DEPTH_MAX {
             return Err(malformed());
         }
         self.text.clear();
@@ -150,7 +149,8 @@ impl<'a> Elements<'a> {
     }
 
     fn push(&mut self, text: &str) -> Result<(), S3Error> {
-        if !text.chars().all(is_xml_char) || self.depth == 0 && !text.trim().is_empty() {
+        let is_outside_root = self.depth == 0 && !text.trim().is_empty();
+        if is_outside_root || !text.chars().all(is_xml_char) {
             return Err(malformed());
         }
         self.text.push_str(text);

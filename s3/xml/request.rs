@@ -8,6 +8,7 @@ use raft::state::record::Tags;
 
 use super::parse::{Elements, boolean, bounded_parser, malformed, set_once};
 use crate::error::{Code, S3Error};
+use crate::http::time::{parse_http_date, parse_iso8601_ms};
 use crate::limits::{
     DELETE_OBJECTS_MAX, DELETE_XML_BYTES_MAX, PART_NUMBER_MAX, SETTING_XML_BYTES_MAX,
     XML_BODY_BYTES_MAX,
@@ -229,10 +230,12 @@ fn unquoted(etag: &str) -> String {
     etag.trim().trim_matches('"').to_owned()
 }
 
+/// Parses ISO 8601 or an HTTP date into seconds since 1970.
 fn date(text: &str) -> Option<u64> {
-    crate::http::time::parse_iso8601_ms(text.as_bytes())
-        .map(|ms| ms / 1000)
-        .or_else(|| crate::http::time::parse_http_date(text.as_bytes()))
+    match parse_iso8601_ms(text.as_bytes()) {
+        Some(ms) => Some(ms / 1000),
+        None => parse_http_date(text.as_bytes()),
+    }
 }
 
 #[cfg(test)]

@@ -52,7 +52,9 @@ pub fn write(tags: &[Tag], out: &mut Vec<u8>) {
     let mut xml = Xml::document(out);
     xml.root("Tagging");
     xml.open("TagSet");
-    tags.iter().for_each(|tag| write_tag(tag, &mut xml));
+    for tag in tags {
+        write_tag(tag, &mut xml);
+    }
     xml.close("TagSet");
     xml.close("Tagging");
 }

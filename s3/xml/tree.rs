@@ -73,12 +73,12 @@ impl Element {
 
     /// Checks that it has no text, and only children with these names.
     pub(super) fn only(&self, names: &[&str]) -> S3Result<&Element> {
-        let is_valid = self.text.trim().is_empty()
-            && self
-                .children
-                .iter()
-                .all(|child| names.contains(&child.name.as_str()));
-        is_valid.then_some(self).ok_or_else(malformed)
+        let mut children = self.children.iter();
+        let has_other_child = children.any(|child| !names.contains(&child.name.as_str()));
+        if has_other_child || !self.text.trim().is_empty() {
+            return Err(malformed());
+        }
+        Ok(self)
     }
 
     /// The number of its children.
@@ -86,6 +86,7 @@ impl Element {
         self.children.len()
     }
 
+    /// Returns its children with this name.
     pub(super) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Element> {
         self.children.iter().filter(move |child| child.name == name)
     }
@@ -94,17 +95,21 @@ impl Element {
     pub(super) fn child<'a>(&'a self, name: &'a str) -> S3Result<Option<&'a Element>> {
         let mut all = self.all(name);
         let first = all.next();
-        all.next().map_or(Ok(first), |_| Err(malformed()))
+        if all.next().is_some() {
+            return Err(malformed());
+        }
+        Ok(first)
     }
 
     /// Returns its text. It must have no children.
     pub(super) fn text(&self) -> S3Result<String> {
-        self.children
-            .is_empty()
-            .then(|| self.text.clone())
-            .ok_or_else(malformed)
+        if !self.children.is_empty() {
+            return Err(malformed());
+        }
+        Ok(self.text.clone())
     }
 
+    /// Returns the text of a child, including surrounding white space.
     pub(super) fn text_of(&self, name: &str) -> S3Result<Option<String>> {
         self.child(name)?.map(Element::text).transpose()
     }

@@ -9,6 +9,9 @@
 //! an error's code.) Lists with `encoding-type=url` preserve such keys.
 
 use crate::http::push_u64;
+use crate::http::time::iso8601_ms;
+use crate::http::uri::{self, EncodeSet};
+
 /// The namespace of S3's documents.
 pub const NAMESPACE: &str = "http://s3.amazonaws.com/doc/2006-03-01/";
 
@@ -64,6 +67,13 @@ impl<'a> Xml<'a> {
         self.close(name);
     }
 
+    /// Writes an element that contains a number, if there is one.
+    pub fn optional_number(&mut self, name: &str, number: Option<impl Into<u64>>) {
+        if let Some(number) = number {
+            self.number(name, number.into());
+        }
+    }
+
     /// Writes an element that contains `true` or `false`.
     pub fn boolean(&mut self, name: &str, value: bool) {
         self.raw(&[
@@ -78,8 +88,7 @@ impl<'a> Xml<'a> {
     /// Writes an element that contains a time in milliseconds.
     pub fn time(&mut self, name: &str, unix_ms: u64) {
         self.open(name);
-        self.out
-            .extend_from_slice(&crate::http::time::iso8601_ms(unix_ms));
+        self.out.extend_from_slice(&iso8601_ms(unix_ms));
         self.close(name);
     }
 
@@ -99,11 +108,7 @@ impl<'a> Xml<'a> {
     pub fn key(&mut self, name: &str, key: &str, url: bool) {
         self.open(name);
         if url {
-            crate::http::uri::encode_into(
-                key.as_bytes(),
-                crate::http::uri::EncodeSet::ListEncoding,
-                self.out,
-            );
+            uri::encode_into(key.as_bytes(), EncodeSet::ListEncoding, self.out);
         } else {
             escape(key, self.out);
         }

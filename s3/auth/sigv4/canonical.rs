@@ -36,13 +36,8 @@ pub(crate) fn check_signed_headers(
             .with("SignedHeaders names a header twice, or more headers than a request may have."));
     }
     let listed = |name: &[u8]| names.binary_search(&name).is_ok();
-    let refuse = |names: String| {
-        Err(Code::AccessDenied
-            .with("There were headers present in the request which were not signed")
-            .field("HeadersNotSigned", names))
-    };
     if !listed(b"host") {
-        return refuse("host".into());
+        return Err(not_signed("host"));
     }
     for (name, _) in head.sent_headers() {
         let is_amz = name
@@ -51,7 +46,9 @@ pub(crate) fn check_signed_headers(
         let always_signed = name.eq_ignore_ascii_case(b"x-amz-date")
             || name.eq_ignore_ascii_case(b"x-amz-content-sha256");
         if is_amz && !always_signed && !listed(&lower_case(name)) {
-            return refuse(String::from_utf8_lossy(name).to_ascii_lowercase());
+            return Err(not_signed(
+                &String::from_utf8_lossy(name).to_ascii_lowercase(),
+            ));
         }
     }
     // If-Match overrides If-Unmodified-Since (RFC 9110, 13.2.2), so the holder of a URL could use it to lift that condition.
@@ -63,10 +60,16 @@ pub(crate) fn check_signed_headers(
             .pairs()
             .any(|(name, _)| is_unmodified_since(name));
         if is_in_query || listed(b"if-unmodified-since") {
-            return refuse("if-match".into());
+            return Err(not_signed("if-match"));
         }
     }
     Ok(())
+}
+
+fn not_signed(header: &str) -> S3Error {
+    Code::AccessDenied
+        .with("There were headers present in the request which were not signed")
+        .field("HeadersNotSigned", header)
 }
 
 fn is_unmodified_since(raw_name: &[u8]) -> bool {
@@ -90,9 +93,11 @@ pub(crate) fn request(
     out.push(b'\n');
     query(head, presigned, out);
     out.push(b'\n');
+    // All names go into one buffer, so that converting their case needs no allocation for each.
     let mut names = LowerCase::new();
-    head.sent_headers()
-        .for_each(|(name, _)| names.extend_from_slice(name));
+    for (name, _) in head.sent_headers() {
+        names.extend_from_slice(name);
+    }
     names.make_ascii_lowercase();
     let mut headers: SmallVec<[(&[u8], &[u8]); 24]> = SmallVec::new();
     let mut start = 0;
@@ -129,7 +134,8 @@ pub(crate) fn request(
 /// Appends a trimmed value with each run of spaces and tabs collapsed to one space, as boto3 and the SDK for Rust sign it.
 fn collapse(value: &[u8], out: &mut Vec<u8>) {
     if memchr::memchr2(b' ', b'\t', value).is_none() {
-        return out.extend_from_slice(value);
+        out.extend_from_slice(value);
+        return;
     }
     let mut follows_space = false;
     for &byte in value {
@@ -159,9 +165,7 @@ fn query(head: &RequestHead, presigned: bool, out: &mut Vec<u8>) {
         uri::recode_into(value, EncodeSet::Unreserved, true, &mut text);
         spans.push((start, middle, text.len()));
     }
-    spans.sort_by(|a, b| {
-        (&text[a.0..a.1], &text[a.1..a.2]).cmp(&(&text[b.0..b.1], &text[b.1..b.2]))
-    });
+    spans.sort_by_key(|&(start, middle, end)| (&text[start..middle], &text[middle..end]));
     for (at, (start, middle, end)) in spans.into_iter().enumerate() {
         if at > 0 {
             out.push(b'&');

@@ -18,7 +18,7 @@ use super::keys::{self, SigningKey};
 use super::{PayloadMode, hex32, hex64};
 use crate::error::{Code, S3Error};
 use crate::http::chunked::hex_size;
-use crate::http::head::RequestHead;
+use crate::http::head::{RequestHead, parse_decimal};
 use crate::http::{Line, LineBuffer, Step};
 
 /// The maximum length of a chunk header, in bytes.
@@ -115,7 +115,7 @@ impl ChunkVerifier {
 /// The state of one aws-chunked body.
 #[derive(Debug)]
 pub struct AwsChunked {
-    state: State,
+    state: Expecting,
     line: LineBuffer,
     chain: Option<Box<ChunkVerifier>>,
     /// The claimed signatures of chunks that have ended and are not yet verified.
@@ -136,8 +136,9 @@ pub struct AwsChunked {
     is_verified: bool,
 }
 
+/// The part of the body that the decoder expects next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum Expecting {
     Size,
     Data(u64),
     /// A chunk's content is complete, but its end has not been reported yet; `last` marks the final, empty chunk.
@@ -155,6 +156,13 @@ fn malformed(what: &str) -> S3Error {
 
 fn malformed_trailer(what: &str) -> S3Error {
     Code::MalformedTrailerError.with(what)
+}
+
+fn wrong_length() -> S3Error {
+    Code::IncompleteBody.with(
+        "You did not provide the number of bytes specified by the x-amz-decoded-content-length \
+     HTTP header.",
+    )
 }
 
 /// How the content of a body is encoded.
@@ -183,11 +191,9 @@ impl Coding {
                 Code::MissingContentLength
                     .with("You must provide the x-amz-decoded-content-length header.")
             })?;
-        let digits =
-            !length.is_empty() && length.len() <= 18 && length.bytes().all(|b| b.is_ascii_digit());
-        let decoded_length = if digits { length.parse().ok() } else { None }.ok_or_else(|| {
-            Code::InvalidArgument.with("x-amz-decoded-content-length is not a number.")
-        })?;
+        let Some(decoded_length) = parse_decimal(length.as_bytes()) else {
+            return Err(Code::InvalidArgument.with("x-amz-decoded-content-length is not a number."));
+        };
         let mut announced = SmallVec::new();
         for value in head.header_all("x-amz-trailer") {
             let value = std::str::from_utf8(value)
@@ -203,7 +209,7 @@ impl Coding {
                 .with("x-amz-trailer needs an x-amz-content-sha256 that ends in -TRAILER."));
         }
         Ok(Coding::AwsChunked(Box::new(AwsChunked {
-            state: State::Size,
+            state: Expecting::Size,
             line: LineBuffer::default(),
             chain,
             pending: VecDeque::new(),
@@ -240,19 +246,19 @@ impl AwsChunked {
     /// The number of content bytes remaining in the current chunk.
     pub fn content_left(&self) -> u64 {
         match self.state {
-            State::Data(left) => left,
+            Expecting::Data(left) => left,
             _ => 0,
         }
     }
 
     /// Advances over `count` content bytes, at most [`Self::content_left`], that the caller read without the decoder.
     pub fn skip_content(&mut self, count: u64) {
-        if let State::Data(left) = self.state {
+        if let Expecting::Data(left) = self.state {
             debug_assert!(count <= left);
             self.state = if left == count {
-                State::Ended { last: false }
+                Expecting::Ended { last: false }
             } else {
-                State::Data(left - count)
+                Expecting::Data(left - count)
             };
         }
     }
@@ -265,12 +271,12 @@ impl AwsChunked {
         loop {
             let rest = &input[at..];
             match self.state {
-                State::Done => return Ok(Step::Done(at)),
-                State::Ended { last } => {
+                Expecting::Done => return Ok(Step::Done(at)),
+                Expecting::Ended { last } => {
                     self.state = if last {
-                        State::Trailers
+                        Expecting::Trailers
                     } else {
-                        State::DataEnd
+                        Expecting::DataEnd
                     };
                     if self.chain.is_some() {
                         if self.pending.len() == PENDING_MAX {
@@ -283,22 +289,24 @@ impl AwsChunked {
                     }
                 }
                 _ if rest.is_empty() => return Ok(Step::NeedMore),
-                State::Data(left) => {
+                Expecting::Data(left) => {
                     let len = left.min(rest.len().min(max_len) as u64);
                     self.skip_content(len);
                     return Ok(Step::Data(at..at + len as usize));
                 }
-                State::Size | State::DataEnd | State::Trailers => match self.take_line(rest)? {
-                    Some(used) => at += used,
-                    None => return Ok(Step::NeedMore),
-                },
+                Expecting::Size | Expecting::DataEnd | Expecting::Trailers => {
+                    match self.take_line(rest)? {
+                        Some(used) => at += used,
+                        None => return Ok(Step::NeedMore),
+                    }
+                }
             }
         }
     }
 
     /// Takes one line of framing; returns the number of bytes consumed, or `None` if the line is incomplete.
     fn take_line(&mut self, rest: &[u8]) -> Result<Option<usize>, S3Error> {
-        let max = if self.state == State::Trailers {
+        let max = if self.state == Expecting::Trailers {
             TRAILER_BYTES_MAX
         } else {
             LINE_BYTES_MAX
@@ -319,16 +327,16 @@ impl AwsChunked {
 
     fn framing_line(&mut self, line: Line<'_>) -> Result<(), S3Error> {
         // Only a trailer may end in LF alone.
-        if line.bare_lf && (self.state != State::Trailers || line.text.is_empty()) {
+        if line.bare_lf && (self.state != Expecting::Trailers || line.text.is_empty()) {
             return Err(malformed("a line has no CR LF"));
         }
         match self.state {
-            State::Size => self.chunk_header(line.text),
-            State::DataEnd if line.text.is_empty() => {
-                self.state = State::Size;
+            Expecting::Size => self.chunk_header(line.text),
+            Expecting::DataEnd if line.text.is_empty() => {
+                self.state = Expecting::Size;
                 Ok(())
             }
-            State::DataEnd => Err(malformed("a chunk is longer than its size")),
+            Expecting::DataEnd => Err(malformed("a chunk is longer than its size")),
             _ => self.trailer_line(line),
         }
     }
@@ -349,17 +357,15 @@ impl AwsChunked {
                 "a chunk has an extension in a mode without signatures",
             ));
         }
-        let incomplete = || {
-            Code::IncompleteBody.with("You did not provide the number of bytes specified by the x-amz-decoded-content-length HTTP header.")
-        };
-        self.left = self.left.checked_sub(size).ok_or_else(incomplete)?;
+
+        self.left = self.left.checked_sub(size).ok_or_else(wrong_length)?;
         if size == 0 && self.left > 0 {
-            return Err(incomplete());
+            return Err(wrong_length());
         }
         self.state = if size == 0 {
-            State::Ended { last: true }
+            Expecting::Ended { last: true }
         } else {
-            State::Data(size)
+            Expecting::Data(size)
         };
         Ok(())
     }
@@ -374,7 +380,7 @@ impl AwsChunked {
         if line.text.is_empty() {
             // After a trailer that ends in LF, this CR LF belongs to the trailer, and the end is still to come.
             if !after_lf {
-                self.state = State::Done;
+                self.state = Expecting::Done;
             }
             return Ok(());
         }
@@ -389,15 +395,16 @@ impl AwsChunked {
             && self.wants_trailer_signature
             && self.trailer_signature.is_none()
         {
-            let signature = hex32(value.as_bytes());
-            self.trailer_signature =
-                Some(signature.ok_or_else(|| {
-                    malformed_trailer("The x-amz-trailer-signature is malformed.")
-                })?);
+            let Some(signature) = hex32(value.as_bytes()) else {
+                return Err(malformed_trailer(
+                    "The x-amz-trailer-signature is malformed.",
+                ));
+            };
+            self.trailer_signature = Some(signature);
             return Ok(());
         }
-        let twice = self.trailers.iter().any(|(n, _)| *n == name);
-        if twice || self.trailer_signature.is_some() || !self.announced.contains(&name) {
+        let is_repeated = self.trailers.iter().any(|(earlier, _)| *earlier == name);
+        if is_repeated || self.trailer_signature.is_some() || !self.announced.contains(&name) {
             return Err(malformed_trailer(
                 "A trailer is repeated, follows the signature, or is not listed in x-amz-trailer.",
             ));
@@ -417,14 +424,15 @@ impl AwsChunked {
     /// Checks that the framing is complete. Call it after [`Step::Done`], or when the request has no more bytes.
     pub fn finish(&mut self) -> Result<(), S3Error> {
         // Some clients omit the last empty line if there are no trailers.
-        let bare_end =
-            self.state == State::Trailers && self.announced.is_empty() && self.trailer_bytes == 0;
-        if self.state != State::Done && !bare_end {
+        let bare_end = self.state == Expecting::Trailers
+            && self.announced.is_empty()
+            && self.trailer_bytes == 0;
+        if self.state != Expecting::Done && !bare_end {
             return Err(
                 Code::IncompleteBody.with("The aws-chunked body ends before its last chunk.")
             );
         }
-        self.state = State::Done;
+        self.state = Expecting::Done;
         if self.trailers.len() != self.announced.len() {
             return Err(malformed_trailer(
                 "A trailer listed in x-amz-trailer is missing.",
@@ -441,7 +449,7 @@ impl AwsChunked {
     /// Verifies that the body has ended and all its chunks are verified, and verifies the signature of the trailers.
     /// Only after this has succeeded may content and [`Self::trailers`] be trusted.
     pub fn verify_end(&mut self) -> Result<(), S3Error> {
-        if self.state != State::Done || !self.pending.is_empty() {
+        if self.state != Expecting::Done || !self.pending.is_empty() {
             return Err(Code::InternalError.with("A chunk's signature has not been verified."));
         }
         if let (Some(signature), Some(chain)) = (self.trailer_signature.take(), &mut self.chain) {
@@ -459,9 +467,13 @@ impl AwsChunked {
 
     /// The trailers, with their names in lower case; none before [`Self::verify_end`] has succeeded.
     pub fn trailers(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.trailers
+        let verified: &[_] = if self.is_verified {
+            &self.trailers
+        } else {
+            &[]
+        };
+        verified
             .iter()
-            .filter(|_| self.is_verified)
             .map(|(name, value)| (name.as_str(), value.as_str()))
     }
 

@@ -6,7 +6,7 @@ use crate::http::head::RequestHead;
 use crate::http::time;
 
 impl Verifier {
-    /// `other` is set for a service other than S3: its name, and the hash of the body in hexadecimal.
+    /// Verifies a request by its Authorization header. `other` is set for a service other than S3: its name, and the hash of the body in hexadecimal.
     pub(super) fn verify_header(
         &mut self,
         head: &RequestHead,
@@ -49,15 +49,13 @@ fn timestamp<'a>(
     buffer: &'a mut [u8; 16],
     now_s: u64,
 ) -> Result<(&'a [u8], u64), S3Error> {
-    let refuse =
-        || Code::AccessDenied.with("AWS authentication requires a valid Date or x-amz-date header");
     let (text, unix_s) = match head.header("x-amz-date") {
-        Some(text) => (text, time::parse_amz_date(text).ok_or_else(refuse)?),
+        Some(text) => (text, time::parse_amz_date(text).ok_or_else(no_valid_date)?),
         None => {
-            let date = head.header("date").ok_or_else(refuse)?;
+            let date = head.header("date").ok_or_else(no_valid_date)?;
             let unix_s = time::parse_amz_date(date)
                 .or_else(|| time::parse_http_date(date))
-                .ok_or_else(refuse)?;
+                .ok_or_else(no_valid_date)?;
             *buffer = time::amz_date(unix_s);
             (&buffer[..], unix_s)
         }
@@ -74,15 +72,28 @@ fn timestamp<'a>(
     Ok((text, unix_s))
 }
 
+fn no_valid_date() -> S3Error {
+    Code::AccessDenied.with("AWS authentication requires a valid Date or x-amz-date header")
+}
+
+fn malformed(message: &str) -> S3Error {
+    Code::AuthorizationHeaderMalformed.with(message)
+}
+
+fn missing(field: &str) -> S3Error {
+    malformed(&format!(
+        "The authorization header is malformed; the {field} field is missing."
+    ))
+}
+
 /// Parses Credential, SignedHeaders and Signature of an Authorization header. It works on bytes, since searching a
 /// `str` for a character takes several times as long in std as with memchr.
 fn parse_authorization(authorization: &[u8]) -> Result<(&str, &[u8], [u8; 32]), S3Error> {
-    let malformed = |what: &str| Code::AuthorizationHeaderMalformed.with(what);
     let (algorithm, mut rest) = split_at(authorization, b' ').unwrap_or((authorization, b""));
-    if algorithm == b"AWS" || algorithm != ALGORITHM.as_bytes() && !algorithm.starts_with(b"AWS4-")
-    {
+    if !algorithm.starts_with(b"AWS4-") {
         return Err(Code::InvalidRequest.with(
-            "The authorization mechanism you have provided is not supported. Please use AWS4-HMAC-SHA256.",
+            "The authorization mechanism you have provided is not supported. Please use \
+             AWS4-HMAC-SHA256.",
         ));
     }
     if algorithm != ALGORITHM.as_bytes() {
@@ -93,8 +104,10 @@ fn parse_authorization(authorization: &[u8]) -> Result<(&str, &[u8], [u8; 32]), 
     let mut signed_headers = None;
     let mut signature = None;
     loop {
-        let (field, more) =
-            split_at(rest, b',').map_or((rest, None), |(field, more)| (field, Some(more)));
+        let (field, more) = match split_at(rest, b',') {
+            Some((field, more)) => (field, Some(more)),
+            None => (rest, None),
+        };
         let (name, value) = split_at(field.trim_ascii(), b'=').ok_or_else(|| {
             malformed("The authorization header is malformed; a field has no '='.")
         })?;
@@ -114,11 +127,7 @@ fn parse_authorization(authorization: &[u8]) -> Result<(&str, &[u8], [u8; 32]), 
             None => break,
         }
     }
-    let missing = |name| {
-        malformed(&format!(
-            "The authorization header is malformed; the {name} field is missing."
-        ))
-    };
+
     let credential = credential.ok_or_else(|| missing("Credential"))?;
     let signed_headers = signed_headers.ok_or_else(|| missing("SignedHeaders"))?;
     let signature = signature.ok_or_else(|| missing("Signature"))?;

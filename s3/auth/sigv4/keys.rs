@@ -64,10 +64,10 @@ impl CredentialTable {
 
 /// A node's replaceable credential table. Clones share the table and all see a replacement.
 #[derive(Debug, Clone, Default)]
-pub struct Credentials(Arc<Shared>);
+pub struct Credentials(Arc<VersionedTable>);
 
 #[derive(Debug, Default)]
-struct Shared {
+struct VersionedTable {
     /// Incremented on each replacement, so that checking for a new table takes no lock.
     version: AtomicU64,
     table: Mutex<Arc<CredentialTable>>,
@@ -191,6 +191,7 @@ pub(crate) fn matches(mac: HmacSha256, claimed: &[u8; 32]) -> bool {
 #[derive(Debug, Default)]
 pub struct SigningKeyCache {
     recent: Vec<Entry>,
+    /// The entry that is replaced next, once the cache is full.
     next: usize,
 }
 
@@ -215,13 +216,13 @@ impl SigningKeyCache {
         day: &str,
         region: &str,
     ) -> SigningKey {
-        let hit = |e: &Entry| {
-            e.day == day
-                && e.access_key == *access_key
-                && e.region == region
-                && e.secret.equals(secret)
-        };
-        if let Some(entry) = self.recent.iter().find(|entry| hit(entry)) {
+        let cached = self.recent.iter().find(|entry| {
+            entry.day == day
+                && entry.access_key == *access_key
+                && entry.region == region
+                && entry.secret.equals(secret)
+        });
+        if let Some(entry) = cached {
             return entry.key.clone();
         }
         let key = SigningKey::derive(secret, day, region);

@@ -63,6 +63,22 @@ pub struct Signature {
     pub signed_s: Option<u64>,
 }
 
+impl Signature {
+    /// The value of the condition key `s3:signatureversion`.
+    pub fn version_name(self) -> &'static str {
+        if self.signed_s.is_some() {
+            ALGORITHM
+        } else {
+            "AWS"
+        }
+    }
+
+    /// Its age in milliseconds. Version 2 does not state its time, so it counts as made in 1970.
+    pub fn age_ms(self, now_ms: u64) -> u64 {
+        now_ms.saturating_sub(self.signed_s.unwrap_or(0) * 1000)
+    }
+}
+
 /// The part of a request that carries its signature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AuthType {
@@ -114,22 +130,21 @@ enum ContentSha256 {
 
 impl ContentSha256 {
     fn parse(text: &[u8]) -> Result<ContentSha256, S3Error> {
-        let refuse = || {
-            Code::InvalidArgument
-                .with("x-amz-content-sha256 must be UNSIGNED-PAYLOAD, STREAMING-UNSIGNED-PAYLOAD-TRAILER, \
-                       STREAMING-AWS4-HMAC-SHA256-PAYLOAD, STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER or a valid \
-                       sha256 value.")
-                .field("ArgumentName", "x-amz-content-sha256")
-        };
         match text {
             b"UNSIGNED-PAYLOAD" => Ok(ContentSha256::Unsigned),
             b"STREAMING-AWS4-HMAC-SHA256-PAYLOAD" => Ok(ContentSha256::Chunks { trailer: false }),
             b"STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER" => Ok(ContentSha256::Chunks { trailer: true }),
             b"STREAMING-UNSIGNED-PAYLOAD-TRAILER" => Ok(ContentSha256::UnsignedTrailer),
             _ if text.starts_with(b"STREAMING-") => Err(Code::NotImplemented.with(
-                "The only streaming signatures implemented are AWS4-HMAC-SHA256, not ECDSA or events.",
+                "The only streaming signatures implemented are AWS4-HMAC-SHA256, not ECDSA or \
+                 events.",
             )),
-            _ => hex32(text).map(ContentSha256::Hash).ok_or_else(refuse),
+            _ => match hex32(text) {
+Some(hash) => Ok(ContentSha256::Hash(hash)),
+None => Err(Code::InvalidArgument.with("x-amz-content-sha256 must be UNSIGNED-PAYLOAD, STREAMING-UNSIGNED-PAYLOAD-TRAILER, \
+     STREAMING-AWS4-HMAC-SHA256-PAYLOAD, STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER or a valid \
+     sha256 value.").field("ArgumentName", "x-amz-content-sha256")),
+},
         }
     }
 }
@@ -212,18 +227,28 @@ impl Verifier {
         let mut authorizations = head.header_all("authorization");
         match (authorizations.next(), by_query || by_v2_query) {
             (Some(_), true) => Err(Code::InvalidArgument.with(
-                "Only one auth mechanism allowed; only the X-Amz-Algorithm query parameter, Signature query string \
-                 parameter or the Authorization header should be specified.",
+                "Only one auth mechanism allowed; only the X-Amz-Algorithm query parameter, \
+                 Signature query string parameter or the Authorization header should be \
+                 specified.",
             )),
             (Some(_), false) if authorizations.next().is_some() => {
-                Err(Code::AuthorizationHeaderMalformed.with("There is more than one Authorization header."))
+                Err(Code::AuthorizationHeaderMalformed
+                    .with("There is more than one Authorization header."))
             }
             (Some(authorization), false) => self.verify_header(head, authorization, None, now_s),
             (None, _) if by_query => self.verify_query(head, now_s),
             (None, true) => {
-                let principal = super::sigv2::verify(head, host_bucket, &mut self.identities, now_s)?;
-                let signature = Some(Signature { auth_type: AuthType::Query, signed_s: None });
-                Ok(Verified { principal, payload: payload_without_version_4(head)?, signature })
+                let principal =
+                    super::sigv2::verify(head, host_bucket, &mut self.identities, now_s)?;
+                let signature = Some(Signature {
+                    auth_type: AuthType::Query,
+                    signed_s: None,
+                });
+                Ok(Verified {
+                    principal,
+                    payload: payload_without_version_4(head)?,
+                    signature,
+                })
             }
             (None, false) => Ok(Verified::anonymous(payload_without_version_4(head)?)),
         }
@@ -240,12 +265,8 @@ impl Verifier {
         let authorization = head
             .header("authorization")
             .ok_or(Code::MissingAuthenticationToken)?;
-        self.verify_header(
-            head,
-            authorization,
-            Some((service, &hex64(&Sha256::digest(body).into()))),
-            now_s,
-        )
+        let body_hash = hex64(&Sha256::digest(body).into());
+        self.verify_header(head, authorization, Some((service, &body_hash)), now_s)
     }
 
     /// Verifies an access key id and its secret, which a person has typed.
@@ -315,9 +336,12 @@ impl Verifier {
         canonical::check_signed_headers(head, claim.signed_headers, claim.presigned)?;
         let Signer { secret, principal } =
             self.identities.find(scope.access_key, claim.token, now_s)?;
-        let key = match principal.access_key().filter(|_| claim.service == "s3") {
-            Some(access_key) => self.keys.get(access_key, &secret, scope.day, &self.region),
-            None => SigningKey::derive_for(&secret, scope.day, scope.region, claim.service),
+        // Only the keys for S3 are cached.
+        let key = match principal.access_key() {
+            Some(access_key) if claim.service == "s3" => {
+                self.keys.get(access_key, &secret, scope.day, &self.region)
+            }
+            _ => SigningKey::derive_for(&secret, scope.day, scope.region, claim.service),
         };
 
         self.scratch.clear();
@@ -407,31 +431,34 @@ fn payload_without_version_4(head: &RequestHead) -> Result<PayloadMode, S3Error>
 
 /// Splits `access-key/day/region/service/aws4_request`; the access key itself may contain slashes.
 fn scope(credential: &str, malformed: Code) -> Result<Scope<'_>, S3Error> {
-    let refuse = || {
+    split_scope(credential).ok_or_else(|| {
         malformed.with(
-            "The Credential is malformed; expecting \"<YOUR-AKID>/YYYYMMDD/REGION/SERVICE/aws4_request\".",
+            "The Credential is malformed; expecting \
+         \"<YOUR-AKID>/YYYYMMDD/REGION/SERVICE/aws4_request\".",
         )
-    };
-    let mut access_key = credential;
-    let mut last = || {
-        let at = memchr::memrchr(b'/', access_key.as_bytes()).ok_or_else(refuse)?;
-        let part = &access_key[at + 1..];
-        access_key = &access_key[..at];
-        Ok::<_, S3Error>(part)
-    };
-    let terminator = last()?;
-    let service = last()?;
-    let region = last()?;
-    let day = last()?;
+    })
+}
+
+fn split_scope(credential: &str) -> Option<Scope<'_>> {
+    let (rest, terminator) = split_last(credential)?;
+    let (rest, service) = split_last(rest)?;
+    let (rest, region) = split_last(rest)?;
+    let (access_key, day) = split_last(rest)?;
     if terminator != "aws4_request" || access_key.is_empty() {
-        return Err(refuse());
+        return None;
     }
-    Ok(Scope {
+    Some(Scope {
         access_key,
         day,
         region,
         service,
     })
+}
+
+/// Splits at the last slash. memchr is several times faster than `str::rsplit_once`.
+fn split_last(text: &str) -> Option<(&str, &str)> {
+    let at = memchr::memrchr(b'/', text.as_bytes())?;
+    Some((&text[..at], &text[at + 1..]))
 }
 
 /// Encodes 32 bytes as 64 lower-case hexadecimal digits.
@@ -459,7 +486,7 @@ pub fn hex32(text: &[u8]) -> Option<[u8; 32]> {
     }
     let mut out = [0; 32];
     for (byte, pair) in out.iter_mut().zip(values.as_chunks::<2>().0) {
-        *byte = pair[0] << 4 | pair[1];
+        *byte = (pair[0] << 4) | pair[1];
     }
     all_good.then_some(out)
 }

@@ -18,8 +18,9 @@ impl Verifier {
         head: &RequestHead,
         now_s: u64,
     ) -> Result<Verified, S3Error> {
-        const MISSING_PARAMETER: &str = "Query-string authentication version 4 requires the X-Amz-Algorithm, X-Amz-Credential, \
-            X-Amz-Signature, X-Amz-Date, X-Amz-SignedHeaders, and X-Amz-Expires parameters.";
+        const MISSING_PARAMETER: &str = "Query-string authentication version 4 requires the X-Amz-Algorithm, \
+             X-Amz-Credential, X-Amz-Signature, X-Amz-Date, X-Amz-SignedHeaders, and \
+             X-Amz-Expires parameters.";
         let query = head.query();
         let get = |name| query.get(name)?.ok_or_else(|| malformed(MISSING_PARAMETER));
         if get("X-Amz-Algorithm")? != ALGORITHM {
@@ -44,7 +45,8 @@ impl Verifier {
         let payload_text = match (&payload_value, head.header("x-amz-content-sha256")) {
             (Some(value), Some(sent)) if value.as_bytes() != sent => {
                 return Err(Code::InvalidArgument.with(
-                    "x-amz-content-sha256 has different values in the query and in the request headers.",
+                    "x-amz-content-sha256 has different values in the query and in the request \
+                     headers.",
                 ));
             }
             (Some(value), _) => value.as_bytes(),

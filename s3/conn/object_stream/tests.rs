@@ -99,11 +99,7 @@ async fn open(service: &Service, version: &Arc<VersionRecord>, range: Range<u64>
     let holder = service.bytes.budget().holder();
     let mut reclaimed = Reclaimed::default();
     let opened = ObjectStream::open(
-        (
-            &service.bytes,
-            &service.cluster,
-            KeyResolver::new(&service.keys, None),
-        ),
+        BlobAccess::new(service, None),
         &holder,
         &mut reclaimed,
         version.clone(),

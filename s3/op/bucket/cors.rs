@@ -1,11 +1,11 @@
 //! Cross-origin requests: a bucket's CORS rules, preflights, and the headers of other responses (AWS, "Using cross-origin resource
-//! sharing"; WHATWG, "Fetch", 3.2). CORS grants no access: a request is authorised as without it.
+//! sharing"; WHATWG, "Fetch", 3.2). CORS grants no access: a cross-origin request is authorised like any other.
 
 use raft::state::command::Setting;
-use raft::state::record::Cors;
+use raft::state::record::{Cors, CorsRule};
 
 use crate::conn::Reply;
-use crate::error::{Code, S3Result};
+use crate::error::{Code, S3Error, S3Result};
 use crate::http::head::{Method, RequestHead};
 use crate::http::response::ResponseHead;
 use crate::pipeline::{Exchange, xml_body};
@@ -47,30 +47,77 @@ pub(crate) async fn preflight(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         None => None,
     };
     let cors = bucket.as_ref().and_then(|bucket| bucket.cors.as_ref());
-    let method = head.header(REQUEST_METHOD).unwrap_or(head.method_text());
-    let why = match cors.map(|cors| headers(cors, head)) {
-        Some(Some(headers)) => {
-            return Ok(Reply {
-                headers,
-                ..Reply::empty(200)
-            });
-        }
-        Some(None) => {
-            "CORSResponse: This CORS request is not allowed. No rule has its origin, its method and its headers."
-        }
-        None => "CORSResponse: CORS is not enabled for this bucket.",
+    let Some(cors) = cors else {
+        return Err(forbidden(
+            ex,
+            "CORSResponse: CORS is not enabled for this bucket.",
+        ));
     };
-    Err(Code::AccessForbidden
-        .with(why)
-        .field("Method", String::from_utf8_lossy(method))
-        .field(
-            "ResourceType",
-            if ex.route.key.is_some() {
-                "OBJECT"
-            } else {
-                "BUCKET"
-            },
-        ))
+    let Some(headers) = headers(cors, head) else {
+        return Err(forbidden(
+            ex,
+            "CORSResponse: This CORS request is not allowed. No rule has its origin, its method and \
+     its headers.",
+        ));
+    };
+    Ok(Reply {
+        headers,
+        ..Reply::empty(200)
+    })
+}
+
+/// The error for a preflight that the bucket does not allow.
+fn forbidden(ex: &Exchange<'_, '_>, message: &str) -> S3Error {
+    let resource_type = if ex.route.key.is_some() {
+        "OBJECT"
+    } else {
+        "BUCKET"
+    };
+    Code::AccessForbidden
+        .with(message)
+        .field("Method", String::from_utf8_lossy(method_of(ex.head)))
+        .field("ResourceType", resource_type)
+}
+
+/// Returns the method that a preflight announces, or else the request's own.
+fn method_of(head: &RequestHead) -> &[u8] {
+    head.header(REQUEST_METHOD).unwrap_or(head.method_text())
+}
+
+/// Returns the names of the headers that a preflight announces, in lower case.
+fn announced_headers(head: &RequestHead) -> Vec<String> {
+    if head.method() != Method::Options {
+        return Vec::new();
+    }
+    head.header_all("access-control-request-headers")
+        .flat_map(|line| line.split(|byte| *byte == b','))
+        .map(<[u8]>::trim_ascii)
+        .filter(|name| !name.is_empty())
+        .take(ANNOUNCED_MAX)
+        .map(|name| String::from_utf8_lossy(name).to_ascii_lowercase())
+        .collect()
+}
+
+/// Whether a rule allows a method and all these headers, whose names are in lower case.
+fn allows(rule: &CorsRule, method: &[u8], names: &[String]) -> bool {
+    if !rule
+        .methods
+        .iter()
+        .any(|allowed| allowed.as_bytes() == method)
+    {
+        return false;
+    }
+    if names.is_empty() {
+        return true;
+    }
+    let patterns: Vec<String> = rule
+        .headers
+        .iter()
+        .map(|pattern| pattern.to_ascii_lowercase())
+        .collect();
+    names
+        .iter()
+        .all(|name| patterns.iter().any(|pattern| matches(pattern, name)))
 }
 
 /// Whether `text` matches a pattern with at most one `*`.
@@ -86,47 +133,24 @@ fn matches(pattern: &str, text: &str) -> bool {
 /// Returns the header lines for a request from another origin; `None` if no rule allows it.
 pub(crate) fn headers(cors: &Cors, head: &RequestHead) -> Option<Vec<u8>> {
     let origin = head.header_str("origin")?;
-    let method = head.header(REQUEST_METHOD).unwrap_or(head.method_text());
-    let announced = head
-        .header_all("access-control-request-headers")
-        .filter(|_| head.method() == Method::Options);
-    let names = announced
-        .flat_map(|line| line.split(|byte| *byte == b','))
-        .map(<[u8]>::trim_ascii)
-        .filter(|name| !name.is_empty());
-    let names: Vec<String> = names
-        .take(ANNOUNCED_MAX)
-        .map(|name| String::from_utf8_lossy(name).to_ascii_lowercase())
-        .collect();
+    let method = method_of(head);
+    let names = announced_headers(head);
     let (rule, pattern) = cors.rules.iter().find_map(|rule| {
         let pattern = rule
             .origins
             .iter()
             .find(|pattern| matches(pattern, origin))?;
-        let allowed: Vec<String> = rule
-            .headers
-            .iter()
-            .filter(|_| !names.is_empty())
-            .map(|it| it.to_ascii_lowercase())
-            .collect();
-        let has_headers = names
-            .iter()
-            .all(|name| allowed.iter().any(|pattern| matches(pattern, name)));
-        (has_headers
-            && rule
-                .methods
-                .iter()
-                .any(|allowed| allowed.as_bytes() == method))
-        .then_some((rule, pattern))
+        allows(rule, method, &names).then_some((rule, pattern))
     })?;
     let mut out = Vec::new();
     let mut lines = ResponseHead::lines(&mut out);
-    match pattern.as_str() {
-        "*" => lines.header("Access-Control-Allow-Origin", "*"),
-        _ => lines
+    if pattern == "*" {
+        lines.header("Access-Control-Allow-Origin", "*");
+    } else {
+        lines
             .header("Access-Control-Allow-Origin", origin)
-            .header("Access-Control-Allow-Credentials", "true"),
-    };
+            .header("Access-Control-Allow-Credentials", "true");
+    }
     for (name, values) in [
         ("Access-Control-Allow-Methods", &rule.methods),
         ("Access-Control-Allow-Headers", &names),

@@ -15,14 +15,12 @@ const SAME_FOR_ALL_CLASSES: &str = "all_storage_classes_128K";
 const VARIES_BY_CLASS: &str = "varies_by_storage_class";
 
 fn with_minimum_size(mut reply: Reply, varies: bool) -> Reply {
-    reply.lines().header(
-        MINIMUM_SIZE,
-        if varies {
-            VARIES_BY_CLASS
-        } else {
-            SAME_FOR_ALL_CLASSES
-        },
-    );
+    let value = if varies {
+        VARIES_BY_CLASS
+    } else {
+        SAME_FOR_ALL_CLASSES
+    };
+    reply.lines().header(MINIMUM_SIZE, value);
     reply
 }
 
@@ -31,10 +29,8 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let Some(lifecycle) = &ex.bucket_record().await?.lifecycle else {
         return Err(Code::NoSuchLifecycleConfiguration.field("BucketName", ex.bucket()?));
     };
-    Ok(with_minimum_size(
-        Reply::xml(|out| xml::write(&lifecycle.rules, out)),
-        lifecycle.minimum_size_varies,
-    ))
+    let reply = Reply::xml(|out| xml::write(&lifecycle.rules, out));
+    Ok(with_minimum_size(reply, lifecycle.minimum_size_varies))
 }
 
 /// Handles PutBucketLifecycleConfiguration.
@@ -44,7 +40,8 @@ pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         Some(VARIES_BY_CLASS) => true,
         Some(other) => {
             return Err(Code::InvalidRequest.with(format!(
-                "{MINIMUM_SIZE} must be {SAME_FOR_ALL_CLASSES} or {VARIES_BY_CLASS}, not \"{other}\"."
+                "{MINIMUM_SIZE} must be {SAME_FOR_ALL_CLASSES} or {VARIES_BY_CLASS}, not \
+                 \"{other}\"."
             )));
         }
     };

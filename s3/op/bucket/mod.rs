@@ -32,33 +32,22 @@ pub(crate) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let (region, tags) = xml::request::create_bucket(&document).await?;
     if let Some(region) = region.filter(|region| *region != own_region) {
         return Err(Code::IllegalLocationConstraintException.with(format!(
-            "The {region} location constraint is incompatible for the region specific endpoint this request was sent to."
+            "The {region} location constraint is incompatible for the region specific endpoint \
+             this request was sent to."
         )));
     }
     let name = ex.bucket()?.to_owned();
     let location = format!("/{name}");
     let locks = ex.head.header("x-amz-bucket-object-lock-enabled");
     let object_lock = locks.is_some_and(|value| value.eq_ignore_ascii_case(b"true"));
-    let unknown = || Code::InvalidArgument.field("ArgumentName", "x-amz-object-ownership");
-    let ownership = ex
-        .head
-        .header_str("x-amz-object-ownership")
-        .map(|name| xml::acl::ownership_named(name).ok_or_else(unknown));
-    let ownership = ownership.transpose()?;
+    let ownership = requested_ownership(ex)?;
     let Acl { grants, .. } = Acl::from_head(ex.head)?.unwrap_or_default();
-    // A cluster that is being upgraded has no other ownership, and cannot store the choice.
-    let is_implied = |it: &Ownership| {
-        *it == Ownership::BucketOwnerEnforced
-            && ex.service.metadata.generation() < TENANCY_GENERATION
-    };
-    let owner = OWNER.id.to_owned();
-    let ownership = ownership.filter(|it| !is_implied(it)).map(Into::into);
     let create = CreateBucket {
         name,
-        owner,
+        owner: OWNER.id.to_owned(),
         object_lock,
         tags,
-        ownership,
+        ownership: ownership.map(Into::into),
         grants,
     };
     let has_settings = authorise_settings(ex, &create)?;
@@ -72,7 +61,8 @@ pub(crate) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             if error.code() == Code::BucketAlreadyOwnedByYou
                 && own_region == "us-east-1"
                 && !has_settings => {}
-        created => drop(created?),
+        Err(error) => return Err(error),
+        Ok(_) => {}
     }
     let mut reply = Reply::empty(200);
     reply
@@ -80,6 +70,23 @@ pub(crate) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         .header("Location", location)
         .header("x-amz-bucket-arn", arn(ex.bucket()?, None));
     Ok(reply)
+}
+
+/// Parses `x-amz-object-ownership` into the ownership to store with a new bucket.
+fn requested_ownership(ex: &Exchange<'_, '_>) -> S3Result<Option<Ownership>> {
+    const HEADER: &str = "x-amz-object-ownership";
+    let Some(name) = ex.head.header_str(HEADER) else {
+        return Ok(None);
+    };
+    let Some(ownership) = xml::acl::ownership_named(name) else {
+        return Err(Code::InvalidArgument.field("ArgumentName", HEADER));
+    };
+    // A cluster that is being upgraded cannot store the choice yet, but this is the only ownership that it has.
+    let is_upgrading = ex.service.metadata.generation() < TENANCY_GENERATION;
+    if is_upgrading && ownership == Ownership::BucketOwnerEnforced {
+        return Ok(None);
+    }
+    Ok(Some(ownership))
 }
 
 /// Handles HeadBucket (AWS, "HeadBucket").
@@ -100,21 +107,17 @@ pub(crate) async fn head(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 /// Handles DeleteBucket (AWS, "DeleteBucket").
 pub(crate) async fn delete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let name = ex.bucket()?.to_owned();
-    let _in_flight = ex
-        .service
-        .admission
+    let admission = &ex.service.admission;
+    let _in_flight = admission
         .admit_command_bytes(ex.share(), ex.bucket_bytes())
         .await?;
     if ex.is_authorisation_due() {
         ex.renew_authorisation().await?;
     }
     for _ in 0..ATTEMPTS_MAX {
-        match ex
-            .service
-            .metadata
-            .delete_bucket(&name, ex.authority().as_ref())
-            .await?
-        {
+        let authority = ex.authority();
+        let metadata = &ex.service.metadata;
+        match metadata.delete_bucket(&name, authority.as_ref()).await? {
             Outcome::Stale(_) => ex.authorise_after_change().await?,
             Outcome::NoSuchBucket => return Err(no_such_bucket(&name)),
             other => return outcome::to_result(other).map(|_| Reply::empty(204)),

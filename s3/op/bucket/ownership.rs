@@ -26,12 +26,14 @@ pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     if ownership == ex.bucket_record().await?.ownership() {
         return unchanged(ex).await;
     }
-    ex.change_bucket(Setting::Ownership(ownership.into()), 200)
-        .await
-        .map_err(|error| match error.code() {
-            Code::AccessControlListNotSupported => Code::InvalidBucketAclWithObjectOwnership.into(),
-            _ => error,
-        })
+    let setting = Setting::Ownership(ownership.into());
+    match ex.change_bucket(setting, 200).await {
+        // ACLs cannot be disabled while the bucket's own ACL grants something.
+        Err(error) if error.code() == Code::AccessControlListNotSupported => {
+            Err(Code::InvalidBucketAclWithObjectOwnership.into())
+        }
+        result => result,
+    }
 }
 
 /// Handles DeleteBucketOwnershipControls, which enables ACLs.

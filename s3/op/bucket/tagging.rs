@@ -12,9 +12,11 @@ use crate::xml;
 /// Handles GetBucketTagging.
 pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let bucket = ex.bucket_record().await?;
-    match bucket.tags.as_ref().map_or(&[][..], |tags| &tags.all) {
-        [] => Err(Code::NoSuchTagSet.field("BucketName", ex.bucket()?)),
-        tags => Ok(Reply::xml(|out| xml::tags::write(tags, out))),
+    match &bucket.tags {
+        Some(tags) if !tags.all.is_empty() => {
+            Ok(Reply::xml(|out| xml::tags::write(&tags.all, out)))
+        }
+        _ => Err(Code::NoSuchTagSet.field("BucketName", ex.bucket()?)),
     }
 }
 

@@ -25,22 +25,20 @@ pub(crate) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         .filter(|token| !token.is_empty());
     let marker = token.map(|token| read_token(&token)).transpose()?;
     let own_region = ex.service.region();
-    let (buckets, more) = if region.as_deref().is_some_and(|region| region != own_region) {
+    let wants_other_region = region.is_some_and(|region| region != own_region);
+    let (buckets, has_more) = if wants_other_region {
         (Vec::new(), false)
     } else {
         let prefix = prefix.as_deref().unwrap_or_default();
         let marker = marker.as_deref().unwrap_or_default();
-        ex.scan(
-            ex.service
-                .metadata
-                .list_buckets(prefix, marker, max as usize),
-        )
-        .await?
+        let metadata = &ex.service.metadata;
+        ex.scan(metadata.list_buckets(prefix, marker, max as usize))
+            .await?
     };
-    let next = buckets
-        .last()
-        .filter(|_| more)
-        .map(|bucket| write_token(&bucket.name));
+    let next = match buckets.last() {
+        Some(last) if has_more => Some(write_token(&last.name)),
+        _ => None,
+    };
     Ok(Reply::xml(|out| {
         xml::list::buckets(
             OWNER,

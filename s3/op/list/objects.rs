@@ -15,12 +15,9 @@ pub(crate) async fn v1(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let request = ListRequest::parse(&query, "max-keys")?;
     let marker = query.get("marker")?.unwrap_or_default();
     let bucket = ex.existing_bucket().await?;
+    let metadata = &ex.service.metadata;
     let page = ex
-        .scan(
-            ex.service
-                .metadata
-                .list_objects(request.query(bucket, &marker)),
-        )
+        .scan(metadata.list_objects(request.query(bucket, &marker)))
         .await?;
     request.check_next_marker(page.next.as_deref())?;
     Ok(Reply::xml(|out| {
@@ -44,12 +41,9 @@ pub(crate) async fn v2(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         None => start_after.clone().unwrap_or_default(),
     };
     let bucket = ex.existing_bucket().await?;
+    let metadata = &ex.service.metadata;
     let page = ex
-        .scan(
-            ex.service
-                .metadata
-                .list_objects(request.query(bucket, &marker)),
-        )
+        .scan(metadata.list_objects(request.query(bucket, &marker)))
         .await?;
     let next = page.next.as_deref().map(write_token);
     let continuation = list::Continuation {

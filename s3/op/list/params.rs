@@ -7,6 +7,7 @@ use raft::metadata::ListQuery;
 use crate::error::{Code, S3Result};
 use crate::http::uri::Query;
 use crate::limits::LIST_KEYS_MAX;
+use crate::request::checksum::{base64_decode, base64_encode};
 use crate::xml::list;
 use crate::xml::write::is_xml_char;
 
@@ -14,7 +15,9 @@ use crate::xml::write::is_xml_char;
 pub(crate) struct ListRequest<'a> {
     prefix: Cow<'a, str>,
     delimiter: Option<Cow<'a, str>>,
+    /// The maximum number of entries per page.
     max: u32,
+    /// `encoding-type=url` was requested.
     url: bool,
 }
 
@@ -44,12 +47,13 @@ impl<'a> ListRequest<'a> {
 
     /// Rejects a page whose next marker has characters that XML cannot represent. Any other marker would skip keys.
     pub(crate) fn check_next_marker(&self, next: Option<&str>) -> S3Result<()> {
-        match next {
-            Some(next) if !self.url && !next.chars().all(is_xml_char) => Err(Code::InvalidArgument
-                .with("The page ends at a key that XML 1.0 cannot hold. List this bucket with encoding-type=url.")
-                .field("ArgumentName", "encoding-type")),
-            _ => Ok(()),
+        if let Some(next) = next
+            && !self.url
+            && !next.chars().all(is_xml_char)
+        {
+            return Err(Code::InvalidArgument.with("The page ends at a key that XML 1.0 cannot hold. List this bucket with encoding-type=url.").field("ArgumentName", "encoding-type"));
         }
+        Ok(())
     }
 
     /// The parameters as the response echoes them.
@@ -94,12 +98,12 @@ pub(crate) fn url_encoding(query: &Query<'_>) -> S3Result<bool> {
 
 /// Encodes a continuation token: the start of the next page, opaque to clients.
 pub(crate) fn write_token(marker: &str) -> String {
-    crate::request::checksum::base64_encode(marker.as_bytes())
+    base64_encode(marker.as_bytes())
 }
 
 /// Decodes a continuation token.
 pub(crate) fn read_token(token: &str) -> S3Result<String> {
-    crate::request::checksum::base64_decode(token.as_bytes())
+    base64_decode(token.as_bytes())
         .and_then(|bytes| String::from_utf8(bytes).ok())
         .filter(|marker| !marker.is_empty())
         .ok_or_else(|| {

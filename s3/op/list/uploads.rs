@@ -30,12 +30,9 @@ pub(crate) async fn uploads(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         None => None,
     };
     let bucket = ex.existing_bucket().await?;
+    let metadata = &ex.service.metadata;
     let page = ex
-        .scan(
-            ex.service
-                .metadata
-                .list_uploads(request.query(bucket, &key_marker), after),
-        )
+        .scan(metadata.list_uploads(request.query(bucket, &key_marker), after))
         .await?;
     request.check_next_marker(page.next.as_ref().map(|(key, _)| key.as_str()))?;
     let markers = (
@@ -63,12 +60,9 @@ pub(crate) async fn parts(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     };
     let bucket = ex.bucket()?;
     let key = ex.key()?;
+    let metadata = &ex.service.metadata;
     let found = ex
-        .scan(
-            ex.service
-                .metadata
-                .list_parts(bucket, key, id, marker, max as usize),
-        )
+        .scan(metadata.list_parts(bucket, key, id, marker, max as usize))
         .await?;
     let Some(page) = found else {
         return Err(missing_upload(ex).await);
@@ -82,6 +76,6 @@ pub(crate) async fn parts(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         url,
     };
     let mut reply = Reply::xml(|out| multipart::parts(echo, &page, OWNER, out));
-    expiry::write_abortion(ex, page.upload.created_ms, &mut reply.lines());
+    expiry::write_abort_headers(ex, page.upload.created_ms, &mut reply.lines());
     Ok(reply)
 }

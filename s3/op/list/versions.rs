@@ -24,12 +24,9 @@ pub(crate) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     }
     let after = version_marker.as_deref().map(marker).transpose()?;
     let bucket = ex.existing_bucket().await?;
+    let metadata = &ex.service.metadata;
     let page = ex
-        .scan(
-            ex.service
-                .metadata
-                .list_versions(request.query(bucket, &key_marker), after),
-        )
+        .scan(metadata.list_versions(request.query(bucket, &key_marker), after))
         .await?;
     request.check_next_marker(page.next.as_ref().map(|(key, _)| key.as_str()))?;
     let markers = (

@@ -6,7 +6,7 @@
 use engine::hash::{self, ChecksumAlgorithm};
 use raft::state::command::{CommandKind, CompleteUpload, CompletedPart, Outcome};
 use raft::state::read::UploadState;
-use raft::state::record::{Bytes16, Checksum, ChecksumSpec, ChecksumType};
+use raft::state::record::{Bytes16, Checksum, ChecksumSpec, ChecksumType, VersionRecord};
 
 use super::{commit, missing_upload, no_such_upload, upload_id};
 use crate::conn::Reply;
@@ -15,7 +15,7 @@ use crate::http::uri;
 use crate::pipeline::xml_body::{self, Document};
 use crate::pipeline::{Exchange, expiry, headers, import};
 use crate::request::checksum::{self, DeclaredDigests};
-use crate::request::encryption;
+use crate::request::encryption::{self, CustomerKey};
 use crate::xml;
 use crate::xml::request::{self, CompletePart};
 
@@ -27,19 +27,16 @@ pub(crate) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         headers::authorise_precondition(ex, precondition, ex.current_object().await?.as_deref())?;
     }
     let kind = checksum::checksum_type_from_head(ex.head)?;
-    let mut value = object_checksum(ex)?;
+    let mut expected_checksum = object_checksum(ex)?;
     let expected_size = object_size(ex)?;
     // Some clients repeat the encryption headers here.
     let customer_key = ex.customer_key_for_write()?;
     // The document's memory stays charged until the commit, and so covers the list that is parsed from it.
     let document = read_document(ex).await?;
     let parts = request::complete(&document).await?;
+    let metadata = &ex.service.metadata;
     let state = ex
-        .scan(
-            ex.service
-                .metadata
-                .upload_state(ex.bucket()?, ex.key()?, upload_id),
-        )
+        .scan(metadata.upload_state(ex.bucket()?, ex.key()?, upload_id))
         .await?;
     let spec = match &state {
         Some(UploadState::Open(upload)) => {
@@ -59,12 +56,9 @@ pub(crate) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             if customer_key.is_some() {
                 encryption::check_customer_key(version, customer_key.as_ref())?;
             }
-            // The version does not tell whether the default was asked for.
-            version
-                .checksum
-                .as_ref()
-                .map(|checksum| checksum.spec())
-                .filter(|spec| *spec != ChecksumSpec::DEFAULT)
+            // The version does not record whether its upload asked for the default algorithm or for none, so assume none.
+            let spec = version.checksum.as_ref().map(Checksum::spec);
+            spec.filter(|spec| *spec != ChecksumSpec::DEFAULT)
         }
         None => return Err(missing_upload(ex).await),
     };
@@ -77,16 +71,13 @@ pub(crate) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             checksum::type_name(spec.kind())
         )));
     }
-    // The parts of an upload without an algorithm have only the default checksum, from which no other can be computed. AWS
-    // ignores another one too. BadDigest would report intact data as damaged.
+    // The parts of an upload without an algorithm have only the default checksum, from which no other can be computed. So ignore a checksum of another algorithm, as AWS does: BadDigest would report intact data as damaged.
     if has_no_algorithm {
-        value.take_if(|(value, _)| Some(value.algorithm()) != spec.algorithm());
+        expected_checksum.take_if(|(value, _)| Some(value.algorithm()) != spec.algorithm());
     }
-    let bucket = ex.bucket()?.to_owned();
-    let key = ex.key()?.to_owned();
     let command = CompleteUpload {
-        bucket: bucket.clone(),
-        key: key.clone(),
+        bucket: ex.bucket()?.to_owned(),
+        key: ex.key()?.to_owned(),
         upload_id,
         parts: parts
             .iter()
@@ -94,38 +85,46 @@ pub(crate) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             .collect::<S3Result<_>>()?,
         version_id: ex.service.new_id(ex.now_ms).into(),
         precondition: import::add_to(ex, precondition)?,
-        expected_checksum: value
+        expected_checksum: expected_checksum
             .map(|(value, kind)| Checksum::new(&value, kind.unwrap_or(spec.kind()))),
         expected_size,
     };
     let outcome = match state {
-        // In apply, the search for this version would cost every node as much as it has just cost this one.
+        // Answer a retry here: a command would make every node repeat the costly search for this version.
         Some(UploadState::Completed(version)) => command.repeated(version),
         _ => commit(ex, CommandKind::CompleteUpload(Box::new(command))).await?,
     };
-    let version = match outcome {
-        Outcome::Written { version } => version,
-        Outcome::NoSuchUpload => return Err(no_such_upload(ex)),
-        _ => return Err(Code::InternalError.into()),
+    match outcome {
+        Outcome::Written { version } => reply(ex, &version, customer_key.as_ref()),
+        Outcome::NoSuchUpload => Err(no_such_upload(ex)),
+        _ => Err(Code::InternalError.into()),
+    }
+}
+
+/// Builds the reply that describes the completed object.
+fn reply(
+    ex: &Exchange<'_, '_>,
+    version: &VersionRecord,
+    customer_key: Option<&CustomerKey>,
+) -> S3Result<Reply> {
+    let bucket = ex.bucket()?;
+    let key = ex.key()?;
+    let location = location(ex, bucket, key);
+    // The checksum of an SSE-C object would help a caller without the key to guess its bytes.
+    let may_read = encryption::check_customer_key(version, customer_key).is_ok();
+    let checksum = if may_read {
+        headers::checksum_of(version)
+    } else {
+        None
     };
-    let location = location(ex, &bucket, &key);
-    // Without the key of an SSE-C object, its checksum would help to guess its bytes.
-    let may_read = encryption::check_customer_key(&version, customer_key.as_ref()).is_ok();
-    let checksum = headers::checksum_of(&version).filter(|_| may_read);
+    let etag = version.etag();
     let mut reply = Reply::xml(|out| {
-        xml::multipart::completed(
-            &location,
-            &bucket,
-            &key,
-            &version.etag(),
-            checksum.as_ref(),
-            out,
-        );
+        xml::multipart::completed(&location, bucket, key, &etag, checksum.as_ref(), out)
     });
     let mut lines = reply.lines();
-    headers::write_version_id(&mut lines, &version);
-    expiry::write_expiration(ex, &version, &mut lines);
-    encryption::write_version_headers(&version, customer_key.as_ref(), &mut lines);
+    headers::write_version_id(&mut lines, version);
+    expiry::write_expiration_header(ex, version, &mut lines);
+    encryption::write_version_headers(version, customer_key, &mut lines);
     Ok(reply)
 }
 
@@ -136,14 +135,11 @@ async fn read_document(ex: &mut Exchange<'_, '_>) -> S3Result<Document> {
         .header("content-md5")
         .map(checksum::parse_content_md5)
         .transpose()?;
-    xml_body::read_with_digests(
-        ex,
-        &DeclaredDigests {
-            content_md5,
-            ..DeclaredDigests::default()
-        },
-    )
-    .await
+    let declared = DeclaredDigests {
+        content_md5,
+        ..DeclaredDigests::default()
+    };
+    xml_body::read_with_digests(ex, &declared).await
 }
 
 /// Checks the part list of an upload that was created with a checksum: its numbers have no gaps, and for a composite
@@ -158,8 +154,9 @@ fn check_parts(
             Some(other) if other != algorithm => return Err(invalid_part(part)),
             None if kind == ChecksumType::Composite => {
                 return Err(Code::InvalidRequest.with(format!(
-                    "The upload was created using a {} checksum. The complete request must include the checksum for \
-                     each part. It was missing for part {} in the request.",
+                    "The upload was created using a {} checksum. The complete request must \
+                     include the checksum for each part. It was missing for part {} in the \
+                     request.",
                     checksum::name(algorithm).to_lowercase(),
                     u32::from(part.number)
                 )));
@@ -212,12 +209,13 @@ pub(crate) fn location(ex: &Exchange<'_, '_>, bucket: &str, key: &str) -> String
 
 /// The size that the client expects the object to have, bytes.
 fn object_size(ex: &Exchange<'_, '_>) -> S3Result<Option<u64>> {
-    let size = ex
-        .head
-        .header_str("x-amz-mp-object-size")
-        .map(str::parse)
-        .transpose();
-    size.map_err(|_| Code::InvalidArgument.with("x-amz-mp-object-size must be a number of bytes"))
+    let Some(text) = ex.head.header_str("x-amz-mp-object-size") else {
+        return Ok(None);
+    };
+    match text.parse() {
+        Ok(size) => Ok(Some(size)),
+        Err(_) => Err(Code::InvalidArgument.with("x-amz-mp-object-size must be a number of bytes")),
+    }
 }
 
 /// The checksum that the client expects the object to have, from a header; a composite one may end in `-N`.
@@ -233,9 +231,13 @@ fn object_checksum(
         let (value, parts) = checksum::split_composite(&text);
         let value = checksum::parse(algorithm, value.as_bytes())?;
         let kind = parts.map(|_| ChecksumType::Composite);
-        if !checksum::is_placeholder(ex.head, &value) && found.replace((value, kind)).is_some() {
+        if checksum::is_placeholder(ex.head, &value) {
+            continue;
+        }
+        if found.is_some() {
             return Err(checksum::multiple_checksums_error());
         }
+        found = Some((value, kind));
     }
     Ok(found)
 }

@@ -60,7 +60,7 @@ pub(crate) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let mut reply =
         Reply::xml(|out| xml::multipart::initiated(&bucket, &key, &upload_id.to_hex(), out));
     let mut lines = reply.lines();
-    expiry::write_abortion(ex, ex.now_ms, &mut lines);
+    expiry::write_abort_headers(ex, ex.now_ms, &mut lines);
     let encrypts = ex.service.master_key().is_some();
     encryption::write_upload_headers(encrypts, customer_key.as_ref(), &mut lines);
     if let Some((algorithm, kind)) = requested.and_then(ChecksumSpec::known) {
@@ -90,15 +90,8 @@ pub(crate) async fn missing_upload(ex: &Exchange<'_, '_>) -> S3Error {
 
 /// NoSuchUpload, with the id of the upload.
 pub(crate) fn no_such_upload(ex: &Exchange<'_, '_>) -> S3Error {
-    Code::NoSuchUpload.field(
-        "UploadId",
-        ex.head
-            .query()
-            .get("uploadId")
-            .ok()
-            .flatten()
-            .unwrap_or_default(),
-    )
+    let id = ex.head.query().get("uploadId").ok().flatten();
+    Code::NoSuchUpload.field("UploadId", id.unwrap_or_default())
 }
 
 /// Commits a command on the upload of the request. A refusal names the missing bucket or upload.
@@ -116,12 +109,8 @@ pub(crate) fn part_number(ex: &Exchange<'_, '_>) -> S3Result<PartNumber> {
 
 /// The upload of a request, which must exist.
 pub(crate) async fn upload(ex: &Exchange<'_, '_>, id: Bytes16) -> S3Result<Arc<UploadRecord>> {
-    match ex
-        .service
-        .metadata
-        .upload(ex.bucket()?, ex.key()?, id)
-        .await?
-    {
+    let metadata = &ex.service.metadata;
+    match metadata.upload(ex.bucket()?, ex.key()?, id).await? {
         Some(upload) => Ok(upload),
         None => Err(missing_upload(ex).await),
     }
@@ -144,10 +133,10 @@ pub(crate) async fn upload_part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let upload = upload(ex, id).await?;
     encryption::check_upload_key(upload.customer_key, customer_key.as_ref())?;
     let requested = upload.checksum.and_then(|spec| spec.algorithm());
-    if let (Some(requested), Some(sent)) = (
-        requested,
-        checksum::DeclaredDigests::from_head(ex.head)?.algorithm(),
-    ) && requested != sent
+    let sent = checksum::DeclaredDigests::from_head(ex.head)?.algorithm();
+    if let Some(requested) = requested
+        && let Some(sent) = sent
+        && requested != sent
     {
         return Err(Code::InvalidRequest.with(format!(
             "Checksum Type mismatch occurred, expected checksum Type: {}, actual checksum Type: {}",
@@ -172,17 +161,12 @@ pub(crate) async fn upload_part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 
 /// Handles AbortMultipartUpload.
 pub(crate) async fn abort(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let id = upload_id(ex).await?;
-    let bucket = ex.bucket()?.to_owned();
-    let key = ex.key()?.to_owned();
-    commit(
-        ex,
-        CommandKind::AbortUpload(AbortUpload {
-            bucket,
-            key,
-            upload_id: id,
-        }),
-    )
-    .await?;
+    let upload_id = upload_id(ex).await?;
+    let abort = AbortUpload {
+        bucket: ex.bucket()?.to_owned(),
+        key: ex.key()?.to_owned(),
+        upload_id,
+    };
+    commit(ex, CommandKind::AbortUpload(abort)).await?;
     Ok(Reply::empty(204))
 }

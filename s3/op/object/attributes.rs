@@ -35,9 +35,8 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let mut checksum = headers::checksum_of(&version);
     if let Some(checksum) = &mut checksum {
         // Only here, AWS shows a composite checksum without its number of parts.
-        checksum
-            .text
-            .truncate(split_composite(&checksum.text).0.len());
+        let (value, _parts) = split_composite(&checksum.text);
+        checksum.text.truncate(value.len());
     }
     let mut reply = Reply::xml(|out| attributes(&version, checksum.as_ref(), &wanted, out));
     let mut lines = reply.lines();
@@ -70,7 +69,8 @@ fn parse_names(head: &RequestHead) -> S3Result<Attributes> {
     }
     if is_empty {
         return Err(Code::InvalidRequest.with(format!(
-            "The {HEADER} header specifying the attributes to be retrieved is either missing or empty"
+            "The {HEADER} header specifying the attributes to be retrieved is either missing \
+             or empty"
         )));
     }
     Ok(wanted)

@@ -12,7 +12,7 @@ use engine::placement::Partition;
 use raft::state::command::Selector;
 use raft::state::record::{Bytes16, VersionRecord, Versioning};
 
-use crate::conn::object_stream::Reclaimed;
+use crate::conn::object_stream::{BlobAccess, Reclaimed};
 use crate::conn::{ObjectStream, Reply};
 use crate::error::{Code, S3Result};
 use crate::http::response::ResponseHead;
@@ -21,7 +21,7 @@ use crate::pipeline::copy_source::find_source;
 use crate::pipeline::receive::{self, NewObject, Received};
 use crate::pipeline::{Exchange, expiry, headers};
 use crate::request::copy_source::CopySource;
-use crate::request::encryption::{self, CustomerKey, KeyResolver};
+use crate::request::encryption::{self, CustomerKey};
 use crate::request::object_headers::{self, MetadataDirective};
 use crate::request::range::ByteRange;
 use crate::request::{checksum, tags};
@@ -53,13 +53,14 @@ pub(crate) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         || encryption::is_requested(ex.head)
         || bucket.encryption_configured
         || ex.customer_key(&encryption::SOURCE_KEY_HEADERS)?.is_some();
-    let changes = directive == MetadataDirective::Replace
+    let changes_object = directive == MetadataDirective::Replace
         || ex.head.header("x-amz-storage-class").is_some()
         || reencrypts;
-    if onto_itself && !changes && source_name.version_id.is_none() {
+    if onto_itself && !changes_object && source_name.version_id.is_none() {
         return Err(Code::InvalidRequest.with(
-            "This copy request is illegal because it is trying to copy an object to itself without changing the \
-             object's metadata, storage class, website redirect location or encryption attributes.",
+            "This copy request is illegal because it is trying to copy an object to itself \
+             without changing the object's metadata, storage class, website redirect location \
+             or encryption attributes.",
         ));
     }
     let is_versioned = bucket.versioning() == Versioning::Enabled;
@@ -69,14 +70,7 @@ pub(crate) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         None
     };
     let early = early_headers(ex, reserved, customer_key.as_ref());
-    let source = Source::open(ex, &source_name, &early, |version| {
-        if version.size > limits::OBJECT_PUT_BYTES_MAX {
-            return Err(Code::InvalidRequest
-                .with("The specified copy source is larger than the maximum allowable size for a copy source: 5368709120"));
-        }
-        Ok(0..version.size)
-    });
-    let source = source.await?;
+    let source = Source::open(ex, &source_name, &early, whole_source).await?;
     let source_id = source.id.clone();
     let headers = match directive {
         MetadataDirective::Copy => source.version.headers.clone(),
@@ -103,20 +97,16 @@ pub(crate) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         Some(_) => ex.early_reply.forbid(),
         None => {}
     }
-    let version = copied
-        .put_version(
-            ex,
-            NewObject {
-                version_id,
-                headers,
-                storage_class,
-                lock,
-                tags,
-                grants,
-                precondition,
-            },
-        )
-        .await?;
+    let new = NewObject {
+        version_id,
+        headers,
+        storage_class,
+        lock,
+        tags,
+        grants,
+        precondition,
+    };
+    let version = copied.put_version(ex, new).await?;
     let checksum = headers::checksum_of(&version);
     let mut reply = Reply::xml(|out| {
         xml::object::copied(&version.etag(), version.modified_ms, checksum.as_ref(), out)
@@ -126,10 +116,34 @@ pub(crate) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     if !version.null_version || bucket.versioning() != Versioning::Unversioned {
         lines.header("x-amz-version-id", version.public_id());
     }
-    expiry::write_expiration(ex, &version, &mut lines);
+    expiry::write_expiration_header(ex, &version, &mut lines);
     encryption::write_version_headers(&version, customer_key.as_ref(), &mut lines);
     write_source_id(&mut lines, source_id.as_deref());
     Ok(reply)
+}
+
+/// Returns the range that a CopyObject reads: all of its source.
+fn whole_source(version: &VersionRecord) -> S3Result<Range<u64>> {
+    if version.size > limits::OBJECT_PUT_BYTES_MAX {
+        return Err(Code::InvalidRequest.with("The specified copy source is larger than the maximum allowable size for a copy source: \
+     5368709120"));
+    }
+    Ok(0..version.size)
+}
+
+/// Returns the range that an UploadPartCopy reads.
+fn part_of_source(version: &VersionRecord, requested: Option<ByteRange>) -> S3Result<Range<u64>> {
+    let range = match requested {
+        None => 0..version.size,
+        Some(requested) => {
+            let resolved = requested.resolve_copy_source(version.size)?;
+            resolved.start..resolved.start + resolved.length
+        }
+    };
+    if range.end - range.start > limits::OBJECT_PUT_BYTES_MAX {
+        return Err(Code::EntityTooLarge.into());
+    }
+    Ok(range)
 }
 
 /// Reserves a version id for a copy whose reply begins before its commit. The ids of a key ascend, so this id must
@@ -147,10 +161,9 @@ async fn reserve_version_id(ex: &Exchange<'_, '_>) -> S3Result<Bytes16> {
     });
     let fresh = u128::from_be_bytes(ex.service.new_id(ex.now_ms));
     let behind_ms = (newest >> RANDOM_BITS).saturating_sub(fresh >> RANDOM_BITS);
-    Ok(fresh
-        .saturating_add((behind_ms + u128::from(RESERVED_AHEAD_MS)) << RANDOM_BITS)
-        .to_be_bytes()
-        .into())
+    let ahead_ms = behind_ms + u128::from(RESERVED_AHEAD_MS);
+    let reserved = fresh.saturating_add(ahead_ms << RANDOM_BITS);
+    Ok(reserved.to_be_bytes().into())
 }
 
 /// The header lines that describe the target, for a reply that begins before the copy ends.
@@ -189,31 +202,17 @@ pub(crate) async fn part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     encryption::check_upload_key(upload.customer_key, customer_key.as_ref())?;
     let early = early_headers(ex, None, customer_key.as_ref());
     let source = Source::open(ex, &source_name, &early, |version| {
-        let range = match &range {
-            None => 0..version.size,
-            Some(range) => {
-                let extent = range.resolve_copy_source(version.size)?;
-                extent.start..extent.start + extent.length
-            }
-        };
-        if range.end - range.start > limits::OBJECT_PUT_BYTES_MAX {
-            return Err(Code::EntityTooLarge.into());
-        }
-        Ok(range)
-    });
-    let source = source.await?;
+        part_of_source(version, range)
+    })
+    .await?;
     let source_id = source.id.clone();
     let algorithm = upload
         .checksum
         .and_then(|spec| spec.algorithm())
         .unwrap_or(checksum::DEFAULT);
+    let partition = part_partition(ex, number)?;
     let copied = source
-        .copy(
-            ex,
-            part_partition(ex, number)?,
-            algorithm,
-            customer_key.as_ref(),
-        )
+        .copy(ex, partition, algorithm, customer_key.as_ref())
         .await?;
     // As at AWS, the reply has a checksum only if the upload has asked for one.
     let checksum = upload.checksum.and(copied.checksum());
@@ -240,18 +239,15 @@ struct Source {
 
 /// Waits for a permit to copy `size` bytes. Keys take turns, so the long copies of one do not keep the others waiting.
 async fn copy_permit(service: &Service, share: Share, size: u64) -> S3Result<(FairPermit, Permit)> {
+    let is_small = size <= SMALL_BLOB_BYTES as u64;
     let both = async {
-        let place = service
-            .admission
-            .admit_copy(share, size <= SMALL_BLOB_BYTES as u64)
-            .await?;
+        let place = service.admission.admit_copy(share, is_small).await?;
         Some((place, service.bytes.copy_permit(size).await))
     };
-    let permits = engine::io::timeout(limits::COPY_QUEUE_TIMEOUT, both)
-        .await
-        .ok()
-        .flatten();
-    permits.ok_or_else(|| Code::SlowDown.with("Too many copies are in progress."))
+    match engine::io::timeout(limits::COPY_QUEUE_TIMEOUT, both).await {
+        Ok(Some(permits)) => Ok(permits),
+        Ok(None) | Err(_) => Err(Code::SlowDown.with("Too many copies are in progress.")),
+    }
 }
 
 impl Source {
@@ -263,10 +259,11 @@ impl Source {
         early: &[u8],
         range: impl Fn(&VersionRecord) -> S3Result<Range<u64>>,
     ) -> S3Result<Source> {
-        let bytes = &ex.service.bytes;
         let key = ex.customer_key(&encryption::SOURCE_KEY_HEADERS)?;
         let mut reclaimed = Reclaimed::default();
+        // The permit from an earlier round, and whether it is for a small copy.
         let mut acquired = None;
+        // The version that an early reply has already named.
         let mut chosen = None;
         loop {
             // Resolve first, so that an invalid or missing source fails without waiting for a permit. After a wait, the
@@ -285,6 +282,7 @@ impl Source {
                 );
             }
             let size = range.end - range.start;
+            // Small and large copies have separate permits, and the size may have changed during the wait.
             let small = size <= SMALL_BLOB_BYTES as u64;
             let Some((_, permit)) = acquired.take().filter(|(for_small, _)| *for_small == small)
             else {
@@ -295,11 +293,7 @@ impl Source {
                 continue;
             };
             let opened = ObjectStream::open(
-                (
-                    bytes,
-                    &ex.service.cluster,
-                    KeyResolver::new(&ex.service.keys, key.as_ref()),
-                ),
+                BlobAccess::new(ex.service, key.as_ref()),
                 ex.holder,
                 &mut reclaimed,
                 version.clone(),

@@ -23,7 +23,7 @@ use crate::service::audit::ListedDelete;
 use crate::xml::object::{Deleted, deleted};
 use crate::xml::request::{self, DeleteObject};
 
-/// No version id and no ETag of an object is longer.
+/// The maximum length of a version id or an ETag in a DeleteObjects request, bytes. No real one is longer.
 const LISTED_ID_BYTES_MAX: usize = 64;
 
 /// Handles DeleteObject.
@@ -59,7 +59,9 @@ pub(crate) async fn one(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             reply.lines().header("x-amz-delete-marker", "true");
         }
         // A plain delete in an unversioned bucket reports no version id.
-        if let Some(id) = version_id.filter(|_| names_version || delete_marker) {
+        if let Some(id) = version_id
+            && (names_version || delete_marker)
+        {
             reply
                 .lines()
                 .header("x-amz-version-id", public_id(id, null_version));
@@ -112,12 +114,8 @@ pub(crate) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     // A short reply takes hardly any memory, so it need not queue behind long ones that nobody reads.
     let mut share = None;
     if reply_bytes > UNCHARGED_REPLY_BYTES {
-        share = Some(
-            ex.service
-                .admission
-                .admit_reply(ex.share(), reply_bytes)
-                .await?,
-        );
+        let admission = &ex.service.admission;
+        share = Some(admission.admit_reply(ex.share(), reply_bytes).await?);
     }
     let reserved = Reply::reserve(ex.holder, reply_bytes).await?;
     let results = delete_all(ex, &request.objects, bypasses_governance).await?;
@@ -223,11 +221,10 @@ async fn delete_remaining(
     // The caller and the policies change only between two attempts.
     let cache = ConditionCache::default();
     let mut tasks = Vec::with_capacity(objects.len());
-    for (object, result) in objects
-        .iter()
-        .zip(results)
-        .filter(|(_, result)| result.is_none())
-    {
+    for (object, result) in objects.iter().zip(results) {
+        if result.is_some() {
+            continue;
+        }
         let permit = ex.wait_for_commit(pin!(permits.acquire(1))).await;
         match listed_command(ex, object, bypasses_governance, &cache) {
             Ok(command) => {
@@ -250,11 +247,8 @@ async fn delete_remaining(
         io::yield_if_needed().await;
     }
     for (result, task) in tasks {
-        *result = match ex
-            .wait_for_commit(pin!(task))
-            .await
-            .ok_or(Code::InternalError)?
-        {
+        let committed = ex.wait_for_commit(pin!(task)).await;
+        *result = match committed.ok_or(Code::InternalError)? {
             Ok(Outcome::Stale(_)) => None,
             Ok(Outcome::NoSuchBucket) => Some(Err(no_such_bucket(ex.bucket()?))),
             Ok(Outcome::Deleted {
@@ -288,26 +282,31 @@ fn authorise_listed(
         cache: Some(cache),
         ..Details::default()
     };
-    let require = |action| {
-        ex.require(&Check {
-            key: Some(&object.key),
-            details,
-            ..ex.check(action)
-        })
-    };
-    require(if object.version_id.is_some() {
+    let action = if object.version_id.is_some() {
         Action::DELETE_OBJECT_VERSION
     } else {
         Action::DELETE_OBJECT
-    })?;
+    };
+    let delete = Check {
+        key: Some(&object.key),
+        details,
+        ..ex.check(action)
+    };
+    ex.require(&delete)?;
+    // A condition on the ETag reveals the ETag.
     if object.etag.is_some() {
-        require(Action::GET_OBJECT)?;
+        ex.require(&Check {
+            action: Action::GET_OBJECT,
+            ..delete
+        })?;
     }
     if bypasses_governance {
-        require(Action::BYPASS_GOVERNANCE_RETENTION)
-    } else {
-        Ok(())
+        ex.require(&Check {
+            action: Action::BYPASS_GOVERNANCE_RETENTION,
+            ..delete
+        })?;
     }
+    Ok(())
 }
 
 /// Validates and authorises the delete of one object of a DeleteObjects request, and returns its command.
@@ -319,11 +318,8 @@ fn listed_command(
 ) -> S3Result<CommandKind> {
     // The time of an evaluation grows with the lengths of the key, the version id and the ETag, so these come first.
     let key = object.checked_key()?;
-    if [&object.version_id, &object.etag]
-        .into_iter()
-        .flatten()
-        .any(|text| text.len() > LISTED_ID_BYTES_MAX)
-    {
+    let mut ids = object.version_id.iter().chain(&object.etag);
+    if ids.any(|id| id.len() > LISTED_ID_BYTES_MAX) {
         return Err(Code::InvalidArgument.with(format!(
             "A VersionId or an ETag has at most {LISTED_ID_BYTES_MAX} bytes."
         )));

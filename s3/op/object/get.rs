@@ -8,17 +8,17 @@ use engine::shard::ByteStore;
 use raft::state::command::Selector;
 use raft::state::record::{ChecksumType, ObjectHeaders, ObjectLock, VersionRecord};
 
-use crate::conn::object_stream::Reclaimed;
+use crate::conn::object_stream::{BlobAccess, Reclaimed};
 use crate::conn::{ObjectStream, Reply, ReplyBody};
 use crate::error::{Code, S3Error, S3Result};
 use crate::http::head::RequestHead;
 use crate::http::response::ResponseHead;
 use crate::http::time::http_date_string;
 use crate::iam::action::Action;
-use crate::pipeline::lookup::{FoundObject, find, version_selector};
+use crate::pipeline::lookup::{FoundObject, Lookup, find, version_selector};
 use crate::pipeline::{Exchange, expiry, headers};
 use crate::request::condition::{Conditions, if_range_holds};
-use crate::request::encryption::{self, CustomerKey, KeyResolver};
+use crate::request::encryption::{self, CustomerKey};
 use crate::request::object_headers::{self, Overrides};
 use crate::request::part_number::PartNumber;
 use crate::request::range::{ByteRange, ResolvedRange};
@@ -28,8 +28,9 @@ use crate::request::{checksum, object_lock};
 pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let read = ReadRequest::parse(ex)?;
     let mut reclaimed = Reclaimed::default();
+    // The version may be reclaimed between the lookup and the read. The key is then resolved again.
     loop {
-        let found = find(ex, &read.version, true).await?;
+        let found = find(ex, &read.version, Lookup::RecordAndLocation).await?;
         let selection = read.select(&found)?;
         let mut reply = read.reply_head(ex, &found, &selection);
         if selection.length == 0 {
@@ -42,11 +43,7 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             return Ok(reply);
         }
         let opened = ObjectStream::open(
-            (
-                bytes,
-                &ex.service.cluster,
-                KeyResolver::new(&ex.service.keys, read.customer_key.as_ref()),
-            ),
+            BlobAccess::new(ex.service, read.customer_key.as_ref()),
             ex.holder,
             &mut reclaimed,
             found.version,
@@ -74,7 +71,7 @@ fn cached_payload(bytes: &ByteStore, version: &VersionRecord) -> Option<Rc<[u8]>
 /// Handles HeadObject: like GetObject, but without the body.
 pub(crate) async fn head(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let read = ReadRequest::parse(ex)?;
-    let found = find(ex, &read.version, false).await?;
+    let found = find(ex, &read.version, Lookup::Record).await?;
     let selection = read.select(&found)?;
     let mut reply = read.reply_head(ex, &found, &selection);
     reply.body = ReplyBody::LengthOnly(selection.length);
@@ -123,14 +120,16 @@ impl<'h> ReadRequest<'h> {
                 "Request specific response headers cannot be used for anonymous GET requests.",
             ));
         }
+        // Several ranges are ignored, even if they are on separate lines.
+        let range = match range {
+            Some(line) if ranges.next().is_none() => ByteRange::parse(line),
+            _ => None,
+        };
         Ok(ReadRequest {
             head,
             version: version_selector(query)?,
             part,
-            // Several ranges are ignored even if they are on separate lines.
-            range: range
-                .filter(|_| ranges.next().is_none())
-                .and_then(ByteRange::parse),
+            range,
             conditions: Conditions::from_head(head).without_future_date(ex.now_ms),
             overrides,
             customer_key: ex.customer_key(&encryption::OBJECT_KEY_HEADERS)?,
@@ -152,24 +151,23 @@ impl<'h> ReadRequest<'h> {
         if let Some(number) = self.part {
             return select_part(version, number.into());
         }
-        let holds = |_: &ByteRange| if_range_holds(self.head, &version.etag(), version.modified_ms);
-        match self.range.filter(holds) {
-            None => Ok(Selection {
-                offset: 0,
-                length: version.size,
-                partial: false,
+        if let Some(range) = self.range
+            && if_range_holds(self.head, &version.etag(), version.modified_ms)
+        {
+            let ResolvedRange { start, length } = range.resolve(version.size)?;
+            return Ok(Selection {
+                offset: start,
+                length,
+                partial: true,
                 part: None,
-            }),
-            Some(range) => {
-                let ResolvedRange { start, length } = range.resolve(version.size)?;
-                Ok(Selection {
-                    offset: start,
-                    length,
-                    partial: true,
-                    part: None,
-                })
-            }
+            });
         }
+        Ok(Selection {
+            offset: 0,
+            length: version.size,
+            partial: false,
+            part: None,
+        })
     }
 
     /// Adds to a 304 the headers of the corresponding 200 that caches use (RFC 9110, 15.4.5). Vary is omitted: no reply
@@ -231,27 +229,13 @@ impl<'h> ReadRequest<'h> {
             lines.header("x-amz-storage-class", class);
         }
         if self.version.is_none() {
-            expiry::write_expiration(ex, version, &mut lines);
+            expiry::write_expiration_header(ex, version, &mut lines);
         }
-        if let Some(lock) = &version.lock {
-            let retention = lock
-                .retention
-                .filter(|_| ex.may_also(Action::GET_OBJECT_RETENTION, version));
-            let legal_hold = lock
-                .legal_hold
-                .filter(|_| ex.may_also(Action::GET_OBJECT_LEGAL_HOLD, version));
-            object_lock::write_headers(
-                &ObjectLock {
-                    retention,
-                    legal_hold,
-                },
-                &mut lines,
-            );
+        if let Some(lock) = version.lock {
+            object_lock::write_headers(&visible_lock(ex, version, lock), &mut lines);
         }
-        if let Some(tags) = version
-            .tags
-            .as_ref()
-            .filter(|_| ex.may_also(Action::GET_OBJECT_TAGGING, version))
+        if let Some(tags) = &version.tags
+            && ex.may_also(Action::GET_OBJECT_TAGGING, version)
         {
             lines.number("x-amz-tagging-count", tags.all.len() as u64);
         }
@@ -259,6 +243,21 @@ impl<'h> ReadRequest<'h> {
         write_checksum(&mut lines, self.head, version, selection);
         reply
     }
+}
+
+/// Returns the parts of a version's lock that the caller may read.
+fn visible_lock(
+    ex: &Exchange<'_, '_>,
+    version: &VersionRecord,
+    mut lock: ObjectLock,
+) -> ObjectLock {
+    if lock.retention.is_some() && !ex.may_also(Action::GET_OBJECT_RETENTION, version) {
+        lock.retention = None;
+    }
+    if lock.legal_hold.is_some() && !ex.may_also(Action::GET_OBJECT_LEGAL_HOLD, version) {
+        lock.legal_hold = None;
+    }
+    lock
 }
 
 /// Selects the bytes of the part with this number. An object from a single PUT is its own part 1.

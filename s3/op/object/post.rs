@@ -119,7 +119,8 @@ pub(crate) async fn post(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let mut buffer = Buffer::new(ex).await?;
     loop {
         if let Some(start) = form.parse_fields(buffer.unused())? {
-            break buffer.consume(start);
+            buffer.consume(start);
+            break;
         }
         if !buffer.fill(ex, None).await? {
             return Err(form::malformed());
@@ -127,6 +128,7 @@ pub(crate) async fn post(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     }
     form.expand_filename()?;
     ex.route.key = Some(ObjectKey::parse(form::required(&form.fields, "key")?)?);
+    // The policy's conditions must see the request's bucket, whatever the form says.
     let named = form
         .fields
         .insert("bucket".to_owned(), ex.bucket()?.to_owned());
@@ -147,12 +149,12 @@ pub(crate) async fn post(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         .get("policy")
         .map(|text| PostPolicy::parse(text))
         .transpose()?;
-    policy
-        .iter()
-        .try_for_each(|policy| policy.check(&form.fields, engine::io::unix_ms()))?;
+    if let Some(policy) = &policy {
+        policy.check(&form.fields, engine::io::unix_ms())?;
+    }
     if named.is_some_and(|named| Some(&named) != form.fields.get("bucket")) {
         return Err(Code::AccessDenied
-            .with("The form's bucket field names another bucket than the request."));
+            .with("The form's bucket field does not match the bucket of the request."));
     }
     let head = equivalent_head(ex.head, &form.fields).await?;
     let mut put = Exchange {
@@ -181,51 +183,62 @@ pub(crate) async fn post(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 /// Builds the head of the PutObject that the fields describe. Of the real headers it keeps only those that describe the client.
 async fn equivalent_head(real: &RequestHead, fields: &Fields) -> S3Result<RequestHead> {
     let mut text = b"PUT / HTTP/1.0\r\n".to_vec();
-    let mut add = |name: &str, value: &[u8]| {
-        if value.contains(&b'\r')
-            || value.contains(&b'\n')
-            || !name
-                .bytes()
-                .all(|byte| byte.is_ascii_graphic() && byte != b':')
-        {
-            return Err(Code::InvalidArgument
-                .with(format!("The field \"{name}\" is not valid as a header.")));
-        }
-        text.extend([name.as_bytes(), b": ", value, b"\r\n"].concat());
-        Ok(())
-    };
     for name in ["referer", "user-agent", "x-forwarded-proto"] {
-        real.header_all(name)
-            .try_for_each(|value| add(name, value))?;
+        for value in real.header_all(name) {
+            push_header(name, value, &mut text)?;
+        }
     }
     for (name, value) in fields {
         match name.as_str() {
-            "acl" => add("x-amz-acl", value.as_bytes())?,
+            "acl" => push_header("x-amz-acl", value.as_bytes(), &mut text)?,
             "tagging" => {
-                let mut query = Vec::new();
-                for tag in xml::tags::parse(value.as_bytes(), tags::OBJECT_TAGS_MAX)
-                    .await?
-                    .all
-                {
-                    for (text, separator) in [(tag.key, b'='), (tag.value, b'&')] {
-                        uri::encode_into(text.as_bytes(), EncodeSet::Unreserved, &mut query);
-                        query.push(separator);
-                    }
-                }
-                add("x-amz-tagging", &query)?;
+                let query = tags_as_query(value).await?;
+                push_header("x-amz-tagging", &query, &mut text)?;
             }
-            name if HEADER_FIELDS.contains(&name)
-                || name.starts_with("x-amz-") && !SIGNATURE_FIELDS.contains(&name) =>
-            {
-                add(name, value.as_bytes())?;
-            }
+            name if is_header_field(name) => push_header(name, value.as_bytes(), &mut text)?,
             _ => {}
         }
     }
+    text.extend_from_slice(b"\r\n");
     let mut head = RequestHead::new();
-    head.parse(&[&text[..], b"\r\n"].concat())?
-        .map(|_| head)
-        .ok_or_else(form::malformed)
+    match head.parse(&text)? {
+        Some(_) => Ok(head),
+        None => Err(form::malformed()),
+    }
+}
+
+/// Whether a field stands for the header of the same name.
+fn is_header_field(name: &str) -> bool {
+    HEADER_FIELDS.contains(&name)
+        || (name.starts_with("x-amz-") && !SIGNATURE_FIELDS.contains(&name))
+}
+
+/// Appends a header line. Fails if the name or the value could forge another line.
+fn push_header(name: &str, value: &[u8], text: &mut Vec<u8>) -> S3Result<()> {
+    let is_valid_name = name
+        .bytes()
+        .all(|byte| byte.is_ascii_graphic() && byte != b':');
+    let has_line_break = value.contains(&b'\r') || value.contains(&b'\n');
+    if !is_valid_name || has_line_break {
+        return Err(
+            Code::InvalidArgument.with(format!("The field \"{name}\" is not valid as a header."))
+        );
+    }
+    text.extend([name.as_bytes(), b": ", value, b"\r\n"].concat());
+    Ok(())
+}
+
+/// Converts the XML document of the `tagging` field to the value of `x-amz-tagging`.
+async fn tags_as_query(document: &str) -> S3Result<Vec<u8>> {
+    let tags = xml::tags::parse(document.as_bytes(), tags::OBJECT_TAGS_MAX).await?;
+    let mut query = Vec::new();
+    for tag in tags.all {
+        uri::encode_into(tag.key.as_bytes(), EncodeSet::Unreserved, &mut query);
+        query.push(b'=');
+        uri::encode_into(tag.value.as_bytes(), EncodeSet::Unreserved, &mut query);
+        query.push(b'&');
+    }
+    Ok(query)
 }
 
 /// Authorises the upload and stores the file. Returns the version, and the reply of a PutObject.
@@ -267,6 +280,7 @@ async fn store(
             return Err(form::malformed());
         }
     }
+    // Read what follows the file.
     while buffer.fill(ex, Some(&mut writer)).await? {}
     form.check_end(buffer.unused())?;
     drop(buffer);
@@ -296,24 +310,10 @@ fn respond(
         .get("success_action_redirect")
         .or(fields.get("redirect"));
     let redirect = redirect.filter(|url| url.starts_with("https://") || url.starts_with("http://"));
-    let mut reply = match (
-        redirect,
-        fields.get("success_action_status").map(String::as_str),
-    ) {
+    let status = fields.get("success_action_status").map(String::as_str);
+    let mut reply = match (redirect, status) {
         (Some(url), _) => {
-            location = url.split('#').next().unwrap_or_default().into();
-            for (name, value) in [
-                ("bucket", bucket),
-                ("key", key),
-                ("etag", &format!("\"{etag}\"")),
-            ] {
-                location.extend(
-                    [if location.contains(&b'?') { "&" } else { "?" }, name, "="]
-                        .concat()
-                        .bytes(),
-                );
-                uri::encode_into(value.as_bytes(), EncodeSet::Unreserved, &mut location);
-            }
+            location = redirect_location(url, bucket, key, &etag);
             Reply::empty(303)
         }
         (None, Some("200")) => Reply::empty(200),
@@ -339,4 +339,18 @@ fn respond(
         .raw(&stored.headers)
         .header("Location", location);
     Ok(reply)
+}
+
+/// Returns the form's redirect URL without its fragment, and with the new object in its query.
+fn redirect_location(url: &str, bucket: &str, key: &str, etag: &str) -> Vec<u8> {
+    let mut location: Vec<u8> = url.split('#').next().unwrap_or_default().into();
+    let quoted_etag = format!("\"{etag}\"");
+    for (name, value) in [("bucket", bucket), ("key", key), ("etag", &quoted_etag)] {
+        let separator = if location.contains(&b'?') { b'&' } else { b'?' };
+        location.push(separator);
+        location.extend_from_slice(name.as_bytes());
+        location.push(b'=');
+        uri::encode_into(value.as_bytes(), EncodeSet::Unreserved, &mut location);
+    }
+    location
 }

@@ -17,17 +17,16 @@ const EARLY_QUOTA_BYTES: u64 = 16 << 20;
 /// Handles PutObject.
 pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let (new, customer_key) = describe(ex).await?;
-    if let Some(size) = ex
-        .body
-        .declared_length()
-        .filter(|size| *size >= EARLY_QUOTA_BYTES)
+    if let Some(size) = ex.body.declared_length()
+        && size >= EARLY_QUOTA_BYTES
     {
         Box::pin(check_quota(ex, size)).await?;
     }
     let partition = ex.partition()?;
     let received =
         receive::receive(ex, partition, checksum::DEFAULT, customer_key.as_ref()).await?;
-    Ok(commit(ex, received, new, customer_key.as_ref()).await?.1)
+    let (_version, reply) = commit(ex, received, new, customer_key.as_ref()).await?;
+    Ok(reply)
 }
 
 /// Parses and authorises the headers of a new object. [`commit`] gives it its version id.
@@ -40,18 +39,16 @@ pub(crate) async fn describe(ex: &Exchange<'_, '_>) -> S3Result<(NewObject, Opti
     ex.bucket_for_write().await?;
     let lock = ex.new_object_lock().await?;
     let grants = ex.authorise_new_object(tags.as_ref(), lock).await?;
-    Ok((
-        NewObject {
-            version_id: Bytes16::default(),
-            headers,
-            storage_class,
-            lock,
-            tags,
-            grants,
-            precondition,
-        },
-        customer_key,
-    ))
+    let new = NewObject {
+        version_id: Bytes16::default(),
+        headers,
+        storage_class,
+        lock,
+        tags,
+        grants,
+        precondition,
+    };
+    Ok((new, customer_key))
 }
 
 /// Refuses a body that certainly exceeds the quota. Apply checks again and decides.
@@ -60,6 +57,7 @@ async fn check_quota(ex: &Exchange<'_, '_>, size: u64) -> S3Result<()> {
     if usage.allows(0, size) {
         return Ok(());
     }
+    // The bytes that the write may free. With suspended versioning they are not looked up, so the write passes.
     let replaced = match ex.bucket_record().await?.versioning() {
         Versioning::Enabled => 0,
         Versioning::Unversioned => ex.current_object().await?.map_or(0, |current| current.size),
@@ -88,7 +86,7 @@ pub(crate) async fn commit(
     let mut lines = reply.lines();
     lines.etag(&version.etag());
     headers::write_version_id(&mut lines, &version);
-    expiry::write_expiration(ex, &version, &mut lines);
+    expiry::write_expiration_header(ex, &version, &mut lines);
     encryption::write_version_headers(&version, customer_key, &mut lines);
     if let Some(checksum) = &checksum {
         headers::write_checksum(&mut lines, checksum);

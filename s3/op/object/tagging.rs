@@ -10,10 +10,6 @@ use crate::pipeline::{Exchange, xml_body};
 use crate::request::tags::OBJECT_TAGS_MAX;
 use crate::xml;
 
-fn all(tags: Option<&Tags>) -> &[Tag] {
-    tags.map_or(&[], |tags| &tags.all)
-}
-
 /// Handles GetObjectTagging.
 pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let FoundObject {
@@ -21,7 +17,8 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         version_id,
         ..
     } = existing_object(ex).await?;
-    let mut reply = Reply::xml(|out| xml::tags::write(all(version.tags.as_ref()), out));
+    let tags: &[Tag] = version.tags.as_ref().map_or(&[], |tags| &tags.all);
+    let mut reply = Reply::xml(|out| xml::tags::write(tags, out));
     if let Some(id) = &version_id {
         reply.lines().header("x-amz-version-id", id);
     }
