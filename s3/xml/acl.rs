@@ -43,7 +43,7 @@ pub fn write_ownership(ownership: Ownership, out: &mut Vec<u8>) {
 /// Parses `OwnershipControls`.
 pub async fn parse_ownership(document: &[u8]) -> S3Result<Ownership> {
     let root = Element::parse(document, "OwnershipControls", SETTING_XML_BYTES_MAX).await?;
-    let rule = root.only(&["Rule"])?.child("Rule")?.ok_or_else(malformed)?;
+    let rule = root.only(&["Rule"])?.required("Rule")?;
     let name = rule
         .only(&["ObjectOwnership"])?
         .value_of::<String>("ObjectOwnership")?;
@@ -102,7 +102,7 @@ pub async fn parse(document: &[u8]) -> S3Result<Acl> {
     };
     for grant in list.only(&["Grant"])?.all("Grant") {
         grant.only(&["Grantee", "Permission"])?;
-        let grantee = grant.child("Grantee")?.ok_or_else(malformed)?;
+        let grantee = grant.required("Grantee")?;
         let name: String = grant.value_of("Permission")?.ok_or_else(malformed)?;
         let (.., permission) = PERMISSIONS
             .into_iter()

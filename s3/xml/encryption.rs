@@ -1,81 +1,65 @@
 //! Writes and validates `ServerSideEncryptionConfiguration` (AWS, "PutBucketEncryption"). The only supported
 //! configuration is SSE-S3 (`AES256`).
 
-use super::parse::{Elements, boolean, bounded_parser, malformed, set_once};
+use super::parse::{boolean, malformed};
+use super::tree::Element;
 use super::write::Xml;
-use crate::error::{Code, S3Error};
+use crate::error::{Code, S3Result};
 use crate::limits::SETTING_XML_BYTES_MAX;
+
+const ROOT: &str = "ServerSideEncryptionConfiguration";
+const BY_DEFAULT: &str = "ApplyServerSideEncryptionByDefault";
 
 /// Appends the default configuration: new objects are encrypted with SSE-S3.
 pub fn write_default(out: &mut Vec<u8>) {
     let mut xml = Xml::document(out);
-    xml.root("ServerSideEncryptionConfiguration");
+    xml.root(ROOT);
     xml.open("Rule");
-    xml.open("ApplyServerSideEncryptionByDefault");
+    xml.open(BY_DEFAULT);
     xml.text("SSEAlgorithm", "AES256");
-    xml.close("ApplyServerSideEncryptionByDefault");
+    xml.close(BY_DEFAULT);
     xml.text("BucketKeyEnabled", "false");
     xml.close("Rule");
-    xml.close("ServerSideEncryptionConfiguration");
+    xml.close(ROOT);
 }
 
 /// Rejects any configuration other than the default.
-pub async fn check_default(document: &[u8]) -> Result<(), S3Error> {
-    let mut elements = bounded_parser(document, SETTING_XML_BYTES_MAX)?;
-    elements.root("ServerSideEncryptionConfiguration").await?;
-    let mut rule = None;
-    while let Some(name) = elements.child().await? {
-        match name.as_str() {
-            "Rule" => set_once(&mut rule, check_rule(&mut elements).await?)?,
-            _ => return Err(malformed()),
+pub async fn check_default(document: &[u8]) -> S3Result<()> {
+    let root = Element::parse(document, ROOT, SETTING_XML_BYTES_MAX).await?;
+    let rule = root.only(&["Rule"])?.required("Rule")?;
+    rule.only(&[BY_DEFAULT, "BucketKeyEnabled", "BlockedEncryptionTypes"])?;
+    // Only SSE-KMS has bucket keys, so the value is checked and then ignored.
+    if let Some(text) = rule.text_of("BucketKeyEnabled")? {
+        boolean(&text)?;
+    }
+    if let Some(blocked) = rule.child("BlockedEncryptionTypes")? {
+        for kind in blocked.only(&["EncryptionType"])?.all("EncryptionType") {
+            if kind.text()?.trim() != "NONE" {
+                return Err(
+                    Code::NotImplemented.with("Blocking SSE-C per bucket is not implemented.")
+                );
+            }
         }
     }
-    elements.end().await?;
-    rule.ok_or_else(malformed)
+    match rule.child(BY_DEFAULT)? {
+        Some(by_default) => check_algorithm(by_default),
+        None => Ok(()),
+    }
 }
 
-async fn check_rule(elements: &mut Elements<'_>) -> Result<(), S3Error> {
-    let mut algorithm = None;
-    let mut has_key_id = false;
-    while let Some(name) = elements.child().await? {
-        match name.as_str() {
-            "ApplyServerSideEncryptionByDefault" => {
-                while let Some(name) = elements.child().await? {
-                    let text = elements.text().await?;
-                    match name.as_str() {
-                        "SSEAlgorithm" => set_once(&mut algorithm, text.trim().to_owned())?,
-                        "KMSMasterKeyID" => has_key_id = true,
-                        _ => return Err(malformed()),
-                    }
-                }
-                if algorithm.is_none() {
-                    return Err(malformed());
-                }
-            }
-            // Only relevant to SSE-KMS.
-            "BucketKeyEnabled" => {
-                boolean(&elements.text().await?)?;
-            }
-            "BlockedEncryptionTypes" => {
-                while elements.child().await?.is_some() {
-                    if elements.text().await?.trim() != "NONE" {
-                        return Err(Code::NotImplemented
-                            .with("Blocking SSE-C per bucket is not implemented."));
-                    }
-                }
-            }
-            _ => return Err(malformed()),
-        }
-    }
-    match algorithm.as_deref() {
-        Some("AES256") if has_key_id => Err(Code::InvalidArgument.with(
+/// Checks that `ApplyServerSideEncryptionByDefault` asks for SSE-S3.
+fn check_algorithm(by_default: &Element) -> S3Result<()> {
+    by_default.only(&["SSEAlgorithm", "KMSMasterKeyID"])?;
+    let has_key_id = by_default.text_of("KMSMasterKeyID")?.is_some();
+    match by_default.required("SSEAlgorithm")?.text()?.trim() {
+        "AES256" if has_key_id => Err(Code::InvalidArgument.with(
             "a KMSMasterKeyID is not applicable if the default sse algorithm is not aws:kms or \
              aws:kms:dsse",
         )),
-        None | Some("AES256") => Ok(()),
-        Some("aws:kms" | "aws:kms:dsse") => Err(Code::NotImplemented
+        "AES256" => Ok(()),
+        "aws:kms" | "aws:kms:dsse" => Err(Code::NotImplemented
             .with("Encryption with KMS keys (SSE-KMS) is not implemented: use AES256.")),
-        Some(_) => Err(malformed()),
+        _ => Err(malformed()),
     }
 }
 

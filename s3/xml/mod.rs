@@ -4,7 +4,7 @@
 //! [`parse`] is the parser; [`request`] parses request bodies. [`acl`], [`cors`], [`encryption`], [`lifecycle`],
 //! [`object_lock`] and [`tags`] do both.
 //!
-//! Every request body goes through [`parse`]. For a new setting, use the tree that `tree` builds on top of it. Read a document as a stream if it can be too large for a tree, like the parts of an upload, or if its tree would not be charged to the memory budget, like the tags in a form.
+//! Every request body goes through [`parse`]. A setting is read into the tree of the module `tree`. Only lists of objects, parts and tags are read as a stream, because they can be too large for a tree, or arrive in a form, where a tree would not be charged to the memory budget.
 
 use engine::hash::ChecksumAlgorithm;
 use raft::state::record::{ChecksumSpec, ChecksumType};

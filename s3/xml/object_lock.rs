@@ -1,10 +1,11 @@
 //! Parses and writes the XML documents of Object Lock: `ObjectLockConfiguration`, `Retention` and `LegalHold`.
 
-use raft::state::record::{BucketLock, DefaultRetention, Retention};
+use raft::state::record::{BucketLock, DefaultRetention, LockMode, Retention};
 
-use super::parse::{Elements, bounded_parser, malformed, set_once};
+use super::parse::malformed;
+use super::tree::Element;
 use super::write::Xml;
-use crate::error::{Code, S3Error};
+use crate::error::{Code, S3Result};
 use crate::http::time::parse_iso8601_ms;
 use crate::limits::SETTING_XML_BYTES_MAX;
 use crate::request::object_lock::{hold_name, mode_name, mode_named};
@@ -14,69 +15,50 @@ const DAYS_MAX: i64 = 36_500;
 const YEARS_MAX: i64 = 100;
 
 /// Parses `ObjectLockConfiguration`.
-pub async fn parse_configuration(document: &[u8]) -> Result<BucketLock, S3Error> {
-    let mut elements = bounded_parser(document, SETTING_XML_BYTES_MAX)?;
-    elements.root("ObjectLockConfiguration").await?;
-    let mut enabled = None;
-    let mut rule = None;
-    while let Some(name) = elements.child().await? {
-        match name.as_str() {
-            "ObjectLockEnabled" => set_once(&mut enabled, elements.text().await?)?,
-            "Rule" => set_once(&mut rule, parse_rule(&mut elements).await?)?,
-            _ => return Err(malformed()),
-        }
+pub async fn parse_configuration(document: &[u8]) -> S3Result<BucketLock> {
+    let root = Element::parse(document, "ObjectLockConfiguration", SETTING_XML_BYTES_MAX).await?;
+    root.only(&["ObjectLockEnabled", "Rule"])?;
+    let default = root.child("Rule")?.map(parse_rule).transpose()?;
+    if root.required("ObjectLockEnabled")?.text()?.trim() != "Enabled" {
+        return Err(malformed());
     }
-    elements.end().await?;
-    match enabled.as_deref().map(str::trim) {
-        Some("Enabled") => Ok(BucketLock { default: rule }),
-        _ => Err(malformed()),
-    }
+    Ok(BucketLock { default })
 }
 
-async fn parse_rule(elements: &mut Elements<'_>) -> Result<DefaultRetention, S3Error> {
-    let mut found = None;
-    while let Some(name) = elements.child().await? {
-        match name.as_str() {
-            "DefaultRetention" => set_once(&mut found, parse_default(elements).await?)?,
-            _ => return Err(malformed()),
-        }
-    }
-    found.ok_or_else(malformed)
-}
-
-async fn parse_default(elements: &mut Elements<'_>) -> Result<DefaultRetention, S3Error> {
-    let mut mode = None;
-    let mut days = None;
-    let mut years = None;
-    while let Some(name) = elements.child().await? {
-        let text = elements.text().await?;
-        let text = text.trim();
-        match name.as_str() {
-            "Mode" => set_once(
-                &mut mode,
-                mode_named(text.as_bytes()).ok_or_else(malformed)?,
-            )?,
-            "Days" => set_once(&mut days, period("Days", text, DAYS_MAX)?)?,
-            "Years" => set_once(&mut years, period("Years", text, YEARS_MAX)?)?,
-            _ => return Err(malformed()),
-        }
-    }
+fn parse_rule(rule: &Element) -> S3Result<DefaultRetention> {
+    let default = rule
+        .only(&["DefaultRetention"])?
+        .required("DefaultRetention")?;
+    default.only(&["Mode", "Days", "Years"])?;
+    let mode = parse_mode(default)?;
+    let days = parse_period(default, "Days", DAYS_MAX)?;
+    let years = parse_period(default, "Years", YEARS_MAX)?;
     if days.is_some() == years.is_some() {
         return Err(malformed());
     }
-    let mode = mode.ok_or_else(malformed)?.into();
     Ok(DefaultRetention {
-        mode,
+        mode: mode.ok_or_else(malformed)?.into(),
         days: days.unwrap_or(0),
         years: years.unwrap_or(0),
     })
 }
 
-/// Parses a default retention period of at most `max` days or years.
-fn period(unit: &'static str, text: &str, max: i64) -> Result<u32, S3Error> {
-    let number: i64 = text.parse().map_err(|_| malformed())?;
+/// Parses the child `Mode`, if there is one.
+fn parse_mode(parent: &Element) -> S3Result<Option<LockMode>> {
+    let Some(text) = parent.text_of("Mode")? else {
+        return Ok(None);
+    };
+    let mode = mode_named(text.trim().as_bytes()).ok_or_else(malformed)?;
+    Ok(Some(mode))
+}
+
+/// Parses the child `unit`, if there is one: a period of at most `max` days or years.
+fn parse_period(parent: &Element, unit: &'static str, max: i64) -> S3Result<Option<u32>> {
+    let Some(number) = parent.value_of::<i64>(unit)? else {
+        return Ok(None);
+    };
     let why = match u32::try_from(number) {
-        Ok(period) if (1..=max).contains(&number) => return Ok(period),
+        Ok(period) if (1..=max).contains(&number) => return Ok(Some(period)),
         _ if number <= 0 => "Default retention period must be a positive integer value.".to_owned(),
         _ => format!("Default retention period too large: at most {max} {unit}."),
     };
@@ -103,30 +85,16 @@ pub fn write_configuration(lock: &BucketLock, out: &mut Vec<u8>) {
 }
 
 /// Parses `Retention`; an empty one removes an object's retention.
-pub async fn parse_retention(document: &[u8]) -> Result<Option<Retention>, S3Error> {
-    let mut elements = bounded_parser(document, SETTING_XML_BYTES_MAX)?;
-    elements.root("Retention").await?;
-    let mut mode = None;
-    let mut until_ms = None;
-    while let Some(name) = elements.child().await? {
-        let text = elements.text().await?;
-        let text = text.trim().as_bytes();
-        match name.as_str() {
-            "Mode" => set_once(&mut mode, mode_named(text).ok_or_else(malformed)?)?,
-            "RetainUntilDate" => {
-                set_once(&mut until_ms, parse_iso8601_ms(text).ok_or_else(malformed)?)?
-            }
-            _ => return Err(malformed()),
-        }
-    }
-    elements.end().await?;
-    match (mode, until_ms) {
+pub async fn parse_retention(document: &[u8]) -> S3Result<Option<Retention>> {
+    let root = Element::parse(document, "Retention", SETTING_XML_BYTES_MAX).await?;
+    root.only(&["Mode", "RetainUntilDate"])?;
+    match (parse_mode(&root)?, root.text_of("RetainUntilDate")?) {
         (None, None) => Ok(None),
-        (Some(mode), Some(until_ms)) => Ok(Some(Retention {
+        (Some(mode), Some(date)) => Ok(Some(Retention {
             mode: mode.into(),
-            until_ms,
+            until_ms: parse_iso8601_ms(date.trim().as_bytes()).ok_or_else(malformed)?,
         })),
-        _ => Err(malformed()),
+        (Some(_), None) | (None, Some(_)) => Err(malformed()),
     }
 }
 
@@ -140,19 +108,13 @@ pub fn write_retention(retention: &Retention, out: &mut Vec<u8>) {
 }
 
 /// Parses `LegalHold`: whether it is on.
-pub async fn parse_legal_hold(document: &[u8]) -> Result<bool, S3Error> {
-    let mut elements = bounded_parser(document, SETTING_XML_BYTES_MAX)?;
-    elements.root("LegalHold").await?;
-    let mut on = None;
-    while let Some(name) = elements.child().await? {
-        match (name.as_str(), elements.text().await?.trim()) {
-            ("Status", "ON") => set_once(&mut on, true)?,
-            ("Status", "OFF") => set_once(&mut on, false)?,
-            _ => return Err(malformed()),
-        }
+pub async fn parse_legal_hold(document: &[u8]) -> S3Result<bool> {
+    let root = Element::parse(document, "LegalHold", SETTING_XML_BYTES_MAX).await?;
+    match root.only(&["Status"])?.required("Status")?.text()?.trim() {
+        "ON" => Ok(true),
+        "OFF" => Ok(false),
+        _ => Err(malformed()),
     }
-    elements.end().await?;
-    on.ok_or_else(malformed)
 }
 
 /// Appends `LegalHold`.
@@ -166,7 +128,6 @@ pub fn write_legal_hold(on: bool, out: &mut Vec<u8>) {
 #[cfg(test)]
 mod tests {
     use futures_lite::future::block_on;
-    use raft::state::record::LockMode;
 
     use super::*;
 

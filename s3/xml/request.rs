@@ -4,10 +4,11 @@
 //! does not support is NotImplemented; content that S3 does not allow is MalformedXML. No element is silently ignored.
 
 use engine::hash::Checksum;
-use raft::state::record::Tags;
+use raft::state::record::{Tags, Versioning};
 
 use super::parse::{Elements, boolean, bounded_parser, malformed, set_once};
-use crate::error::{Code, S3Error};
+use super::tree::Element;
+use crate::error::{Code, S3Error, S3Result};
 use crate::http::time::{parse_http_date, parse_iso8601_ms};
 use crate::limits::{
     DELETE_OBJECTS_MAX, DELETE_XML_BYTES_MAX, PART_NUMBER_MAX, SETTING_XML_BYTES_MAX,
@@ -46,28 +47,25 @@ pub async fn create_bucket(document: &[u8]) -> Result<(Option<String>, Option<Ta
     Ok((location.filter(|location| !location.is_empty()), tags))
 }
 
-/// Parses VersioningConfiguration. Returns true for `Enabled` and false for `Suspended`.
-pub async fn versioning(document: &[u8]) -> Result<bool, S3Error> {
-    let mut elements = bounded_parser(document, SETTING_XML_BYTES_MAX)?;
-    elements.root("VersioningConfiguration").await?;
-    let mut enabled = None;
-    let mut mfa_delete = None;
-    while let Some(name) = elements.child().await? {
-        let text = elements.text().await?;
-        match (name.as_str(), text.trim()) {
-            ("Status", "Enabled") => set_once(&mut enabled, true)?,
-            ("Status", "Suspended") => set_once(&mut enabled, false)?,
-            ("MfaDelete", "Enabled") => set_once(&mut mfa_delete, true)?,
-            ("MfaDelete", "Disabled") => set_once(&mut mfa_delete, false)?,
-            _ => return Err(malformed()),
+/// Parses `VersioningConfiguration`.
+pub async fn versioning(document: &[u8]) -> S3Result<Versioning> {
+    let root = Element::parse(document, "VersioningConfiguration", SETTING_XML_BYTES_MAX).await?;
+    root.only(&["Status", "MfaDelete"])?;
+    let state = match root.value_of::<String>("Status")?.as_deref() {
+        None => None,
+        Some("Enabled") => Some(Versioning::Enabled),
+        Some("Suspended") => Some(Versioning::Suspended),
+        Some(_) => return Err(malformed()),
+    };
+    match root.value_of::<String>("MfaDelete")?.as_deref() {
+        None | Some("Disabled") => {}
+        Some("Enabled") => {
+            return Err(Code::NotImplemented
+                .with("Deletes with multi-factor authentication are not implemented."));
         }
+        Some(_) => return Err(malformed()),
     }
-    elements.end().await?;
-    if mfa_delete == Some(true) {
-        return Err(Code::NotImplemented
-            .with("Deletes with multi-factor authentication are not implemented."));
-    }
-    enabled.ok_or_else(|| {
+    state.ok_or_else(|| {
         Code::IllegalVersioningConfigurationException
             .with("The Versioning element must be specified")
     })

@@ -1,4 +1,6 @@
-//! A small XML document as a tree, for configurations with many optional elements.
+//! Reads the XML document of a setting into a tree.
+//!
+//! Call [`Element::only`] on each element that has children, so that nothing unknown is ignored.
 
 use std::str::FromStr;
 
@@ -99,6 +101,11 @@ impl Element {
             return Err(malformed());
         }
         Ok(first)
+    }
+
+    /// Returns the child with this name, which must occur exactly once.
+    pub(super) fn required<'a>(&'a self, name: &'a str) -> S3Result<&'a Element> {
+        self.child(name)?.ok_or_else(malformed)
     }
 
     /// Returns its text. It must have no children.

@@ -1,7 +1,6 @@
 //! GetBucketVersioning and PutBucketVersioning (AWS, "GetBucketVersioning", "PutBucketVersioning").
 
 use raft::state::command::Setting;
-use raft::state::record::Versioning;
 
 use crate::conn::Reply;
 use crate::error::S3Result;
@@ -17,12 +16,7 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 /// Handles PutBucketVersioning.
 pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let document = xml_body::read(ex).await?;
-    let enabled = xml::request::versioning(&document).await?;
-    let state = if enabled {
-        Versioning::Enabled
-    } else {
-        Versioning::Suspended
-    };
+    let state = xml::request::versioning(&document).await?;
     ex.change_bucket(Setting::Versioning(state.into()), 200)
         .await
 }
