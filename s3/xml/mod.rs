@@ -1,8 +1,6 @@
 //! The XML documents of S3 requests and responses.
 //!
-//! [`mod@write`] is the writer; [`bucket`], [`list`], [`multipart`], [`object`] and [`unconfigured`] write responses.
-//! [`parse`] is the parser; [`request`] parses request bodies. [`acl`], [`cors`], [`encryption`], [`lifecycle`],
-//! [`object_lock`] and [`tags`] do both.
+//! [`mod@write`] is the writer; [`error`], [`list`], [`multipart`] and [`object`] write responses. [`parse`] is the parser; [`request`] parses request bodies. [`acl`], [`cors`], [`lifecycle`], [`object_lock`] and [`tags`] do both. A short document that belongs to one sub-resource, such as `VersioningConfiguration`, is beside its handlers in `op/bucket/`.
 //!
 //! Every request body goes through [`parse`]. A setting is read into the tree of the module `tree`. Only lists of objects, parts and tags are read as a stream, because they can be too large for a tree, or arrive in a form, where a tree would not be charged to the memory budget.
 
@@ -13,9 +11,7 @@ use crate::iam::Owner;
 use crate::request::checksum;
 
 pub mod acl;
-pub mod bucket;
 pub mod cors;
-pub mod encryption;
 pub mod error;
 pub mod lifecycle;
 pub mod list;
@@ -26,7 +22,6 @@ pub mod parse;
 pub mod request;
 pub mod tags;
 pub(crate) mod tree;
-pub mod unconfigured;
 pub mod write;
 
 impl Owner<'_> {

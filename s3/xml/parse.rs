@@ -64,7 +64,7 @@ pub(super) fn set_once<T>(slot: &mut Option<T>, value: T) -> Result<(), S3Error>
 }
 
 /// Parses a boolean in the spellings that clients use. Empty text is false.
-pub(super) fn boolean(text: &str) -> Result<bool, S3Error> {
+pub(crate) fn boolean(text: &str) -> Result<bool, S3Error> {
     match text.trim() {
         "true" | "True" | "1" => Ok(true),
         "false" | "False" | "0" | "" => Ok(false),

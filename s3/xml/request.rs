@@ -1,14 +1,13 @@
-//! Parses XML request bodies: CreateBucketConfiguration, VersioningConfiguration, Delete and CompleteMultipartUpload.
+//! Parses XML request bodies: CreateBucketConfiguration, Delete and CompleteMultipartUpload.
 //!
 //! Each has a limit in bytes (the caller reads no more of the body) and in entries. Content that S3 allows and Hamster
 //! does not support is NotImplemented; content that S3 does not allow is MalformedXML. No element is silently ignored.
 
 use engine::hash::Checksum;
-use raft::state::record::{Tags, Versioning};
+use raft::state::record::Tags;
 
 use super::parse::{Elements, boolean, bounded_parser, malformed, set_once};
-use super::tree::Element;
-use crate::error::{Code, S3Error, S3Result};
+use crate::error::{Code, S3Error};
 use crate::http::time::{parse_http_date, parse_iso8601_ms};
 use crate::limits::{
     DELETE_OBJECTS_MAX, DELETE_XML_BYTES_MAX, PART_NUMBER_MAX, SETTING_XML_BYTES_MAX,
@@ -45,30 +44,6 @@ pub async fn create_bucket(document: &[u8]) -> Result<(Option<String>, Option<Ta
         .transpose()?;
     let tags = tags.filter(|tags: &Tags| !tags.all.is_empty());
     Ok((location.filter(|location| !location.is_empty()), tags))
-}
-
-/// Parses `VersioningConfiguration`.
-pub async fn versioning(document: &[u8]) -> S3Result<Versioning> {
-    let root = Element::parse(document, "VersioningConfiguration", SETTING_XML_BYTES_MAX).await?;
-    root.only(&["Status", "MfaDelete"])?;
-    let state = match root.value_of::<String>("Status")?.as_deref() {
-        None => None,
-        Some("Enabled") => Some(Versioning::Enabled),
-        Some("Suspended") => Some(Versioning::Suspended),
-        Some(_) => return Err(malformed()),
-    };
-    match root.value_of::<String>("MfaDelete")?.as_deref() {
-        None | Some("Disabled") => {}
-        Some("Enabled") => {
-            return Err(Code::NotImplemented
-                .with("Deletes with multi-factor authentication are not implemented."));
-        }
-        Some(_) => return Err(malformed()),
-    }
-    state.ok_or_else(|| {
-        Code::IllegalVersioningConfigurationException
-            .with("The Versioning element must be specified")
-    })
 }
 
 /// A DeleteObjects request.

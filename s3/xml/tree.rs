@@ -24,7 +24,7 @@ pub fn memory_bytes(document: &[u8]) -> usize {
 
 /// An element with its text or its children.
 #[derive(Debug, Default)]
-pub(super) struct Element {
+pub(crate) struct Element {
     name: String,
     text: String,
     children: Vec<Element>,
@@ -36,7 +36,7 @@ fn too_many_elements() -> S3Error {
 
 impl Element {
     /// Parses a document of at most `max` bytes with this root.
-    pub(super) async fn parse(document: &[u8], root: &str, max: usize) -> S3Result<Element> {
+    pub(crate) async fn parse(document: &[u8], root: &str, max: usize) -> S3Result<Element> {
         let mut elements = bounded_parser(document, max)?;
         let mut open = vec![Element::default()];
         debug_assert!(max <= DOCUMENT_BYTES_MAX);
@@ -74,7 +74,7 @@ impl Element {
     }
 
     /// Checks that it has no text, and only children with these names.
-    pub(super) fn only(&self, names: &[&str]) -> S3Result<&Element> {
+    pub(crate) fn only(&self, names: &[&str]) -> S3Result<&Element> {
         let mut children = self.children.iter();
         let has_other_child = children.any(|child| !names.contains(&child.name.as_str()));
         if has_other_child || !self.text.trim().is_empty() {
@@ -84,17 +84,17 @@ impl Element {
     }
 
     /// The number of its children.
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.children.len()
     }
 
     /// Returns its children with this name.
-    pub(super) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Element> {
+    pub(crate) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Element> {
         self.children.iter().filter(move |child| child.name == name)
     }
 
     /// Returns the child with this name, which must not be repeated.
-    pub(super) fn child<'a>(&'a self, name: &'a str) -> S3Result<Option<&'a Element>> {
+    pub(crate) fn child<'a>(&'a self, name: &'a str) -> S3Result<Option<&'a Element>> {
         let mut all = self.all(name);
         let first = all.next();
         if all.next().is_some() {
@@ -104,12 +104,12 @@ impl Element {
     }
 
     /// Returns the child with this name, which must occur exactly once.
-    pub(super) fn required<'a>(&'a self, name: &'a str) -> S3Result<&'a Element> {
+    pub(crate) fn required<'a>(&'a self, name: &'a str) -> S3Result<&'a Element> {
         self.child(name)?.ok_or_else(malformed)
     }
 
     /// Returns its text. It must have no children.
-    pub(super) fn text(&self) -> S3Result<String> {
+    pub(crate) fn text(&self) -> S3Result<String> {
         if !self.children.is_empty() {
             return Err(malformed());
         }
@@ -117,12 +117,12 @@ impl Element {
     }
 
     /// Returns the text of a child, including surrounding white space.
-    pub(super) fn text_of(&self, name: &str) -> S3Result<Option<String>> {
+    pub(crate) fn text_of(&self, name: &str) -> S3Result<Option<String>> {
         self.child(name)?.map(Element::text).transpose()
     }
 
     /// Parses the trimmed text of a child.
-    pub(super) fn value_of<T: FromStr>(&self, name: &str) -> S3Result<Option<T>> {
+    pub(crate) fn value_of<T: FromStr>(&self, name: &str) -> S3Result<Option<T>> {
         self.text_of(name)?
             .map(|text| text.trim().parse().map_err(|_| malformed()))
             .transpose()

@@ -6,7 +6,7 @@
 use crate::conn::Reply;
 use crate::error::{Code, S3Result};
 use crate::pipeline::Exchange;
-use crate::xml::unconfigured as xml;
+use crate::xml::write::Xml;
 
 /// Handles GetBucketAccelerateConfiguration.
 pub(crate) async fn accelerate(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
@@ -61,17 +61,31 @@ pub(crate) async fn by_id(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 /// Handles GetBucketRequestPayment.
 pub(crate) async fn request_payment(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     ex.existing_bucket().await?;
-    Ok(Reply::xml(xml::bucket_owner_pays))
+    Ok(Reply::xml(|out| {
+        let mut xml = Xml::document(out);
+        xml.root("RequestPaymentConfiguration");
+        xml.text("Payer", "BucketOwner");
+        xml.close("RequestPaymentConfiguration");
+    }))
 }
 
 async fn empty(ex: &Exchange<'_, '_>, root: &str) -> S3Result<Reply> {
     ex.existing_bucket().await?;
-    Ok(Reply::xml(|out| xml::empty(root, out)))
+    Ok(Reply::xml(|out| {
+        let mut xml = Xml::document(out);
+        xml.root(root);
+        xml.close(root);
+    }))
 }
 
 async fn empty_list(ex: &Exchange<'_, '_>, root: &str) -> S3Result<Reply> {
     ex.existing_bucket().await?;
-    Ok(Reply::xml(|out| xml::no_configurations(root, out)))
+    Ok(Reply::xml(|out| {
+        let mut xml = Xml::document(out);
+        xml.root(root);
+        xml.text("IsTruncated", "false");
+        xml.close(root);
+    }))
 }
 
 async fn not_found(ex: &Exchange<'_, '_>, code: Code) -> S3Result<Reply> {
