@@ -218,7 +218,10 @@ impl Identities {
             .ok_or_else(|| unknown(access_key))?;
         let mut roots = self.snapshot.table.iter();
         let Some(secret) = roots.find_map(|(_, root)| secrets::decrypt(root, pair)) else {
-            return Err(Code::InvalidAccessKeyId.with("The server cannot decrypt this key's secret. An operator should run `hamster status`."));
+            return Err(Code::InvalidAccessKeyId.with(
+                "The server cannot decrypt this key's secret. An operator should run \
+                 `hamster status`.",
+            ));
         };
         self.note_use(access_key, &secret);
         Ok((secret, pair.session_salt.clone()))

@@ -36,7 +36,7 @@ const WINDOW: usize = if cfg!(test) { 40 } else { LOCATED_PARTS };
 
 /// A stream over a byte range of an object version.
 pub(crate) struct ObjectStream {
-    bytes: ByteStore,
+    shard_store: ByteStore,
     cluster: ClusterView,
     holder: Rc<BudgetHolder>,
     key_resolver: KeyResolver,
@@ -76,7 +76,7 @@ pub(crate) struct Reclaimed(Option<Arc<VersionRecord>>);
 
 /// What a stream needs in order to read and decrypt blobs.
 pub(crate) struct BlobAccess<'a> {
-    pub(crate) bytes: &'a ByteStore,
+    pub(crate) shard_store: &'a ByteStore,
     pub(crate) cluster: &'a ClusterView,
     pub(crate) key_resolver: KeyResolver,
 }
@@ -85,7 +85,7 @@ impl<'a> BlobAccess<'a> {
     /// Reads through a core's service, with the request's SSE-C key, if it has one.
     pub(crate) fn new(service: &'a Service, customer_key: Option<&CustomerKey>) -> BlobAccess<'a> {
         BlobAccess {
-            bytes: &service.bytes,
+            shard_store: &service.shard_store,
             cluster: &service.cluster,
             key_resolver: KeyResolver::new(&service.keys, customer_key),
         }
@@ -119,7 +119,7 @@ impl ObjectStream {
             next_blob += 1;
         }
         let mut stream = ObjectStream {
-            bytes: access.bytes.clone(),
+            shard_store: access.shard_store.clone(),
             cluster: access.cluster.clone(),
             holder: holder.clone(),
             key_resolver: access.key_resolver,
@@ -275,7 +275,7 @@ impl ObjectStream {
             return None;
         }
         let only = blob.shards().next()?;
-        Some((self.bytes.drive(only.drive)?, only.stored_as))
+        Some((self.shard_store.drive(only.drive)?, only.stored_as))
     }
 
     /// Bytes still to send.
@@ -368,7 +368,7 @@ impl ObjectStream {
         let length = (blob.size - self.offset).min(self.left);
         let range = self.offset..self.offset + length;
         let mut reader = BlobReader::new(
-            &self.bytes,
+            &self.shard_store,
             &self.cluster.holders(blob.shards()),
             &self.holder,
             blob_ref(blob)?,

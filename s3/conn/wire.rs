@@ -46,6 +46,15 @@ pub(crate) enum Transfer {
     Shrink,
 }
 
+/// What a wait for the client does when the memory budget demands that buffers be released.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnShrink {
+    /// End the wait with [`Transfer::Shrink`].
+    Return,
+    /// Keep waiting, because the caller has nothing to release.
+    KeepWaiting,
+}
+
 /// Measures how fast the client sends or receives a body, to enforce the minimum rate.
 #[derive(Default)]
 struct RateMeter {
@@ -191,7 +200,9 @@ impl Wire {
     /// Waits for more bytes and buffers them; 0 at the end of the stream. The caller sets the deadline.
     pub(crate) async fn fill(&mut self) -> io::Result<usize> {
         loop {
-            if let Transfer::Bytes(count) = self.fill_once(SCRATCH_BYTES, false).await? {
+            if let Transfer::Bytes(count) =
+                self.fill_once(SCRATCH_BYTES, OnShrink::KeepWaiting).await?
+            {
                 return Ok(count);
             }
         }
@@ -226,8 +237,8 @@ impl Wire {
         Ok(())
     }
 
-    /// Waits for at most `room` more bytes and buffers them. With `can_shrink`, a demand to release memory ends the wait.
-    async fn fill_once(&mut self, room: usize, can_shrink: bool) -> io::Result<Transfer> {
+    /// Waits for at most `room` more bytes and buffers them.
+    async fn fill_once(&mut self, room: usize, on_shrink: OnShrink) -> io::Result<Transfer> {
         self.maybe_yield().await;
         if self.input.capacity() > FREE_INPUT_BYTES && !self.input.is_empty() {
             self.compact();
@@ -253,7 +264,7 @@ impl Wire {
                         count
                     })
                 });
-                or_shrink(polled, holder, can_shrink, cx)
+                or_shrink(polled, holder, on_shrink, cx)
             })
             .await;
         let (moved, waited) = self.end_wait(moved)?;
@@ -273,7 +284,7 @@ impl Wire {
         } else {
             SCRATCH_BYTES
         };
-        self.fill_once(room, true).await
+        self.fill_once(room, OnShrink::Return).await
     }
 
     /// Sets the deadline of the next read or write of a body.
@@ -315,7 +326,7 @@ impl Wire {
         let holder = &self.holder;
         let ready = self.deadline.guard(|cx| {
             let polled = stream.poll_readable(cx).map(|()| Ok(0));
-            or_shrink(polled, holder, false, cx)
+            or_shrink(polled, holder, OnShrink::KeepWaiting, cx)
         });
         let moved = ready.await;
         let (_, waited) = self.end_wait(moved)?;
@@ -330,7 +341,7 @@ impl Wire {
         let holder = &self.holder;
         let ready = self.deadline.guard(|cx| {
             let polled = stream.poll_writable(cx).map(|()| Ok(0));
-            or_shrink(polled, holder, true, cx)
+            or_shrink(polled, holder, OnShrink::Return, cx)
         });
         let moved = ready.await;
         let (moved, waited) = self.end_wait(moved)?;
@@ -357,8 +368,11 @@ impl Wire {
     /// Reads and drops `count` bytes of an unwanted body.
     pub(crate) async fn discard(&mut self, mut count: u64) -> io::Result<()> {
         engine::reach!("rest-of-a-body-discarded", count > 0);
+        let only_header = false;
         while count > 0 {
-            if self.buffered().is_empty() && self.fill_body(false).await? == Transfer::Bytes(0) {
+            if self.buffered().is_empty()
+                && self.fill_body(only_header).await? == Transfer::Bytes(0)
+            {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
             let used = self
@@ -400,7 +414,7 @@ impl Wire {
             } else {
                 stream.poll_read(cx, dst)
             };
-            or_shrink(polled, holder, true, cx)
+            or_shrink(polled, holder, OnShrink::Return, cx)
         });
         let moved = read.await;
         let (mut moved, waited) = self.end_wait(moved)?;
@@ -416,26 +430,21 @@ impl Wire {
 
     /// Writes some bytes of consecutive slices, none of which is empty. Times out if the client reads too slowly.
     pub(crate) async fn write(&mut self, bytes: &[IoSlice<'_>]) -> io::Result<Transfer> {
-        self.write_some(bytes, true).await
+        self.write_some(bytes, OnShrink::Return).await
     }
 
     async fn write_some(
         &mut self,
         bytes: &[IoSlice<'_>],
-        can_shrink: bool,
+        on_shrink: OnShrink,
     ) -> io::Result<Transfer> {
         self.maybe_yield().await;
         self.set_body_deadline(&self.rate_out);
         let stream = &mut self.stream;
         let holder = &self.holder;
-        let written = self.deadline.guard(|cx| {
-            or_shrink(
-                stream.poll_write_vectored(cx, bytes),
-                holder,
-                can_shrink,
-                cx,
-            )
-        });
+        let written = self
+            .deadline
+            .guard(|cx| or_shrink(stream.poll_write_vectored(cx, bytes), holder, on_shrink, cx));
         let moved = written.await;
         let (moved, waited) = self.end_wait(moved)?;
         self.rate_out.record(waited, moved.bytes());
@@ -450,7 +459,9 @@ impl Wire {
     /// Writes all of `bytes`.
     pub(crate) async fn write_all(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
-            let moved = self.write_some(&[IoSlice::new(bytes)], false).await?;
+            let moved = self
+                .write_some(&[IoSlice::new(bytes)], OnShrink::KeepWaiting)
+                .await?;
             bytes = &bytes[moved.bytes()..];
         }
         self.flush().await
@@ -535,7 +546,7 @@ impl Transfer {
 fn or_shrink(
     polled: Poll<io::Result<usize>>,
     holder: &BudgetHolder,
-    can_shrink: bool,
+    on_shrink: OnShrink,
     cx: &Context<'_>,
 ) -> Poll<io::Result<Transfer>> {
     if polled.is_ready() {
@@ -547,7 +558,9 @@ fn or_shrink(
             Poll::Ready(Demand::Evict) => {
                 return Poll::Ready(Err(io::ErrorKind::ResourceBusy.into()));
             }
-            Poll::Ready(Demand::Shrink) if can_shrink => return Poll::Ready(Ok(Transfer::Shrink)),
+            Poll::Ready(Demand::Shrink) if on_shrink == OnShrink::Return => {
+                return Poll::Ready(Ok(Transfer::Shrink));
+            }
             Poll::Ready(Demand::Shrink) => {}
         }
     }

@@ -228,7 +228,8 @@ fn variable(text: &str) -> Result<Token, PolicyError> {
         Key::Caller(_) | Key::SourceIp | Key::Region | Key::Account
     ) {
         return Err(PolicyError::new(format!(
-            "\"{name}\" cannot be a variable: use a key that describes the caller, such as aws:username"
+            "\"{name}\" cannot be a variable: use a key that describes the caller, such as \
+             aws:username"
         )));
     }
     let default = match default.map(without_single_quotes) {

@@ -98,7 +98,7 @@ pub(crate) fn new_writer(
     let master = ex.service.master_key();
     let (encryptor, key) = new_data_key(&ex.service.keys, master, customer_key, data_id)?.unzip();
     let mut writer = BlobWriter::new(
-        &ex.service.bytes,
+        &ex.service.shard_store,
         ex.service.cluster.place(partition, size)?,
         ex.holder,
         partition,

@@ -134,7 +134,7 @@ pub(crate) async fn read_with_digests(
         checksum: declared.algorithm(),
         ..Plan::default()
     };
-    let mut hash = ex.service.bytes.hashes().open(plan);
+    let mut hash = ex.service.shard_store.hashes().open(plan);
     for slice in document.chunks(HASH_STEP_BYTES) {
         hash.update_now(slice);
         io::yield_if_needed().await;
@@ -153,7 +153,7 @@ mod tests {
     #[test]
     fn a_long_document_does_not_wait_for_memory_while_it_holds_some() {
         on_a_node(async |service, address| {
-            let budget = service.bytes.budget();
+            let budget = service.shard_store.budget();
             let mut others = Vec::new();
             others.extend(std::iter::from_fn(|| {
                 budget.holder().try_acquire(Class::Large, 256 << 10)

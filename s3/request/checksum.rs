@@ -170,11 +170,15 @@ impl DeclaredDigests {
         };
         let announced = parse_algorithm(name)?;
         match self.algorithm() {
-Some(found) if found != announced => Err(Code::InvalidRequest.with("Value for x-amz-sdk-checksum-algorithm header is invalid.")),
-None if self.content_md5.is_none() => Err(Code::InvalidRequest.with(format!("x-amz-sdk-checksum-algorithm specified, but no corresponding {} or x-amz-trailer headers \
-     were found.", header(announced)))),
-Some(_) | None => Ok(()),
-}
+            Some(found) if found != announced => Err(Code::InvalidRequest
+                .with("Value for x-amz-sdk-checksum-algorithm header is invalid.")),
+            None if self.content_md5.is_none() => Err(Code::InvalidRequest.with(format!(
+                "x-amz-sdk-checksum-algorithm specified, but no corresponding {} or \
+                 x-amz-trailer headers were found.",
+                header(announced)
+            ))),
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// The algorithm of the checksum that comes with the body, if any.

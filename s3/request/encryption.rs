@@ -107,7 +107,10 @@ impl CustomerKey {
 
 /// The error for a request that has only some of the SSE-C headers.
 fn incomplete(what: &str) -> S3Error {
-    Code::InvalidArgument.with(format!("Requests specifying Server Side Encryption with Customer provided keys must provide {what}."))
+    Code::InvalidArgument.with(format!(
+        "Requests specifying Server Side Encryption with Customer provided keys must \
+         provide {what}."
+    ))
 }
 
 fn invalid_method(message: &str) -> S3Result<()> {
@@ -123,7 +126,10 @@ fn decode(text: &[u8]) -> Option<Zeroizing<[u8; KEY_BYTES]>> {
     let length = base64::engine::general_purpose::STANDARD
         .decode_slice(text, &mut bytes[..])
         .ok()?;
-    (length == KEY_BYTES).then(|| Zeroizing::new(*bytes.first_chunk().unwrap_or(&[0; KEY_BYTES])))
+    if length != KEY_BYTES {
+        return None;
+    }
+    Some(Zeroizing::new(*bytes.first_chunk()?))
 }
 
 /// Validates the encryption requested for a new object. `encrypts` is whether the cluster has encryption enabled.

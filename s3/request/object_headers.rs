@@ -113,17 +113,19 @@ impl<'a> Overrides<'a> {
         if query.raw().is_empty() {
             return Ok(Overrides::default());
         }
-        let get = |name| Ok::<_, S3Error>(query.get(name)?.filter(|value| !value.is_empty()));
-        Ok(Overrides {
-            values: [
-                get("response-content-type")?,
-                get("response-cache-control")?,
-                get("response-content-disposition")?,
-                get("response-content-encoding")?,
-                get("response-content-language")?,
-                get("response-expires")?,
-            ],
-        })
+        let names = [
+            "response-content-type",
+            "response-cache-control",
+            "response-content-disposition",
+            "response-content-encoding",
+            "response-content-language",
+            "response-expires",
+        ];
+        let mut overrides = Overrides::default();
+        for (value, name) in overrides.values.iter_mut().zip(names) {
+            *value = query.get(name)?.filter(|text| !text.is_empty());
+        }
+        Ok(overrides)
     }
 }
 
@@ -292,7 +294,10 @@ fn check(name: &[u8], value: &[u8], features: &[Feature], owner: Owner<'_>) -> R
             | b"log-delivery-write" => Err(Code::AccessControlListNotSupported.into()),
             _ => Err(Code::InvalidArgument.field("ArgumentName", "x-amz-acl")),
         },
-        b"storage-class" => storage_class_named(value).map(drop),
+        b"storage-class" => {
+            storage_class_named(value)?;
+            Ok(())
+        }
         // Only a copy has a tagging directive, but `mc cp --preserve` sends the value ACCESS with every download.
         b"tagging-directive" if value != b"REPLACE" => Ok(()),
         b"tagging" | b"tagging-directive" => require(Feature::Tags, "Tags are"),

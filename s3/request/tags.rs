@@ -105,8 +105,12 @@ fn decode(raw: &[u8]) -> Result<String, S3Error> {
 }
 
 fn invalid_header() -> S3Error {
-    Code::InvalidArgument.with("The header 'x-amz-tagging' shall be encoded as UTF-8 then URLEncoded URL query parameters \
-     without tag name duplicates.").field("ArgumentName", "x-amz-tagging")
+    Code::InvalidArgument
+        .with(
+            "The header 'x-amz-tagging' shall be encoded as UTF-8 then URLEncoded URL query \
+             parameters without tag name duplicates.",
+        )
+        .field("ArgumentName", "x-amz-tagging")
 }
 
 #[cfg(test)]

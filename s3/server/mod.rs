@@ -68,7 +68,7 @@ async fn serve_connection(
     peer: Peer,
     deadline: Rc<Deadline>,
 ) {
-    let holder = service.bytes.budget().holder();
+    let holder = service.shard_store.budget().holder();
     let mut wire = Wire::new(stream, deadline, holder, limits::STALL_TIMEOUT);
     let mut head = RequestHead::new();
     let mut out = Vec::new();
@@ -197,7 +197,8 @@ async fn refuse_head(
     wire.end_idle();
     let reply = Reply::error(error, "", &request_id);
     out.clear();
-    reply.write_head(out, service, &request_id, true);
+    let close = true;
+    reply.write_head(out, service, &request_id, close);
     if let ReplyBody::Bytes(body) = &reply.body {
         out.extend_from_slice(body);
     }

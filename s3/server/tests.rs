@@ -30,7 +30,7 @@ async fn connected(service: &Service, stall: Duration) -> (Wire, Client) {
         panic!("there is one core")
     };
     let slot = service.deadlines.register(stall, assigned.permit);
-    let holder = service.bytes.budget().holder();
+    let holder = service.shard_store.budget().holder();
     (
         Wire::new(assigned.connection.into_stream(), slot, holder, stall),
         client,
@@ -62,7 +62,7 @@ async fn expect_reply_after_abort(service: &Rc<Service>, line: &str, body: &str)
     let (first, second) = body.split_at(body.len() / 2);
     client.send_text(first).await;
     let mut out = Vec::new();
-    let budget = service.bytes.budget();
+    let budget = service.shard_store.budget();
     let mut served = pin!(serve_request(service, &mut wire, &head, PEER, &mut out));
     let mut polls_while_reading = 0;
     while polls_while_reading < 10 {
@@ -111,7 +111,7 @@ async fn expect_reply_after_abort(service: &Rc<Service>, line: &str, body: &str)
 #[test]
 fn an_upload_takes_no_memory_before_its_body_comes() {
     on_a_node(async |service, _| {
-        let budget = service.bytes.budget();
+        let budget = service.shard_store.budget();
         for length in [1000, 8 << 20] {
             let (mut wire, mut client) = connected(&service, limits::STALL_TIMEOUT).await;
             client
@@ -150,7 +150,7 @@ fn an_upload_takes_no_memory_before_its_body_comes() {
 #[test]
 fn a_slow_head_that_holds_memory_others_want_is_dropped_and_refused_when_it_ends() {
     on_a_node(async |service, address| {
-        let budget = service.bytes.budget();
+        let budget = service.shard_store.budget();
         let mut client = Client::connect(address).await;
         client
             .send_text(&format!(

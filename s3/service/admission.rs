@@ -250,7 +250,7 @@ mod tests {
     fn a_full_class_sheds_alone_and_a_request_that_waits_for_its_client_makes_room() {
         on_a_node(async |service, _| {
             let admission = &service.admission;
-            let client = service.bytes.budget().holder();
+            let client = service.shard_store.budget().holder();
             let mut working = Vec::new();
             for _ in 0..WORKING_REQUESTS {
                 working.push(

@@ -93,7 +93,10 @@ impl Service {
                 .admits(Source::of(address).on(guessable), has_failed, io::now())
         {
             self.counters.auth_throttled.update(|count| count + 1);
-            tracing::warn!(%address, "an address sends wrong credentials to the S3 port too often; it gets 503 SlowDown");
+            tracing::warn!(
+                %address,
+                "an address sends wrong credentials to the S3 port too often; it gets 503 SlowDown"
+            );
             let error = Code::SlowDown.with(
                 "Too many requests from this address had wrong credentials. Check them, and \
                  try again later.",

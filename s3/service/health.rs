@@ -40,15 +40,20 @@ pub enum Probe {
     Ready,
 }
 
+/// Whether a segment of a path is one that no client or proxy rewrites.
+fn is_plain_segment(segment: &str) -> bool {
+    let is_unreserved = segment
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte));
+    is_unreserved && !matches!(segment, "" | "." | "..")
+}
+
 impl HealthPath {
     /// Checks a path: `/` and segments of unreserved characters (RFC 3986, section 2.3), which no client or proxy
     /// rewrites.
     pub fn parse(path: &str) -> Result<HealthPath, InvalidHealthPath> {
-        let unreserved = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
-        let fits =
-            |segment: &str| !matches!(segment, "" | "." | "..") && segment.bytes().all(unreserved);
         match path.strip_prefix('/') {
-            Some(rest) if path.len() <= PATH_BYTES_MAX && rest.split('/').all(fits) => {
+            Some(rest) if path.len() <= PATH_BYTES_MAX && rest.split('/').all(is_plain_segment) => {
                 Ok(HealthPath(path.to_owned()))
             }
             _ => Err(InvalidHealthPath),

@@ -102,7 +102,7 @@ pub struct ServiceConfig {
 /// The S3 front end of one core.
 pub struct Service {
     pub(crate) metadata: Metadata,
-    pub(crate) bytes: ByteStore,
+    pub(crate) shard_store: ByteStore,
     /// This core's view of the nodes that store shards.
     pub(crate) cluster: ClusterView,
     /// The master keys that this node has.
@@ -141,11 +141,11 @@ pub struct Peer {
 }
 
 impl Service {
-    /// Creates a service on top of a core's handles to metadata and bytes.
+    /// Creates a service on top of a core's handles to the metadata and the shards.
     pub fn new(
         config: ServiceConfig,
         metadata: Metadata,
-        bytes: ByteStore,
+        shard_store: ByteStore,
         cluster: ClusterView,
     ) -> Rc<Service> {
         let mut ids = IdGenerator::new();
@@ -155,10 +155,10 @@ impl Service {
             config.credentials,
             metadata.keys().clone(),
         );
-        let admission = Admission::new(bytes.budget().memory());
+        let admission = Admission::new(shard_store.budget().memory());
         Rc::new(Service {
             metadata,
-            bytes,
+            shard_store,
             cluster,
             keys: config.keys,
             deadlines: Deadlines::default(),

@@ -23,14 +23,12 @@ pub fn write_sts(error: &S3Error, request_id: &str, out: &mut Vec<u8>) {
     let mut xml = Xml::document(out);
     xml.open("ErrorResponse xmlns=\"https://sts.amazonaws.com/doc/2011-06-15/\"");
     xml.open("Error");
-    xml.text(
-        "Type",
-        if error.status() < 500 {
-            "Sender"
-        } else {
-            "Receiver"
-        },
-    );
+    let at_fault = if error.status() < 500 {
+        "Sender"
+    } else {
+        "Receiver"
+    };
+    xml.text("Type", at_fault);
     xml.text("Code", error.code().name());
     xml.text("Message", error.message());
     xml.close("Error");

@@ -133,20 +133,30 @@ impl ContentSha256 {
         match text {
             b"UNSIGNED-PAYLOAD" => Ok(ContentSha256::Unsigned),
             b"STREAMING-AWS4-HMAC-SHA256-PAYLOAD" => Ok(ContentSha256::Chunks { trailer: false }),
-            b"STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER" => Ok(ContentSha256::Chunks { trailer: true }),
+            b"STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER" => {
+                Ok(ContentSha256::Chunks { trailer: true })
+            }
             b"STREAMING-UNSIGNED-PAYLOAD-TRAILER" => Ok(ContentSha256::UnsignedTrailer),
             _ if text.starts_with(b"STREAMING-") => Err(Code::NotImplemented.with(
                 "The only streaming signatures implemented are AWS4-HMAC-SHA256, not ECDSA or \
                  events.",
             )),
             _ => match hex32(text) {
-Some(hash) => Ok(ContentSha256::Hash(hash)),
-None => Err(Code::InvalidArgument.with("x-amz-content-sha256 must be UNSIGNED-PAYLOAD, STREAMING-UNSIGNED-PAYLOAD-TRAILER, \
-     STREAMING-AWS4-HMAC-SHA256-PAYLOAD, STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER or a valid \
-     sha256 value.").field("ArgumentName", "x-amz-content-sha256")),
-},
+                Some(hash) => Ok(ContentSha256::Hash(hash)),
+                None => Err(invalid_content_sha256()),
+            },
         }
     }
+}
+
+fn invalid_content_sha256() -> S3Error {
+    Code::InvalidArgument
+        .with(
+            "x-amz-content-sha256 must be UNSIGNED-PAYLOAD, STREAMING-UNSIGNED-PAYLOAD-TRAILER, \
+             STREAMING-AWS4-HMAC-SHA256-PAYLOAD, STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER or a \
+             valid sha256 value.",
+        )
+        .field("ArgumentName", "x-amz-content-sha256")
 }
 
 /// The parts of a signature to verify, from the header or from the query.

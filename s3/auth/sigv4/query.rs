@@ -1,5 +1,7 @@
 //! Verifies SigV4 signatures sent in the query string (presigned URLs).
 
+use std::borrow::Cow;
+
 use super::{
     ALGORITHM, Claim, ContentSha256, EXPIRES_SECONDS_MAX, SKEW_SECONDS_MAX, Verified, Verifier,
     hex32, scope,
@@ -7,6 +9,7 @@ use super::{
 use crate::error::{Code, S3Error};
 use crate::http::head::RequestHead;
 use crate::http::time;
+use crate::http::uri::Query;
 
 fn malformed(what: &str) -> S3Error {
     Code::AuthorizationQueryParametersError.with(what)
@@ -18,21 +21,17 @@ impl Verifier {
         head: &RequestHead,
         now_s: u64,
     ) -> Result<Verified, S3Error> {
-        const MISSING_PARAMETER: &str = "Query-string authentication version 4 requires the X-Amz-Algorithm, \
-             X-Amz-Credential, X-Amz-Signature, X-Amz-Date, X-Amz-SignedHeaders, and \
-             X-Amz-Expires parameters.";
         let query = head.query();
-        let get = |name| query.get(name)?.ok_or_else(|| malformed(MISSING_PARAMETER));
-        if get("X-Amz-Algorithm")? != ALGORITHM {
+        if required(query, "X-Amz-Algorithm")? != ALGORITHM {
             return Err(malformed(
                 "X-Amz-Algorithm only supports \"AWS4-HMAC-SHA256\"",
             ));
         }
-        let credential = get("X-Amz-Credential")?;
-        let date = get("X-Amz-Date")?;
-        let expires = get("X-Amz-Expires")?;
-        let signed_headers = get("X-Amz-SignedHeaders")?;
-        let signature = get("X-Amz-Signature")?;
+        let credential = required(query, "X-Amz-Credential")?;
+        let date = required(query, "X-Amz-Date")?;
+        let expires = required(query, "X-Amz-Expires")?;
+        let signed_headers = required(query, "X-Amz-SignedHeaders")?;
+        let signature = required(query, "X-Amz-Signature")?;
         let token = query.get("X-Amz-Security-Token")?;
         let scope = scope(&credential, Code::AuthorizationQueryParametersError)?;
         let signed_s = time::parse_amz_date(date.as_bytes()).ok_or_else(|| {
@@ -92,4 +91,15 @@ fn check_expiry(signed_s: u64, expires: &str, now_s: u64) -> Result<(), S3Error>
             .field("ServerTime", time::iso8601_string(now_s * 1000)));
     }
     Ok(())
+}
+
+/// Returns a parameter that every presigned URL must have.
+fn required<'a>(query: Query<'a>, name: &str) -> Result<Cow<'a, str>, S3Error> {
+    query.get(name)?.ok_or_else(|| {
+        malformed(
+            "Query-string authentication version 4 requires the X-Amz-Algorithm, \
+             X-Amz-Credential, X-Amz-Signature, X-Amz-Date, X-Amz-SignedHeaders, and \
+             X-Amz-Expires parameters.",
+        )
+    })
 }

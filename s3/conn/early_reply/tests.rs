@@ -15,7 +15,7 @@ const FROM_SOURCE: &[(&str, &str)] = &[("x-amz-copy-source", "/bucket/src")];
 async fn take_permits(service: &Rc<Service>) -> Vec<Permit> {
     let mut permits = Vec::new();
     for _ in 0..SMALL_COPY_CONCURRENCY {
-        permits.push(service.bytes.copy_permit(1).await);
+        permits.push(service.shard_store.copy_permit(1).await);
     }
     permits
 }
@@ -164,7 +164,12 @@ fn a_missing_source_fails_immediately_and_a_small_copy_does_not_wait_for_large_c
         client.request("PUT /bucket/src", &[], "source").await;
         let mut long = Vec::new();
         for _ in 0..COPY_CONCURRENCY {
-            long.push(service.bytes.copy_permit(SMALL_BLOB_BYTES as u64 + 1).await);
+            long.push(
+                service
+                    .shard_store
+                    .copy_permit(SMALL_BLOB_BYTES as u64 + 1)
+                    .await,
+            );
         }
         client.send("PUT /bucket/dst", FROM_SOURCE, "").await;
         let head = client.head().await;

@@ -32,7 +32,7 @@ fn content(part: usize) -> Vec<u8> {
 }
 
 fn drive(service: &Service) -> LocalDrive {
-    service.bytes.drive(DriveId::FIRST).unwrap()
+    service.shard_store.drive(DriveId::FIRST).unwrap()
 }
 
 async fn stored(service: Rc<Service>, part: usize) -> BlobRecord {
@@ -43,8 +43,8 @@ async fn stored(service: Rc<Service>, part: usize) -> BlobRecord {
 }
 
 async fn write(service: &Service, content: &[u8]) -> BlobRecord {
-    let bytes = &service.bytes;
-    let holder = service.bytes.budget().holder();
+    let bytes = &service.shard_store;
+    let holder = service.shard_store.budget().holder();
     let id = service.metadata.new_data_id();
     let size = content.len() as u64;
     let plan = hash::Plan::default();
@@ -96,7 +96,7 @@ async fn object(service: &Rc<Service>, parts: usize) -> Arc<VersionRecord> {
 }
 
 async fn open(service: &Service, version: &Arc<VersionRecord>, range: Range<u64>) -> ObjectStream {
-    let holder = service.bytes.budget().holder();
+    let holder = service.shard_store.budget().holder();
     let mut reclaimed = Reclaimed::default();
     let opened = ObjectStream::open(
         BlobAccess::new(service, None),
@@ -137,7 +137,7 @@ async fn reclaim(service: &Service, blobs: &[BlobRecord]) {
 
 /// Returns the number of parts that are still stored.
 fn stored_parts(service: &Service) -> usize {
-    let home = service.bytes.homes().next().unwrap();
+    let home = service.shard_store.homes().next().unwrap();
     home.release_leases();
     let framed = (PART_BYTES + 3 * engine::limits::BLOCK_TRAILER_BYTES).next_multiple_of(4096);
     home.segments().stats().extent_live_bytes as usize / framed
@@ -145,7 +145,7 @@ fn stored_parts(service: &Service) -> usize {
 
 /// Whether all body memory has been released.
 fn memory_is_free(service: &Service) -> bool {
-    let budget = service.bytes.budget();
+    let budget = service.shard_store.budget();
     budget.held(Class::Small) + budget.held(Class::Large) == 0
 }
 
@@ -195,7 +195,7 @@ async fn relocate(service: &Service, data_id: Bytes16, content: Option<&[u8]>) -
             };
             let limiter = RateLimiter::new(u64::MAX);
             let copy = rebuild_shard(
-                &service.bytes,
+                &service.shard_store,
                 &holders,
                 old.to_ref().unwrap(),
                 target,

@@ -56,8 +56,8 @@ pub(crate) async fn preflight(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let Some(headers) = headers(cors, head) else {
         return Err(forbidden(
             ex,
-            "CORSResponse: This CORS request is not allowed. No rule has its origin, its method and \
-     its headers.",
+            "CORSResponse: This CORS request is not allowed. No rule has its origin, its method \
+             and its headers.",
         ));
     };
     Ok(Reply {

@@ -9,6 +9,7 @@ use crate::pipeline::write_checks::{check_policy, malformed_policy};
 use crate::pipeline::{Exchange, xml_body};
 use crate::xml::acl as xml;
 
+/// Returns the text of the bucket's policy; fails if it has none.
 async fn stored(ex: &Exchange<'_, '_>) -> S3Result<String> {
     let bucket = ex.bucket_record().await?;
     bucket

@@ -51,7 +51,12 @@ impl<'a> ListRequest<'a> {
             && !self.url
             && !next.chars().all(is_xml_char)
         {
-            return Err(Code::InvalidArgument.with("The page ends at a key that XML 1.0 cannot hold. List this bucket with encoding-type=url.").field("ArgumentName", "encoding-type"));
+            return Err(Code::InvalidArgument
+                .with(
+                    "The page ends at a key that XML 1.0 cannot hold. List this bucket with \
+                     encoding-type=url.",
+                )
+                .field("ArgumentName", "encoding-type"));
         }
         Ok(())
     }

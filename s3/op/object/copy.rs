@@ -125,8 +125,10 @@ pub(crate) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 /// Returns the range that a CopyObject reads: all of its source.
 fn whole_source(version: &VersionRecord) -> S3Result<Range<u64>> {
     if version.size > limits::OBJECT_PUT_BYTES_MAX {
-        return Err(Code::InvalidRequest.with("The specified copy source is larger than the maximum allowable size for a copy source: \
-     5368709120"));
+        return Err(Code::InvalidRequest.with(
+            "The specified copy source is larger than the maximum allowable size for a copy \
+             source: 5368709120",
+        ));
     }
     Ok(0..version.size)
 }
@@ -242,7 +244,7 @@ async fn copy_permit(service: &Service, share: Share, size: u64) -> S3Result<(Fa
     let is_small = size <= SMALL_BLOB_BYTES as u64;
     let both = async {
         let place = service.admission.admit_copy(share, is_small).await?;
-        Some((place, service.bytes.copy_permit(size).await))
+        Some((place, service.shard_store.copy_permit(size).await))
     };
     match engine::io::timeout(limits::COPY_QUEUE_TIMEOUT, both).await {
         Ok(Some(permits)) => Ok(permits),

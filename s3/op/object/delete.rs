@@ -419,7 +419,7 @@ mod tests {
                 assert!(poll_once(&mut reply).await.is_none());
                 engine::io::yield_now().await;
             }
-            let budget = service.bytes.budget();
+            let budget = service.shard_store.budget();
             let _all = budget
                 .holder()
                 .try_acquire(Class::Small, budget.free())

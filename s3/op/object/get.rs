@@ -37,8 +37,7 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             return Ok(reply);
         }
         let range = selection.offset..selection.offset + selection.length;
-        let bytes = &ex.service.bytes;
-        if let Some(payload) = cached_payload(bytes, &found.version) {
+        if let Some(payload) = cached_payload(&ex.service.shard_store, &found.version) {
             reply.body = ReplyBody::Memory(payload, selection.offset as usize..range.end as usize);
             return Ok(reply);
         }
@@ -59,9 +58,9 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 }
 
 /// Returns all bytes of a version if they are in the blob cache.
-fn cached_payload(bytes: &ByteStore, version: &VersionRecord) -> Option<Rc<[u8]>> {
+fn cached_payload(shard_store: &ByteStore, version: &VersionRecord) -> Option<Rc<[u8]>> {
     match version.blobs.as_slice() {
-        [blob] if version.size <= HOT_BLOB_BYTES as u64 => bytes
+        [blob] if version.size <= HOT_BLOB_BYTES as u64 => shard_store
             .cached(DataId(blob.data_id.to_bytes()))
             .filter(|payload| payload.len() as u64 == version.size),
         _ => None,

@@ -12,7 +12,15 @@ fn a_large_body_that_does_not_match_its_digest_leaves_nothing_behind() {
     on_a_node(async |service, address| {
         let mut client = Client::connect(address).await;
         let body = "x".repeat(500_000);
-        let segments = || service.bytes.homes().next().unwrap().segments().clone();
+        let segments = || {
+            service
+                .shard_store
+                .homes()
+                .next()
+                .unwrap()
+                .segments()
+                .clone()
+        };
         // A lone body is hashed as it arrives; with concurrent requests, its tail is hashed after it is stored.
         for others in [0, 5] {
             let _others: Vec<_> = (0..others).map(|_| begin_request()).collect();
