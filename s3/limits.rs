@@ -35,7 +35,7 @@ pub const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(if cfg!(test) {
 pub const COPY_QUEUE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The time limit of a TLS handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The longest PROXY header, bytes; the specification itself advises to stay below 536.
+/// The longest PROXY header, in bytes; the specification itself advises to stay below 536.
 pub const PROXY_HEADER_BYTES_MAX: usize = 1024;
 /// The time limit from the first byte of a PROXY header to its last.
 pub const PROXY_HEADER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -54,20 +54,20 @@ pub const LINGER_BYTES: usize = 16 << 20;
 /// How long input is read after the last response: see [`LINGER_BYTES`].
 pub const LINGER: Duration = Duration::from_secs(5);
 
-/// Largest body of one PUT or one part, bytes.
+/// Largest body of one PUT or one part, in bytes.
 pub const OBJECT_PUT_BYTES_MAX: u64 = 5 << 30;
-/// Smallest part except the last, bytes.
+/// Smallest part except the last, in bytes.
 pub const PART_BYTES_MIN: u64 = raft::limits::MIN_PART_BYTES;
 /// Highest part number.
 pub const PART_NUMBER_MAX: u32 = raft::state::key::MAX_PART_NUMBER;
 /// The most entries of one page of a list.
 pub const LIST_KEYS_MAX: u32 = 1000;
-/// Largest XML body, bytes: 10,000 parts with checksums fit.
+/// Largest XML body, in bytes: 10,000 parts with checksums fit.
 pub const XML_BODY_BYTES_MAX: usize = 4 << 20;
-/// Largest XML body of a setting, bytes: the tags of a bucket take up to 80 KiB.
+/// Largest XML body of a setting, in bytes: the tags of a bucket take up to 80 KiB.
 pub const SETTING_XML_BYTES_MAX: usize = 128 << 10;
-/// Largest XML body of a DeleteObjects, bytes. Unescaped, 1,000 keys of 1,024 bytes take half of it; escaping could
-/// exceed it in theory, but does not come close in practice.
+/// Largest XML body of a DeleteObjects, in bytes. Unescaped, 1,000 keys of 1,024 bytes take half of
+/// it; escaping could exceed it in theory, but does not come close in practice.
 pub const DELETE_XML_BYTES_MAX: usize = 2 << 20;
 /// The most objects of a DeleteObjects.
 pub const DELETE_OBJECTS_MAX: usize = 1000;
@@ -98,8 +98,9 @@ pub const DOCUMENT_BYTES_IN_FLIGHT: usize = engine::limits::BODY_BUDGET_BYTES / 
 /// The bytes of the commands that the requests of one core have in flight. It bounds the backlog that one key can put in front of
 /// the others, in the Raft log and in apply.
 pub const COMMAND_BYTES_IN_FLIGHT: usize = 2 << 20;
-/// Every command counts as at least this many bytes, so at most 1,024 are in flight. That is more than the small commands of all
-/// requests at work, so only large commands and DeleteObjects wait.
+/// Every command counts as at least this many bytes, so at most 1,024 are in flight. That is more
+/// than the small commands of all requests in progress, so only large commands and DeleteObjects
+/// wait.
 pub const COMMAND_BYTES_MIN: usize = 2 << 10;
 
 /// The number of failed authentications that one address may have at once. The simulator's clients share an address and a short

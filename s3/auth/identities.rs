@@ -23,11 +23,11 @@ use crate::error::{Code, S3Error, S3Result};
 use crate::iam::policy::{Holder, Policy};
 use crate::iam::principal::{Identity, Principal, Session};
 
-/// The memory for the identities that a core has parsed, bytes.
+/// The memory for the identities that a core has parsed, in bytes.
 const CACHE_BYTES: usize = 8 << 20;
-/// The maximum length of a session token, bytes.
+/// The maximum length of a session token, in bytes.
 const TOKEN_BYTES_MAX: usize = 8 << 10;
-/// The length of the MAC at the end of a decoded session token, bytes.
+/// The length of the MAC at the end of a decoded session token, in bytes.
 const MAC_BYTES: usize = 16;
 /// The first byte of a decoded session token.
 const TOKEN_VERSION: u8 = 1;
@@ -49,10 +49,10 @@ pub struct SessionToken {
     /// The name that the client chose.
     #[prost(string, tag = "4")]
     pub name: String,
-    /// When it began, milliseconds since 1970.
+    /// When it began, in milliseconds since 1970.
     #[prost(uint64, tag = "5")]
     pub issued_ms: u64,
-    /// When it ends, milliseconds since 1970.
+    /// When it ends, in milliseconds since 1970.
     #[prost(uint64, tag = "6")]
     pub expires_ms: u64,
     /// Its policy.
@@ -68,7 +68,7 @@ pub struct SessionToken {
 pub struct Signer {
     /// Its secret.
     pub secret: Secret,
-    /// Its identity, once a signature has proved it.
+    /// Its identity. Trust it only after the signature has been verified.
     pub principal: Principal,
 }
 
@@ -77,7 +77,8 @@ pub struct Identities {
     roots: Credentials,
     snapshot: Snapshot,
     keys: KeyTable,
-    /// By access key id or session token, as of the version `cached_at` of `keys`.
+    /// Identities, keyed by access key id or session token. They are valid while `keys` has the
+    /// version `cached_at`.
     cache: LruCache<Cached>,
     cached_at: u64,
     /// See [`Identities::take_guessable`].
@@ -178,8 +179,9 @@ impl Identities {
         }
     }
 
-    /// If the last [`Identities::find`] has used a secret that could be guessed, returns the hash of its access key id, once. The
-    /// answer to that request tests a guess of the secret, even if it only says whether a session token is valid.
+    /// Returns and forgets the hash of the access key id of the last [`Identities::find`], if its
+    /// secret is short enough to be guessed. The answer to that request tests a guess of the
+    /// secret, even if it only says whether a session token is valid.
     pub fn take_guessable(&self) -> Option<u64> {
         self.guessable.take()
     }

@@ -23,13 +23,13 @@ const EXEMPT: [&str; 5] = [
 pub struct PostPolicy {
     expires_ms: u64,
     conditions: Vec<Condition>,
-    /// The allowed sizes of the file, bytes.
+    /// The allowed sizes of the file, in bytes.
     pub sizes: RangeInclusive<u64>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 struct Condition {
-    /// In lower case.
+    /// The name of the field, in lower case.
     field: String,
     value: String,
     is_prefix: bool,
@@ -149,7 +149,7 @@ impl PostPolicy {
         if now_ms > self.expires_ms {
             return Err(denied("Policy expired.".to_owned()));
         }
-        // A browser uses the last type of a list, so a prefix must fit them all.
+        // A browser uses the last type of a list, so every item of the list must have the prefix.
         let type_prefix = common_prefix(fields.get("content-type").map_or("", String::as_str));
         for Condition {
             field,

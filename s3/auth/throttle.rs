@@ -1,6 +1,7 @@
 //! Limits the rate at which one address can try wrong credentials. The admin port and the S3 port each have a [`Throttle`].
 //!
-//! The limit is never on a key alone, so that a stranger elsewhere cannot lock the owner of a key out.
+//! The limit always applies per address, so that a stranger elsewhere cannot lock out the owner of
+//! a key.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -31,7 +32,8 @@ impl Source {
         }
     }
 
-    /// Counts the attempts on the credential with this hash apart from the address's other attempts.
+    /// Counts the attempts on the credential with this hash separately from the address's other
+    /// attempts.
     pub fn on(self, credential: Option<u64>) -> Source {
         Source { credential, ..self }
     }
@@ -41,7 +43,7 @@ impl Source {
 pub struct Throttle {
     burst: u32,
     interval: Duration,
-    /// For each source, when all of its failures are forgotten.
+    /// For each source, the time at which its last failure will be forgotten.
     sources: BTreeMap<Source, Instant>,
 }
 

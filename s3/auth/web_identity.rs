@@ -24,7 +24,7 @@ use crate::iam::pattern::matches_wildcard;
 const KEYS_MAX: usize = 32;
 /// The maximum length of a subject, bytes (OpenID Connect Core 1.0, 2).
 const SUBJECT_BYTES_MAX: usize = 255;
-/// The tolerated skew between the clocks of the issuer and of this node, seconds.
+/// The tolerated skew between the clocks of the issuer and of this node, in seconds.
 const LEEWAY_S: f64 = 60.0;
 
 static PROVIDER: CryptoProvider = CryptoProvider {
@@ -102,7 +102,7 @@ impl signature::Verifier<Vec<u8>> for RingVerifier {
 pub enum KeySetError {
     /// The text is not a key set.
     Malformed(serde_json::Error),
-    /// The set has this many public signature keys, which is none or too many.
+    /// The set has no public signature key, or too many. Holds their number.
     KeyCount(usize),
 }
 
@@ -122,7 +122,7 @@ impl std::error::Error for KeySetError {}
 
 #[derive(Deserialize)]
 struct Claims {
-    /// The library would also accept a list.
+    /// Requires the issuer to be one string. The library would also accept a list.
     #[allow(dead_code)]
     iss: String,
     sub: String,

@@ -172,7 +172,7 @@ impl Wire {
     /// Cancels the current request's commands if the client has closed the connection, or its sending half: TCP does not tell
     /// them apart. Does not wait.
     pub(crate) async fn cancel_if_disconnected(&mut self) {
-        // A further request is waiting, and reading behind it would need memory.
+        // Another request is already buffered, and reading past it would need memory.
         if !self.buffered().is_empty() {
             return;
         }
@@ -242,7 +242,8 @@ impl Wire {
         self.maybe_yield().await;
         if self.input.capacity() > FREE_INPUT_BYTES && !self.input.is_empty() {
             self.compact();
-            // The rest may take long to arrive. If it arrives byte by byte, it must not be copied for each.
+            // The rest may take long to arrive. Shrink only a half-empty buffer, so that it is not
+            // copied for every byte that trickles in.
             if self.input.capacity() > 2 * self.input.len() {
                 self.input.shrink_to_fit();
             }

@@ -8,7 +8,7 @@ use memchr::memmem::Finder;
 
 use crate::error::{Code, S3Error, S3Result};
 
-/// The maximum size of the part of a form before its file, and of the part after it, bytes.
+/// The maximum size of the part of a form before its file, and of the part after it, in bytes.
 pub const FIELDS_BYTES_MAX: usize = 32 << 10;
 /// The maximum number of fields.
 const FIELDS_MAX: usize = 80;
@@ -107,8 +107,8 @@ pub struct Form {
     /// The empty line that ends the head of a part.
     head_end: Finder<'static>,
     state: Expecting,
-    /// How many bytes of the body have been searched in vain for the end of the current state. A body that arrives byte by
-    /// byte must not be searched again for each.
+    /// How many bytes of the body have been searched without finding the end of the current part.
+    /// This keeps the search linear if the body arrives byte by byte.
     searched: usize,
     /// The fields so far.
     pub fields: Fields,

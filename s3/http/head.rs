@@ -129,7 +129,8 @@ impl RequestHead {
         self.http_1_0
     }
 
-    /// The memory that the head takes, bytes: its text, the headers of a presigned query, and the index of the query.
+    /// The memory that the head takes, in bytes: its text, the headers of a presigned query, and
+    /// the index of the query.
     pub fn size_bytes(&self) -> usize {
         self.bytes.len() + self.query_index.size_bytes()
     }

@@ -64,7 +64,7 @@ fn masked(address: IpAddr, prefix: u8) -> Option<IpAddr> {
     })
 }
 
-/// Why a text is not the network of trusted proxies.
+/// Why a string is not a valid network of trusted proxies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CidrError {
     /// It is not in CIDR notation.

@@ -202,7 +202,7 @@ impl QueryIndex {
                 value: value_start..value_start + value.len(),
             });
         }
-        // Of equal names, the first in the query stays first.
+        // If a name is repeated, its first occurrence sorts first.
         parameters.sort_unstable_by_key(|parameter| {
             (&names[parameter.name.clone()], parameter.value.start)
         });
@@ -217,7 +217,7 @@ impl QueryIndex {
         }
     }
 
-    /// The memory that the current query takes here, bytes.
+    /// The memory that the current query takes here, in bytes.
     pub fn size_bytes(&self) -> usize {
         self.names.len() + size_of_val(self.parameters.as_slice())
     }

@@ -56,7 +56,7 @@ pub struct Request<'a> {
 pub struct Decision {
     /// Whether the action is allowed.
     pub is_allowed: bool,
-    /// Why.
+    /// The reason for the decision.
     pub reason: Reason,
     /// The decision has consulted the object's tags or ACL. If the object was [`Object::Unknown`], the caller must look it up and decide again.
     pub depends_on_object: bool,

@@ -41,7 +41,8 @@ pub const GROUPS: [(&str, u32); 2] = [
 pub struct Acl {
     /// Its grants to the groups.
     pub grants: u32,
-    /// It says more than that the owner has full control, so a bucket whose ACLs are disabled refuses it.
+    /// Whether the ACL is anything other than full control for the owner. A bucket with ACLs
+    /// disabled refuses such an ACL.
     pub needs_acls: bool,
 }
 

@@ -42,7 +42,8 @@ enum Quantifier {
 enum Test {
     Like(Vec<Pattern>),
     EqualsIgnoringCase(Vec<Pattern>),
-    /// The accepted orders of the request's value to the policy's.
+    /// The results that are accepted when the request's value is compared with a value of the
+    /// policy.
     Number(&'static [Ordering], Vec<f64>),
     Date(&'static [Ordering], Vec<f64>),
     Address(Vec<Cidr>),
@@ -176,7 +177,7 @@ impl Condition {
         })
     }
 
-    /// Whether the condition holds in a statement that allows, or that denies.
+    /// Whether the condition holds. `allows` says whether its statement's effect is Allow.
     pub(super) fn holds(&self, context: &dyn Context, allows: bool) -> bool {
         if let Some(cache) = context.cache()
             && self.key.is_fixed_in_request()
@@ -242,7 +243,8 @@ impl Condition {
     }
 }
 
-/// Whether a value is in one of these orders to any of the bounds. A value that could not be parsed never is.
+/// Whether comparing a value with any of the bounds gives one of `orders`. False for a value that
+/// could not be parsed.
 fn compare(value: Option<f64>, orders: &[Ordering], bounds: &[f64]) -> bool {
     let Some(value) = value else {
         return false;

@@ -8,7 +8,8 @@ use super::action::{Action, ActionSet};
 
 pub use super::condition::ConditionCache;
 
-/// A longer value is not compared, because the time of a match grows with it. The condition then decides against the caller.
+/// The maximum length of a value that is compared, in bytes: the time of a match grows with it. For
+/// a longer value, the condition decides against the caller.
 pub const VALUE_BYTES_MAX: usize = 2048;
 
 /// A condition key (AWS, "AWS global condition context keys"; "Condition keys for Amazon S3").
@@ -164,7 +165,7 @@ static KEY_ACTIONS: LazyLock<KeyActions> = LazyLock::new(|| {
         request_tags: new_object | any(&["s3:PutObjectVersionTagging"]),
         existing_tags: ActionSet::such_that(Action::sees_object_tags),
         retention: new_object | bypass,
-        // The reading of a copy's source has them too.
+        // Reading the source of a copy has these keys too.
         copy: new_object | any(&["s3:GetObject", "s3:GetObjectVersion"]),
         if_match: new_object | bypass | any(&["s3:DeleteObject"]),
         version: bypass
@@ -264,7 +265,8 @@ fn after_prefix<'a>(name: &'a str, prefix: &str) -> Option<&'a str> {
 pub enum Value<'a> {
     /// The request does not have the key.
     Absent,
-    /// Another check of the same request or upload has the value. Here a condition on it decides in the caller's favour.
+    /// The value is known only to another check of the same request or upload. In this check, a
+    /// condition on it decides in the caller's favour.
     Deferred,
     /// One value.
     One(Cow<'a, str>),

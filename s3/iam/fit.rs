@@ -1,5 +1,6 @@
-//! Finds the statements of a new policy that can never take effect, because an action applies to none of their resources or
-//! conditions. The commonest slip is a missing `/*`, after which a Deny is stored and protects nothing.
+//! Finds the statements of a new policy that can never take effect, because an action applies to
+//! none of their resources or conditions. The most common mistake is a missing `/*`, after which a
+//! Deny is stored and protects nothing.
 //!
 //! AWS refuses such a statement in the policy of a bucket, and accepts it in that of a user. Published policies for users rely on
 //! this, so in the policy of a key or a session only a Deny is refused: an Allow without effect grants nothing.
@@ -148,7 +149,8 @@ fn check_statement(
              lower-case letters, digits, dots and hyphens"
         )));
     }
-    // NotAction and NotResource cover everything that they do not name, so a slip in them widens the statement.
+    // NotAction and NotResource cover everything that they do not name, so a mistake in them widens
+    // the statement.
     let Some(texts) = members.remove("Action") else {
         return Ok(());
     };
@@ -186,7 +188,8 @@ fn check_statement(
     }
 }
 
-/// Whether a resource begins with a character that no bucket's name has. What follows a wildcard or a variable may match a key.
+/// Whether a resource begins with a character that no bucket's name has. Text after a wildcard or a
+/// variable is not checked, because it may match a key.
 fn names_an_impossible_bucket(resource: &str) -> bool {
     let Some(path) = resource.strip_prefix(S3_ARN) else {
         return false;

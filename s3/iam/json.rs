@@ -1,5 +1,5 @@
-//! A JSON tree that refuses repeated names. With two `Effect` or `Condition` members, a reader and the server could each believe
-//! another one.
+//! A JSON tree that refuses repeated names. With two `Effect` or `Condition` members, a person and
+//! the server could each read a different one.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -14,7 +14,7 @@ use super::pattern::{Pattern, matches_wildcard};
 use super::principal::{Principal, ROOT_NAME};
 use super::{ACCOUNT_ID, OWNER_ID, PolicyError};
 
-/// The maximum size of a policy, bytes.
+/// The maximum size of a policy, in bytes.
 pub const POLICY_BYTES_MAX: usize = 20 << 10;
 /// The maximum [`Pattern::cost`] of a policy. It keeps one evaluation below a few milliseconds.
 const COST_MAX: usize = 256;

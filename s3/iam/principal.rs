@@ -1,4 +1,4 @@
-//! The sender of a request, and the permissions that it brings.
+//! The sender of a request, and its permissions.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -28,7 +28,8 @@ const READ_ACTIONS: [&str; 9] = [
     "s3:ListBucketVersions",
 ];
 
-/// The actions of `--write`. It cannot delete a version, so versioning protects against its holder.
+/// The actions of `--write`. It cannot delete a version, so versioning protects the data from a key
+/// with this flag.
 const WRITE_ACTIONS: [&str; 9] = [
     "s3:AbortMultipartUpload",
     "s3:CreateBucket",
@@ -70,9 +71,10 @@ pub struct Identity {
     pub is_read_only_admin: bool,
     /// The key's policies.
     pub policies: Vec<(PolicySource, Policy)>,
-    /// When it stops working, milliseconds since 1970.
+    /// When it stops working, in milliseconds since 1970.
     pub expires_ms: Option<u64>,
-    /// When the key was created, milliseconds since 1970. A revoked key may be imported again with its name and its id.
+    /// When the key was created, in milliseconds since 1970. A revoked key may be imported again
+    /// with its name and its id.
     pub created_ms: u64,
     /// The records from which it was made: that of the key and, for a session, that of the key that assumed it.
     pub records: Vec<AccessVersion>,
@@ -89,7 +91,7 @@ pub struct Session {
     pub token: Vec<u8>,
     /// The name of the key that assumed the role, or the subject of the web identity token.
     pub caller: String,
-    /// When it began, milliseconds since 1970.
+    /// When it began, in milliseconds since 1970.
     pub issued_ms: u64,
     /// Limits the key's permissions.
     pub policy: Option<Policy>,
@@ -212,7 +214,8 @@ impl Principal {
         }
     }
 
-    /// Whether the caller is a read-only administrator. A session of such a key is not, because its policy could not restrict that.
+    /// Whether the caller is a read-only administrator. A session of such a key is not, because a
+    /// session's policy cannot restrict admin operations.
     pub fn is_read_only_administrator(&self) -> bool {
         self.identity()
             .is_some_and(|key| key.is_read_only_admin && key.session.is_none())

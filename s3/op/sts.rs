@@ -22,7 +22,7 @@ use crate::pipeline::{Exchange, xml_body};
 use crate::request::checksum::DeclaredDigests;
 use crate::xml::write::Xml;
 
-/// The maximum size of a request's body, bytes.
+/// The maximum size of a request's body, in bytes.
 const BODY_BYTES_MAX: u64 = 32 << 10;
 /// AWS's limits of a session's policy without white space, in bytes, and of its duration, in seconds.
 const POLICY_BYTES_MAX: usize = 2048;

@@ -1,7 +1,8 @@
 //! Authorises requests: the action of the operation's row before its handler runs, and each further action when the handler finds that it is needed.
 //!
-//! A decision that depends on an object's tags or ACL is made again for the very version that the handler then uses, so that a
-//! concurrent write cannot put another object behind it. [`super::commit`] keeps a write authorised until it takes effect.
+//! A decision that depends on an object's tags or ACL is made again for the exact version that the
+//! handler then uses, so that a concurrent write cannot swap in another object. [`super::commit`]
+//! keeps a write authorised until it takes effect.
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;

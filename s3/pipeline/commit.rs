@@ -19,7 +19,8 @@ use super::{Exchange, outcome};
 use crate::error::{Code, S3Result};
 use crate::service::audit;
 
-/// An older authorisation is repeated before the commit, because a policy may depend on the time.
+/// An authorisation older than this is repeated before the commit, because a policy may depend on
+/// the time.
 const AUTHORISATION_TTL: Duration = Duration::from_secs(1);
 /// The interval at which a request that waits for a commit checks that its client is still there. A quicker commit is never
 /// cancelled, so a client that only closes its sending half is served.

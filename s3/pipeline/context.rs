@@ -24,7 +24,7 @@ use crate::request::copy_source::CopySource;
 use crate::request::{object_lock, tags};
 
 const DAY_MS: u64 = 86_400_000;
-/// No version id is longer than this, in bytes.
+/// The maximum length of a version id, in bytes.
 const VERSION_ID_BYTES_MAX: usize = 64;
 
 /// The values that conditions have read from the head of one request. A policy can ask for a key hundreds of times, and a

@@ -224,7 +224,8 @@ impl<'r> Exchange<'r, '_> {
         bytes
     }
 
-    /// The size of the record of the request's bucket, bytes. Each change of a bucket rewrites all its settings.
+    /// The size of the record of the request's bucket, in bytes. Each change of a bucket rewrites
+    /// all its settings.
     pub(crate) fn bucket_bytes(&self) -> usize {
         self.access
             .bucket

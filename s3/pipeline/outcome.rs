@@ -64,7 +64,7 @@ pub(crate) fn to_result(outcome: Outcome) -> S3Result<Outcome> {
     Err(refusal)
 }
 
-/// The error for a write that apply has handed back too often.
+/// The error for a write whose permissions changed before each of its attempts took effect.
 pub(crate) fn permissions_keep_changing() -> S3Error {
     Code::SlowDown.with(
         "The permissions of the key or the bucket kept changing during this request. Try again.",

@@ -17,7 +17,7 @@ use crate::request::checksum::DeclaredDigests;
 use crate::service::fair_semaphore::FairPermit;
 use crate::xml::tree;
 
-/// The initial buffer of a document, bytes; it doubles as the document arrives.
+/// The initial buffer of a document, in bytes; it doubles as the document arrives.
 const INITIAL_BYTES: usize = 16 << 10;
 
 /// Bytes hashed between two yields to other tasks.

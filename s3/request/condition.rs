@@ -10,7 +10,7 @@ use crate::http::time;
 
 /// The maximum number of entity tags in one condition.
 pub const TAGS_MAX: usize = 100;
-/// The maximum size of the list of one condition, bytes. [`TAGS_MAX`] of our tags fit.
+/// The maximum size of the list of one condition, in bytes. [`TAGS_MAX`] of our tags fit.
 pub const LIST_BYTES_MAX: usize = 4 << 10;
 
 const LIST_HEADERS: [&str; 4] = [

@@ -11,7 +11,8 @@ use crate::http::head::{CONDITIONS, Method, RequestHead};
 use crate::http::{time, uri};
 use crate::operation::{Operation, ROWS, Row};
 
-/// The prefixes of the `x-amz-*` headers whose lines form one list. Of any other, only the first line is read.
+/// The prefixes of the `x-amz-*` headers whose lines form one list. For any other header, only the
+/// first line is read.
 const LISTS: [&str; 7] = [
     "x-amz-copy-source-if-match",
     "x-amz-copy-source-if-none-match",
@@ -32,8 +33,8 @@ const PROTECTIVE: [&str; 6] = [
     "x-amz-server-side-encryption",
 ];
 
-/// The parameters that narrow a write to a version, a part or a subresource. Without them it replaces or deletes the whole
-/// object or bucket.
+/// The parameters that narrow a write to a version, a part or a subresource. Without them, the
+/// write replaces or deletes the whole object or bucket.
 static NARROWING: LazyLock<Vec<&str>> = LazyLock::new(|| {
     let mut names: Vec<_> = ROWS
         .iter()

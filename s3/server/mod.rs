@@ -58,7 +58,8 @@ enum HeadResult {
     Refused(S3Error),
 }
 
-/// The maximum capacity of the output buffer that a connection keeps between two requests, bytes.
+/// The maximum capacity of the output buffer that a connection keeps between two requests, in
+/// bytes.
 const KEEP_OUT_BYTES: usize = 8 << 10;
 
 /// Serves one connection to its end.

@@ -14,7 +14,7 @@ use crate::error::{Code, S3Result};
 use crate::iam::access::Bucket;
 use crate::iam::policy::{Holder, Policy};
 
-/// The memory for the bucket policies that a core has parsed, bytes.
+/// The memory for the bucket policies that a core has parsed, in bytes.
 pub(super) const POLICY_CACHE_BYTES: usize = 16 << 20;
 
 /// A bucket with its parsed policy.
@@ -67,7 +67,7 @@ impl Service {
         let began = engine::io::now();
         let is_guess = Cell::new(false);
         let verified = authenticate(&self.metadata, &self.verifier, |verifier| {
-            // The verifier may still have the note of an earlier use.
+            // Clear what an earlier use of the verifier has recorded.
             verifier.identities.take_guessable();
             let verified = verify(verifier);
             let guessable = verifier.identities.take_guessable();

@@ -32,7 +32,7 @@ use crate::operation::Class;
 /// The queues of one core.
 pub struct Admission {
     pub(crate) scheduler: Scheduler,
-    /// The places for requests at work, indexed by [`Class`].
+    /// The places for requests in progress, indexed by [`Class`].
     places: [FairSemaphore; 5],
     /// The bytes of the commands that this core's requests have in flight.
     commands: FairSemaphore,
@@ -103,7 +103,7 @@ impl Admission {
         Ok(())
     }
 
-    /// Waits for a place among the requests at work.
+    /// Waits for a place among the requests in progress.
     ///
     /// # Errors
     /// `SlowDown` after [`QUEUE_DELAY_MAX`].

@@ -19,7 +19,7 @@ use crate::request::object_lock;
 pub struct Audit {
     /// The id of the version that was read, written or deleted, unless it is the null version.
     pub(crate) version: Option<Bytes16>,
-    /// The same for the source of a copy.
+    /// The id of the version that a copy read, unless it is the null version.
     pub(crate) source_version: Option<Bytes16>,
     /// The access key id that a form names.
     pub(crate) form_access_key: Option<String>,

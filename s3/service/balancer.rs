@@ -23,7 +23,7 @@ use engine::io::{Accepted, Receiver, Sender, mailboxes};
 
 use crate::limits::HANDED_CONNECTIONS;
 
-/// The most that a connection counts on core 0, against 1 on the other cores.
+/// The maximum weight of a connection on core 0. On the other cores its weight is 1.
 const RAFT_CORE_WEIGHT: usize = 4;
 
 /// The load of a core. It is on a cache line of its own, since each core writes its own often.

@@ -8,7 +8,7 @@ use hdrhistogram::Histogram;
 pub use crate::operation::Class;
 use crate::service::RequestRecord;
 
-/// The longest latency that the histograms distinguish, µs.
+/// The longest latency that the histograms distinguish, in µs.
 const LATENCY_MAX_US: u64 = 600_000_000;
 
 /// The counters of a core.

@@ -3,9 +3,10 @@
 //! An address that has failed too often gets a late 503 in place of each further error. That makes a flood of bad requests cheap,
 //! and does not affect valid requests from the same address.
 //!
-//! It would not stop guessing, since a right guess would still succeed. So the attempts of an address on a short secret are counted
-//! apart, and while they are over the limit, that address gets the same late 503 for the right secret too. Only a client that
-//! shares both its address and a short secret with a guesser suffers, and a longer secret ends that.
+//! It would not stop guessing, since a right guess would still succeed. So the attempts of an
+//! address on a short secret are counted separately, and while they are over the limit, that
+//! address gets the same late 503 for the right secret too. Only a client that shares both its
+//! address and a short secret with a guesser suffers, and a longer secret ends that.
 //!
 //! Nothing that a stranger can observe may depend on whether a throttled guess was right: not the time of the answer, and no metric.
 
@@ -23,7 +24,8 @@ use crate::limits::{AUTH_FAILURE_BURST, AUTH_FAILURE_INTERVAL, THROTTLED_DELAY};
 /// The recent failures of a node's S3 port, shared by its cores.
 pub struct AuthFailures {
     throttle: Mutex<Throttle>,
-    /// No source is blocked after this instant, in nanoseconds. It spares valid requests the lock.
+    /// The time at which the last block ends, in nanoseconds. After it, valid requests need not
+    /// take the lock.
     blocks_until: AtomicU64,
 }
 

@@ -30,7 +30,7 @@ impl Share {
     }
 }
 
-/// See the module's description. Clones share the units.
+/// A semaphore with max-min fairness between shares. Clones share the units.
 #[derive(Clone)]
 pub(crate) struct FairSemaphore(Rc<RefCell<Ledger>>);
 
@@ -55,7 +55,7 @@ struct Ledger {
 #[derive(Default)]
 struct Account {
     held: usize,
-    /// By ticket, which is the order of arrival.
+    /// The waiters, keyed by ticket, which is their order of arrival.
     waiters: BTreeMap<u64, Waiter>,
 }
 

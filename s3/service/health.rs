@@ -9,7 +9,7 @@ use crate::http::head::{Method, RequestHead};
 use crate::name::BucketName;
 use crate::route::bucket_of_host;
 
-/// The longest path, bytes.
+/// The longest path, in bytes.
 const PATH_BYTES_MAX: usize = 128;
 
 /// The path under which the S3 port answers health checks.

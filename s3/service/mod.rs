@@ -76,7 +76,8 @@ pub struct ServiceConfig {
     pub settings: Arc<Settings>,
     /// This core's number.
     pub core: usize,
-    /// When the process started, milliseconds since 1970: the core generates no id older than this.
+    /// When the process started, in milliseconds since 1970: the core generates no id older than
+    /// this.
     pub started_ms: u64,
     /// This core's handle to the connection balancer.
     pub balancer: Balancer,

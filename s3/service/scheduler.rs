@@ -24,7 +24,8 @@ use super::fair_semaphore::Share;
 const ROUND: Duration = Duration::from_millis(10);
 /// The least credit of one share in one round.
 const QUANTUM_MIN: Duration = Duration::from_micros(100);
-/// No poll is charged more. A longer one was interrupted, since requests yield much sooner.
+/// The most time that one poll is charged. A longer poll must have been preempted by the kernel,
+/// since requests yield much sooner.
 const CHARGE_MAX: Duration = Duration::from_millis(50);
 /// A round wakes this many waiting requests of a share, and two more for each that ran in the last round.
 const WAKE_MIN: usize = 8;

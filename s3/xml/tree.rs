@@ -7,13 +7,13 @@ use std::str::FromStr;
 use super::parse::{Node, bounded_parser, malformed};
 use crate::error::{Code, S3Error, S3Result};
 
-/// No kind of document that is parsed into a tree may be larger, bytes.
+/// The maximum size of any document that is parsed into a tree, in bytes.
 const DOCUMENT_BYTES_MAX: usize = 256 << 10;
 /// A document may have one element for this many bytes of its maximum size. The elements of valid documents are longer on
 /// average: `<Rule><Status>Enabled</Status><Expiration><Days>1</Days></Expiration></Rule>` has 19 bytes for each.
 const BYTES_PER_ELEMENT: usize = 16;
 
-/// Returns an upper bound on the memory of the tree of a document, bytes.
+/// Returns an upper bound on the memory of the tree of a document, in bytes.
 pub fn memory_bytes(document: &[u8]) -> usize {
     let elements = memchr::memchr_iter(b'>', document)
         .count()

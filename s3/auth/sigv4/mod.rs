@@ -59,7 +59,7 @@ impl Verified {
 pub struct Signature {
     /// Where in the request the signature is.
     pub auth_type: AuthType,
-    /// When it was made, seconds since 1970; `None` for version 2.
+    /// When it was made, in seconds since 1970; `None` for version 2.
     pub signed_s: Option<u64>,
 }
 
@@ -165,7 +165,7 @@ struct Claim<'a> {
     scope: Scope<'a>,
     /// `YYYYMMDDTHHMMSSZ`.
     timestamp: &'a [u8],
-    /// The same time, seconds since 1970.
+    /// The same time, in seconds since 1970.
     signed_s: u64,
     signed_headers: &'a [u8],
     signature: [u8; 32],
@@ -422,7 +422,8 @@ impl Verifier {
     }
 }
 
-/// Returns the payload mode of a request that is anonymous or signed with version 2. The hash of its body is checked all the same.
+/// Returns the payload mode of a request that is anonymous or signed with version 2. The hash of
+/// its body is still checked.
 fn payload_without_version_4(head: &RequestHead) -> Result<PayloadMode, S3Error> {
     match head
         .header("x-amz-content-sha256")

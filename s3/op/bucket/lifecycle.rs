@@ -9,7 +9,8 @@ use crate::error::{Code, S3Result};
 use crate::pipeline::{Exchange, xml_body};
 use crate::xml::lifecycle as xml;
 
-/// A setting for transitions, which Hamster lacks. It is stored all the same, because Terraform waits until it reads it back.
+/// A setting for transitions, which Hamster lacks. It is stored anyway, because Terraform waits
+/// until it can read the value back.
 const MINIMUM_SIZE: &str = "x-amz-transition-default-minimum-object-size";
 const SAME_FOR_ALL_CLASSES: &str = "all_storage_classes_128K";
 const VARIES_BY_CLASS: &str = "varies_by_storage_class";

@@ -207,7 +207,7 @@ pub(crate) fn location(ex: &Exchange<'_, '_>, bucket: &str, key: &str) -> String
     String::from_utf8_lossy(&url).into_owned()
 }
 
-/// The size that the client expects the object to have, bytes.
+/// The size that the client expects the object to have, in bytes.
 fn object_size(ex: &Exchange<'_, '_>) -> S3Result<Option<u64>> {
     let Some(text) = ex.head.header_str("x-amz-mp-object-size") else {
         return Ok(None);

@@ -34,7 +34,7 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         .check_read(&version.etag(), version.modified_ms)?;
     let mut checksum = headers::checksum_of(&version);
     if let Some(checksum) = &mut checksum {
-        // Only here, AWS shows a composite checksum without its number of parts.
+        // In this operation alone, AWS shows a composite checksum without its number of parts.
         let (value, _parts) = split_composite(&checksum.text);
         checksum.text.truncate(value.len());
     }

@@ -23,7 +23,8 @@ use crate::service::audit::ListedDelete;
 use crate::xml::object::{Deleted, deleted};
 use crate::xml::request::{self, DeleteObject};
 
-/// The maximum length of a version id or an ETag in a DeleteObjects request, bytes. No real one is longer.
+/// The maximum length of a version id or an ETag in a DeleteObjects request, in bytes. No real one
+/// is longer.
 const LISTED_ID_BYTES_MAX: usize = 64;
 
 /// Handles DeleteObject.
@@ -180,7 +181,8 @@ async fn drop_empty_version_ids(
     Ok(())
 }
 
-/// Deletes the objects of a DeleteObjects request. Those whose commands apply hands back are authorised and proposed again.
+/// Deletes the objects of a DeleteObjects request. If permissions change before a delete takes
+/// effect, it is authorised and proposed again.
 async fn delete_all(
     ex: &mut Exchange<'_, '_>,
     objects: &[DeleteObject],
@@ -316,7 +318,8 @@ fn listed_command(
     bypasses_governance: bool,
     cache: &ConditionCache,
 ) -> S3Result<CommandKind> {
-    // The time of an evaluation grows with the lengths of the key, the version id and the ETag, so these come first.
+    // The time of an evaluation grows with the lengths of the key, the version id and the ETag, so
+    // check the lengths first.
     let key = object.checked_key()?;
     let mut ids = object.version_id.iter().chain(&object.etag);
     if ids.any(|id| id.len() > LISTED_ID_BYTES_MAX) {

@@ -11,7 +11,7 @@ use crate::pipeline::{Exchange, expiry, headers, import};
 use crate::request::encryption::{self, CustomerKey};
 use crate::request::{checksum, object_headers, tags};
 
-/// From this size on, in bytes, the quota is checked before the body is read too.
+/// For a body of at least this many bytes, the quota is also checked before the body is read.
 const EARLY_QUOTA_BYTES: u64 = 16 << 20;
 
 /// Handles PutObject.
