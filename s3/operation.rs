@@ -1,7 +1,7 @@
 //! The one table of S3's operations. A row states how a request selects the operation, its name in logs and metrics,
 //! the action by which a policy would allow it, the class under which its latency is counted, the features it supports,
 //! and the handler for it. [`crate::route`], `dispatch` in `op`, metrics, authorisation and the refusal of
-//! headers all use this table, so a new operation is a row here and a file in `op/`.
+//! headers all use this table, so a new operation is a row here and a handler in `op/`. A row names its handler by the path from `op`.
 //!
 //! All of AWS's operations are listed. `not_implemented::not_implemented` handles the operations that Hamster lacks, so a
 //! subresource is never mistaken for the plain request.
@@ -110,42 +110,42 @@ macro_rules! operations {
     ($then:ident) => {
         $then! {
             ListDirectoryBuckets Service Get ["directory-buckets"] "s3express:ListAllMyDirectoryBuckets" Other [] not_implemented::not_implemented;
-            ListBuckets Service Get [] "s3:ListAllMyBuckets" List [] buckets::list;
+            ListBuckets Service Get [] "s3:ListAllMyBuckets" List [] list::buckets::list;
             WriteGetObjectResponse Service Post ["x-amz-request-route"] "s3-object-lambda:WriteGetObjectResponse" Other [] not_implemented::not_implemented;
             SecurityTokenService Service Post [] "in the handler" Other [] sts::call;
 
-            PreflightRequest Any Options [] "in the handler" Other [] cors::preflight;
+            PreflightRequest Any Options [] "in the handler" Other [] bucket::cors::preflight;
 
-            GetBucketAccelerateConfiguration Bucket Get ["accelerate"] "s3:GetAccelerateConfiguration" Other [] unconfigured::response;
+            GetBucketAccelerateConfiguration Bucket Get ["accelerate"] "s3:GetAccelerateConfiguration" Other [] bucket::unconfigured::accelerate;
             PutBucketAccelerateConfiguration Bucket Put ["accelerate"] "s3:PutAccelerateConfiguration" Other [] not_implemented::not_implemented;
             GetBucketAcl Bucket Get ["acl"] "s3:GetBucketAcl" Other [] acl::get;
             PutBucketAcl Bucket Put ["acl"] "s3:PutBucketAcl" Other [Acl] acl::put;
-            GetBucketAnalyticsConfiguration Bucket Get ["analytics", "id"] "s3:GetAnalyticsConfiguration" Other [] unconfigured::response;
-            ListBucketAnalyticsConfigurations Bucket Get ["analytics"] "s3:GetAnalyticsConfiguration" Other [] unconfigured::response;
+            GetBucketAnalyticsConfiguration Bucket Get ["analytics", "id"] "s3:GetAnalyticsConfiguration" Other [] bucket::unconfigured::by_id;
+            ListBucketAnalyticsConfigurations Bucket Get ["analytics"] "s3:GetAnalyticsConfiguration" Other [] bucket::unconfigured::list_analytics;
             PutBucketAnalyticsConfiguration Bucket Put ["analytics"] "s3:PutAnalyticsConfiguration" Other [] not_implemented::not_implemented;
             DeleteBucketAnalyticsConfiguration Bucket Delete ["analytics"] "s3:PutAnalyticsConfiguration" Other [] not_implemented::not_implemented;
             GetBucketAbac Bucket Get ["abac"] "s3:GetBucketAbac" Other [] not_implemented::not_implemented;
             PutBucketAbac Bucket Put ["abac"] "s3:PutBucketAbac" Other [] not_implemented::not_implemented;
-            GetBucketCors Bucket Get ["cors"] "s3:GetBucketCORS" Other [] cors::get;
-            PutBucketCors Bucket Put ["cors"] "s3:PutBucketCORS" Other [] cors::put;
-            DeleteBucketCors Bucket Delete ["cors"] "s3:PutBucketCORS" Other [] cors::delete;
+            GetBucketCors Bucket Get ["cors"] "s3:GetBucketCORS" Other [] bucket::cors::get;
+            PutBucketCors Bucket Put ["cors"] "s3:PutBucketCORS" Other [] bucket::cors::put;
+            DeleteBucketCors Bucket Delete ["cors"] "s3:PutBucketCORS" Other [] bucket::cors::delete;
             GetBucketDefaultStorageClass Bucket Get ["default-storage-class"] "s3:GetBucketDefaultStorageClass" Other [] not_implemented::not_implemented;
             PutBucketDefaultStorageClass Bucket Put ["default-storage-class"] "s3:PutBucketDefaultStorageClass" Other [] not_implemented::not_implemented;
-            GetBucketEncryption Bucket Get ["encryption"] "s3:GetEncryptionConfiguration" Other [] encryption::get;
-            PutBucketEncryption Bucket Put ["encryption"] "s3:PutEncryptionConfiguration" Other [] encryption::put;
-            DeleteBucketEncryption Bucket Delete ["encryption"] "s3:PutEncryptionConfiguration" Other [] encryption::delete;
-            GetBucketIntelligentTieringConfiguration Bucket Get ["intelligent-tiering", "id"] "s3:GetIntelligentTieringConfiguration" Other [] unconfigured::response;
-            ListBucketIntelligentTieringConfigurations Bucket Get ["intelligent-tiering"] "s3:GetIntelligentTieringConfiguration" Other [] unconfigured::response;
+            GetBucketEncryption Bucket Get ["encryption"] "s3:GetEncryptionConfiguration" Other [] bucket::encryption::get;
+            PutBucketEncryption Bucket Put ["encryption"] "s3:PutEncryptionConfiguration" Other [] bucket::encryption::put;
+            DeleteBucketEncryption Bucket Delete ["encryption"] "s3:PutEncryptionConfiguration" Other [] bucket::encryption::delete;
+            GetBucketIntelligentTieringConfiguration Bucket Get ["intelligent-tiering", "id"] "s3:GetIntelligentTieringConfiguration" Other [] bucket::unconfigured::by_id;
+            ListBucketIntelligentTieringConfigurations Bucket Get ["intelligent-tiering"] "s3:GetIntelligentTieringConfiguration" Other [] bucket::unconfigured::list_tiering;
             PutBucketIntelligentTieringConfiguration Bucket Put ["intelligent-tiering"] "s3:PutIntelligentTieringConfiguration" Other [] not_implemented::not_implemented;
             DeleteBucketIntelligentTieringConfiguration Bucket Delete ["intelligent-tiering"] "s3:PutIntelligentTieringConfiguration" Other [] not_implemented::not_implemented;
-            GetBucketInventoryConfiguration Bucket Get ["inventory", "id"] "s3:GetInventoryConfiguration" Other [] unconfigured::response;
-            ListBucketInventoryConfigurations Bucket Get ["inventory"] "s3:GetInventoryConfiguration" Other [] unconfigured::response;
+            GetBucketInventoryConfiguration Bucket Get ["inventory", "id"] "s3:GetInventoryConfiguration" Other [] bucket::unconfigured::by_id;
+            ListBucketInventoryConfigurations Bucket Get ["inventory"] "s3:GetInventoryConfiguration" Other [] bucket::unconfigured::list_inventory;
             PutBucketInventoryConfiguration Bucket Put ["inventory"] "s3:PutInventoryConfiguration" Other [] not_implemented::not_implemented;
             DeleteBucketInventoryConfiguration Bucket Delete ["inventory"] "s3:PutInventoryConfiguration" Other [] not_implemented::not_implemented;
-            GetBucketLifecycleConfiguration Bucket Get ["lifecycle"] "s3:GetLifecycleConfiguration" Other [] lifecycle::get;
-            PutBucketLifecycleConfiguration Bucket Put ["lifecycle"] "s3:PutLifecycleConfiguration" Other [] lifecycle::put;
-            DeleteBucketLifecycle Bucket Delete ["lifecycle"] "s3:PutLifecycleConfiguration" Other [] lifecycle::delete;
-            GetBucketLogging Bucket Get ["logging"] "s3:GetBucketLogging" Other [] unconfigured::response;
+            GetBucketLifecycleConfiguration Bucket Get ["lifecycle"] "s3:GetLifecycleConfiguration" Other [] bucket::lifecycle::get;
+            PutBucketLifecycleConfiguration Bucket Put ["lifecycle"] "s3:PutLifecycleConfiguration" Other [] bucket::lifecycle::put;
+            DeleteBucketLifecycle Bucket Delete ["lifecycle"] "s3:PutLifecycleConfiguration" Other [] bucket::lifecycle::delete;
+            GetBucketLogging Bucket Get ["logging"] "s3:GetBucketLogging" Other [] bucket::unconfigured::logging;
             PutBucketLogging Bucket Put ["logging"] "s3:PutBucketLogging" Other [] not_implemented::not_implemented;
             GetBucketMetadataConfiguration Bucket Get ["metadataConfiguration"] "s3:GetBucketMetadataTableConfiguration" Other [] not_implemented::not_implemented;
             CreateBucketMetadataConfiguration Bucket Post ["metadataConfiguration"] "s3:CreateBucketMetadataTableConfiguration" Other [] not_implemented::not_implemented;
@@ -156,48 +156,48 @@ macro_rules! operations {
             GetBucketMetadataTableConfiguration Bucket Get ["metadataTable"] "s3:GetBucketMetadataTableConfiguration" Other [] not_implemented::not_implemented;
             CreateBucketMetadataTableConfiguration Bucket Post ["metadataTable"] "s3:CreateBucketMetadataTableConfiguration" Other [] not_implemented::not_implemented;
             DeleteBucketMetadataTableConfiguration Bucket Delete ["metadataTable"] "s3:DeleteBucketMetadataTableConfiguration" Other [] not_implemented::not_implemented;
-            GetBucketMetricsConfiguration Bucket Get ["metrics", "id"] "s3:GetMetricsConfiguration" Other [] unconfigured::response;
-            ListBucketMetricsConfigurations Bucket Get ["metrics"] "s3:GetMetricsConfiguration" Other [] unconfigured::response;
+            GetBucketMetricsConfiguration Bucket Get ["metrics", "id"] "s3:GetMetricsConfiguration" Other [] bucket::unconfigured::by_id;
+            ListBucketMetricsConfigurations Bucket Get ["metrics"] "s3:GetMetricsConfiguration" Other [] bucket::unconfigured::list_metrics;
             PutBucketMetricsConfiguration Bucket Put ["metrics"] "s3:PutMetricsConfiguration" Other [] not_implemented::not_implemented;
             DeleteBucketMetricsConfiguration Bucket Delete ["metrics"] "s3:PutMetricsConfiguration" Other [] not_implemented::not_implemented;
-            GetBucketNotificationConfiguration Bucket Get ["notification"] "s3:GetBucketNotification" Other [] unconfigured::response;
+            GetBucketNotificationConfiguration Bucket Get ["notification"] "s3:GetBucketNotification" Other [] bucket::unconfigured::notification;
             PutBucketNotificationConfiguration Bucket Put ["notification"] "s3:PutBucketNotification" Other [] not_implemented::not_implemented;
-            GetObjectLockConfiguration Bucket Get ["object-lock"] "s3:GetBucketObjectLockConfiguration" Other [] locking::get_configuration;
-            PutObjectLockConfiguration Bucket Put ["object-lock"] "s3:PutBucketObjectLockConfiguration" Other [] locking::put_configuration;
-            GetBucketOwnershipControls Bucket Get ["ownershipControls"] "s3:GetBucketOwnershipControls" Other [] acl::get_ownership;
-            PutBucketOwnershipControls Bucket Put ["ownershipControls"] "s3:PutBucketOwnershipControls" Other [] acl::put_ownership;
-            DeleteBucketOwnershipControls Bucket Delete ["ownershipControls"] "s3:PutBucketOwnershipControls" Other [] acl::delete_ownership;
-            GetBucketPolicy Bucket Get ["policy"] "s3:GetBucketPolicy" Other [] policy::get;
-            PutBucketPolicy Bucket Put ["policy"] "s3:PutBucketPolicy" Other [] policy::put;
-            DeleteBucketPolicy Bucket Delete ["policy"] "s3:DeleteBucketPolicy" Other [] policy::delete;
-            GetBucketPolicyStatus Bucket Get ["policyStatus"] "s3:GetBucketPolicyStatus" Other [] policy::status;
-            GetPublicAccessBlock Bucket Get ["publicAccessBlock"] "s3:GetBucketPublicAccessBlock" Other [] policy::get_block;
-            PutPublicAccessBlock Bucket Put ["publicAccessBlock"] "s3:PutBucketPublicAccessBlock" Other [] policy::put_block;
-            DeletePublicAccessBlock Bucket Delete ["publicAccessBlock"] "s3:PutBucketPublicAccessBlock" Other [] policy::delete_block;
-            GetBucketReplication Bucket Get ["replication"] "s3:GetReplicationConfiguration" Other [] unconfigured::response;
+            GetObjectLockConfiguration Bucket Get ["object-lock"] "s3:GetBucketObjectLockConfiguration" Other [] bucket::object_lock::get;
+            PutObjectLockConfiguration Bucket Put ["object-lock"] "s3:PutBucketObjectLockConfiguration" Other [] bucket::object_lock::put;
+            GetBucketOwnershipControls Bucket Get ["ownershipControls"] "s3:GetBucketOwnershipControls" Other [] bucket::ownership::get;
+            PutBucketOwnershipControls Bucket Put ["ownershipControls"] "s3:PutBucketOwnershipControls" Other [] bucket::ownership::put;
+            DeleteBucketOwnershipControls Bucket Delete ["ownershipControls"] "s3:PutBucketOwnershipControls" Other [] bucket::ownership::delete;
+            GetBucketPolicy Bucket Get ["policy"] "s3:GetBucketPolicy" Other [] bucket::policy::get;
+            PutBucketPolicy Bucket Put ["policy"] "s3:PutBucketPolicy" Other [] bucket::policy::put;
+            DeleteBucketPolicy Bucket Delete ["policy"] "s3:DeleteBucketPolicy" Other [] bucket::policy::delete;
+            GetBucketPolicyStatus Bucket Get ["policyStatus"] "s3:GetBucketPolicyStatus" Other [] bucket::policy::status;
+            GetPublicAccessBlock Bucket Get ["publicAccessBlock"] "s3:GetBucketPublicAccessBlock" Other [] bucket::policy::get_block;
+            PutPublicAccessBlock Bucket Put ["publicAccessBlock"] "s3:PutBucketPublicAccessBlock" Other [] bucket::policy::put_block;
+            DeletePublicAccessBlock Bucket Delete ["publicAccessBlock"] "s3:PutBucketPublicAccessBlock" Other [] bucket::policy::delete_block;
+            GetBucketReplication Bucket Get ["replication"] "s3:GetReplicationConfiguration" Other [] bucket::unconfigured::replication;
             PutBucketReplication Bucket Put ["replication"] "s3:PutReplicationConfiguration" Other [] not_implemented::not_implemented;
             DeleteBucketReplication Bucket Delete ["replication"] "s3:PutReplicationConfiguration" Other [] not_implemented::not_implemented;
-            GetBucketRequestPayment Bucket Get ["requestPayment"] "s3:GetBucketRequestPayment" Other [] unconfigured::response;
+            GetBucketRequestPayment Bucket Get ["requestPayment"] "s3:GetBucketRequestPayment" Other [] bucket::unconfigured::request_payment;
             PutBucketRequestPayment Bucket Put ["requestPayment"] "s3:PutBucketRequestPayment" Other [] not_implemented::not_implemented;
             CreateSession Bucket Get ["session"] "s3express:CreateSession" Other [] not_implemented::not_implemented;
-            GetBucketTagging Bucket Get ["tagging"] "s3:GetBucketTagging" Other [] tagging::get_of_bucket;
-            PutBucketTagging Bucket Put ["tagging"] "s3:PutBucketTagging" Other [] tagging::put_of_bucket;
-            DeleteBucketTagging Bucket Delete ["tagging"] "s3:PutBucketTagging" Other [] tagging::delete_of_bucket;
-            GetBucketVersioning Bucket Get ["versioning"] "s3:GetBucketVersioning" Other [] versioning::get;
-            PutBucketVersioning Bucket Put ["versioning"] "s3:PutBucketVersioning" Other [] versioning::put;
-            GetBucketWebsite Bucket Get ["website"] "s3:GetBucketWebsite" Other [] unconfigured::response;
+            GetBucketTagging Bucket Get ["tagging"] "s3:GetBucketTagging" Other [] bucket::tagging::get;
+            PutBucketTagging Bucket Put ["tagging"] "s3:PutBucketTagging" Other [] bucket::tagging::put;
+            DeleteBucketTagging Bucket Delete ["tagging"] "s3:PutBucketTagging" Other [] bucket::tagging::delete;
+            GetBucketVersioning Bucket Get ["versioning"] "s3:GetBucketVersioning" Other [] bucket::versioning::get;
+            PutBucketVersioning Bucket Put ["versioning"] "s3:PutBucketVersioning" Other [] bucket::versioning::put;
+            GetBucketWebsite Bucket Get ["website"] "s3:GetBucketWebsite" Other [] bucket::unconfigured::website;
             PutBucketWebsite Bucket Put ["website"] "s3:PutBucketWebsite" Other [] not_implemented::not_implemented;
             DeleteBucketWebsite Bucket Delete ["website"] "s3:DeleteBucketWebsite" Other [] not_implemented::not_implemented;
-            GetBucketLocation Bucket Get ["location"] "s3:GetBucketLocation" Other [] buckets::location;
-            ListMultipartUploads Bucket Get ["uploads"] "s3:ListBucketMultipartUploads" List [] list_uploads::uploads;
-            ListObjectVersions Bucket Get ["versions"] "s3:ListBucketVersions" List [] list_versions::list;
-            ListObjectsV2 Bucket Get ["list-type=2"] "s3:ListBucket" List [] list_objects::v2;
-            ListObjects Bucket Get [] "s3:ListBucket" List [] list_objects::v1;
-            DeleteObjects Bucket Post ["delete"] "s3:DeleteObject" Delete [] delete::many;
-            PostObject Bucket Post [] "in the handler" Put [Acl, CustomerKey, Encryption, ObjectLock, Tags] post_object::post;
-            CreateBucket Bucket Put [] "s3:CreateBucket" Other [Acl, BucketLock, ObjectOwnership] buckets::create;
-            HeadBucket Bucket Head [] "s3:ListBucket" Other [] buckets::head;
-            DeleteBucket Bucket Delete [] "s3:DeleteBucket" Delete [] buckets::delete;
+            GetBucketLocation Bucket Get ["location"] "s3:GetBucketLocation" Other [] bucket::location;
+            ListMultipartUploads Bucket Get ["uploads"] "s3:ListBucketMultipartUploads" List [] list::uploads::uploads;
+            ListObjectVersions Bucket Get ["versions"] "s3:ListBucketVersions" List [] list::versions::list;
+            ListObjectsV2 Bucket Get ["list-type=2"] "s3:ListBucket" List [] list::objects::v2;
+            ListObjects Bucket Get [] "s3:ListBucket" List [] list::objects::v1;
+            DeleteObjects Bucket Post ["delete"] "s3:DeleteObject" Delete [] object::delete::many;
+            PostObject Bucket Post [] "in the handler" Put [Acl, CustomerKey, Encryption, ObjectLock, Tags] object::post::post;
+            CreateBucket Bucket Put [] "s3:CreateBucket" Other [Acl, BucketLock, ObjectOwnership] bucket::create;
+            HeadBucket Bucket Head [] "s3:ListBucket" Other [] bucket::head;
+            DeleteBucket Bucket Delete [] "s3:DeleteBucket" Delete [] bucket::delete;
 
             GetObjectAcl Object Get ["acl"] "s3:GetObjectAcl" Other [] acl::get;
             PutObjectAcl Object Put ["acl"] "s3:PutObjectAcl" Other [Acl] acl::put;
@@ -205,32 +205,32 @@ macro_rules! operations {
             ListObjectAnnotations Object Get ["annotation"] "s3:ListObjectAnnotations" Other [] not_implemented::not_implemented;
             PutObjectAnnotation Object Put ["annotation"] "s3:PutObjectAnnotation" Other [] not_implemented::not_implemented;
             DeleteObjectAnnotation Object Delete ["annotation"] "s3:DeleteObjectAnnotation" Other [] not_implemented::not_implemented;
-            GetObjectAttributes Object Get ["attributes"] "s3:GetObject" Other [CustomerKey] attributes::get;
+            GetObjectAttributes Object Get ["attributes"] "s3:GetObject" Other [CustomerKey] object::attributes::get;
             UpdateObjectEncryption Object Put ["encryption"] "s3:UpdateObjectEncryption" Other [] not_implemented::not_implemented;
-            GetObjectLegalHold Object Get ["legal-hold"] "s3:GetObjectLegalHold" Other [] locking::get_legal_hold;
-            PutObjectLegalHold Object Put ["legal-hold"] "s3:PutObjectLegalHold" Other [] locking::put_legal_hold;
+            GetObjectLegalHold Object Get ["legal-hold"] "s3:GetObjectLegalHold" Other [] object::lock::get_legal_hold;
+            PutObjectLegalHold Object Put ["legal-hold"] "s3:PutObjectLegalHold" Other [] object::lock::put_legal_hold;
             RenameObject Object Put ["renameObject"] "s3express:CreateSession" Other [] not_implemented::not_implemented;
             RestoreObject Object Post ["restore"] "s3:RestoreObject" Other [] not_implemented::not_implemented;
-            GetObjectRetention Object Get ["retention"] "s3:GetObjectRetention" Other [] locking::get_retention;
-            PutObjectRetention Object Put ["retention"] "s3:PutObjectRetention" Other [] locking::put_retention;
+            GetObjectRetention Object Get ["retention"] "s3:GetObjectRetention" Other [] object::lock::get_retention;
+            PutObjectRetention Object Put ["retention"] "s3:PutObjectRetention" Other [] object::lock::put_retention;
             SelectObjectContent Object Post ["select"] "s3:GetObject" Other [] not_implemented::not_implemented;
-            GetObjectTagging Object Get ["tagging"] "s3:GetObjectTagging" Other [] tagging::get_of_object;
-            PutObjectTagging Object Put ["tagging"] "s3:PutObjectTagging" Other [] tagging::put_of_object;
-            DeleteObjectTagging Object Delete ["tagging"] "s3:DeleteObjectTagging" Other [] tagging::delete_of_object;
+            GetObjectTagging Object Get ["tagging"] "s3:GetObjectTagging" Other [] object::tagging::get;
+            PutObjectTagging Object Put ["tagging"] "s3:PutObjectTagging" Other [] object::tagging::put;
+            DeleteObjectTagging Object Delete ["tagging"] "s3:DeleteObjectTagging" Other [] object::tagging::delete;
             GetObjectTorrent Object Get ["torrent"] "s3:GetObjectTorrent" Other [] not_implemented::not_implemented;
             CreateMultipartUpload Object Post ["uploads"] "s3:PutObject" Other [Acl, CustomerKey, Encryption, ObjectLock, Tags] multipart::create;
             GetPart Object Get ["uploadId", "part"] "s3:GetObject" Other [] not_implemented::not_implemented;
-            ListParts Object Get ["uploadId"] "s3:ListMultipartUploadParts" List [CustomerKey] list_uploads::parts;
-            UploadPartCopy Object Put ["uploadId", "partNumber", "x-amz-copy-source"] "s3:PutObject" Put [CustomerKey] copy::part;
+            ListParts Object Get ["uploadId"] "s3:ListMultipartUploadParts" List [CustomerKey] list::uploads::parts;
+            UploadPartCopy Object Put ["uploadId", "partNumber", "x-amz-copy-source"] "s3:PutObject" Put [CustomerKey] object::copy::part;
             UploadPart Object Put ["uploadId", "partNumber"] "s3:PutObject" Put [CustomerKey] multipart::upload_part;
-            CompleteMultipartUpload Object Post ["uploadId"] "s3:PutObject" Other [CustomerKey, Encryption] complete::complete;
+            CompleteMultipartUpload Object Post ["uploadId"] "s3:PutObject" Other [CustomerKey, Encryption] multipart::complete::complete;
             AbortMultipartUpload Object Delete ["uploadId"] "s3:AbortMultipartUpload" Other [] multipart::abort;
             AppendObject Object Put ["append"] "s3:PutObject" Other [] not_implemented::not_implemented;
-            GetObject Object Get [] "s3:GetObject" Get [CustomerKey] get_object::get;
-            HeadObject Object Head [] "s3:GetObject" Get [CustomerKey] get_object::head;
-            CopyObject Object Put ["x-amz-copy-source"] "s3:PutObject" Put [Acl, CustomerKey, Encryption, ObjectLock, Tags] copy::object;
-            PutObject Object Put [] "s3:PutObject" Put [Acl, CustomerKey, Encryption, ObjectLock, Tags] put_object::put;
-            DeleteObject Object Delete [] "s3:DeleteObject" Delete [] delete::one;
+            GetObject Object Get [] "s3:GetObject" Get [CustomerKey] object::get::get;
+            HeadObject Object Head [] "s3:GetObject" Get [CustomerKey] object::get::head;
+            CopyObject Object Put ["x-amz-copy-source"] "s3:PutObject" Put [Acl, CustomerKey, Encryption, ObjectLock, Tags] object::copy::object;
+            PutObject Object Put [] "s3:PutObject" Put [Acl, CustomerKey, Encryption, ObjectLock, Tags] object::put::put;
+            DeleteObject Object Delete [] "s3:DeleteObject" Delete [] object::delete::one;
         }
     };
 }
@@ -247,7 +247,7 @@ const fn action(name: &str) -> Option<Action> {
 
 macro_rules! rows {
     ($($name:ident $target:ident $method:ident $selectors:tt $action:literal $class:ident [$($feature:ident),*]
-       $module:ident::$handler:ident;)+) => {
+       $handler:path;)+) => {
         /// An S3 operation, by AWS's name.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
         #[allow(missing_docs)]
@@ -313,13 +313,13 @@ impl Operation {
 
 /// The rows that apply to a kind of resource, and to a method if one is given.
 pub fn rows_for(target: Target, method: Option<Method>) -> impl Iterator<Item = &'static Row> {
-    let applies = move |(on, by): &(Target, Method)| {
-        (*on == target || *on == Target::Any) && method.is_none_or(|method| method == *by)
-    };
     KINDS
         .iter()
         .zip(ROWS)
-        .filter(move |(kind, _)| applies(kind))
+        .filter(move |((row_target, row_method), _)| {
+            let has_target = *row_target == target || *row_target == Target::Any;
+            has_target && method.is_none_or(|method| method == *row_method)
+        })
         .map(|(_, row)| row)
 }
 

@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use crate::error::{Code, S3Error, S3Result};
 use crate::http::form::Fields;
 use crate::http::time::parse_iso8601_ms;
+use crate::iam::PolicyError;
 use crate::iam::json::Json;
 use crate::request::checksum::base64_decode;
 
@@ -22,13 +23,13 @@ const EXEMPT: [&str; 5] = [
 pub struct PostPolicy {
     expires_ms: u64,
     conditions: Vec<Condition>,
-    /// The allowed sizes of the file, bytes.
+    /// The allowed sizes of the file, in bytes.
     pub sizes: RangeInclusive<u64>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 struct Condition {
-    /// In lower case.
+    /// The name of the field, in lower case.
     field: String,
     value: String,
     is_prefix: bool,
@@ -36,6 +37,11 @@ struct Condition {
 
 fn denied(why: String) -> S3Error {
     Code::AccessDenied.with(format!("Invalid according to Policy: {why}"))
+}
+
+fn parse_size(text: &str) -> Result<u64, PolicyError> {
+    text.parse()
+        .map_err(|_| PolicyError::new(format!("\"{text}\" is not a size")))
 }
 
 /// Returns the longest prefix that all items of a comma-separated list have.
@@ -52,74 +58,79 @@ fn common_prefix(list: &str) -> &[u8] {
 impl PostPolicy {
     /// Parses the `policy` field, which is base64.
     pub fn parse(field: &str) -> S3Result<PostPolicy> {
-        let parse = || {
-            let encoded: Vec<u8> = field
-                .bytes()
-                .filter(|byte| !byte.is_ascii_whitespace())
-                .collect();
-            let text = base64_decode(&encoded)
-                .and_then(|bytes| String::from_utf8(bytes).ok())
-                .ok_or("it is not base64")?;
-            // AWS adds the escape `\$` to JSON.
-            let text = text
-                .split("\\\\")
-                .map(|piece| piece.replace("\\$", "$"))
-                .collect::<Vec<_>>()
-                .join("\\\\");
-            let json = Json::parse(text.as_bytes())?;
-            let mut members = json.object("the policy")?;
-            let expiration = members
-                .remove("expiration")
-                .ok_or("it has no expiration")?
-                .text("expiration")?;
-            let expires_ms =
-                parse_iso8601_ms(expiration.as_bytes()).ok_or("its expiration is not ISO 8601")?;
-            let Some(Json::List(conditions)) = members.remove("conditions") else {
-                return Err("it has no list of conditions".to_owned());
-            };
-            let mut policy = PostPolicy {
-                expires_ms,
-                conditions: Vec::new(),
-                sizes: 0..=u64::MAX,
-            };
-            conditions
-                .iter()
-                .try_for_each(|condition| policy.add(condition))?;
-            members.keys().next().map_or(Ok(policy), |name| {
-                Err(format!("the element {name:?} is unknown"))
-            })
-        };
-        parse().map_err(|why| Code::InvalidPolicyDocument.with(format!("Invalid Policy: {why}")))
+        PostPolicy::decode(field)
+            .map_err(|why| Code::InvalidPolicyDocument.with(format!("Invalid Policy: {why}")))
     }
 
-    fn add(&mut self, condition: &Json) -> Result<(), String> {
+    fn decode(field: &str) -> Result<PostPolicy, PolicyError> {
+        let encoded: Vec<u8> = field
+            .bytes()
+            .filter(|byte| !byte.is_ascii_whitespace())
+            .collect();
+        let text = base64_decode(&encoded)
+            .and_then(|bytes| String::from_utf8(bytes).ok())
+            .ok_or_else(|| PolicyError::new("it is not base64"))?;
+        // AWS adds the escape `\$` to JSON.
+        let text = text
+            .split("\\\\")
+            .map(|piece| piece.replace("\\$", "$"))
+            .collect::<Vec<_>>()
+            .join("\\\\");
+        let json = Json::parse(text.as_bytes())?;
+        let mut members = json.object("the policy")?;
+        let expiration = members
+            .remove("expiration")
+            .ok_or_else(|| PolicyError::new("it has no expiration"))?
+            .text("expiration")?;
+        let expires_ms = parse_iso8601_ms(expiration.as_bytes())
+            .ok_or_else(|| PolicyError::new("its expiration is not ISO 8601"))?;
+        let Some(Json::List(conditions)) = members.remove("conditions") else {
+            return Err(PolicyError::new("it has no list of conditions"));
+        };
+        let mut policy = PostPolicy {
+            expires_ms,
+            conditions: Vec::new(),
+            sizes: 0..=u64::MAX,
+        };
+        for condition in conditions {
+            policy.add(condition)?;
+        }
+        if let Some(name) = members.keys().next() {
+            return Err(PolicyError::new(format!(
+                "the element \"{name}\" is unknown"
+            )));
+        }
+        Ok(policy)
+    }
+
+    /// Adds a condition: `{"field": "value"}`, or a list of an operator and two operands.
+    fn add(&mut self, condition: &Json) -> Result<(), PolicyError> {
         let (field, value, is_prefix) = match condition {
             Json::Object(members) => {
                 let [(field, value)] = &members[..] else {
-                    return Err("a condition must have exactly one property".to_owned());
+                    return Err(PolicyError::new(
+                        "a condition must have exactly one property",
+                    ));
                 };
                 (field.as_str(), value.text("a condition's value")?, false)
             }
             list => {
                 let parts = <[&str; 3]>::try_from(list.texts("a condition")?);
                 let [operator, first, second] =
-                    parts.map_err(|_| "a condition must have three parts")?;
+                    parts.map_err(|_| PolicyError::new("a condition must have three parts"))?;
                 match (&operator.to_ascii_lowercase()[..], first.strip_prefix('$')) {
                     ("eq", Some(field)) => (field, second, false),
                     ("starts-with", Some(field)) => (field, second, true),
                     ("content-length-range", _) => {
-                        let size = |text: &str| {
-                            text.parse::<u64>()
-                                .map_err(|_| format!("{text:?} is not a size"))
-                        };
-                        self.sizes = size(first)?.max(*self.sizes.start())
-                            ..=size(second)?.min(*self.sizes.end());
+                        let min = parse_size(first)?.max(*self.sizes.start());
+                        let max = parse_size(second)?.min(*self.sizes.end());
+                        self.sizes = min..=max;
                         return Ok(());
                     }
                     _ => {
-                        return Err(format!(
-                            "the condition [{operator:?}, {first:?}] is not supported"
-                        ));
+                        return Err(PolicyError::new(format!(
+                            "the condition [\"{operator}\", \"{first}\"] is not supported"
+                        )));
                     }
                 }
             }
@@ -138,7 +149,7 @@ impl PostPolicy {
         if now_ms > self.expires_ms {
             return Err(denied("Policy expired.".to_owned()));
         }
-        // A browser uses the last type of a list, so a prefix must fit them all.
+        // A browser uses the last type of a list, so every item of the list must have the prefix.
         let type_prefix = common_prefix(fields.get("content-type").map_or("", String::as_str));
         for Condition {
             field,
@@ -155,21 +166,18 @@ impl PostPolicy {
             if !holds {
                 let operator = if *is_prefix { "starts-with" } else { "eq" };
                 return Err(denied(format!(
-                    "Policy Condition failed: [{operator:?}, \"${field}\", {value:?}]"
+                    "Policy Condition failed: [\"{operator}\", \"${field}\", \"{value}\"]"
                 )));
             }
         }
-        let is_covered = |name: &&String| {
-            EXEMPT.contains(&name.as_str())
-                || name.starts_with("x-ignore-")
-                || self.conditions.iter().any(|it| it.field == **name)
-        };
-        fields
-            .keys()
-            .find(|name| !is_covered(name))
-            .map_or(Ok(()), |name| {
-                Err(denied(format!("Extra input fields: {name}")))
-            })
+        for name in fields.keys() {
+            let is_exempt = EXEMPT.contains(&name.as_str()) || name.starts_with("x-ignore-");
+            let mut conditions = self.conditions.iter();
+            if !is_exempt && !conditions.any(|condition| condition.field == *name) {
+                return Err(denied(format!("Extra input fields: {name}")));
+            }
+        }
+        Ok(())
     }
 }
 

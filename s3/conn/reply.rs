@@ -17,6 +17,7 @@ use crate::http::response::ResponseHead;
 use crate::limits::UNCHARGED_REPLY_BYTES;
 use crate::service::fair_semaphore::FairPermit;
 use crate::service::{RequestId, Service};
+use crate::xml;
 
 /// Bodies up to this size are sent in one write with their head.
 const ONE_WRITE_BYTES: usize = 64 << 10;
@@ -28,6 +29,8 @@ const HEADERS_BYTES: usize = 512;
 pub(crate) enum ReplyBody {
     /// No body: `Content-Length: 0`, or no length at all for 204 and 304.
     Empty,
+    /// The reply to a HEAD: it states this length, but has no body.
+    LengthOnly(u64),
     /// XML or other text.
     Bytes(Vec<u8>),
     /// A range of a small object that is in memory.
@@ -106,7 +109,7 @@ impl Reply {
         let mut reply = Reply::empty(error.status());
         if error.has_body() {
             let mut body = Vec::new();
-            error.to_xml(resource, request_id.as_str(), &mut body);
+            xml::error::write(error, resource, request_id.as_str(), &mut body);
             reply.body = ReplyBody::Bytes(body);
             reply.lines().header("Content-Type", "application/xml");
         }
@@ -122,7 +125,7 @@ impl Reply {
         out: &mut Vec<u8>,
         service: &Service,
         request_id: &RequestId,
-        without_body: bool,
+
         close: bool,
     ) {
         let date = service.date();
@@ -130,8 +133,7 @@ impl Reply {
         head.raw(&self.headers);
         match &self.body {
             ReplyBody::Empty if matches!(self.status, 204 | 304) => {}
-            // If an empty reply to HEAD states the length of its object, the length is among its headers.
-            ReplyBody::Empty if without_body && self.status < 300 && has_length(&self.headers) => {}
+
             ReplyBody::Empty => {
                 head.number("Content-Length", 0);
             }
@@ -141,7 +143,7 @@ impl Reply {
             ReplyBody::Memory(_, range) => {
                 head.number("Content-Length", range.len() as u64);
             }
-            ReplyBody::Object(length, _) => {
+            ReplyBody::LengthOnly(length) | ReplyBody::Object(length, _) => {
                 head.number("Content-Length", *length);
             }
         }
@@ -158,7 +160,7 @@ impl Reply {
     pub(crate) async fn send(self, wire: &mut Wire, out: &mut Vec<u8>) -> Result<Sent, S3Error> {
         let _share = self.share;
         let sent = match self.body {
-            ReplyBody::Empty => wire.write_all(out).await,
+            ReplyBody::Empty | ReplyBody::LengthOnly(_) => wire.write_all(out).await,
             ReplyBody::Bytes(bytes) => {
                 let _held = match self.reserved {
                     Some(mut reserved) => {
@@ -195,11 +197,12 @@ impl Reply {
 }
 
 impl Sent {
+    /// Interprets the result of the last write of a reply.
     pub(crate) fn of(written: std::io::Result<()>) -> Sent {
-        written.map_or_else(
-            |error| abort_code(&error).map_or(Sent::Lost, Sent::Aborted),
-            |()| Sent::Complete,
-        )
+        match written {
+            Ok(()) => Sent::Complete,
+            Err(error) => abort_code(&error).map_or(Sent::Lost, Sent::Aborted),
+        }
     }
 }
 
@@ -208,11 +211,10 @@ fn charge_memory(holder: &Rc<BudgetHolder>, bytes: usize) -> Result<Option<Budge
     if bytes <= UNCHARGED_REPLY_BYTES {
         return Ok(None);
     }
-    let busy = || Code::SlowDown.with("The memory for responses is in use.");
-    holder
-        .try_acquire(class_of(bytes), bytes)
-        .map(Some)
-        .ok_or_else(busy)
+    match holder.try_acquire(class_of(bytes), bytes) {
+        Some(permit) => Ok(Some(permit)),
+        None => Err(Code::SlowDown.with("The memory for responses is in use.")),
+    }
 }
 
 fn class_of(bytes: usize) -> Class {
@@ -281,14 +283,10 @@ fn slices_of<'a>(
     head: &'a [u8],
     stream: &'a ObjectStream,
 ) -> SmallVec<[IoSlice<'a>; SEND_BLOCKS + 1]> {
-    [head]
-        .into_iter()
-        .filter(|head| !head.is_empty())
-        .chain(stream.slices())
-        .map(IoSlice::new)
-        .collect()
-}
-
-fn has_length(headers: &[u8]) -> bool {
-    memchr::memmem::find(headers, b"Content-Length: ").is_some()
+    let mut slices = SmallVec::new();
+    if !head.is_empty() {
+        slices.push(IoSlice::new(head));
+    }
+    slices.extend(stream.slices().map(IoSlice::new));
+    slices
 }

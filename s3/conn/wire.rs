@@ -46,6 +46,15 @@ pub(crate) enum Transfer {
     Shrink,
 }
 
+/// What a wait for the client does when the memory budget demands that buffers be released.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnShrink {
+    /// End the wait with [`Transfer::Shrink`].
+    Return,
+    /// Keep waiting, because the caller has nothing to release.
+    KeepWaiting,
+}
+
 /// Measures how fast the client sends or receives a body, to enforce the minimum rate.
 #[derive(Default)]
 struct RateMeter {
@@ -163,7 +172,7 @@ impl Wire {
     /// Cancels the current request's commands if the client has closed the connection, or its sending half: TCP does not tell
     /// them apart. Does not wait.
     pub(crate) async fn cancel_if_disconnected(&mut self) {
-        // A further request is waiting, and reading behind it would need memory.
+        // Another request is already buffered, and reading past it would need memory.
         if !self.buffered().is_empty() {
             return;
         }
@@ -191,7 +200,9 @@ impl Wire {
     /// Waits for more bytes and buffers them; 0 at the end of the stream. The caller sets the deadline.
     pub(crate) async fn fill(&mut self) -> io::Result<usize> {
         loop {
-            if let Transfer::Bytes(count) = self.fill_once(SCRATCH_BYTES, false).await? {
+            if let Transfer::Bytes(count) =
+                self.fill_once(SCRATCH_BYTES, OnShrink::KeepWaiting).await?
+            {
                 return Ok(count);
             }
         }
@@ -208,9 +219,10 @@ impl Wire {
                 .windows(END.len())
                 .position(|bytes| bytes == END);
             // Keep the last bytes: they may be the start of the blank line.
-            let count = end.map_or(self.buffered().len().saturating_sub(END.len() - 1), |at| {
-                at + END.len()
-            });
+            let count = match end {
+                Some(at) => at + END.len(),
+                None => self.buffered().len().saturating_sub(END.len() - 1),
+            };
             self.consume(count);
             if end.is_some() {
                 break;
@@ -225,11 +237,13 @@ impl Wire {
         Ok(())
     }
 
-    async fn fill_once(&mut self, room: usize, can_shrink: bool) -> io::Result<Transfer> {
+    /// Waits for at most `room` more bytes and buffers them.
+    async fn fill_once(&mut self, room: usize, on_shrink: OnShrink) -> io::Result<Transfer> {
         self.maybe_yield().await;
         if self.input.capacity() > FREE_INPUT_BYTES && !self.input.is_empty() {
             self.compact();
-            // The rest may take long to arrive. If it arrives byte by byte, it must not be copied for each.
+            // The rest may take long to arrive. Shrink only a half-empty buffer, so that it is not
+            // copied for every byte that trickles in.
             if self.input.capacity() > 2 * self.input.len() {
                 self.input.shrink_to_fit();
             }
@@ -251,7 +265,7 @@ impl Wire {
                         count
                     })
                 });
-                or_shrink(polled, holder, can_shrink, cx)
+                or_shrink(polled, holder, on_shrink, cx)
             })
             .await;
         let (moved, waited) = self.end_wait(moved)?;
@@ -266,15 +280,12 @@ impl Wire {
         // Tiny chunks cost far more than their bytes, so counting bytes does not yield soon enough.
         yield_if_needed().await;
         self.set_body_deadline(&self.rate_in);
-        self.fill_once(
-            if only_header {
-                CHUNK_HEADER_BYTES
-            } else {
-                SCRATCH_BYTES
-            },
-            true,
-        )
-        .await
+        let room = if only_header {
+            CHUNK_HEADER_BYTES
+        } else {
+            SCRATCH_BYTES
+        };
+        self.fill_once(room, OnShrink::Return).await
     }
 
     /// Sets the deadline of the next read or write of a body.
@@ -297,12 +308,9 @@ impl Wire {
     fn charge_input(&mut self) -> io::Result<()> {
         let bytes = self.input.len() + self.head_bytes;
         self.release_input(bytes);
-        if bytes > FREE_INPUT_BYTES
-            && self
-                .input_held
-                .as_ref()
-                .is_none_or(|held| held.bytes() < bytes)
-        {
+        let charged = self.input_held.as_ref().map_or(0, |held| held.bytes());
+        if bytes > FREE_INPUT_BYTES && charged < bytes {
+            // Release the old permit first, so that its bytes count as free.
             self.input_held = None;
             self.input_held = self.holder.try_acquire(Class::Input, bytes);
             if self.input_held.is_none() {
@@ -319,7 +327,7 @@ impl Wire {
         let holder = &self.holder;
         let ready = self.deadline.guard(|cx| {
             let polled = stream.poll_readable(cx).map(|()| Ok(0));
-            or_shrink(polled, holder, false, cx)
+            or_shrink(polled, holder, OnShrink::KeepWaiting, cx)
         });
         let moved = ready.await;
         let (_, waited) = self.end_wait(moved)?;
@@ -334,7 +342,7 @@ impl Wire {
         let holder = &self.holder;
         let ready = self.deadline.guard(|cx| {
             let polled = stream.poll_writable(cx).map(|()| Ok(0));
-            or_shrink(polled, holder, true, cx)
+            or_shrink(polled, holder, OnShrink::Return, cx)
         });
         let moved = ready.await;
         let (moved, waited) = self.end_wait(moved)?;
@@ -361,8 +369,11 @@ impl Wire {
     /// Reads and drops `count` bytes of an unwanted body.
     pub(crate) async fn discard(&mut self, mut count: u64) -> io::Result<()> {
         engine::reach!("rest-of-a-body-discarded", count > 0);
+        let only_header = false;
         while count > 0 {
-            if self.buffered().is_empty() && self.fill_body(false).await? == Transfer::Bytes(0) {
+            if self.buffered().is_empty()
+                && self.fill_body(only_header).await? == Transfer::Bytes(0)
+            {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
             let used = self
@@ -404,11 +415,12 @@ impl Wire {
             } else {
                 stream.poll_read(cx, dst)
             };
-            or_shrink(polled, holder, true, cx)
+            or_shrink(polled, holder, OnShrink::Return, cx)
         });
         let moved = read.await;
         let (mut moved, waited) = self.end_wait(moved)?;
         self.rate_in.record(waited, moved.bytes());
+        // Bytes beyond `dst` belong to the next chunk's header.
         if let Some(count @ 1..) = moved.bytes().checked_sub(dst.len()) {
             append(&mut self.input, &header[..count]);
             moved = Transfer::Bytes(dst.len());
@@ -419,26 +431,21 @@ impl Wire {
 
     /// Writes some bytes of consecutive slices, none of which is empty. Times out if the client reads too slowly.
     pub(crate) async fn write(&mut self, bytes: &[IoSlice<'_>]) -> io::Result<Transfer> {
-        self.write_some(bytes, true).await
+        self.write_some(bytes, OnShrink::Return).await
     }
 
     async fn write_some(
         &mut self,
         bytes: &[IoSlice<'_>],
-        can_shrink: bool,
+        on_shrink: OnShrink,
     ) -> io::Result<Transfer> {
         self.maybe_yield().await;
         self.set_body_deadline(&self.rate_out);
         let stream = &mut self.stream;
         let holder = &self.holder;
-        let written = self.deadline.guard(|cx| {
-            or_shrink(
-                stream.poll_write_vectored(cx, bytes),
-                holder,
-                can_shrink,
-                cx,
-            )
-        });
+        let written = self
+            .deadline
+            .guard(|cx| or_shrink(stream.poll_write_vectored(cx, bytes), holder, on_shrink, cx));
         let moved = written.await;
         let (moved, waited) = self.end_wait(moved)?;
         self.rate_out.record(waited, moved.bytes());
@@ -453,7 +460,9 @@ impl Wire {
     /// Writes all of `bytes`.
     pub(crate) async fn write_all(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
-            let moved = self.write_some(&[IoSlice::new(bytes)], false).await?;
+            let moved = self
+                .write_some(&[IoSlice::new(bytes)], OnShrink::KeepWaiting)
+                .await?;
             bytes = &bytes[moved.bytes()..];
         }
         self.flush().await
@@ -538,7 +547,7 @@ impl Transfer {
 fn or_shrink(
     polled: Poll<io::Result<usize>>,
     holder: &BudgetHolder,
-    can_shrink: bool,
+    on_shrink: OnShrink,
     cx: &Context<'_>,
 ) -> Poll<io::Result<Transfer>> {
     if polled.is_ready() {
@@ -550,7 +559,9 @@ fn or_shrink(
             Poll::Ready(Demand::Evict) => {
                 return Poll::Ready(Err(io::ErrorKind::ResourceBusy.into()));
             }
-            Poll::Ready(Demand::Shrink) if can_shrink => return Poll::Ready(Ok(Transfer::Shrink)),
+            Poll::Ready(Demand::Shrink) if on_shrink == OnShrink::Return => {
+                return Poll::Ready(Ok(Transfer::Shrink));
+            }
             Poll::Ready(Demand::Shrink) => {}
         }
     }

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use engine::FixedState;
 use hashbrown::HashMap;
 
+use super::PolicyError;
 use super::context::{CallerKey, Context, Key, VALUE_BYTES_MAX, Value};
 use super::json::Json;
 use super::pattern::{Caseless, Pattern};
@@ -41,7 +42,8 @@ enum Quantifier {
 enum Test {
     Like(Vec<Pattern>),
     EqualsIgnoringCase(Vec<Pattern>),
-    /// The accepted orders of the request's value to the policy's.
+    /// The results that are accepted when the request's value is compared with a value of the
+    /// policy.
     Number(&'static [Ordering], Vec<f64>),
     Date(&'static [Ordering], Vec<f64>),
     Address(Vec<Cidr>),
@@ -50,18 +52,22 @@ enum Test {
 }
 
 /// Parses the `Condition` of a statement.
-pub(super) fn parse(block: &Json, has_variables: bool) -> Result<Vec<Condition>, String> {
+pub(super) fn parse(block: &Json, has_variables: bool) -> Result<Vec<Condition>, PolicyError> {
     let mut conditions = Vec::new();
     for (operator, keys) in block.entries("Condition")? {
         let keys = keys.entries(operator)?;
         if keys.is_empty() {
-            return Err(format!("the operator {operator:?} has no key"));
+            return Err(PolicyError::new(format!(
+                "the operator \"{operator}\" has no key"
+            )));
         }
         for (key, values) in keys {
+            let parsed_key = Key::parse(key)?;
+            let values = values.texts(key)?;
             conditions.push(Condition::parse(
                 operator,
-                Key::parse(key)?,
-                &values.texts(key)?,
+                parsed_key,
+                &values,
                 has_variables,
             )?);
         }
@@ -84,6 +90,7 @@ fn date(text: &str) -> Option<f64> {
         .or_else(|| Some(number(text)? * 1000.0))
 }
 
+/// Returns the orders that satisfy a comparison such as `LessThanEquals`.
 fn orders(comparison: &str) -> Option<&'static [Ordering]> {
     Some(match comparison {
         "Equals" => &[Ordering::Equal],
@@ -95,26 +102,39 @@ fn orders(comparison: &str) -> Option<&'static [Ordering]> {
     })
 }
 
+/// Parses the values of a condition. `kind` says in the error what they must be.
 fn parse_all<T>(
     values: &[&str],
     kind: &str,
     parse: impl Fn(&str) -> Option<T>,
-) -> Result<Vec<T>, String> {
+) -> Result<Vec<T>, PolicyError> {
     parse_each(values, |value| {
-        parse(value).ok_or_else(|| format!("{value:?} is not {kind}"))
+        parse(value).ok_or_else(|| PolicyError::new(format!("\"{value}\" is not {kind}")))
     })
 }
 
 /// Parses values into a list of exactly their number. Collecting results would let the list double as it grows.
 pub(super) fn parse_each<T>(
     values: &[&str],
-    parse: impl Fn(&str) -> Result<T, String>,
-) -> Result<Vec<T>, String> {
+    parse: impl Fn(&str) -> Result<T, PolicyError>,
+) -> Result<Vec<T>, PolicyError> {
     let mut parsed = Vec::with_capacity(values.len());
     for value in values {
         parsed.push(parse(value)?);
     }
     Ok(parsed)
+}
+
+fn parse_booleans(values: &[&str]) -> Result<Vec<bool>, PolicyError> {
+    parse_all(values, "true or false", |value| {
+        value.to_ascii_lowercase().parse().ok()
+    })
+}
+
+fn unknown_operator(operator: &str) -> PolicyError {
+    PolicyError::new(format!(
+        "the condition operator \"{operator}\" is not supported"
+    ))
 }
 
 impl Condition {
@@ -123,17 +143,17 @@ impl Condition {
         key: Key,
         values: &[&str],
         has_variables: bool,
-    ) -> Result<Condition, String> {
-        let unknown = || format!("the condition operator {operator:?} is not supported");
+    ) -> Result<Condition, PolicyError> {
         let (quantifier, name) = match operator.split_once(':') {
             None => (None, operator),
             Some(("ForAllValues", name)) => (Some(Quantifier::All), name),
             Some(("ForAnyValue", name)) => (Some(Quantifier::Any), name),
-            Some(_) => return Err(unknown()),
+            Some(_) => return Err(unknown_operator(operator)),
         };
-        let (name, if_exists) = name
-            .strip_suffix("IfExists")
-            .map_or((name, false), |name| (name, true));
+        let (name, if_exists) = match name.strip_suffix("IfExists") {
+            Some(name) => (name, true),
+            None => (name, false),
+        };
         let (name, is_negated) = match name.split_once("Not") {
             Some((
                 kind @ ("String" | "Arn" | "Numeric" | "Date"),
@@ -142,43 +162,11 @@ impl Condition {
             | Some((kind @ "", test @ "IpAddress")) => (format!("{kind}{test}"), true),
             _ => (name.to_owned(), false),
         };
-        let patterns = |has_wildcards| {
-            parse_each(values, |value| {
-                Pattern::parse(value, has_wildcards, has_variables)
-            })
-        };
-        let booleans = || {
-            parse_all(values, "true or false", |value| {
-                value.to_ascii_lowercase().parse::<bool>().ok()
-            })
-        };
-        let compared = |kind: &str| name.strip_prefix(kind).and_then(orders);
-        let test = match (&name[..], compared("Numeric"), compared("Date")) {
-            ("StringEquals", ..) => Test::Like(patterns(false)?),
-            ("StringLike" | "ArnEquals" | "ArnLike", ..) => Test::Like(patterns(true)?),
-            ("StringEqualsIgnoreCase", ..) => {
-                let mut patterns = patterns(false)?;
-                patterns.iter_mut().for_each(Pattern::prepare_ignoring_case);
-                Test::EqualsIgnoringCase(patterns)
-            }
-            ("Bool", ..) => {
-                let literal = |value: bool| Pattern::parse(&value.to_string(), false, false);
-                Test::Like(
-                    booleans()?
-                        .into_iter()
-                        .map(literal)
-                        .collect::<Result<_, _>>()?,
-                )
-            }
-            ("Null", ..) if !if_exists && quantifier.is_none() => Test::Null(booleans()?),
-            ("IpAddress", ..) => Test::Address(parse_all(
-                values,
-                "an IP address or network",
-                Cidr::parse_any,
-            )?),
-            (_, Some(orders), _) => Test::Number(orders, parse_all(values, "a number", number)?),
-            (_, _, Some(orders)) => Test::Date(orders, parse_all(values, "a date", date)?),
-            _ => return Err(unknown()),
+        if name == "Null" && (if_exists || quantifier.is_some()) {
+            return Err(unknown_operator(operator));
+        }
+        let Some(test) = Test::parse(&name, values, has_variables)? else {
+            return Err(unknown_operator(operator));
         };
         Ok(Condition {
             key,
@@ -189,19 +177,18 @@ impl Condition {
         })
     }
 
-    /// Whether the condition holds in a statement that allows, or that denies.
+    /// Whether the condition holds. `allows` says whether its statement's effect is Allow.
     pub(super) fn holds(&self, context: &dyn Context, allows: bool) -> bool {
-        match context.cache() {
-            Some(cache) if self.key.is_fixed_in_request() => {
-                let address = std::ptr::from_ref(self).addr();
-                *cache
-                    .0
-                    .borrow_mut()
-                    .entry(address)
-                    .or_insert_with(|| self.evaluate(context, allows))
-            }
-            _ => self.evaluate(context, allows),
+        if let Some(cache) = context.cache()
+            && self.key.is_fixed_in_request()
+        {
+            let address = std::ptr::from_ref(self).addr();
+            let mut results = cache.0.borrow_mut();
+            return *results
+                .entry(address)
+                .or_insert_with(|| self.evaluate(context, allows));
         }
+        self.evaluate(context, allows)
     }
 
     fn evaluate(&self, context: &dyn Context, allows: bool) -> bool {
@@ -215,6 +202,7 @@ impl Condition {
         if let Test::Null(wanted) = &self.test {
             return wanted.contains(&values.is_empty());
         }
+        // A value that is too long to compare decides against the caller: an Allow fails, and a Deny holds.
         if values.iter().any(|value| value.len() > VALUE_BYTES_MAX) {
             return !allows;
         }
@@ -242,26 +230,80 @@ impl Condition {
         use CallerKey::{Account, Arn, Id, Name};
         let is_required =
             !self.is_negated && !self.if_exists && self.quantifier != Some(Quantifier::All);
-        let anonymous = |pattern: &Pattern| pattern.matches("anonymous", &Vec::new());
-        is_required
-            && match (&self.key, &self.test) {
-                (Key::SourceIp, Test::Address(networks)) => networks.iter().all(Cidr::is_narrow),
-                (Key::Caller(Account | Arn | Id | Name), Test::Like(patterns)) => patterns
-                    .iter()
-                    .all(|pattern| pattern.is_fixed() && !anonymous(pattern)),
-                _ => false,
-            }
+        if !is_required {
+            return false;
+        }
+        match (&self.key, &self.test) {
+            (Key::SourceIp, Test::Address(networks)) => networks.iter().all(Cidr::is_narrow),
+            (Key::Caller(Account | Arn | Id | Name), Test::Like(patterns)) => patterns
+                .iter()
+                .all(|pattern| pattern.is_fixed() && !pattern.matches("anonymous", &Vec::new())),
+            _ => false,
+        }
     }
 }
 
+/// Whether comparing a value with any of the bounds gives one of `orders`. False for a value that
+/// could not be parsed.
+fn compare(value: Option<f64>, orders: &[Ordering], bounds: &[f64]) -> bool {
+    let Some(value) = value else {
+        return false;
+    };
+    bounds
+        .iter()
+        .filter_map(|bound| value.partial_cmp(bound))
+        .any(|order| orders.contains(&order))
+}
+
 impl Test {
-    fn passes(&self, value: &str, context: &dyn Context) -> bool {
-        let compare = |value: Option<f64>, orders: &[Ordering], bounds: &[f64]| {
-            bounds
-                .iter()
-                .filter_map(|bound| value?.partial_cmp(bound))
-                .any(|order| orders.contains(&order))
+    /// Parses the values of an operator, whose `name` is without its quantifier, `Not` and `IfExists`. Returns `None` if the operator is unknown.
+    fn parse(
+        name: &str,
+        values: &[&str],
+        has_variables: bool,
+    ) -> Result<Option<Test>, PolicyError> {
+        if let Some(orders) = name.strip_prefix("Numeric").and_then(orders) {
+            let bounds = parse_all(values, "a number", number)?;
+            return Ok(Some(Test::Number(orders, bounds)));
+        }
+        if let Some(orders) = name.strip_prefix("Date").and_then(orders) {
+            let bounds = parse_all(values, "a date", date)?;
+            return Ok(Some(Test::Date(orders, bounds)));
+        }
+        let test = match name {
+            "StringEquals" => Test::Like(parse_each(values, |value| {
+                Pattern::literal(value, has_variables)
+            })?),
+            "StringLike" | "ArnEquals" | "ArnLike" => Test::Like(parse_each(values, |value| {
+                Pattern::with_wildcards(value, has_variables)
+            })?),
+            "StringEqualsIgnoreCase" => {
+                let mut patterns =
+                    parse_each(values, |value| Pattern::literal(value, has_variables))?;
+                for pattern in &mut patterns {
+                    pattern.prepare_ignoring_case();
+                }
+                Test::EqualsIgnoringCase(patterns)
+            }
+            "Bool" => {
+                let mut patterns = Vec::with_capacity(values.len());
+                for value in parse_booleans(values)? {
+                    patterns.push(Pattern::literal(&value.to_string(), false)?);
+                }
+                Test::Like(patterns)
+            }
+            "Null" => Test::Null(parse_booleans(values)?),
+            "IpAddress" => Test::Address(parse_all(
+                values,
+                "an IP address or network",
+                Cidr::parse_any,
+            )?),
+            _ => return Ok(None),
         };
+        Ok(Some(test))
+    }
+
+    fn passes(&self, value: &str, context: &dyn Context) -> bool {
         match self {
             Test::Like(patterns) => patterns
                 .iter()

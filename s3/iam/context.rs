@@ -3,10 +3,13 @@
 use std::borrow::Cow;
 use std::sync::LazyLock;
 
+use super::PolicyError;
 use super::action::{Action, ActionSet};
+
 pub use super::condition::ConditionCache;
 
-/// A longer value is not compared, because the time of a match grows with it. The condition then decides against the caller.
+/// The maximum length of a value that is compared, in bytes: the time of a match grows with it. For
+/// a longer value, the condition decides against the caller.
 pub const VALUE_BYTES_MAX: usize = 2048;
 
 /// A condition key (AWS, "AWS global condition context keys"; "Condition keys for Amazon S3").
@@ -162,7 +165,7 @@ static KEY_ACTIONS: LazyLock<KeyActions> = LazyLock::new(|| {
         request_tags: new_object | any(&["s3:PutObjectVersionTagging"]),
         existing_tags: ActionSet::such_that(Action::sees_object_tags),
         retention: new_object | bypass,
-        // The reading of a copy's source has them too.
+        // Reading the source of a copy has these keys too.
         copy: new_object | any(&["s3:GetObject", "s3:GetObjectVersion"]),
         if_match: new_object | bypass | any(&["s3:DeleteObject"]),
         version: bypass
@@ -206,25 +209,29 @@ impl Key {
     }
 
     /// Parses a key. Only the name of a tag is case-sensitive.
-    pub fn parse(name: &str) -> Result<Key, String> {
-        let after = |prefix: &str| {
-            let (start, rest) = name.split_at_checked(prefix.len())?;
-            (start.eq_ignore_ascii_case(prefix) && !rest.is_empty()).then_some(rest)
-        };
-        let header = || {
-            OBJECT_HEADERS
-                .into_iter()
-                .find(|header| after("s3:").is_some_and(|rest| rest.eq_ignore_ascii_case(header)))
-        };
-        let listed = KEYS
+    pub fn parse(name: &str) -> Result<Key, PolicyError> {
+        if let Some((_, key)) = KEYS
             .iter()
-            .find(|(known, _)| known.eq_ignore_ascii_case(name));
-        listed
-            .map(|(_, key)| key.clone())
-            .or_else(|| header().map(Key::ObjectHeader))
-            .or_else(|| after("s3:ExistingObjectTag/").map(|tag| Key::ExistingTag(tag.to_owned())))
-            .or_else(|| after("s3:RequestObjectTag/").map(|tag| Key::RequestTag(tag.to_owned())))
-            .ok_or_else(|| format!("the condition key {name:?} is not supported"))
+            .find(|(known, _)| known.eq_ignore_ascii_case(name))
+        {
+            return Ok(key.clone());
+        }
+        if let Some(rest) = after_prefix(name, "s3:")
+            && let Some(header) = OBJECT_HEADERS
+                .into_iter()
+                .find(|header| rest.eq_ignore_ascii_case(header))
+        {
+            return Ok(Key::ObjectHeader(header));
+        }
+        if let Some(tag) = after_prefix(name, "s3:ExistingObjectTag/") {
+            return Ok(Key::ExistingTag(tag.to_owned()));
+        }
+        if let Some(tag) = after_prefix(name, "s3:RequestObjectTag/") {
+            return Ok(Key::RequestTag(tag.to_owned()));
+        }
+        Err(PolicyError::new(format!(
+            "the condition key \"{name}\" is not supported"
+        )))
     }
 
     /// Whether its value is the same for all actions and objects of one request.
@@ -247,12 +254,19 @@ impl Key {
     }
 }
 
+/// Returns what follows `prefix` in `name`, unless that is empty. The case of the prefix does not matter.
+fn after_prefix<'a>(name: &'a str, prefix: &str) -> Option<&'a str> {
+    let (start, rest) = name.split_at_checked(prefix.len())?;
+    (start.eq_ignore_ascii_case(prefix) && !rest.is_empty()).then_some(rest)
+}
+
 /// The value of a condition key in a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value<'a> {
     /// The request does not have the key.
     Absent,
-    /// Another check of the same request or upload has the value. Here a condition on it decides in the caller's favour.
+    /// The value is known only to another check of the same request or upload. In this check, a
+    /// condition on it decides in the caller's favour.
     Deferred,
     /// One value.
     One(Cow<'a, str>),

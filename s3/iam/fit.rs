@@ -1,5 +1,6 @@
-//! Finds the statements of a new policy that can never take effect, because an action applies to none of their resources or
-//! conditions. The commonest slip is a missing `/*`, after which a Deny is stored and protects nothing.
+//! Finds the statements of a new policy that can never take effect, because an action applies to
+//! none of their resources or conditions. The most common mistake is a missing `/*`, after which a
+//! Deny is stored and protects nothing.
 //!
 //! AWS refuses such a statement in the policy of a bucket, and accepts it in that of a user. Published policies for users rely on
 //! this, so in the policy of a key or a session only a Deny is refused: an Allow without effect grants nothing.
@@ -9,12 +10,13 @@
 
 use std::sync::LazyLock;
 
+use super::PolicyError;
 use super::action::{Action, ActionSet};
 use super::condition::Condition;
 use super::context::Key;
 use super::json::{Json, Members};
 use super::policy::{Holder, S3_ARN, Statement};
-use crate::request::name::BucketName;
+use crate::name::BucketName;
 
 /// The actions of features that Hamster lacks, which published policies list next to the others. No request escapes a Deny of them.
 static NEVER_PERFORMED: LazyLock<ActionSet> = LazyLock::new(|| {
@@ -103,16 +105,20 @@ impl ResourceKind {
 /// Checks the statements of a policy that is otherwise valid. `parsed` has the statements of `json`.
 ///
 /// # Errors
-/// A sentence that names the statement, and the action or the condition key that does not fit.
-pub(super) fn check(json: &Json, parsed: &[Statement], holder: Holder<'_>) -> Result<(), String> {
+/// The error names the statement, and the action or the condition key that does not fit.
+pub(super) fn check(
+    json: &Json,
+    parsed: &[Statement],
+    holder: Holder<'_>,
+) -> Result<(), PolicyError> {
     let mut members = json.object("the policy")?;
     let statements = members
         .remove("Statement")
-        .ok_or("the policy has no Statement")?
+        .ok_or_else(|| PolicyError::new("the policy has no Statement"))?
         .items("Statement")?;
     for (number, (statement, parsed)) in (1..).zip(statements.iter().zip(parsed)) {
         check_statement(statement.object("a statement")?, parsed, holder)
-            .map_err(|why| format!("statement {number}: {why}"))?;
+            .map_err(|error| error.in_statement(number))?;
     }
     Ok(())
 }
@@ -128,7 +134,7 @@ fn check_statement(
     mut members: Members<'_>,
     parsed: &Statement,
     holder: Holder<'_>,
-) -> Result<(), String> {
+) -> Result<(), PolicyError> {
     if parsed.allows && holder == Holder::Key {
         return Ok(());
     }
@@ -136,25 +142,25 @@ fn check_statement(
         .remove("Resource")
         .map(|resources| resources.texts("Resource"))
         .transpose()?;
-    if let Some(resource) = resources
-        .iter()
-        .flatten()
-        .find(|resource| names_an_impossible_bucket(resource))
-    {
-        return Err(format!(
-            "the resource {resource:?} can match no bucket: a bucket's name has only lower-case letters, digits, dots and hyphens"
-        ));
+    let mut listed = resources.iter().flatten();
+    if let Some(resource) = listed.find(|resource| names_an_impossible_bucket(resource)) {
+        return Err(PolicyError::new(format!(
+            "the resource \"{resource}\" can match no bucket: a bucket's name has only \
+             lower-case letters, digits, dots and hyphens"
+        )));
     }
-    // NotAction and NotResource cover everything that they do not name, so a slip in them widens the statement.
+    // NotAction and NotResource cover everything that they do not name, so a mistake in them widens
+    // the statement.
     let Some(texts) = members.remove("Action") else {
         return Ok(());
     };
     let mut on_resources = ActionSet::default();
     for kind in ResourceKind::ALL {
-        if resources
-            .as_ref()
-            .is_none_or(|all| all.iter().any(|resource| kind.may_match(resource, holder)))
-        {
+        let may_match = match &resources {
+            Some(all) => all.iter().any(|resource| kind.may_match(resource, holder)),
+            None => true,
+        };
+        if may_match {
             on_resources = on_resources | kind.actions();
         }
     }
@@ -166,9 +172,9 @@ fn check_statement(
             && let Some(first) = named.iter().next()
         {
             let advice = ResourceKind::of(first).advice();
-            return Err(format!(
-                "the action {text:?} does not apply to any resource in the statement: {advice}"
-            ));
+            return Err(PolicyError::new(format!(
+                "the action \"{text}\" does not apply to any resource in the statement: {advice}"
+            )));
         }
         if !(actions & !*NEVER_PERFORMED).is_empty() {
             patterns.push(ActionPattern { text, actions });
@@ -182,7 +188,8 @@ fn check_statement(
     }
 }
 
-/// Whether a resource begins with a character that no bucket's name has. What follows a wildcard or a variable may match a key.
+/// Whether a resource begins with a character that no bucket's name has. Text after a wildcard or a
+/// variable is not checked, because it may match a key.
 fn names_an_impossible_bucket(resource: &str) -> bool {
     let Some(path) = resource.strip_prefix(S3_ARN) else {
         return false;
@@ -192,58 +199,59 @@ fn names_an_impossible_bucket(resource: &str) -> bool {
 }
 
 /// Returns the names of the keys of a `Condition`, in the order of its parsed conditions.
-fn key_names(block: &Json) -> Result<Vec<&str>, String> {
+fn key_names(block: &Json) -> Result<Vec<&str>, PolicyError> {
     let mut names = Vec::new();
     for (operator, keys) in block.entries("Condition")? {
-        names.extend(
-            keys.entries(operator)?
-                .iter()
-                .map(|(name, _)| name.as_str()),
-        );
+        for (name, _) in keys.entries(operator)? {
+            names.push(name.as_str());
+        }
     }
     Ok(names)
 }
 
+/// Checks that the conditions of a Deny can hold for its actions. `names` are the names of their keys.
 fn check_conditions(
     names: &[&str],
     deny: &Statement,
     patterns: &[ActionPattern<'_>],
-) -> Result<(), String> {
+) -> Result<(), PolicyError> {
     // The actions for which all conditions so far can hold.
     let mut deniable = patterns
         .iter()
         .fold(ActionSet::default(), |all, pattern| all | pattern.actions);
     deniable = deniable & !*NEVER_PERFORMED;
-    // The same, by only the conditions that select data.
+    // The same, but counting only the conditions that select data.
     let mut selectable = deniable;
     for (name, condition) in names.iter().zip(&deny.conditions) {
         let with_key = condition.key.actions();
         if (deny.actions & with_key).is_empty() {
-            return Err(format!(
-                "the condition key {name:?} does not apply to any action in the statement"
-            ));
+            return Err(PolicyError::new(format!(
+                "the condition key \"{name}\" does not apply to any action in the statement"
+            )));
         }
         if holds_without_key(condition) {
             continue;
         }
         deniable = deniable & with_key;
         if deniable.is_empty() {
-            return Err(format!(
-                "the condition key {name:?} applies to no action that the statement's resources and other conditions apply to"
-            ));
+            return Err(PolicyError::new(format!(
+                "the condition key \"{name}\" applies to no action that the statement's \
+                 resources and other conditions apply to"
+            )));
         }
         // The set shrinks only a few times, so the patterns are not searched for each condition.
-        if selects_data(&condition.key) && selectable & with_key != selectable {
+        if selects_data(&condition.key) && (selectable & with_key) != selectable {
             selectable = selectable & with_key;
             if let Some(idle) = patterns
                 .iter()
                 .find(|pattern| (pattern.actions & selectable).is_empty())
             {
-                return Err(format!(
-                    "the condition key {name:?} does not apply to the action {:?}, which would never be denied: \
-                     remove that action, or deny it in a statement of its own",
+                return Err(PolicyError::new(format!(
+                    "the condition key \"{name}\" does not apply to the action \"{}\", which \
+                     would never be denied: remove that action, or deny it in a statement of \
+                     its own",
                     idle.text
-                ));
+                )));
             }
         }
     }

@@ -3,6 +3,7 @@
 //! The parser refuses every element, action, operator and key that evaluation does not understand, so no part of a stored policy
 //! is ignored. Evaluation allocates only where a condition asks for a value that must be formatted.
 
+use std::fmt;
 use std::rc::Rc;
 
 use super::action::{Action, ActionSet};
@@ -11,9 +12,9 @@ use super::context::{Context, Key};
 use super::json::{Json, Members};
 use super::pattern::{Pattern, matches_wildcard};
 use super::principal::{Principal, ROOT_NAME};
-use super::{ACCOUNT_ID, OWNER_ID};
+use super::{ACCOUNT_ID, OWNER_ID, PolicyError};
 
-/// The maximum size of a policy, bytes.
+/// The maximum size of a policy, in bytes.
 pub const POLICY_BYTES_MAX: usize = 20 << 10;
 /// The maximum [`Pattern::cost`] of a policy. It keeps one evaluation below a few milliseconds.
 const COST_MAX: usize = 256;
@@ -27,6 +28,39 @@ pub enum Holder<'a> {
     Key,
     /// The bucket with this name. Its statements name principals, and resources in the bucket.
     Bucket(&'a str),
+}
+
+/// Which of the policies that apply to a request a statement comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PolicySource {
+    /// The policy document of the caller's key.
+    Key,
+    /// The policy that the key's `--read` and `--write` stand for.
+    KeyShorthand,
+    /// The policy of the caller's session.
+    Session,
+    /// The policy of the bucket.
+    Bucket,
+}
+
+impl fmt::Display for PolicySource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            PolicySource::Key => "the key's policy",
+            PolicySource::KeyShorthand => "the key's --read and --write",
+            PolicySource::Session => "the session's policy",
+            PolicySource::Bucket => "the bucket's policy",
+        })
+    }
+}
+
+impl fmt::Display for Holder<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Holder::Key => f.write_str("a key or a session"),
+            Holder::Bucket(name) => write!(f, "bucket {name}"),
+        }
+    }
 }
 
 /// A parsed policy.
@@ -71,70 +105,65 @@ impl Policy {
     /// Parses a new policy.
     ///
     /// # Errors
-    /// A sentence that names the statement, and the element that is not understood or can never take effect.
-    pub fn parse(text: &str, holder: Holder<'_>) -> Result<Policy, String> {
+    /// The error names the statement, and the element that is not understood or can never take effect.
+    pub fn parse(text: &str, holder: Holder<'_>) -> Result<Policy, PolicyError> {
         let json = parse_json(text)?;
         let policy = Policy::read(text, &json, holder)?;
         super::fit::check(&json, &policy.0, holder)?;
         Ok(policy)
     }
 
-    /// Reads the policy `text` from its `json`, and accepts statements without effect, which earlier versions have stored.
-    fn read(text: &str, json: &Json, holder: Holder<'_>) -> Result<Policy, String> {
+    /// Builds a policy from its `text` and the `json` parsed from it. Statements without effect are accepted, because earlier versions have stored them.
+    fn read(text: &str, json: &Json, holder: Holder<'_>) -> Result<Policy, PolicyError> {
         let mut members = json.object("the policy")?;
-        let has_variables = match members
-            .remove("Version")
-            .map(|it| it.text("Version"))
-            .transpose()?
-        {
+        let has_variables = match take_text(&mut members, "Version")? {
             Some("2012-10-17") => true,
             None | Some("2008-10-17") if !text.contains("${") => false,
             None | Some("2008-10-17") => {
-                return Err("variables need \"Version\": \"2012-10-17\"".to_owned());
+                return Err(PolicyError::new(
+                    "variables need \"Version\": \"2012-10-17\"",
+                ));
             }
-            Some(other) => return Err(format!("the Version {other:?} is unknown: use 2012-10-17")),
+            Some(other) => {
+                return Err(PolicyError::new(format!(
+                    "the Version \"{other}\" is unknown: use 2012-10-17"
+                )));
+            }
         };
-        members.remove("Id").map(|id| id.text("Id")).transpose()?;
+        // The Id has no effect, but must be a string.
+        take_text(&mut members, "Id")?;
         let statements = members
             .remove("Statement")
-            .ok_or("the policy has no Statement")?
+            .ok_or_else(|| PolicyError::new("the policy has no Statement"))?
             .items("Statement")?;
         refuse_rest(&members)?;
-        let parse = |(number, json)| {
-            Statement::parse(number, json, holder, has_variables)
-                .map_err(|why| format!("statement {number}: {why}"))
-        };
-        let statements: Vec<_> = (1..).zip(statements).map(parse).collect::<Result<_, _>>()?;
-        let cost = |statement: &Statement| {
-            let resources = statement.resources.items.iter().map(Pattern::cost);
-            resources
-                .chain(statement.conditions.iter().map(Condition::cost))
-                .sum::<usize>()
-        };
-        if statements.iter().map(cost).sum::<usize>() > COST_MAX {
-            return Err(format!(
-                "its patterns have over {COST_MAX} parts after a wildcard: use prefixes, which end with *"
-            ));
+        let mut parsed = Vec::new();
+        for (number, json) in (1..).zip(statements) {
+            let statement = Statement::parse(number, json, holder, has_variables);
+            parsed.push(statement.map_err(|error| error.in_statement(number))?);
         }
-        Ok(Policy(statements))
+        if parsed.iter().map(Statement::cost).sum::<usize>() > COST_MAX {
+            return Err(PolicyError::new(format!(
+                "its patterns have over {COST_MAX} parts after a wildcard: use prefixes, which \
+                 end with *"
+            )));
+        }
+        Ok(Policy(parsed))
     }
 
     /// Parses a stored policy. One that this version does not understand denies everything.
     pub fn stored(text: &str, holder: Holder<'_>) -> Policy {
-        parse_json(text).and_then(|json| Policy::read(text, &json, holder)).unwrap_or_else(|why| {
-            tracing::error!(
-                ?holder,
-                "cannot parse a stored policy, which therefore denies everything: {why}; replace it"
-            );
-            Policy(vec![Statement {
-                label: "1 (the policy cannot be parsed)".into(),
-                allows: false,
-                principals: None,
-                actions: ActionSet(u128::MAX),
-                resources: Listed { items: Vec::new(), is_negated: true },
-                conditions: Vec::new(),
-            }])
-        })
+        match parse_json(text).and_then(|json| Policy::read(text, &json, holder)) {
+            Ok(policy) => policy,
+            Err(why) => {
+                tracing::error!(
+                    %holder,
+                    "cannot parse a stored policy, which therefore denies everything: {why}; \
+                     replace it"
+                );
+                Policy(vec![Statement::deny_all()])
+            }
+        }
     }
 
     /// Returns the statement that decides a request on the ARN `resource`: the first that denies it, or else the first that allows it.
@@ -147,21 +176,17 @@ impl Policy {
     ) -> Option<&Statement> {
         let mut allowing = None;
         for statement in &self.0 {
-            if (allowing.is_none() || !statement.allows)
-                && statement.concerns(principal, action)
-                && statement
-                    .resources
-                    .matches(|pattern| pattern.matches(resource, context))
-                && statement
-                    .conditions
-                    .iter()
-                    .all(|condition| condition.holds(context, statement.allows))
-            {
-                if !statement.allows {
-                    return Some(statement);
-                }
-                allowing = Some(statement);
+            // After the first Allow, only a Deny can change the result.
+            if statement.allows && allowing.is_some() {
+                continue;
             }
+            if !statement.applies(principal, action, resource, context) {
+                continue;
+            }
+            if !statement.allows {
+                return Some(statement);
+            }
+            allowing = Some(statement);
         }
         allowing
     }
@@ -175,14 +200,7 @@ impl Policy {
 
     /// Whether it grants anything to everyone, as AWS's public access block defines that.
     pub fn is_public(&self) -> bool {
-        self.0.iter().any(|statement| {
-            statement.allows
-                && statement
-                    .principals
-                    .as_ref()
-                    .is_some_and(|it| it.items.contains(&Grantee::Everyone))
-                && !statement.conditions.iter().any(Condition::limits_callers)
-        })
+        self.0.iter().any(Statement::is_public)
     }
 
     /// The names of the keys that its statements have as principals.
@@ -190,7 +208,7 @@ impl Policy {
         self.0
             .iter()
             .flat_map(|statement| &statement.principals)
-            .flat_map(|it| &it.items)
+            .flat_map(|principals| &principals.items)
             .filter_map(|grantee| match grantee {
                 Grantee::Key(name) => Some(name.as_str()),
                 Grantee::Everyone | Grantee::Account => None,
@@ -198,31 +216,41 @@ impl Policy {
     }
 }
 
-fn parse_json(text: &str) -> Result<Json, String> {
+fn parse_json(text: &str) -> Result<Json, PolicyError> {
     if text.len() > POLICY_BYTES_MAX {
-        return Err(format!(
+        return Err(PolicyError::new(format!(
             "the policy has {} bytes, and the limit is {POLICY_BYTES_MAX}",
             text.len()
-        ));
+        )));
     }
     Json::parse(text.as_bytes())
 }
 
-fn refuse_rest(members: &Members<'_>) -> Result<(), String> {
-    members.keys().next().map_or(Ok(()), |name| {
-        Err(format!("the element {name:?} is not allowed here"))
-    })
+/// Fails if an object has a member that the parser has not taken.
+fn refuse_rest(members: &Members<'_>) -> Result<(), PolicyError> {
+    match members.keys().next() {
+        Some(name) => Err(PolicyError::new(format!(
+            "the element \"{name}\" is not allowed here"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Removes the element `name`, which must be a string if it is present.
+fn take_text<'a>(members: &mut Members<'a>, name: &str) -> Result<Option<&'a str>, PolicyError> {
+    members.remove(name).map(|json| json.text(name)).transpose()
 }
 
 /// Removes the element `name` or its `Not` form. Returns its value, and whether it is negated.
-fn take<'a>(members: &mut Members<'a>, name: &str) -> Result<(&'a Json, bool), String> {
-    match (
-        members.remove(name),
-        members.remove(format!("Not{name}").as_str()),
-    ) {
+fn take<'a>(members: &mut Members<'a>, name: &str) -> Result<(&'a Json, bool), PolicyError> {
+    let plain = members.remove(name);
+    let negated = members.remove(format!("Not{name}").as_str());
+    match (plain, negated) {
         (Some(value), None) => Ok((value, false)),
         (None, Some(value)) => Ok((value, true)),
-        _ => Err(format!("it needs either {name} or Not{name}")),
+        _ => Err(PolicyError::new(format!(
+            "it needs either {name} or Not{name}"
+        ))),
     }
 }
 
@@ -232,49 +260,47 @@ impl Statement {
         json: &Json,
         holder: Holder<'_>,
         has_variables: bool,
-    ) -> Result<Statement, String> {
+    ) -> Result<Statement, PolicyError> {
         let mut members = json.object("a statement")?;
-        let label = match members
-            .remove("Sid")
-            .map(|sid| sid.text("Sid"))
-            .transpose()?
-        {
+        let label = match take_text(&mut members, "Sid")? {
             Some(sid) if !sid.is_empty() => format!("{number} ({sid})"),
             _ => number.to_string(),
         };
-        let allows = match members
-            .remove("Effect")
-            .ok_or("it has no Effect")?
-            .text("Effect")?
-        {
-            "Allow" => true,
-            "Deny" => false,
-            other => return Err(format!("the Effect {other:?} is neither Allow nor Deny")),
+        let allows = match take_text(&mut members, "Effect")? {
+            Some("Allow") => true,
+            Some("Deny") => false,
+            None => return Err(PolicyError::new("it has no Effect")),
+            Some(other) => {
+                return Err(PolicyError::new(format!(
+                    "the Effect \"{other}\" is neither Allow nor Deny"
+                )));
+            }
         };
-        let principals = (holder != Holder::Key)
-            .then(|| parse_principals(take(&mut members, "Principal")?))
-            .transpose()?;
-        if allows && principals.as_ref().is_some_and(|it| it.is_negated) {
-            return Err("NotPrincipal needs the Effect Deny".to_owned());
+        let principals = match holder {
+            Holder::Key => None,
+            Holder::Bucket(_) => Some(parse_principals(take(&mut members, "Principal")?)?),
+        };
+        if allows && principals.as_ref().is_some_and(|listed| listed.is_negated) {
+            return Err(PolicyError::new("NotPrincipal needs the Effect Deny"));
         }
         let actions = parse_actions(take(&mut members, "Action")?, allows)?;
         let (resources, is_negated) = take(&mut members, "Resource")?;
-        let resource = |text: &str| {
-            check_resource(text, holder).and_then(|()| Pattern::parse(text, true, has_variables))
+        let items = condition::parse_each(&resources.texts("Resource")?, |text| {
+            check_resource(text, holder)?;
+            Pattern::with_wildcards(text, has_variables)
+        })?;
+        let conditions = match members.remove("Condition") {
+            Some(block) => condition::parse(block, has_variables)?,
+            None => Vec::new(),
         };
-        let items = condition::parse_each(&resources.texts("Resource")?, resource)?;
-        let conditions = members
-            .remove("Condition")
-            .map_or(Ok(Vec::new()), |it| condition::parse(it, has_variables))?;
-        if conditions
+        let tests_existing_tags = conditions
             .iter()
-            .any(|it| matches!(it.key, Key::ExistingTag(_)))
-            && !actions.iter().any(Action::sees_object_tags)
-        {
-            return Err(
-                "s3:ExistingObjectTag applies to none of its actions: writes and deletes do not have it"
-                    .to_owned(),
-            );
+            .any(|condition| matches!(condition.key, Key::ExistingTag(_)));
+        if tests_existing_tags && !actions.iter().any(Action::sees_object_tags) {
+            return Err(PolicyError::new(
+                "s3:ExistingObjectTag applies to none of its actions: writes and deletes do \
+                 not have it",
+            ));
         }
         refuse_rest(&members)?;
         Ok(Statement {
@@ -287,42 +313,104 @@ impl Statement {
         })
     }
 
+    /// Returns the statement that stands in for a policy that cannot be parsed.
+    fn deny_all() -> Statement {
+        Statement {
+            label: "1 (the policy cannot be parsed)".into(),
+            allows: false,
+            principals: None,
+            actions: ActionSet::ALL,
+            resources: Listed {
+                items: Vec::new(),
+                is_negated: true,
+            },
+            conditions: Vec::new(),
+        }
+    }
+
+    /// See [`Pattern::cost`].
+    fn cost(&self) -> usize {
+        let resources: usize = self.resources.items.iter().map(Pattern::cost).sum();
+        let conditions: usize = self.conditions.iter().map(Condition::cost).sum();
+        resources + conditions
+    }
+
+    /// Whether it allows something to everyone, without a condition that limits the callers.
+    fn is_public(&self) -> bool {
+        let principals = self.principals.as_ref();
+        let names_everyone =
+            principals.is_some_and(|listed| listed.items.contains(&Grantee::Everyone));
+        self.allows && names_everyone && !self.conditions.iter().any(Condition::limits_callers)
+    }
+
+    /// Whether it covers the caller, the action and the resource, and all its conditions hold.
+    fn applies(
+        &self,
+        principal: &Principal,
+        action: Action,
+        resource: &str,
+        context: &dyn Context,
+    ) -> bool {
+        self.concerns(principal, action)
+            && self
+                .resources
+                .matches(|pattern| pattern.matches(resource, context))
+            && self
+                .conditions
+                .iter()
+                .all(|condition| condition.holds(context, self.allows))
+    }
+
+    /// Whether it covers the caller and the action.
     fn concerns(&self, principal: &Principal, action: Action) -> bool {
-        let is_caller = |listed: &Listed<Grantee>| {
-            listed.matches(|grantee| match (grantee, principal.name()) {
-                (Grantee::Everyone, _) => true,
-                (_, None) => false,
-                // As at AWS, an Allow for the account leaves the decision to each key's own policy.
-                (Grantee::Account, Some(name)) => {
-                    name == ROOT_NAME || !self.allows && !listed.is_negated
-                }
-                (Grantee::Key(key), Some(name)) => key == name,
-            })
+        if !self.actions.contains(action) {
+            return false;
+        }
+        let Some(principals) = &self.principals else {
+            return true;
         };
-        self.actions.contains(action) && self.principals.as_ref().is_none_or(is_caller)
+        // As at AWS, an Allow for the account leaves the decision to each key's own policy. Only a Deny for it covers all keys.
+        let account_covers_keys = !self.allows && !principals.is_negated;
+        principals.matches(|grantee| match (grantee, principal.name()) {
+            (Grantee::Everyone, _) => true,
+            (_, None) => false,
+            (Grantee::Account, Some(name)) => name == ROOT_NAME || account_covers_keys,
+            (Grantee::Key(key), Some(name)) => key == name,
+        })
     }
 }
 
-/// Keys have no trust policy, so `*` and `NotAction` never allow `sts:AssumeRole`: it would undo every limit of the policy.
-fn parse_actions((json, is_negated): (&Json, bool), allows: bool) -> Result<ActionSet, String> {
-    let mut all = 0;
+/// Parses `Action` or `NotAction`. Keys have no trust policy, so `*` and `NotAction` never allow `sts:AssumeRole`: it would undo every limit of the policy.
+fn parse_actions(
+    (json, is_negated): (&Json, bool),
+    allows: bool,
+) -> Result<ActionSet, PolicyError> {
+    /// Longer patterns are refused without trying them.
+    const PATTERN_BYTES_MAX: usize = 64;
+    let mut named = ActionSet::default();
     let mut names_sts = false;
     for pattern in json.texts("Action")? {
-        all |= match (pattern.len() <= 64).then(|| ActionSet::matching(pattern)) {
-            Some(ActionSet(some @ 1..)) => some,
-            _ => return Err(format!("the action {pattern:?} is not supported")),
+        let matching = if pattern.len() <= PATTERN_BYTES_MAX {
+            ActionSet::matching(pattern)
+        } else {
+            ActionSet::default()
         };
+        if matching.is_empty() {
+            return Err(PolicyError::new(format!(
+                "the action \"{pattern}\" is not supported"
+            )));
+        }
+        named = named | matching;
         names_sts |= !is_negated && pattern.to_ascii_lowercase().starts_with("sts:");
     }
-    let actions = ActionSet(if is_negated { !all } else { all });
-    Ok(if allows && !names_sts {
-        actions.without(Action::ASSUME_ROLE)
-    } else {
-        actions
-    })
+    let actions = if is_negated { !named } else { named };
+    if allows && !names_sts {
+        return Ok(actions.without(Action::ASSUME_ROLE));
+    }
+    Ok(actions)
 }
 
-fn check_resource(text: &str, holder: Holder<'_>) -> Result<(), String> {
+fn check_resource(text: &str, holder: Holder<'_>) -> Result<(), PolicyError> {
     let bucket = text
         .strip_prefix(S3_ARN)
         .and_then(|path| path.split('/').next());
@@ -333,14 +421,15 @@ fn check_resource(text: &str, holder: Holder<'_>) -> Result<(), String> {
         {
             Ok(())
         }
-        (Holder::Bucket(own), _) => Err(format!(
-            "the resource {text:?} is not in this bucket, {S3_ARN}{own}"
-        )),
+        (Holder::Bucket(own), _) => Err(PolicyError::new(format!(
+            "the resource \"{text}\" is not in this bucket, {S3_ARN}{own}"
+        ))),
         (Holder::Key, Some(bucket)) if !bucket.is_empty() => Ok(()),
         (Holder::Key, _) if text.starts_with(&format!("arn:aws:iam::{ACCOUNT_ID}:role/")) => Ok(()),
-        (Holder::Key, _) => Err(format!(
-            "the resource {text:?} is none of *, {S3_ARN}BUCKET[/KEY] and arn:aws:iam::{ACCOUNT_ID}:role/NAME"
-        )),
+        (Holder::Key, _) => Err(PolicyError::new(format!(
+            "the resource \"{text}\" is none of *, {S3_ARN}BUCKET[/KEY] and \
+             arn:aws:iam::{ACCOUNT_ID}:role/NAME"
+        ))),
     }
 }
 
@@ -351,12 +440,13 @@ pub fn key_of_arn(arn: &str) -> Option<&str> {
         .strip_prefix(ACCOUNT_ID)
         .unwrap_or(rest)
         .strip_prefix(':')?;
-    rest.strip_prefix("user/")
-        .or(rest.strip_prefix("role/"))
-        .or((rest == ROOT_NAME).then_some(rest))
+    if rest == ROOT_NAME {
+        return Some(rest);
+    }
+    rest.strip_prefix("user/").or(rest.strip_prefix("role/"))
 }
 
-fn parse_principals((json, is_negated): (&Json, bool)) -> Result<Listed<Grantee>, String> {
+fn parse_principals((json, is_negated): (&Json, bool)) -> Result<Listed<Grantee>, PolicyError> {
     if matches!(json, Json::Text(text) if &**text == "*") {
         return Ok(Listed {
             items: vec![Grantee::Everyone],
@@ -368,18 +458,21 @@ fn parse_principals((json, is_negated): (&Json, bool)) -> Result<Listed<Grantee>
         for value in values.texts("Principal")? {
             items.push(match (&kind[..], value, key_of_arn(value)) {
                 ("AWS", "*", _) => Grantee::Everyone,
-                ("AWS", ACCOUNT_ID, _) | ("AWS", _, Some(ROOT_NAME)) | ("CanonicalUser", OWNER_ID, _) => Grantee::Account,
+                ("AWS", ACCOUNT_ID, _)
+                | ("AWS", _, Some(ROOT_NAME))
+                | ("CanonicalUser", OWNER_ID, _) => Grantee::Account,
                 ("AWS", _, Some(name)) => Grantee::Key(name.to_owned()),
                 _ => {
-                    return Err(format!(
-                        "the principal {value:?} is not in this account: name a key as arn:aws:iam::{ACCOUNT_ID}:user/NAME"
-                    ));
+                    return Err(PolicyError::new(format!(
+                        "the principal \"{value}\" is not in this account: name a key as \
+                         arn:aws:iam::{ACCOUNT_ID}:user/NAME"
+                    )));
                 }
             });
         }
     }
     if items.is_empty() {
-        Err("its Principal is empty".to_owned())
+        Err(PolicyError::new("its Principal is empty"))
     } else {
         Ok(Listed { items, is_negated })
     }

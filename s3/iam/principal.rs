@@ -1,4 +1,4 @@
-//! The sender of a request, and the permissions that it brings.
+//! The sender of a request, and its permissions.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -9,14 +9,11 @@ use serde_json::json;
 
 use super::ACCOUNT_ID;
 use super::context::{CallerKey, Value};
-use super::policy::{Holder, Policy, S3_ARN};
+use super::policy::{Holder, Policy, PolicySource, S3_ARN};
 use crate::http::time::iso8601_string;
 
 /// The name of the root credential, which no access key may have.
 pub const ROOT_NAME: &str = "root";
-
-/// The name of a key's own policy in explanations.
-const OWN_POLICY: &str = "the key's policy";
 
 /// The actions of `--read`.
 const READ_ACTIONS: [&str; 9] = [
@@ -31,7 +28,8 @@ const READ_ACTIONS: [&str; 9] = [
     "s3:ListBucketVersions",
 ];
 
-/// The actions of `--write`. It cannot delete a version, so versioning protects against its holder.
+/// The actions of `--write`. It cannot delete a version, so versioning protects the data from a key
+/// with this flag.
 const WRITE_ACTIONS: [&str; 9] = [
     "s3:AbortMultipartUpload",
     "s3:CreateBucket",
@@ -71,11 +69,12 @@ pub struct Identity {
     pub is_admin: bool,
     /// It may run the admin operations that change nothing. That gives it no right in S3.
     pub is_read_only_admin: bool,
-    /// The key's policies, each with its name in explanations.
-    pub policies: Vec<(&'static str, Policy)>,
-    /// When it stops working, milliseconds since 1970.
+    /// The key's policies.
+    pub policies: Vec<(PolicySource, Policy)>,
+    /// When it stops working, in milliseconds since 1970.
     pub expires_ms: Option<u64>,
-    /// When the key was created, milliseconds since 1970. A revoked key may be imported again with its name and its id.
+    /// When the key was created, in milliseconds since 1970. A revoked key may be imported again
+    /// with its name and its id.
     pub created_ms: u64,
     /// The records from which it was made: that of the key and, for a session, that of the key that assumed it.
     pub records: Vec<AccessVersion>,
@@ -92,7 +91,7 @@ pub struct Session {
     pub token: Vec<u8>,
     /// The name of the key that assumed the role, or the subject of the web identity token.
     pub caller: String,
-    /// When it began, milliseconds since 1970.
+    /// When it began, in milliseconds since 1970.
     pub issued_ms: u64,
     /// Limits the key's permissions.
     pub policy: Option<Policy>,
@@ -102,29 +101,35 @@ pub struct Session {
 
 /// Returns the policy that a key's `--read` and `--write` stand for; `None` if it has neither.
 pub fn shorthand_policy(key: &KeyRecord) -> Option<String> {
-    let covers = |list: &[String], bucket: &String| {
-        list.iter().any(|listed| listed == bucket || listed == "*")
-    };
     let mut both: Vec<String> = key.read.iter().chain(&key.write).cloned().collect();
     both.retain(|bucket| covers(&key.read, bucket) && covers(&key.write, bucket));
     both.sort();
     both.dedup();
-    let statement = |(sid, actions, buckets): (&str, &[&str], &[String])| {
-        let arns = buckets
-            .iter()
-            .flat_map(|bucket| [format!("{S3_ARN}{bucket}"), format!("{S3_ARN}{bucket}/*")]);
-        let arns: Vec<String> = arns.collect();
-        (!arns.is_empty())
-            .then(|| json!({"Sid": sid, "Effect": "Allow", "Action": actions, "Resource": arns}))
-    };
-    let parts = [
-        ("Read", &READ_ACTIONS[..], &key.read[..]),
+    let mut statements = Vec::new();
+    for (sid, actions, buckets) in [
+        ("Read", &READ_ACTIONS[..], &key.read),
         ("Write", &WRITE_ACTIONS, &key.write),
         ("Acl", &ACL_ACTIONS, &both),
-    ];
-    let statements: Vec<_> = parts.into_iter().filter_map(statement).collect();
-    (!statements.is_empty())
-        .then(|| json!({"Version": "2012-10-17", "Statement": statements}).to_string())
+    ] {
+        if buckets.is_empty() {
+            continue;
+        }
+        let arns: Vec<String> = buckets
+            .iter()
+            .flat_map(|bucket| [format!("{S3_ARN}{bucket}"), format!("{S3_ARN}{bucket}/*")])
+            .collect();
+        statements
+            .push(json!({"Sid": sid, "Effect": "Allow", "Action": actions, "Resource": arns}));
+    }
+    if statements.is_empty() {
+        return None;
+    }
+    Some(json!({"Version": "2012-10-17", "Statement": statements}).to_string())
+}
+
+/// Whether the list of `--read` or `--write` has a bucket, by its name or as `*`.
+fn covers(list: &[String], bucket: &str) -> bool {
+    list.iter().any(|listed| listed == bucket || listed == "*")
 }
 
 /// Returns the ARN of a key as a user or as a role, or of the root credential.
@@ -140,13 +145,17 @@ pub fn key_arn(name: &str, is_role: bool) -> String {
 impl Identity {
     /// Returns the identity of a key's pair with this access key id.
     pub fn of_key(key: &KeyRecord, access_key: Arc<str>) -> Identity {
-        let own = Some(key.policy.clone()).filter(|policy| !policy.is_empty());
-        let policies = [
-            (OWN_POLICY, own),
-            ("the key's --read and --write", shorthand_policy(key)),
-        ];
-        let parse =
-            |(name, text): (_, Option<String>)| Some((name, Policy::stored(&text?, Holder::Key)));
+        let mut policies = Vec::new();
+        if !key.policy.is_empty() {
+            policies.push((PolicySource::Key, Policy::stored(&key.policy, Holder::Key)));
+        }
+        if let Some(text) = shorthand_policy(key) {
+            policies.push((
+                PolicySource::KeyShorthand,
+                Policy::stored(&text, Holder::Key),
+            ));
+        }
+        // A pair that was replaced works only until the end of its grace period.
         let grace_ms = key
             .pairs
             .iter()
@@ -157,7 +166,7 @@ impl Identity {
             is_role: key.web_identity.is_some(),
             is_admin: key.is_admin,
             is_read_only_admin: key.is_read_only_admin,
-            policies: policies.into_iter().filter_map(parse).collect(),
+            policies,
             expires_ms: key.expires_ms.into_iter().chain(grace_ms).min(),
             created_ms: key.created_ms,
             records: vec![AccessVersion {
@@ -192,15 +201,21 @@ impl Principal {
     /// Whether the caller may administer the cluster: it is the root credential or an admin key. A session, or an admin key with a
     /// policy of its own, may not: it could create a key without its restrictions.
     pub fn is_administrator(&self) -> bool {
-        let is_unrestricted = |key: &Identity| {
-            key.is_admin
-                && key.session.is_none()
-                && key.policies.iter().all(|(name, _)| *name != OWN_POLICY)
-        };
-        self.is_root() || self.identity().is_some_and(is_unrestricted)
+        match self {
+            Principal::Anonymous => false,
+            Principal::Root(_) => true,
+            Principal::Key(key) => {
+                let has_own_policy = key
+                    .policies
+                    .iter()
+                    .any(|(source, _)| *source == PolicySource::Key);
+                key.is_admin && key.session.is_none() && !has_own_policy
+            }
+        }
     }
 
-    /// Whether the caller is a read-only administrator. A session of such a key is not, because its policy could not restrict that.
+    /// Whether the caller is a read-only administrator. A session of such a key is not, because a
+    /// session's policy cannot restrict admin operations.
     pub fn is_read_only_administrator(&self) -> bool {
         self.identity()
             .is_some_and(|key| key.is_read_only_admin && key.session.is_none())
@@ -253,9 +268,11 @@ impl Principal {
         match key {
             CallerKey::Name => name.into(),
             // A session must not escape a Deny that names its key.
-            CallerKey::Id => Some(name.map_or("anonymous", |name| {
-                if name == ROOT_NAME { ACCOUNT_ID } else { name }
-            }))
+            CallerKey::Id => Some(match name {
+                None => "anonymous",
+                Some(ROOT_NAME) => ACCOUNT_ID,
+                Some(name) => name,
+            })
             .into(),
             CallerKey::Arn => self.arn().into(),
             CallerKey::Kind => Some(match (name, session) {
@@ -273,10 +290,8 @@ impl Principal {
                 .into(),
             CallerKey::Issuer => web.map(|(issuer, _)| issuer).into(),
             CallerKey::Audience => web.map(|(_, audience)| audience).into(),
-            CallerKey::Subject => session
-                .filter(|_| web.is_some())
-                .map(|session| &session.caller)
-                .into(),
+            CallerKey::Subject if web.is_none() => Value::Absent,
+            CallerKey::Subject => session.map(|session| &session.caller).into(),
         }
     }
 }

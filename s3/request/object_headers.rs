@@ -9,12 +9,12 @@ use std::borrow::Cow;
 use raft::state::record::{ObjectHeaders, UserMetadata};
 
 use crate::error::{Code, S3Error};
-use crate::http::head::RequestHead;
+use crate::http::head::{RequestHead, strip_prefix_ignoring_case};
 use crate::http::response::ResponseHead;
 use crate::http::rfc2047;
 use crate::http::uri::Query;
+use crate::iam::Owner;
 use crate::operation::Feature;
-use crate::xml::Owner;
 
 /// The limit on user metadata, in bytes: names (without prefix) and values.
 pub const USER_METADATA_BYTES_MAX: usize = 2048;
@@ -72,7 +72,9 @@ pub fn system_headers<'a>(
         ("Expires", stored.expires.as_deref()),
     ];
     let sent = stored.into_iter().zip(&overrides.values);
-    sent.filter_map(|((name, stored), over)| Some((name, over.as_deref().or(stored)?)))
+    sent.filter_map(|((name, stored), replacement)| {
+        Some((name, replacement.as_deref().or(stored)?))
+    })
 }
 
 /// Writes the stored headers to a response, with the request's `response-*` overrides applied.
@@ -111,17 +113,19 @@ impl<'a> Overrides<'a> {
         if query.raw().is_empty() {
             return Ok(Overrides::default());
         }
-        let get = |name| Ok::<_, S3Error>(query.get(name)?.filter(|value| !value.is_empty()));
-        Ok(Overrides {
-            values: [
-                get("response-content-type")?,
-                get("response-cache-control")?,
-                get("response-content-disposition")?,
-                get("response-content-encoding")?,
-                get("response-content-language")?,
-                get("response-expires")?,
-            ],
-        })
+        let names = [
+            "response-content-type",
+            "response-cache-control",
+            "response-content-disposition",
+            "response-content-encoding",
+            "response-content-language",
+            "response-expires",
+        ];
+        let mut overrides = Overrides::default();
+        for (value, name) in overrides.values.iter_mut().zip(names) {
+            *value = query.get(name)?.filter(|text| !text.is_empty());
+        }
+        Ok(overrides)
     }
 }
 
@@ -170,7 +174,9 @@ fn content_encoding(head: &RequestHead) -> Option<String> {
 fn user_metadata(head: &RequestHead) -> Result<Vec<UserMetadata>, S3Error> {
     let mut user: Vec<UserMetadata> = Vec::new();
     for (name, value) in head.headers() {
-        let Some(name) = strip_prefix(name, USER_PREFIX).filter(|name| !name.is_empty()) else {
+        let Some(name) =
+            strip_prefix_ignoring_case(name, USER_PREFIX).filter(|name| !name.is_empty())
+        else {
             continue;
         };
         let name = String::from_utf8_lossy(name).to_ascii_lowercase();
@@ -191,12 +197,6 @@ fn user_metadata(head: &RequestHead) -> Result<Vec<UserMetadata>, S3Error> {
         return Err(too_large(bytes, USER_METADATA_BYTES_MAX));
     }
     Ok(user)
-}
-
-fn strip_prefix<'a>(name: &'a [u8], prefix: &str) -> Option<&'a [u8]> {
-    let head = name.get(..prefix.len())?;
-    head.eq_ignore_ascii_case(prefix.as_bytes())
-        .then(|| &name[prefix.len()..])
 }
 
 /// `x-amz-metadata-directive`.
@@ -260,9 +260,10 @@ pub fn refuse_unsupported(
     owner: Owner<'_>,
 ) -> Result<(), S3Error> {
     for (name, value) in head.headers() {
-        let Some(rest) = strip_prefix(name, "x-amz-") else {
+        let Some(rest) = strip_prefix_ignoring_case(name, "x-amz-") else {
             continue;
         };
+        // No header that `check` knows has a longer name.
         let mut buffer = [0u8; 64];
         let Some(lower) = buffer.get_mut(..rest.len()) else {
             continue;
@@ -276,15 +277,7 @@ pub fn refuse_unsupported(
 
 /// Checks the header `x-amz-` + `name`.
 fn check(name: &[u8], value: &[u8], features: &[Feature], owner: Owner<'_>) -> Result<(), S3Error> {
-    let require = |feature: Feature, what: &str| {
-        if features.contains(&feature) {
-            return Ok(());
-        }
-        let header = format!("x-amz-{}", String::from_utf8_lossy(name));
-        Err(Code::NotImplemented
-            .with(format!("{what} not implemented ({header})."))
-            .field("Header", header))
-    };
+    let require = |feature, what| require_feature(name, features, feature, what);
     match name {
         _ if features.contains(&Feature::Acl)
             && (name == b"acl" || name.starts_with(b"grant-")) =>
@@ -301,7 +294,10 @@ fn check(name: &[u8], value: &[u8], features: &[Feature], owner: Owner<'_>) -> R
             | b"log-delivery-write" => Err(Code::AccessControlListNotSupported.into()),
             _ => Err(Code::InvalidArgument.field("ArgumentName", "x-amz-acl")),
         },
-        b"storage-class" => storage_class_named(value).map(drop),
+        b"storage-class" => {
+            storage_class_named(value)?;
+            Ok(())
+        }
         // Only a copy has a tagging directive, but `mc cp --preserve` sends the value ACCESS with every download.
         b"tagging-directive" if value != b"REPLACE" => Ok(()),
         b"tagging" | b"tagging-directive" => require(Feature::Tags, "Tags are"),
@@ -354,16 +350,33 @@ fn check(name: &[u8], value: &[u8], features: &[Feature], owner: Owner<'_>) -> R
     }
 }
 
+/// Fails unless the operation supports the `feature` for which the header `x-amz-` + `name` asks. `what` begins the error's message.
+fn require_feature(
+    name: &[u8],
+    supported: &[Feature],
+    feature: Feature,
+    what: &str,
+) -> Result<(), S3Error> {
+    if supported.contains(&feature) {
+        return Ok(());
+    }
+    let header = format!("x-amz-{}", String::from_utf8_lossy(name));
+    Err(Code::NotImplemented
+        .with(format!("{what} not implemented ({header})."))
+        .field("Header", header))
+}
+
 /// Checks an expected bucket owner against the actual owner. Accepts the twelve-digit account id or the canonical user
 /// id.
 fn expected_owner(expected: &[u8], owner: Owner<'_>) -> Result<(), S3Error> {
-    let is_account = expected.len() == 12 && expected.iter().all(u8::is_ascii_digit);
-    match expected {
-        _ if expected == owner.account_id.as_bytes() || expected == owner.id.as_bytes() => Ok(()),
-        _ if is_account => {
-            Err(Code::AccessDenied.with("The bucket's owner is not the one expected."))
-        }
-        _ => Err(Code::InvalidBucketOwnerAWSAccountID.into()),
+    if expected == owner.account_id.as_bytes() || expected == owner.id.as_bytes() {
+        return Ok(());
+    }
+    let is_account_id = expected.len() == 12 && expected.iter().all(u8::is_ascii_digit);
+    if is_account_id {
+        Err(Code::AccessDenied.with("The bucket's owner is not the one expected."))
+    } else {
+        Err(Code::InvalidBucketOwnerAWSAccountID.into())
     }
 }
 

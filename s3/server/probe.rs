@@ -37,16 +37,10 @@ pub(super) async fn respond(
         .header("Content-Type", "text/plain; charset=utf-8")
         .header("Cache-Control", "no-store");
     let close = !head.keep_alive() || service.draining();
-    let without_body = head.method() == Method::Head;
+
     out.clear();
-    reply.write_head(
-        out,
-        service,
-        &service.next_request_id(),
-        without_body,
-        close,
-    );
-    if without_body {
+    reply.write_head(out, service, &service.next_request_id(), close);
+    if head.method() == Method::Head {
         reply.body = ReplyBody::Empty;
     }
     match reply.send(wire, out).await {
@@ -69,11 +63,10 @@ pub(super) async fn read_proxy_header(
     deadline.set_idle(true);
     loop {
         let free = &mut bytes[filled..];
-        let count = deadline
-            .guard(|cx| stream.poll_read(cx, free))
-            .await
-            .ok()
-            .filter(|count| *count > 0)?;
+        let count = match deadline.guard(|cx| stream.poll_read(cx, free)).await {
+            Ok(0) | Err(_) => return None,
+            Ok(count) => count,
+        };
         if filled == 0 {
             deadline.set_idle(false);
             deadline.extend(limits::PROXY_HEADER_TIMEOUT);

@@ -14,7 +14,7 @@ use crate::error::{Code, S3Result};
 use crate::iam::access::Bucket;
 use crate::iam::policy::{Holder, Policy};
 
-/// The memory for the bucket policies that a core has parsed, bytes.
+/// The memory for the bucket policies that a core has parsed, in bytes.
 pub(super) const POLICY_CACHE_BYTES: usize = 16 << 20;
 
 /// A bucket with its parsed policy.
@@ -49,6 +49,7 @@ pub async fn authenticate(
     if depends_on_keys {
         metadata.read_barrier().await?;
     }
+    // If the keys have changed meanwhile, the first result may be stale.
     if metadata.keys().version() == version {
         verified
     } else {
@@ -66,7 +67,7 @@ impl Service {
         let began = engine::io::now();
         let is_guess = Cell::new(false);
         let verified = authenticate(&self.metadata, &self.verifier, |verifier| {
-            // The verifier may still have the note of an earlier use.
+            // Clear what an earlier use of the verifier has recorded.
             verifier.identities.take_guessable();
             let verified = verify(verifier);
             let guessable = verifier.identities.take_guessable();
@@ -98,6 +99,7 @@ impl Service {
                 policy: None,
             }));
         };
+        // If only another setting of the bucket has changed, its policy need not be parsed again.
         let mut policies = self.policies.borrow_mut();
         let known = match policies.get(name.as_bytes()) {
             Some(known) if Arc::ptr_eq(&known.record, &record) => return Ok(Some(known)),
@@ -106,6 +108,7 @@ impl Service {
         let policy = known
             .and_then(|known| known.policy)
             .unwrap_or_else(|| Rc::new(Policy::stored(text, Holder::Bucket(name))));
+        // An estimate: a parsed policy is several times as large as its text.
         let bytes = 8 * text.len() + prost::Message::encoded_len(&*record);
         let loaded = LoadedBucket {
             record,

@@ -32,7 +32,7 @@ use crate::operation::Class;
 /// The queues of one core.
 pub struct Admission {
     pub(crate) scheduler: Scheduler,
-    /// The places for requests at work, indexed by [`Class`].
+    /// The places for requests in progress, indexed by [`Class`].
     places: [FairSemaphore; 5],
     /// The bytes of the commands that this core's requests have in flight.
     commands: FairSemaphore,
@@ -103,7 +103,7 @@ impl Admission {
         Ok(())
     }
 
-    /// Waits for a place among the requests at work.
+    /// Waits for a place among the requests in progress.
     ///
     /// # Errors
     /// `SlowDown` after [`QUEUE_DELAY_MAX`].
@@ -225,6 +225,7 @@ impl Admitted<'_> {
         let is_counted = self.permit.is_some();
         poll_fn(|cx| {
             let polled = handler.as_mut().poll(cx);
+            // A request does not count while it waits for its client.
             if client.is_waiting() {
                 self.permit = None;
             } else if is_counted && polled.is_pending() && self.permit.is_none() {
@@ -249,7 +250,7 @@ mod tests {
     fn a_full_class_sheds_alone_and_a_request_that_waits_for_its_client_makes_room() {
         on_a_node(async |service, _| {
             let admission = &service.admission;
-            let client = service.bytes.budget().holder();
+            let client = service.shard_store.budget().holder();
             let mut working = Vec::new();
             for _ in 0..WORKING_REQUESTS {
                 working.push(

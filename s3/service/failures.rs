@@ -3,9 +3,10 @@
 //! An address that has failed too often gets a late 503 in place of each further error. That makes a flood of bad requests cheap,
 //! and does not affect valid requests from the same address.
 //!
-//! It would not stop guessing, since a right guess would still succeed. So the attempts of an address on a short secret are counted
-//! apart, and while they are over the limit, that address gets the same late 503 for the right secret too. Only a client that
-//! shares both its address and a short secret with a guesser suffers, and a longer secret ends that.
+//! It would not stop guessing, since a right guess would still succeed. So the attempts of an
+//! address on a short secret are counted separately, and while they are over the limit, that
+//! address gets the same late 503 for the right secret too. Only a client that shares both its
+//! address and a short secret with a guesser suffers, and a longer secret ends that.
 //!
 //! Nothing that a stranger can observe may depend on whether a throttled guess was right: not the time of the answer, and no metric.
 
@@ -23,7 +24,8 @@ use crate::limits::{AUTH_FAILURE_BURST, AUTH_FAILURE_INTERVAL, THROTTLED_DELAY};
 /// The recent failures of a node's S3 port, shared by its cores.
 pub struct AuthFailures {
     throttle: Mutex<Throttle>,
-    /// No source is blocked after this instant, in nanoseconds. It spares valid requests the lock.
+    /// The time at which the last block ends, in nanoseconds. After it, valid requests need not
+    /// take the lock.
     blocks_until: AtomicU64,
 }
 
@@ -49,10 +51,9 @@ impl AuthFailures {
         }
         if has_failed {
             throttle.fail(source, now);
-            self.blocks_until.fetch_max(
-                (now + throttle.delay(source, now)).as_nanos(),
-                Ordering::Relaxed,
-            );
+            let blocked_until = now + throttle.delay(source, now);
+            self.blocks_until
+                .fetch_max(blocked_until.as_nanos(), Ordering::Relaxed);
         }
         true
     }
@@ -94,9 +95,13 @@ impl Service {
                 .admits(Source::of(address).on(guessable), has_failed, io::now())
         {
             self.counters.auth_throttled.update(|count| count + 1);
-            tracing::warn!(%address, "an address sends wrong credentials to the S3 port too often; it gets 503 SlowDown");
+            tracing::warn!(
+                %address,
+                "an address sends wrong credentials to the S3 port too often; it gets 503 SlowDown"
+            );
             let error = Code::SlowDown.with(
-                "Too many requests from this address had wrong credentials. Check them, and try again later.",
+                "Too many requests from this address had wrong credentials. Check them, and \
+                 try again later.",
             );
             return Err(error.delayed_until(began + THROTTLED_DELAY));
         }

@@ -3,16 +3,33 @@
 //! A health check is a GET or HEAD without a signature, query or body, on a host that names no bucket. Everything else
 //! under these paths is S3, so signed requests can still reach a bucket of that name.
 
+use std::fmt;
+
 use crate::http::head::{Method, RequestHead};
-use crate::request::name::BucketName;
+use crate::name::BucketName;
 use crate::route::bucket_of_host;
 
-/// The longest path, bytes.
+/// The longest path, in bytes.
 const PATH_BYTES_MAX: usize = 128;
 
 /// The path under which the S3 port answers health checks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HealthPath(String);
+
+/// The error for a path that cannot be a [`HealthPath`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct InvalidHealthPath;
+
+impl fmt::Display for InvalidHealthPath {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(
+            "the path must start with '/' and have only letters, digits and -._~ between \
+             slashes, e.g. /-/health",
+        )
+    }
+}
+
+impl std::error::Error for InvalidHealthPath {}
 
 /// The type of a health check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,22 +40,23 @@ pub enum Probe {
     Ready,
 }
 
+/// Whether a segment of a path is one that no client or proxy rewrites.
+fn is_plain_segment(segment: &str) -> bool {
+    let is_unreserved = segment
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte));
+    is_unreserved && !matches!(segment, "" | "." | "..")
+}
+
 impl HealthPath {
     /// Checks a path: `/` and segments of unreserved characters (RFC 3986, section 2.3), which no client or proxy
     /// rewrites.
-    ///
-    /// # Errors
-    /// A description of the form that a path must have.
-    pub fn parse(path: &str) -> Result<HealthPath, String> {
-        let unreserved = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
-        let fits =
-            |segment: &str| !matches!(segment, "" | "." | "..") && segment.bytes().all(unreserved);
+    pub fn parse(path: &str) -> Result<HealthPath, InvalidHealthPath> {
         match path.strip_prefix('/') {
-            Some(rest) if path.len() <= PATH_BYTES_MAX && rest.split('/').all(fits) => {
+            Some(rest) if path.len() <= PATH_BYTES_MAX && rest.split('/').all(is_plain_segment) => {
                 Ok(HealthPath(path.to_owned()))
             }
-            _ => Err("the path must start with '/' and have only letters, digits and -._~ between slashes, e.g. /-/health"
-                .to_owned()),
+            _ => Err(InvalidHealthPath),
         }
     }
 

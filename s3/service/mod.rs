@@ -76,7 +76,8 @@ pub struct ServiceConfig {
     pub settings: Arc<Settings>,
     /// This core's number.
     pub core: usize,
-    /// When the process started, milliseconds since 1970: the core generates no id older than this.
+    /// When the process started, in milliseconds since 1970: the core generates no id older than
+    /// this.
     pub started_ms: u64,
     /// This core's handle to the connection balancer.
     pub balancer: Balancer,
@@ -102,7 +103,7 @@ pub struct ServiceConfig {
 /// The S3 front end of one core.
 pub struct Service {
     pub(crate) metadata: Metadata,
-    pub(crate) bytes: ByteStore,
+    pub(crate) shard_store: ByteStore,
     /// This core's view of the nodes that store shards.
     pub(crate) cluster: ClusterView,
     /// The master keys that this node has.
@@ -141,11 +142,11 @@ pub struct Peer {
 }
 
 impl Service {
-    /// Creates a service on top of a core's handles to metadata and bytes.
+    /// Creates a service on top of a core's handles to the metadata and the shards.
     pub fn new(
         config: ServiceConfig,
         metadata: Metadata,
-        bytes: ByteStore,
+        shard_store: ByteStore,
         cluster: ClusterView,
     ) -> Rc<Service> {
         let mut ids = IdGenerator::new();
@@ -155,10 +156,10 @@ impl Service {
             config.credentials,
             metadata.keys().clone(),
         );
-        let admission = Admission::new(bytes.budget().memory());
+        let admission = Admission::new(shard_store.budget().memory());
         Rc::new(Service {
             metadata,
-            bytes,
+            shard_store,
             cluster,
             keys: config.keys,
             deadlines: Deadlines::default(),
@@ -172,7 +173,7 @@ impl Service {
             balancer: config.balancer,
             dates: RefCell::default(),
             // Within a process, ids differ by core and count; between processes, by the random part.
-            request_prefix: (io::random_u64() << 8 | config.core as u64) << 32,
+            request_prefix: ((io::random_u64() << 8) | config.core as u64) << 32,
             requests: Cell::new(0),
             starting: Cell::new(false),
             draining: Cell::new(false),
@@ -269,10 +270,12 @@ impl Service {
 
     /// Whether a request from `peer` came over TLS: to this port, or to a trusted proxy that says so.
     pub(crate) fn is_secure(&self, peer: Peer, head: &RequestHead) -> bool {
-        let stated = head
-            .header_all("x-forwarded-proto")
-            .last()
-            .filter(|_| peer.address.is_some_and(|peer| self.trusts(peer)));
+        let is_trusted = peer.address.is_some_and(|address| self.trusts(address));
+        let stated = if is_trusted {
+            head.header_all("x-forwarded-proto").last()
+        } else {
+            None
+        };
         match stated.and_then(|protocols| protocols.rsplit(|byte| *byte == b',').next()) {
             Some(protocol) => protocol.trim_ascii().eq_ignore_ascii_case(b"https"),
             None => peer.is_tls,

@@ -1,18 +1,18 @@
 //! The XML documents of S3 requests and responses.
 //!
-//! [`mod@write`] is the writer; [`bucket`], [`list`], [`multipart`], [`object`] and [`unconfigured`] write responses.
-//! [`parse`] is the parser; [`request`] parses request bodies. [`acl`], [`cors`], [`encryption`], [`lifecycle`],
-//! [`object_lock`] and [`tags`] do both.
+//! [`mod@write`] is the writer; [`error`], [`list`], [`multipart`] and [`object`] write responses. [`parse`] is the parser; [`request`] parses request bodies. [`acl`], [`cors`], [`lifecycle`], [`object_lock`] and [`tags`] do both. A short document that belongs to one sub-resource, such as `VersioningConfiguration`, is beside its handlers in `op/bucket/`.
+//!
+//! Every request body goes through [`parse`]. A setting is read into the tree of the module `tree`. Only lists of objects, parts and tags are read as a stream, because they can be too large for a tree, or arrive in a form, where a tree would not be charged to the memory budget.
 
 use engine::hash::ChecksumAlgorithm;
 use raft::state::record::{ChecksumSpec, ChecksumType};
 
+use crate::iam::Owner;
 use crate::request::checksum;
 
 pub mod acl;
-pub mod bucket;
 pub mod cors;
-pub mod encryption;
+pub mod error;
 pub mod lifecycle;
 pub mod list;
 pub mod multipart;
@@ -22,18 +22,7 @@ pub mod parse;
 pub mod request;
 pub mod tags;
 pub(crate) mod tree;
-pub mod unconfigured;
 pub mod write;
-
-/// The single owner of all buckets and objects, as shown in responses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Owner<'a> {
-    /// The canonical user id.
-    pub id: &'a str,
-    /// The twelve-digit account id, which requests give as the expected bucket owner. Responses show it as the display
-    /// name, since S3 has no other field for it.
-    pub account_id: &'a str,
-}
 
 impl Owner<'_> {
     fn write(&self, element: &str, xml: &mut write::Xml<'_>) {

@@ -47,6 +47,31 @@ pub fn malformed() -> S3Error {
     Code::MalformedXML.into()
 }
 
+/// Starts reading a document of at most `max` bytes.
+pub(super) fn bounded_parser(document: &[u8], max: usize) -> Result<Elements<'_>, S3Error> {
+    if document.len() > max {
+        return Err(Code::MaxMessageLengthExceeded.field("MaxMessageLengthBytes", max.to_string()));
+    }
+    Elements::new(document)
+}
+
+/// Stores `value` in `slot`. A repeated element makes the document malformed.
+pub(super) fn set_once<T>(slot: &mut Option<T>, value: T) -> Result<(), S3Error> {
+    match slot.replace(value) {
+        None => Ok(()),
+        Some(_) => Err(malformed()),
+    }
+}
+
+/// Parses a boolean in the spellings that clients use. Empty text is false.
+pub(crate) fn boolean(text: &str) -> Result<bool, S3Error> {
+    match text.trim() {
+        "true" | "True" | "1" => Ok(true),
+        "false" | "False" | "0" | "" => Ok(false),
+        _ => Err(malformed()),
+    }
+}
+
 impl<'a> Elements<'a> {
     /// Starts reading. An empty document is only detected later, as a missing root.
     pub fn new(document: &'a [u8]) -> Result<Elements<'a>, S3Error> {
@@ -107,10 +132,9 @@ impl<'a> Elements<'a> {
 
     fn open(&mut self, name: String) -> Result<Node, S3Error> {
         // Text between the children of an element must be white space; a child has its own text.
-        if !self.text.trim().is_empty()
-            || self.depth == DEPTH_MAX
-            || (self.depth == 0 && self.seen_root)
-        {
+        let follows_text = !self.text.trim().is_empty();
+        let is_second_root = self.depth == 0 && self.seen_root;
+        if follows_text || is_second_root || self.depth == DEPTH_MAX {
             return Err(malformed());
         }
         self.text.clear();
@@ -125,7 +149,8 @@ impl<'a> Elements<'a> {
     }
 
     fn push(&mut self, text: &str) -> Result<(), S3Error> {
-        if !text.chars().all(is_xml_char) || self.depth == 0 && !text.trim().is_empty() {
+        let is_outside_root = self.depth == 0 && !text.trim().is_empty();
+        if is_outside_root || !text.chars().all(is_xml_char) {
             return Err(malformed());
         }
         self.text.push_str(text);

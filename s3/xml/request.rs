@@ -1,4 +1,4 @@
-//! Parses XML request bodies: CreateBucketConfiguration, VersioningConfiguration, Delete and CompleteMultipartUpload.
+//! Parses XML request bodies: CreateBucketConfiguration, Delete and CompleteMultipartUpload.
 //!
 //! Each has a limit in bytes (the caller reads no more of the body) and in entries. Content that S3 allows and Hamster
 //! does not support is NotImplemented; content that S3 does not allow is MalformedXML. No element is silently ignored.
@@ -6,30 +6,16 @@
 use engine::hash::Checksum;
 use raft::state::record::Tags;
 
-use super::parse::{Elements, malformed};
+use super::parse::{Elements, boolean, bounded_parser, malformed, set_once};
 use crate::error::{Code, S3Error};
+use crate::http::time::{parse_http_date, parse_iso8601_ms};
 use crate::limits::{
     DELETE_OBJECTS_MAX, DELETE_XML_BYTES_MAX, PART_NUMBER_MAX, SETTING_XML_BYTES_MAX,
     XML_BODY_BYTES_MAX,
 };
-use crate::request::name::ObjectKey;
+use crate::name::ObjectKey;
 use crate::request::part_number::PartNumber;
 use crate::request::{checksum, tags};
-
-pub(super) fn bounded_parser(document: &[u8], max: usize) -> Result<Elements<'_>, S3Error> {
-    if document.len() > max {
-        return Err(Code::MaxMessageLengthExceeded.field("MaxMessageLengthBytes", max.to_string()));
-    }
-    Elements::new(document)
-}
-
-/// Stores `value` in `slot`. A repeated element makes the document malformed.
-pub(super) fn set_once<T>(slot: &mut Option<T>, value: T) -> Result<(), S3Error> {
-    match slot.replace(value) {
-        None => Ok(()),
-        Some(_) => Err(malformed()),
-    }
-}
 
 /// Parses CreateBucketConfiguration into its location constraint, if any, and the bucket's tags; the body may be empty.
 pub async fn create_bucket(document: &[u8]) -> Result<(Option<String>, Option<Tags>), S3Error> {
@@ -58,33 +44,6 @@ pub async fn create_bucket(document: &[u8]) -> Result<(Option<String>, Option<Ta
         .transpose()?;
     let tags = tags.filter(|tags: &Tags| !tags.all.is_empty());
     Ok((location.filter(|location| !location.is_empty()), tags))
-}
-
-/// Parses VersioningConfiguration. Returns true for `Enabled` and false for `Suspended`.
-pub async fn versioning(document: &[u8]) -> Result<bool, S3Error> {
-    let mut elements = bounded_parser(document, SETTING_XML_BYTES_MAX)?;
-    elements.root("VersioningConfiguration").await?;
-    let mut enabled = None;
-    let mut mfa_delete = None;
-    while let Some(name) = elements.child().await? {
-        let text = elements.text().await?;
-        match (name.as_str(), text.trim()) {
-            ("Status", "Enabled") => set_once(&mut enabled, true)?,
-            ("Status", "Suspended") => set_once(&mut enabled, false)?,
-            ("MfaDelete", "Enabled") => set_once(&mut mfa_delete, true)?,
-            ("MfaDelete", "Disabled") => set_once(&mut mfa_delete, false)?,
-            _ => return Err(malformed()),
-        }
-    }
-    elements.end().await?;
-    if mfa_delete == Some(true) {
-        return Err(Code::NotImplemented
-            .with("Deletes with multi-factor authentication are not implemented."));
-    }
-    enabled.ok_or_else(|| {
-        Code::IllegalVersioningConfigurationException
-            .with("The Versioning element must be specified")
-    })
 }
 
 /// A DeleteObjects request.
@@ -240,22 +199,16 @@ fn part_number(text: &str) -> Result<PartNumber, S3Error> {
     PartNumber::new(number).ok_or_else(|| PartNumber::invalid(text))
 }
 
-pub(super) fn boolean(text: &str) -> Result<bool, S3Error> {
-    match text.trim() {
-        "true" | "True" | "1" => Ok(true),
-        "false" | "False" | "0" | "" => Ok(false),
-        _ => Err(malformed()),
-    }
-}
-
 fn unquoted(etag: &str) -> String {
     etag.trim().trim_matches('"').to_owned()
 }
 
+/// Parses ISO 8601 or an HTTP date into seconds since 1970.
 fn date(text: &str) -> Option<u64> {
-    crate::http::time::parse_iso8601_ms(text.as_bytes())
-        .map(|ms| ms / 1000)
-        .or_else(|| crate::http::time::parse_http_date(text.as_bytes()))
+    match parse_iso8601_ms(text.as_bytes()) {
+        Some(ms) => Some(ms / 1000),
+        None => parse_http_date(text.as_bytes()),
+    }
 }
 
 #[cfg(test)]

@@ -2,8 +2,7 @@
 
 use raft::state::record::{Tag, Tags};
 
-use super::parse::{Elements, malformed};
-use super::request::{bounded_parser, set_once};
+use super::parse::{Elements, bounded_parser, malformed, set_once};
 use super::write::Xml;
 use crate::error::S3Error;
 use crate::limits::SETTING_XML_BYTES_MAX;
@@ -53,7 +52,9 @@ pub fn write(tags: &[Tag], out: &mut Vec<u8>) {
     let mut xml = Xml::document(out);
     xml.root("Tagging");
     xml.open("TagSet");
-    tags.iter().for_each(|tag| write_tag(tag, &mut xml));
+    for tag in tags {
+        write_tag(tag, &mut xml);
+    }
     xml.close("TagSet");
     xml.close("Tagging");
 }

@@ -1,18 +1,19 @@
-//! A small XML document as a tree, for configurations with many optional elements.
+//! Reads the XML document of a setting into a tree.
+//!
+//! Call [`Element::only`] on each element that has children, so that nothing unknown is ignored.
 
 use std::str::FromStr;
 
-use super::parse::{Node, malformed};
-use super::request::bounded_parser;
+use super::parse::{Node, bounded_parser, malformed};
 use crate::error::{Code, S3Error, S3Result};
 
-/// No kind of document that is parsed into a tree may be larger, bytes.
+/// The maximum size of any document that is parsed into a tree, in bytes.
 const DOCUMENT_BYTES_MAX: usize = 256 << 10;
 /// A document may have one element for this many bytes of its maximum size. The elements of valid documents are longer on
 /// average: `<Rule><Status>Enabled</Status><Expiration><Days>1</Days></Expiration></Rule>` has 19 bytes for each.
 const BYTES_PER_ELEMENT: usize = 16;
 
-/// Returns an upper bound on the memory of the tree of a document, bytes.
+/// Returns an upper bound on the memory of the tree of a document, in bytes.
 pub fn memory_bytes(document: &[u8]) -> usize {
     let elements = memchr::memchr_iter(b'>', document)
         .count()
@@ -23,7 +24,7 @@ pub fn memory_bytes(document: &[u8]) -> usize {
 
 /// An element with its text or its children.
 #[derive(Debug, Default)]
-pub(super) struct Element {
+pub(crate) struct Element {
     name: String,
     text: String,
     children: Vec<Element>,
@@ -35,7 +36,7 @@ fn too_many_elements() -> S3Error {
 
 impl Element {
     /// Parses a document of at most `max` bytes with this root.
-    pub(super) async fn parse(document: &[u8], root: &str, max: usize) -> S3Result<Element> {
+    pub(crate) async fn parse(document: &[u8], root: &str, max: usize) -> S3Result<Element> {
         let mut elements = bounded_parser(document, max)?;
         let mut open = vec![Element::default()];
         debug_assert!(max <= DOCUMENT_BYTES_MAX);
@@ -73,45 +74,55 @@ impl Element {
     }
 
     /// Checks that it has no text, and only children with these names.
-    pub(super) fn only(&self, names: &[&str]) -> S3Result<&Element> {
-        let is_valid = self.text.trim().is_empty()
-            && self
-                .children
-                .iter()
-                .all(|child| names.contains(&child.name.as_str()));
-        is_valid.then_some(self).ok_or_else(malformed)
+    pub(crate) fn only(&self, names: &[&str]) -> S3Result<&Element> {
+        let mut children = self.children.iter();
+        let has_other_child = children.any(|child| !names.contains(&child.name.as_str()));
+        if has_other_child || !self.text.trim().is_empty() {
+            return Err(malformed());
+        }
+        Ok(self)
     }
 
     /// The number of its children.
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.children.len()
     }
 
-    pub(super) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Element> {
+    /// Returns its children with this name.
+    pub(crate) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Element> {
         self.children.iter().filter(move |child| child.name == name)
     }
 
     /// Returns the child with this name, which must not be repeated.
-    pub(super) fn child<'a>(&'a self, name: &'a str) -> S3Result<Option<&'a Element>> {
+    pub(crate) fn child<'a>(&'a self, name: &'a str) -> S3Result<Option<&'a Element>> {
         let mut all = self.all(name);
         let first = all.next();
-        all.next().map_or(Ok(first), |_| Err(malformed()))
+        if all.next().is_some() {
+            return Err(malformed());
+        }
+        Ok(first)
+    }
+
+    /// Returns the child with this name, which must occur exactly once.
+    pub(crate) fn required<'a>(&'a self, name: &'a str) -> S3Result<&'a Element> {
+        self.child(name)?.ok_or_else(malformed)
     }
 
     /// Returns its text. It must have no children.
-    pub(super) fn text(&self) -> S3Result<String> {
-        self.children
-            .is_empty()
-            .then(|| self.text.clone())
-            .ok_or_else(malformed)
+    pub(crate) fn text(&self) -> S3Result<String> {
+        if !self.children.is_empty() {
+            return Err(malformed());
+        }
+        Ok(self.text.clone())
     }
 
-    pub(super) fn text_of(&self, name: &str) -> S3Result<Option<String>> {
+    /// Returns the text of a child, including surrounding white space.
+    pub(crate) fn text_of(&self, name: &str) -> S3Result<Option<String>> {
         self.child(name)?.map(Element::text).transpose()
     }
 
     /// Parses the trimmed text of a child.
-    pub(super) fn value_of<T: FromStr>(&self, name: &str) -> S3Result<Option<T>> {
+    pub(crate) fn value_of<T: FromStr>(&self, name: &str) -> S3Result<Option<T>> {
         self.text_of(name)?
             .map(|text| text.trim().parse().map_err(|_| malformed()))
             .transpose()
