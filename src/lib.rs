@@ -1,8 +1,8 @@
 //! Hamster: an S3-compatible object store in one binary.
 //!
 //! A subcommand of [`cli`] turns the command line into a validated [`config::Config`], and [`node`] runs a node from it.
-//! Each module imports only those listed after it: `cli`, `import`, `node`, `web`, `admin`, `jobs`, `cluster`, `identity`, `net`,
-//! `config`, `fatal`, `telemetry`, `data_dir`, and the leaves `error`, `latch` and `limits`.
+//! Each module imports only those listed after it: `cli`, `import`, `node`, `web`, `admin`, `health`, `jobs`, `cluster`,
+//! `identity`, `net`, `config`, `fatal`, `telemetry`, `data_dir`, and the leaves `error`, `latch`, `limits` and `text`.
 
 #![forbid(unsafe_code)]
 
@@ -13,6 +13,7 @@ pub mod config;
 pub mod data_dir;
 pub mod error;
 mod fatal;
+pub mod health;
 pub mod identity;
 mod import;
 mod jobs;
@@ -21,4 +22,5 @@ mod limits;
 mod net;
 pub mod node;
 pub mod telemetry;
+mod text;
 pub mod web;

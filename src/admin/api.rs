@@ -28,7 +28,6 @@ pub use super::locate::{BlobLocation, LocateRequest, Location, ShardLocation};
 pub use super::progress::{JobAction, JobRequest, NodeScrub, Progress, ProgressState, ScrubReport};
 pub use super::quota::{QuotaRequest, UsagePage, UsageReport, UsageRequest};
 pub use super::settings::{Labels, ProfileReport, ProfileRequest, Settings, TuneRequest};
-use super::status::{Encryption, Status};
 pub use super::token::{TokenReport, TokenRequest};
 pub use super::topology::{ChangeReport, ChangeRequest, Target};
 pub use super::trace::{TracePage, TraceRequest};
@@ -37,6 +36,7 @@ use super::{
     quota, settings, status, token, topology, trace,
 };
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
+use crate::health::report::{Encryption, Status};
 use crate::telemetry::event_log::AUDIT;
 use crate::telemetry::metrics::render;
 

@@ -2,28 +2,13 @@
 
 use raft::state::command::{CaStep, ChangeCa, CommandKind, Outcome};
 use raft::state::record::{CaPhase, CaRecord};
-use schemars::JsonSchema;
-use serde::Serialize;
 
 use super::api::{JobAction, JobRequest, Progress, ProgressState};
 use super::{Admin, unexpected};
 use crate::cluster::RpcResult;
+use crate::health::report::CaStatus;
 use crate::identity::fingerprint;
 use crate::net::tls::certificates;
-
-/// The CA in a status report. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
-pub struct CaStatus {
-    /// The SHA-256 fingerprints of the CAs that this node trusts. The first has issued its certificate.
-    #[prost(string, repeated, tag = "1")]
-    pub trusted: Vec<String>,
-    /// What the running rotation waits for; absent if none runs.
-    #[prost(string, optional, tag = "2")]
-    pub rotation: Option<String>,
-    /// A node that was removed may hold the CA's key.
-    #[prost(bool, tag = "3")]
-    pub is_exposed: bool,
-}
 
 /// Says whom a rotation waits for.
 fn waits_for(admin: &Admin, ca: &CaRecord) -> String {

@@ -5,9 +5,10 @@ use engine::placement::plan::Condition;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::status::{self, Drive, Member, MemberState, Status, tolerance};
+use super::status::{self, tolerance};
 use super::{Admin, dependents, find_member};
 use crate::cluster::RpcResult;
+use crate::health::report::{Drive, Member, MemberState, Status};
 
 /// The request of [`super::api::CanStop`]. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
@@ -157,7 +158,7 @@ fn objection(status: &Status, node: &Member, counted: &[DriveId]) -> Option<Stri
     if let Some(member) = others().find(is_cut_off) {
         return Some(format!("{} cannot reach all other nodes", member.name));
     }
-    if let Some([one, other]) = status::faulty_links(status)
+    if let Some([one, other]) = crate::health::faulty_links(status)
         .into_keys()
         .find(|ends| !ends.contains(&node.name.as_str()))
     {
@@ -181,7 +182,7 @@ fn objection(status: &Status, node: &Member, counted: &[DriveId]) -> Option<Stri
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::status::examples::{cluster, kill, report};
+    use crate::health::report::examples::{cluster, kill, report};
 
     fn objection_to(status: &Status, number: usize) -> String {
         objection(status, &status.members[number - 1], &[]).unwrap_or_default()
@@ -226,7 +227,7 @@ mod tests {
     fn a_faulty_link_between_the_other_nodes_is_an_objection() {
         let mut status = cluster(3);
         status.data.is_current = true;
-        let all = status::Tolerates {
+        let all = crate::health::report::Tolerates {
             drives: 1,
             nodes: 1,
             hosts: 0,
@@ -279,7 +280,7 @@ mod tests {
             status.members[4].set_state(state);
             report(&mut status, 1).members[4].reachable = false;
             assert_eq!(objection_to(&status, 3), "");
-            let one = status::Tolerates {
+            let one = crate::health::report::Tolerates {
                 drives: 1,
                 nodes: 1,
                 hosts: 1,

@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Admin;
 use super::dependents::{self, EXAMINATION_TIME};
-use super::status::by_name;
 use crate::cluster::{ErrorCode, RpcResult};
+use crate::health::report::by_name;
 use crate::limits::DAMAGED_PAGE_BLOBS;
 
 /// The request of [`super::api::ListDamaged`]. Field numbers are frozen.

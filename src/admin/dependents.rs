@@ -15,8 +15,8 @@ use raft::state::key::object_name;
 use raft::state::record::BlobRecord;
 
 use super::Admin;
-use super::status::Count;
 use crate::cluster::RpcResult;
+use crate::health::report::Count;
 
 /// Maximum number of example objects.
 const MAX_EXAMPLES: usize = 3;

@@ -14,10 +14,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Admin;
-use super::text::bytes;
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::data_dir::drives::FileSystem;
 use crate::jobs::JobError;
+use crate::text::bytes;
 
 /// The request of [`super::api::AddDrive`]. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]

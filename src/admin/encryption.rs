@@ -5,9 +5,10 @@ use raft::state::record::EncryptionRecord;
 
 use super::Admin;
 use super::api::EncryptionRequest;
-use super::status::{self, Encryption};
+use super::status;
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::config::master_keys::format_fingerprint;
+use crate::health::report::Encryption;
 
 /// Turns encryption on, or starts a rotation to the next master key. Repeating either changes nothing.
 pub(super) async fn change(admin: &Admin, request: EncryptionRequest) -> RpcResult<Encryption> {

@@ -7,10 +7,11 @@ use engine::placement::redundancy::State;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::status::{self, Count, tolerance};
+use super::status::{self, tolerance};
 use super::topology::Target;
 use super::{Admin, dependents};
 use crate::cluster::{ErrorCode, RpcResult};
+use crate::health::report::Count;
 
 /// The request of [`super::api::PredictFailure`]. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
@@ -125,6 +126,6 @@ pub(super) async fn predict(
             .iter()
             .filter(|drive| !fails(**drive))
             .count() as u32,
-        faulty_links: status::bad_links(&status, &remaining).len() as u32,
+        faulty_links: crate::health::bad_links(&status, &remaining).len() as u32,
     })
 }

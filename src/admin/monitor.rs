@@ -7,7 +7,9 @@ use engine::io::{DiskFault, now, sleep, timeout};
 use engine::placement::DriveId;
 
 use super::Admin;
-use super::status::{self, Health, Severity, Status, json_name};
+use super::status;
+use crate::health::report::{Status, json_name};
+use crate::health::{Health, Severity};
 use crate::limits::REPORT_INTERVAL;
 use crate::telemetry::metrics::{ClusterStats, DriveStats};
 
@@ -50,7 +52,7 @@ pub async fn run(admin: Admin) {
     }
 }
 
-fn drive_stats(drive: &status::Drive) -> DriveStats {
+fn drive_stats(drive: &crate::health::report::Drive) -> DriveStats {
     let counts = drive.counts.unwrap_or_default();
     let mut history = engine::io::DriveHistory::default();
     history.read_errors = counts.read_errors;

@@ -10,10 +10,12 @@ use raft::state::record::{MemberState, ScrubFindings, ScrubRecord};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::status::{self, Count, Member, by_name, eta_seconds, health};
+use super::status;
 use super::topology::Target;
 use super::{Admin, needs_consent};
 use crate::cluster::RpcResult;
+use crate::health;
+use crate::health::report::{Count, Member, by_name, eta_seconds};
 use crate::limits::REPAIR_BACKOFF_MAX;
 
 /// The state of a long operation. Numbers are frozen.

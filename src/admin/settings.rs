@@ -14,10 +14,10 @@ use raft::state::topology::{Consent, layout, settings_after};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::status::Count;
 use super::topology::{ToleranceChange, profile_change, refused};
 use super::{Admin, needs_consent, unexpected};
 use crate::cluster::{ErrorCode, RpcResult};
+use crate::health::report::Count;
 use crate::identity::check_label;
 use crate::jobs::lifecycle::clock;
 

@@ -10,10 +10,10 @@ use std::time::Duration;
 use super::Out;
 use super::remote::Remote;
 use crate::admin::api::{BackupRequest, ReadBackup};
-use crate::admin::text::{bytes, counted};
 use crate::data_dir::files;
 use crate::error::{Error, Result};
 use crate::node::recovery::BackupFile;
+use crate::text::{bytes, counted};
 
 /// The interval at which the export is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

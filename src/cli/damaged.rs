@@ -3,8 +3,8 @@
 use super::Out;
 use super::remote::Remote;
 use crate::admin::api::{DamagedObject, DamagedRequest, DamagedSet, ListDamaged};
-use crate::admin::status::json_name;
 use crate::error::Result;
+use crate::health::report::json_name;
 
 /// The flags of `damaged`.
 #[derive(clap::Args)]

@@ -9,11 +9,11 @@ use flume::RecvTimeoutError;
 use super::environment::environment;
 use super::remote::{admin_key, http_agent};
 use super::{Out, print_line};
-use crate::admin::text::{bytes, counted};
 use crate::config::{self, credentials};
 use crate::error::{Error, Result, note};
 use crate::import::{Client, Event, Importer, Summary};
 use crate::net::http::{Endpoint, Signer};
+use crate::text::{bytes, counted};
 
 /// The interval between lines of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);

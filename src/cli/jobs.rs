@@ -4,8 +4,8 @@ use super::Out;
 use super::remote::Remote;
 use super::status::table;
 use crate::admin::api::{self, JobAction, JobRequest, NodeScrub, ProgressState, StatusRequest};
-use crate::admin::text::{bytes, counted};
 use crate::error::{Error, Result};
+use crate::text::{bytes, counted};
 
 /// The flags of `scrub`, which `optimize` has too.
 #[derive(clap::Args)]

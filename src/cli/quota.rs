@@ -6,9 +6,9 @@ use super::status::page::Page;
 use crate::admin::api::{
     ChangeQuota, ListUsage, QuotaRequest, UsagePage, UsageReport, UsageRequest,
 };
-use crate::admin::text::bytes;
 use crate::config;
 use crate::error::Result;
+use crate::text::bytes;
 
 /// The flags of `quota`.
 #[derive(clap::Args)]

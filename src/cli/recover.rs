@@ -7,12 +7,12 @@ use raft::state::command::CommandKind;
 use super::remote::Connection;
 use super::{Out, print_line};
 use crate::admin::api::{ConfirmRecovery, Empty};
-use crate::admin::text::counted;
 use crate::cluster::position::Position;
 use crate::data_dir::{DataDir, user};
 use crate::error::{Error, Result};
 use crate::identity;
 use crate::node::recovery::{BackupFile, Recovery, Request, Source, Summary};
+use crate::text::counted;
 
 /// The flags of `recover`.
 #[derive(clap::Args)]

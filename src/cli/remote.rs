@@ -13,12 +13,12 @@ use super::environment::environment;
 use super::{Out, print_line};
 use crate::admin::api::{Operation, Progress, ProgressState};
 use crate::admin::client::{self, HttpClient};
-use crate::admin::text::{bytes, duration};
 use crate::config;
 use crate::config::credentials::{self, Credentials};
 use crate::data_dir::files::{self, Secrecy};
 use crate::error::{Error, Result};
 use crate::net::http::{self, Endpoint, Signer};
+use crate::text::{bytes, duration};
 
 /// The interval at which progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

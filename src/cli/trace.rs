@@ -9,9 +9,9 @@ use s3::http::time::iso8601_string;
 use super::remote::Remote;
 use super::{Out, write_while_read};
 use crate::admin::api::{ReadTrace, TraceRequest};
-use crate::admin::text::{bytes, counted};
 use crate::error::{Error, Result, note};
 use crate::telemetry::trace::{Filter, Stages, TracedRequest};
+use crate::text::{bytes, counted};
 
 /// The interval at which the nodes are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -5,9 +5,9 @@ use std::time::Duration;
 use super::Out;
 use super::remote::Remote;
 use crate::admin::api::{Labels, Tune, TuneRequest};
-use crate::admin::text::{bytes, duration};
 use crate::config;
 use crate::error::{Error, Result};
+use crate::text::{bytes, duration};
 
 /// The flags of `tune`.
 #[derive(clap::Args)]

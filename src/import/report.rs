@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::Serialize;
 
-use crate::admin::text::{bytes, counted};
+use crate::text::{bytes, counted};
 
 /// One step of an import.
 pub enum Event {

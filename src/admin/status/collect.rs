@@ -15,14 +15,16 @@ use futures_lite::future;
 use prost::Message;
 use raft::state::record::{self, DriveRecord};
 
-use super::{
-    Data, DiskFault, Drive, DriveCounts, DriveState, Encryption, IoBackend, Job, LinkFault, Member,
-    MemberRole, MemberState, Pending, Raft, Status, cores, eta_seconds, space, tolerance, verdict,
-};
+use super::{cores, space, tolerance};
 use crate::admin::Admin;
 use crate::admin::api::{GetStatus, Operation, StatusRequest};
 use crate::cluster::RpcResult;
 use crate::config::master_keys::format_fingerprint;
+use crate::health::report::{
+    Data, DiskFault, Drive, DriveCounts, DriveState, Encryption, IoBackend, Job, LinkFault, Member,
+    MemberRole, MemberState, Pending, Raft, Status, eta_seconds,
+};
+use crate::health::verdict;
 use crate::telemetry::metrics::JobStats;
 
 /// How long `status` waits for a quorum before it reports counts that may be stale.

@@ -2,7 +2,7 @@
 
 use hdrhistogram::Histogram;
 
-use super::{ClassLatency, Core, NamedCount};
+use crate::health::report::{ClassLatency, Core, NamedCount};
 use crate::telemetry::metrics::{CoreStats, Latency, StatsRegistry, StatsWindow};
 
 /// Describes each core that has published a snapshot.

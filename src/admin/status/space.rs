@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use engine::placement::Profile;
 
-use super::{Drive, DriveState, Member};
+use crate::health::report::{Drive, DriveState, Member};
 
 /// The free space of the cluster.
 #[derive(Debug, PartialEq, Eq)]
@@ -100,7 +100,7 @@ fn usable_bytes(nodes: &[Vec<u64>], profile: Profile) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::status::examples::cluster;
+    use crate::health::report::examples::cluster;
 
     #[test]
     fn usable_space_is_what_fits_after_parity_on_the_fullest_domain() {

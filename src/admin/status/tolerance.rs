@@ -7,8 +7,9 @@ use engine::placement::plan::{Condition, Topology};
 use engine::placement::redundancy::Redundancy;
 use engine::placement::{DriveId, PARTITIONS};
 
-use super::health::count_badly_linked;
-use super::{Member, Status, Tolerates, bad_links};
+use crate::health::bad_links;
+use crate::health::count_badly_linked;
+use crate::health::report::{Member, Status, Tolerates};
 
 /// The number of partitions that stand for all. They differ only if the failure domains have unequal sizes.
 const SAMPLED_PARTITIONS: usize = 32;
@@ -123,7 +124,7 @@ mod tests {
     use engine::placement::layout::{Layout, LayoutDrive, Policy};
 
     use super::*;
-    use crate::admin::status::examples::{cluster, report};
+    use crate::health::report::examples::{cluster, report};
 
     /// Regression: `status` called writes impossible while they succeeded over a link that had just broken once.
     #[test]

@@ -25,10 +25,11 @@ use raft::state::topology::{Consent, layout, settings_after, staying_drives};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::status::{self, Count, Status, Tolerates};
-use super::text::bytes;
+use super::status;
 use super::{Admin, dependents, unexpected};
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
+use crate::health::report::{Count, Status, Tolerates};
+use crate::text::bytes;
 
 /// How often a change is worked out while other changes keep coming first.
 const ATTEMPTS_MAX: usize = 5;
@@ -573,7 +574,7 @@ mod tests {
     use raft::state::record::MemberRecord;
 
     use super::*;
-    use crate::admin::status::examples::{cluster, kill, report};
+    use crate::health::report::examples::{cluster, kill, report};
 
     #[test]
     fn a_node_is_removed_only_if_the_remaining_voters_have_a_quorum() {

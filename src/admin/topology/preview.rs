@@ -9,7 +9,8 @@ use engine::placement::layout::{Layout, LayoutDrive, Role};
 use engine::placement::plan::{Action, Condition, Reason, Step, Topology};
 use engine::placement::{DriveId, Profile};
 
-use crate::admin::status::{Tolerates, tolerance};
+use crate::admin::status::tolerance;
+use crate::health::report::Tolerates;
 
 /// The failures that new blobs tolerate before and after a change of the layout.
 #[derive(Clone, Copy)]

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use super::page::Page;
-use crate::admin::status::health::RECENT_ERROR;
-use crate::admin::status::{
-    Core, Drive, DriveState, Encryption, Job, Member, MemberState, Severity, Status, json_name,
+use crate::health::RECENT_ERROR;
+use crate::health::Severity;
+use crate::health::report::{
+    Core, Drive, DriveState, Encryption, Job, Member, MemberState, Status, json_name,
 };
-use crate::admin::text::{bytes, counted, duration};
+use crate::text::{bytes, counted, duration};
 
 const DRIVE_HEADS: [&str; 8] = [
     "node", "drive", "path", "state", "shards", "used", "free", "capacity",
@@ -447,8 +448,9 @@ fn core_row(core: &Core) -> [String; 11] {
 mod tests {
     use super::super::page::WIDTH;
     use super::*;
-    use crate::admin::status::examples::{cluster, kill, report};
-    use crate::admin::status::{Count, DiskFault, verdict};
+    use crate::health::report::examples::{cluster, kill, report};
+    use crate::health::report::{Count, DiskFault};
+    use crate::health::verdict;
 
     #[test]
     fn the_table_leads_with_the_verdict_and_shows_the_reachability_and_load_of_each_member() {

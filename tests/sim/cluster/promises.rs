@@ -11,7 +11,8 @@ use engine::io::sim::{Fault, Random};
 use engine::io::{now, sleep, timeout};
 use engine::placement::DriveId;
 use hamster::admin::api::{CanStop, CanStopRequest, GetStatus, StatusRequest};
-use hamster::admin::status::{Check, Severity, Status};
+use hamster::health::report::Status;
+use hamster::health::{Check, Severity};
 use raft::state::record::BlobRecord;
 
 use super::faults::up_to;

@@ -3,8 +3,8 @@ use std::rc::Rc;
 use engine::placement::layout::{Layout, LayoutDrive};
 
 use super::*;
-use crate::admin::status::Count;
-use crate::admin::status::examples::{cluster, report};
+use crate::health::report::Count;
+use crate::health::report::examples::{cluster, report};
 
 #[test]
 fn the_jobs_of_all_nodes_are_summed_and_the_latest_error_is_kept() {

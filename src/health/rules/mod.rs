@@ -7,12 +7,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use engine::limits::RESERVE_BYTES;
-use schemars::JsonSchema;
-use serde::Serialize;
 
-use super::{Data, DiskFault, Drive, DriveState, LinkFault, Member, MemberState, Status, by_name};
-use crate::admin::text::{bytes, counted, duration};
+use super::report::{Data, DiskFault, Drive, DriveState, LinkFault, Member, MemberState, Status};
+use super::{Health, Severity};
 use crate::limits::JOB_BACKOFF_MAX;
+use crate::text::{bytes, counted, duration};
 
 /// A job's error counts for this long. A job that keeps failing fails again within it.
 pub const RECENT_ERROR: Duration = JOB_BACKOFF_MAX.saturating_mul(2);
@@ -22,74 +21,6 @@ const FLAPPING_GAP_MS: u64 = 10_000;
 const ALMOST_FULL_DIVISOR: u64 = 20;
 /// So is one with less room than this, bytes.
 const ALMOST_FULL_BYTES: u64 = 64 << 20;
-
-/// How bad a finding is. Numbers are frozen.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration, Serialize, JsonSchema,
-)]
-#[serde(rename_all = "UPPERCASE")]
-#[repr(i32)]
-pub enum Severity {
-    /// No action is needed.
-    Ok = 0,
-    /// Something is down, faulty or not fully redundant.
-    Warn = 1,
-    /// Requests fail, or data is at risk now.
-    Error = 2,
-}
-
-/// One finding. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
-pub struct Check {
-    /// The name of the check. It occurs once for each node, drive or job that it concerns.
-    #[prost(string, tag = "1")]
-    pub name: String,
-    /// `OK` for a note, `WARN` or `ERROR`.
-    #[prost(enumeration = "Severity", tag = "2")]
-    #[serde(serialize_with = "by_name::<Severity, _, _>")]
-    #[schemars(with = "Option<Severity>")]
-    pub status: i32,
-    /// What was found.
-    #[prost(string, tag = "3")]
-    pub message: String,
-    /// What the operator should do.
-    #[prost(string, tag = "4")]
-    pub next_step: String,
-}
-
-/// The verdict. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
-pub struct Health {
-    /// The worst status of the checks.
-    #[prost(enumeration = "Severity", tag = "1")]
-    #[serde(serialize_with = "by_name::<Severity, _, _>")]
-    #[schemars(with = "Option<Severity>")]
-    pub status: i32,
-    /// The findings, worst first.
-    #[prost(message, repeated, tag = "2")]
-    pub checks: Vec<Check>,
-}
-
-impl Health {
-    fn add(
-        &mut self,
-        severity: Severity,
-        name: &str,
-        message: impl Into<String>,
-        next_step: impl Into<String>,
-    ) {
-        self.set_status(self.status().max(severity));
-        let name = name.to_owned();
-        let message = message.into();
-        let next_step = next_step.into();
-        self.checks.push(Check {
-            name,
-            status: severity.into(),
-            message,
-            next_step,
-        });
-    }
-}
 
 /// Judges the cluster by everything that the report holds, including the reports of peers.
 pub fn verdict(status: &Status) -> Health {
@@ -463,7 +394,7 @@ pub fn bad_links<'a>(
 }
 
 /// Returns how many of these members would have to be left out for the others to reach each other, and have no faulty link.
-pub(super) fn count_badly_linked(status: &Status, members: &[&Member]) -> usize {
+pub fn count_badly_linked(status: &Status, members: &[&Member]) -> usize {
     let mut faulty = bad_links(status, members);
     let mut count = 0;
     while let Some(node) = most_frequent_end(&faulty) {

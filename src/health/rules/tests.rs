@@ -1,6 +1,6 @@
 use super::*;
-use crate::admin::status::examples::{cluster, kill, report};
-use crate::admin::status::{Count, Job};
+use crate::health::report::examples::{cluster, kill, report};
+use crate::health::report::{Count, Job};
 
 const SOME: Count = Count {
     blobs: 2,

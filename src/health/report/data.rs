@@ -9,7 +9,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::{DiskFault, by_name};
-use crate::admin::text::{bytes, counted};
+use crate::text::{bytes, counted};
 
 /// A number of blobs, and their size as clients sent them.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
@@ -406,7 +406,7 @@ pub struct Job {
 
 impl Job {
     /// Adds the same job of another node.
-    pub(super) fn add(&mut self, other: &Job) {
+    pub(crate) fn add(&mut self, other: &Job) {
         self.running |= other.running;
         self.done_blobs += other.done_blobs;
         self.done_bytes += other.done_bytes;
