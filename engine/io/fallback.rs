@@ -39,15 +39,13 @@ impl Fallback {
         in_use().contains_key(&self)
     }
 
-    /// Returns one sentence for each enabled fallback, with the advice in parentheses.
-    pub fn describe_all() -> Vec<String> {
-        in_use()
-            .iter()
-            .map(|(fallback, advice)| format!("{} ({advice})", fallback.effect()))
-            .collect()
+    /// Returns each enabled fallback with its advice.
+    pub fn all_enabled() -> BTreeMap<Fallback, String> {
+        in_use().clone()
     }
 
-    fn effect(self) -> &'static str {
+    /// Says what this fallback means for the operator.
+    pub fn effect(self) -> &'static str {
         match self {
             Fallback::Epoll => "I/O uses epoll and threads, which takes more CPU than io_uring",
             Fallback::BufferedIo => "files go through the page cache",

@@ -263,7 +263,7 @@ operations! {
 
 async fn metrics(admin: &Admin, _: Empty) -> RpcResult<Metrics> {
     Ok(Metrics {
-        text: render(&admin.stats),
+        text: render(&admin.monitoring.stats, admin.monitoring.health.readiness()),
     })
 }
 
@@ -278,7 +278,7 @@ fn is_poll(admin: &Admin, kind: u16, body: &[u8]) -> bool {
         }
         ReadBackup::KIND => BackupRequest::decode(body).is_ok_and(|it| it.id != 0),
         ReadTrace::KIND => {
-            TraceRequest::decode(body).is_ok_and(|it| admin.tracer.is_running(it.id))
+            TraceRequest::decode(body).is_ok_and(|it| admin.monitoring.tracer.is_running(it.id))
         }
         _ => false,
     }

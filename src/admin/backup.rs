@@ -96,7 +96,7 @@ async fn start(admin: &Admin) -> RpcResult<u64> {
     let admin = admin.clone();
     spawn(async move {
         let write = async {
-            let file = Spool::create(admin.drives.system.path()).await?;
+            let file = Spool::create(admin.drives().system.path()).await?;
             admin
                 .group
                 .export(describe(&admin.record), Box::new(file.clone()))

@@ -35,8 +35,8 @@ fn waits_for(admin: &Admin, ca: &CaRecord) -> String {
 }
 
 pub(super) fn status(admin: &Admin) -> CaStatus {
-    let ca = admin.ca.borrow();
-    let identity = admin.cluster_keys.identity();
+    let ca = admin.secrets.ca.borrow();
+    let identity = admin.secrets.cluster_keys.identity();
     let trusted = certificates(identity.ca_certificate.as_bytes()).unwrap_or_default();
     CaStatus {
         trusted: trusted
@@ -72,6 +72,6 @@ pub(super) async fn rotate(admin: &Admin, request: JobRequest) -> RpcResult<Prog
             ..Progress::default()
         },
     };
-    admin.ca.replace(ca);
+    admin.secrets.ca.replace(ca);
     Ok(progress)
 }

@@ -15,7 +15,7 @@ pub(super) async fn change(admin: &Admin, request: EncryptionRequest) -> RpcResu
     admin.wait_for_start().await?;
     admin.metadata.read_barrier().await?;
     let from = admin.metadata.encryption();
-    let held: Vec<u64> = admin.keys.fingerprints().collect();
+    let held: Vec<u64> = admin.secrets.master_keys.fingerprints().collect();
     let report = |record| Ok(Encryption::new(record, 0));
     let (master, needed) = match (request.rotate, from, held.as_slice()) {
         (false, Some(record), _) => return report(record),
@@ -66,7 +66,10 @@ pub(super) async fn change(admin: &Admin, request: EncryptionRequest) -> RpcResu
 
 /// Checks that every member has these master keys. A member without them could not serve.
 async fn check_members(admin: &Admin, needed: &[u64]) -> RpcResult<()> {
-    if let Some(missing) = needed.iter().find(|key| admin.keys.get(**key).is_none()) {
+    if let Some(missing) = needed
+        .iter()
+        .find(|key| admin.secrets.master_keys.get(**key).is_none())
+    {
         return Err(refuse(format!(
             "this node does not have the master key {}: restart it with that key",
             format_fingerprint(*missing)

@@ -1,6 +1,6 @@
 //! Administration of a running node.
 //!
-//! [`api`] declares the operations, [`Admin`] runs them on the Raft core (core 0), and the CLI calls them through `client`.
+//! [`api`] declares the operations, `Admin` runs them on the Raft core (core 0), and the CLI calls them through `client`.
 //! Every decision is made here, so the CLI only prints, asks and polls. `crate::web` offers them over HTTP.
 
 pub mod api;
@@ -18,7 +18,7 @@ mod json;
 mod keys;
 mod level;
 mod locate;
-pub(crate) mod monitor;
+mod parts;
 mod progress;
 mod quota;
 mod settings;
@@ -27,87 +27,70 @@ mod token;
 mod topology;
 mod trace;
 
-use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
-use engine::crypto::KeyRing;
+use engine::drives::NodeDrives;
 use engine::ids::NodeId;
-use engine::io::{Instant, Stream, timeout};
+use engine::io::Stream;
 use engine::placement::plan::Topology;
+pub(crate) use parts::{Monitoring, RepairControls, Secrets, StartGate};
 use raft::Metadata;
 use raft::state::command::Outcome;
-use raft::state::record::{CaRecord, Member, MemberState};
+use raft::state::record::{Member, MemberState};
 
 use crate::cluster::join_server::{Admission, Candidate};
 use crate::cluster::peer_pool::PeerPool;
 use crate::cluster::server::Handler;
-use crate::cluster::tls::ClusterKeys;
 use crate::cluster::{ErrorCode, Hello, MemberList, RpcError, RpcResult};
+use crate::health::ClusterMonitor;
 use crate::identity::NodeRecord;
-use crate::latch::Latch;
-use crate::telemetry::metrics::StatsRegistry;
-use crate::telemetry::trace::Tracer;
-
-/// How long an operation that commits a command waits for a node that is still starting.
-const START_TIMEOUT: Duration = Duration::from_secs(8);
+use crate::jobs::drives::DriveKeeper;
 
 /// The parts of a node that admin operations use.
 #[derive(Clone)]
-pub struct Admin {
+pub(crate) struct Admin {
     /// This node's identity.
     pub record: NodeRecord,
-    /// This node's counters and health.
-    pub stats: Arc<StatsRegistry>,
-    /// Collects this node's requests for traces.
-    pub tracer: Arc<Tracer>,
     /// The Raft core's handle to the metadata.
     pub metadata: Metadata,
     /// This node's part of the Raft group.
     pub group: raft::Node,
-    /// When this node could last reach each member.
-    pub last_contact: Rc<RefCell<BTreeMap<u16, Instant>>>,
     /// The Raft core's connections to the other members.
     pub peers: Rc<PeerPool>,
-    /// This node's master keys.
-    pub keys: Arc<KeyRing>,
-    /// This node's root credentials.
-    pub(crate) roots: crate::jobs::access_keys::Roots,
-    /// This node's certificates.
-    pub cluster_keys: Arc<ClusterKeys>,
-    /// The state of the CA's rotation, about a second old.
-    pub ca: Rc<RefCell<CaRecord>>,
-    /// The backups that `hamster backup` is fetching.
-    pub(crate) backups: Rc<backup::Exports>,
-    /// The drives of this node.
-    pub drives: Arc<engine::drives::NodeDrives>,
+    /// Tells whether the node has finished its start.
+    pub start: StartGate,
+    /// This node's keys, credentials and certificates.
+    pub secrets: Secrets,
+    /// What this node has observed.
+    pub monitoring: Monitoring,
+    /// The redundancy of the stored blobs, and the rate at which it is restored.
+    pub repair: RepairControls,
     /// Adds drives.
-    pub(crate) drive_keeper: crate::jobs::drives::DriveKeeper,
-    /// Computes the redundancy.
-    pub(crate) assessor: crate::jobs::survey::Assessor,
-    /// Holds the repair rate that is in effect on this node.
-    pub repair_limiter: Arc<engine::blob::RateLimiter>,
-    /// Opens when the node has finished its start, or cancelled it.
-    pub started: Latch,
-    /// Set before `started` opens if the start was cancelled.
-    pub start_cancelled: Arc<AtomicBool>,
+    pub drive_keeper: DriveKeeper,
+    /// The backups that `hamster backup` is fetching.
+    pub backups: Rc<backup::Exports>,
 }
 
 impl Admin {
+    /// Publishes and logs the cluster's health for as long as the core runs.
+    pub async fn monitor_cluster(self) {
+        let monitor = ClusterMonitor {
+            metadata: self.metadata.clone(),
+            peers: self.peers.clone(),
+            registry: self.monitoring.stats.clone(),
+            last_contacts: self.monitoring.last_contacts.clone(),
+        };
+        monitor.run(|| status::local(&self)).await;
+    }
+
     /// Waits until the node can commit commands.
     async fn wait_for_start(&self) -> RpcResult<()> {
-        let reason = match timeout(START_TIMEOUT, self.started.wait()).await {
-            Ok(()) if !self.start_cancelled.load(Ordering::Acquire) => return Ok(()),
-            Ok(()) => "the node is shutting down".to_owned(),
-            Err(_) => format!(
-                "the node still waits for {}",
-                self.stats.waits_for().join(", ")
-            ),
-        };
-        Err(ErrorCode::Unavailable.with(reason))
+        self.start.wait(&self.monitoring.health).await
+    }
+
+    /// Returns this node's drives.
+    fn drives(&self) -> &NodeDrives {
+        self.peers.cluster.local().node_drives()
     }
 
     /// Returns the topology, and waits until the census includes everything that was acknowledged before.

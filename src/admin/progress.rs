@@ -295,6 +295,7 @@ async fn planned(admin: &Admin, topology: &Topology, is_left: impl Fn(&Group) ->
     let mut peers_jobs = status.all().skip(1).flat_map(|peer| &peer.jobs);
     let is_working = peers_jobs.any(|job| job.running && is_planned(&job.name))
         || admin
+            .monitoring
             .stats
             .jobs()
             .iter()
@@ -304,8 +305,8 @@ async fn planned(admin: &Admin, topology: &Topology, is_left: impl Fn(&Group) ->
             "they cannot be read: bring back what is down, or see `hamster damaged`".to_owned()
         }
         _ if !has_step => {
-            let (why, next_step) = health::why_stuck(&status);
-            format!("{why}: {next_step}")
+            let obstacle = health::why_stuck(&status);
+            format!("{}: {}", obstacle.cause, obstacle.next_step)
         }
         Some(error) if !is_working => format!("{error}; see `hamster jobs`"),
         _ => String::new(),

@@ -270,7 +270,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
     };
     let settings = admin.metadata.settings();
     Ok(Settings {
-        repair_rate: admin.repair_limiter.rate(),
+        repair_rate: admin.repair.limiter.rate(),
         is_repair_rate_set: settings.repair_rate > 0,
         scrub_rate: settings.scrub_rate(),
         scrub_interval_ms: settings.scrub_interval().as_millis() as u64,

@@ -53,7 +53,7 @@ pub(super) async fn create(
                 .address
         }
     };
-    let token = Token::issue(&admin.cluster_keys.identity(), address.clone(), ttl);
+    let token = Token::issue(&admin.secrets.cluster_keys.identity(), address.clone(), ttl);
     Ok(TokenReport {
         token: token.map_err(|error| ErrorCode::FailedPrecondition.with(error.to_string()))?,
         address,

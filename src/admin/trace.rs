@@ -59,16 +59,17 @@ pub(super) async fn read(admin: &Admin, request: TraceRequest) -> RpcResult<Trac
     }
     let peers = &admin.peers;
     let name = &admin.record.node_name;
-    let started = Vec::from_iter((!admin.tracer.is_running(request.id)).then(|| name.clone()));
-    let (mut requests, dropped) =
-        admin
-            .tracer
-            .poll(request.id, &request.filter)
-            .ok_or_else(|| {
-                ErrorCode::FailedPrecondition.with(format!(
-                    "{TRACES_MAX} traces are running: end one, and wait 5 s"
-                ))
-            })?;
+    let started =
+        Vec::from_iter((!admin.monitoring.tracer.is_running(request.id)).then(|| name.clone()));
+    let (mut requests, dropped) = admin
+        .monitoring
+        .tracer
+        .poll(request.id, &request.filter)
+        .ok_or_else(|| {
+            ErrorCode::FailedPrecondition.with(format!(
+                "{TRACES_MAX} traces are running: end one, and wait 5 s"
+            ))
+        })?;
     requests
         .iter_mut()
         .for_each(|request| request.node.clone_from(name));

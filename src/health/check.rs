@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::report::by_name;
+use super::report::{by_name, json_name};
 
 /// How bad a finding is. Numbers are frozen.
 #[derive(
@@ -18,6 +18,161 @@ pub enum Severity {
     Warn = 1,
     /// Requests fail, or data is at risk now.
     Error = 2,
+}
+
+/// What a check has found. Alert rules select checks by [`CheckKind::name`], so do not rename a
+/// variant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CheckKind {
+    /// The reporting node is starting or has no quorum.
+    NoQuorum,
+    /// No node can serve S3.
+    NoNodeReady,
+    /// Too few drives work and have room for new objects.
+    WritesImpossible,
+    /// Blobs have too few intact shards.
+    Lost,
+    /// Blobs cannot be read until nodes or drives return.
+    Unavailable,
+    /// Blobs that should be redundant cannot lose another shard.
+    Critical,
+    /// Blobs are not fully redundant, but can lose another shard.
+    Degraded,
+    /// Shards share a failure domain needlessly, or are on a draining drive.
+    Misplaced,
+    /// Blobs cannot be repaired or moved now.
+    Stuck,
+    /// A node is down.
+    NodeDown,
+    /// A node is up, but still marked out.
+    NodeOut,
+    /// A node did not send its report in time.
+    NodeSilent,
+    /// A node is up, but cannot serve S3.
+    NodeNotReady,
+    /// A recovery left a node out.
+    NodeDetached,
+    /// A node reports a [`super::Warning`].
+    NodeWarning,
+    /// A node cannot reach a node that others can reach.
+    Partition,
+    /// Links between nodes keep breaking or are very slow.
+    LinkFaulty,
+    /// A node is verifying shards that reads could not use.
+    SuspectShards,
+    /// A drive is missing, hung or failing.
+    DriveFault,
+    /// A drive keeps corrupting shards.
+    DriveCorrupting,
+    /// A drive has not checked its contents yet.
+    DriveUnverified,
+    /// A drive works, but is still marked out.
+    DriveOut,
+    /// A drive hangs or fails repeatedly.
+    DriveUnstable,
+    /// A drive is slow.
+    DriveSlow,
+    /// A drive has no room for new objects.
+    DriveFull,
+    /// A drive has little room left.
+    DriveAlmostFull,
+    /// A background job failed recently.
+    JobFailing,
+    /// The operator has not confirmed a recovery.
+    RecoveryUnconfirmed,
+    /// A node has not served yet.
+    NodeJoining,
+    /// A node is being removed.
+    NodeLeaving,
+    /// A node is being drained.
+    NodeDraining,
+    /// A drive is being drained.
+    DriveDraining,
+    /// A drive had corrupt shards, and no clean scrub since.
+    DriveHadCorruption,
+    /// A node uses a slower way of doing I/O.
+    Fallback,
+    /// Several drives are on one file system.
+    SharedFileSystem,
+    /// The nodes run different versions.
+    Upgrade,
+    /// The CA is being replaced.
+    CaRotation,
+    /// A machine outside the cluster may have the CA's key.
+    CaExposed,
+    /// The cluster has one node, with several drives.
+    SingleNode,
+    /// The cluster has one node, with one drive.
+    SingleDrive,
+    /// The cluster has two nodes, and needs both for a quorum.
+    TwoNodes,
+    /// The drives cannot hold the pinned profile.
+    PinnedProfile,
+    /// An earlier profile applies, because the default is weaker.
+    KeptProfile,
+    /// Blobs have a profile other than the cluster's.
+    OtherProfile,
+    /// Shards are moving to even out the drives.
+    Rebalance,
+}
+
+impl CheckKind {
+    /// Returns the name in `status --json` and in the metrics, such as `no_quorum`.
+    pub fn name(self) -> String {
+        json_name(self)
+    }
+
+    /// Returns how bad this finding is.
+    pub fn severity(self) -> Severity {
+        match self {
+            Self::NoQuorum
+            | Self::NoNodeReady
+            | Self::WritesImpossible
+            | Self::Lost
+            | Self::Unavailable
+            | Self::Critical => Severity::Error,
+            Self::Degraded
+            | Self::Misplaced
+            | Self::Stuck
+            | Self::NodeDown
+            | Self::NodeOut
+            | Self::NodeSilent
+            | Self::NodeNotReady
+            | Self::NodeDetached
+            | Self::NodeWarning
+            | Self::Partition
+            | Self::LinkFaulty
+            | Self::SuspectShards
+            | Self::DriveFault
+            | Self::DriveCorrupting
+            | Self::DriveUnverified
+            | Self::DriveOut
+            | Self::DriveUnstable
+            | Self::DriveSlow
+            | Self::DriveFull
+            | Self::DriveAlmostFull
+            | Self::JobFailing
+            | Self::RecoveryUnconfirmed => Severity::Warn,
+            Self::NodeJoining
+            | Self::NodeLeaving
+            | Self::NodeDraining
+            | Self::DriveDraining
+            | Self::DriveHadCorruption
+            | Self::Fallback
+            | Self::SharedFileSystem
+            | Self::Upgrade
+            | Self::CaRotation
+            | Self::CaExposed
+            | Self::SingleNode
+            | Self::SingleDrive
+            | Self::TwoNodes
+            | Self::PinnedProfile
+            | Self::KeptProfile
+            | Self::OtherProfile
+            | Self::Rebalance => Severity::Ok,
+        }
+    }
 }
 
 /// One finding. Field numbers are frozen.
@@ -39,6 +194,18 @@ pub struct Check {
     pub next_step: String,
 }
 
+impl Check {
+    /// Creates a finding with the name and the severity of its kind.
+    pub fn new(kind: CheckKind, message: impl Into<String>, next_step: impl Into<String>) -> Check {
+        Check {
+            name: kind.name(),
+            status: kind.severity().into(),
+            message: message.into(),
+            next_step: next_step.into(),
+        }
+    }
+}
+
 /// The verdict. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct Health {
@@ -53,22 +220,13 @@ pub struct Health {
 }
 
 impl Health {
-    pub(super) fn add(
-        &mut self,
-        severity: Severity,
-        name: &str,
-        message: impl Into<String>,
-        next_step: impl Into<String>,
-    ) {
-        self.set_status(self.status().max(severity));
-        let name = name.to_owned();
-        let message = message.into();
-        let next_step = next_step.into();
-        self.checks.push(Check {
-            name,
-            status: severity.into(),
-            message,
-            next_step,
-        });
+    /// Returns the verdict for these findings. Those of equal severity keep their order.
+    pub(super) fn from_checks(mut checks: Vec<Check>) -> Health {
+        checks.sort_by_key(|check| std::cmp::Reverse(check.status));
+        let worst = checks.first().map_or(Severity::Ok, Check::status);
+        Health {
+            status: worst.into(),
+            checks,
+        }
     }
 }

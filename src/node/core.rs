@@ -21,15 +21,15 @@ use raft::{Metadata, NodeInit, RESTORE_ADVICE};
 use s3::service::{RequestRecord, Service, ServiceConfig};
 use s3::{Balancer, Inbox};
 
-use super::health::HealthCheck;
 use super::stats;
-use crate::admin::{Admin, monitor};
+use crate::admin::{self, Admin};
 use crate::cluster::peer_pool::PeerPool;
 use crate::cluster::server::Server;
 use crate::data_dir::replaced::RESYNC_MARK;
 use crate::data_dir::{FOUNDING_MARK, LOG_DIR, METADATA_DIR};
 use crate::error::Error;
 use crate::fatal;
+use crate::health::{NodeMonitor, NodeSetup, Stage};
 use crate::jobs::access_keys::{IssuerKeys, KeySecrets, Roots};
 use crate::jobs::backup::Backup;
 use crate::jobs::drives::DriveKeeper;
@@ -171,10 +171,7 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
     shared.plan.shutdown.wait().await;
     if core == 0 {
         tracing::info!("shutting down");
-        shared
-            .plan
-            .registry
-            .set_waits_for(vec!["its shutdown".to_owned()]);
+        shared.plan.health.set_stage(Stage::ShuttingDown);
     }
     let resignation = group
         .clone()
@@ -262,26 +259,34 @@ async fn start_raft(
     };
     let drive_keeper = DriveKeeper::new(context.clone(), plan.drive_source.clone(), plan.sizes);
     let admin = Admin {
-        roots: roots.clone(),
-        cluster_keys: plan.identity.cluster_tls.clone(),
-        ca: ca.clone(),
-        backups: Rc::default(),
         record: plan.identity.record.clone(),
-        stats: plan.registry.clone(),
-        tracer: shared.tracer.clone(),
         metadata: metadata.clone(),
         group: starting.node(),
-        last_contact: Rc::default(),
         peers: peer_pool.clone(),
-        keys: plan.keys.clone(),
-        drives: shared.drives.clone(),
+        start: admin::StartGate {
+            finished: shared.group_started.clone(),
+            cancelled: shared.start_cancelled.clone(),
+        },
+        secrets: admin::Secrets {
+            master_keys: plan.keys.clone(),
+            roots: roots.clone(),
+            cluster_keys: plan.identity.cluster_tls.clone(),
+            ca: ca.clone(),
+        },
+        monitoring: admin::Monitoring {
+            stats: plan.registry.clone(),
+            health: plan.health.clone(),
+            tracer: shared.tracer.clone(),
+            last_contacts: Rc::default(),
+        },
+        repair: admin::RepairControls {
+            assessor: assessor.clone(),
+            limiter: shared.repair_limiter.clone(),
+        },
         drive_keeper: drive_keeper.clone(),
-        assessor: assessor.clone(),
-        repair_limiter: shared.repair_limiter.clone(),
-        started: shared.group_started.clone(),
-        start_cancelled: shared.start_cancelled.clone(),
+        backups: Rc::default(),
     };
-    spawn(monitor::run(admin.clone()));
+    spawn(admin.clone().monitor_cluster());
     plan.gateway.serve_calls(
         admin.clone(),
         &plan.config.settings.region,
@@ -291,7 +296,7 @@ async fn start_raft(
     let keys = plan.identity.cluster_tls.clone();
     let server = Server {
         record,
-        cores: plan.registry.cores(),
+        cores: plan.registry.cores.count(),
         keys: keys.clone(),
         secret: plan.cluster_secret.clone(),
         handler: admin,
@@ -299,8 +304,8 @@ async fn start_raft(
     spawn_urgent(server.run(bind("the cluster port", plan.addresses.listen)));
     let node = starting.node();
     node.serve_reads(metadata);
-    let mut health = HealthCheck::new(
-        shared.clone(),
+    let mut health = NodeMonitor::new(
+        monitor_setup(shared),
         node.clone(),
         metadata.clone(),
         peer_pool.clone(),
@@ -340,6 +345,22 @@ async fn start_raft(
         },
     );
     Ok(node)
+}
+
+/// Gathers what the node monitor needs to know about this node.
+fn monitor_setup(shared: &NodeContext) -> NodeSetup {
+    let plan = &shared.plan;
+    NodeSetup {
+        serves_s3: plan.credentials.is_some(),
+        credentials: plan.identity.credentials.clone(),
+        region: plan.config.settings.region.clone(),
+        master_keys: plan.keys.clone(),
+        system_disk: shared.drives.system.clone(),
+        drive_source: plan.drive_source.clone(),
+        health: plan.health.clone(),
+        registry: plan.registry.clone(),
+        has_wrong_credential: shared.has_wrong_credential.clone(),
+    }
 }
 
 /// Starts the jobs of core 0 that need only the Raft node.
@@ -419,7 +440,7 @@ fn open_s3(
         .collect();
     let tls = plan.s3_tls.clone();
     let logger = plan.logger.clone();
-    let registry = plan.registry.clone();
+    let health = plan.health.clone();
     let tracer = shared.tracer.clone();
     let log = move |request: &RequestRecord<'_>| {
         stats::log_request(logger.as_ref(), request);
@@ -435,7 +456,7 @@ fn open_s3(
         keys: plan.keys.clone(),
         tls: Box::new(move || tls.as_ref().map(|tls| tls.current())),
         log: Box::new(log),
-        ready: Box::new(move || registry.waits_for().is_empty()),
+        ready: Box::new(move || health.is_ready()),
         has_wrong_credential: shared.has_wrong_credential.clone(),
         is_traced: shared.tracer.is_active.clone(),
     };

@@ -3,7 +3,6 @@
 pub(crate) mod checks;
 pub mod core;
 pub mod drives;
-mod health;
 pub(crate) mod recovery;
 pub(crate) mod signals;
 pub(crate) mod startup;
@@ -34,6 +33,7 @@ use crate::data_dir::drives::HistoryKeeper;
 use crate::data_dir::{Addresses, LOG_DIR};
 use crate::error::{Error, Result};
 use crate::fatal;
+use crate::health::{NodeHealth, Stage};
 use crate::identity::NodeRecord;
 use crate::latch::{self, Latch, Opener};
 use crate::net::tls::FileTls;
@@ -71,6 +71,8 @@ pub struct Plan {
     pub gateway: Gateway,
     /// The registry in which cores publish their statistics.
     pub registry: Arc<StatsRegistry>,
+    /// Decides whether the node is ready.
+    pub health: Arc<NodeHealth>,
     /// The access log, unless it is off.
     pub logger: Option<Logger>,
     /// The listening addresses, with the ports that the system chose.
@@ -178,8 +180,7 @@ impl NodeContext {
             .collect();
         let default_rate = MAX_REPAIR_RATE.min(REPAIR_RATE_PER_CORE * cores as u64);
         let default_repair_rate = plan.config.repair_rate.unwrap_or(default_rate);
-        plan.registry
-            .set_waits_for(vec!["segments".to_owned(), "metadata".to_owned()]);
+        plan.health.set_stage(Stage::OpeningSegments);
         Ok(Arc::new(NodeContext {
             plan,
             cores,
@@ -212,9 +213,7 @@ impl NodeContext {
     pub fn core_opened(&self, entries: usize) {
         self.index_entries.fetch_add(entries, Ordering::AcqRel);
         if self.opened.fetch_add(1, Ordering::AcqRel) + 1 == self.cores {
-            self.plan
-                .registry
-                .set_waits_for(vec!["metadata".to_owned()]);
+            self.plan.health.set_stage(Stage::OpeningMetadata);
         }
     }
 
@@ -229,7 +228,7 @@ impl NodeContext {
         if self.serving.fetch_add(1, Ordering::AcqRel) + 1 < self.cores {
             return;
         }
-        self.plan.registry.set_waits_for(Vec::new());
+        self.plan.health.set_stage(Stage::Serving);
         if let Some(ready) = self
             .plan
             .ready
@@ -291,6 +290,7 @@ pub fn run(startup: Startup) -> Result<()> {
         s3_has_tls: plan.s3_tls.is_some(),
         settings: plan.config.settings.clone(),
         registry: plan.registry.clone(),
+        health: plan.health.clone(),
         gateway: plan.gateway.clone(),
     })?;
     tracing::info!(

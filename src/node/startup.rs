@@ -155,6 +155,7 @@ pub fn prepare(
         s3_tls,
         gateway: Default::default(),
         registry,
+        health: Arc::default(),
         logger,
         addresses,
         shutdown,

@@ -38,7 +38,7 @@ pub async fn publish_every(
     sources: Sources,
 ) {
     loop {
-        shared.plan.registry.publish(
+        shared.plan.registry.cores.publish(
             u16::try_from(core).unwrap_or(u16::MAX),
             core_stats(&sources),
         );

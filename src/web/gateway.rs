@@ -78,7 +78,7 @@ impl Gateway {
                 admin.metadata.keys().clone(),
             ))
         };
-        let verifier = admin.roots.credentials.clone().map(verifier);
+        let verifier = admin.secrets.roots.credentials.clone().map(verifier);
         let backend = Rc::new(Backend {
             admin,
             verifier,

@@ -44,6 +44,7 @@ use s3::service::Settings;
 
 use crate::data_dir::Addresses;
 use crate::error::{Error, Result};
+use crate::health::NodeHealth;
 use crate::net::tls::FileTls;
 use crate::telemetry::metrics::{self, StatsRegistry};
 
@@ -61,8 +62,10 @@ pub(crate) struct Port {
     pub s3_has_tls: bool,
     /// The settings of the S3 port, whose trusted proxies apply here too.
     pub settings: Arc<Settings>,
-    /// The node's metrics and health.
+    /// The node's statistics.
     pub registry: Arc<StatsRegistry>,
+    /// Whether the node is ready.
+    pub health: Arc<NodeHealth>,
     /// The way to the cores.
     pub gateway: Gateway,
 }
@@ -86,7 +89,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// An address cannot be bound, or no thread can be started.
 pub(crate) fn start(port: Port) -> Result<()> {
     if let Some(address) = port.addresses.metrics {
-        let router = monitoring_routes(port.registry.clone()).fallback(async || {
+        let router = monitoring_routes(&port).fallback(async || {
             text(
                 StatusCode::NOT_FOUND,
                 "this port serves only /metrics, /health/live and /health/ready\n".to_owned(),
@@ -119,12 +122,13 @@ fn listen(
 }
 
 /// The routes that need no credentials, and cannot reach the cores.
-fn monitoring_routes(registry: Arc<StatsRegistry>) -> Router {
+fn monitoring_routes(port: &Port) -> Router {
+    let metrics = get(serve_metrics).with_state((port.registry.clone(), port.health.clone()));
+    let readiness = get(serve_readiness).with_state(port.health.clone());
     Router::new()
-        .route("/metrics", get(serve_metrics))
+        .route("/metrics", metrics)
         .route("/health/live", get(serve_liveness))
-        .route("/health/ready", get(serve_readiness))
-        .with_state(registry)
+        .route("/health/ready", readiness)
 }
 
 async fn serve_liveness() -> Response {
@@ -156,7 +160,7 @@ fn router(app: Arc<App>) -> Router {
             post(objects::issue_ticket).get(objects::download),
         )
         .layer(middleware::from_fn_with_state(app.clone(), protect));
-    monitoring_routes(app.port.registry.clone())
+    monitoring_routes(&app.port)
         .merge(protected.with_state(app))
         .fallback(async || {
             ApiError::new(
@@ -212,22 +216,27 @@ fn text(status: StatusCode, body: String) -> Response {
         .into_response()
 }
 
-async fn serve_metrics(State(registry): State<Arc<StatsRegistry>>) -> impl IntoResponse {
-    let kind = [(
+async fn serve_metrics(
+    State((registry, health)): State<(Arc<StatsRegistry>, Arc<NodeHealth>)>,
+) -> impl IntoResponse {
+    let content_type = [(
         header::CONTENT_TYPE,
         "text/plain; version=0.0.4; charset=utf-8",
     )];
-    (kind, text(StatusCode::OK, metrics::render(&registry)))
+    let body = metrics::render(&registry, health.readiness());
+    (content_type, text(StatusCode::OK, body))
 }
 
-async fn serve_readiness(State(registry): State<Arc<StatsRegistry>>) -> Response {
-    match registry.waits_for().as_slice() {
-        _ if engine::io::is_core_blocked() => serve_liveness().await,
-        [] => text(StatusCode::OK, "ready\n".to_owned()),
-        waits => text(
-            StatusCode::SERVICE_UNAVAILABLE,
-            format!("waits for: {}\n", waits.join(", ")),
-        ),
+async fn serve_readiness(State(health): State<Arc<NodeHealth>>) -> Response {
+    if engine::io::is_core_blocked() {
+        return serve_liveness().await;
+    }
+    let waits_for = health.waits_for();
+    if waits_for.is_empty() {
+        text(StatusCode::OK, "ready\n".to_owned())
+    } else {
+        let body = format!("waits for: {}\n", waits_for.join(", "));
+        text(StatusCode::SERVICE_UNAVAILABLE, body)
     }
 }
 

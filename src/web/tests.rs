@@ -5,8 +5,9 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 
 use super::*;
 use crate::admin::api::TABLE;
+use crate::health::Stage;
 
-fn serve(registry: Arc<StatsRegistry>) -> SocketAddr {
+fn serve(health: Arc<NodeHealth>) -> SocketAddr {
     let admin = TcpListener::bind("127.0.0.1:0")
         .unwrap()
         .local_addr()
@@ -24,7 +25,8 @@ fn serve(registry: Arc<StatsRegistry>) -> SocketAddr {
         tls: None,
         s3_has_tls: false,
         settings,
-        registry,
+        registry: StatsRegistry::new(1),
+        health,
         gateway,
     })
     .unwrap();
@@ -46,20 +48,20 @@ fn send(address: SocketAddr, line: &str, headers: &str) -> String {
 
 #[test]
 fn readiness_names_the_conditions_that_the_node_waits_for() {
-    let registry = StatsRegistry::new(1);
-    let address = serve(registry.clone());
+    let health = Arc::<NodeHealth>::default();
+    let address = serve(health.clone());
     let reply = send(address, "GET /health/ready", "");
     assert!(
         reply.starts_with("HTTP/1.1 503 ") && reply.ends_with("\r\n\r\nwaits for: start\n"),
         "{reply}"
     );
-    registry.set_waits_for(vec![]);
+    health.set_stage(Stage::Serving);
     assert!(send(address, "GET /health/ready", "").starts_with("HTTP/1.1 200 OK\r\n"));
 }
 
 #[test]
 fn metrics_are_served_and_head_has_the_length_without_the_body() {
-    let address = serve(StatsRegistry::new(1));
+    let address = serve(Arc::default());
     let reply = send(address, "GET /metrics?x", "");
     assert!(
         reply.contains("version=0.0.4") && reply.contains("hamster_ready 0"),
@@ -74,7 +76,7 @@ fn metrics_are_served_and_head_has_the_length_without_the_body() {
 
 #[test]
 fn other_methods_paths_and_heads_are_refused() {
-    let address = serve(StatsRegistry::new(1));
+    let address = serve(Arc::default());
     let long = format!("x: {}\r\n", "y".repeat(200_000));
     for (line, headers, status) in [
         ("POST /metrics", "", 405),
@@ -93,7 +95,7 @@ fn other_methods_paths_and_heads_are_refused() {
 
 #[test]
 fn every_route_but_sign_in_refuses_a_caller_without_credentials() {
-    let address = serve(StatsRegistry::new(1));
+    let address = serve(Arc::default());
     let document = openapi::document();
     let paths = document["paths"].as_object().unwrap();
     assert!(paths.len() > TABLE.len());
@@ -116,7 +118,7 @@ fn every_route_but_sign_in_refuses_a_caller_without_credentials() {
 
 #[test]
 fn idle_connections_cannot_lock_a_client_out() {
-    let address = serve(StatsRegistry::new(1));
+    let address = serve(Arc::default());
     let idle: Vec<_> = (0..200)
         .map(|_| TcpStream::connect(address).unwrap())
         .collect();

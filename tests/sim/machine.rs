@@ -20,6 +20,7 @@ use hamster::cluster::LocalNode;
 use hamster::cluster::tls::ClusterKeys;
 use hamster::config::Config;
 use hamster::data_dir::Addresses;
+use hamster::health::{Need, NodeHealth};
 use hamster::identity::{Ca, Identity, NodeRecord};
 use hamster::latch::{self, Opener};
 use hamster::node::{self, NodeContext, Plan, core, on_fatal};
@@ -90,6 +91,7 @@ struct Running {
     ready: Arc<AtomicBool>,
     shutdown: Option<Opener>,
     registry: Arc<StatsRegistry>,
+    health: Arc<NodeHealth>,
     drives: Arc<NodeDrives>,
     /// How often [`OUTCOME_UNKNOWN`] was reached before its start.
     unknown_outcomes: u64,
@@ -441,7 +443,7 @@ impl Machine {
         let ready = Arc::new(AtomicBool::new(false));
         let is_ready = ready.clone();
         let board = StatsRegistry::new(self.cores.get() as u16);
-        let shown = board.clone();
+        let health = Arc::<NodeHealth>::default();
         let (opener, shutdown) = latch::latch();
         let setup = self.setup;
         let id = self.id;
@@ -493,7 +495,8 @@ impl Machine {
             gateway: Default::default(),
             cluster_secret: None,
             keeps_backups: false,
-            registry: shown,
+            registry: board.clone(),
+            health: health.clone(),
             logger: None,
             addresses,
             shutdown,
@@ -533,6 +536,7 @@ impl Machine {
                     ready,
                     shutdown: Some(opener),
                     registry: board,
+                    health,
                     drives,
                     unknown_outcomes,
                 }));
@@ -552,6 +556,12 @@ impl Machine {
                 .borrow()
                 .as_ref()
                 .is_some_and(|running| running.ready.load(Ordering::Relaxed))
+    }
+
+    /// Returns what the running process waits for before it is ready.
+    pub fn needs(&self) -> Option<Vec<Need>> {
+        let running = self.running.borrow();
+        running.as_ref().map(|running| running.health.needs())
     }
 
     /// Returns the stats registry of the running process.

@@ -56,7 +56,7 @@ fn find(admin: &Admin, name: &str) -> RpcResult<Arc<KeyRecord>> {
 
 /// Returns the time for a deadline, in milliseconds since 1970, unless this node's clock is wrong.
 fn trusted_time(admin: &Admin) -> RpcResult<u64> {
-    match admin.roots.group.stats().clock_skew_ms.unsigned_abs() {
+    match admin.group.stats().clock_skew_ms.unsigned_abs() {
         ..=SKEW_MAX_MS => Ok(unix_ms()),
         ms => Err(ErrorCode::FailedPrecondition.with(format!(
             "this node's clock is {} s off the cluster's: correct it, or run the command at another node",
@@ -71,10 +71,10 @@ async fn begin(admin: &Admin) -> RpcResult<()> {
 }
 
 fn state(admin: &Admin, key: &KeyRecord) -> &'static str {
-    let roots = admin.roots.table();
+    let roots = admin.secrets.roots.table();
     if key.expires_ms.is_some_and(|ms| ms <= unix_ms()) {
         "expired"
-    } else if admin.roots.credentials.is_some()
+    } else if admin.secrets.roots.credentials.is_some()
         && roots
             .iter()
             .all(|(_, root)| secrets::decrypt(root, &key.pairs[0]).is_none())
@@ -155,11 +155,17 @@ async fn commit(
 }
 
 async fn encrypt(admin: &Admin, pair: &Credentials) -> RpcResult<KeyPair> {
-    let root = admin.roots.agreed().await?.ok_or_else(|| {
+    let root = admin.secrets.roots.agreed().await?.ok_or_else(|| {
         ErrorCode::FailedPrecondition
             .with("this node lacks the cluster's root credential, which encrypts the secret: run the command at a node that serves S3")
     })?;
-    if admin.roots.table().get(&pair.access_key_id).is_some() {
+    if admin
+        .secrets
+        .roots
+        .table()
+        .get(&pair.access_key_id)
+        .is_some()
+    {
         return Err(invalid(
             "this is the access key id of the root credential: change that first",
         ));

@@ -16,8 +16,8 @@ use prost::Message;
 use raft::state::record::{self, DriveRecord};
 
 use super::{cores, space, tolerance};
-use crate::admin::Admin;
 use crate::admin::api::{GetStatus, Operation, StatusRequest};
+use crate::admin::{Admin, Monitoring};
 use crate::cluster::RpcResult;
 use crate::config::master_keys::format_fingerprint;
 use crate::health::report::{
@@ -41,7 +41,7 @@ pub async fn get(admin: &Admin, request: StatusRequest) -> RpcResult<Status> {
         exact(admin).await
     };
     Ok(Status {
-        cores: cores::all(&admin.stats),
+        cores: cores::all(&admin.monitoring.stats),
         ..status
     })
 }
@@ -51,7 +51,7 @@ pub fn local(admin: &Admin) -> Status {
     build(
         admin,
         &admin.peers.cluster.topology(),
-        &admin.stats.redundancy(),
+        &admin.monitoring.stats.redundancy(),
         None,
         has_quorum(admin),
     )
@@ -63,7 +63,7 @@ pub async fn with_peers(admin: &Admin) -> Status {
     build(
         admin,
         &admin.peers.cluster.topology(),
-        &admin.stats.redundancy(),
+        &admin.monitoring.stats.redundancy(),
         Some(reports),
         has_quorum(admin),
     )
@@ -72,7 +72,7 @@ pub async fn with_peers(admin: &Admin) -> Status {
 /// Like [`with_peers`], with counts that include every acknowledged change if a quorum responds in time.
 async fn exact(admin: &Admin) -> Status {
     let current = async {
-        if !admin.started.is_open() {
+        if !admin.start.is_open() {
             return None;
         }
         timeout(BARRIER_TIMEOUT, admin.current_topology())
@@ -86,12 +86,12 @@ async fn exact(admin: &Admin) -> Status {
     let current = current.filter(|topology| admin.is_current(topology));
     let mut topology = current.unwrap_or_else(|| admin.peers.cluster.topology());
     apply_reports(&mut topology, &reports);
-    let redundancy = admin.assessor.assess(&topology).await;
+    let redundancy = admin.repair.assessor.assess(&topology).await;
     build(admin, &topology, &redundancy, Some(reports), is_current)
 }
 
 fn has_quorum(admin: &Admin) -> bool {
-    admin.started.is_open() && admin.group.stats().unavailable.is_none()
+    admin.start.is_open() && admin.group.stats().unavailable.is_none()
 }
 
 async fn ask_peers(admin: &Admin) -> Reports {
@@ -171,7 +171,8 @@ fn build(
     reports: Option<Reports>,
     is_current: bool,
 ) -> Status {
-    let Admin { record, stats, .. } = admin;
+    let record = &admin.record;
+    let Monitoring { stats, health, .. } = &admin.monitoring;
     let raft = admin.group.stats();
     let keys = stats.keys();
     let asked_peers = reports.is_some();
@@ -202,8 +203,7 @@ fn build(
         cluster_name: record.cluster_name.clone(),
         number: record.number().into(),
         uptime_ms: stats.uptime().as_millis() as u64,
-        waits_for: stats.waits_for(),
-        warnings: stats.health().warnings,
+        waits_for: health.waits_for(),
         lacks_metadata_space: admin
             .peers
             .cluster
@@ -213,8 +213,7 @@ fn build(
             .unclaimed_bytes()
             < engine::limits::RESERVE_BYTES / 2,
         drive_notes: admin.drive_keeper.source.notes().shared_file_systems,
-        fallbacks: Fallback::describe_all(),
-        suspect_shards: admin.drives.suspects_waiting() as u64,
+        suspect_shards: admin.drives().suspects_waiting() as u64,
         io: if Fallback::Epoll.is_enabled() {
             IoBackend::Epoll
         } else {
@@ -255,6 +254,7 @@ fn build(
             .collect(),
         ..Status::default()
     };
+    status.set_warnings(&health.warnings());
     if asked_peers {
         status.jobs = all_jobs(&status);
     }
@@ -305,11 +305,8 @@ fn member(
         .iter()
         .filter(|drive| drive.state() != record::DriveState::Removed);
     let size_bytes = present.map(|drive| record.share_of(drive)).sum();
-    let silence = admin
-        .last_contact
-        .borrow()
-        .get(&number)
-        .map(|at| at.elapsed().as_millis() as u64);
+    let silence = admin.monitoring.last_contacts.elapsed(number);
+    let silence = silence.map(|time| time.as_millis() as u64);
     Member {
         node_id: NodeId(record.node_id.to_bytes()).to_string(),
         state: state.into(),
@@ -365,7 +362,7 @@ fn drives(
         let id = DriveId::new(member.number, record.number as u16);
         let status = admin.peers.cluster.drive_status(id).unwrap_or_default();
         let stored = redundancy.drives.get(&id).copied().unwrap_or_default();
-        let own = match admin.drives.get(id) {
+        let own = match admin.drives().get(id) {
             Some(drive) => own_drive(&drive.disk, status),
             None => reported(reports, id).cloned().unwrap_or_default(),
         };

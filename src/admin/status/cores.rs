@@ -7,8 +7,10 @@ use crate::telemetry::metrics::{CoreStats, Latency, StatsRegistry, StatsWindow};
 
 /// Describes each core that has published a snapshot.
 pub fn all(registry: &StatsRegistry) -> Vec<Core> {
-    (0..registry.cores())
-        .filter_map(|core| registry.window(core).map(|span| core_status(core, &span)))
+    registry
+        .cores
+        .windows()
+        .map(|(core, window)| core_status(core, &window))
         .collect()
 }
 
@@ -128,11 +130,11 @@ mod tests {
     #[test]
     fn rates_and_percentiles_are_those_of_the_window() {
         let registry = StatsRegistry::new(1);
-        registry.publish(0, stats(10, 100, 1000));
+        registry.cores.publish(0, stats(10, 100, 1000));
         let mut later = stats(18, 100, 1000);
         later.requests[0].count = 900;
         later.latency[0].histogram.saturating_record_n(50, 800);
-        registry.publish(0, later);
+        registry.cores.publish(0, later);
         let core = &all(&registry)[0];
         assert_eq!(core.requests_per_second, 100.0);
         assert_eq!((core.p50_us, core.p99_us), (50, 50));

@@ -11,7 +11,7 @@ use raft::state::record::EncryptionRecord;
 use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
 
-use super::{Health, count_badly_linked};
+use super::{Check, Health, Warning, count_badly_linked};
 use crate::config::master_keys::format_fingerprint;
 
 /// A member's role in the Raft group. Numbers are frozen.
@@ -142,10 +142,14 @@ pub struct Status {
     /// Problems that do not keep the node from serving.
     #[prost(string, repeated, tag = "20")]
     pub warnings: Vec<String>,
+    /// The same warnings as checks, without the node's name. Earlier versions do not send them.
+    #[prost(message, repeated, tag = "29")]
+    #[serde(skip)]
+    pub warning_checks: Vec<Check>,
     /// Whether the disk of its data directory has used up most of its reserve, so that the node may soon have to stop.
     #[prost(bool, tag = "28")]
     pub lacks_metadata_space: bool,
-    /// Those of the warnings that only name a slower way of doing I/O.
+    /// The warnings that only name a slower way of doing I/O. Earlier versions need this list.
     #[prost(string, repeated, tag = "21")]
     #[serde(skip)]
     pub fallbacks: Vec<String>,
@@ -420,6 +424,33 @@ impl Status {
             .map(|encryption| encryption.pending_blobs)
             .max()
             .unwrap_or(0)
+    }
+
+    /// Sets the reporting node's warnings: as checks, and as text for JSON and for earlier versions.
+    pub fn set_warnings(&mut self, warnings: &[Warning]) {
+        self.warning_checks = warnings.iter().map(Warning::check).collect();
+        self.warnings = warnings.iter().map(Warning::to_string).collect();
+        self.fallbacks = warnings
+            .iter()
+            .filter(|warning| matches!(warning, Warning::Fallback { .. }))
+            .map(Warning::to_string)
+            .collect();
+    }
+
+    /// Returns the member with this number.
+    pub fn member(&self, number: u32) -> Option<&Member> {
+        self.members.iter().find(|member| member.number == number)
+    }
+
+    /// Returns the members that have served, and are not being removed.
+    pub fn counted_members(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| member.is_counted())
+    }
+
+    /// Returns the reporting node's drive with this number.
+    pub fn own_drive(&self, number: u32) -> Option<&Drive> {
+        let drives = &self.member(self.number)?.drives;
+        drives.iter().find(|drive| drive.number == number)
     }
 
     /// Returns a member's own report; `None` if it was not asked or did not respond.

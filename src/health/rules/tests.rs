@@ -1,13 +1,16 @@
+use engine::io::Fallback;
+use prost::Message;
+
 use super::*;
+use crate::health::Severity::{Error, Warn};
 use crate::health::report::examples::{cluster, kill, report};
-use crate::health::report::{Count, Job};
+use crate::health::report::{Count, DiskFault, DriveState, Job, MemberState};
+use crate::health::{Severity, Warning};
 
 const SOME: Count = Count {
     blobs: 2,
     bytes: 2048,
 };
-
-type Change = fn(&mut Status);
 
 fn failed_job(age: Duration) -> Job {
     Job {
@@ -17,113 +20,144 @@ fn failed_job(age: Duration) -> Job {
     }
 }
 
+/// Asserts that a change to a healthy cluster causes exactly this check, with a next step.
+#[track_caller]
+fn assert_finds(severity: Severity, name: &str, change: fn(&mut Status)) {
+    let mut status = cluster(4);
+    change(&mut status);
+    let health = verdict(&status);
+    let names: Vec<&str> = health.checks.iter().map(|check| &check.name[..]).collect();
+    assert_eq!((health.status(), names), (severity, vec![name]));
+    assert!(!health.checks[0].message.is_empty());
+    assert!(!health.checks[0].next_step.is_empty());
+}
+
 #[test]
-fn each_problem_has_a_named_check_with_a_next_step() {
-    use Severity::{Error, Ok, Warn};
-    let cases: [(Change, Severity, &str); 26] = [
-        (|it| it.data.is_current = false, Error, "no_quorum"),
-        (
-            |it| it.data.accepts_writes = false,
-            Error,
-            "writes_impossible",
-        ),
-        (|it| it.data.lost = SOME, Error, "lost"),
-        (|it| it.data.unavailable = SOME, Error, "unavailable"),
-        (|it| it.data.critical = SOME, Error, "critical"),
-        (|it| it.data.degraded = SOME, Warn, "degraded"),
-        (|it| it.data.misplaced = SOME, Warn, "misplaced"),
-        (|it| kill(it, 2), Warn, "node_down"),
-        (|it| it.members[2].status = None, Warn, "node_silent"),
-        (
-            |it| report(it, 1).members[2].reachable = false,
-            Warn,
-            "partition",
-        ),
-        (
-            |it| report(it, 1).waits_for.push("a key".into()),
-            Warn,
-            "node_not_ready",
-        ),
-        (
-            |it| {
-                report(it, 1)
-                    .warnings
-                    .push("the clock is off (set it)".into())
-            },
-            Warn,
-            "node_warning",
-        ),
-        (
-            |it| report(it, 1).suspect_shards = 1,
-            Warn,
-            "suspect_shards",
-        ),
-        (
-            |it| it.members[1].drives[0].set_fault(DiskFault::Missing),
-            Warn,
-            "drive_fault",
-        ),
-        (
-            |it| report(it, 1).members[1].drives[0].verified = false,
-            Warn,
-            "drive_unverified",
-        ),
-        (|it| it.members[1].drives[0].full = true, Warn, "drive_full"),
-        (
-            |it| it.members[1].drives[0].corrupting = true,
-            Warn,
-            "drive_corrupting",
-        ),
-        (
-            |it| it.members[1].drives[0].unstable = true,
-            Warn,
-            "drive_unstable",
-        ),
-        (
-            |it| it.members[1].drives[0].used_bytes = 20 << 40,
-            Warn,
-            "drive_almost_full",
-        ),
-        (
-            |it| it.jobs.push(failed_job(RECENT_ERROR)),
-            Warn,
-            "job_failing",
-        ),
-        (|it| it.data.other_profile = SOME, Ok, "other_profile"),
-        (|it| it.data.pending.rebalance = SOME, Ok, "rebalance"),
-        (
-            |it| it.data.pinned_profile = Some("4+2".into()),
-            Ok,
-            "pinned_profile",
-        ),
-        (
-            |it| it.members[1].set_state(MemberState::Joining),
-            Ok,
-            "node_joining",
-        ),
-        (
-            |it| it.members[1].drives[0].set_state(DriveState::Draining),
-            Ok,
-            "drive_draining",
-        ),
-        (
-            |it| (it.warnings, it.fallbacks) = (vec!["a (b)".into()], vec!["a (b)".into()]),
-            Ok,
-            "fallback",
-        ),
-    ];
+fn a_healthy_cluster_has_no_checks() {
     assert_eq!(verdict(&cluster(4)), Health::default());
-    for (change, severity, name) in cases {
-        let mut status = cluster(4);
-        change(&mut status);
-        let health = verdict(&status);
-        let names: Vec<&str> = health.checks.iter().map(|check| &check.name[..]).collect();
-        assert_eq!((health.status(), names), (severity, vec![name]));
-        assert!(
-            !health.checks[0].message.is_empty() && !health.checks[0].next_step.is_empty(),
-            "{name}"
-        );
+}
+
+#[test]
+fn each_error_has_a_named_check_with_a_next_step() {
+    assert_finds(Error, "no_quorum", |status| status.data.is_current = false);
+    assert_finds(Error, "writes_impossible", |status| {
+        status.data.accepts_writes = false
+    });
+    assert_finds(Error, "lost", |status| status.data.lost = SOME);
+    assert_finds(Error, "unavailable", |status| {
+        status.data.unavailable = SOME
+    });
+    assert_finds(Error, "critical", |status| status.data.critical = SOME);
+}
+
+#[test]
+fn each_warning_has_a_named_check_with_a_next_step() {
+    assert_finds(Warn, "degraded", |status| status.data.degraded = SOME);
+    assert_finds(Warn, "misplaced", |status| status.data.misplaced = SOME);
+    assert_finds(Warn, "node_down", |status| kill(status, 2));
+    assert_finds(Warn, "node_silent", |status| {
+        status.members[2].status = None
+    });
+    assert_finds(Warn, "partition", |status| {
+        report(status, 1).members[2].reachable = false
+    });
+    assert_finds(Warn, "node_not_ready", |status| {
+        report(status, 1).waits_for.push("a key".into())
+    });
+    assert_finds(Warn, "node_warning", |status| {
+        report(status, 1).set_warnings(&[Warning::DataDirFull])
+    });
+    assert_finds(Warn, "suspect_shards", |status| {
+        report(status, 1).suspect_shards = 1
+    });
+    assert_finds(Warn, "drive_fault", |status| {
+        status.members[1].drives[0].set_fault(DiskFault::Missing)
+    });
+    assert_finds(Warn, "drive_unverified", |status| {
+        report(status, 1).members[1].drives[0].verified = false
+    });
+    assert_finds(Warn, "drive_full", |status| {
+        status.members[1].drives[0].full = true
+    });
+    assert_finds(Warn, "drive_corrupting", |status| {
+        status.members[1].drives[0].corrupting = true
+    });
+    assert_finds(Warn, "drive_unstable", |status| {
+        status.members[1].drives[0].unstable = true
+    });
+    assert_finds(Warn, "drive_almost_full", |status| {
+        status.members[1].drives[0].used_bytes = 20 << 40
+    });
+    assert_finds(Warn, "job_failing", |status| {
+        status.jobs.push(failed_job(RECENT_ERROR))
+    });
+}
+
+#[test]
+fn each_note_has_a_named_check_with_a_next_step() {
+    assert_finds(Severity::Ok, "other_profile", |status| {
+        status.data.other_profile = SOME
+    });
+    assert_finds(Severity::Ok, "rebalance", |status| {
+        status.data.pending.rebalance = SOME
+    });
+    assert_finds(Severity::Ok, "pinned_profile", |status| {
+        status.data.pinned_profile = Some("4+2".into())
+    });
+    assert_finds(Severity::Ok, "node_joining", |status| {
+        status.members[1].set_state(MemberState::Joining)
+    });
+    assert_finds(Severity::Ok, "drive_draining", |status| {
+        status.members[1].drives[0].set_state(DriveState::Draining)
+    });
+    assert_finds(Severity::Ok, "fallback", |status| {
+        status.set_warnings(&[no_pinning()])
+    });
+}
+
+fn no_pinning() -> Warning {
+    Warning::Fallback {
+        fallback: Fallback::NoPinning,
+        advice: "allow it".into(),
     }
+}
+
+/// Regression: warnings were split at their first parenthesis. A path or an error of the operating
+/// system cut the message short, and the rest was shown as the next step.
+#[test]
+fn parentheses_in_a_warning_stay_in_its_message() {
+    let reason = "--drive /disk2 (old) is not used: Not a directory (os error 20)";
+    let mut status = cluster(3);
+    report(&mut status, 1).set_warnings(&[Warning::IgnoredDriveFlag(reason.into())]);
+    let received = Status::decode(&status.encode_to_vec()[..]).unwrap();
+    let check = &verdict(&received).checks[0];
+    assert_eq!(check.message, format!("n2: {reason}"));
+    assert!(check.next_step.contains("flag"), "{}", check.next_step);
+}
+
+#[test]
+fn earlier_versions_exchange_warnings_as_text() {
+    let full =
+        "the disk of the data directory is full (delete objects or other files, or enlarge it)";
+    let unpinned = "the cores are not pinned to CPUs (allow it)";
+    let mut status = cluster(3);
+    let peer = report(&mut status, 1);
+    peer.set_warnings(&[Warning::DataDirFull, no_pinning()]);
+    // These are the fields that an earlier version reads and sends.
+    assert_eq!(peer.warnings, [full, unpinned]);
+    assert_eq!(peer.fallbacks, [unpinned]);
+    peer.warning_checks.clear();
+    assert_eq!(
+        verdict(&status).checks,
+        [
+            Check::new(CheckKind::NodeWarning, format!("n2: {full}"), "see its log"),
+            Check::new(
+                CheckKind::Fallback,
+                format!("n2: {unpinned}"),
+                "see its log"
+            ),
+        ]
+    );
 }
 
 #[test]

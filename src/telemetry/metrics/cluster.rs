@@ -28,8 +28,10 @@ pub struct ClusterStats {
     pub scrub_interval: Duration,
     /// The cluster's generation.
     pub generation: u32,
-    /// The number of members, and of those that vote.
-    pub members: (usize, usize),
+    /// The number of members.
+    pub members: usize,
+    /// The number of members that vote.
+    pub voters: usize,
 }
 
 /// One drive of this node.
@@ -108,9 +110,10 @@ fn health(out: &mut Families, cluster: Option<&ClusterStats>) {
         "Members of the cluster: voters and learners",
         &["role"],
     );
-    for (all, voters) in cluster.iter().map(|it| it.members) {
-        family.sample(&["voter"], voters as f64);
-        family.sample(&["learner"], all.saturating_sub(voters) as f64);
+    if let Some(cluster) = cluster {
+        let learners = cluster.members.saturating_sub(cluster.voters);
+        family.sample(&["voter"], cluster.voters as f64);
+        family.sample(&["learner"], learners as f64);
     }
     let help = "Each health check that has a finding: 0 note, 1 WARN, 2 ERROR";
     let family = out.gauge("hamster_health_check", help, &["check"]);

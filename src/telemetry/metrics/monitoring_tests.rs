@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 
 use ::prometheus::proto::MetricType;
 
-use super::StatsRegistry;
 use super::families::Family;
 use super::prometheus::gather;
+use super::{Readiness, StatsRegistry};
 
 /// Metrics that neither the dashboard nor an alert rule uses, each with the reason.
 const NOT_SHOWN: [(&str, &str); 13] = [
@@ -278,7 +278,7 @@ fn all_queries() -> Vec<Query> {
 
 #[test]
 fn every_metric_and_label_that_a_panel_or_a_rule_names_exists() {
-    let metrics = gather(&StatsRegistry::new(1));
+    let metrics = gather(&StatsRegistry::new(1), Readiness::NotReady);
     let queries = all_queries();
     assert!(queries.len() > 60, "{} queries found", queries.len());
     assert_none(
@@ -302,7 +302,7 @@ fn every_metric_and_label_that_a_panel_or_a_rule_names_exists() {
 
 #[test]
 fn every_metric_is_shown_or_listed_as_not_shown() {
-    let metrics = gather(&StatsRegistry::new(1));
+    let metrics = gather(&StatsRegistry::new(1), Readiness::NotReady);
     let names: Vec<String> = all_queries()
         .iter()
         .flat_map(|query| selectors(&query.expr))
@@ -339,7 +339,7 @@ fn the_document_has_every_metric_as_it_is_and_no_other() {
             family.help
         )
     };
-    let metrics = gather(&StatsRegistry::new(1));
+    let metrics = gather(&StatsRegistry::new(1), Readiness::NotReady);
     let wanted: Vec<String> = metrics.all().iter().map(row).collect();
     let document = file("docs/MONITORING.md");
     let written: Vec<&str> = document
@@ -419,7 +419,7 @@ fn panels_do_not_overlap_and_have_units() {
 
 #[test]
 fn errors_in_queries_are_detected() {
-    let metrics = gather(&StatsRegistry::new(1));
+    let metrics = gather(&StatsRegistry::new(1), Readiness::NotReady);
     let count = |expr: &str, shown: &str| {
         let query = Query {
             source: String::new(),

@@ -8,7 +8,7 @@ use engine::transport::link_pool::Peer;
 use raft::Role;
 
 use super::families::{Families, Family};
-use super::{CoreStats, KeyStats, PeerStats, StatsRegistry, StatsWindow};
+use super::{CoreStats, KeyStats, PeerStats, StatsRegistry};
 
 /// Upper bounds of the latency buckets, µs.
 const LATENCY_BOUNDS_US: [u64; 16] = [
@@ -18,19 +18,26 @@ const LATENCY_BOUNDS_US: [u64; 16] = [
 /// Upper bounds of the batch size buckets.
 const BATCH_BOUNDS: [u64; 11] = [1, 2, 4, 8, 16, 32, 64, 128, 256, 1024, 4096];
 
+/// Whether the node is ready, which the caller knows and the registry does not.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Readiness {
+    /// It can serve S3.
+    Ready,
+    /// It waits for something.
+    NotReady,
+}
+
 /// Renders all metrics in the Prometheus text format.
-pub fn render(registry: &StatsRegistry) -> String {
-    gather(registry).text()
+pub fn render(registry: &StatsRegistry, readiness: Readiness) -> String {
+    gather(registry, readiness).text()
 }
 
 /// Returns every metric family, including those that have no samples yet.
-pub fn gather(registry: &StatsRegistry) -> Families {
-    let cores: Vec<(String, Arc<CoreStats>)> = (0..registry.cores())
-        .filter_map(|core| {
-            registry
-                .window(core)
-                .map(|StatsWindow { latest, .. }| (core.to_string(), latest))
-        })
+pub fn gather(registry: &StatsRegistry, readiness: Readiness) -> Families {
+    let cores: Vec<(String, Arc<CoreStats>)> = registry
+        .cores
+        .windows()
+        .map(|(core, window)| (core.to_string(), window.latest))
         .collect();
     let mut families = Families::default();
     requests(&mut families, &cores);
@@ -42,7 +49,7 @@ pub fn gather(registry: &StatsRegistry) -> Families {
     raft(&mut families, registry);
     raft_log(&mut families, registry);
     keys(&mut families, registry);
-    node(&mut families, registry);
+    node(&mut families, registry, readiness);
     families
 }
 
@@ -460,8 +467,8 @@ fn keys(out: &mut Families, registry: &StatsRegistry) {
         .sample(&[], pending_blobs as f64);
 }
 
-fn node(out: &mut Families, registry: &StatsRegistry) {
-    let ready = f64::from(u8::from(registry.waits_for().is_empty()));
+fn node(out: &mut Families, registry: &StatsRegistry, readiness: Readiness) {
+    let ready = f64::from(readiness == Readiness::Ready);
     out.gauge("hamster_ready", "1 when the node is serving", &[])
         .sample(&[], ready);
     let uptime = registry.uptime().as_secs_f64();
@@ -523,7 +530,7 @@ mod tests {
         for micros in [90, 900, 900, 20_000_000] {
             latency.saturating_record(micros);
         }
-        registry.publish(
+        registry.cores.publish(
             1,
             CoreStats {
                 requests: vec![RequestCount {
@@ -539,7 +546,7 @@ mod tests {
                 ..CoreStats::default()
             },
         );
-        let text = render(&registry);
+        let text = render(&registry, Readiness::NotReady);
         for line in [
             "hamster_requests_total{core=\"1\",operation=\"GetObject\",status=\"206\"} 4",
             "hamster_request_duration_seconds_bucket{core=\"1\",class=\"get\",le=\"0.0001\"} 1",

@@ -10,7 +10,7 @@ pub fn corrupt_reads(machine: &Machine) -> u64 {
     let Some(registry) = machine.registry() else {
         return 0;
     };
-    let spans = (0..registry.cores()).filter_map(|core| registry.window(core));
+    let spans = (0..registry.cores.count()).filter_map(|core| registry.cores.window(core));
     spans.map(|span| span.latest.corrupt_reads).sum()
 }
 

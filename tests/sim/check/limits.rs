@@ -21,8 +21,8 @@ fn each(machine: &Machine, check: impl Fn(&CoreStats) -> Result<(), String>) -> 
     let Some(registry) = machine.registry() else {
         return Ok(());
     };
-    for core in 0..registry.cores() {
-        if let Some(span) = registry.window(core) {
+    for core in 0..registry.cores.count() {
+        if let Some(span) = registry.cores.window(core) {
             check(&span.latest).map_err(|what| format!("limits: core {core}: {what}"))?;
         }
     }
@@ -94,7 +94,7 @@ pub fn check_orphans(machine: &Machine, unknown_writes: u64) -> Result<(), Strin
     let Some(registry) = machine.registry() else {
         return Ok(());
     };
-    let spans = (0..registry.cores()).filter_map(|core| registry.window(core));
+    let spans = (0..registry.cores.count()).filter_map(|core| registry.cores.window(core));
     let collected: u64 = spans.map(|span| span.latest.orphans_deleted).sum();
     let referenced = placement::blobs(&machine.kv());
     let released = machine
@@ -114,8 +114,8 @@ pub fn check_orphans(machine: &Machine, unknown_writes: u64) -> Result<(), Strin
 /// Returns the amount of data that the cores last reported; `None` unless all have.
 pub fn stored(machine: &Machine) -> Option<Stored> {
     let registry = machine.registry()?;
-    (0..registry.cores()).try_fold(Stored::default(), |sum, core| {
-        let latest = &registry.window(core)?.latest;
+    (0..registry.cores.count()).try_fold(Stored::default(), |sum, core| {
+        let latest = &registry.cores.window(core)?.latest;
         Some(sum.plus(Stored {
             entries: latest.index_entries,
             extent_bytes: latest.extent_live_bytes,

@@ -9,6 +9,7 @@ use std::time::Duration;
 use engine::io::sim::{Random, control};
 use engine::io::{Instant, now, sleep, timeout};
 use engine::placement::DriveId;
+use hamster::health::Need;
 use raft::state::kv::MemoryKv;
 use raft::state::record::{BlobRecord, DriveState, Member, MemberState};
 
@@ -288,13 +289,10 @@ fn supervise(cluster: &Cluster, node: &Node, random: &mut Random) -> Result<(), 
         cluster.availability.excuse(RECOVERY);
     }
     // Recovery reads a segment with read errors page by page.
-    let waits_for = |step: &str| {
-        control::is_running(node.id)
-            && node
-                .registry()
-                .is_some_and(|registry| registry.waits_for().iter().any(|it| it == step))
+    let waits_for = |need: Need| {
+        control::is_running(node.id) && node.needs().is_some_and(|needs| needs.contains(&need))
     };
-    if waits_for("segments")
+    if waits_for(Need::Segments)
         && node
             .drives()
             .iter()
@@ -303,7 +301,7 @@ fn supervise(cluster: &Cluster, node: &Node, random: &mut Random) -> Result<(), 
         cluster.availability.excuse(RECOVERY);
     }
     // A node that shuts down receives shards until its process ends, which slow clients can delay by 20 s.
-    if waits_for("its shutdown") {
+    if waits_for(Need::Shutdown) {
         cluster.availability.excuse(RECOVERY);
     }
     if control::is_running(node.id) || node.held.get() > 0 {
@@ -354,12 +352,8 @@ fn update_availability(cluster: &Cluster, view: &View) -> Result<(), String> {
     let lacks_quorum = voters::sets(rows)
         .iter()
         .all(|voters| 2 * voters.iter().filter(runs).count() <= voters.len());
-    let is_ready = |node: &Node| {
-        node.is_ready()
-            && node
-                .registry()
-                .is_some_and(|registry| registry.waits_for().is_empty())
-    };
+    let is_ready =
+        |node: &Node| node.is_ready() && node.needs().is_some_and(|needs| needs.is_empty());
     if lacks_quorum
         && cluster.availability.is_steady_since(now())
         && let Some(node) = healthy.iter().find(|node| {
@@ -390,7 +384,7 @@ fn update_availability(cluster: &Cluster, view: &View) -> Result<(), String> {
         // A node whose clock is far off serves, but asks load balancers to avoid it.
         let has_excuse = node.is_ready() && now() < cluster.availability.wrong_clock_until.get();
         if !(is_ready(node) || has_excuse) || !is_in {
-            let waits_for = node.registry().map(|registry| registry.waits_for());
+            let waits_for = node.needs();
             return Err(format!(
                 "availability: the healthy node {number} is {state:?} and waits for {waits_for:?}"
             ));

@@ -336,7 +336,7 @@ fn check_idle(node: &Node, lost: Option<u16>) -> Result<(), String> {
         .iter()
         .map(|count| count.blobs)
         .sum();
-    let waits_for = registry.waits_for();
+    let waits_for = node.needs().unwrap_or_default();
     if degraded > 0 && lost.is_none() || !waits_for.is_empty() {
         return Err(format!(
             "node {} reports {degraded} degraded blobs and waits for {waits_for:?}",

@@ -1,0 +1,191 @@
+//! Publishes this node's view of the cluster's health for the metrics, and logs each change once.
+//! It asks no peer.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use engine::io::{DiskFault, DriveHistory, Instant, now, sleep, timeout};
+use engine::placement::DriveId;
+use engine::shard::ClusterView;
+use raft::Metadata;
+
+use super::report::{Drive, Status, json_name};
+use super::{Health, Severity};
+use crate::cluster::peer_pool::PeerPool;
+use crate::limits::REPORT_INTERVAL;
+use crate::telemetry::metrics::{ClusterStats, DriveStats, StatsRegistry};
+
+/// For this long after the start, the verdict is not logged: the links and the drives' checks are not complete yet.
+const START_GRACE: Duration = Duration::from_secs(5);
+/// The timeout of reading the scrub's progress.
+const READ_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// When this node could last reach each member.
+#[derive(Default)]
+pub struct LastContacts(RefCell<BTreeMap<u16, Instant>>);
+
+impl LastContacts {
+    /// Returns the time since a member was last reachable; `None` if it has not been since the start.
+    pub fn elapsed(&self, member: u16) -> Option<Duration> {
+        self.0.borrow().get(&member).map(|at| at.elapsed())
+    }
+
+    fn update(&self, peers: &PeerPool) {
+        for member in peers.members() {
+            if peers.cluster.is_reachable(member.number) {
+                self.0.borrow_mut().insert(member.number, now());
+            }
+        }
+    }
+}
+
+/// Watches the cluster from this node.
+pub struct ClusterMonitor {
+    /// The Raft core's handle to the metadata.
+    pub metadata: Metadata,
+    /// The Raft core's connections to the other members.
+    pub peers: Rc<PeerPool>,
+    /// Receives the values of the metrics.
+    pub registry: Arc<StatsRegistry>,
+    /// Receives the times at which members were reachable.
+    pub last_contacts: Rc<LastContacts>,
+}
+
+impl ClusterMonitor {
+    /// Runs for as long as the core runs. `local_status` builds the report without asking any peer.
+    pub async fn run(self, local_status: impl Fn() -> Status) {
+        let cluster = &self.peers.cluster;
+        let mut logged_checks = BTreeSet::new();
+        let mut logged_faults = BTreeMap::new();
+        let mut scrub_finished_ms = None;
+        loop {
+            self.last_contacts.update(&self.peers);
+            // If the read fails, the previous value stays.
+            if let Ok(Ok(scrubs)) = timeout(READ_TIMEOUT, self.metadata.scrubs()).await {
+                scrub_finished_ms = scrubs
+                    .get(&cluster.number())
+                    .map(|scrub| scrub.last_finished_ms)
+                    .filter(|ms| *ms > 0);
+            }
+            let status = local_status();
+            self.registry.publish_cluster(ClusterStats {
+                scrub_finished_ms,
+                scrub_interval: self.metadata.settings().scrub_interval(),
+                ..cluster_stats(&status)
+            });
+            log_drive_faults(cluster, &mut logged_faults);
+            if self.registry.uptime() > START_GRACE {
+                log_verdict(&status.health, &mut logged_checks);
+            }
+            sleep(REPORT_INTERVAL).await;
+        }
+    }
+}
+
+fn drive_stats(drive: &Drive) -> DriveStats {
+    let counts = drive.counts.unwrap_or_default();
+    let mut history = DriveHistory::default();
+    history.read_errors = counts.read_errors;
+    history.write_errors = counts.write_errors;
+    history.corrupt_shards = counts.corrupt_shards;
+    history.slow_operations = counts.slow_operations;
+    history.hangs = counts.hangs;
+    DriveStats {
+        number: drive.number,
+        path: drive.path.clone(),
+        device: drive.device.clone(),
+        serial: drive.serial.clone(),
+        state: json_name(drive.state()),
+        has_fault: drive.fault.is_some(),
+        is_slow: drive.slow,
+        is_unstable: drive.unstable,
+        is_corrupting: drive.corrupting,
+        used_bytes: drive.used_bytes,
+        free_bytes: drive.free_bytes,
+        room_bytes: drive.room_bytes,
+        history,
+        read_latency_us: counts.read_latency_us,
+        write_latency_us: counts.write_latency_us,
+    }
+}
+
+fn cluster_stats(status: &Status) -> ClusterStats {
+    let mut checks = BTreeMap::new();
+    for check in &status.health.checks {
+        // The checks are sorted, so the first one of each name is the worst.
+        checks.entry(check.name.clone()).or_insert(check.status);
+    }
+    let own = status
+        .members
+        .iter()
+        .filter(|member| member.number == status.number);
+    let drives = own.flat_map(|member| &member.drives).map(drive_stats);
+    ClusterStats {
+        health: status.health.status,
+        checks,
+        tolerates: status.data.tolerates.by_domain().into(),
+        drives: drives.collect(),
+        generation: status.generation,
+        members: status.members.len(),
+        voters: status.raft.as_ref().map_or(0, |raft| raft.voters.len()),
+        ..ClusterStats::default()
+    }
+}
+
+/// Logs the verdict if the names of its problems differ from the `logged` ones.
+fn log_verdict(health: &Health, logged: &mut BTreeSet<String>) {
+    let problems = health
+        .checks
+        .iter()
+        .filter(|check| check.status() != Severity::Ok);
+    let names: BTreeSet<String> = problems.map(|check| check.name.clone()).collect();
+    if names == *logged {
+        return;
+    }
+    let checks = names
+        .iter()
+        .map(String::as_str)
+        .collect::<Vec<_>>()
+        .join(",");
+    match health.status() {
+        Severity::Ok => tracing::info!("the cluster's health is OK"),
+        other => tracing::warn!(
+            checks,
+            "the cluster's health is {}: see `hamster status`",
+            json_name(other)
+        ),
+    }
+    *logged = names;
+}
+
+/// Logs each drive of a peer whose fault differs from the `logged` one.
+fn log_drive_faults(cluster: &ClusterView, logged: &mut BTreeMap<DriveId, Option<DiskFault>>) {
+    for id in cluster.layout().drives().iter().map(|drive| drive.id) {
+        if id.node() == cluster.number() {
+            continue;
+        }
+        let Some(status) = cluster.drive_status(id) else {
+            continue;
+        };
+        // A new link has not carried a report yet, and its default status has no fault.
+        if status.fault.is_none() && !status.is_verified {
+            continue;
+        }
+        if logged.insert(id, status.fault).flatten() == status.fault {
+            continue;
+        }
+        let node = id.node();
+        let drive = id.number();
+        match status.fault {
+            Some(fault) => tracing::warn!(
+                node,
+                drive,
+                "a peer is down for writes on one drive: {fault}"
+            ),
+            None => tracing::info!(node, drive, "a peer's disk works again"),
+        }
+    }
+}

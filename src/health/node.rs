@@ -1,0 +1,312 @@
+//! What keeps this node from being ready, and what else is wrong with it.
+
+use std::fmt;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use engine::io::{DiskFault, Fallback};
+use raft::Unavailable;
+
+use super::{Check, CheckKind};
+use crate::config::master_keys::format_fingerprint;
+use crate::telemetry::metrics::Readiness;
+
+/// How far a node is between its start and its exit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Stage {
+    /// The cores have not started yet.
+    #[default]
+    Starting,
+    /// The cores are opening their segments.
+    OpeningSegments,
+    /// The segments are open, and the node is joining the Raft group.
+    OpeningMetadata,
+    /// All cores serve.
+    Serving,
+    /// The node is finishing its last requests.
+    ShuttingDown,
+}
+
+impl Stage {
+    fn needs(self) -> &'static [Need] {
+        match self {
+            Stage::Starting => &[Need::Start],
+            Stage::OpeningSegments => &[Need::Segments, Need::Metadata],
+            Stage::OpeningMetadata => &[Need::Metadata],
+            Stage::Serving => &[],
+            Stage::ShuttingDown => &[Need::Shutdown],
+        }
+    }
+}
+
+/// Something that a node waits for before it is ready. Its `Display` completes the sentence "the
+/// node waits for ...", and includes the next step.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Need {
+    /// The cores have not started yet.
+    Start,
+    /// The segments are not open yet.
+    Segments,
+    /// The metadata is not open yet.
+    Metadata,
+    /// The node is shutting down.
+    Shutdown,
+    /// The Raft group cannot serve requests at this node.
+    Raft(Unavailable),
+    /// The disk of the data directory accepts no writes.
+    WorkingDisk(DiskFault),
+    /// The node lacks the cluster's root credential.
+    RootCredential,
+    /// The node was not started with this region, which is the cluster's.
+    Region(String),
+    /// The node lacks the master key with this fingerprint.
+    MasterKey(u64),
+    /// The clock is so far off that the node refuses every valid signature.
+    CorrectClock,
+}
+
+impl Need {
+    /// Names what the node waits for, without the cause and the next step.
+    pub fn subject(&self) -> String {
+        let subject = match self {
+            Need::Start => "start",
+            Need::Segments => "segments",
+            Need::Metadata => "metadata",
+            Need::Shutdown => "its shutdown",
+            Need::Raft(Unavailable::Unconfirmed) => {
+                "a quorum of the other voters to confirm its data directory"
+            }
+            Need::Raft(Unavailable::NoQuorum) => "a quorum",
+            Need::Raft(Unavailable::Behind) => "the Raft log",
+            Need::WorkingDisk(_) => "a working disk",
+            Need::RootCredential => "the cluster's root credential",
+            Need::Region(_) => "the cluster's region",
+            Need::MasterKey(key) => {
+                return format!("the cluster's master key {}", format_fingerprint(*key));
+            }
+            Need::CorrectClock => "a correct clock",
+        };
+        subject.to_owned()
+    }
+}
+
+impl fmt::Display for Need {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let subject = self.subject();
+        match self {
+            Need::Start | Need::Segments | Need::Metadata | Need::Shutdown => {
+                out.write_str(&subject)
+            }
+            Need::Raft(cause) => write!(out, "{cause}"),
+            Need::WorkingDisk(fault) => write!(out, "{subject} ({fault})"),
+            Need::RootCredential => write!(
+                out,
+                "{subject} (restart this node with the pair that all members last shared, either as \
+                 its root credential or in HAMSTER_OLD_ACCESS_KEY_ID and \
+                 HAMSTER_OLD_SECRET_ACCESS_KEY; after a recovery, use the pair of the recovered \
+                 metadata)"
+            ),
+            Need::Region(region) => {
+                write!(out, "{subject} (restart this node with --region {region})")
+            }
+            Need::MasterKey(_) => write!(out, "{subject} (restart this node with that key)"),
+            Need::CorrectClock => write!(
+                out,
+                "{subject} (it is over 15 minutes off the cluster's time: set it by NTP)"
+            ),
+        }
+    }
+}
+
+/// A problem that does not keep a node from serving. Its `Display` includes the next step.
+///
+/// A warning is logged again whenever its value changes, so no field holds a measurement.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Warning {
+    /// This node's clock differs from that of a peer.
+    ClockSkew {
+        /// The peer's name.
+        peer: String,
+        /// Whether this node's clock is the earlier one.
+        is_behind: bool,
+        /// Whether the difference is over 15 minutes, rather than over 2 seconds.
+        is_over_limit: bool,
+    },
+    /// A master key is loaded, but the cluster does not encrypt.
+    EncryptionOff,
+    /// The previous root credential is still accepted.
+    OldCredentialAccepted,
+    /// The members with these names have a different root credential, as during a rotation.
+    CredentialDiffers(Vec<String>),
+    /// The disk of the data directory is full.
+    DataDirFull,
+    /// A `--drive` or `--replaces-drive` flag is ignored, for the reason that this sentence gives.
+    IgnoredDriveFlag(String),
+    /// The node uses a slower way of doing I/O.
+    Fallback {
+        /// The slower mechanism.
+        fallback: Fallback,
+        /// The cause and the remedy.
+        advice: String,
+    },
+}
+
+impl Warning {
+    /// Returns the health check that reports this warning.
+    pub fn check(&self) -> Check {
+        let kind = match self {
+            Warning::Fallback { .. } => CheckKind::Fallback,
+            _ => CheckKind::NodeWarning,
+        };
+        Check::new(kind, self.problem(), self.next_step())
+    }
+
+    /// Says what is wrong, without the next step.
+    pub fn problem(&self) -> String {
+        match self {
+            Warning::ClockSkew {
+                peer,
+                is_behind,
+                is_over_limit,
+            } => {
+                let amount = if *is_over_limit { "15 minutes" } else { "2 s" };
+                let direction = if *is_behind { "behind" } else { "ahead of" };
+                format!("the clock is over {amount} {direction} that of {peer}")
+            }
+            Warning::EncryptionOff => "a master key is loaded, but encryption is off".to_owned(),
+            Warning::OldCredentialAccepted => {
+                "the previous root credential is still accepted".to_owned()
+            }
+            Warning::CredentialDiffers(peers) => {
+                format!(
+                    "the root credential differs from that of {}",
+                    peers.join(", ")
+                )
+            }
+            Warning::DataDirFull => "the disk of the data directory is full".to_owned(),
+            Warning::IgnoredDriveFlag(reason) => reason.clone(),
+            Warning::Fallback { fallback, .. } => fallback.effect().to_owned(),
+        }
+    }
+
+    fn next_step(&self) -> &str {
+        match self {
+            Warning::ClockSkew { .. } => "set all clocks by NTP",
+            Warning::EncryptionOff => "run `hamster encrypt`",
+            Warning::OldCredentialAccepted => {
+                "restart without HAMSTER_OLD_* once all clients have the new one"
+            }
+            Warning::CredentialDiffers(_) => {
+                "restart all nodes with the same pair before clients use it"
+            }
+            Warning::DataDirFull => "delete objects or other files, or enlarge it",
+            Warning::IgnoredDriveFlag(_) => "fix the cause, or restart the node without that flag",
+            Warning::Fallback { advice, .. } => advice,
+        }
+    }
+}
+
+impl fmt::Display for Warning {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            // Most of these sentences end with a remedy of their own.
+            Warning::IgnoredDriveFlag(reason) => out.write_str(reason),
+            _ => write!(out, "{} ({})", self.problem(), self.next_step()),
+        }
+    }
+}
+
+/// The result of one run of the node monitor.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Problems {
+    pub needs: Vec<Need>,
+    pub warnings: Vec<Warning>,
+}
+
+/// Decides whether this node is ready, and holds its latest problems. All threads share it.
+///
+/// A node is ready if its stage is [`Stage::Serving`] and the node monitor has found no need.
+#[derive(Default)]
+pub struct NodeHealth(Mutex<Latest>);
+
+#[derive(Default)]
+struct Latest {
+    stage: Stage,
+    problems: Problems,
+}
+
+impl NodeHealth {
+    /// Whether the node can serve S3.
+    pub fn is_ready(&self) -> bool {
+        let latest = self.latest();
+        latest.stage == Stage::Serving && latest.problems.needs.is_empty()
+    }
+
+    /// Returns [`Self::is_ready`] for the metrics.
+    pub fn readiness(&self) -> Readiness {
+        if self.is_ready() {
+            Readiness::Ready
+        } else {
+            Readiness::NotReady
+        }
+    }
+
+    /// Returns what the node waits for; empty if it is ready.
+    pub fn needs(&self) -> Vec<Need> {
+        let latest = self.latest();
+        [latest.stage.needs(), &latest.problems.needs].concat()
+    }
+
+    /// Returns [`Self::needs`] as text.
+    pub fn waits_for(&self) -> Vec<String> {
+        self.needs().iter().map(Need::to_string).collect()
+    }
+
+    /// Returns the problems that do not keep the node from serving.
+    pub fn warnings(&self) -> Vec<Warning> {
+        self.latest().problems.warnings.clone()
+    }
+
+    /// Records a step of the node's start or shutdown.
+    pub fn set_stage(&self, stage: Stage) {
+        self.latest().stage = stage;
+    }
+
+    pub(super) fn set_problems(&self, problems: Problems) {
+        self.latest().problems = problems;
+    }
+
+    fn latest(&self) -> MutexGuard<'_, Latest> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_is_ready_while_it_serves_and_needs_nothing() {
+        let health = NodeHealth::default();
+        assert!(!health.is_ready());
+        assert_eq!(health.waits_for(), ["start"]);
+
+        health.set_stage(Stage::Serving);
+        assert!(health.is_ready());
+        assert!(health.needs().is_empty());
+
+        health.set_problems(Problems {
+            needs: Vec::new(),
+            warnings: vec![Warning::EncryptionOff],
+        });
+        assert!(health.is_ready());
+
+        health.set_problems(Problems {
+            needs: vec![Need::CorrectClock],
+            warnings: Vec::new(),
+        });
+        assert!(!health.is_ready());
+
+        health.set_stage(Stage::ShuttingDown);
+        assert_eq!(health.needs(), [Need::Shutdown, Need::CorrectClock]);
+    }
+}

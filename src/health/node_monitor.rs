@@ -1,0 +1,381 @@
+//! Finds this node's problems at every interval, and logs each change of them, of the leader and of
+//! the members once. Runs on core 0, with the Raft node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use engine::crypto::KeyRing;
+use engine::io::{DiskSpace, Fallback, Instant, now, sleep, timeout, unix_ms};
+use engine::limits::LEAST_ROOM_BYTES;
+use engine::transport::peer_health::LinkFault;
+use raft::Metadata;
+use raft::consensus::node::Stats;
+use raft::state::record::{Member, MemberState, SigningRecord};
+
+use super::node::Problems;
+use super::{Need, NodeHealth, Warning};
+use crate::cluster::peer_pool::PeerPool;
+use crate::data_dir::drives::DriveSource;
+use crate::limits::HEALTH_INTERVAL;
+use crate::telemetry::metrics::StatsRegistry;
+
+/// The timeout of a metadata read.
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// For this long after the start, a missing quorum and members that are not up yet are not logged.
+const START_GRACE: Duration = Duration::from_secs(3);
+/// The clock skew or jump above which a warning is logged, milliseconds.
+const SKEW_WARNING_MS: u64 = 2000;
+/// The clock skew above which a node refuses every valid signature (`RequestTimeTooSkewed`),
+/// milliseconds.
+const SKEW_LIMIT_MS: u64 = 15 * 60_000;
+
+/// What this node was started with, and where the monitor reports its findings.
+pub struct NodeSetup {
+    /// Whether the S3 port is on.
+    pub serves_s3: bool,
+    /// The fingerprints of the credentials that the S3 port accepts, the root credential first.
+    pub credentials: Vec<u64>,
+    /// The region of the S3 port.
+    pub region: String,
+    /// This node's master keys.
+    pub master_keys: Arc<KeyRing>,
+    /// The disk of the data directory.
+    pub system_disk: Arc<DiskSpace>,
+    /// Knows which drive flags are ignored.
+    pub drive_source: Arc<dyn DriveSource>,
+    /// Receives the problems.
+    pub health: Arc<NodeHealth>,
+    /// Receives the state of the Raft group.
+    pub registry: Arc<StatsRegistry>,
+    /// Set while the cluster's root credential is not among `credentials`.
+    pub has_wrong_credential: Arc<AtomicBool>,
+}
+
+/// Checks this node's health.
+pub struct NodeMonitor {
+    setup: NodeSetup,
+    node: raft::Node,
+    metadata: Metadata,
+    peer_pool: Rc<PeerPool>,
+    members: Arc<Vec<Member>>,
+    /// The cluster's credential and region, which change only with the members.
+    signing: Option<SigningRecord>,
+    logged: Logged,
+}
+
+/// The state that was last logged.
+#[derive(Default)]
+struct Logged {
+    problems: Problems,
+    leader: Option<u64>,
+    voters: Vec<u64>,
+    peers: BTreeMap<u16, PeerCondition>,
+    /// The wall clock in milliseconds since 1970, and the monotonic clock at the same moment.
+    clock: Option<(u64, Instant)>,
+}
+
+impl NodeMonitor {
+    /// Creates the monitor of this node.
+    pub fn new(
+        setup: NodeSetup,
+        node: raft::Node,
+        metadata: Metadata,
+        peer_pool: Rc<PeerPool>,
+    ) -> Self {
+        NodeMonitor {
+            setup,
+            node,
+            metadata,
+            peer_pool,
+            members: Arc::default(),
+            signing: None,
+            logged: Logged::default(),
+        }
+    }
+
+    /// Checks at every interval. Never returns.
+    pub async fn run<T>(&mut self) -> T {
+        loop {
+            sleep(HEALTH_INTERVAL).await;
+            self.check().await;
+        }
+    }
+
+    /// Checks once.
+    pub async fn check(&mut self) {
+        self.refresh_members().await;
+        self.setup
+            .has_wrong_credential
+            .store(self.has_wrong_credential(), Ordering::Relaxed);
+        self.peer_pool.evict_guests();
+        let stats = self.node.stats();
+        let problems = Problems {
+            needs: self.needs(&stats),
+            warnings: self.warnings(&stats),
+        };
+        self.log_peers();
+        self.log_group(&stats);
+        self.log_clock_jump();
+        if !self.has_just_started() {
+            self.log_problems(&problems);
+        }
+        self.setup.registry.publish_raft(stats);
+        self.setup.health.set_problems(problems);
+    }
+
+    /// Reads the signing record again if the members have changed. After a failure the old members
+    /// are kept, so that the next check tries again.
+    async fn refresh_members(&mut self) {
+        let members = self.metadata.members();
+        if Arc::ptr_eq(&members, &self.members) {
+            return;
+        }
+        let signing = timeout(READ_TIMEOUT, self.node.signing()).await;
+        match signing.unwrap_or(Err(raft::Error::Unavailable("the read timed out"))) {
+            Ok(signing) => {
+                self.members = members;
+                self.signing = signing;
+            }
+            Err(error) => tracing::warn!(
+                "cannot read the fingerprint of the cluster's root credential: {error}"
+            ),
+        }
+    }
+
+    fn has_just_started(&self) -> bool {
+        self.setup.registry.uptime() < START_GRACE
+    }
+
+    fn has_wrong_credential(&self) -> bool {
+        self.signing
+            .as_ref()
+            .is_some_and(|signing| !self.setup.credentials.contains(&signing.credential))
+    }
+
+    fn needs(&self, stats: &Stats) -> Vec<Need> {
+        let mut needs = Vec::new();
+        if let Some(cause) = stats.unavailable {
+            needs.push(Need::Raft(cause));
+        }
+        if let Some(fault) = self.setup.system_disk.fault() {
+            needs.push(Need::WorkingDisk(fault));
+        }
+        // Only the S3 port needs the rest.
+        if !self.setup.serves_s3 {
+            return needs;
+        }
+        if self.has_wrong_credential() {
+            needs.push(Need::RootCredential);
+        }
+        if let Some(signing) = &self.signing
+            && signing.region != self.setup.region
+        {
+            needs.push(Need::Region(signing.region.clone()));
+        }
+        if let Some(encryption) = self.metadata.encryption() {
+            for key in std::iter::once(encryption.master).chain(encryption.retiring) {
+                if self.setup.master_keys.get(key).is_none() {
+                    needs.push(Need::MasterKey(key));
+                }
+            }
+        }
+        if stats.clock_skew_ms.unsigned_abs() > SKEW_LIMIT_MS {
+            needs.push(Need::CorrectClock);
+        }
+        needs
+    }
+
+    fn warnings(&self, stats: &Stats) -> Vec<Warning> {
+        let mut warnings = Vec::new();
+        for (member, offset_ms) in &stats.clock_offsets_ms {
+            if offset_ms.unsigned_abs() > SKEW_WARNING_MS {
+                warnings.push(Warning::ClockSkew {
+                    peer: self.name(*member),
+                    is_behind: *offset_ms > 0,
+                    is_over_limit: offset_ms.unsigned_abs() > SKEW_LIMIT_MS,
+                });
+            }
+        }
+        let has_master_key = self.setup.master_keys.fingerprints().next().is_some();
+        // A node that is behind may not know yet that encryption is on.
+        let is_current = stats.unavailable.is_none();
+        if has_master_key && is_current && self.metadata.encryption().is_none() {
+            warnings.push(Warning::EncryptionOff);
+        }
+        if self.setup.credentials.len() > 1 {
+            warnings.push(Warning::OldCredentialAccepted);
+        }
+        let differing = self.peers_with_other_credential();
+        if !differing.is_empty() {
+            warnings.push(Warning::CredentialDiffers(differing));
+        }
+        if self.setup.system_disk.room_bytes() < LEAST_ROOM_BYTES {
+            warnings.push(Warning::DataDirFull);
+        }
+        for reason in self.setup.drive_source.notes().skipped {
+            warnings.push(Warning::IgnoredDriveFlag(reason));
+        }
+        for (fallback, advice) in Fallback::all_enabled() {
+            warnings.push(Warning::Fallback { fallback, advice });
+        }
+        warnings
+    }
+
+    /// Returns the names of the active peers whose root credential differs from this node's.
+    fn peers_with_other_credential(&self) -> Vec<String> {
+        let Some(own) = self.setup.credentials.first() else {
+            return Vec::new();
+        };
+        let mut names = Vec::new();
+        for Member { number, record } in self.members.iter() {
+            if *number != self.peer_pool.number()
+                && record.state() == MemberState::Active
+                && let Some(signing) = &record.signing
+                && signing.credential != *own
+            {
+                names.push(record.name.clone());
+            }
+        }
+        names
+    }
+
+    fn name(&self, number: u64) -> String {
+        let mut members = self.members.iter();
+        match members.find(|member| u64::from(member.number) == number) {
+            Some(member) => member.record.name.clone(),
+            None => format!("member {number}"),
+        }
+    }
+
+    fn log_problems(&mut self, problems: &Problems) {
+        let before = std::mem::replace(&mut self.logged.problems, problems.clone());
+        if problems.needs != before.needs {
+            if problems.needs.is_empty() {
+                let met: Vec<String> = before.needs.iter().map(Need::subject).collect();
+                tracing::info!("this node no longer waits for {}", met.join(", and "));
+            } else {
+                let needs: Vec<String> = problems.needs.iter().map(Need::to_string).collect();
+                tracing::error!(
+                    "this node is not ready: it waits for {}",
+                    needs.join(", and ")
+                );
+            }
+        }
+        for warning in &problems.warnings {
+            if !before.warnings.contains(warning) {
+                tracing::warn!("{warning}");
+            }
+        }
+        for warning in &before.warnings {
+            if !problems.warnings.contains(warning) {
+                tracing::info!("warning cleared: {}", warning.problem());
+            }
+        }
+    }
+
+    fn log_group(&mut self, stats: &Stats) {
+        if self.logged.leader != stats.leader {
+            self.logged.leader = stats.leader;
+            if let Some(leader) = stats.leader {
+                tracing::info!("{} is the leader in term {}", self.name(leader), stats.term);
+            }
+        }
+        if self.logged.voters != stats.voters {
+            self.logged.voters.clone_from(&stats.voters);
+            let names: Vec<String> = stats.voters.iter().map(|voter| self.name(*voter)).collect();
+            tracing::info!("voters: {}", names.join(", "));
+        }
+    }
+
+    fn log_peers(&mut self) {
+        let connected: BTreeSet<u64> = self.peer_pool.peers().connected().into_iter().collect();
+        for member in self.members.iter() {
+            if member.number == self.peer_pool.number() {
+                continue;
+            }
+            let condition = self.condition_of(member, &connected);
+            // Neither a removal before this start nor a link that is still being dialled is news.
+            let is_expected = condition == PeerCondition::Removed
+                || (condition == PeerCondition::Down && self.has_just_started());
+            let logged = self.logged.peers.get(&member.number);
+            if logged == Some(&condition) || (logged.is_none() && is_expected) {
+                continue;
+            }
+            self.logged.peers.insert(member.number, condition);
+            if condition.is_fault() {
+                tracing::warn!("member {} {condition}", member.record.name);
+            } else {
+                tracing::info!("member {} {condition}", member.record.name);
+            }
+        }
+    }
+
+    fn condition_of(&self, member: &Member, connected: &BTreeSet<u64>) -> PeerCondition {
+        match member.record.state() {
+            MemberState::Removed => PeerCondition::Removed,
+            MemberState::Leaving => PeerCondition::Leaving,
+            MemberState::Joining => PeerCondition::Joining,
+            MemberState::Out => PeerCondition::Out,
+            _ if !connected.contains(&member.number.into()) => PeerCondition::Down,
+            _ => match self.peer_pool.cluster.link_fault(member.number) {
+                Some(LinkFault::Unstable) => PeerCondition::UnstableLink,
+                Some(LinkFault::Slow) => PeerCondition::SlowLink,
+                None => PeerCondition::Up,
+            },
+        }
+    }
+
+    fn log_clock_jump(&mut self) {
+        let wall_ms = unix_ms();
+        let at = now();
+        let Some((before_ms, before)) = self.logged.clock.replace((wall_ms, at)) else {
+            return;
+        };
+        let expected_ms = before_ms + (at - before).as_millis() as u64;
+        let jump_ms = wall_ms.wrapping_sub(expected_ms).cast_signed();
+        if jump_ms.unsigned_abs() > SKEW_WARNING_MS {
+            tracing::warn!("this node's clock jumped by {:+} s", jump_ms / 1000);
+        }
+    }
+}
+
+/// What the log says about a peer. Its `Display` completes the sentence "member NAME ...".
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PeerCondition {
+    Joining,
+    Up,
+    UnstableLink,
+    SlowLink,
+    Down,
+    Out,
+    Leaving,
+    Removed,
+}
+
+impl PeerCondition {
+    fn is_fault(self) -> bool {
+        matches!(
+            self,
+            Self::UnstableLink | Self::SlowLink | Self::Down | Self::Out
+        )
+    }
+}
+
+impl fmt::Display for PeerCondition {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(match self {
+            Self::Joining => "was admitted, and has not served yet",
+            Self::Up => "is up",
+            Self::UnstableLink => "has a faulty link: connections break or time out",
+            Self::SlowLink => "has a faulty link: data moves slowly",
+            Self::Down => "is down",
+            Self::Out => "is out: its shards are rebuilt on other nodes",
+            Self::Leaving => "is being removed",
+            Self::Removed => "was removed",
+        })
+    }
+}

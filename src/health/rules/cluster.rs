@@ -1,0 +1,178 @@
+//! Checks the cluster as a whole: whether it serves, its jobs, unfinished maintenance and its shape.
+
+use std::collections::BTreeSet;
+
+use super::{Findings, RECENT_ERROR};
+use crate::health::CheckKind;
+use crate::health::report::{Data, Member, MemberState, Status};
+
+pub(super) fn check_service(findings: &mut Findings, status: &Status) {
+    if !status.data.is_current {
+        findings.add(
+            CheckKind::NoQuorum,
+            "this node is starting or has no quorum, so it serves no requests and its counts may \
+             be stale",
+            "start the voters that are down, and check the network; if most are lost for good, or \
+             another node was recovered, see `hamster help recover`",
+        );
+    } else if !status.members.iter().any(|member| status.is_ready(member)) {
+        findings.add(
+            CheckKind::NoNodeReady,
+            "no node is ready",
+            "see what each node waits for, and provide it",
+        );
+    }
+    if !status.data.accepts_writes {
+        findings.add(
+            CheckKind::WritesImpossible,
+            "new objects cannot be stored: too few drives work and have room",
+            "bring back the nodes and drives that are down, add a drive, or delete objects",
+        );
+    }
+}
+
+pub(super) fn check_jobs(findings: &mut Findings, status: &Status) {
+    for job in &status.jobs {
+        if let Some(error) = job.error_within(RECENT_ERROR) {
+            findings.add(
+                CheckKind::JobFailing,
+                format!("the job {} failed and will be retried: {error}", job.name),
+                "see `hamster jobs` and that node's log",
+            );
+        }
+    }
+}
+
+pub(super) fn check_recovery(findings: &mut Findings, status: &Status) {
+    if !status.is_recovering {
+        return;
+    }
+    let paused = if status.members.iter().any(|member| member.detached) {
+        "repair, garbage collection and automatic backups"
+    } else {
+        "garbage collection and automatic backups"
+    };
+    findings.add(
+        CheckKind::RecoveryUnconfirmed,
+        format!("the cluster was recovered: {paused} are off"),
+        "readmit the surviving nodes, check `hamster damaged`, then run `hamster recover --confirm`",
+    );
+}
+
+pub(super) fn check_upgrade(findings: &mut Findings, status: &Status) {
+    let members = &status.members;
+    let latest = members
+        .iter()
+        .map(|member| member.generation)
+        .max()
+        .unwrap_or(0);
+    let behind: Vec<&str> = members
+        .iter()
+        .filter(|member| member.generation < latest)
+        .map(|member| member.name.as_str())
+        .collect();
+    let versions: BTreeSet<&String> = status
+        .counted_members()
+        .map(|member| &member.version)
+        .collect();
+    if !behind.is_empty() {
+        let behind = behind.join(", ");
+        findings.add(
+            CheckKind::Upgrade,
+            format!("an upgrade is in progress: generation {latest} waits for {behind}"),
+            "upgrade them one by one, after `hamster can-stop`; any node can be rolled back until \
+             the last one is upgraded",
+        );
+    } else if versions.len() > 1 {
+        findings.add(
+            CheckKind::Upgrade,
+            "an upgrade is in progress: the nodes run different versions of the same generation",
+            "upgrade them one by one, after `hamster can-stop`",
+        );
+    }
+}
+
+pub(super) fn check_ca(findings: &mut Findings, status: &Status) {
+    if let Some(rotation) = &status.ca.rotation {
+        findings.add(
+            CheckKind::CaRotation,
+            format!("the CA is being replaced: {rotation}"),
+            "wait, and keep every member up",
+        );
+    } else if status.ca.is_exposed {
+        findings.add(
+            CheckKind::CaExposed,
+            "a removed node or a lost data directory has a copy of the CA's key",
+            "if that machine is not trusted, change any HAMSTER_CLUSTER_SECRET, then run \
+             `hamster rotate-ca`",
+        );
+    }
+}
+
+/// Notes a cluster that is too small to survive the loss of a node.
+pub(super) fn check_size(findings: &mut Findings, status: &Status) {
+    let staying: Vec<&Member> = status
+        .counted_members()
+        .filter(|member| member.state() != MemberState::Draining)
+        .collect();
+    match staying[..] {
+        [only] if only.drives.len() > 1 => findings.add(
+            CheckKind::SingleNode,
+            "this is a single node: its metadata is in the data directory, and losing that loses \
+             every object",
+            "keep the data directory on mirrored storage, or grow to three nodes",
+        ),
+        [_] => findings.add(
+            CheckKind::SingleDrive,
+            "this is a single node with one drive: it tolerates no failure",
+            "for redundancy, add drives with `hamster serve --drive`, or nodes with `hamster join`",
+        ),
+        [_, _] => findings.add(
+            CheckKind::TwoNodes,
+            "with two nodes, requests fail while either is down",
+            "add a third node",
+        ),
+        _ => {}
+    }
+}
+
+/// Notes an unexpected profile, and blobs that may still be re-encoded or moved.
+pub(super) fn check_profile(findings: &mut Findings, data: &Data) {
+    let profile = &data.profile;
+    if let Some(pinned) = &data.pinned_profile
+        && pinned != profile
+    {
+        findings.add(
+            CheckKind::PinnedProfile,
+            format!("the drives cannot hold the pinned profile {pinned}, so {profile} applies"),
+            "add drives or nodes, or run `hamster profile auto`",
+        );
+    }
+    if let Some(default) = &data.weaker_default {
+        findings.add(
+            CheckKind::KeptProfile,
+            format!(
+                "the profile stays {profile}, because the default {default} would tolerate fewer \
+                 failures"
+            ),
+            "even out the drives, hosts and zones, or accept the default with `hamster profile auto`",
+        );
+    }
+    if data.other_profile.blobs > 0 {
+        findings.add(
+            CheckKind::OtherProfile,
+            format!("{} with a profile other than {profile}", data.other_profile),
+            "run `hamster optimize` to re-encode those that repair does not",
+        );
+    }
+    if data.pending.rebalance.blobs > 0 {
+        findings.add(
+            CheckKind::Rebalance,
+            format!(
+                "rebalancing {} to even out the drives",
+                data.pending.rebalance
+            ),
+            "none: it runs at the lowest priority",
+        );
+    }
+}

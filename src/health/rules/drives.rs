@@ -1,0 +1,138 @@
+//! Checks the drives of a member that is up.
+
+use engine::limits::RESERVE_BYTES;
+
+use super::Findings;
+use crate::health::CheckKind;
+use crate::health::report::{DiskFault, Drive, DriveState, Member, MemberState, Status};
+use crate::text::{bytes, counted};
+
+/// A drive is almost full when less than one twentieth of the space for its shards is free.
+const ALMOST_FULL_DIVISOR: u64 = 20;
+/// A drive is also almost full when it has less room than this, bytes.
+const ALMOST_FULL_BYTES: u64 = 64 << 20;
+
+/// Reports a drive's past corruption, and its most serious current problem.
+pub(super) fn check(findings: &mut Findings, status: &Status, member: &Member, drive: &Drive) {
+    let name = drive_name(member, drive);
+    let flags = format!("--node {} --drive {}", member.name, drive.number);
+    let inspect = format!(
+        "check dmesg and its SMART data; if it is failing, run `hamster drain {flags}` and replace it"
+    );
+    let make_room = "add a drive or a node, enlarge it, or delete objects";
+
+    if let Some(counts) = drive.counts
+        && counts.recently_corrupt
+        && !drive.corrupting
+    {
+        let shards = counted(counts.corrupt_shards, "corrupt shard");
+        findings.add(
+            CheckKind::DriveHadCorruption,
+            format!("{name} has had {shards}"),
+            &inspect,
+        );
+    }
+
+    if drive.fault.is_some() {
+        report_fault(findings, drive, &name, &flags);
+    } else if drive.corrupting {
+        findings.add(
+            CheckKind::DriveCorrupting,
+            format!(
+                "{name} keeps corrupting shards, so they move to other drives where there is room"
+            ),
+            format!(
+                "replace it, or run `hamster drain {flags}` and remove it; if the cause is fixed, \
+                 run `hamster scrub`, and then `hamster drive add` on its node"
+            ),
+        );
+    } else if is_unverified(status, member, drive) {
+        findings.add(
+            CheckKind::DriveUnverified,
+            format!("{name} has not checked its contents since the start"),
+            "wait: until then its shards do not count",
+        );
+    } else if drive.state() == DriveState::Draining {
+        // A node that drains as a whole has one note for all of its drives.
+        if member.state() != MemberState::Draining {
+            findings.add(
+                CheckKind::DriveDraining,
+                format!(
+                    "{name} is draining, and holds {}",
+                    counted(drive.shards, "shard")
+                ),
+                format!("run `hamster remove {flags}` once it holds none"),
+            );
+        }
+    } else if drive.state() == DriveState::Out && member.state() != MemberState::Out {
+        findings.add(
+            CheckKind::DriveOut,
+            format!("{name} is marked out"),
+            "wait: it is working again, and will become active shortly",
+        );
+    } else if drive.unstable {
+        let message = format!("{name} hangs or fails repeatedly: requests prefer other drives");
+        findings.add(CheckKind::DriveUnstable, message, inspect);
+    } else if drive.slow {
+        let message = format!("{name} is slow: requests prefer other drives");
+        findings.add(CheckKind::DriveSlow, message, inspect);
+    } else if drive.full {
+        findings.add(CheckKind::DriveFull, format!("{name} is full"), make_room);
+    } else if let Some(free_bytes) = drive.free_bytes
+        && is_almost_full(drive, free_bytes)
+    {
+        let message = format!("{name} is almost full: {} are free", bytes(free_bytes));
+        findings.add(CheckKind::DriveAlmostFull, message, make_room);
+    }
+}
+
+fn report_fault(findings: &mut Findings, drive: &Drive, name: &str, flags: &str) {
+    let (fault, action) = match drive.fault() {
+        DiskFault::Missing => (
+            "missing",
+            "mount it, or fix the cause given above; if it has moved, pass its new path to \
+             `hamster drive add` on its node",
+        ),
+        DiskFault::Hung => ("hung", "check dmesg"),
+        DiskFault::Failing => ("failing or read-only", "check dmesg"),
+    };
+    let message = match &drive.cause {
+        Some(cause) => format!("{name} is {fault}: {cause}"),
+        None => format!("{name} is {fault}"),
+    };
+    let next_step = format!(
+        "{action}; if it is lost, replace it, or run `hamster drain {flags}` and remove it"
+    );
+    findings.add(CheckKind::DriveFault, message, next_step);
+}
+
+fn is_almost_full(drive: &Drive, free_bytes: u64) -> bool {
+    let room = drive
+        .room_bytes
+        .unwrap_or(free_bytes.saturating_sub(RESERVE_BYTES));
+    let shard_space = free_bytes.saturating_add(drive.used_bytes);
+    room < shard_space / ALMOST_FULL_DIVISOR || room < ALMOST_FULL_BYTES
+}
+
+/// Whether a drive has yet to check its contents. The report of its own node is preferred, because
+/// a failing link may keep the news from reaching this node.
+fn is_unverified(status: &Status, member: &Member, drive: &Drive) -> bool {
+    match status.of(member) {
+        Some(report) => report
+            .own_drive(drive.number)
+            .is_some_and(|own| !own.verified),
+        None => !drive.verified && !status.asked_peers && member.link_fault.is_none(),
+    }
+}
+
+/// Names a drive so that an operator can find its disk.
+fn drive_name(member: &Member, drive: &Drive) -> String {
+    let mut location = drive.path.clone();
+    if let Some(device) = &drive.device {
+        location += &format!(", device {device}");
+    }
+    if let Some(serial) = &drive.serial {
+        location += &format!(", serial number {serial}");
+    }
+    format!("drive {} of {} ({location})", drive.number, member.name)
+}

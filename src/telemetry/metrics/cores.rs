@@ -1,0 +1,223 @@
+//! The snapshots that each core publishes about once a second.
+//!
+//! The rates and percentiles of `status` cover a sliding window, which starts at the oldest of
+//! `WINDOW_SAMPLES` retained snapshots.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use engine::budget::Shortages;
+use engine::io::Instant;
+use engine::transport::link_pool::Peer;
+use hdrhistogram::Histogram;
+
+use super::lock;
+
+/// How often a snapshot is retained, to become the start of a window.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of retained snapshots: a window is 5 to 10 seconds long.
+const WINDOW_SAMPLES: usize = 2;
+
+/// A snapshot of one core's gauges, and of its counters since the process started.
+#[derive(Clone, Debug, Default)]
+pub struct CoreStats {
+    /// When the snapshot was taken.
+    pub at: Instant,
+    /// Finished requests by S3 operation and HTTP status.
+    pub requests: Vec<RequestCount>,
+    /// Request latency in µs by class of operation; the classes are few (`get`, `put`, `list`, …).
+    pub latency: Vec<Latency>,
+    /// Bytes of request bodies.
+    pub bytes_in: u64,
+    /// Bytes of responses, heads included.
+    pub bytes_out: u64,
+    /// Connections open now.
+    pub connections_open: u64,
+    /// Connections refused at the connection limit.
+    pub connections_refused: u64,
+    /// Requests that were refused because they had queued for too long, by class.
+    pub requests_shed: [u64; 5],
+    /// Commands that were refused because their key had too many in flight for too long.
+    pub commands_shed: u64,
+    /// S3 requests with wrong credentials.
+    pub auth_failures: u64,
+    /// S3 requests that were refused because their address had sent too many wrong credentials.
+    pub auth_throttled: u64,
+    /// How often requests ran short of memory or disk space.
+    pub shortages: Shortages,
+    /// Bytes of incomplete request heads and pipelined requests that are charged to the memory budget.
+    pub input_used_bytes: u64,
+    /// Bytes of disk space that are reserved for bodies in progress and not yet written.
+    pub reserved_bytes: u64,
+    /// The length of each queue now (`metadata`, `commit`, …).
+    pub queues: Vec<(&'static str, u64)>,
+    /// Records written by group commits.
+    pub commit_records: u64,
+    /// Records in each group commit.
+    pub commit_batch_records: Option<Histogram<u64>>,
+    /// Write and data sync of each group commit, µs.
+    pub commit_us: Option<Histogram<u64>>,
+    /// Group commits whose write or data sync failed.
+    pub failed_commits: u64,
+    /// Segments by class (`log`, `extent`, `free`).
+    pub segments: Vec<(&'static str, u64)>,
+    /// Bytes of records that are still needed.
+    pub live_bytes: u64,
+    /// The part of `live_bytes` that is in extents.
+    pub extent_live_bytes: u64,
+    /// Bytes of log records that wait to be reclaimed.
+    pub dead_bytes: u64,
+    /// Bytes allocated in extent segments and free for new extents.
+    pub extent_free_bytes: u64,
+    /// Log segments rewritten to reclaim their dead bytes.
+    pub compactions: u64,
+    /// Blobs deleted by orphan garbage collection.
+    pub orphans_deleted: u64,
+    /// Entries of the index.
+    pub index_entries: u64,
+    /// Memory of the index, bytes.
+    pub index_bytes: u64,
+    /// Bytes of the buffer pool in use.
+    pub buffers_used_bytes: u64,
+    /// Bytes the buffer pool may reach.
+    pub buffers_limit_bytes: u64,
+    /// Time in which the core ran tasks.
+    pub busy: Duration,
+    /// Time since the core started.
+    pub total: Duration,
+    /// Blocks read whose checksum does not match.
+    pub corrupt_reads: u64,
+    /// Damaged regions found in segments, at start-up or later.
+    pub damaged: u64,
+    /// Rows found in the row cache.
+    pub cache_hits: u64,
+    /// Rows read from the metadata store.
+    pub cache_misses: u64,
+    /// Small objects served from the blob cache.
+    pub blob_cache_hits: u64,
+    /// The state of this core's links to the other nodes.
+    pub peers: Vec<PeerStats>,
+}
+
+/// The statistics of a core's links to another node.
+#[derive(Clone, Debug)]
+pub struct PeerStats {
+    /// The node's name.
+    pub name: String,
+    /// The kind of link: `data` for object data, `raft` for Raft messages.
+    pub link: &'static str,
+    /// Reachability, round-trip time and traffic.
+    pub peer: Peer,
+}
+
+/// Finished requests of one operation with one status.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RequestCount {
+    /// The S3 operation, as AWS names it.
+    pub operation: &'static str,
+    /// The HTTP status.
+    pub status: u16,
+    /// The number of requests.
+    pub count: u64,
+}
+
+/// Latencies of one class of operations.
+#[derive(Clone, Debug)]
+pub struct Latency {
+    /// The class.
+    pub class: &'static str,
+    /// Microseconds.
+    pub histogram: Histogram<u64>,
+}
+
+/// Creates a histogram for tests: 1 to 10⁹, two significant digits.
+#[cfg(test)]
+pub fn histogram() -> Histogram<u64> {
+    Histogram::new_with_max(1_000_000_000, 2).expect("the bounds are in order")
+}
+
+/// The recent snapshots of all cores.
+pub struct CoreSnapshots(Vec<Mutex<Window>>);
+
+#[derive(Default)]
+struct Window {
+    latest: Option<Arc<CoreStats>>,
+    samples: VecDeque<Arc<CoreStats>>,
+}
+
+/// A core's latest snapshot, and the snapshot at the start of its window.
+#[derive(Clone, Debug)]
+pub struct StatsWindow {
+    /// The start of the window; `None` where the window starts with the process.
+    pub earlier: Option<Arc<CoreStats>>,
+    /// The end of the window.
+    pub latest: Arc<CoreStats>,
+}
+
+impl CoreSnapshots {
+    pub(super) fn new(cores: u16) -> Self {
+        CoreSnapshots((0..cores).map(|_| Mutex::default()).collect())
+    }
+
+    /// The number of cores.
+    pub fn count(&self) -> u16 {
+        self.0.len() as u16
+    }
+
+    /// Publishes a core's snapshot.
+    pub fn publish(&self, core: u16, stats: CoreStats) {
+        let stats = Arc::new(stats);
+        let mut window = lock(&self.0[usize::from(core)]);
+        let newest = window.samples.back();
+        if newest.is_none_or(|sample| stats.at - sample.at >= SAMPLE_INTERVAL) {
+            window.samples.push_back(Arc::clone(&stats));
+            if window.samples.len() > WINDOW_SAMPLES {
+                window.samples.pop_front();
+            }
+        }
+        window.latest = Some(stats);
+    }
+
+    /// A core's window; `None` before its first snapshot.
+    pub fn window(&self, core: u16) -> Option<StatsWindow> {
+        let window = lock(&self.0[usize::from(core)]);
+        let latest = window.latest.clone()?;
+        let oldest = window.samples.front();
+        let earlier = oldest.filter(|sample| sample.at < latest.at).cloned();
+        Some(StatsWindow { earlier, latest })
+    }
+
+    /// Returns the number and the window of each core that has published a snapshot.
+    pub fn windows(&self) -> impl Iterator<Item = (u16, StatsWindow)> {
+        (0..self.count()).filter_map(|core| Some((core, self.window(core)?)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(seconds: u64) -> CoreStats {
+        CoreStats {
+            at: Instant(seconds * 1_000_000_000),
+            bytes_in: seconds,
+            ..CoreStats::default()
+        }
+    }
+
+    #[test]
+    fn a_window_is_five_to_ten_seconds_long() {
+        let snapshots = CoreSnapshots::new(1);
+        assert!(snapshots.window(0).is_none());
+        for second in 100..130 {
+            snapshots.publish(0, at(second));
+            let window = snapshots.window(0).unwrap();
+            assert_eq!(window.latest.bytes_in, second);
+            if second > 105 {
+                let length = second - window.earlier.unwrap().bytes_in;
+                assert!((5..=10).contains(&length), "{length} s at {second}");
+            }
+        }
+    }
+}
