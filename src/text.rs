@@ -1,4 +1,4 @@
-//! Formats sizes, durations and counts for operators.
+//! Formats sizes, durations, counts and names for operators.
 
 use std::time::Duration;
 
@@ -48,9 +48,29 @@ pub fn counted(count: impl Into<u64>, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
+/// Puts a user's text in double quotes, escaped so that it cannot end the quotes or the line, or
+/// control a terminal.
+pub fn quoted(text: &str) -> String {
+    let mut quoted = String::from('"');
+    for character in text.chars() {
+        if character == '\'' {
+            quoted.push(character);
+        } else {
+            quoted.extend(character.escape_debug());
+        }
+    }
+    quoted.push('"');
+    quoted
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn quoted_text_cannot_leave_its_quotes_or_its_line() {
+        assert_eq!(quoted("it's \"é\"\n\x1b"), r#""it's \"é\"\n\u{1b}""#);
+    }
 
     #[test]
     fn a_duration_shows_its_two_largest_units() {

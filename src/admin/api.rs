@@ -60,8 +60,8 @@ pub trait Operation {
     const LEVEL: Level;
     /// The higher levels that some requests need, lowest first.
     const HIGHER_LEVELS: &[Requirement];
-    /// The request. Its `Debug` is logged, and must omit secrets.
-    type Request: Message + Default + std::fmt::Debug + DeserializeOwned + JsonSchema;
+    /// The request. The audit log shows it as JSON, so its `Serialize` must omit secrets.
+    type Request: Message + Default + Serialize + DeserializeOwned + JsonSchema;
     /// The response.
     type Response: Message + Default + Serialize + JsonSchema;
 
@@ -286,7 +286,7 @@ fn is_poll(admin: &Admin, kind: u16, body: &[u8]) -> bool {
 
 /// Returns the error of an operation whose handler was dropped after its time limit.
 async fn timed_out<O: Operation>(admin: &Admin, level: Level) -> RpcError {
-    let what = format!("{} timed out after {:?}", O::NAME, O::TIMEOUT);
+    let what = format!("{} timed out after {}s", O::NAME, O::TIMEOUT.as_secs());
     if level == Level::Observe {
         return ErrorCode::Unavailable.with(format!("{what}: try again"));
     }
@@ -302,6 +302,15 @@ async fn timed_out<O: Operation>(admin: &Admin, level: Level) -> RpcError {
     ))
 }
 
+/// Returns a request as the audit log shows it: in JSON, without the fields that are absent.
+fn audit_arguments(request: &impl Serialize) -> serde_json::Value {
+    let mut arguments = serde_json::to_value(request).unwrap_or_default();
+    if let Some(fields) = arguments.as_object_mut() {
+        fields.retain(|_, value| !value.is_null());
+    }
+    arguments
+}
+
 async fn run<O: Operation>(
     admin: &Admin,
     caller: Caller<'_>,
@@ -311,7 +320,7 @@ async fn run<O: Operation>(
 ) -> RpcResult<Vec<u8>> {
     let request = O::Request::decode(body)?;
     let operation = O::NAME;
-    let arguments = format!("{request:?}");
+    let arguments = audit_arguments(&request);
     let Caller {
         description: caller,
         level,
@@ -339,12 +348,12 @@ async fn run<O: Operation>(
 }
 
 /// The request of an operation without arguments.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Empty {}
 
 /// The request of [`GetStatus`]. Field numbers are frozen.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct StatusRequest {
     /// Ask neither the leader nor the other members. The counts are then about a second old.
@@ -361,7 +370,7 @@ pub struct Metrics {
 }
 
 /// The request of [`ChangeEncryption`]. Field numbers are frozen.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct EncryptionRequest {
     /// Rotate to the next master key, instead of turning encryption on.
@@ -387,6 +396,30 @@ mod tests {
             kinds
                 .into_iter()
                 .all(|kind| wire::kind::<RpcKind>(kind).is_err())
+        );
+    }
+
+    #[test]
+    fn the_audit_log_shows_a_request_as_json_without_its_secret() {
+        let import = KeyRequest {
+            name: "app".into(),
+            pair: Some(Pair {
+                access_key_id: "APPKEY".into(),
+                secret_access_key: "do-not-log".into(),
+            }),
+            ..KeyRequest::default()
+        };
+        assert_eq!(
+            audit_arguments(&import),
+            serde_json::json!({ "name": "app", "pair": { "access_key_id": "APPKEY" } })
+        );
+        let start = JobRequest {
+            action: JobAction::Start.into(),
+            confirmed: true,
+        };
+        assert_eq!(
+            audit_arguments(&start),
+            serde_json::json!({ "action": "start", "confirmed": true })
         );
     }
 

@@ -11,7 +11,7 @@ use crate::cluster::RpcResult;
 use crate::health::report::{Drive, Member, MemberState, Status};
 
 /// The request of [`super::api::CanStop`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct CanStopRequest {
     /// The node's name, number or id; by default the node that is asked.

@@ -20,7 +20,7 @@ use crate::health::report::by_name;
 use crate::limits::DAMAGED_PAGE_BLOBS;
 
 /// The request of [`super::api::ListDamaged`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct DamagedRequest {
     /// The cursor of the previous page; empty for the first.

@@ -17,6 +17,7 @@ use raft::state::record::BlobRecord;
 use super::Admin;
 use crate::cluster::RpcResult;
 use crate::health::report::Count;
+use crate::text::quoted;
 
 /// Maximum number of example objects.
 const MAX_EXAMPLES: usize = 3;
@@ -39,13 +40,17 @@ pub struct Dependents {
 impl fmt::Display for Dependents {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let count = Count::from(self.count);
-        let examples = Vec::from_iter(&self.examples);
+        let examples: Vec<String> = self.examples.iter().map(|name| quoted(name)).collect();
         let bound = if self.unexamined.blobs > 0 {
             "up to "
         } else {
             ""
         };
-        write!(out, "{bound}{count} of objects such as {examples:?}")
+        write!(
+            out,
+            "{bound}{count} of objects such as [{}]",
+            examples.join(", ")
+        )
     }
 }
 

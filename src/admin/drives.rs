@@ -17,10 +17,10 @@ use super::Admin;
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::data_dir::drives::FileSystem;
 use crate::jobs::JobError;
-use crate::text::bytes;
+use crate::text::{bytes, quoted};
 
 /// The request of [`super::api::AddDrive`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct AddDriveRequest {
     /// The absolute path of a directory on the node's machine. It is empty, or holds a drive of the node that is missing, was
@@ -280,9 +280,10 @@ fn refusal(error: JobError) -> RpcError {
 pub(super) async fn add(admin: &Admin, request: AddDriveRequest) -> RpcResult<AddedDrive> {
     let path = PathBuf::from(&request.path);
     if !path.is_absolute() {
-        return Err(
-            ErrorCode::InvalidRequest.with(format!("the path {:?} is not absolute", request.path))
-        );
+        return Err(ErrorCode::InvalidRequest.with(format!(
+            "the path {} is not absolute",
+            quoted(&request.path)
+        )));
     }
     admin.wait_for_start().await?;
     admin.metadata.read_barrier().await?;

@@ -14,7 +14,7 @@ use crate::cluster::{ErrorCode, RpcResult};
 use crate::health::report::Count;
 
 /// The request of [`super::api::PredictFailure`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct FailureRequest {
     /// The nodes and drives that fail together. Drive 0 is the data directory, and takes its node with it.

@@ -9,12 +9,13 @@ use serde::{Deserialize, Serialize};
 
 use super::Admin;
 use crate::cluster::{ErrorCode, RpcResult};
+use crate::text::quoted;
 
 /// The number of blobs on a page.
 const PAGE_BLOBS: usize = 100;
 
 /// The request of [`super::api::LocateObject`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct LocateRequest {
     /// The bucket.
@@ -82,7 +83,9 @@ pub(super) async fn locate(admin: &Admin, request: LocateRequest) -> RpcResult<L
     } = request;
     let missing = || {
         ErrorCode::NotFound.with(format!(
-            "the bucket {bucket:?} has no such version of {key:?}"
+            "the bucket {bucket} has no such version of {key}",
+            bucket = quoted(&bucket),
+            key = quoted(&key)
         ))
     };
     let selector = match version_id.as_deref() {

@@ -45,6 +45,7 @@ use crate::cluster::{ErrorCode, Hello, MemberList, RpcError, RpcResult};
 use crate::health::ClusterMonitor;
 use crate::identity::NodeRecord;
 use crate::jobs::drives::DriveKeeper;
+use crate::text::quoted;
 
 /// The parts of a node that admin operations use.
 #[derive(Clone)]
@@ -187,10 +188,12 @@ fn find_member<'a, M>(
     match (found.next(), found.next()) {
         (Some(member), None) => Ok(member),
         (None, _) => Err(ErrorCode::NotFound.with(format!(
-            "no member has the name, number or id {text:?}: `hamster status` lists the members"
+            "no member has the name, number or id {text}: `hamster status` lists the members",
+            text = quoted(text)
         ))),
         (Some(_), Some(_)) => Err(ErrorCode::InvalidRequest.with(format!(
-            "{text:?} matches two members: give the id that `hamster status --json` shows"
+            "{text} matches two members: give the id that `hamster status --json` shows",
+            text = quoted(text)
         ))),
     }
 }

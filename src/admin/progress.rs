@@ -78,7 +78,9 @@ impl AsRef<Progress> for Progress {
 }
 
 /// What to do with a job. Numbers are frozen.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Deserialize, JsonSchema)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize, Deserialize, JsonSchema,
+)]
 #[repr(i32)]
 #[serde(rename_all = "lowercase")]
 pub enum JobAction {
@@ -91,12 +93,13 @@ pub enum JobAction {
 }
 
 /// The request of [`super::api::Optimize`] and [`super::api::Scrub`]. Field numbers are frozen.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct JobRequest {
     /// What to do.
     #[prost(enumeration = "JobAction", tag = "1")]
     #[serde(deserialize_with = "super::json::named::<JobAction, _>")]
+    #[serde(serialize_with = "by_name::<JobAction, _, _>")]
     #[schemars(with = "JobAction", extend("default" = "show"))]
     pub action: i32,
     /// The operator has agreed that `optimize` lowers the failures that some objects tolerate.

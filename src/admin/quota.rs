@@ -11,12 +11,13 @@ use serde::{Deserialize, Serialize};
 
 use super::{Admin, unexpected};
 use crate::cluster::{ErrorCode, RpcResult};
+use crate::text::quoted;
 
 /// The maximum number of names without a bucket on a page.
 const ABSENT_PER_PAGE: usize = 256;
 
 /// The request of [`super::api::ChangeQuota`]. An absent limit stays as it is, and 0 removes it. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct QuotaRequest {
     /// The bucket. From generation 8 on, it need not exist.
@@ -68,7 +69,7 @@ pub struct UsageReport {
 }
 
 /// The request of [`super::api::ListUsage`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct UsageRequest {
     /// The last bucket of the previous page; empty for the first page.
@@ -117,7 +118,8 @@ pub(super) async fn change(
     if is_change {
         if !exists && BucketName::parse(&bucket).is_err() {
             return Err(ErrorCode::InvalidRequest.with(format!(
-                "{bucket:?} is not a valid name for a bucket: `hamster quota` lists the buckets"
+                "{bucket} is not a valid name for a bucket: `hamster quota` lists the buckets",
+                bucket = quoted(&bucket)
             )));
         }
         let change = ChangeUsage {
@@ -134,7 +136,7 @@ pub(super) async fn change(
             Outcome::Done => {}
             Outcome::NoSuchBucket => {
                 return Err(ErrorCode::NotFound.with(format!(
-                    "the bucket {bucket:?} does not exist: create it first, or finish the upgrade of the cluster"
+                    "the bucket {bucket} does not exist: create it first, or finish the upgrade of the cluster", bucket = quoted(&bucket)
                 )));
             }
             other => return Err(unexpected(&other)),
@@ -149,7 +151,8 @@ pub(super) async fn change(
     };
     if !exists && !is_change && usage.quota == Quota::default() {
         return Err(ErrorCode::NotFound.with(format!(
-            "the bucket {bucket:?} does not exist: `hamster quota` lists the buckets"
+            "the bucket {bucket} does not exist: `hamster quota` lists the buckets",
+            bucket = quoted(&bucket)
         )));
     }
     Ok(UsageReport {

@@ -20,12 +20,13 @@ use crate::cluster::{ErrorCode, RpcResult};
 use crate::health::report::Count;
 use crate::identity::check_label;
 use crate::jobs::lifecycle::clock;
+use crate::text::quoted;
 
 /// The shortest out delay and scrub interval.
 const SHORTEST_TIME: Duration = Duration::from_secs(1);
 
 /// The request of [`super::api::Tune`]. An absent field stays as it is, and 0 restores the default. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct TuneRequest {
     /// The bytes per second that each node writes for repair, drain and rebalancing.
@@ -134,7 +135,7 @@ pub struct Labels {
 }
 
 /// The request of [`super::api::ChangeProfile`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct ProfileRequest {
     /// The profile to pin as `K+M`, or `auto` to unpin it; absent to change nothing.
@@ -319,7 +320,10 @@ fn check(request: &TuneRequest) -> Result<(), String> {
         ("backup-interval", request.backup_interval_ms),
     ] {
         if time_ms.is_some_and(|ms| ms > 0 && Duration::from_millis(ms) < SHORTEST_TIME) {
-            return Err(format!("--{flag} must be at least {SHORTEST_TIME:?}"));
+            return Err(format!(
+                "--{flag} must be at least {}s",
+                SHORTEST_TIME.as_secs()
+            ));
         }
     }
     for (flag, label) in [("zone", &request.zone), ("host", &request.host)] {
@@ -418,8 +422,9 @@ fn parse_profile(text: &str) -> RpcResult<Option<Profile>> {
     });
     match parsed.filter(|profile| profile.is_supported()) {
         None if text != "auto" => Err(ErrorCode::InvalidRequest.with(format!(
-            "{text:?} is not a profile: give auto, 1+0, or K+M from 1+1 to {}, such as 4+2",
-            Profile::MAX
+            "{text} is not a profile: give auto, 1+0, or K+M from 1+1 to {}, such as 4+2",
+            Profile::MAX,
+            text = quoted(text)
         ))),
         profile => Ok(profile),
     }

@@ -11,7 +11,7 @@ use crate::config::parse_host_port;
 use crate::identity::Token;
 
 /// The request of [`super::api::CreateToken`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct TokenRequest {
     /// The token's lifetime, milliseconds; at most 720 hours.

@@ -19,7 +19,7 @@ const PAGE_REQUESTS_MAX: usize = 8000;
 const FILTER_VALUES_MAX: usize = 100;
 
 /// The request of [`ReadTrace`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct TraceRequest {
     /// A random number that names the trace. The first request with it starts the trace, which ends 5 s after the last.

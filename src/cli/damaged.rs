@@ -5,6 +5,7 @@ use super::remote::Remote;
 use crate::admin::api::{DamagedObject, DamagedRequest, DamagedSet, ListDamaged};
 use crate::error::Result;
 use crate::health::report::json_name;
+use crate::text::quoted;
 
 /// The flags of `damaged`.
 #[derive(clap::Args)]
@@ -55,9 +56,9 @@ fn line(object: &DamagedObject) -> String {
         (None, upload) => format!("upload {}", upload.as_deref().unwrap_or_default()),
     };
     format!(
-        "{:<11}  {}  {:?}  {id}",
+        "{:<11}  {}  {}  {id}",
         json_name(object.state()),
         object.bucket,
-        object.key
+        quoted(&object.key)
     )
 }

@@ -118,7 +118,10 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         if !matches!(event, None | Some(Event::Retrying(_))) {
             advanced = now();
         } else if advanced.elapsed() > STALL_TIMEOUT {
-            let cause = format!("the import has made no progress for {STALL_TIMEOUT:?}{problem}");
+            let cause = format!(
+                "the import has made no progress for {}s{problem}",
+                STALL_TIMEOUT.as_secs()
+            );
             return Err(Error::failed(format!(
                 "{cause}: check both servers, and run it again to resume"
             )));

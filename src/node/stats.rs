@@ -166,8 +166,12 @@ fn batch_records(sizes: &[u64]) -> Option<Histogram<u64>> {
 pub fn log_damage(store: &Store) {
     for damage in store.report().damage {
         tracing::error!(
-            "{}: recovery found a damaged segment: {damage:?}",
-            store.directory().display()
+            segment = damage.segment,
+            offset = damage.offset,
+            blob = damage.data_id.map(|id| hex::encode(id.0)),
+            "{}: recovery found a damaged segment: {}",
+            store.directory().display(),
+            damage.cause
         );
     }
 }

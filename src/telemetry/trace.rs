@@ -18,7 +18,7 @@ const QUEUE_REQUESTS_MAX: usize = 2000;
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Selects requests. All given conditions must hold. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Filter {
     /// The request names one of these buckets.

@@ -61,17 +61,18 @@ impl ApiError {
 
 impl From<RpcError> for ApiError {
     fn from(error: RpcError) -> ApiError {
-        let status = match error.code() {
-            ErrorCode::InvalidRequest => StatusCode::BAD_REQUEST,
-            ErrorCode::Denied => StatusCode::FORBIDDEN,
-            ErrorCode::NotFound => StatusCode::NOT_FOUND,
-            ErrorCode::FailedPrecondition | ErrorCode::DataLoss | ErrorCode::NameTaken => {
-                StatusCode::CONFLICT
-            }
-            ErrorCode::Unavailable | ErrorCode::Removed => StatusCode::SERVICE_UNAVAILABLE,
-            ErrorCode::Internal => StatusCode::INTERNAL_SERVER_ERROR,
+        let (status, code) = match error.code() {
+            ErrorCode::InvalidRequest => (StatusCode::BAD_REQUEST, "InvalidRequest"),
+            ErrorCode::Denied => (StatusCode::FORBIDDEN, "Denied"),
+            ErrorCode::NotFound => (StatusCode::NOT_FOUND, "NotFound"),
+            ErrorCode::FailedPrecondition => (StatusCode::CONFLICT, "FailedPrecondition"),
+            ErrorCode::DataLoss => (StatusCode::CONFLICT, "DataLoss"),
+            ErrorCode::NameTaken => (StatusCode::CONFLICT, "NameTaken"),
+            ErrorCode::Unavailable => (StatusCode::SERVICE_UNAVAILABLE, "Unavailable"),
+            ErrorCode::Removed => (StatusCode::SERVICE_UNAVAILABLE, "Removed"),
+            ErrorCode::Internal => (StatusCode::INTERNAL_SERVER_ERROR, "Internal"),
         };
-        ApiError::new(status, &format!("{:?}", error.code()), error.message)
+        ApiError::new(status, code, error.message)
     }
 }
 

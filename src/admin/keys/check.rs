@@ -16,6 +16,7 @@ use s3::request::name::KEY_BYTES_MAX;
 use super::{ANONYMOUS, CheckReport, CheckRequest, find, invalid, state};
 use crate::admin::Admin;
 use crate::cluster::RpcResult;
+use crate::text::quoted;
 
 /// The longest resource: the ARN of an object with the longest bucket name and key. Wildcards make a decision's cost a multiple
 /// of this, and of the size of the context.
@@ -84,8 +85,8 @@ pub(in crate::admin) async fn check(
     check_size(&request).map_err(invalid)?;
     let action = Action::named(&request.action).ok_or_else(|| {
         invalid(format!(
-            "{:?} is not an action: give one such as s3:GetObject",
-            request.action
+            "{} is not an action: give one such as s3:GetObject",
+            quoted(&request.action)
         ))
     })?;
     let context = parse_context(&request.context).map_err(invalid)?;

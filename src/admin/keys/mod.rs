@@ -25,6 +25,7 @@ use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::config::credentials::{self, Credentials};
 use crate::jobs::blocking;
 use crate::net::oidc;
+use crate::text::quoted;
 
 /// The name by which `key check` means a caller without a key.
 const ANONYMOUS: &str = "anonymous";
@@ -39,7 +40,8 @@ fn invalid(why: impl Into<String>) -> RpcError {
 
 fn not_found(name: &str) -> RpcError {
     ErrorCode::NotFound.with(format!(
-        "no key has the name {name:?}: `hamster key list` shows the keys"
+        "no key has the name {name}: `hamster key list` shows the keys",
+        name = quoted(name)
     ))
 }
 
@@ -200,7 +202,8 @@ async fn apply(admin: &Admin, request: KeyRequest, key: &mut KeyRecord) -> RpcRe
             .find(|name| *name != "*" && BucketName::parse(name).is_err())
         {
             return Err(invalid(format!(
-                "{bucket:?} is not a bucket name: give one name, or '*'; for prefixes use --policy"
+                "{bucket} is not a bucket name: give one name, or '*'; for prefixes use --policy",
+                bucket = quoted(bucket)
             )));
         }
         key.read = read;
@@ -274,7 +277,8 @@ pub(super) async fn create(admin: &Admin, mut request: KeyRequest) -> RpcResult<
             .any(|it| it.eq_ignore_ascii_case(&name))
     {
         return Err(invalid(format!(
-            "{name:?} cannot name a key: use 1 to 64 letters, digits and _+=,.@-, but not root or anonymous"
+            "{name} cannot name a key: use 1 to 64 letters, digits and _+=,.@-, but not root or anonymous",
+            name = quoted(&name)
         )));
     }
     let import = |pair: Pair| {

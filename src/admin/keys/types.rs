@@ -2,12 +2,13 @@
 
 use std::fmt;
 
+use raft::state::record::WebIdentity;
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
 /// The request of [`CreateKey`](crate::admin::api::CreateKey) and [`UpdateKey`](crate::admin::api::UpdateKey). An update keeps
 /// the parts that are absent.
-#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct KeyRequest {
     /// The key's name.
@@ -21,14 +22,31 @@ pub struct KeyRequest {
     pub expires_ms: Option<u64>,
     /// Makes it a role for web identities. Its `jwks` is fetched if it is empty.
     #[prost(message, optional, tag = "4")]
-    pub web_identity: Option<raft::state::record::WebIdentity>,
+    #[serde(serialize_with = "serialize_trust")]
+    pub web_identity: Option<WebIdentity>,
     /// The pair of a new key; by default it is generated.
     #[prost(message, optional, tag = "5")]
     pub pair: Option<Pair>,
 }
 
+/// Writes a role's trust for the audit log. Keys and certificates would not fit in a line, so it only
+/// says whether they were given.
+fn serialize_trust<S: Serializer>(trust: &Option<WebIdentity>, out: S) -> Result<S::Ok, S::Error> {
+    let Some(trust) = trust else {
+        return out.serialize_none();
+    };
+    let summary = serde_json::json!({
+        "issuer": trust.issuer,
+        "audience": trust.audience,
+        "subjects": trust.subjects,
+        "has_jwks": !trust.jwks.is_empty(),
+        "has_ca": !trust.ca.is_empty(),
+    });
+    summary.serialize(out)
+}
+
 /// The permissions of a key.
-#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Permissions {
     /// The buckets that it may read; `*` stands for all.
@@ -48,8 +66,8 @@ pub struct Permissions {
     pub is_read_only_admin: bool,
 }
 
-/// An access key id and its secret, which `Debug` omits.
-#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+/// An access key id and its secret, which neither `Debug` nor the audit log shows.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[prost(skip_debug)]
 #[serde(default, deny_unknown_fields)]
 pub struct Pair {
@@ -58,6 +76,7 @@ pub struct Pair {
     pub access_key_id: String,
     /// The secret.
     #[prost(string, tag = "2")]
+    #[serde(skip_serializing)]
     pub secret_access_key: String,
 }
 
@@ -79,7 +98,7 @@ pub struct KeyName {
 }
 
 /// The request of [`RotateAccessKey`](crate::admin::api::RotateAccessKey).
-#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct RotateRequest {
     /// The key's name.
@@ -176,7 +195,7 @@ pub struct KeyPage {
 }
 
 /// The request of [`CheckKey`](crate::admin::api::CheckKey).
-#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct CheckRequest {
     /// The key's name, `root` or `anonymous`.

@@ -29,13 +29,13 @@ use super::status;
 use super::{Admin, dependents, unexpected};
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::health::report::{Count, Status, Tolerates};
-use crate::text::bytes;
+use crate::text::{bytes, quoted};
 
 /// How often a change is worked out while other changes keep coming first.
 const ATTEMPTS_MAX: usize = 5;
 
 /// The request to drain, undrain or remove a node or a drive. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct ChangeRequest {
     /// The node's name, number or id.
@@ -239,7 +239,7 @@ impl Proposal {
             may_lower_profile: request.confirmed,
             ..self.command
         };
-        let change = command.change();
+        let change = change_name(command.change());
         let force = command.force;
         match admin
             .metadata
@@ -247,7 +247,7 @@ impl Proposal {
             .await?
         {
             Outcome::Done => {
-                tracing::info!(?change, force, "an operator changed {}", self.report.name);
+                tracing::info!(change, force, "an operator changed {}", self.report.name);
                 Ok(Some(ChangeReport {
                     applied: true,
                     ..self.report
@@ -257,6 +257,18 @@ impl Proposal {
             Outcome::TopologyRefused(refusal) => Err(refused(refusal, &self.report.name)),
             other => Err(unexpected(&other)),
         }
+    }
+}
+
+/// Names a change in the log.
+fn change_name(change: TopologyChange) -> &'static str {
+    match change {
+        TopologyChange::Drain => "drain",
+        TopologyChange::Undrain => "undrain",
+        TopologyChange::Remove => "remove",
+        TopologyChange::MarkOut => "mark out",
+        TopologyChange::MarkIn => "mark in",
+        TopologyChange::SaveOutage => "save outage",
     }
 }
 
@@ -526,11 +538,14 @@ fn find_drive(member: &Member, text: &str) -> RpcResult<u32> {
     match (found.next(), found.next()) {
         (Some(drive), None) => Ok(drive.number),
         (None, _) => Err(ErrorCode::NotFound.with(format!(
-            "{name} has no drive with the number or path {text:?}: `hamster status` lists the drives"
+            "{name} has no drive with the number or path {text}: `hamster status` lists the drives",
+            text = quoted(text)
         ))),
         (Some(first), Some(second)) => Err(ErrorCode::InvalidRequest.with(format!(
-            "the drives {} and {} of {name} have the path {text:?}: give the number",
-            first.number, second.number
+            "the drives {} and {} of {name} have the path {text}: give the number",
+            first.number,
+            second.number,
+            text = quoted(text)
         ))),
     }
 }

@@ -324,17 +324,14 @@ fn raft(out: &mut Families, registry: &StatsRegistry) {
         "1 for this node's current Raft role",
         &["state"],
     );
-    for role in [
-        Role::Leader,
-        Role::Follower,
-        Role::Candidate,
-        Role::Learner,
-        Role::Isolated,
+    for (role, name) in [
+        (Role::Leader, "leader"),
+        (Role::Follower, "follower"),
+        (Role::Candidate, "candidate"),
+        (Role::Learner, "learner"),
+        (Role::Isolated, "isolated"),
     ] {
-        family.sample(
-            &[&format!("{role:?}").to_lowercase()],
-            f64::from(u8::from(raft.state == role)),
-        );
+        family.sample(&[name], f64::from(raft.state == role));
     }
     let known = f64::from(u8::from(raft.leader.is_some()));
     out.gauge(
