@@ -25,7 +25,7 @@ const EXPORTS_MAX: usize = 4;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The request of [`super::api::ReadBackup`]. Field numbers are frozen.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct BackupRequest {
     /// The id in the first response; 0 starts a backup.
@@ -96,7 +96,7 @@ async fn start(admin: &Admin) -> RpcResult<u64> {
     let admin = admin.clone();
     spawn(async move {
         let write = async {
-            let file = Spool::create(admin.drives.system.path()).await?;
+            let file = Spool::create(admin.drives().system.path()).await?;
             admin
                 .group
                 .export(describe(&admin.record), Box::new(file.clone()))

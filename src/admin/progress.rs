@@ -10,10 +10,12 @@ use raft::state::record::{MemberState, ScrubFindings, ScrubRecord};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::status::{self, Count, Member, by_name, eta_seconds, health};
+use super::status;
 use super::topology::Target;
 use super::{Admin, needs_consent};
 use crate::cluster::RpcResult;
+use crate::health;
+use crate::health::report::{Count, Member, by_name, eta_seconds};
 use crate::limits::REPAIR_BACKOFF_MAX;
 
 /// The state of a long operation. Numbers are frozen.
@@ -76,7 +78,9 @@ impl AsRef<Progress> for Progress {
 }
 
 /// What to do with a job. Numbers are frozen.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Deserialize, JsonSchema)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize, Deserialize, JsonSchema,
+)]
 #[repr(i32)]
 #[serde(rename_all = "lowercase")]
 pub enum JobAction {
@@ -89,12 +93,13 @@ pub enum JobAction {
 }
 
 /// The request of [`super::api::Optimize`] and [`super::api::Scrub`]. Field numbers are frozen.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct JobRequest {
     /// What to do.
     #[prost(enumeration = "JobAction", tag = "1")]
     #[serde(deserialize_with = "super::json::named::<JobAction, _>")]
+    #[serde(serialize_with = "by_name::<JobAction, _, _>")]
     #[schemars(with = "JobAction", extend("default" = "show"))]
     pub action: i32,
     /// The operator has agreed that `optimize` lowers the failures that some objects tolerate.
@@ -293,6 +298,7 @@ async fn planned(admin: &Admin, topology: &Topology, is_left: impl Fn(&Group) ->
     let mut peers_jobs = status.all().skip(1).flat_map(|peer| &peer.jobs);
     let is_working = peers_jobs.any(|job| job.running && is_planned(&job.name))
         || admin
+            .monitoring
             .stats
             .jobs()
             .iter()
@@ -302,8 +308,8 @@ async fn planned(admin: &Admin, topology: &Topology, is_left: impl Fn(&Group) ->
             "they cannot be read: bring back what is down, or see `hamster damaged`".to_owned()
         }
         _ if !has_step => {
-            let (why, next_step) = health::why_stuck(&status);
-            format!("{why}: {next_step}")
+            let obstacle = health::why_stuck(&status);
+            format!("{}: {}", obstacle.cause, obstacle.next_step)
         }
         Some(error) if !is_working => format!("{error}; see `hamster jobs`"),
         _ => String::new(),

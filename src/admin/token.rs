@@ -11,7 +11,7 @@ use crate::config::parse_host_port;
 use crate::identity::Token;
 
 /// The request of [`super::api::CreateToken`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct TokenRequest {
     /// The token's lifetime, milliseconds; at most 720 hours.
@@ -53,7 +53,7 @@ pub(super) async fn create(
                 .address
         }
     };
-    let token = Token::issue(&admin.cluster_keys.identity(), address.clone(), ttl);
+    let token = Token::issue(&admin.secrets.cluster_keys.identity(), address.clone(), ttl);
     Ok(TokenReport {
         token: token.map_err(|error| ErrorCode::FailedPrecondition.with(error.to_string()))?,
         address,

@@ -19,7 +19,7 @@ const PAGE_REQUESTS_MAX: usize = 8000;
 const FILTER_VALUES_MAX: usize = 100;
 
 /// The request of [`ReadTrace`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct TraceRequest {
     /// A random number that names the trace. The first request with it starts the trace, which ends 5 s after the last.
@@ -59,16 +59,17 @@ pub(super) async fn read(admin: &Admin, request: TraceRequest) -> RpcResult<Trac
     }
     let peers = &admin.peers;
     let name = &admin.record.node_name;
-    let started = Vec::from_iter((!admin.tracer.is_running(request.id)).then(|| name.clone()));
-    let (mut requests, dropped) =
-        admin
-            .tracer
-            .poll(request.id, &request.filter)
-            .ok_or_else(|| {
-                ErrorCode::FailedPrecondition.with(format!(
-                    "{TRACES_MAX} traces are running: end one, and wait 5 s"
-                ))
-            })?;
+    let started =
+        Vec::from_iter((!admin.monitoring.tracer.is_running(request.id)).then(|| name.clone()));
+    let (mut requests, dropped) = admin
+        .monitoring
+        .tracer
+        .poll(request.id, &request.filter)
+        .ok_or_else(|| {
+            ErrorCode::FailedPrecondition.with(format!(
+                "{TRACES_MAX} traces are running: end one, and wait 5 s"
+            ))
+        })?;
     requests
         .iter_mut()
         .for_each(|request| request.node.clone_from(name));

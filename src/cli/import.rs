@@ -9,11 +9,11 @@ use flume::RecvTimeoutError;
 use super::environment::environment;
 use super::remote::{admin_key, http_agent};
 use super::{Out, print_line};
-use crate::admin::text::{bytes, counted};
 use crate::config::{self, credentials};
 use crate::error::{Error, Result, note};
 use crate::import::{Client, Event, Importer, Summary};
 use crate::net::http::{Endpoint, Signer};
+use crate::text::{bytes, counted};
 
 /// The interval between lines of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -118,7 +118,10 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         if !matches!(event, None | Some(Event::Retrying(_))) {
             advanced = now();
         } else if advanced.elapsed() > STALL_TIMEOUT {
-            let cause = format!("the import has made no progress for {STALL_TIMEOUT:?}{problem}");
+            let cause = format!(
+                "the import has made no progress for {}s{problem}",
+                STALL_TIMEOUT.as_secs()
+            );
             return Err(Error::failed(format!(
                 "{cause}: check both servers, and run it again to resume"
             )));

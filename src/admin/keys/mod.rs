@@ -25,6 +25,7 @@ use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::config::credentials::{self, Credentials};
 use crate::jobs::blocking;
 use crate::net::oidc;
+use crate::text::quoted;
 
 /// The name by which `key check` means a caller without a key.
 const ANONYMOUS: &str = "anonymous";
@@ -39,7 +40,8 @@ fn invalid(why: impl Into<String>) -> RpcError {
 
 fn not_found(name: &str) -> RpcError {
     ErrorCode::NotFound.with(format!(
-        "no key has the name {name:?}: `hamster key list` shows the keys"
+        "no key has the name {name}: `hamster key list` shows the keys",
+        name = quoted(name)
     ))
 }
 
@@ -56,7 +58,7 @@ fn find(admin: &Admin, name: &str) -> RpcResult<Arc<KeyRecord>> {
 
 /// Returns the time for a deadline, in milliseconds since 1970, unless this node's clock is wrong.
 fn trusted_time(admin: &Admin) -> RpcResult<u64> {
-    match admin.roots.group.stats().clock_skew_ms.unsigned_abs() {
+    match admin.group.stats().clock_skew_ms.unsigned_abs() {
         ..=SKEW_MAX_MS => Ok(unix_ms()),
         ms => Err(ErrorCode::FailedPrecondition.with(format!(
             "this node's clock is {} s off the cluster's: correct it, or run the command at another node",
@@ -71,10 +73,10 @@ async fn begin(admin: &Admin) -> RpcResult<()> {
 }
 
 fn state(admin: &Admin, key: &KeyRecord) -> &'static str {
-    let roots = admin.roots.table();
+    let roots = admin.secrets.roots.table();
     if key.expires_ms.is_some_and(|ms| ms <= unix_ms()) {
         "expired"
-    } else if admin.roots.credentials.is_some()
+    } else if admin.secrets.roots.credentials.is_some()
         && roots
             .iter()
             .all(|(_, root)| secrets::decrypt(root, &key.pairs[0]).is_none())
@@ -155,11 +157,17 @@ async fn commit(
 }
 
 async fn encrypt(admin: &Admin, pair: &Credentials) -> RpcResult<KeyPair> {
-    let root = admin.roots.agreed().await?.ok_or_else(|| {
+    let root = admin.secrets.roots.agreed().await?.ok_or_else(|| {
         ErrorCode::FailedPrecondition
             .with("this node lacks the cluster's root credential, which encrypts the secret: run the command at a node that serves S3")
     })?;
-    if admin.roots.table().get(&pair.access_key_id).is_some() {
+    if admin
+        .secrets
+        .roots
+        .table()
+        .get(&pair.access_key_id)
+        .is_some()
+    {
         return Err(invalid(
             "this is the access key id of the root credential: change that first",
         ));
@@ -194,7 +202,8 @@ async fn apply(admin: &Admin, request: KeyRequest, key: &mut KeyRecord) -> RpcRe
             .find(|name| *name != "*" && BucketName::parse(name).is_err())
         {
             return Err(invalid(format!(
-                "{bucket:?} is not a bucket name: give one name, or '*'; for prefixes use --policy"
+                "{bucket} is not a bucket name: give one name, or '*'; for prefixes use --policy",
+                bucket = quoted(bucket)
             )));
         }
         key.read = read;
@@ -268,7 +277,8 @@ pub(super) async fn create(admin: &Admin, mut request: KeyRequest) -> RpcResult<
             .any(|it| it.eq_ignore_ascii_case(&name))
     {
         return Err(invalid(format!(
-            "{name:?} cannot name a key: use 1 to 64 letters, digits and _+=,.@-, but not root or anonymous"
+            "{name} cannot name a key: use 1 to 64 letters, digits and _+=,.@-, but not root or anonymous",
+            name = quoted(&name)
         )));
     }
     let import = |pair: Pair| {

@@ -1,0 +1,260 @@
+use engine::io::Fallback;
+use prost::Message;
+
+use super::*;
+use crate::health::Severity::{Error, Warn};
+use crate::health::report::examples::{cluster, kill, report};
+use crate::health::report::{Count, DiskFault, DriveState, Job, MemberState};
+use crate::health::{Severity, Warning};
+
+const SOME: Count = Count {
+    blobs: 2,
+    bytes: 2048,
+};
+
+fn failed_job(age: Duration) -> Job {
+    Job {
+        last_error: Some("n2: no".into()),
+        last_error_age_ms: Some(age.as_millis() as u64),
+        ..Job::default()
+    }
+}
+
+/// Asserts that a change to a healthy cluster causes exactly this check, with a next step.
+#[track_caller]
+fn assert_finds(severity: Severity, name: &str, change: fn(&mut Status)) {
+    let mut status = cluster(4);
+    change(&mut status);
+    let health = verdict(&status);
+    let names: Vec<&str> = health.checks.iter().map(|check| &check.name[..]).collect();
+    assert_eq!((health.status(), names), (severity, vec![name]));
+    assert!(!health.checks[0].message.is_empty());
+    assert!(!health.checks[0].next_step.is_empty());
+}
+
+#[test]
+fn a_healthy_cluster_has_no_checks() {
+    assert_eq!(verdict(&cluster(4)), Health::default());
+}
+
+#[test]
+fn each_error_has_a_named_check_with_a_next_step() {
+    assert_finds(Error, "no_quorum", |status| status.data.is_current = false);
+    assert_finds(Error, "writes_impossible", |status| {
+        status.data.accepts_writes = false
+    });
+    assert_finds(Error, "lost", |status| status.data.lost = SOME);
+    assert_finds(Error, "unavailable", |status| {
+        status.data.unavailable = SOME
+    });
+    assert_finds(Error, "critical", |status| status.data.critical = SOME);
+}
+
+#[test]
+fn each_warning_has_a_named_check_with_a_next_step() {
+    assert_finds(Warn, "degraded", |status| status.data.degraded = SOME);
+    assert_finds(Warn, "misplaced", |status| status.data.misplaced = SOME);
+    assert_finds(Warn, "node_down", |status| kill(status, 2));
+    assert_finds(Warn, "node_silent", |status| {
+        status.members[2].status = None
+    });
+    assert_finds(Warn, "partition", |status| {
+        report(status, 1).members[2].reachable = false
+    });
+    assert_finds(Warn, "node_not_ready", |status| {
+        report(status, 1).waits_for.push("a key".into())
+    });
+    assert_finds(Warn, "node_warning", |status| {
+        report(status, 1).set_warnings(&[Warning::DataDirFull])
+    });
+    assert_finds(Warn, "suspect_shards", |status| {
+        report(status, 1).suspect_shards = 1
+    });
+    assert_finds(Warn, "drive_fault", |status| {
+        status.members[1].drives[0].set_fault(DiskFault::Missing)
+    });
+    assert_finds(Warn, "drive_unverified", |status| {
+        report(status, 1).members[1].drives[0].verified = false
+    });
+    assert_finds(Warn, "drive_full", |status| {
+        status.members[1].drives[0].full = true
+    });
+    assert_finds(Warn, "drive_corrupting", |status| {
+        status.members[1].drives[0].corrupting = true
+    });
+    assert_finds(Warn, "drive_unstable", |status| {
+        status.members[1].drives[0].unstable = true
+    });
+    assert_finds(Warn, "drive_almost_full", |status| {
+        status.members[1].drives[0].used_bytes = 20 << 40
+    });
+    assert_finds(Warn, "job_failing", |status| {
+        status.jobs.push(failed_job(RECENT_ERROR))
+    });
+}
+
+#[test]
+fn each_note_has_a_named_check_with_a_next_step() {
+    assert_finds(Severity::Ok, "other_profile", |status| {
+        status.data.other_profile = SOME
+    });
+    assert_finds(Severity::Ok, "rebalance", |status| {
+        status.data.pending.rebalance = SOME
+    });
+    assert_finds(Severity::Ok, "pinned_profile", |status| {
+        status.data.pinned_profile = Some("4+2".into())
+    });
+    assert_finds(Severity::Ok, "node_joining", |status| {
+        status.members[1].set_state(MemberState::Joining)
+    });
+    assert_finds(Severity::Ok, "drive_draining", |status| {
+        status.members[1].drives[0].set_state(DriveState::Draining)
+    });
+    assert_finds(Severity::Ok, "fallback", |status| {
+        status.set_warnings(&[no_pinning()])
+    });
+}
+
+fn no_pinning() -> Warning {
+    Warning::Fallback {
+        fallback: Fallback::NoPinning,
+        advice: "allow it".into(),
+    }
+}
+
+/// Regression: warnings were split at their first parenthesis. A path or an error of the operating
+/// system cut the message short, and the rest was shown as the next step.
+#[test]
+fn parentheses_in_a_warning_stay_in_its_message() {
+    let reason = "--drive /disk2 (old) is not used: Not a directory (os error 20)";
+    let mut status = cluster(3);
+    report(&mut status, 1).set_warnings(&[Warning::IgnoredDriveFlag(reason.into())]);
+    let received = Status::decode(&status.encode_to_vec()[..]).unwrap();
+    let check = &verdict(&received).checks[0];
+    assert_eq!(check.message, format!("n2: {reason}"));
+    assert!(check.next_step.contains("flag"), "{}", check.next_step);
+}
+
+#[test]
+fn earlier_versions_exchange_warnings_as_text() {
+    let full =
+        "the disk of the data directory is full (delete objects or other files, or enlarge it)";
+    let unpinned = "the cores are not pinned to CPUs (allow it)";
+    let mut status = cluster(3);
+    let peer = report(&mut status, 1);
+    peer.set_warnings(&[Warning::DataDirFull, no_pinning()]);
+    // These are the fields that an earlier version reads and sends.
+    assert_eq!(peer.warnings, [full, unpinned]);
+    assert_eq!(peer.fallbacks, [unpinned]);
+    peer.warning_checks.clear();
+    assert_eq!(
+        verdict(&status).checks,
+        [
+            Check::new(CheckKind::NodeWarning, format!("n2: {full}"), "see its log"),
+            Check::new(
+                CheckKind::Fallback,
+                format!("n2: {unpinned}"),
+                "see its log"
+            ),
+        ]
+    );
+}
+
+#[test]
+fn objects_behind_failing_links_are_not_called_unreadable() {
+    let mut status = cluster(3);
+    status.data.unavailable = SOME;
+    assert!(
+        verdict(&status).checks[0]
+            .message
+            .contains("cannot be read")
+    );
+    status.data.skips_drives = true;
+    let check = &verdict(&status).checks[0];
+    assert!(
+        check.message.contains("only over failing links") && check.next_step.contains("network")
+    );
+}
+
+#[test]
+fn the_worst_check_comes_first_and_old_errors_do_not_count() {
+    let mut status = cluster(3);
+    status.jobs.push(failed_job(2 * RECENT_ERROR));
+    status.data.other_profile = SOME;
+    status.data.accepts_writes = false;
+    kill(&mut status, 1);
+    let names: Vec<String> = verdict(&status)
+        .checks
+        .into_iter()
+        .map(|check| check.name)
+        .collect();
+    assert_eq!(names, ["writes_impossible", "node_down", "other_profile"]);
+}
+
+#[test]
+fn a_single_node_is_healthy_and_says_what_it_depends_on() {
+    let mut status = cluster(1);
+    let health = verdict(&status);
+    assert!(
+        health.status() == Severity::Ok
+            && health.checks[0].message.contains("tolerates no failure")
+    );
+    let drives = &mut status.members[0].drives;
+    drives.push(drives[0].clone());
+    let health = verdict(&status);
+    assert!(
+        health.status() == Severity::Ok && health.checks[0].message.contains("the data directory")
+    );
+    status.waits_for.push("a key".into());
+    assert_eq!(verdict(&status).checks[0].name, "no_node_ready");
+}
+
+#[test]
+fn stuck_work_names_its_cause() {
+    let mut status = cluster(3);
+    status.data.stuck = SOME;
+    let message = |status: &Status| verdict(status).checks.remove(0).message;
+    kill(&mut status, 2);
+    assert!(
+        message(&status).ends_with("no other drive may take its shards"),
+        "{}",
+        message(&status)
+    );
+    status.data.awaiting_out_delay = SOME;
+    assert!(
+        message(&status).ends_with("only after 10m"),
+        "{}",
+        message(&status)
+    );
+    status.members[2].drives[0].set_state(DriveState::Out);
+    assert!(
+        message(&status).contains("no drive is left"),
+        "{}",
+        message(&status)
+    );
+    status.members[1].drives[0].full = true;
+    assert!(
+        message(&status).ends_with("are full"),
+        "{}",
+        message(&status)
+    );
+}
+
+/// Regression: the advice was to drain what is out.
+#[test]
+fn drives_behind_a_failing_link_get_advice_on_the_network() {
+    let mut status = cluster(3);
+    status.data.stuck = SOME;
+    status.data.skips_drives = true;
+    status.members[1].drives[0].verified = false;
+    let checks = verdict(&status).checks;
+    assert!(
+        checks.iter().all(|check| check.name != "drive_unverified"),
+        "{checks:?}"
+    );
+    let stuck = checks
+        .iter()
+        .find(|check| check.name == "stuck")
+        .expect("the work is stuck");
+    assert!(stuck.next_step.contains("network"), "{stuck:?}");
+}
