@@ -89,8 +89,9 @@ fn only_limits_and_io_differ_in_the_simulator() {
 #[test]
 fn modules_have_no_import_cycles() {
     let sources = rust_sources();
-    assert_none(modules_in_cycles(&sources, "src/"));
-    assert_none(modules_in_cycles(&sources, "s3/"));
+    for directory in ["engine/", "raft/", "s3/", "src/"] {
+        assert_none(modules_in_cycles(&sources, directory));
+    }
 }
 
 #[test]
