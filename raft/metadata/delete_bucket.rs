@@ -29,11 +29,11 @@ impl Metadata {
     ) -> Result<Outcome> {
         for _ in 0..ATTEMPTS {
             match self.try_delete_bucket(name, authority).await? {
-                Outcome::Superseded => {}
+                Outcome::FenceCleared => {}
                 outcome => return Ok(outcome),
             }
         }
-        Ok(Outcome::Superseded)
+        Ok(Outcome::FenceCleared)
     }
 
     async fn try_delete_bucket(
@@ -63,7 +63,7 @@ impl Metadata {
             return Ok(Outcome::BucketNotEmpty);
         }
         let fence @ Some(_) = bucket.delete_fence else {
-            return Ok(Outcome::Superseded);
+            return Ok(Outcome::FenceCleared);
         };
         let mut marker = String::new();
         let mut after = None;
@@ -108,7 +108,7 @@ impl Metadata {
                     .await?
                     .is_none_or(|bucket| bucket.delete_fence != fence)
                 {
-                    return Ok(Outcome::Superseded);
+                    return Ok(Outcome::FenceCleared);
                 }
                 let aborted = self
                     .commit(CommandKind::AbortUpload(upload).under(authority.cloned()))

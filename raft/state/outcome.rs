@@ -55,12 +55,24 @@ pub enum Outcome {
     NotEncrypted,
     /// Refused: a precondition requires an object, and there is none.
     NoSuchKey,
-    /// Refused: a precondition does not hold.
+    /// Refused: a precondition of a client's write does not hold.
     PreconditionFailed,
     /// Refused: a precondition holds, but another request has written or deleted the object since this one began.
     Conflict,
-    /// Refused: a concurrent write has invalidated the delete fence or the version id of the command. Try again.
-    Superseded,
+    /// Refused: the record is no longer the one from which the proposer worked out the change.
+    RecordChanged,
+    /// Refused: a write has cleared the bucket's delete fence since the bucket was found empty.
+    FenceCleared,
+    /// Refused: the new version cannot have the id that its client already knows.
+    VersionIdUnusable,
+    /// Refused: the selected version is not the one on which the permission depended.
+    VersionReplaced,
+    /// Refused: by the bucket's current rules, the version or upload does not expire yet, or is gone.
+    NotExpired,
+    /// Refused: the expiry has passed on the proposer's clock, but not on a quorum of clocks.
+    ExpiryUnconfirmed,
+    /// Refused: the node's directory lacks its previous start, or its binary is older than the cluster.
+    StartRefused,
     /// Refused: the upload was completed or aborted, or never existed.
     NoSuchUpload,
     /// Refused: this part was not uploaded, or its ETag or checksum differs. 0: the list is empty.

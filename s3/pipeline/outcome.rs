@@ -28,7 +28,7 @@ pub(crate) fn to_result(outcome: Outcome) -> S3Result<Outcome> {
         Outcome::NoSuchKey => Code::NoSuchKey.into(),
         Outcome::PreconditionFailed => Code::PreconditionFailed.into(),
         Outcome::Conflict => Code::ConditionalRequestConflict.into(),
-        Outcome::Superseded => {
+        Outcome::FenceCleared | Outcome::VersionIdUnusable | Outcome::VersionReplaced => {
             Code::SlowDown.with("A concurrent write conflicted with this request. Try again.")
         }
         Outcome::LayoutChanged => {
@@ -56,6 +56,10 @@ pub(crate) fn to_result(outcome: Outcome) -> S3Result<Outcome> {
         // No S3 request produces these outcomes.
         Outcome::InvalidRecord
         | Outcome::Cancelled
+        | Outcome::RecordChanged
+        | Outcome::NotExpired
+        | Outcome::ExpiryUnconfirmed
+        | Outcome::StartRefused
         | Outcome::Joined { .. }
         | Outcome::JoinRefused(_)
         | Outcome::KeyRefused(_)
@@ -131,7 +135,7 @@ mod tests {
             (Outcome::NoObjectLock, Code::InvalidRequest, 400),
             (Outcome::ObjectLocked, Code::AccessDenied, 403),
             (Outcome::NotEncrypted, Code::SlowDown, 503),
-            (Outcome::Superseded, Code::SlowDown, 503),
+            (Outcome::FenceCleared, Code::SlowDown, 503),
             (Outcome::NoSuchKey, Code::NoSuchKey, 404),
             (Outcome::PreconditionFailed, Code::PreconditionFailed, 412),
             (Outcome::Conflict, Code::ConditionalRequestConflict, 409),

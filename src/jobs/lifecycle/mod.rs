@@ -172,7 +172,7 @@ impl Lifecycle {
             let (outcome, size) = task.await.ok_or(raft::Error::OutcomeUnknown)?;
             match outcome? {
                 Outcome::Done => expired += BlobCount::one(size),
-                outcome => is_complete &= outcome != Outcome::Superseded,
+                outcome => is_complete &= outcome != Outcome::ExpiryUnconfirmed,
             }
         }
         if expired.blobs > 0 {

@@ -101,7 +101,7 @@ fn a_change_by_an_outdated_record_releases_only_its_own_new_shards() {
     ] {
         assert_eq!(
             world.run(change_blob(&row, &old, &late)),
-            Outcome::PreconditionFailed
+            Outcome::RecordChanged
         );
     }
     assert_eq!(
@@ -142,7 +142,7 @@ fn a_change_of_the_size_or_through_the_row_of_another_key_is_refused() {
     };
     assert_eq!(
         world.run(change_blob(&row, &old, &longer)),
-        Outcome::PreconditionFailed
+        Outcome::RecordChanged
     );
     let CommandKind::ChangeBlob(mut change) = change_blob(&row, &old, &moved(&old, 0, C, 3)) else {
         unreachable!()
@@ -150,7 +150,7 @@ fn a_change_of_the_size_or_through_the_row_of_another_key_is_refused() {
     change.key = "other".into();
     assert_eq!(
         world.run(CommandKind::ChangeBlob(change)),
-        Outcome::PreconditionFailed
+        Outcome::RecordChanged
     );
     assert_eq!(world.only_blob(), old);
 }
@@ -162,7 +162,7 @@ fn with_several_nodes_a_blob_that_depends_on_one_of_them_is_refused() {
     assert_eq!(world.run(put_on("k", 2, &[C, C1])), Outcome::LayoutChanged);
     assert_eq!(
         world.run(change_blob(&row, &old, &reencoded(&old, 3, &[A]))),
-        Outcome::PreconditionFailed
+        Outcome::RecordChanged
     );
     assert_eq!(
         (world.only_blob(), world.queued()),
@@ -179,7 +179,7 @@ fn nothing_is_written_or_moved_to_a_removed_drive_and_nothing_is_queued_for_it()
     for new in [moved(&old, 0, C1, 3), reencoded(&old, 4, &[B, C1])] {
         assert_eq!(
             world.run(change_blob(&row, &old, &new)),
-            Outcome::PreconditionFailed
+            Outcome::RecordChanged
         );
     }
     assert_eq!(

@@ -49,10 +49,7 @@ fn encryption_changes_one_step_at_a_time_and_only_from_the_expected_state() {
             retiring: None
         })]
     );
-    assert_eq!(
-        world.run(change(None, (NEW, None))),
-        Outcome::PreconditionFailed
-    );
+    assert_eq!(world.run(change(None, (NEW, None))), Outcome::RecordChanged);
     let from = Some((OLD, None));
     assert_eq!(
         world.run(change(from, (NEW, None))),

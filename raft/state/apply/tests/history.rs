@@ -130,7 +130,7 @@ fn a_write_after_the_emptiness_check_keeps_the_bucket() {
         upload,
     ] {
         let outcomes = with_versions(0).run_all(vec![fence(1), write, fence(2), delete_bucket(1)]);
-        assert_eq!(outcomes[3], Outcome::Superseded);
+        assert_eq!(outcomes[3], Outcome::FenceCleared);
     }
     assert_eq!(
         with_versions(0).run_all(vec![fence(1), fence(2), delete_bucket(1)])[2],
@@ -152,8 +152,8 @@ fn a_version_id_that_the_client_knows_is_kept_or_the_write_is_refused() {
     };
     let mut world = with_versions(1);
     assert_eq!(written(&world.run(known(5))).version_id, id(5));
-    assert_eq!(world.run(known(4)), Outcome::Superseded);
+    assert_eq!(world.run(known(4)), Outcome::VersionIdUnusable);
     assert_eq!(world.reclaimed_now(), [id(4)]);
     world.run(change_versioning("b", Versioning::Suspended));
-    assert_eq!(world.run(known(6)), Outcome::Superseded);
+    assert_eq!(world.run(known(6)), Outcome::VersionIdUnusable);
 }

@@ -106,9 +106,9 @@ fn an_incarnation_on_an_emptied_or_older_data_directory_is_refused() {
         Outcome::Done,
         "a retry after a lost response"
     );
-    assert_eq!(start(6, &[]), Outcome::PreconditionFailed, "emptied");
+    assert_eq!(start(6, &[]), Outcome::StartRefused, "emptied");
     assert_eq!(start(7, &[4, 5]), Outcome::Done);
-    assert_eq!(start(8, &[5]), Outcome::PreconditionFailed, "an older copy");
+    assert_eq!(start(8, &[5]), Outcome::StartRefused, "an older copy");
 }
 
 /// Regression: a version had its request's start time. A PUT with a slow body, or one on a core whose clock had

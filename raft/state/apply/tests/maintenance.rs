@@ -102,7 +102,7 @@ fn the_generation_is_the_lowest_of_the_members_and_never_falls() {
     );
     world.start_with(4, 7);
     assert_eq!(world.generation(), 6);
-    assert_eq!(world.start_with(2, 5), Outcome::PreconditionFailed);
+    assert_eq!(world.start_with(2, 5), Outcome::StartRefused);
     assert_eq!(
         world.join_with(2, new_node(5, 5), Join::default()),
         Outcome::JoinRefused(JoinRefusal::TooOld(6))
@@ -118,14 +118,14 @@ fn each_phase_of_a_rotation_waits_for_all_members_and_a_removal_causes_another_r
     let introduce = || CaStep::Introduce("pem".into());
     assert_eq!(
         world.step(1, 1, introduce()),
-        Outcome::PreconditionFailed,
+        Outcome::RecordChanged,
         "not requested"
     );
     world.step(0, 0, CaStep::Request(true));
     world.step(1, 1, introduce());
     assert_eq!(
         world.step(2, 1, introduce()),
-        Outcome::PreconditionFailed,
+        Outcome::RecordChanged,
         "a deposed leader"
     );
     assert_eq!(world.complete(&[1, 2, 2, 4]), CaPhase::Trust);
@@ -138,7 +138,7 @@ fn each_phase_of_a_rotation_waits_for_all_members_and_a_removal_causes_another_r
     world.step(1, 2, introduce());
     assert_eq!(
         world.step(3, 1, CaStep::Complete(CaPhase::Trust.into())),
-        Outcome::PreconditionFailed
+        Outcome::RecordChanged
     );
     assert_eq!(
         [world.complete(&[1, 2, 3]), world.complete(&[1, 2])],
@@ -146,7 +146,7 @@ fn each_phase_of_a_rotation_waits_for_all_members_and_a_removal_causes_another_r
     );
     assert_eq!(
         world.step(1, 3, introduce()),
-        Outcome::PreconditionFailed,
+        Outcome::RecordChanged,
         "certificates are in use"
     );
     world.expel(3);

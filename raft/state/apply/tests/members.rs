@@ -98,12 +98,9 @@ fn a_members_state_changes_only_from_the_expected_one_and_its_number_is_never_gi
     let out = MemberState::Out;
     let removed = MemberState::Removed;
     assert_eq!(change(&mut world, active, out), Outcome::Done);
-    assert_eq!(change(&mut world, active, out), Outcome::PreconditionFailed);
+    assert_eq!(change(&mut world, active, out), Outcome::RecordChanged);
     assert_eq!(change(&mut world, out, removed), Outcome::Done);
-    assert_eq!(
-        change(&mut world, removed, active),
-        Outcome::PreconditionFailed
-    );
+    assert_eq!(change(&mut world, removed, active), Outcome::RecordChanged);
     assert_eq!(
         join(&mut world, 2, 10, "a"),
         Outcome::JoinRefused(JoinRefusal::Removed)

@@ -94,8 +94,8 @@ fn a_version_expires_only_when_the_job_and_a_quorum_of_clocks_have_passed_its_mi
             expire(1, true, seen_ms),
         )
     };
-    assert_eq!(at(due - 1, u64::MAX), Some(Outcome::Superseded));
-    assert_eq!(at(u64::MAX, due - 1), Some(Outcome::PreconditionFailed));
+    assert_eq!(at(due - 1, u64::MAX), Some(Outcome::ExpiryUnconfirmed));
+    assert_eq!(at(u64::MAX, due - 1), Some(Outcome::NotExpired));
     assert_eq!(at(due, due), Some(Outcome::Done));
     assert_eq!(
         (world.versions("k"), usage(&world).usage),
@@ -129,10 +129,7 @@ fn a_candidate_stays_if_it_or_the_rules_have_changed_since_the_scan() {
         world.put("k", 1);
         change(&mut world);
         world.at_ms = 9 * DAY_MS;
-        assert_eq!(
-            world.run(expire(1, true, 9 * DAY_MS)),
-            Outcome::PreconditionFailed
-        );
+        assert_eq!(world.run(expire(1, true, 9 * DAY_MS)), Outcome::NotExpired);
         assert_eq!(usage(&world).usage.objects, 1);
     }
 }
@@ -148,17 +145,11 @@ fn a_noncurrent_version_stays_if_it_has_become_current_or_is_among_those_kept() 
     );
     (1..=4).for_each(|number| drop(world.put("k", number)));
     world.at_ms = 9 * DAY_MS;
-    assert_eq!(
-        world.run(expire(3, false, 9 * DAY_MS)),
-        Outcome::PreconditionFailed
-    );
+    assert_eq!(world.run(expire(3, false, 9 * DAY_MS)), Outcome::NotExpired);
     assert_eq!(world.run(expire(1, false, 9 * DAY_MS)), Outcome::Done);
     for newest in [4, 3] {
         world.run(delete("k", Selector::Id(id(newest)), 0));
-        assert_eq!(
-            world.run(expire(2, false, 9 * DAY_MS)),
-            Outcome::PreconditionFailed
-        );
+        assert_eq!(world.run(expire(2, false, 9 * DAY_MS)), Outcome::NotExpired);
     }
     assert_eq!(world.versions("k"), "2");
 }
@@ -191,7 +182,7 @@ fn a_locked_version_gets_a_delete_marker_and_stays() {
     assert_eq!(world.run(expire(1, false, u64::MAX)), Outcome::ObjectLocked);
     assert_eq!(
         world.run(expire(99, true, u64::MAX)),
-        Outcome::PreconditionFailed,
+        Outcome::NotExpired,
         "the marker hides a version"
     );
     assert_eq!(world.versions("k"), "99d 1");

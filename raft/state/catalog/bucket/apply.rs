@@ -179,7 +179,7 @@ impl<R: Reader> Session<'_, R> {
             return Ok(Outcome::NoSuchBucket);
         };
         let uploads: BTreeSet<Vec<u8>> = match command.fence {
-            Some(_) if command.fence != bucket.delete_fence => return Ok(Outcome::Superseded),
+            Some(_) if command.fence != bucket.delete_fence => return Ok(Outcome::FenceCleared),
             Some(_) => {
                 let named = command.uploads.iter();
                 named

@@ -42,7 +42,7 @@ impl<R: Reader> Session<'_, R> {
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
         if self.encryption()? != from {
-            return Ok(Outcome::PreconditionFailed);
+            return Ok(Outcome::RecordChanged);
         }
         let is_valid_transition = match (from, to.retiring) {
             (None, None) => true,

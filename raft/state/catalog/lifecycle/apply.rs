@@ -14,7 +14,7 @@ use crate::state::record::{Lifecycle, Position, Record, VersionRecord, Versionin
 const NEWER_VERSIONS_MAX: usize = 1000;
 
 impl<R: Reader> Session<'_, R> {
-    /// The outcome is `PreconditionFailed` if the candidate stays, and `Superseded` if only the quorum of clocks is missing.
+    /// The outcome is `NotExpired` if the candidate stays, and `ExpiryUnconfirmed` if only the quorum of clocks is missing.
     pub(crate) fn expire(&mut self, command: Expire, changes: &mut Vec<Change>) -> Result<Outcome> {
         let Ok(name) = Name::new(&command.bucket, &command.key) else {
             return Ok(Outcome::InvalidKey);
@@ -23,7 +23,7 @@ impl<R: Reader> Session<'_, R> {
             return Ok(Outcome::NoSuchBucket);
         };
         let Some(rules) = &bucket.lifecycle else {
-            return Ok(Outcome::PreconditionFailed);
+            return Ok(Outcome::NotExpired);
         };
         if command.is_upload {
             let upload = read::upload(&self.rows, name, command.id)?;
@@ -50,7 +50,7 @@ impl<R: Reader> Session<'_, R> {
         }
         let Some((version, position)) = self.locate(name, &command, rules)? else {
             engine::reach!("changed-before-its-expiry");
-            return Ok(Outcome::PreconditionFailed);
+            return Ok(Outcome::NotExpired);
         };
         let due = rules.expiry(&command.key, &version, position);
         if let Some(refusal) = self.refuse_expiry(due.map(|(due_ms, _)| due_ms), command.seen_ms) {
@@ -78,8 +78,8 @@ impl<R: Reader> Session<'_, R> {
 
     fn refuse_expiry(&self, due_ms: Option<u64>, seen_ms: u64) -> Option<Outcome> {
         match due_ms.filter(|due_ms| *due_ms <= seen_ms) {
-            None => Some(Outcome::PreconditionFailed),
-            Some(due_ms) => (due_ms > self.passed_ms).then_some(Outcome::Superseded),
+            None => Some(Outcome::NotExpired),
+            Some(due_ms) => (due_ms > self.passed_ms).then_some(Outcome::ExpiryUnconfirmed),
         }
     }
 

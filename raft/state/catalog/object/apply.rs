@@ -46,7 +46,7 @@ impl<R: Reader> Session<'_, R> {
         if precondition.is_some_and(|precondition| precondition.keeps_version_id)
             && !(record.versioning() == Versioning::Enabled && state.precedes(version.version_id))
         {
-            return Ok(self.refuse(Outcome::Superseded, &version.blobs, changes));
+            return Ok(self.refuse(Outcome::VersionIdUnusable, &version.blobs, changes));
         }
         if version.lock.is_some() && record.object_lock.is_none() {
             return Ok(self.refuse(Outcome::NoObjectLock, &version.blobs, changes));
@@ -176,7 +176,7 @@ impl<R: Reader> Session<'_, R> {
             return Ok(Outcome::NoSuchKey);
         };
         if expected.is_some_and(|id| id != version.version_id) {
-            return Ok(Outcome::Superseded);
+            return Ok(Outcome::VersionReplaced);
         }
         match change {
             VersionChange::Grants(1..) if !bucket.has_acls() => return Ok(Outcome::AclsDisabled),

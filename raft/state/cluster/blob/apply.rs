@@ -49,7 +49,7 @@ impl<R: Reader> Session<'_, R> {
         let Some(owner) = owner else {
             engine::reach!("repaired-in-vain");
             self.release_shards(&new, new.shards_not_in(&old), changes);
-            return Ok(Outcome::PreconditionFailed);
+            return Ok(Outcome::RecordChanged);
         };
         self.applier.derived.moves += u64::from(new.shards_not_in(&old).next().is_some());
         self.unindex_blob(&old);

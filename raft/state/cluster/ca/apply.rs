@@ -40,7 +40,7 @@ impl<R: Reader> Session<'_, R> {
                 ca.done.retain(|other| *other != node);
                 ca.done.push(node);
             }
-            _ => return Ok(Outcome::PreconditionFailed),
+            _ => return Ok(Outcome::RecordChanged),
         }
         self.put_ca(ca).map(|()| Outcome::Done)
     }

@@ -60,13 +60,13 @@ impl<R: Reader> Session<'_, R> {
             .as_ref()
             .is_some_and(|member| member.generation < generation)
         {
-            return Ok(Outcome::PreconditionFailed);
+            return Ok(Outcome::StartRefused);
         }
         let record = self.incarnation_mut(node)?;
         let is_known = record.incarnation == 0 || command.known_nonces.contains(&record.nonce);
         if record.nonce != command.nonce && command.check_known && !is_known {
             engine::reach!("data-directory-has-forgotten");
-            return Ok(Outcome::PreconditionFailed);
+            return Ok(Outcome::StartRefused);
         }
         if record.nonce != command.nonce {
             let incarnation = record.incarnation + 1;

@@ -316,7 +316,7 @@ impl<R: Reader> Session<'_, R> {
             .filter(as_expected)
             .filter(|_| MemberState::try_from(to).is_ok())
         else {
-            return Ok(Outcome::PreconditionFailed);
+            return Ok(Outcome::RecordChanged);
         };
         self.put_member(
             number,
