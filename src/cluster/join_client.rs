@@ -17,6 +17,7 @@ use super::client::{Connection, Socket, dial};
 use super::join_server::{Join, Joined};
 use super::position::Position;
 use super::{ErrorCode, RpcError, RpcKind, encode, tls};
+use crate::data_dir::phase::StartHistory;
 use crate::data_dir::{DataDir, replaced};
 use crate::error::{Error, Result, note};
 use crate::identity::{Applicant, NodeRecord, Token};
@@ -163,7 +164,7 @@ pub fn readmit(
         .cloned()
         .unwrap_or_default();
     // The old log must be gone before the node has the certificate and the lineage to connect.
-    replaced::request_resync(data.path(), false)?;
+    replaced::request_resync(data.path(), StartHistory::Discard)?;
     data.adopt_drives(&own, drives)?;
     let NodeRecord {
         node_name,

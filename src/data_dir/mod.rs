@@ -1,4 +1,4 @@
-//! A node's data directory: its exclusive lock, its list of drives, and its marker files.
+//! A node's data directory: its exclusive lock, its list of drives, and its phase.
 //!
 //! | name             | contents                                                | written by                     |
 //! |------------------|---------------------------------------------------------|--------------------------------|
@@ -7,13 +7,13 @@
 //! | `drives`         | the drives that this node has                           | [`drives`]                     |
 //! | `drive-history`  | the counts of their faults                              | [`drives`]                     |
 //! | `addresses`      | the listen addresses of the running node                | here                           |
-//! | `founding`       | lets the first start after `init` create the Raft group | `src/identity`                 |
+//! | a marker         | the directory's phase, unless it is the normal one      | [`phase`]                      |
 //! | `generation`     | the generation that a binary needs for this directory   | here                           |
-//! | `replaced/`      | the log and store before a resynchronisation or recovery| [`replaced`], with its markers |
+//! | `replaced/`      | the log and store before a resynchronisation or recovery| [`replaced`]                   |
 //! | `probe`          | a page that is overwritten to test the disk             | `engine/io/health.rs`          |
 //! | `quickstart.env` | the credential that `quickstart` generated              | [`crate::config::credentials`] |
 //!
-//! Segments, the Raft log and the metadata store are described in their own modules. Except for `lock`, `founding` and
+//! Segments, the Raft log and the metadata store are described in their own modules. Except for `lock`, the founding marker and
 //! `probe`, files are written under a temporary name and then renamed. Recovery after a crash or an accident (for
 //! `identity/` see `src/identity`, for the other data `engine/segment/open.rs` and `raft/consensus/reconcile.rs`):
 //!
@@ -34,6 +34,7 @@
 
 pub mod drives;
 pub(crate) mod files;
+pub mod phase;
 pub mod record;
 pub mod replaced;
 pub mod user;
@@ -44,7 +45,6 @@ use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use engine::io::file_identity;
 use files::Secrecy;
 use raft::state::generation::{self, GENERATION};
 use record::RecordType;
@@ -63,11 +63,6 @@ const GENERATION_RECORD: RecordType = RecordType {
 };
 /// A file that only versions without drives wrote.
 const OLD_CORES_FILE: &str = "cores";
-
-/// The marker file with which `init` lets the first start create the Raft group. It is removed before the node serves.
-/// It is outside `identity/`, so that a restored identity cannot create a second group. It holds its own file identity,
-/// so that a copy of the directory cannot either.
-pub const FOUNDING_MARK: &str = "founding";
 
 /// The directory of the node's identity.
 pub const IDENTITY_DIR: &str = "identity";
@@ -193,29 +188,6 @@ impl DataDir {
         [LOG_DIR, METADATA_DIR]
             .into_iter()
             .try_for_each(|name| files::restrict_dir(&self.path.join(name)))
-    }
-
-    /// Writes the marker that lets the first start in this directory, but not in a copy of it, create the Raft group.
-    pub fn write_founding_mark(&self) -> Result<()> {
-        let mark = self.path.join(FOUNDING_MARK);
-        files::replace_secret(&mark, b"")?;
-        let write = || {
-            let mut file = OpenOptions::new().write(true).open(&mark)?;
-            file.write_all(&file_identity(&mark)?.to_be_bytes())?;
-            file.sync_all()
-        };
-        write().map_err(|error| files::cannot("write", &mark, &error))
-    }
-
-    /// Whether `init` ran in this directory (not in the source of a copy), and no start has created the Raft group
-    /// since.
-    pub fn has_founding_mark(&self) -> Result<bool> {
-        let mark = self.path.join(FOUNDING_MARK);
-        match file_identity(&mark) {
-            Ok(identity) => Ok(files::read(&mark, Secrecy::Public)? == identity.to_be_bytes()),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-            Err(error) => Err(files::cannot("read", &mark, &error)),
-        }
     }
 
     /// Records where this node listens.

@@ -3,6 +3,7 @@
 
 use std::fs;
 
+use super::phase::{Phase, StartHistory};
 use super::*;
 
 #[test]
@@ -255,9 +256,13 @@ fn the_log_and_the_store_from_before_a_resynchronisation_survive_every_interrupt
             .map(|name| names(&dir.path().join(place).join(name)).unwrap().concat())
     };
     write_metadata(&data, "first");
-    replaced::request_resync(dir.path(), true).unwrap();
+    replaced::request_resync(dir.path(), StartHistory::Keep).unwrap();
     data.set_aside(METADATA_DIR).unwrap();
-    assert_eq!(data.prepare_resync(), Ok(true), "R1: the store had moved");
+    assert_eq!(
+        data.prepare_start(),
+        Ok(Phase::Resyncing),
+        "R1: the store had moved"
+    );
     assert_eq!(
         (holds(""), holds("replaced")),
         (
@@ -266,15 +271,15 @@ fn the_log_and_the_store_from_before_a_resynchronisation_survive_every_interrupt
         )
     );
     write_metadata(&data, "partial");
-    replaced::request_resync(dir.path(), true).unwrap();
-    assert_eq!(data.prepare_resync(), Ok(true));
+    replaced::request_resync(dir.path(), StartHistory::Keep).unwrap();
+    assert_eq!(data.prepare_start(), Ok(Phase::Resyncing));
     assert_eq!(holds("replaced"), ["first"; 2], "R2: damaged again");
     write_metadata(&data, "partial");
     data.begin_recovery().unwrap();
     assert_eq!(holds(""), ["first"; 2], "R3: the other members are lost");
     data.set_aside(LOG_DIR).unwrap();
     assert!(
-        data.prepare_resync()
+        data.prepare_start()
             .unwrap_err()
             .to_string()
             .contains("hamster recover"),
@@ -284,8 +289,8 @@ fn the_log_and_the_store_from_before_a_resynchronisation_survive_every_interrupt
         .and_then(|()| data.end_recovery())
         .unwrap();
     assert_eq!(
-        (data.prepare_resync(), &holds("replaced")[0][..]),
-        (Ok(false), "first")
+        (data.prepare_start(), &holds("replaced")[0][..]),
+        (Ok(Phase::Normal), "first")
     );
     data.begin_recovery().unwrap();
     assert_eq!(

@@ -56,6 +56,7 @@ pub use token::Token;
 use zeroize::Zeroizing;
 
 use crate::data_dir::files;
+use crate::data_dir::phase::Phase;
 use crate::data_dir::record::RecordType;
 use crate::data_dir::{self, DataDir};
 use crate::error::{Error, Result};
@@ -268,7 +269,7 @@ pub fn init(data: &DataDir, record: &NodeRecord) -> Result<NodeRecord> {
         number: 1,
         ..complete_record(record)
     };
-    data.write_founding_mark()?;
+    Phase::Founding.write(data.path())?;
     create(data, record)
 }
 

@@ -3,7 +3,6 @@
 
 use std::cell::{LazyCell, RefCell};
 use std::net::SocketAddr;
-use std::path::Path;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -25,8 +24,7 @@ use super::stats;
 use crate::admin::{self, Admin};
 use crate::cluster::peer_pool::PeerPool;
 use crate::cluster::server::Server;
-use crate::data_dir::replaced::RESYNC_MARK;
-use crate::data_dir::{FOUNDING_MARK, LOG_DIR, METADATA_DIR};
+use crate::data_dir::{LOG_DIR, METADATA_DIR, phase};
 use crate::error::Error;
 use crate::fatal;
 use crate::health::{NodeMonitor, NodeSetup, Stage};
@@ -320,12 +318,8 @@ async fn start_raft(
     if shared.start_cancelled.load(Ordering::Acquire) {
         return Ok(node);
     }
-    for mark in [FOUNDING_MARK, RESYNC_MARK] {
-        let removed = remove_mark(&shared.plan.config.data_dir, mark).await;
-        removed.map_err(|error| {
-            raft::Error::Store(format!("cannot remove the file {mark}: {error}"))
-        })?;
-    }
+    let completed = phase::complete_start(&plan.config.data_dir).await;
+    completed.map_err(|error| raft::Error::Refused(error.to_string()))?;
     peer_pool.set_started();
     health.check().await;
     spawn(async move { health.run::<()>().await });
@@ -384,15 +378,6 @@ fn start_group_jobs(plan: &Plan, context: &Context, roots: Roots) {
             Backup::new(context.clone(), node, plan.identity.record.clone()),
         );
     }
-}
-
-async fn remove_mark(data_dir: &Path, name: &str) -> std::io::Result<()> {
-    let mark = data_dir.join(name);
-    if !io::file_exists(&mark) {
-        return Ok(());
-    }
-    io::remove_file(&mark).await?;
-    io::sync_dir(data_dir).await
 }
 
 /// Refuses to found a Raft group if the cores hold blobs. The node has then lost its log and metadata store, and

@@ -30,6 +30,7 @@ use crate::cluster::discovery::ClusterSecret;
 use crate::cluster::peer_pool::Handover;
 use crate::config::{Config, MAX_REPAIR_RATE, REPAIR_RATE_PER_CORE};
 use crate::data_dir::drives::HistoryKeeper;
+use crate::data_dir::phase::Phase;
 use crate::data_dir::{Addresses, LOG_DIR};
 use crate::error::{Error, Result};
 use crate::fatal;
@@ -298,7 +299,7 @@ pub fn run(startup: Startup) -> Result<()> {
         memory.total >> 20
     );
     let data = Arc::new(data);
-    let (kv, resyncs) = store::open(&data, &plan.identity.cluster_tls, memory.store)?;
+    let (kv, phase) = store::open(&data, &plan.identity.cluster_tls, memory.store)?;
     let drives::OpenDrives {
         shared: drives,
         records,
@@ -316,8 +317,8 @@ pub fn run(startup: Startup) -> Result<()> {
         drives: records,
         ..member_record(&plan.identity.record, &plan.addresses, cores)
     };
-    // An interrupted `init` can leave the founding mark in a directory that `join` uses later.
-    let founds = number == 1 && data.has_founding_mark()?;
+    // An interrupted `init` can leave a directory in the founding phase, and `join` may use it later.
+    let founds = number == 1 && phase == Phase::Founding;
     // The Raft log must not queue behind the segments in the data directory.
     let _log_threads = engine::io::isolate(&data.path().join(LOG_DIR));
     let group = GroupConfig::new(
@@ -331,7 +332,7 @@ pub fn run(startup: Startup) -> Result<()> {
         row_cache_bytes: memory.row_cache,
         member,
         founds,
-        resyncs,
+        resyncs: phase == Phase::Resyncing,
         drives,
         generation: store::generation_guard(&data),
         ..group

@@ -246,9 +246,9 @@ impl<'a> Recovery<'a> {
             return Err(self.needs_backup("it has no identity"));
         }
         self.node_id()?;
-        let log = log_at(&self.data.before_resync(LOG_DIR));
+        let log = log_at(&self.data.before_resync(LOG_DIR)?);
         let id = self.node.number().into();
-        let store = open_store(&self.data.before_resync(METADATA_DIR), Default::default())?;
+        let store = open_store(&self.data.before_resync(METADATA_DIR)?, Default::default())?;
         let tail = match &store {
             Ok(kv) => offline_work(offline::read_tail(&log, kv, id))?,
             Err(_) => offline_work(offline::read_tail(&log, &MemoryKv::new(), id))?,

@@ -11,37 +11,36 @@ use raft::state::kv::{FjallKv, StoreMemory};
 use raft::{GenerationGuard, RESTORE_ADVICE};
 
 use crate::cluster::tls::ClusterKeys;
+use crate::data_dir::phase::{Phase, StartHistory};
 use crate::data_dir::replaced::{REPLACED_DIR, request_resync};
 use crate::data_dir::{DataDir, LOG_DIR, METADATA_DIR, record_generation};
 use crate::error::{Error, Result};
 use crate::fatal;
 
-/// Returns the store, and whether the node resynchronises.
+/// Returns the store, and the phase in which the node starts.
 pub fn open(
     data: &DataDir,
     keys: &Arc<ClusterKeys>,
     memory: StoreMemory,
-) -> Result<(FjallKv, bool)> {
-    let mut resyncs = data.prepare_resync()?;
+) -> Result<(FjallKv, Phase)> {
+    let mut phase = data.prepare_start()?;
     let record = keys.identity().record.clone();
     let path = data.path().join(METADATA_DIR);
     let may_resync = record.has_peers() && data.has_started();
     let mut opened = open_store(&path, memory)?;
-    if let Some(kv) = opened.as_ref().ok().filter(|_| may_resync) {
-        let tail = offline_work(offline::read_tail(
-            &log_at(&data.path().join(LOG_DIR)),
-            kv,
-            record.number().into(),
-        ))?;
+    if may_resync && let Ok(kv) = &opened {
+        let log = log_at(&data.path().join(LOG_DIR));
+        let tail = offline_work(offline::read_tail(&log, kv, record.number().into()))?;
         opened = tail.and(opened);
     }
-    if let Some(damage) = opened.as_ref().err().filter(|_| may_resync) {
+    if may_resync && let Err(damage) = &opened {
         tracing::error!(
-            "{damage}: this node gets the metadata from the other members again, and keeps its shards; the old files are in \
-             {REPLACED_DIR}/, which can be deleted once the node is ready"
+            "{damage}: this node gets the metadata from the other members again, and keeps its \
+             shards; the old files are in {REPLACED_DIR}/, which can be deleted once the node is \
+             ready"
         );
-        request_resync(data.path(), true)?;
-        resyncs = data.prepare_resync()?;
+        request_resync(data.path(), StartHistory::Keep)?;
+        phase = data.prepare_start()?;
         opened = open_store(&path, memory)?;
     }
     let kv = opened.map_err(|damage| {
@@ -58,10 +57,13 @@ pub fn open(
             let restart = Error::failed(format!(
                 "{damage}: start this node again, and it gets the metadata from the other members"
             ));
-            fatal::exit(&request_resync(&data_dir, true).err().unwrap_or(restart));
+            match request_resync(&data_dir, StartHistory::Keep) {
+                Ok(()) => fatal::exit(&restart),
+                Err(error) => fatal::exit(&error),
+            }
         }
     };
-    Ok((kv.on_damage(Arc::new(on_damage)), resyncs))
+    Ok((kv.on_damage(Arc::new(on_damage)), phase))
 }
 
 /// Opens the store in a directory, unless it is damaged.

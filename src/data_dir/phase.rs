@@ -1,0 +1,190 @@
+//! The phase of a data directory: what its next start must do about the Raft log and the store.
+//!
+//! A directory is in exactly one phase. It is stored as the name of one marker file, so that every
+//! version since 0.2 understands it, also when an upgrade is rolled back. Only this module knows
+//! those names.
+//!
+//! A change writes the new marker, and then removes the others. If a crash leaves two, the first of
+//! [`MARKERS`] counts, and the step that it stands for can be repeated.
+
+use std::fs::OpenOptions;
+use std::io::{ErrorKind, Write};
+use std::path::Path;
+
+use engine::io::{self, file_identity};
+
+use super::files::{self, Secrecy};
+use crate::error::Result;
+
+const RECOVERING: &str = "recovering";
+const RESYNC_REQUESTED: &str = "resync.begin";
+const RESYNCING: &str = "resync";
+/// It is outside `identity/`, so that a restored identity cannot create a second group. It holds its
+/// own file identity, so that a copy of the directory cannot either.
+const FOUNDING: &str = "founding";
+const MARKERS: [&str; 4] = [RECOVERING, RESYNC_REQUESTED, RESYNCING, FOUNDING];
+/// The contents of [`RESYNC_REQUESTED`] for [`StartHistory::Keep`].
+const KEEPS_HISTORY: &[u8] = b"keep the history\n";
+
+/// The phase of a data directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    /// The node starts with its log and its store as they are.
+    Normal,
+    /// `init` ran in this very directory, and the next start may create the Raft group.
+    Founding,
+    /// The next start moves the log and the store to `replaced/`.
+    ResyncRequested(StartHistory),
+    /// They have moved, and the node gets the metadata from the leader again.
+    Resyncing,
+    /// `recover` has begun and not finished. The node must not start.
+    Recovering,
+}
+
+/// What a resynchronisation does with the history of starts, by which a node detects that its
+/// directory is stale.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StartHistory {
+    /// The new log directory gets a copy.
+    Keep,
+    /// An operator has vouched for the directory.
+    Discard,
+}
+
+impl Phase {
+    /// Reads the phase of a data directory.
+    pub fn read(data_dir: &Path) -> Result<Phase> {
+        if data_dir.join(RECOVERING).exists() {
+            return Ok(Phase::Recovering);
+        }
+        let request = data_dir.join(RESYNC_REQUESTED);
+        if request.exists() {
+            let history = if files::read(&request, Secrecy::Public)? == KEEPS_HISTORY {
+                StartHistory::Keep
+            } else {
+                StartHistory::Discard
+            };
+            return Ok(Phase::ResyncRequested(history));
+        }
+        if data_dir.join(RESYNCING).exists() {
+            return Ok(Phase::Resyncing);
+        }
+        if holds_own_identity(&data_dir.join(FOUNDING))? {
+            return Ok(Phase::Founding);
+        }
+        Ok(Phase::Normal)
+    }
+
+    /// Durably puts a data directory into this phase.
+    pub fn write(self, data_dir: &Path) -> Result<()> {
+        let marker = self.marker();
+        if let Some(name) = marker {
+            let path = data_dir.join(name);
+            let keeps_history = self == Phase::ResyncRequested(StartHistory::Keep);
+            files::replace_secret(&path, if keeps_history { KEEPS_HISTORY } else { b"" })?;
+            if self == Phase::Founding {
+                write_own_identity(&path).map_err(|error| files::cannot("write", &path, &error))?;
+            }
+        }
+        // The marker that counts goes last, so that a crash never uncovers an outdated one.
+        for name in MARKERS.into_iter().rev() {
+            if Some(name) != marker {
+                files::remove(&data_dir.join(name))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn marker(self) -> Option<&'static str> {
+        match self {
+            Phase::Normal => None,
+            Phase::Founding => Some(FOUNDING),
+            Phase::ResyncRequested(_) => Some(RESYNC_REQUESTED),
+            Phase::Resyncing => Some(RESYNCING),
+            Phase::Recovering => Some(RECOVERING),
+        }
+    }
+}
+
+/// Ends the founding or the resynchronisation once the node has joined its group. It runs on a
+/// core, and leaves alone a resynchronisation that damage has requested meanwhile.
+pub async fn complete_start(data_dir: &Path) -> Result<()> {
+    for name in [FOUNDING, RESYNCING] {
+        let marker = data_dir.join(name);
+        if io::file_exists(&marker) {
+            let removed = remove_durably(&marker, data_dir).await;
+            removed.map_err(|error| files::cannot("remove", &marker, &error))?;
+        }
+    }
+    Ok(())
+}
+
+async fn remove_durably(file: &Path, directory: &Path) -> std::io::Result<()> {
+    io::remove_file(file).await?;
+    io::sync_dir(directory).await
+}
+
+fn write_own_identity(path: &Path) -> std::io::Result<()> {
+    let mut file = OpenOptions::new().write(true).open(path)?;
+    file.write_all(&file_identity(path)?.to_be_bytes())?;
+    file.sync_all()
+}
+
+/// Returns false if the file is missing, or is a copy.
+fn holds_own_identity(path: &Path) -> Result<bool> {
+    match file_identity(path) {
+        Ok(identity) => Ok(files::read(path, Secrecy::Public)? == identity.to_be_bytes()),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(files::cannot("read", path, &error)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PHASES: [Phase; 6] = [
+        Phase::Normal,
+        Phase::Founding,
+        Phase::ResyncRequested(StartHistory::Keep),
+        Phase::ResyncRequested(StartHistory::Discard),
+        Phase::Resyncing,
+        Phase::Recovering,
+    ];
+
+    #[test]
+    fn each_phase_replaces_every_other() {
+        let dir = tempfile::tempdir().unwrap();
+        for from in PHASES {
+            for to in PHASES {
+                from.write(dir.path()).unwrap();
+                to.write(dir.path()).unwrap();
+                assert_eq!(Phase::read(dir.path()), Ok(to));
+                let files = std::fs::read_dir(dir.path()).unwrap().count();
+                assert_eq!(files, usize::from(to != Phase::Normal));
+            }
+        }
+    }
+
+    #[test]
+    fn the_markers_of_version_0_2_are_read_and_a_copy_does_not_found() {
+        let dir = tempfile::tempdir().unwrap();
+        let original = tempfile::tempdir().unwrap();
+        Phase::Founding.write(original.path()).unwrap();
+        let copy = std::fs::read(original.path().join("founding")).unwrap();
+        // Each marker is added to the earlier ones, as a crash might leave them.
+        for (name, contents, phase) in [
+            ("founding", &copy[..], Phase::Normal),
+            ("resync", b"", Phase::Resyncing),
+            (
+                "resync.begin",
+                b"keep the history\n",
+                Phase::ResyncRequested(StartHistory::Keep),
+            ),
+            ("recovering", b"", Phase::Recovering),
+        ] {
+            std::fs::write(dir.path().join(name), contents).unwrap();
+            assert_eq!(Phase::read(dir.path()), Ok(phase));
+        }
+    }
+}
