@@ -301,6 +301,18 @@ impl Cluster {
         Ok(())
     }
 
+    /// Waits until a condition holds. `failure` describes the violation if it never does.
+    async fn wait_until(&self, condition: impl Fn() -> bool, failure: &str) -> Result<(), String> {
+        self.eventually(|| {
+            if condition() {
+                Ok(())
+            } else {
+                Err(failure.to_owned())
+            }
+        })
+        .await
+    }
+
     /// Waits until every node serves.
     async fn wait_until_ready(&self) -> Result<(), String> {
         self.eventually(|| match self.nodes().iter().find(|node| !node.is_ready()) {

@@ -433,6 +433,45 @@ impl Machine {
         self.start();
     }
 
+    /// Its identity as a new process sees it.
+    fn local_node(&self) -> LocalNode {
+        let record = NodeRecord {
+            zone: self.zone.clone(),
+            host: self.host.clone(),
+            capacity_bytes: self.capacity_bytes,
+            ..self.identity().record
+        };
+        LocalNode {
+            record,
+            cluster_tls: self.keys(),
+            public_key: Vec::new(),
+            credentials: Vec::new(),
+        }
+    }
+
+    fn addresses(&self) -> Addresses {
+        Addresses {
+            s3: vec![self.address()],
+            listen: address(self.id, CLUSTER),
+            admin: address(self.id, ADMIN),
+            metrics: None,
+        }
+    }
+
+    fn config(&self) -> Config {
+        let settings = Settings {
+            region: sign::REGION.to_owned(),
+            sse_c_without_tls: true,
+            ..Settings::default()
+        };
+        Config {
+            data_dir: PathBuf::from(DATA_DIR),
+            settings: Arc::new(settings),
+            repair_rate: self.repair_rate,
+            ..Config::default()
+        }
+    }
+
     /// Starts a process.
     pub fn start(&self) {
         self.note_known_blobs();
@@ -443,52 +482,21 @@ impl Machine {
         let board = StatsRegistry::new(self.cores.get() as u16);
         let shown = board.clone();
         let (opener, shutdown) = latch::latch();
-        let setup = self.setup;
-        let id = self.id;
-        let number = self.number;
-        let zone = self.zone.clone();
-        let host = self.host.clone();
-        let capacity_bytes = self.capacity_bytes;
-        let record = NodeRecord {
-            zone,
-            host,
-            capacity_bytes,
-            ..self.identity().record
-        };
-        let inner = LocalNode {
-            record,
-            cluster_tls: self.keys(),
-            public_key: Vec::new(),
-            credentials: Vec::new(),
-        };
+        let identity = self.local_node();
         let keys = operator::keys(self.lacks_old_key.get());
-        let addresses = Addresses {
-            s3: vec![self.address()],
-            listen: address(id, CLUSTER),
-            admin: address(id, ADMIN),
-            metrics: None,
-        };
-        let member = node::member_record(&inner.record, &addresses, self.cores.get());
+        let addresses = self.addresses();
+        let member = node::member_record(&identity.record, &addresses, self.cores.get());
         let plan = Plan {
-            config: Config {
-                data_dir: PathBuf::from(DATA_DIR),
-                settings: Arc::new(Settings {
-                    region: sign::REGION.to_owned(),
-                    sse_c_without_tls: true,
-                    ..Settings::default()
-                }),
-                repair_rate: self.repair_rate,
-                ..Config::default()
-            },
+            config: self.config(),
             connections_per_core: 1000,
-            sizes: setup.sizes,
+            sizes: self.setup.sizes,
             core_memory: Default::default(),
             credentials: Some(Credentials::single(
                 sign::ACCESS_KEY,
                 Secret::new(sign::SECRET_KEY),
             )),
             keys,
-            identity: inner,
+            identity,
             s3_tls: None,
             gateway: Default::default(),
             cluster_secret: None,
@@ -497,10 +505,11 @@ impl Machine {
             logger: None,
             addresses,
             shutdown,
-            buckets: (number == 1)
-                .then(|| BUCKET.to_owned())
-                .into_iter()
-                .collect(),
+            buckets: if self.number == 1 {
+                vec![BUCKET.to_owned()]
+            } else {
+                Vec::new()
+            },
             drive_source: Arc::new(crate::drive::Mounts),
             ready: Mutex::new(Some(Box::new(move |_: &Addresses| {
                 is_ready.store(true, Ordering::Relaxed)

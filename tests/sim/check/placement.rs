@@ -44,6 +44,15 @@ pub fn shards_on(blob: &BlobRecord, drives: &[DriveId]) -> u32 {
         .count() as u32
 }
 
+/// The profiles that a settled blob may have.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Profiles {
+    /// Only that of new blobs, as after `optimize`.
+    Current,
+    /// Also an earlier one that has enough parity and still fits.
+    AlsoEarlier,
+}
+
 /// A drive that was not removed, as the rows describe it.
 #[derive(Clone, Debug)]
 pub struct Site {
@@ -316,8 +325,7 @@ impl Topology {
             .filter(|site| blob.shards().any(|shard| shard.drive == site.id))
     }
 
-    /// Checks that a blob is as redundant and as well spread as the `live` drives allow. Unless the cluster `is_optimized`, it
-    /// may keep an earlier profile that has enough parity and still fits.
+    /// Checks that a blob is as redundant and as well spread as the `live` drives allow.
     ///
     /// # Errors
     /// It is degraded or misplaced.
@@ -325,7 +333,7 @@ impl Topology {
         &self,
         blob: &BlobRecord,
         live: &[DriveId],
-        is_optimized: bool,
+        profiles: Profiles,
     ) -> Result<(), String> {
         let live: Vec<DriveId> = self
             .staying()
@@ -340,7 +348,7 @@ impl Topology {
                 && self.is_as_safe((k, m), own)
                 && !self.is_as_safe(own, (k, m))
         };
-        let may_keep = !is_optimized
+        let may_keep = profiles == Profiles::AlsoEarlier
             && !blob.is_provisional
             && blob.m >= self.required_parity()
             && self.fits(own)

@@ -18,11 +18,12 @@ use super::{
 use crate::check::availability::DISK_RECOVERY;
 use crate::check::blobs::StopState;
 use crate::check::limits::NEXT_REPORT;
-use crate::check::placement::Topology;
+use crate::check::placement::{Profiles, Topology};
 use crate::check::replicas::applied_state;
 use crate::check::tolerance::{self, Level};
 use crate::check::{self, placement, voters};
 use crate::drive::Loss;
+use crate::machine::Machine;
 use crate::operator;
 use crate::scenario::can_get;
 use crate::workload::{Worker, check_keys, race};
@@ -46,7 +47,9 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     cluster.wait_until_ready().await?;
     cluster.availability.wait_until_steady().await;
     cluster.hurry().await?;
-    if let Some(lost) = cluster.lost.get().filter(|_| random.one_in(3)) {
+    if let Some(lost) = cluster.lost.get()
+        && random.one_in(3)
+    {
         verbs::remove_lost(cluster, lost, random).await?;
     }
     verbs::tidy_up(cluster, random).await?;
@@ -66,14 +69,7 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     }
     heal(cluster, random).await?;
     if random.one_in(2) && lost.is_none() {
-        let has_detour = random.one_in(3) && pin_two_copies(cluster).await?;
-        if has_detour {
-            optimize(cluster).await?;
-        }
-        if has_detour || random.one_in(2) {
-            cluster.demand::<ChangeProfile>(&auto_profile()).await?;
-        }
-        optimize(cluster).await?;
+        check_optimize(cluster, random).await?;
     }
     check_statuses(cluster, random).await?;
     check_reads(cluster).await?;
@@ -81,28 +77,17 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     if lost.is_none() && random.one_in(4) {
         loss::check_statement(cluster, random).await?;
         cluster.eventually(|| check_drives_used(cluster)).await?;
-        cluster
-            .eventually(|| check_redundancy(cluster, false))
-            .await?;
+        wait_for_redundancy(cluster).await?;
         cluster.availability.wait_until_steady().await;
     }
-    match random.index(6) {
-        0 => {
-            cluster.availability.is_flooded.set(true);
-            race(&cluster.shared).await?;
-            cluster.availability.is_flooded.set(false);
-        }
-        1 | 2 => cluster.probes.stampede().await?,
-        _ => {}
-    }
-    cluster
-        .eventually(|| {
-            cluster
-                .nodes()
-                .iter()
-                .try_for_each(|node| check_idle(node, lost))
-        })
-        .await?;
+    apply_load(cluster, random).await?;
+    let all_idle = || {
+        cluster
+            .nodes()
+            .iter()
+            .try_for_each(|node| check_idle(node, lost))
+    };
+    cluster.eventually(all_idle).await?;
     if lost.is_none() && operator::wait_for_rotation(&machines).await? {
         restart_without_old_key(cluster).await?;
     }
@@ -121,36 +106,60 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     if lost.is_none() && random.one_in(4) {
         // A shard that moves in an entry which the survivor lacks would be lost, as it may be in a real recovery.
         sleep(SETTLE_TIME).await;
-        cluster
-            .eventually(|| check_redundancy(cluster, false))
-            .await?;
+        wait_for_redundancy(cluster).await?;
         recovery::run(cluster, random).await?;
         cluster
             .eventually(|| voters::check_settled(&cluster.rows(), &machines, None))
             .await?;
         check_reads(cluster).await?;
     }
+    check_final_state(cluster, &machines).await?;
+    shut_down(cluster).await
+}
+
+/// Optimizes the cluster, sometimes after a detour through another profile.
+async fn check_optimize(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
+    let has_detour = random.one_in(3) && pin_two_copies(cluster).await?;
+    if has_detour {
+        optimize(cluster).await?;
+    }
+    if has_detour || random.one_in(2) {
+        cluster.demand::<ChangeProfile>(&auto_profile()).await?;
+    }
+    optimize(cluster).await
+}
+
+/// Runs one of the bursts of concurrent requests in half of the runs.
+async fn apply_load(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
+    match random.index(6) {
+        0 => {
+            cluster.availability.is_flooded.set(true);
+            race(&cluster.shared).await?;
+            cluster.availability.is_flooded.set(false);
+        }
+        1 | 2 => cluster.probes.stampede().await?,
+        _ => {}
+    }
+    Ok(())
+}
+
+/// Lets the cluster settle. Checks that no background work is left, and that all nodes have applied
+/// the log.
+async fn check_final_state(cluster: &Cluster, machines: &[Rc<Machine>]) -> Result<(), String> {
     sleep(SETTLE_TIME).await;
     cluster.eventually(|| check_drives_used(cluster)).await?;
-    cluster
-        .eventually(|| check_redundancy(cluster, false))
-        .await?;
+    wait_for_redundancy(cluster).await?;
     cluster.eventually(|| check_collected(cluster)).await?;
     let newest = applied_state(&cluster.rows()).last;
-    let agrees = || {
+    let all_applied = || {
         machines
             .iter()
             .all(|machine| applied_state(&machine.kv()).last >= newest)
     };
     cluster
-        .eventually(|| {
-            agrees()
-                .then_some(())
-                .ok_or("a node does not apply the log".to_owned())
-        })
+        .wait_until(all_applied, "a node does not apply the log")
         .await?;
-    cluster.check_data_ids()?;
-    shut_down(cluster).await
+    cluster.check_data_ids()
 }
 
 /// Lets the cluster find and repair all damage without any client's read.
@@ -169,9 +178,7 @@ async fn heal(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     cluster.wait_until_ready().await?;
     cluster.availability.wait_until_steady().await;
     scrub(cluster).await?;
-    cluster
-        .eventually(|| check_redundancy(cluster, false))
-        .await?;
+    wait_for_redundancy(cluster).await?;
     for node in cluster.nodes() {
         node.damaged.set(false);
         node.drives()
@@ -254,7 +261,9 @@ async fn optimize(cluster: &Cluster) -> Result<(), String> {
     {
         return Err(format!("optimize has left out {blob:?}"));
     }
-    cluster.eventually(|| check_redundancy(cluster, true)).await
+    cluster
+        .eventually(|| check_redundancy(cluster, Profiles::Current))
+        .await
 }
 
 fn auto_profile() -> ProfileRequest {
@@ -283,7 +292,14 @@ fn check_drives_used(cluster: &Cluster) -> Result<(), String> {
         .ok_or("a drive is not used".to_owned())
 }
 
-fn check_redundancy(cluster: &Cluster, is_optimized: bool) -> Result<(), String> {
+/// Waits until every blob is fully redundant, even if it has an earlier profile.
+async fn wait_for_redundancy(cluster: &Cluster) -> Result<(), String> {
+    cluster
+        .eventually(|| check_redundancy(cluster, Profiles::AlsoEarlier))
+        .await
+}
+
+fn check_redundancy(cluster: &Cluster, profiles: Profiles) -> Result<(), String> {
     let rows = cluster.rows();
     let live = live_drives(cluster);
     let topology = Topology::of(&rows);
@@ -296,7 +312,7 @@ fn check_redundancy(cluster: &Cluster, is_optimized: bool) -> Result<(), String>
     }
     placement::blobs(&rows)
         .values()
-        .try_for_each(|blob| topology.check_settled(blob, &live, is_optimized))
+        .try_for_each(|blob| topology.check_settled(blob, &live, profiles))
 }
 
 fn live_drives(cluster: &Cluster) -> Vec<DriveId> {
@@ -384,7 +400,7 @@ async fn check_new_blobs(cluster: &Cluster) -> Result<(), String> {
         .filter(|(id, _)| !before.contains_key(*id))
     {
         topology
-            .check_settled(blob, &live, true)
+            .check_settled(blob, &live, Profiles::Current)
             .map_err(|what| format!("when it is new, {what}"))?;
     }
     Ok(())

@@ -26,8 +26,8 @@ impl Worker {
     pub(super) async fn send(&mut self, requests: &[Request]) {
         if !self.is_plain {
             self.client.half_closes = self.shared.half_closes.get();
-            self.client.sabotage_one_in =
-                Some(self.shared.sabotage_one_in.get()).filter(|_| !self.shared.stop.get());
+            let is_stopping = self.shared.stop.get();
+            self.client.sabotage_one_in = (!is_stopping).then(|| self.shared.sabotage_one_in.get());
             self.client.slow_one_in = self.shared.slow_one_in.get();
         }
         self.client.send(requests).await;
@@ -50,19 +50,40 @@ impl Worker {
                 &begun,
             ));
         }
-        let (status, code) = response.as_ref().map_or((0, String::new()), |response| {
-            (response.status, response.code())
-        });
-        *self
-            .shared
+        self.record_response(request, &response, invoked);
+        match response {
+            Ok(response) if is_expected(request, &response, expected) => {
+                if is_write(request) {
+                    control::reach(reach::ACKNOWLEDGED);
+                }
+                (Outcome::Done, Some(response))
+            }
+            Ok(response) => (
+                self.check_refusal(request, &response, invoked),
+                Some(response),
+            ),
+            Err(failed) => (self.check_failure(request, failed, invoked).await, None),
+        }
+    }
+
+    /// Counts and traces a response, and checks it against the availability of the cluster.
+    fn record_response(
+        &self,
+        request: &Request,
+        response: &Result<Response, Failed>,
+        invoked: Instant,
+    ) {
+        let status = response.as_ref().map_or(0, |response| response.status);
+        let shared = &self.shared;
+        *shared
             .history
             .borrow_mut()
             .responses
             .entry(status)
             .or_default() += 1;
         control::trace(|| {
-            let outcome = match &response {
-                Ok(response) => format!("{status} {code} {}", response.message()),
+            let outcome = match response {
+                Ok(response) => format!("{status} {} {}", response.code(), response.message()),
                 Err(failed) => format!("{failed:?}"),
             };
             format!(
@@ -75,84 +96,97 @@ impl Worker {
                 invoked.elapsed()
             )
         });
-        if let Some(availability) = &self.shared.availability {
-            self.shared.verify(availability.check(
-                self.client.server(),
-                request,
-                invoked,
-                &response,
-            ));
+        if let Some(availability) = &shared.availability {
+            shared.verify(availability.check(self.client.server(), request, invoked, response));
         }
-        let settles =
-            |it: &Response| it.status < 500 && element(&it.text(), "Code") != Some("InternalError");
-        if ["PUT", "POST"].contains(&request.method) && !response.as_ref().is_ok_and(settles) {
-            self.shared.history.borrow_mut().unknown_writes += 1;
+        if is_write(request) && !response.as_ref().is_ok_and(has_known_outcome) {
+            shared.history.borrow_mut().unknown_writes += 1;
         }
-        let is_head = request.method == "HEAD";
-        let is_expected = |(other, name): &Expected| *other == status && (is_head || *name == code);
-        match response {
-            Ok(response) if expected.iter().any(is_expected) => {
-                if ["PUT", "POST"].contains(&request.method) {
-                    control::reach(reach::ACKNOWLEDGED);
-                }
-                (Outcome::Done, Some(response))
-            }
-            Ok(response) => {
-                let refusal = format!(
-                    "{} {}",
-                    if is_head { "HEAD" } else { &code },
-                    response.message()
-                );
-                *self
-                    .shared
-                    .history
-                    .borrow_mut()
-                    .refusals
-                    .entry(refusal)
-                    .or_default() += 1;
-                if self.shared.is_idle.get() && status == 503 {
-                    self.shared.violation(format!(
-                        "an idle node returned {status}: {}",
-                        response.message()
-                    ));
-                }
-                if let Err(what) = refusals::check(request, &response, now() - invoked) {
-                    self.shared
-                        .violation(format!("{} {}: {what}", request.method, request.path));
-                }
-                let is_refusal = (400..500).contains(&status);
-                (
-                    if is_refusal {
-                        Outcome::NotDone
-                    } else {
-                        Outcome::Unknown
-                    },
-                    Some(response),
-                )
-            }
-            Err(Failed::NotSent) => {
+    }
+
+    /// Checks that an unexpected response has a cause, and returns its outcome.
+    fn check_refusal(&self, request: &Request, response: &Response, invoked: Instant) -> Outcome {
+        let shared = &self.shared;
+        let status = response.status;
+        let message = response.message();
+        let refusal = if request.method == "HEAD" {
+            format!("HEAD {message}")
+        } else {
+            format!("{} {message}", response.code())
+        };
+        *shared
+            .history
+            .borrow_mut()
+            .refusals
+            .entry(refusal)
+            .or_default() += 1;
+        if shared.is_idle.get() && status == 503 {
+            shared.violation(format!("an idle node returned {status}: {message}"));
+        }
+        if let Err(what) = refusals::check(request, response, now() - invoked) {
+            self.report(request, &what);
+        }
+        if (400..500).contains(&status) {
+            Outcome::NotDone
+        } else {
+            Outcome::Unknown
+        }
+    }
+
+    /// Records a violation that a request has shown.
+    fn report(&self, request: &Request, what: &str) {
+        self.shared
+            .violation(format!("{} {}: {what}", request.method, request.path));
+    }
+
+    /// Checks that the lack of a complete response has a cause, and returns the outcome.
+    async fn check_failure(
+        &mut self,
+        request: &Request,
+        failed: Failed,
+        invoked: Instant,
+    ) -> Outcome {
+        match failed {
+            Failed::NotSent => {
                 // The server is down. Come back later rather than use up the operations of this run.
                 sleep(Duration::from_millis(self.random.between(1, 200))).await;
-                (Outcome::NotDone, None)
+                Outcome::NotDone
             }
-            Err(Failed::NotExecuted) => (Outcome::NotDone, None),
-            Err(Failed::Lost) => (Outcome::Unknown, None),
-            Err(Failed::Malformed(what)) => {
-                self.shared
-                    .violation(format!("{} {}: {what}", request.method, request.path));
-                (Outcome::Unknown, None)
+            Failed::NotExecuted => Outcome::NotDone,
+            Failed::Lost => Outcome::Unknown,
+            Failed::Malformed(what) => {
+                self.report(request, &what);
+                Outcome::Unknown
             }
-            Err(Failed::TimedOut) => {
+            Failed::TimedOut => {
                 if let Err(what) = refusals::check_timeout(now() - invoked) {
-                    self.shared
-                        .violation(format!("{} {}: {what}", request.method, request.path));
+                    self.report(request, &what);
                 }
-                (Outcome::Unknown, None)
+                Outcome::Unknown
             }
-            Err(Failed::Aborted) => {
+            Failed::Aborted => {
                 self.shared.history.borrow_mut().aborted += 1;
-                (Outcome::Unknown, None)
+                Outcome::Unknown
             }
         }
     }
+}
+
+fn is_write(request: &Request) -> bool {
+    ["PUT", "POST"].contains(&request.method)
+}
+
+/// Whether a response says if the request has taken effect. An error can also be in the body of a
+/// 200.
+fn has_known_outcome(response: &Response) -> bool {
+    response.status < 500 && element(&response.text(), "Code") != Some("InternalError")
+}
+
+fn is_expected(request: &Request, response: &Response, expected: &[Expected]) -> bool {
+    // The response to a HEAD has no error code.
+    let is_head = request.method == "HEAD";
+    let code = response.code();
+    expected
+        .iter()
+        .any(|(status, name)| *status == response.status && (is_head || *name == code))
 }
