@@ -99,6 +99,10 @@ impl Deref for Node {
 }
 
 impl Node {
+    /// Excuses an exit of its process until at least this time.
+    fn excuse_exit_until(&self, end: Instant) {
+        self.may_exit_until.update(|until| until.max(end));
+    }
     fn is_healthy(&self) -> bool {
         control::is_running(self.id) && self.held.get() + self.impaired.get() == 0
     }
@@ -244,13 +248,23 @@ impl Cluster {
 
     /// Draws a node, often the leader.
     fn victim(&self, random: &mut Random) -> Rc<Node> {
-        let leader = self.leader();
+        let leader = self.leader_node();
         let nodes = self.nodes();
-        let leader = nodes
-            .iter()
-            .find(|node| Some(node.number.into()) == leader)
-            .filter(|_| random.one_in(3));
-        leader.unwrap_or(&nodes[random.index(nodes.len())]).clone()
+        let prefers_leader = leader.is_some() && random.one_in(3);
+        // Recorded seeds depend on this draw even when the leader is chosen.
+        let any = nodes[random.index(nodes.len())].clone();
+        match leader {
+            Some(leader) if prefers_leader => leader,
+            _ => any,
+        }
+    }
+
+    /// Returns the node of [`Cluster::leader`], unless that is lost or removed.
+    fn leader_node(&self) -> Option<Rc<Node>> {
+        let leader = self.leader()?;
+        self.nodes()
+            .into_iter()
+            .find(|node| u64::from(node.number) == leader)
     }
 
     /// Returns the newest metadata that any node has applied. Call it before a node loses rows.
@@ -375,17 +389,15 @@ impl Cluster {
                 generation: self.generation.get(),
                 ..member.clone()
             });
-            let _ = timeout(
-                Duration::from_secs(5),
-                propose(
-                    &self.victim(&mut random),
-                    Join {
-                        member,
-                        ..join.clone()
-                    },
-                ),
-            )
-            .await;
+            let at = self.victim(&mut random);
+            let proposal = propose(
+                &at,
+                Join {
+                    member,
+                    ..join.clone()
+                },
+            );
+            let _ = timeout(Duration::from_secs(5), proposal).await;
             sleep(Duration::from_millis(100)).await;
         }
         machine.generation.set(self.generation.get());
@@ -417,9 +429,9 @@ impl Cluster {
             applied: Cell::default(),
         });
         control::set_rates(node.id, node.usual_rates);
-        node.drives()
-            .iter()
-            .for_each(|drive| control::set_rates(drive.disk, node.usual_rates));
+        for drive in node.drives() {
+            control::set_rates(drive.disk, node.usual_rates);
+        }
         node.start();
         self.set_nodes([self.nodes(), vec![node]].concat());
         self.wait_until_ready().await
@@ -496,12 +508,9 @@ pub async fn run(only: Option<Fault>, nodes: Option<usize>) -> Report {
     report.add(&history);
     // A run that ended early has operations in flight, which the histories lack.
     if report.violations.is_empty() {
-        report
-            .violations
-            .extend(check::responses::check_required(cluster.availability.required()).err());
-        report
-            .violations
-            .extend(check::modified::check(&history).err());
+        let required = cluster.availability.required();
+        report.verify(check::responses::check_required(required));
+        report.verify(check::modified::check(&history));
         match check::linearizability::check(&history, &cluster.shared.values.borrow()) {
             Ok(undecided) => report.undecided = undecided,
             Err(violation) => report.violations.push(violation),
@@ -571,7 +580,9 @@ async fn safety(
         tasks.push(spawn(rotation::rotate(cluster.clone())));
     }
     let may_encrypt = encryption.is_none();
-    tasks.extend(encryption);
+    if let Some(encryption) = encryption {
+        tasks.push(encryption);
+    }
     if plays_a_scene {
         scenes::play(cluster, may_encrypt, random).await?;
     }
@@ -607,10 +618,7 @@ async fn work(shared: Rc<Shared>, number: usize, bursts: usize) {
         if shared.stop.get() {
             return;
         }
-        let _ = timeout(
-            Duration::from_millis(random.below(12_000)),
-            control::reached(FAULT_BOUNDARY),
-        )
-        .await;
+        let longest = Duration::from_millis(random.below(12_000));
+        let _ = timeout(longest, control::reached(FAULT_BOUNDARY)).await;
     }
 }

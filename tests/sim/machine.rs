@@ -61,6 +61,13 @@ pub struct Setup {
     pub row_cache_bytes: usize,
 }
 
+/// What becomes of the history of a node's starts when its log is deleted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum StartHistory {
+    Kept,
+    Deleted,
+}
+
 /// The contents of a data directory, without the node's identity.
 pub struct Directory {
     disk: DiskImage,
@@ -221,15 +228,17 @@ impl Machine {
         ClusterKeys::new(self.identity(), Box::new(save)).expect("keys")
     }
 
-    /// Deletes the log of a stopped node, and the history of its starts unless it is kept.
-    pub fn delete_log(&self, keeps_history: bool) {
-        let is_kept = |path: &Path| keeps_history && path.ends_with(raft::offline::HISTORY_FILE);
+    /// Deletes the log of a stopped node.
+    pub fn delete_log(&self, history: StartHistory) {
+        let is_kept = |path: &Path| {
+            history == StartHistory::Kept && path.ends_with(raft::offline::HISTORY_FILE)
+        };
         control::remove_files(self.id, |path| path.starts_with(WAL_DIR) && !is_kept(path));
     }
 
     /// Makes a stopped node give up its log and its store, and get them from the leader.
-    pub fn resync(&self, keeps_history: bool) {
-        self.delete_log(keeps_history);
+    pub fn resync(&self, history: StartHistory) {
+        self.delete_log(history);
         self.kv.replace(Arc::default());
         self.resyncs.set(true);
     }
@@ -243,14 +252,10 @@ impl Machine {
     pub fn with_drives(setup: Setup, number: u16, count: u16) -> Machine {
         let id = control::add_node(setup.disk_bytes);
         let stores = setup.cores.div_ceil(count.max(1).into());
-        let drive = |drive| {
-            Rc::new(Drive::new(
-                id,
-                DriveId::new(number, drive),
-                setup.disk_bytes,
-                stores,
-            ))
-        };
+        // The data directory is drive 0.
+        let drives = (count.min(1)..=count)
+            .map(|drive| DriveId::new(number, drive))
+            .map(|drive| Rc::new(Drive::new(id, drive, setup.disk_bytes, stores)));
         Machine {
             id,
             setup,
@@ -264,7 +269,7 @@ impl Machine {
             founds: Cell::new(number == 1),
             repair_rate: None,
             cores: Cell::new(setup.cores),
-            drives: RefCell::new((count.min(1)..=count).map(drive).collect()),
+            drives: RefCell::new(drives.collect()),
             kv: RefCell::default(),
             running: RefCell::default(),
             clean: Cell::new(false),
@@ -287,12 +292,7 @@ impl Machine {
     fn note_known_blobs(&self) {
         let kv = self.kv();
         let mut known = self.known_blobs.borrow_mut();
-        if self
-            .running
-            .borrow()
-            .as_ref()
-            .is_some_and(|running| running.ready.load(Ordering::Relaxed))
-        {
+        if self.has_served() {
             known.clear();
             self.resyncs.set(false);
         }
@@ -303,6 +303,14 @@ impl Machine {
                 .flatten()
                 .map(|blob| blob.data_id.to_bytes()),
         );
+    }
+
+    /// Whether the current process has begun to serve, even if it has exited since.
+    fn has_served(&self) -> bool {
+        let running = self.running.borrow();
+        running
+            .as_ref()
+            .is_some_and(|running| running.ready.load(Ordering::Relaxed))
     }
 
     /// The metadata store.
@@ -396,7 +404,7 @@ impl Machine {
         let kept = drives.iter().filter(|drive| {
             removed
                 .iter()
-                .all(|it| it.number != u32::from(drive.id.number()))
+                .all(|record| record.number != u32::from(drive.id.number()))
         });
         let (configs, records) = kept.map(|drive| drive.open(system)).unzip();
         (
@@ -483,7 +491,11 @@ impl Machine {
         let shown = board.clone();
         let (opener, shutdown) = latch::latch();
         let identity = self.local_node();
-        let keys = operator::keys(self.lacks_old_key.get());
+        let keys = if self.lacks_old_key.get() {
+            operator::new_key()
+        } else {
+            operator::both_keys()
+        };
         let addresses = self.addresses();
         let member = node::member_record(&identity.record, &addresses, self.cores.get());
         let plan = Plan {
@@ -580,17 +592,13 @@ impl Machine {
     }
 
     /// Cuts the machine's power. The metadata store loses the last few batches that were not persisted.
-    pub fn power_off(&self, lost: bool, random: &mut Random) {
+    pub fn power_off(&self, random: &mut Random) {
         self.mark_stopped();
         self.note_known_blobs();
         control::power_off(self.id);
         self.running.take();
         let kv = self.kv();
-        let kept = if lost {
-            random.index(kv.unpersisted() + 1)
-        } else {
-            kv.unpersisted()
-        };
+        let kept = random.index(kv.unpersisted() + 1);
         self.kv.replace(Arc::new(kv.crash(kept)));
     }
 

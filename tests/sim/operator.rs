@@ -30,12 +30,17 @@ const ROTATION_TIMEOUT: Duration = Duration::from_secs(120);
 const OLD: [u8; KEY_BYTES] = [1; KEY_BYTES];
 const NEW: [u8; KEY_BYTES] = [2; KEY_BYTES];
 
-/// The keys that a process is started with.
-pub fn keys(without_old: bool) -> Arc<KeyRing> {
-    let all = [OLD, NEW].into_iter().skip(usize::from(without_old));
-    Arc::new(KeyRing::new(
-        all.map(|key| WrappingKey::new(&key)).collect(),
-    ))
+/// The keys of a process before and during the rotation.
+pub fn both_keys() -> Arc<KeyRing> {
+    Arc::new(KeyRing::new(vec![
+        WrappingKey::new(&OLD),
+        WrappingKey::new(&NEW),
+    ]))
+}
+
+/// The keys of a process once the old one is withdrawn.
+pub fn new_key() -> Arc<KeyRing> {
+    Arc::new(KeyRing::new(vec![WrappingKey::new(&NEW)]))
 }
 
 /// Connects to a node with the node's own identity, as CLI commands do.
@@ -93,10 +98,8 @@ pub async fn encrypt_and_rotate(
     mut random: Random,
 ) {
     for rotate in [false, true] {
-        sleep(Duration::from_micros(
-            random.below(300_000) * [0, 1, 10][random.index(3)],
-        ))
-        .await;
+        let pause_us = random.below(300_000) * [0, 1, 10][random.index(3)];
+        sleep(Duration::from_micros(pause_us)).await;
         if rotate && control::nodes() > 1 && !random.one_in(3) {
             wait_for_repair(&shared, &mut random).await;
         }

@@ -32,6 +32,13 @@ pub struct Report {
 }
 
 impl Report {
+    /// Records the violation of a check that has failed.
+    pub fn verify(&mut self, checked: Result<(), String>) {
+        if let Err(violation) = checked {
+            self.violations.push(violation);
+        }
+    }
+
     /// Adds the counters and violations of the clients' history.
     pub fn add(&mut self, history: &History) {
         self.violations.extend(history.violations.iter().cloned());

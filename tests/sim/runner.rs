@@ -190,24 +190,23 @@ pub fn print_line(line: &str) {
 
 /// Returns the command that replays a seed.
 fn replay(seed: u64, flags: &Flags) -> String {
-    let fault = flags
-        .fault
-        .map_or(String::new(), |fault| format!(" --fault {}", fault.name()));
-    let planted = flags
-        .canary
-        .map_or(String::new(), |canary| format!(" --canary {canary}"));
-    let clusters = if flags.clusters && flags.fault.is_some() {
-        " --clusters"
-    } else {
-        ""
-    };
-    let nodes = flags
-        .nodes
-        .map_or(String::new(), |nodes| format!(" --nodes {nodes}"));
-    format!(
-        "tests/sim/run --seed {seed}{nodes}{clusters}{fault}{planted}{}",
-        if flags.long { " --long" } else { "" }
-    )
+    let mut command = format!("tests/sim/run --seed {seed}");
+    if let Some(nodes) = flags.nodes {
+        command += &format!(" --nodes {nodes}");
+    }
+    if let Some(fault) = flags.fault {
+        if flags.clusters {
+            command += " --clusters";
+        }
+        command += &format!(" --fault {}", fault.name());
+    }
+    if let Some(canary) = flags.canary {
+        command += &format!(" --canary {canary}");
+    }
+    if flags.long {
+        command += " --long";
+    }
+    command
 }
 
 impl Total {
@@ -399,15 +398,18 @@ pub fn chunk(from: u64, seeds: u64, flags: &Flags, planted: Option<&'static str>
         "--seeds",
         &seeds.to_string(),
     ]);
-    command.args(
-        flags
-            .fault
-            .iter()
-            .flat_map(|fault| ["--fault", fault.name()]),
-    );
-    command.args(planted.iter().flat_map(|canary| ["--canary", *canary]));
-    command.args(flags.nodes.map(|nodes| format!("--nodes={nodes}")));
-    command.args(flags.long.then_some("--long"));
+    if let Some(fault) = flags.fault {
+        command.args(["--fault", fault.name()]);
+    }
+    if let Some(canary) = planted {
+        command.args(["--canary", canary]);
+    }
+    if let Some(nodes) = flags.nodes {
+        command.arg(format!("--nodes={nodes}"));
+    }
+    if flags.long {
+        command.arg("--long");
+    }
     if flags.clusters || planted.is_some_and(canaries::needs_a_cluster) {
         command.arg("--clusters");
     } else if flags.no_clusters || (flags.canaries && planted.is_some() && flags.nodes.is_none()) {
@@ -465,7 +467,8 @@ impl Sums {
 
     /// Fails the run if more than one history in a thousand could not be decided.
     fn check_undecided(&mut self) {
-        let (histories, undecided) = (self.number("histories"), self.number("undecided histories"));
+        let histories = self.number("histories");
+        let undecided = self.number("undecided histories");
         if histories >= 1000.0 && undecided * 1000.0 > histories {
             self.failed = true;
             print_line(&format!(

@@ -118,10 +118,12 @@ fn choose(random: &mut Random, only: Option<Fault>, long: bool) -> Params {
         (None, 4..=5) => BTreeSet::from([Fault::Crash, any, telling]),
         (None, _) => all.iter().copied().filter(|_| random.one_in(3)).collect(),
     };
-    let (clients, operations) = match (long, crowd) {
-        (true, _) => (5, 2000),
-        (_, true) => (20 + random.index(40), 10),
-        _ => (1 + random.index(5), [10, 30, 30, 90, 200][random.index(5)]),
+    let (clients, operations) = if long {
+        (5, 2000)
+    } else if crowd {
+        (20 + random.index(40), 10)
+    } else {
+        (1 + random.index(5), [10, 30, 30, 90, 200][random.index(5)])
     };
     let mut chosen = Params {
         setup,
@@ -142,13 +144,15 @@ fn choose(random: &mut Random, only: Option<Fault>, long: bool) -> Params {
         chosen.setup.cores = 1;
         chosen.largest = 700 << 10;
         if only.is_none() {
-            let fault = [
+            let extra = [
                 None,
                 Some(Fault::SyncError),
                 Some(Fault::Crash),
                 Some(Fault::SlowDisk),
             ];
-            chosen.faults.extend(fault[random.index(fault.len())]);
+            if let Some(fault) = extra[random.index(extra.len())] {
+                chosen.faults.insert(fault);
+            }
         }
         // Slow clients put the node under memory pressure.
         chosen.slow_one_in = [SLOW_ONE_IN, 2][random.index(2)];
@@ -197,19 +201,14 @@ pub async fn run(only: Option<Fault>, long: bool) -> Report {
         return report;
     }
     safety(&chosen, &machine, &shared, &mut random).await;
-    if let Err(violation) = liveness(&machine, &shared, &mut report).await {
-        report.violations.push(violation);
-    }
+    let checked = liveness(&machine, &shared, &mut report).await;
+    report.verify(checked);
     let history = shared.history.borrow();
     report.add(&history);
-    report
-        .violations
-        .extend(check::responses::check(&history).err());
+    report.verify(check::responses::check(&history));
     // A node that loses the tail of its only Raft log cannot detect the loss.
     if !Machine::is_only_log_damaged() {
-        report
-            .violations
-            .extend(check::modified::check(&history).err());
+        report.verify(check::modified::check(&history));
         match check::linearizability::check(&history, &shared.values.borrow()) {
             Ok(undecided) => report.undecided = undecided,
             Err(violation) => report.violations.push(violation),
@@ -278,14 +277,14 @@ async fn safety(chosen: &Params, machine: &Rc<Machine>, shared: &Rc<Shared>, ran
 fn rates(chosen: &Params, random: &mut Random) -> FaultRates {
     let Params {
         faults,
-        intensity: heat,
+        intensity,
         sync_errors_in,
         ..
     } = chosen;
     let mut rate = |fault: Fault, usual: u32| {
         let spread = [1, 3, 10, 40][random.index(4)];
         if faults.contains(&fault) {
-            usual * spread * heat / 100
+            usual * spread * intensity / 100
         } else {
             0
         }
@@ -326,9 +325,7 @@ async fn inject_faults(
     mut random: Random,
 ) {
     let Params {
-        faults,
-        intensity: heat,
-        ..
+        faults, intensity, ..
     } = &chosen;
     while !shared.stop.get() {
         let mut rates = rates(&chosen, &mut random);
@@ -354,7 +351,7 @@ async fn inject_faults(
         control::set_rates(machine.id, rates);
         let network = |fault, usual: u32| {
             if faults.contains(&fault) {
-                usual * heat / 100
+                usual * intensity / 100
             } else {
                 0
             }
@@ -494,15 +491,13 @@ fn crash(machine: &Machine, fault: Fault, random: &mut Random) {
         control::record_fault(fault, "the process is killed");
         machine.kill();
     } else {
-        control::record_fault(
-            if fault == Fault::CrashInRecovery {
-                fault
-            } else {
-                Fault::Crash
-            },
-            "the power is lost",
-        );
-        machine.power_off(true, random);
+        let recorded = if fault == Fault::CrashInRecovery {
+            fault
+        } else {
+            Fault::Crash
+        };
+        control::record_fault(recorded, "the power is lost");
+        machine.power_off(random);
     }
 }
 
@@ -533,7 +528,8 @@ async fn supervise(machine: Rc<Machine>, shared: Rc<Shared>, mut random: Random)
                 }
             }
             if refused > FAILED_STARTS_MAX {
-                return shared.stop.set(true);
+                shared.stop.set(true);
+                return;
             }
             sleep(Duration::from_millis(random.between(0, 300))).await;
             machine.restart(CORES_MAX);
@@ -587,8 +583,28 @@ async fn wait_until_ready(machine: &Machine) -> bool {
     true
 }
 
+/// Why a node does not serve.
+enum StartFailure {
+    /// Its process runs, but does not become ready.
+    Stuck,
+    /// Its process exits with this message.
+    Refused(String),
+}
+
+impl std::fmt::Display for StartFailure {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            StartFailure::Stuck => write!(
+                f,
+                "the node does not serve {CONVERGE_TIMEOUT:?} after the last fault"
+            ),
+            StartFailure::Refused(why) => f.write_str(why),
+        }
+    }
+}
+
 /// Starts the node, repeatedly if need be, until it serves.
-async fn ensure_ready(machine: &Machine) -> Result<(), String> {
+async fn ensure_ready(machine: &Machine) -> Result<(), StartFailure> {
     for _ in 0..3 {
         if !control::is_running(machine.id) {
             machine.start();
@@ -597,13 +613,11 @@ async fn ensure_ready(machine: &Machine) -> Result<(), String> {
             return Ok(());
         }
         if control::is_running(machine.id) {
-            return Err(format!(
-                "liveness: the node does not serve {CONVERGE_TIMEOUT:?} after the last fault"
-            ));
+            return Err(StartFailure::Stuck);
         }
     }
     let why = control::exit_message(machine.id).or_else(|| machine.start_error.borrow().clone());
-    Err(why.unwrap_or_default())
+    Err(StartFailure::Refused(why.unwrap_or_default()))
 }
 
 /// Reads a key with retries, since a slow client may be aborted under memory pressure. Returns whether a read
@@ -636,13 +650,14 @@ async fn liveness(
         // Data that was unreadable at one start may be readable at the next, so restart the node.
         machine.kill();
     }
-    if let Err(why) = ensure_ready(machine).await {
-        if damaged && !why.starts_with("liveness") {
+    match ensure_ready(machine).await {
+        Ok(()) => {}
+        Err(StartFailure::Refused(why)) if damaged => {
             // The only copy is corrupt, so refusing to start is correct.
             report.start_error = Some(why);
             return Ok(());
         }
-        return Err(format!("liveness: the node does not start: {why}"));
+        Err(failure) => return Err(format!("liveness: the node does not start: {failure}")),
     }
     let mut worker = Worker::new(shared.clone(), 0, control::random());
     for key in shared.keys.clone() {
@@ -675,12 +690,13 @@ async fn liveness(
         check::log::check(machine).await?;
     }
     machine.lacks_old_key.set(is_rotated);
-    if let Err(why) = ensure_ready(machine).await {
-        if damaged && !why.starts_with("liveness") {
+    match ensure_ready(machine).await {
+        Ok(()) => {}
+        Err(StartFailure::Refused(why)) if damaged => {
             report.start_error = Some(why);
             return Ok(());
         }
-        return Err(format!("liveness: the last start: {why}"));
+        Err(failure) => return Err(format!("liveness: the last start: {failure}")),
     }
     if is_rotated {
         let mut worker = Worker::new(shared.clone(), 0, control::random());
@@ -697,15 +713,11 @@ async fn liveness(
     if !machine.shut_down(Duration::from_secs(120)).await {
         return Err("liveness: the node does not shut down".to_owned());
     }
-    check::stopped_node(
-        machine,
-        stored,
-        StopState {
-            settled: true,
-            clean: true,
-        },
-    )
-    .await
+    let left = StopState {
+        settled: true,
+        clean: true,
+    };
+    check::stopped_node(machine, stored, left).await
 }
 
 /// Lets the node settle, reads every key again, and then shuts the process down or kills it.
@@ -730,15 +742,11 @@ async fn settle_and_stop(machine: &Machine, shared: &Rc<Shared>) -> Result<(), S
         if !machine.shut_down(Duration::from_secs(120)).await {
             return Err("liveness: the settled node does not shut down".to_owned());
         }
-        check::stopped_node(
-            machine,
-            stored,
-            StopState {
-                settled: true,
-                clean: machine.clean.get(),
-            },
-        )
-        .await?;
+        let left = StopState {
+            settled: true,
+            clean: machine.clean.get(),
+        };
+        check::stopped_node(machine, stored, left).await?;
     } else {
         // The start after a crash collects the orphans of writes with unknown outcome.
         machine.kill();

@@ -257,12 +257,12 @@ async fn write(rig: &Rig, stores: &Stores, random: &mut Random) -> Result<()> {
         Plan::default(),
     )?;
     let master = WrappingKey::new(&[1; KEY_BYTES]);
-    let key = random.one_in(2).then(|| {
+    let mut key = None;
+    if random.one_in(2) {
         let (encryptor, wrapped) = master.new_data_key(id);
         writer.encrypt(encryptor);
-        master.unwrap(id, &wrapped)
-    });
-    let key = key.flatten();
+        key = master.unwrap(id, &wrapped);
+    }
     let mut rest = &contents[..];
     while !rest.is_empty() {
         let space = writer.space().await?;
@@ -348,8 +348,15 @@ async fn check_ciphertext(
     }
 }
 
+/// How much of a blob is read.
+#[derive(Clone, Copy)]
+enum Portion {
+    Whole,
+    RandomRange,
+}
+
 /// Reads a range of a blob, or all of it, without some of the disks.
-async fn read(rig: &Rig, stores: &Stores, written: Written, whole: bool, random: &mut Random) {
+async fn read(rig: &Rig, stores: &Stores, written: Written, portion: Portion, random: &mut Random) {
     let Written {
         blob,
         contents,
@@ -362,15 +369,12 @@ async fn read(rig: &Rig, stores: &Stores, written: Written, whole: bool, random:
     let may_fail = enough.is_none();
     let missing = enough.unwrap_or_default();
     let shards = holders(rig.shards(stores, first, blob.profile.shards(), &missing));
-    let from = if whole {
-        0
-    } else {
-        random.index(contents.len() + 1)
-    };
-    let to = if whole {
-        contents.len()
-    } else {
-        from + random.index(contents.len() - from + 1)
+    let (from, to) = match portion {
+        Portion::Whole => (0, contents.len()),
+        Portion::RandomRange => {
+            let from = random.index(contents.len() + 1);
+            (from, from + random.index(contents.len() - from + 1))
+        }
     };
     let here = &stores.bytes;
     let holder = here.budget().holder();
@@ -422,7 +426,9 @@ async fn client(rig: Rc<Rig>, stores: Rc<Stores>, mut random: Random) {
         };
         match (known, random.below(8)) {
             (Some(_), 0) => delete(&rig, &stores, &mut random).await,
-            (Some(written), 1..=4) => read(&rig, &stores, written, false, &mut random).await,
+            (Some(written), 1..=4) => {
+                read(&rig, &stores, written, Portion::RandomRange, &mut random).await
+            }
             _ if !stores.all_opened => {}
             _ => {
                 let mut written = write(&rig, &stores, &mut random).await;
@@ -454,7 +460,7 @@ async fn work(rig: Rc<Rig>, mut random: Random) {
     if rig.faultless.get() {
         let all = rig.written.borrow().clone();
         for written in all {
-            read(&rig, &stores, written, true, &mut random).await;
+            read(&rig, &stores, written, Portion::Whole, &mut random).await;
         }
     }
     let clients = (0..1 + random.index(4)).map(|_| {
@@ -471,19 +477,13 @@ async fn work(rig: Rc<Rig>, mut random: Random) {
 fn set_rates(rig: &Rig, random: &mut Random) {
     let errors = [0, 0, 3000, 30_000][random.index(4)];
     for (number, disk) in rig.disks.iter().enumerate() {
-        let weak = rig
-            .weak
-            .iter()
-            .find(|(weak, _)| *weak == number)
-            .filter(|_| random.one_in(4));
-        if let Some((_, failed)) = weak {
+        let mut rot = 0;
+        if let Some((_, failed)) = rig.weak.iter().find(|(weak, _)| *weak == number)
+            && random.one_in(4)
+        {
             failed.set(true);
+            rot = [3000, 100_000, 1_000_000][random.index(3)];
         }
-        let rot = if weak.is_some() {
-            [3000, 100_000, 1_000_000][random.index(3)]
-        } else {
-            0
-        };
         control::set_rates(
             *disk,
             FaultRates {

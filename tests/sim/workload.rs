@@ -31,7 +31,7 @@ use engine::hash::ChecksumAlgorithm;
 use engine::io::sim::{Random, control};
 use engine::io::{sleep, timeout};
 pub use mix::Op;
-pub use probes::Probes;
+pub use probes::{BlobSize, Probes};
 pub use race::race;
 pub use retention::test_retention;
 pub use sentinel::Sentinel;
@@ -115,8 +115,8 @@ pub struct Shared {
     versioned: RefCell<Vec<versions::VersionedBucket>>,
     /// The number of versioned buckets created so far.
     versioned_made: Cell<usize>,
-    /// The access keys whose state is known, and whether each is valid.
-    access_keys: RefCell<Vec<(Credential, bool)>>,
+    /// The access keys whose state is known.
+    access_keys: RefCell<Vec<(Credential, tenants::KeyState)>>,
 }
 
 /// A response that needs no fault to explain it: the status and the error code, which a HEAD response lacks.
@@ -141,6 +141,16 @@ enum Outcome {
     Done,
     NotDone,
     Unknown,
+}
+
+impl Outcome {
+    /// Returns the response of an operation only if that is known to have taken effect.
+    fn if_done<T>(self, response: Option<T>) -> Option<T> {
+        match self {
+            Outcome::Done => response,
+            Outcome::NotDone | Outcome::Unknown => None,
+        }
+    }
 }
 
 impl Shared {
@@ -297,17 +307,18 @@ impl Worker {
             let _ = self.fetch(key).await;
             return;
         }
-        let favourite = self
-            .shared
-            .favourite
-            .get()
-            .filter(|_| self.random.one_in(2));
-        match favourite.unwrap_or_else(|| Op::draw(&mut self.random)) {
+        let op = match self.shared.favourite.get() {
+            Some(favourite) if self.random.one_in(2) => favourite,
+            _ => Op::draw(&mut self.random),
+        };
+        match op {
             Op::Pipeline => self.pipeline().await,
             Op::Put => self.put(key).await,
             Op::Create => self.create(key).await,
             Op::Replace => self.replace(key).await,
-            Op::Get => drop(self.get(key).await),
+            Op::Get => {
+                self.get(key).await;
+            }
             Op::GetRange => self.get_range(key).await,
             Op::GetOrHead => self.get_or_head(key).await,
             Op::GetAttributes => self.get_attributes(key).await,
@@ -442,7 +453,7 @@ impl Worker {
         outcome: Outcome,
         response: Option<&Response>,
     ) {
-        let Some(response) = response.filter(|_| outcome == Outcome::Done) else {
+        let Some(response) = outcome.if_done(response) else {
             return;
         };
         self.shared.seen.borrow_mut().insert(key, value);
@@ -526,7 +537,7 @@ impl Worker {
         let invoked = self.shared.tick();
         let request = Request::new("GET", object(key));
         let (outcome, response) = self.call(&request, &[OK, NO_KEY]).await;
-        let response = response.filter(|_| outcome == Outcome::Done)?;
+        let response = outcome.if_done(response)?;
         Some(self.value_in(key, &request, &response, invoked))
     }
 
@@ -609,8 +620,9 @@ impl Worker {
             ),
         };
         let mut request = Request::new("GET", object(key)).header("range", span.header());
-        let resumed = known.filter(|_| self.random.one_in(2));
-        if resumed.is_some() {
+        let mut resumed = None;
+        if known.is_some() && self.random.one_in(2) {
+            resumed = known;
             request = request.header("if-range", etag);
         }
         let is_summed = self.random.one_in(2);
@@ -623,8 +635,9 @@ impl Worker {
         } else {
             PARTIAL
         };
-        let (outcome, response) = self.call(&request, &[OK, PARTIAL, NO_KEY, misses]).await;
-        let Some(response) = response.filter(|_| outcome == Outcome::Done) else {
+        let (Outcome::Done, Some(response)) =
+            self.call(&request, &[OK, PARTIAL, NO_KEY, misses]).await
+        else {
             return;
         };
         if response.status == 416 {
@@ -662,9 +675,9 @@ impl Worker {
         }
         let is_other = |(found, resumed)| values.same_etag(found) != values.same_etag(resumed);
         if response.status == 206 && found.zip(resumed).is_some_and(is_other) {
-            self.shared.verify::<()>(Err(format!(
+            self.shared.violation(format!(
                 "a range of {key:?} was resumed from another object"
-            )));
+            ));
         }
         self.record(key, Action::Read(found), invoked, Outcome::Done);
     }

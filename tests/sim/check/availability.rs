@@ -130,11 +130,12 @@ impl Availability {
         };
         self.required.set(owed);
         let Request { method, path, .. } = request;
-        failure.map_or(Ok(()), |why| {
-            Err(format!(
+        match failure {
+            Some(why) => Err(format!(
                 "availability: {method} {path} failed at {server}: {why}"
-            ))
-        })
+            )),
+            None => Ok(()),
+        }
     }
 }
 
@@ -143,14 +144,13 @@ fn server_error(response: &Response) -> Option<String> {
     if response.status >= 500 {
         return Some(response.message());
     }
-    let text = response
-        .header("transfer-encoding")
-        .map(|_| response.text())?;
-    let is_servers = matches!(
-        element(&text, "Code")?,
-        "InternalError" | "SlowDown" | "ServiceUnavailable"
-    );
-    element(&text, "Message")
-        .filter(|_| is_servers)
-        .map(str::to_owned)
+    // Only a chunked response can fail after its head.
+    response.header("transfer-encoding")?;
+    let text = response.text();
+    match element(&text, "Code")? {
+        "InternalError" | "SlowDown" | "ServiceUnavailable" => {
+            element(&text, "Message").map(str::to_owned)
+        }
+        _ => None,
+    }
 }

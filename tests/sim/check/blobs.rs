@@ -23,12 +23,11 @@ fn referred(kv: &MemoryKv, drive: DriveId, stores: usize) -> Result<BTreeSet<Sha
     let mut referred = BTreeSet::new();
     each_blob(kv, |blob| {
         // An empty part has a record and no bytes, and a short blob leaves some shards empty.
-        let here = blob
-            .shards()
-            .enumerate()
-            .filter(|(at, it)| it.drive == drive && shard_bytes(blob, *at) > 0);
-        referred
-            .extend(here.map(|(_, shard)| (blob.partition as usize % stores, shard.stored_as.0)));
+        for (at, shard) in blob.shards().enumerate() {
+            if shard.drive == drive && shard_bytes(blob, at) > 0 {
+                referred.insert((blob.partition as usize % stores, shard.stored_as.0));
+            }
+        }
     })?;
     Ok(referred)
 }
@@ -65,10 +64,11 @@ fn shard_bytes(blob: &BlobRecord, index: usize) -> u64 {
 pub fn each_blob(kv: &MemoryKv, mut with: impl FnMut(&BlobRecord)) -> Result<(), String> {
     each_row(kv, |key, value| {
         match decode(key)? {
-            RowKey::Newest(_) | RowKey::Version(..) => VersionRecord::from_row(value)?
-                .blobs
-                .iter()
-                .for_each(&mut with),
+            RowKey::Newest(_) | RowKey::Version(..) => {
+                for blob in &VersionRecord::from_row(value)?.blobs {
+                    with(blob);
+                }
+            }
             RowKey::VersionPart(..) => with(&BlobRecord::from_row(value)?),
             RowKey::Part(..) => with(&PartRecord::from_row(value)?.blob),
             _ => {}
@@ -99,7 +99,7 @@ pub fn check(
     let referred = referred(kv, drive, recovered.len())?;
     let here = released(kv)?
         .into_iter()
-        .filter(|blob| blob.drives().any(|it| it == drive));
+        .filter(|blob| blob.drives().any(|other| other == drive));
     let queued: BTreeSet<Shard> = here
         .map(|blob| {
             (
@@ -108,10 +108,10 @@ pub fn check(
             )
         })
         .collect();
-    let of_store = |(store, found): (usize, &Recovered)| -> Vec<Shard> {
-        found.blobs.iter().map(|id| (store, *id)).collect()
-    };
-    let stored: BTreeSet<Shard> = recovered.iter().enumerate().flat_map(of_store).collect();
+    let mut stored = BTreeSet::<Shard>::new();
+    for (store, found) in recovered.iter().enumerate() {
+        stored.extend(found.blobs.iter().map(|id| (store, *id)));
+    }
     if let Some((store, id)) = referred.difference(&stored).next() {
         let id = hex::encode(id);
         return Err(format!(
@@ -131,11 +131,13 @@ pub fn check(
         ));
     }
     let unknown = |shard: &&Shard| !referred.contains(*shard) && !queued.contains(*shard);
-    match stored.iter().find(unknown).filter(|_| left.clean) {
-        Some((store, id)) => Err(format!(
-            "shard {} in store {store} of {drive} is an orphan",
-            hex::encode(id)
-        )),
-        None => Ok(()),
+    if left.clean
+        && let Some((store, id)) = stored.iter().find(unknown)
+    {
+        let id = hex::encode(id);
+        return Err(format!(
+            "shard {id} in store {store} of {drive} is an orphan"
+        ));
     }
+    Ok(())
 }

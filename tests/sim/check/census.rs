@@ -99,20 +99,18 @@ pub fn check(kv: &MemoryKv) -> Result<Summary, String> {
                 let version = VersionRecord::from_row(value)?;
                 scanned.totals.objects += u64::from(!version.is_delete_marker());
                 scanned.totals.object_bytes += version.size;
-                version
-                    .blobs
-                    .iter()
-                    .for_each(|blob| scanned.add_blob(name.version(version.version_id), blob));
+                for blob in &version.blobs {
+                    scanned.add_blob(name.version(version.version_id), blob);
+                }
             }
             RowKey::VersionPart(..) => {
                 scanned.add_blob(row.to_vec(), &BlobRecord::from_row(value)?)
             }
             RowKey::Part(..) => scanned.add_blob(row.to_vec(), &PartRecord::from_row(value)?.blob),
-            RowKey::Index => drop(
-                stored
-                    .index
-                    .insert(row[1..].to_vec(), IndexRecord::from_row(value)?),
-            ),
+            RowKey::Index => {
+                let record = IndexRecord::from_row(value)?;
+                stored.index.insert(row[1..].to_vec(), record);
+            }
             RowKey::Census(_) if !has_ended => {
                 let record = CensusRecord::from_row(value)?;
                 has_ended = *checkpoint.get_or_insert(record.checkpoint) != record.checkpoint;

@@ -91,13 +91,13 @@ pub fn check_checksum(
                     || shown(&algorithm) == Some(&self::checksum(&value.contents, algorithm)))
         }
     };
-    let what = || {
-        format!(
+    if !right {
+        return Err(format!(
             "{:?} has a wrong checksum or none (requested: {requested}): {:?}",
             value.etag, response.headers
-        )
-    };
-    right.then_some(()).ok_or_else(what)
+        ));
+    }
+    Ok(())
 }
 
 /// The byte range of an object that a client requests.
@@ -246,7 +246,10 @@ pub fn check_attributes(values: &Values, key: &str, text: &str) -> Result<Vec<Va
         let value = values.get(*id);
         let parts = value.etag.split_once('-').map(|(_, count)| count);
         // An object from an upload may have a checksum of the checksums of its parts.
-        let algorithm = value.headers.algorithm().filter(|_| parts.is_none());
+        let algorithm = match parts {
+            Some(_) => None,
+            None => value.headers.algorithm(),
+        };
         let sum = algorithm.map(|algorithm| checksum(&value.contents, algorithm));
         let shown = algorithm.and_then(|algorithm| element(text, checksum::element(algorithm)));
         element(text, "ObjectSize") == Some(&value.contents.len().to_string())

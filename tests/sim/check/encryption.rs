@@ -21,7 +21,7 @@ pub enum Rotation {
 pub fn rotation(kv: &MemoryKv) -> Result<Rotation, String> {
     let record = raft::state::read::encryption(&raft::state::kv::Kv::snapshot(kv))
         .map_err(|error| error.to_string())?;
-    let new = operator::keys(true).fingerprints().next();
+    let new = operator::new_key().fingerprints().next();
     Ok(match record {
         Some(EncryptionRecord {
             retiring: Some(_), ..
@@ -39,7 +39,7 @@ pub fn check(kv: &MemoryKv) -> Result<(), String> {
     let Rotation::Finished = rotation(kv)? else {
         return Ok(());
     };
-    let new = operator::keys(true).fingerprints().next();
+    let new = operator::new_key().fingerprints().next();
     let mut stale = None;
     each_blob(kv, |blob| {
         if blob
@@ -51,7 +51,8 @@ pub fn check(kv: &MemoryKv) -> Result<(), String> {
             stale = Some(blob.clone());
         }
     })?;
-    stale.map_or(Ok(()), |blob| {
-        Err(format!("a blob still needs the old master key: {blob:?}"))
-    })
+    match stale {
+        Some(blob) => Err(format!("a blob still needs the old master key: {blob:?}")),
+        None => Ok(()),
+    }
 }

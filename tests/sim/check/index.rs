@@ -86,7 +86,8 @@ pub async fn recover(
 /// Recovery found corruption.
 pub fn check_intact(drive: DriveId, recovered: &[Recovered]) -> Result<(), String> {
     let damage = recovered.iter().find_map(|found| found.damage.as_ref());
-    damage.map_or(Ok(()), |damage| {
-        Err(format!("{drive} reports corruption: {damage}"))
-    })
+    match damage {
+        Some(damage) => Err(format!("{drive} reports corruption: {damage}")),
+        None => Ok(()),
+    }
 }

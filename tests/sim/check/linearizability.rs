@@ -62,7 +62,9 @@ fn observed(entries: &[Entry]) -> BTreeSet<ValueId> {
             Action::Read(Some(value)) | Action::Replace(value, _) | Action::Remove(value) => {
                 found.insert(*value);
             }
-            Action::IsNot(value) | Action::HoldsAnother(value) => drop(found.insert(*value)),
+            Action::IsNot(value) | Action::HoldsAnother(value) => {
+                found.insert(*value);
+            }
             Action::HoldsOneOf(values) => found.extend(values),
             _ => {}
         }
@@ -151,7 +153,7 @@ fn failed_before(entries: &[Entry], time: u64) -> Entries {
         .iter()
         .enumerate()
         .filter(|(_, entry)| entry.failed.is_some_and(|at| at < time));
-    failed.fold(0, |all, (at, _)| all | 1 << at)
+    failed.fold(0, |all, (at, _)| all | (1 << at))
 }
 
 /// Returns the state that an entry produces, if it changes the key.
@@ -202,7 +204,9 @@ impl Relations {
             if let Some(state) = required(entry) {
                 by_state.entry(state).or_default().consumers |= 1 << at;
             }
-            ends.extend(entry.returned.map(|end| (end, 1 << at)));
+            if let Some(end) = entry.returned {
+                ends.push((end, 1 << at));
+            }
         }
         ends.sort_unstable();
         let twins = (0..entries.len()).map(|at| {
@@ -213,7 +217,7 @@ impl Relations {
             };
             (0..at)
                 .filter(is_twin)
-                .fold(0, |twins, other| twins | 1 << other)
+                .fold(0, |twins, other| twins | (1 << other))
         });
         let failed_before = entries
             .iter()
@@ -289,8 +293,8 @@ fn search(entries: &[Entry]) -> Option<bool> {
         let may_be_next = |at: &usize| {
             // Of equal operations of unknown outcome, the one that began first is placed first.
             let is_useless =
-                unknown && entries[*at].action.overwrites() || relations.twins[*at] & left != 0;
-            left & 1 << at != 0 && !is_useless
+                (unknown && entries[*at].action.overwrites()) || relations.twins[*at] & left != 0;
+            left & (1 << at) != 0 && !is_useless
         };
         let begun = (0..entries.len()).take_while(|at| entries[*at].invoked < end);
         let mut next: Vec<usize> = begun.filter(may_be_next).collect();
@@ -303,7 +307,7 @@ fn search(entries: &[Entry]) -> Option<bool> {
         };
         if let Some(at) = next.iter().find(looks) {
             open.push(SearchState {
-                done: done | 1 << at,
+                done: done | (1 << at),
                 held,
                 unknown: false,
             });
@@ -313,14 +317,14 @@ fn search(entries: &[Entry]) -> Option<bool> {
         let urgency = |at: &usize| {
             let finding = relations.to(written(&entries[*at])).consumers;
             relations
-                .first_end(left & finding | 1 << at)
+                .first_end((left & finding) | (1 << at))
                 .unwrap_or(u64::MAX)
         };
         next.retain(|at| entries[*at].action.is_read_only() || !must_wait(*at));
         next.sort_by_cached_key(|at| Reverse(urgency(at)));
         for at in next {
             if let Some(held) = entries[at].action.after(held) {
-                let done = done | 1 << at | relations.failed_before[at];
+                let done = done | (1 << at) | relations.failed_before[at];
                 open.push(SearchState {
                     done,
                     held,
@@ -352,7 +356,8 @@ fn describe(key: &str, entries: &[Entry]) -> String {
 pub fn self_test() {
     let mut values = Values::default();
     let mut random = Random::new(1);
-    let [a, b] = [0, 1].map(|_| values.make(16, &mut random));
+    let a = values.make(16, &mut random);
+    let b = values.make(16, &mut random);
     let write = Action::Write;
     let read = Action::Read;
     // A stale read, a lost write, and a value from nowhere.
@@ -527,8 +532,8 @@ fn compare_with_exhaustive(values: &[ValueId], random: &mut Random) {
 fn random_history(values: &[ValueId], random: &mut Random) -> Vec<Entry> {
     let mut entries: Vec<Entry> = (0..2 + random.index(5))
         .map(|client| {
-            let mut value = || values[random.index(values.len())];
-            let (value, other) = (value(), value());
+            let value = values[random.index(values.len())];
+            let other = values[random.index(values.len())];
             let action = match random.index(12) {
                 0 | 1 => Action::Write(value),
                 2 => Action::Delete,
@@ -562,7 +567,7 @@ fn random_history(values: &[ValueId], random: &mut Random) -> Vec<Entry> {
 
 /// Tries every order of the entries that are not `done`.
 fn is_linearizable(entries: &[Entry], done: u32, held: Option<ValueId>) -> bool {
-    let left = |at: &usize| done & 1 << at == 0;
+    let left = |at: &usize| done & (1 << at) == 0;
     let end = (0..entries.len())
         .filter(left)
         .filter_map(|at| entries[at].returned)
@@ -574,6 +579,6 @@ fn is_linearizable(entries: &[Entry], done: u32, held: Option<ValueId>) -> bool 
         .any(|at| {
             let after = entries[at].action.after(held);
             let omitted = failed_before(entries, entries[at].invoked) as u32;
-            after.is_some_and(|after| is_linearizable(entries, done | 1 << at | omitted, after))
+            after.is_some_and(|after| is_linearizable(entries, done | (1 << at) | omitted, after))
         })
 }

@@ -62,9 +62,10 @@ impl Query {
                 let request = request
                     .query("list-type", "2")
                     .query("start-after", self.start);
-                token.into_iter().fold(request, |request, token| {
-                    request.query("continuation-token", token)
-                })
+                match token {
+                    Some(token) => request.query("continuation-token", token),
+                    None => request,
+                }
             }
             ListApi::Versions => request
                 .query("versions", "")
@@ -105,9 +106,10 @@ impl Query {
 
     /// Returns the common prefix that a key is rolled up into, if any.
     pub fn common_prefix<'a>(&self, key: &'a str) -> Option<&'a str> {
-        let rest = key
-            .strip_prefix(self.prefix)
-            .filter(|_| !self.delimiter.is_empty())?;
+        if self.delimiter.is_empty() {
+            return None;
+        }
+        let rest = key.strip_prefix(self.prefix)?;
         let end = rest.find(self.delimiter)? + self.delimiter.len();
         Some(&key[..self.prefix.len() + end])
     }
@@ -151,17 +153,13 @@ impl Page {
         } else {
             next.clone()
         };
-        let shown = BTreeMap::new();
-        let times = Vec::new();
-        let groups = Vec::new();
-        let last = String::new();
         let mut page = Page {
             query,
-            listed: shown,
-            times,
-            prefixes: groups,
+            listed: BTreeMap::new(),
+            times: Vec::new(),
+            prefixes: Vec::new(),
             after,
-            last,
+            last: String::new(),
             truncated,
             token,
         };
@@ -175,7 +173,7 @@ impl Page {
             .unwrap_or(&page.after)
             .clone();
         let count = page.listed.len() + page.prefixes.len();
-        if count > query.max || truncated && count < query.max {
+        if count > query.max || (truncated && count < query.max) {
             return Err(format!(
                 "a page of {} has {count} entries (truncated: {truncated})",
                 query.max

@@ -17,7 +17,9 @@ pub fn check(kv: &MemoryKv) -> Result<(), String> {
     each_row(kv, |key, _| {
         match decode(key)? {
             // An upload comes before its parts.
-            RowKey::Upload(_, id) => drop(open.insert(id.to_bytes())),
+            RowKey::Upload(_, id) => {
+                open.insert(id.to_bytes());
+            }
             RowKey::Part(name, id, number) if !open.contains(&id.to_bytes()) => {
                 wrong.get_or_insert_with(|| {
                     format!("part {number} of an upload to {:?} outlived it", name.key())

@@ -25,10 +25,12 @@ type Tolerated = [usize; 3];
 /// The blobs that versions and parts refer to.
 pub fn blobs(kv: &MemoryKv) -> Blobs {
     let mut blobs = Blobs::new();
-    let mut add = |blob: &BlobRecord| {
-        blobs.extend((blob.size > 0).then(|| (blob.data_id.to_bytes(), blob.clone())))
-    };
-    each_blob(kv, &mut add).expect("the rows are valid");
+    each_blob(kv, |blob| {
+        if blob.size > 0 {
+            blobs.insert(blob.data_id.to_bytes(), blob.clone());
+        }
+    })
+    .expect("the rows are valid");
     blobs
 }
 
@@ -235,7 +237,7 @@ impl Topology {
             |drive: &DriveId| !staying.contains(drive) && Some(drive.node()) != replaced;
         // `profile auto` ends a kept profile.
         let has_changed_profile =
-            self.pinned != before.pinned || before.kept.is_some() && self.kept.is_none();
+            self.pinned != before.pinned || (before.kept.is_some() && self.kept.is_none());
         if before.is_legacy() || has_changed_profile || before.staying().iter().any(is_given_up) {
             return Ok(());
         }
@@ -244,8 +246,8 @@ impl Topology {
         // A second node cannot hold as many shards as a first one, but protects against the loss of a node.
         let is_second_node = self.has_several_nodes() && !before.has_several_nodes();
         let has_less_parity = new.1 < old.1 && !is_second_node;
-        let has_narrowed = !self.fits(old) || self.pinned.is_some() && new != old;
-        if has_less_parity || replaced.is_some() && has_narrowed {
+        let has_narrowed = !self.fits(old) || (self.pinned.is_some() && new != old);
+        if has_less_parity || (replaced.is_some() && has_narrowed) {
             return Err(format!(
                 "the profile has fallen from {old:?} to {new:?} without consent"
             ));
@@ -267,8 +269,9 @@ impl Topology {
 
     /// Whether a profile tolerates as many failures of each kind as another.
     fn is_as_safe(&self, profile: Profile, other: Profile) -> bool {
-        let [own, other] =
-            [profile, other].map(|profile| self.best_tolerance(profile, &self.staying()));
+        let staying = self.staying();
+        let own = self.best_tolerance(profile, &staying);
+        let other = self.best_tolerance(other, &staying);
         own.into_iter().zip(other).all(|(own, other)| own >= other)
     }
 
@@ -309,14 +312,8 @@ impl Topology {
     /// The profile of a new blob of this one's size.
     pub fn profile_of(&self, blob: &BlobRecord) -> Profile {
         let (k, m) = self.profile();
-        (
-            if blob.size <= SMALL_BLOB_BYTES as u64 {
-                1
-            } else {
-                k
-            },
-            m,
-        )
+        let is_small = blob.size <= SMALL_BLOB_BYTES as u64;
+        if is_small { (1, m) } else { (k, m) }
     }
 
     fn holders(&self, blob: &BlobRecord) -> impl Iterator<Item = &Site> {
@@ -411,7 +408,7 @@ fn tolerated(shards: &[&Site], m: u32) -> Tolerated {
         while let Some(worst) = left
             .iter()
             .copied()
-            .max_by_key(|one| left.iter().filter(|it| same(one, it)).count())
+            .max_by_key(|one| left.iter().filter(|other| same(one, other)).count())
         {
             left.retain(|site| !same(site, worst));
             if shards.len() - left.len() > m as usize {
@@ -432,8 +429,8 @@ pub fn node_count(drives: &[DriveId]) -> usize {
 pub fn survives_one_loss(blob: &BlobRecord, counts: impl Fn(DriveId) -> bool) -> bool {
     let holders: Vec<DriveId> = blob
         .shards()
-        .map(|it| it.drive)
-        .filter(|it| *it != DriveId::NONE && counts(*it))
+        .map(|shard| shard.drive)
+        .filter(|drive| *drive != DriveId::NONE && counts(*drive))
         .collect();
     let without = |lost: &DriveId| {
         holders
@@ -451,8 +448,8 @@ pub fn survives_one_loss(blob: &BlobRecord, counts: impl Fn(DriveId) -> bool) ->
 pub fn check_distinct(blob: &BlobRecord) -> Result<(), String> {
     let drives: Vec<DriveId> = blob
         .shards()
-        .map(|it| it.drive)
-        .filter(|it| *it != DriveId::NONE)
+        .map(|shard| shard.drive)
+        .filter(|drive| *drive != DriveId::NONE)
         .collect();
     if BTreeSet::from_iter(&drives).len() < drives.len() {
         return Err(format!("a blob has two shards on one drive: {blob:?}"));

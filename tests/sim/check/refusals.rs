@@ -60,16 +60,14 @@ pub fn check(request: &Request, response: &Response, ago: Duration) -> Result<()
 /// # Errors
 /// No such fault was injected at that time.
 pub fn check_timeout(ago: Duration) -> Result<(), String> {
-    if has_delayed(
-        &[
-            Fault::Stall,
-            Fault::Partition,
-            Fault::Pause,
-            Fault::Crash,
-            Fault::SlowDisk,
-        ],
-        ago,
-    ) {
+    let causes = [
+        Fault::Stall,
+        Fault::Partition,
+        Fault::Pause,
+        Fault::Crash,
+        Fault::SlowDisk,
+    ];
+    if has_delayed(&causes, ago) {
         return Ok(());
     }
     Err("the server stopped responding without a fault".to_owned())
@@ -102,18 +100,18 @@ fn explains_500(request: &Request, ago: Duration) -> bool {
         .headers
         .iter()
         .any(|(name, _)| name == "x-amz-copy-source");
-    let reads_an_object = is_copy || request.method == "GET" && request.path[1..].contains('/');
-    reads_an_object && any(&[Fault::MisdirectedWrite, Fault::BitRot, Fault::ReadError])
-        || [
-            Fault::ReadError,
-            Fault::WriteError,
-            Fault::SyncError,
-            Fault::NoSpace,
-            Fault::ReadOnlyDisk,
-            Fault::Drive,
-        ]
-        .into_iter()
-        .any(|fault| is_recent(fault, ago))
+    let reads_an_object = is_copy || (request.method == "GET" && request.path[1..].contains('/'));
+    let may_be_corrupt = any(&[Fault::MisdirectedWrite, Fault::BitRot, Fault::ReadError]);
+    let disk_errors = [
+        Fault::ReadError,
+        Fault::WriteError,
+        Fault::SyncError,
+        Fault::NoSpace,
+        Fault::ReadOnlyDisk,
+        Fault::Drive,
+    ];
+    (reads_an_object && may_be_corrupt)
+        || disk_errors.into_iter().any(|fault| is_recent(fault, ago))
 }
 
 /// Whether a 503 with this message needs no fault. `responses.rs` bounds how often that happens.

@@ -48,10 +48,9 @@ pub fn fatal_failures(
         let mut failed = Vec::new();
         while shards_on(blob, &left) >= blob.k {
             let held = |domain: &&Vec<DriveId>| {
-                shards_on(
-                    blob,
-                    &Vec::from_iter(left.iter().copied().filter(|it| domain.contains(it))),
-                )
+                let mut in_domain = left.clone();
+                in_domain.retain(|drive| domain.contains(drive));
+                shards_on(blob, &in_domain)
             };
             let Some(worst) = domains
                 .iter()

@@ -93,7 +93,7 @@ impl Uploads {
 /// Checks the number of a page's entries. Returns whether there is another page.
 fn check_length(text: &str, count: usize, max: usize) -> Result<bool, String> {
     let truncated = element(text, "IsTruncated") == Some("true");
-    if count > max || truncated && count < max {
+    if count > max || (truncated && count < max) {
         return Err(format!(
             "a page of {max} has {count} entries (truncated: {truncated})"
         ));

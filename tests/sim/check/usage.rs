@@ -23,7 +23,9 @@ pub fn check(kv: &MemoryKv) -> Result<usize, String> {
             ));
         }
         match decode(row)? {
-            RowKey::Bucket(name) => drop(scanned.entry(name.to_owned()).or_default()),
+            RowKey::Bucket(name) => {
+                scanned.entry(name.to_owned()).or_default();
+            }
             RowKey::Newest(name) | RowKey::Version(name, _) => {
                 let version = VersionRecord::from_row(value)?;
                 let usage = scanned.entry(name.bucket().to_owned()).or_default();
@@ -41,15 +43,12 @@ pub fn check(kv: &MemoryKv) -> Result<usize, String> {
         Ok(())
     })?;
     let mut uncounted = scanned.len();
-    for (
-        bucket,
-        UsageRecord {
+    for (bucket, record) in stored {
+        let UsageRecord {
             usage,
             is_counted,
             quota,
-        },
-    ) in stored
-    {
+        } = record;
         // A quota outlives its bucket.
         if !scanned.contains_key(&bucket) && usage == Usage::default() && quota != Quota::default()
         {

@@ -33,14 +33,15 @@ pub fn check(kv: &MemoryKv) -> Result<(), String> {
                 if version.has_blob_list {
                     apart.insert((name.version_parts(version.version_id), version.size));
                 }
-                let newer = last
-                    .take()
-                    .filter(|_| matches!(decode(row), Ok(RowKey::Version(..))));
-                let (newer_id, had_null) = newer.unzip();
-                let had_null = had_null.unwrap_or(false);
+                // The row of a key's newest version comes before those of its older ones.
+                let is_older = matches!(decode(row), Ok(RowKey::Version(..)));
+                let (newer_id, had_null) = match last.take() {
+                    Some((id, had_null)) if is_older => (Some(id), had_null),
+                    _ => (None, false),
+                };
                 let follows = newer_id
                     .is_none_or(|id| id > version.version_id && keeping.contains(name.bucket()));
-                if !follows || had_null && version.null_version {
+                if !follows || (had_null && version.null_version) {
                     wrong.get_or_insert_with(|| {
                         format!(
                             "{}/{} has the unexpected version {version:?}",
@@ -56,7 +57,8 @@ pub fn check(kv: &MemoryKv) -> Result<(), String> {
                 if position != *count {
                     wrong.get_or_insert_with(|| format!("blob {count} is missing before {row:?}"));
                 }
-                (*count, *bytes) = (*count + 1, *bytes + BlobRecord::from_row(value)?.size);
+                *bytes += BlobRecord::from_row(value)?.size;
+                *count += 1;
             }
             _ => {}
         }

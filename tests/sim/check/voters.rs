@@ -40,7 +40,8 @@ pub fn state(kv: &MemoryKv, number: u64) -> Option<MemberState> {
 /// # Errors
 /// The voter set shrank without a removal, or gained a node that never started.
 pub fn check_change(before: &MemoryKv, after: &MemoryKv) -> Result<(), String> {
-    let [old, new] = [before, after].map(|kv| sets(kv).pop().unwrap_or_default());
+    let old = sets(before).pop().unwrap_or_default();
+    let new = sets(after).pop().unwrap_or_default();
     if old == new || old.is_empty() {
         return Ok(());
     }

@@ -82,7 +82,9 @@ impl Exchange {
 
     /// Returns the received part of the next response, if its head is complete.
     pub fn partial(&self) -> Option<Response> {
-        let (mut response, start) = parse_head(&self.received).ok()??;
+        let Ok(Some((mut response, start))) = parse_head(&self.received) else {
+            return None;
+        };
         response.body = self.received[start..].to_vec();
         Some(response)
     }
@@ -194,9 +196,12 @@ fn head_end(bytes: &[u8]) -> Option<usize> {
 
 /// Removes a leading 100 Continue response. Returns whether there was one.
 fn interim(received: &mut Vec<u8>) -> bool {
-    let end = head_end(received).filter(|_| received.starts_with(b"HTTP/1.1 100"));
-    end.is_some_and(|end| {
-        received.drain(..end);
-        true
-    })
+    if !received.starts_with(b"HTTP/1.1 100") {
+        return false;
+    }
+    let Some(end) = head_end(received) else {
+        return false;
+    };
+    received.drain(..end);
+    true
 }

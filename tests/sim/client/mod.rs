@@ -182,7 +182,7 @@ impl Client {
         let manner = self.pacing(&out, cut);
         self.clock = Clock::at(self.server());
         // Some clients time out almost immediately.
-        let hasty = self.sabotages() || cut && !manner.half_close;
+        let hasty = self.sabotages() || (cut && !manner.half_close);
         self.timeout = if hasty {
             Duration::from_millis(self.random.between(1, 200))
         } else {
@@ -241,11 +241,7 @@ impl Client {
             self.on_close = Failed::NotExecuted;
         } else if !last {
             self.exchange = Some(exchange);
-        } else if exchange.is_reusable()
-            && !self
-                .random
-                .one_in(if self.servers.len() > 1 { 3 } else { 20 })
-        {
+        } else if exchange.is_reusable() && !self.drops_connection() {
             self.stream = Some(exchange.stream);
         }
         awaited.validate(response)
@@ -299,6 +295,12 @@ impl Client {
             valid_s: valid_s.cast_signed(),
         };
         (request.encode(now_s, proof), expired.then_some(EXPIRED))
+    }
+
+    /// Draws whether to close a reusable connection. The clients of a cluster change nodes often.
+    fn drops_connection(&mut self) -> bool {
+        let one_in = if self.servers.len() > 1 { 3 } else { 20 };
+        self.random.one_in(one_in)
     }
 
     /// Draws whether to apply one kind of sabotage.
@@ -380,7 +382,7 @@ impl Client {
             stops,
             pause: Duration::from_micros(pause_us),
             read_pause: Duration::from_millis(slow),
-            half_close: half_closes || cut && self.random.one_in(2),
+            half_close: half_closes || (cut && self.random.one_in(2)),
             truncated: cut,
         }
     }
@@ -437,8 +439,9 @@ impl Awaited {
                 response.status
             )));
         }
-        let fits =
-            code.is_empty() || code == response.code() || self.head_only && response.status == 403;
+        let fits = code.is_empty()
+            || code == response.code()
+            || (self.head_only && response.status == 403);
         if fits {
             Err(Failed::NotExecuted)
         } else {

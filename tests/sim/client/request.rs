@@ -119,9 +119,9 @@ impl Request {
             &payload,
             &time,
         );
-        let request = if query.is_empty() { "" } else { "?" };
+        let separator = if query.is_empty() { "" } else { "?" };
         let mut message = Message::default();
-        message.add(format!("{} {path}{request}{query}", self.method));
+        message.add(format!("{} {path}{separator}{query}", self.method));
         if let Auth::Url { .. } = auth {
             message.add_protected(
                 format!("&X-Amz-Signature={}", signed.signature),

@@ -67,12 +67,10 @@ impl Cluster {
 
     /// Whether at most one node is left once the drains in progress have ended.
     pub(super) fn may_be_alone(&self) -> bool {
-        self.nodes()
-            .iter()
-            .filter(|node| !node.is_leaving.get())
-            .count()
-            + usize::from(self.lost.get().is_some())
-            < 2
+        let nodes = self.nodes();
+        let staying = nodes.iter().filter(|node| !node.is_leaving.get()).count();
+        let lost = usize::from(self.lost.get().is_some());
+        staying + lost < 2
     }
 
     /// Whether every blob has k shards on intact drives other than those that `fail`, and nothing else rules out a loss.
@@ -100,8 +98,9 @@ impl Cluster {
             .was_alone
             .get()
             .is_some_and(|at| now() < at + ALONE_WRITES_END);
-        let is_spare =
-            !self.may_be_alone() && !was_alone && self.can_spare(|it| it.id.node() == node.number);
+        let is_spare = !self.may_be_alone()
+            && !was_alone
+            && self.can_spare(|drive| drive.id.node() == node.number);
         (is_spare && !node.is_gone.get()).then_some(node)
     }
 
@@ -124,7 +123,7 @@ impl Cluster {
                 .iter()
                 .all(|drive| drive.stays() && drive.is_healthy());
         let is_calm = self.availability.is_steady_since(now()) && !self.is_growing.get();
-        (has_parity && is_calm && self.can_spare(|it| it.id == drive.id))
+        (has_parity && is_calm && self.can_spare(|other| other.id == drive.id))
             .then_some((node.clone(), drive))
     }
 
@@ -251,8 +250,7 @@ async fn lose_open_files(cluster: &Cluster, node: &Node, duration: Duration, ran
     remove_segments(&drive, random);
     if drive.is_system() && !node.is_ready() {
         // A start fails if a file of the data directory vanishes between its listing and its opening.
-        node.may_exit_until
-            .set(node.may_exit_until.get().max(now() + DISK_RECOVERY));
+        node.excuse_exit_until(now() + DISK_RECOVERY);
     }
     cluster.losing.update(|count| count + 1);
     cluster.intermittent(duration, DISK_RECOVERY).await;

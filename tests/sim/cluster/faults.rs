@@ -64,8 +64,8 @@ pub fn choose(nodes: usize, random: &mut Random) -> Vec<Fault> {
     faults
 }
 
-/// Injects some of these faults, and returns when they have ended. A step of an `upgrade` overlaps with all but those that
-/// take a node's directory or the membership in hand.
+/// Injects some of these faults, and returns when they have ended. A step of an `upgrade` overlaps
+/// with all faults except those that change a node's directory or the membership.
 pub async fn round(
     cluster: &Rc<Cluster>,
     faults: &[Fault],
@@ -73,12 +73,11 @@ pub async fn round(
     mut upgrade: Option<JoinHandle<()>>,
 ) -> Result<(), String> {
     let first = faults[random.index(faults.len())];
-    if let Some(step) = upgrade.take_if(|_| {
-        matches!(
-            first,
-            Fault::WrongDirectory | Fault::Membership | Fault::BitRot | Fault::DamagedLogEnd
-        )
-    }) {
+    let is_exclusive = matches!(
+        first,
+        Fault::WrongDirectory | Fault::Membership | Fault::BitRot | Fault::DamagedLogEnd
+    );
+    if is_exclusive && let Some(step) = upgrade.take() {
         step.await;
     }
     match first {
@@ -93,10 +92,8 @@ pub async fn round(
             let mut strikes = vec![spawn(inject(cluster.clone(), first))];
             for _ in 0..[0, 0, 1, 2][random.index(4)] {
                 sleep(up_to(&[1, 2000, 2000, 30_000], random)).await;
-                strikes.push(spawn(inject(
-                    cluster.clone(),
-                    faults[random.index(faults.len())],
-                )));
+                let next = faults[random.index(faults.len())];
+                strikes.push(spawn(inject(cluster.clone(), next)));
             }
             for strike in strikes {
                 strike.await;
@@ -203,11 +200,10 @@ pub async fn inject(cluster: Rc<Cluster>, fault: Fault) {
             damage_drive(&cluster, node, fault, short, random).await
         }
         Fault::Drive => drives::inject(&cluster, node, any, random).await,
-        Fault::Operator => drop(
-            cluster
-                .shared
-                .verify(verbs::act(&cluster, node, random).await),
-        ),
+        Fault::Operator => {
+            let acted = verbs::act(&cluster, node, random).await;
+            cluster.shared.verify(acted);
+        }
         // Clients cause the first two throughout a run. The others get a round of their own.
         Fault::HalfClose
         | Fault::Garbage
@@ -225,7 +221,7 @@ impl Cluster {
         if random.one_in(3) {
             node.kill()
         } else {
-            node.power_off(true, random)
+            node.power_off(random)
         }
     }
 
@@ -250,14 +246,14 @@ impl Cluster {
 
     /// Waits out a fault that keeps `nodes` from serving. The other nodes must serve after `recovery`.
     pub(super) async fn impair(&self, nodes: &[Rc<Node>], duration: Duration, recovery: Duration) {
-        nodes
-            .iter()
-            .for_each(|node| node.impaired.update(|count| count + 1));
+        for node in nodes {
+            node.impaired.update(|count| count + 1);
+        }
         self.availability.excuse(recovery);
         wait_out(duration).await;
-        nodes
-            .iter()
-            .for_each(|node| node.impaired.update(|count| count - 1));
+        for node in nodes {
+            node.impaired.update(|count| count - 1);
+        }
         self.availability.excuse(recovery);
     }
 
@@ -337,17 +333,12 @@ async fn partition(cluster: &Cluster, node: Rc<Node>, duration: Duration, random
     if is_partial || cluster.is_growing.get() {
         return cluster.intermittent(duration, RECOVERY).await;
     }
-    cluster
-        .impair(
-            if group.len() > others.len() {
-                &others
-            } else {
-                &group
-            },
-            duration,
-            RECOVERY,
-        )
-        .await;
+    let minority = if group.len() > others.len() {
+        &others
+    } else {
+        &group
+    };
+    cluster.impair(minority, duration, RECOVERY).await;
 }
 
 /// Delays the messages from a node, or the messages to it.
@@ -411,7 +402,11 @@ async fn move_clock(cluster: &Cluster, node: &Node, duration: Duration, random: 
 
 /// Draws the disk that a fault hits: a drive with a disk of its own, or `None` for the disk of the data directory.
 fn any_disk(node: &Node, random: &mut Random) -> Option<Rc<Drive>> {
-    Some(node.any_drive(random)).filter(|drive| !drive.is_system() && !random.one_in(4))
+    let drive = node.any_drive(random);
+    if drive.is_system() || random.one_in(4) {
+        return None;
+    }
+    Some(drive)
 }
 
 /// Makes a disk hang or refuse all changes. Only the disk of the data directory keeps its node from serving.
@@ -426,7 +421,9 @@ async fn stop_disk(
     let disk = drive.as_ref().map_or(node.id, |drive| drive.disk);
     if fault == Fault::HungDisk {
         control::hang_disk(disk, duration);
-    } else if let Some(drive) = drive.as_ref().filter(|_| random.one_in(2)) {
+    } else if let Some(drive) = &drive
+        && random.one_in(2)
+    {
         // Only the writes of data fail, so only real work shows the fault.
         let probe = crate::drive::path(drive.id).join(PROBE_FILE);
         control::make_read_only(disk, duration, Some(probe.display().to_string().leak()));
@@ -438,11 +435,7 @@ async fn stop_disk(
     }
     if fault == Fault::ReadOnlyDisk {
         // A node that cannot write its Raft log exits. Otherwise it keeps running, and must get no shards.
-        node.may_exit_until.set(
-            node.may_exit_until
-                .get()
-                .max(now() + duration + DISK_RECOVERY),
-        );
+        node.excuse_exit_until(now() + duration + DISK_RECOVERY);
     }
     cluster.impair(&[node], duration, DISK_RECOVERY).await;
 }
@@ -461,11 +454,7 @@ async fn disturb_disk(
     match drive {
         Some(drive) => drive.may_be_missing.set(true),
         None if fault == Fault::SlowDisk => {}
-        None => node.may_exit_until.set(
-            node.may_exit_until
-                .get()
-                .max(now() + duration + DISK_RECOVERY),
-        ),
+        None => node.excuse_exit_until(now() + duration + DISK_RECOVERY),
     }
     match fault {
         Fault::NoSpace => {
@@ -496,7 +485,7 @@ async fn damage_drive(
     let Some((node, drive)) = cluster.expendable_drive(node, random) else {
         return;
     };
-    if cluster.may_be_alone() || fault == Fault::BitRot && random.one_in(3) {
+    if cluster.may_be_alone() || (fault == Fault::BitRot && random.one_in(3)) {
         return drives::corrupt(&node, &drive, 1 + random.index(20), is_segment);
     }
     node.note_loss(&drive, Loss::Silent);
@@ -508,11 +497,7 @@ async fn damage_drive(
     } else {
         let duration = duration + Duration::from_secs(1);
         if drive.is_system() {
-            node.may_exit_until.set(
-                node.may_exit_until
-                    .get()
-                    .max(now() + duration + DISK_RECOVERY),
-            );
+            node.excuse_exit_until(now() + duration + DISK_RECOVERY);
         }
         cluster.intermittent(duration, DISK_RECOVERY).await;
     }
@@ -526,15 +511,14 @@ async fn damage_drive(
 /// Draws the rates at which a fraction of a disk's operations fail or corrupt data.
 fn error_rates(node: &Node, fault: Fault, random: &mut Random) -> FaultRates {
     let mut rates = node.usual_rates;
-    *match fault {
-        Fault::WriteError => &mut rates.write_error,
-        Fault::SyncError => &mut rates.sync_error,
-        Fault::ReadError => &mut rates.read_error,
-        Fault::MisdirectedWrite => &mut rates.misdirected_write,
-        _ => &mut rates.bit_rot,
-    } = [10_000, 50_000, 300_000][random.index(3)];
-    FaultRates {
-        sync_errors_in: ["", "extent-", "log-"][random.index(3)],
-        ..rates
+    let rate = [10_000, 50_000, 300_000][random.index(3)];
+    match fault {
+        Fault::WriteError => rates.write_error = rate,
+        Fault::SyncError => rates.sync_error = rate,
+        Fault::ReadError => rates.read_error = rate,
+        Fault::MisdirectedWrite => rates.misdirected_write = rate,
+        _ => rates.bit_rot = rate,
     }
+    rates.sync_errors_in = ["", "extent-", "log-"][random.index(3)];
+    rates
 }

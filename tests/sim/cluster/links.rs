@@ -16,11 +16,7 @@ const LINK_RECOVERY: Duration = Duration::from_secs(14);
 /// Gives the links of a node a defect, and returns when it has ended.
 pub async fn inject(cluster: &Cluster, node: Rc<Node>, random: &mut Random) {
     let duration = Duration::from_millis(random.between(5000, 35_000));
-    let leader = cluster
-        .nodes()
-        .into_iter()
-        .find(|node| Some(node.number.into()) == cluster.leader());
-    if let Some(leader) = leader
+    if let Some(leader) = cluster.leader_node()
         && cluster.nodes().len() >= 5
         && random.one_in(2)
     {
@@ -72,10 +68,9 @@ async fn flap(cluster: &Cluster, node: &Node, duration: Duration, random: &mut R
         let down = up_to(&[1500, 3000], random);
         let up = up_to(&[500, 3000], random);
         cluster.availability.excuse(down + up + LINK_RECOVERY);
-        cluster
-            .others(node, random)
-            .iter()
-            .for_each(|other| separate(node, other, down));
+        for other in &cluster.others(node, random) {
+            separate(node, other, down);
+        }
         sleep(down + up).await;
     }
 }
@@ -91,12 +86,11 @@ pub async fn leave_one_voter(
     control::record_fault(Fault::BadLink, "the leader reaches only one member");
     let others = cluster.others(&leader, random);
     let absent = others[0].clone();
-    cluster
-        .others(&absent, random)
-        .iter()
-        .for_each(|other| separate(&absent, other, duration));
-    others[2..]
-        .iter()
-        .for_each(|other| separate(&leader, other, duration));
+    for other in &cluster.others(&absent, random) {
+        separate(&absent, other, duration);
+    }
+    for other in &others[2..] {
+        separate(&leader, other, duration);
+    }
     impair(cluster, &[leader, absent], duration).await;
 }

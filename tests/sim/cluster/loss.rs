@@ -78,7 +78,7 @@ async fn compare(cluster: &Cluster, removed: DriveId, random: &mut Random) -> Re
     };
     let report = operator::call::<Remove>(&cluster.victim(random), &request)
         .await
-        .map_err(|it| it.to_string())?;
+        .map_err(|error| error.to_string())?;
     if report.applied {
         cluster.shared.violation(format!(
             "{removed} holds shards, and was removed without a question"

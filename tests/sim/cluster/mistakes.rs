@@ -12,7 +12,8 @@ use super::{Cluster, NODES_MAX, Node, verbs};
 use crate::check::availability::RECOVERY;
 use crate::check::voters;
 use crate::drive::Loss;
-use crate::machine::{Directory, Machine, WAL_DIR};
+use crate::machine::{Directory, Machine, StartHistory, WAL_DIR};
+use crate::workload::BlobSize;
 
 /// The time within which a stale node that can reach all others must report that it is stale and exit.
 const STALE_EXIT_TIMEOUT: Duration = Duration::from_secs(40);
@@ -48,7 +49,10 @@ pub async fn change_members(
     let count = cluster.nodes().len();
     let expendable = cluster.expendable(founder_or_any(cluster, random));
     let mut removed = None;
-    if let Some(node) = expendable.filter(|_| count >= 3 && !random.one_in(3)) {
+    if let Some(node) = expendable
+        && count >= 3
+        && !random.one_in(3)
+    {
         if random.one_in(4) {
             return replace_running(cluster, &node).await;
         }
@@ -74,7 +78,9 @@ pub async fn change_members(
     replace_or_grow(cluster).await?;
     fault.await;
     cluster.is_growing.set(false);
-    if let Some(node) = removed.filter(|_| random.one_in(2)) {
+    if let Some(node) = removed
+        && random.one_in(2)
+    {
         control::record_fault(Fault::Membership, "a replaced node is started again");
         node.start();
         never_serves(&node, RECOVERY).await?;
@@ -97,9 +103,12 @@ pub async fn admit_absent_node(cluster: &Cluster) -> Result<(), String> {
 pub async fn corrupt_log(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     wait_for_voters(cluster).await?;
     let expendable = cluster.expendable(cluster.victim(random));
-    let Some(node) = expendable.filter(|_| cluster.nodes().len() >= 3) else {
+    let Some(node) = expendable else {
         return Ok(());
     };
+    if cluster.nodes().len() < 3 {
+        return Ok(());
+    }
     cluster.stop(&node, random);
     // The node cannot detect the loss of its log's tail, so give the others time to replicate their entries.
     sleep(RECOVERY).await;
@@ -136,9 +145,13 @@ pub async fn resync(cluster: &Cluster, loss: LogLoss, random: &mut Random) -> Re
     let voters = voters::sets(&cluster.rows()).pop().unwrap_or_default();
     let mut behind = cluster.others(&node, random);
     behind.retain(|other| voters.contains(&other.number.into()));
-    behind.truncate(if random.one_in(2) { behind.len() } else { 0 });
+    if !random.one_in(2) {
+        behind.clear();
+    }
     let witnesses = behind.split_off(behind.len().min((voters.len() - 1) / 2));
-    behind.iter().for_each(|other| cluster.stop(other, random));
+    for other in &behind {
+        cluster.stop(other, random);
+    }
     sleep(up_to(&[10, 4000], random)).await;
     cluster.probes.write_some(3).await;
 
@@ -146,9 +159,9 @@ pub async fn resync(cluster: &Cluster, loss: LogLoss, random: &mut Random) -> Re
         Fault::WrongDirectory,
         &format!("member {} resynchronises", node.number),
     );
-    witnesses
-        .iter()
-        .for_each(|other| cluster.stop(other, random));
+    for other in &witnesses {
+        cluster.stop(other, random);
+    }
     if loss == LogLoss::End {
         // Damage that follows a power cut within moments of the last sync cannot be told from a torn write. Clients keep writing,
         // so the node must get no entries, and no acknowledgements, until its marker is durable.
@@ -163,26 +176,38 @@ pub async fn resync(cluster: &Cluster, loss: LogLoss, random: &mut Random) -> Re
     cluster.stop(&node, random);
     node.stale.set(true);
     if loss == LogLoss::Whole {
-        node.resync(random.one_in(2));
+        let history = if random.one_in(2) {
+            StartHistory::Kept
+        } else {
+            StartHistory::Deleted
+        };
+        node.resync(history);
     } else if super::log_end::damage_and_check(&node, random).await? {
-        node.resync(true);
+        node.resync(StartHistory::Kept);
     }
     node.start();
-    behind.iter().for_each(|other| cluster.release(other));
+    for other in &behind {
+        cluster.release(other);
+    }
     sleep(up_to(&[10, 8000], random)).await;
-    witnesses.iter().for_each(|other| cluster.release(other));
+    for other in &witnesses {
+        cluster.release(other);
+    }
     for _ in 0..random.index(3) {
         sleep(up_to(&[300, 3000], random)).await;
-        node.power_off(true, random);
+        node.power_off(random);
         node.start();
     }
     // With two voters, or a third one down, the cluster waits for this node.
     let serves = || {
         cluster.availability.excuse(RECOVERY);
-        node.is_ready().then_some(()).ok_or(format!(
-            "node {} does not resynchronise: {:?}",
-            node.number,
-            control::exit_message(node.id)
+        if node.is_ready() {
+            return Ok(());
+        }
+        let exit = control::exit_message(node.id);
+        Err(format!(
+            "node {} does not resynchronise: {exit:?}",
+            node.number
         ))
     };
     cluster.eventually(serves).await?;
@@ -216,13 +241,9 @@ fn lose(cluster: &Cluster, node: &Node, random: &mut Random) {
 }
 
 fn mark_lost(cluster: &Cluster, node: &Node) {
-    cluster.set_nodes(
-        cluster
-            .nodes()
-            .into_iter()
-            .filter(|other| other.id != node.id)
-            .collect(),
-    );
+    let mut others = cluster.nodes();
+    others.retain(|other| other.id != node.id);
+    cluster.set_nodes(others);
     cluster.lost.set(Some(node.number));
 }
 
@@ -242,17 +263,21 @@ async fn replace_running(cluster: &Cluster, node: &Node) -> Result<(), String> {
     cluster.hold(node);
     let replacement = cluster.admit(Some(node.number)).await?;
     mark_lost(cluster, node);
-    let accepted = cluster.probes.write_at(node.address(), 0, false).await;
+    let accepted = cluster
+        .probes
+        .write_at(node.address(), 0, BlobSize::Small)
+        .await;
     cluster.start_member(replacement).await?;
     cluster.lost.set(None);
     cluster.probes.inspect(0, node.address()).await;
     node.kill();
-    accepted.map_or(Ok(()), |_| {
-        Err(format!(
+    if accepted.is_some() {
+        return Err(format!(
             "the removed node {} acknowledges a write",
             node.number
-        ))
-    })
+        ));
+    }
+    Ok(())
 }
 
 /// Copies the directory of a stopped node and starts it on the copy, which is current and must serve.
@@ -309,7 +334,9 @@ async fn restore(
         behind.clear();
     }
     let witnesses = behind.split_off(behind.len().min((voters.len() - 1) / 2));
-    behind.iter().for_each(|other| cluster.stop(other, random));
+    for other in &behind {
+        cluster.stop(other, random);
+    }
     if kind == Backup::LiveFiles {
         cluster.hold(node)
     } else {
@@ -321,13 +348,8 @@ async fn restore(
         Backup::Blocks => node.directory(),
     };
     cluster.release(node);
-    cluster
-        .eventually(|| {
-            node.is_ready()
-                .then_some(())
-                .ok_or(format!("node {} does not serve", node.number))
-        })
-        .await?;
+    let failure = format!("node {} does not serve", node.number);
+    cluster.wait_until(|| node.is_ready(), &failure).await?;
     cluster.probes.write_some(3).await;
     sleep(Duration::from_secs(1)).await;
 
@@ -336,23 +358,28 @@ async fn restore(
         &format!("member {} is restored from {kind:?}", node.number),
     );
     cluster.stop(node, random);
-    witnesses
-        .iter()
-        .for_each(|other| cluster.stop(other, random));
+    for other in &witnesses {
+        cluster.stop(other, random);
+    }
     let current = node.directory();
     node.stale.set(true);
     node.install(backup);
     node.start();
-    behind.iter().for_each(|other| cluster.release(other));
+    for other in &behind {
+        cluster.release(other);
+    }
     let served = never_serves(node, RECOVERY).await.is_err();
-    witnesses.iter().for_each(|other| cluster.release(other));
+    for other in &witnesses {
+        cluster.release(other);
+    }
     if kind == Backup::LiveFiles
         && (served || never_serves(node, STALE_EXIT_TIMEOUT).await.is_err())
     {
-        node.drives()
-            .iter()
-            .filter(|drive| drive.is_system())
-            .for_each(|it| node.note_loss(it, Loss::Detectable));
+        for drive in node.drives() {
+            if drive.is_system() {
+                node.note_loss(&drive, Loss::Detectable);
+            }
+        }
         node.stale.set(false);
         cluster.release(node);
         return Ok(());

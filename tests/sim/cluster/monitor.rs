@@ -82,7 +82,9 @@ pub async fn run(cluster: Rc<Cluster>) {
         let newest = cluster.rows();
         if !Arc::ptr_eq(&view.rows, &newest) {
             let before = std::mem::replace(&mut view, View::of(newest));
-            several_for *= u32::from(view.topology.has_several_nodes());
+            if !view.topology.has_several_nodes() {
+                several_for = 0;
+            }
             cluster
                 .shared
                 .verify(voters::check_change(&before.rows, &view.rows));
@@ -137,10 +139,10 @@ pub async fn run(cluster: Rc<Cluster>) {
 
 /// Returns the member that a replacement, which has not served yet, has taken the place of between two views.
 fn replaced(before: &View, after: &View) -> Option<u16> {
-    let newest = after
-        .members
-        .last()
-        .filter(|_| after.members.len() == before.members.len() + 1)?;
+    if after.members.len() != before.members.len() + 1 {
+        return None;
+    }
+    let newest = after.members.last()?;
     let is_pending = newest.record.state() == MemberState::Joining && newest.record.is_replacement;
     let mut pairs = before.members.iter().zip(&after.members);
     let (old, _) = pairs
@@ -203,7 +205,9 @@ fn destroy_removed(
 ) -> Result<(), String> {
     let mut removed = Vec::new();
     for node in cluster.nodes() {
-        let Some(Member { record, .. }) = members.iter().find(|it| it.number == node.number) else {
+        let Some(Member { record, .. }) =
+            members.iter().find(|member| member.number == node.number)
+        else {
             continue;
         };
         if record.state() == MemberState::Removed && node.is_leaving.get() {
@@ -214,10 +218,9 @@ fn destroy_removed(
             cluster.set_nodes(cluster.others(&node, random));
         }
         let is_removed = |number: u16| {
-            record
-                .drives
-                .iter()
-                .any(|it| it.number == u32::from(number) && it.state() == DriveState::Removed)
+            record.drives.iter().any(|drive| {
+                drive.number == u32::from(number) && drive.state() == DriveState::Removed
+            })
         };
         for drive in node
             .drives()
@@ -229,15 +232,16 @@ fn destroy_removed(
             removed.push(drive.clone());
         }
     }
-    let is_removed = |drive: DriveId| removed.iter().any(|it| it.id == drive);
+    let is_removed = |drive: DriveId| removed.iter().any(|other| other.id == drive);
     let needed = blobs
         .values()
         .find(|blob| blob.shards().any(|shard| is_removed(shard.drive)));
-    needed.map_or(Ok(()), |blob| {
-        Err(format!(
+    match needed {
+        Some(blob) => Err(format!(
             "a drive was removed though it holds a shard of {blob:?}"
-        ))
-    })
+        )),
+        None => Ok(()),
+    }
 }
 
 /// Restarts the nodes that do not use a drive which works again, as an operator would. `working` lists the drives that worked
@@ -310,11 +314,13 @@ fn supervise(cluster: &Cluster, node: &Node, random: &mut Random) -> Result<(), 
         return check::limits::check_busy(node).and_then(|()| check::corruption::check(node));
     }
     let is_expected = |why: &String| {
-        node.is_leaving.get() && why.contains("was removed from the cluster")
+        (node.is_leaving.get() && why.contains("was removed from the cluster"))
             || super::upgrade::is_too_old(cluster, node, why)
     };
     let exit = control::exit_message(node.id).filter(|why| !is_expected(why));
-    if let Some(why) = exit.filter(|_| now() > node.may_exit_until.get()) {
+    if let Some(why) = exit
+        && now() > node.may_exit_until.get()
+    {
         return Err(format!(
             "node {} exited without a disk fault: {why}",
             node.number
@@ -375,18 +381,20 @@ fn update_availability(cluster: &Cluster, view: &View) -> Result<(), String> {
             node.number
         ));
     }
-    healthy.retain(|_| has_quorum);
+    if !has_quorum {
+        healthy.clear();
+    }
     cluster
         .availability
         .set_servers(healthy.iter().map(|node| node.address()).collect());
-    for node in healthy
-        .iter()
-        .filter(|_| cluster.availability.is_steady_since(now()))
-    {
+    if !cluster.availability.is_steady_since(now()) {
+        return Ok(());
+    }
+    for node in &healthy {
         let number = node.number;
         let state = voters::state(rows, node.number.into());
         let is_in = state == Some(MemberState::Active)
-            || node.may_drain.get() && state == Some(MemberState::Draining);
+            || (node.may_drain.get() && state == Some(MemberState::Draining));
         // A node whose clock is far off serves, but asks load balancers to avoid it.
         let has_excuse = node.is_ready() && now() < cluster.availability.wrong_clock_until.get();
         if !(is_ready(node) || has_excuse) || !is_in {

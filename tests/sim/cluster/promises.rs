@@ -43,12 +43,13 @@ struct Promise {
 
 fn tolerated(status: &Status, level: Level) -> usize {
     let tolerates = &status.data.tolerates;
-    [
-        tolerates.drives,
-        tolerates.nodes,
-        tolerates.hosts,
-        tolerates.zones,
-    ][level as usize] as usize
+    let count = match level {
+        Level::Drive => tolerates.drives,
+        Level::Node => tolerates.nodes,
+        Level::Host => tolerates.hosts,
+        Level::Zone => tolerates.zones,
+    };
+    count as usize
 }
 
 async fn can_stop(at: &Node, node: &Node) -> Option<bool> {
@@ -65,14 +66,14 @@ async fn can_stop(at: &Node, node: &Node) -> Option<bool> {
 fn keeps_quorum(cluster: &Cluster, victims: &[DriveId]) -> bool {
     let mut left = cluster.nodes();
     left.retain(|node| {
-        control::is_running(node.id) && victims.iter().all(|it| it.node() != node.number)
+        control::is_running(node.id) && victims.iter().all(|victim| victim.node() != node.number)
     });
     voters::sets(&cluster.rows()).iter().all(|voters| {
-        2 * left
+        let running = left
             .iter()
             .filter(|node| voters.contains(&node.number.into()))
-            .count()
-            > voters.len()
+            .count();
+        2 * running > voters.len()
     })
 }
 
@@ -83,10 +84,9 @@ fn quorum_tolerates(cluster: &Cluster, level: Level, topology: &Topology) -> usi
     let votes = |drive: &&DriveId| {
         voters.contains(&drive.node().into()) && cluster.is_running(drive.node())
     };
-    domains.sort_by_key(|it| {
-        Reverse(placement::node_count(&Vec::from_iter(
-            it.iter().filter(votes).copied(),
-        )))
+    domains.sort_by_key(|domain| {
+        let voting: Vec<DriveId> = domain.iter().filter(votes).copied().collect();
+        Reverse(placement::node_count(&voting))
     });
     let keeps =
         |count: &usize| level == Level::Drive || keeps_quorum(cluster, &domains[..*count].concat());
@@ -121,11 +121,9 @@ async fn ask(
     if count == 0 || has_changed {
         return Ok(None);
     }
-    let (topology, mut blobs, current) = (
-        Topology::of(&after),
-        placement::blobs(&before),
-        placement::blobs(&after),
-    );
+    let topology = Topology::of(&after);
+    let mut blobs = placement::blobs(&before);
+    let current = placement::blobs(&after);
     blobs.retain(|id, blob| current.get(id) == Some(blob));
     // A node needs some seconds to notice a failure.
     let has_noticed = cluster.availability.is_steady_since(asked) && at.is_healthy();
@@ -139,7 +137,8 @@ async fn ask(
         .collect();
     // A data directory that was replaced as a drive is empty, but present.
     let is_present = |id: &DriveId| {
-        id.number() == 0 && cluster.is_running(id.node()) || present.iter().any(|it| it.id == *id)
+        (id.number() == 0 && cluster.is_running(id.node()))
+            || present.iter().any(|drive| drive.id == *id)
     };
     let available: Vec<_> = topology
         .sites
@@ -185,7 +184,8 @@ async fn ask(
         ));
     }
     domains.sort_by_cached_key(|_| random.number());
-    let victims = if random.one_in(3) { domains } else { fatal }[..count].concat();
+    let candidates = if random.one_in(3) { domains } else { fatal };
+    let victims = candidates[..count].concat();
     let stops_nodes = level != Level::Drive && keeps_quorum(cluster, &victims);
     Ok(Some(Promise {
         blobs,
@@ -207,16 +207,13 @@ impl Promise {
             .retain(|drive| drive.loss.get() == Loss::Detectable && drive.detached.get() == 0);
         for (id, blob) in &self.blobs {
             let mut damaged = blob.damaged;
-            for (at, (old, new)) in blob
-                .shards()
-                .zip(current.get(id).unwrap_or(blob).shards())
-                .enumerate()
-            {
+            let latest = current.get(id).unwrap_or(blob);
+            for (at, (old, new)) in blob.shards().zip(latest.shards()).enumerate() {
                 let was_lost =
                     new.is_damaged && (old.drive, old.stored_as) == (new.drive, new.stored_as);
-                damaged |=
-                    u64::from(was_lost && detectable.iter().any(|drive| drive.id == old.drive))
-                        << at;
+                if was_lost && detectable.iter().any(|drive| drive.id == old.drive) {
+                    damaged |= 1 << at;
+                }
             }
             let blob = BlobRecord {
                 damaged,
@@ -247,7 +244,9 @@ impl Promise {
             id.node() == node.number && (self.stops_nodes || id.number() == 0)
         };
         stopped.retain(|node| self.victims.iter().any(|id| stops(node, id)));
-        stopped.iter().for_each(|node| cluster.stop(node, random));
+        for node in &stopped {
+            cluster.stop(node, random);
+        }
         for drive in &unplugged {
             drive.detach(Attachment::Unplugged);
             cluster.availability.excuse(DISK_RECOVERY);
@@ -255,9 +254,8 @@ impl Promise {
         let _ = timeout(LONGEST_OUTAGE, cluster.availability.wait_until_steady()).await;
         let mut healthy = cluster.nodes();
         healthy.retain(|node| node.is_healthy());
-        if let Some(node) = healthy
-            .get(random.index(healthy.len()))
-            .filter(|_| keeps_quorum(cluster, &[]))
+        if let Some(node) = healthy.get(random.index(healthy.len()))
+            && keeps_quorum(cluster, &[])
         {
             let _judged = cluster.probes.read_all(node.address()).await;
             Worker::fetch_all(&cluster.shared, node.address()).await;
@@ -267,7 +265,9 @@ impl Promise {
             drive.attach();
             cluster.availability.excuse(DISK_RECOVERY);
         }
-        stopped.iter().for_each(|node| cluster.release(node));
+        for node in &stopped {
+            cluster.release(node);
+        }
         kept
     }
 }
@@ -301,7 +301,7 @@ pub async fn take_at_its_word(cluster: &Cluster, random: &mut Random) -> Result<
 pub async fn check_status(cluster: &Cluster, at: &Node, random: &mut Random) -> Result<(), String> {
     let status = operator::call::<GetStatus>(at, &StatusRequest::default())
         .await
-        .map_err(|it| it.to_string())?;
+        .map_err(|error| error.to_string())?;
     let victim = cluster.victim(random);
     let verdict = can_stop(at, &victim).await;
     let rows = cluster.rows();
@@ -316,7 +316,7 @@ pub async fn check_status(cluster: &Cluster, at: &Node, random: &mut Random) -> 
     };
     let problem = status.health.checks.iter().find(is_problem);
     if is_whole != problem.is_none()
-        || problem.is_some_and(|it| it.status() > status.health.status())
+        || problem.is_some_and(|check| check.status() > status.health.status())
     {
         return Err(format!(
             "the status is {:?}: {problem:?}",
@@ -346,15 +346,16 @@ pub async fn check_status(cluster: &Cluster, at: &Node, random: &mut Random) -> 
         let said = tolerated(&status, level);
         let of_quorum = quorum_tolerates(cluster, level, &topology);
         let found = tolerance::tolerated(&blobs, &level.domains(&topology), &available)
-            .map(|it| it.min(of_quorum));
+            .map(|of_blobs| of_blobs.min(of_quorum));
         if found.is_some_and(|found| found != said) {
             return Err(format!(
                 "the status tolerates {said} of {level:?}, but the records {found:?}"
             ));
         }
     }
-    let (own, others): (Vec<DriveId>, Vec<DriveId>) =
-        available.iter().partition(|it| it.node() == victim.number);
+    let (own, others): (Vec<DriveId>, Vec<DriveId>) = available
+        .iter()
+        .partition(|drive| drive.node() == victim.number);
     let is_safe = keeps_quorum(cluster, &own)
         && blobs
             .values()

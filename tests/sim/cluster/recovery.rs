@@ -16,6 +16,7 @@ use super::faults::up_to;
 use super::{CONVERGE_TIMEOUT, Cluster, Node, mistakes, propose};
 use crate::check::availability::RECOVERY;
 use crate::check::{placement, run_in_process, voters};
+use crate::machine::StartHistory;
 use crate::workload::write_to_be_lost;
 
 /// The survivor is not marked out within this time, so none of its shards is rebuilt.
@@ -35,24 +36,25 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     }
     cluster.is_recovered.set(true);
     cluster.availability.set_servers(Vec::new());
-    cluster
-        .nodes()
-        .iter()
-        .for_each(|node| node.power_off(true, random));
+    for node in cluster.nodes() {
+        node.power_off(random);
+    }
     let mut identity = survivor.identity();
     identity.record.lineage = random.number().max(1);
     identity.record.members = Default::default();
     survivor.set_identity(identity);
     if random.one_in(2) {
         let _interrupted = timeout(up_to(&[1, 20, 200], random), refound(&survivor)).await;
-        survivor.power_off(true, random);
+        survivor.power_off(random);
     }
     refound(&survivor).await?;
     cluster.set_nodes(vec![survivor.clone()]);
     cluster.replicas.take();
     survivor.start();
     cluster.wait_until_ready().await?;
-    if let Some(former) = others.first().filter(|_| had_voters > 1) {
+    if let Some(former) = others.first()
+        && had_voters > 1
+    {
         former.start();
         mistakes::never_serves(former, RECOVERY).await?;
         former.kill();
@@ -109,7 +111,7 @@ async fn refound(node: &Rc<Node>) -> Result<(), String> {
         .await
         .ok_or("the recovery ends its process")?
         .map_err(failed)?;
-    node.delete_log(false);
+    node.delete_log(StartHistory::Deleted);
     let config = node.group().wal;
     let kv = node.kv();
     let own = placement::members(&kv)
@@ -127,10 +129,10 @@ async fn readmit(cluster: &Cluster, issuer: &Node, node: Rc<Node>) -> Result<(),
     let member = || {
         placement::members(&cluster.rows())
             .into_iter()
-            .find(|it| it.number == node.number)
+            .find(|member| member.number == node.number)
     };
     let token_id = (1000 + u128::from(node.number)).to_be_bytes().into();
-    let record = member().map(|it| it.record);
+    let record = member().map(|member| member.record);
     let join = Join {
         token_id,
         expires_ms: u64::MAX,
@@ -147,7 +149,7 @@ async fn readmit(cluster: &Cluster, issuer: &Node, node: Rc<Node>) -> Result<(),
     timeout(CONVERGE_TIMEOUT, admitted)
         .await
         .map_err(|_| format!("liveness: node {} is not readmitted", node.number))?;
-    node.resync(false);
+    node.resync(StartHistory::Deleted);
     node.enrol(issuer, &placement::members(&cluster.rows()));
     node.start();
     cluster.set_nodes([cluster.nodes(), vec![node]].concat());

@@ -17,11 +17,11 @@ use crate::operator;
 pub fn members(cluster: &Cluster) -> Vec<Rc<Node>> {
     let mut nodes = cluster.nodes();
     let members = placement::members(&cluster.rows());
-    nodes.retain(|node| {
-        !members
-            .iter()
-            .any(|it| it.number == node.number && it.record.state() == MemberState::Removed)
-    });
+    for member in members {
+        if member.record.state() == MemberState::Removed {
+            nodes.retain(|node| node.number != member.number);
+        }
+    }
     nodes
 }
 
@@ -45,15 +45,14 @@ pub fn check_trust(cluster: &Cluster) -> Result<(), String> {
         .iter()
         .map(|node| node.identity())
         .collect();
-    for (one, other) in identities
-        .iter()
-        .flat_map(|one| identities.iter().map(move |other| (one, other)))
-    {
-        if !other.trusted().any(|ca| Some(ca) == one.trusted().next()) {
-            return Err(format!(
-                "member {} does not trust the certificate of member {}",
-                other.record.number, one.record.number
-            ));
+    for one in &identities {
+        for other in &identities {
+            if !other.trusted().any(|ca| Some(ca) == one.trusted().next()) {
+                return Err(format!(
+                    "member {} does not trust the certificate of member {}",
+                    other.record.number, one.record.number
+                ));
+            }
         }
     }
     Ok(())
@@ -68,7 +67,8 @@ pub fn check_finished(cluster: &Cluster) -> Result<(), String> {
         identity.ca_certificate == ca.certificate && identity.ca_of(&ca.certificate).is_some()
     };
     let is_finished = !ca.is_requested && (ca.round == 0 || cluster.nodes().iter().all(is_current));
-    is_finished
-        .then_some(())
-        .ok_or(format!("the rotation of the CA does not finish: {ca:?}"))
+    if !is_finished {
+        return Err(format!("the rotation of the CA does not finish: {ca:?}"));
+    }
+    Ok(())
 }

@@ -14,7 +14,7 @@ use super::{Cluster, Node, links};
 use crate::check::availability::{DISK_RECOVERY, RECOVERY};
 use crate::check::voters;
 use crate::operator;
-use crate::workload::Sentinel;
+use crate::workload::{BlobSize, Sentinel};
 
 /// The time for which a defect of links lasts. The cluster must serve during its second half.
 const LINK_DEFECT_TIME: Duration = Duration::from_secs(28);
@@ -29,11 +29,9 @@ pub async fn play(
     random: &mut Random,
 ) -> Result<(), String> {
     mistakes::wait_for_voters(cluster).await?;
-    let leader = cluster
-        .nodes()
-        .into_iter()
-        .find(|node| Some(node.number.into()) == cluster.leader());
-    let Some(leader) = leader else { return Ok(()) };
+    let Some(leader) = cluster.leader_node() else {
+        return Ok(());
+    };
     let voters = voters::sets(&cluster.rows()).pop().unwrap_or_default();
     let mut followers = cluster.others(&leader, random);
     followers.retain(|node| voters.contains(&node.number.into()));
@@ -170,7 +168,9 @@ async fn learn_from_snapshots(
     const KEY: usize = 16;
     // By then the first requests of the other clients, whose commands would be mistaken for this one, have mostly ended.
     sleep(Duration::from_secs(2)).await;
-    let write = cluster.probes.write_at(follower.address(), KEY, true);
+    let write = cluster
+        .probes
+        .write_at(follower.address(), KEY, BlobSize::Large);
     zip(write, fall_behind_the_log(cluster, leader, follower)).await;
     cluster.probes.inspect(KEY, leader.address()).await;
     if !may_encrypt {

@@ -181,9 +181,9 @@ async fn heal(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     wait_for_redundancy(cluster).await?;
     for node in cluster.nodes() {
         node.damaged.set(false);
-        node.drives()
-            .iter()
-            .for_each(|drive| drive.loss.set(drive.loss.get().min(Loss::Repaired)));
+        for drive in node.drives() {
+            drive.loss.set(drive.loss.get().min(Loss::Repaired));
+        }
     }
     Ok(())
 }
@@ -204,9 +204,10 @@ async fn scrub(cluster: &Cluster) -> Result<ScrubReport, String> {
             .count();
         let is_done =
             report.progress.state() == ProgressState::Done || cluster.lost.get().is_some();
-        (is_done && finished == cluster.nodes().len())
-            .then_some(())
-            .ok_or(format!("the scrub does not end: {report:?}"))
+        if !is_done || finished != cluster.nodes().len() {
+            return Err(format!("the scrub does not end: {report:?}"));
+        }
+        Ok(())
     })
     .await?;
     Ok(report)
@@ -243,13 +244,12 @@ async fn optimize(cluster: &Cluster) -> Result<(), String> {
         .demand::<Optimize>(&verbs::job(JobAction::Start))
         .await?;
     retry(cluster, async || {
-        match cluster
-            .demand::<Optimize>(&verbs::job(JobAction::Show))
-            .await?
-        {
-            progress if progress.state() == ProgressState::Done => Ok(()),
-            progress => Err(format!("optimize does not end: {progress:?}")),
+        let show = verbs::job(JobAction::Show);
+        let progress = cluster.demand::<Optimize>(&show).await?;
+        if progress.state() != ProgressState::Done {
+            return Err(format!("optimize does not end: {progress:?}"));
         }
+        Ok(())
     })
     .await?;
     let rows = cluster.rows();
@@ -286,10 +286,10 @@ async fn check_statuses(cluster: &Cluster, random: &mut Random) -> Result<(), St
 }
 
 fn check_drives_used(cluster: &Cluster) -> Result<(), String> {
-    let all_work = cluster.working_drives(Loss::Silent).len() == cluster.drives().len();
-    all_work
-        .then_some(())
-        .ok_or("a drive is not used".to_owned())
+    if cluster.working_drives(Loss::Silent).len() != cluster.drives().len() {
+        return Err("a drive is not used".to_owned());
+    }
+    Ok(())
 }
 
 /// Waits until every blob is fully redundant, even if it has an earlier profile.
@@ -439,18 +439,20 @@ async fn check_node_loss(
         .chain([node])
         .collect();
     control::record_fault(Fault::Crash, "as many nodes crash as the profile tolerates");
-    victims
-        .iter()
-        .for_each(|victim| cluster.stop(victim, random));
+    for victim in &victims {
+        cluster.stop(victim, random);
+    }
     check_reads(cluster).await?;
     // A read must not give up on a slow shard that has no substitute.
     let latency = Duration::from_millis(random.between(10, 120));
     let duration = Duration::from_secs(3);
-    left[1..]
-        .iter()
-        .for_each(|holder| control::delay(holder.id, left[0].id, latency, duration));
+    for holder in &left[1..] {
+        control::delay(holder.id, left[0].id, latency, duration);
+    }
     cluster.probes.read_all(left[0].address()).await?;
-    victims.iter().for_each(|victim| cluster.release(victim));
+    for victim in &victims {
+        cluster.release(victim);
+    }
     cluster.wait_until_ready().await
 }
 
@@ -534,13 +536,13 @@ async fn check_stalling_sectors(
 /// repaired.
 async fn check_read_repair(cluster: &Cluster, victim: &Node) -> Result<(), String> {
     corrupt_large_blobs(victim);
-    let found = || corrupt_reads(cluster);
+
     // Each pass may read from other nodes, and find more corruption.
     for _ in 0..READ_PASSES_MAX {
-        let before = found();
+        let before = corrupt_reads(cluster);
         check_reads(cluster).await?;
         sleep(SETTLE_TIME / 2).await;
-        if found() == before {
+        if corrupt_reads(cluster) == before {
             return Ok(());
         }
     }

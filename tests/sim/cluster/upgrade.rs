@@ -29,7 +29,7 @@ pub async fn step(cluster: Rc<Cluster>) {
     for _ in 0..1 + random.index(4) {
         let node = cluster.victim(random);
         let rolls_back = node.generation.get() == GENERATION;
-        if generation(&cluster) == GENERATION || rolls_back && !random.one_in(3) {
+        if generation(&cluster) == GENERATION || (rolls_back && !random.one_in(3)) {
             continue;
         }
         control::record_fault(
@@ -99,13 +99,8 @@ pub async fn finish(cluster: &Cluster) -> Result<(), String> {
     cluster.wait_until_ready().await?;
     // A lost member counts with its last generation.
     let has_risen = || generation(cluster) == wanted || cluster.lost.get().is_some();
-    cluster
-        .eventually(|| {
-            has_risen()
-                .then_some(())
-                .ok_or(format!("the generation does not become {wanted}"))
-        })
-        .await?;
+    let failure = format!("the generation does not become {wanted}");
+    cluster.wait_until(has_risen, &failure).await?;
     cluster
         .eventually(|| match usage::check(&cluster.rows())? {
             left @ 1.. if generation(cluster) == GENERATION => {

@@ -70,15 +70,18 @@ impl Cluster {
 
     /// Whether the rows show a node or a drive as removed.
     fn is_removed(&self, Target { node, drive }: Target) -> bool {
-        let mut members = placement::members(&self.rows()).into_iter();
-        members
+        let members = placement::members(&self.rows());
+        let Some(member) = members
+            .iter()
             .find(|member| u32::from(member.number) == node)
-            .is_some_and(|member| {
-                let mut drives = member.record.drives.iter();
-                member.record.state() == MemberState::Removed
-                    || drives
-                        .any(|it| Some(it.number) == drive && it.state() == DriveState::Removed)
-            })
+        else {
+            return false;
+        };
+        let is_drive_removed =
+            member.record.drives.iter().any(|record| {
+                Some(record.number) == drive && record.state() == DriveState::Removed
+            });
+        member.record.state() == MemberState::Removed || is_drive_removed
     }
 }
 
@@ -195,30 +198,17 @@ async fn drain_node(cluster: &Cluster, node: &Node, random: &mut Random) -> Resu
     }
     node.is_leaving.set(has_left);
     let is_settled = || node.is_gone.get() == has_left;
-    cluster
-        .eventually(|| {
-            is_settled()
-                .then_some(())
-                .ok_or("a removed node stays".to_owned())
-        })
-        .await
+    cluster.wait_until(is_settled, "a removed node stays").await
 }
 
 async fn drain_drive(cluster: &Cluster, node: &Node, random: &mut Random) -> Result<(), String> {
-    let (drive, staying) = (
-        node.any_drive(random),
-        node.drives().iter().filter(|drive| drive.stays()).count(),
-    );
+    let drive = node.any_drive(random);
+    let staying = node.drives().iter().filter(|drive| drive.stays()).count();
     if drive.stays() && staying > 1 && knows_all_drives(cluster) {
         drive.is_leaving.set(true);
-        drive.is_leaving.set(
-            drain(
-                cluster,
-                target(node.number, Some(drive.id.number())),
-                random,
-            )
-            .await?,
-        );
+        let target = target(node.number, Some(drive.id.number()));
+        let has_left = drain(cluster, target, random).await?;
+        drive.is_leaving.set(has_left);
     }
     Ok(())
 }
@@ -239,12 +229,11 @@ async fn drain(cluster: &Cluster, target: Target, random: &mut Random) -> Result
     sleep(2 * monitor::INTERVAL + up_to(&[10, 1000, 5000], random)).await;
     if !is_hasty && random.one_in(3) {
         control::record_fault(Fault::Operator, &format!("{target:?} is undrained"));
-        return cluster
-            .insist::<Undrain>(&change(target))
-            .await
-            .map(|_| false);
+        let _answer = cluster.insist::<Undrain>(&change(target)).await?;
+        return Ok(false);
     }
-    remove(cluster, target, false, random).await.map(|()| true)
+    remove(cluster, target, Removal::Plain, random).await?;
+    Ok(true)
 }
 
 /// Whether the rows show that a target is removed, or that its node is about to be.
@@ -253,12 +242,20 @@ fn is_leaving(cluster: &Cluster, target: Target) -> bool {
         || voters::state(&cluster.rows(), target.node.into()) == Some(MemberState::Leaving)
 }
 
-/// Tries to remove a node or a drive until the cluster agrees, and waits until it reports that this is done. With `force` the
-/// operator does not confirm a loss of data.
-pub async fn remove(
+/// How an operator asks for a removal.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Removal {
+    Plain,
+    /// With `--force`, but without confirming a loss of data.
+    Forced,
+}
+
+/// Tries to remove a node or a drive until the cluster agrees, and waits until it reports that this
+/// is done.
+async fn remove(
     cluster: &Cluster,
     target: Target,
-    force: bool,
+    removal: Removal,
     random: &mut Random,
 ) -> Result<(), String> {
     let began = now();
@@ -272,7 +269,7 @@ pub async fn remove(
             }
         } else {
             let request = ChangeRequest {
-                force: force && !has_hurried,
+                force: removal == Removal::Forced && !has_hurried,
                 confirmed: true,
                 ..change(target)
             };
@@ -284,15 +281,18 @@ pub async fn remove(
         if began.elapsed() > CONVERGE_TIMEOUT || cluster.has_failed() {
             return Err(format!("liveness: {target:?} is not removed: {obstacle}"));
         }
-        if began.elapsed() > PATIENCE && !std::mem::replace(&mut has_hurried, true) {
+        if began.elapsed() > PATIENCE && !has_hurried {
+            has_hurried = true;
             cluster.hurry().await?;
         }
         sleep(up_to(&[100, 2000], random)).await;
     }
-    let is_removed = cluster.is_removed(target);
-    is_removed.then_some(()).ok_or(format!(
-        "the removal of {target:?} is reported as done too early"
-    ))
+    if !cluster.is_removed(target) {
+        return Err(format!(
+            "the removal of {target:?} is reported as done too early"
+        ));
+    }
+    Ok(())
 }
 
 /// Drains and removes the member that is lost.
@@ -305,7 +305,12 @@ pub async fn remove_lost(cluster: &Cluster, lost: u16, random: &mut Random) -> R
         &format!("the lost member {lost} is drained and removed"),
     );
     cluster.demand::<Drain>(&change(target(lost, None))).await?;
-    remove(cluster, target(lost, None), random.one_in(3), random).await?;
+    let removal = if random.one_in(3) {
+        Removal::Forced
+    } else {
+        Removal::Plain
+    };
+    remove(cluster, target(lost, None), removal, random).await?;
     cluster.lost.set(None);
     cluster.is_removing_lost.set(false);
     Ok(())
@@ -319,13 +324,15 @@ pub async fn tidy_up(cluster: &Cluster, random: &mut Random) -> Result<(), Strin
         let draining = record
             .drives
             .iter()
-            .filter(|it| it.state() == DriveState::Draining && !it.is_retired);
+            .filter(|drive| drive.state() == DriveState::Draining && !drive.is_retired);
         let mut targets: Vec<Target> = draining
-            .map(|it| target(number, Some(it.number as u16)))
+            .map(|drive| target(number, Some(drive.number as u16)))
             .collect();
         match record.state() {
             MemberState::Removed => continue,
-            MemberState::Joining => remove(cluster, target(number, None), false, random).await?,
+            MemberState::Joining => {
+                remove(cluster, target(number, None), Removal::Plain, random).await?
+            }
             MemberState::Draining => targets.push(target(number, None)),
             _ => {}
         }

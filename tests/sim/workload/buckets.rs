@@ -45,10 +45,7 @@ impl Worker {
         let (outcome, response) = self
             .call(&request, &[NO_CONTENT, NO_BUCKET, NOT_EMPTY])
             .await;
-        match response
-            .filter(|_| outcome == Outcome::Done)
-            .map(|response| response.status)
-        {
+        match outcome.if_done(response).map(|response| response.status) {
             Some(404) => self.record(BUCKET, Action::Read(None), invoked, outcome),
             Some(409) => {
                 self.record(BUCKET, Action::Read(Some(ValueId::OPEN)), invoked, outcome);
@@ -127,7 +124,7 @@ impl Worker {
         let invoked = self.shared.tick();
         let request = Request::new("GET", KEY.to_owned());
         let (outcome, response) = self.call(&request, &[OK, NO_KEY, NO_BUCKET]).await;
-        let Some(response) = response.filter(|_| outcome == Outcome::Done) else {
+        let Some(response) = outcome.if_done(response) else {
             return;
         };
         let mut found = None;

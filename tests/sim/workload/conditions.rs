@@ -104,6 +104,16 @@ impl Worker {
         })
     }
 
+    /// Like [`Worker::condition`], but returns the condition only one time in `one_in`.
+    pub(super) fn occasional_condition(
+        &mut self,
+        key: &'static str,
+        one_in: u64,
+    ) -> Option<Condition> {
+        let condition = self.condition(key)?;
+        self.random.one_in(one_in).then_some(condition)
+    }
+
     /// Returns the observation that a 409 conflict implies: the condition held, so the key had the ETag of `wanted`, or
     /// was absent.
     pub(super) fn conflicted(&self, wanted: Option<ValueId>) -> Action {
@@ -152,14 +162,14 @@ impl Worker {
         if is_summed {
             request = request.header("x-amz-checksum-mode", "ENABLED");
         }
-        let condition = self.condition(key).filter(|_| self.random.one_in(2));
+        let condition = self.occasional_condition(key, 2);
         if let Some(condition) = condition {
             request = condition.add_to(request, "", &self.shared.values.borrow());
         }
         let refusal = condition.map_or(OK, Condition::refusal);
         let invoked = self.shared.tick();
-        let (outcome, response) = self.call(&request, &[OK, NO_KEY, refusal]).await;
-        let Some(response) = response.filter(|_| outcome == Outcome::Done) else {
+        let (Outcome::Done, Some(response)) = self.call(&request, &[OK, NO_KEY, refusal]).await
+        else {
             return;
         };
         let action = match (response.status, condition) {
@@ -190,8 +200,7 @@ impl Worker {
             .query("attributes", "")
             .header("x-amz-object-attributes", WANTED.to_owned());
         let invoked = self.shared.tick();
-        let (outcome, response) = self.call(&request, &[OK, NO_KEY]).await;
-        let Some(response) = response.filter(|_| outcome == Outcome::Done) else {
+        let (Outcome::Done, Some(response)) = self.call(&request, &[OK, NO_KEY]).await else {
             return;
         };
         if response.status != 200 {

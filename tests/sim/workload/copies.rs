@@ -44,18 +44,18 @@ impl Worker {
             values.get(values.get(*id).copy).varies
         };
         if let Some(known) = known
-            .filter(varies)
-            .filter(|_| source == key || self.random.one_in(2))
+            && varies(&known)
+            && (source == key || self.random.one_in(2))
         {
             let copy = self.with_new_headers(source, request, known);
             return self.send_copy(key, copy).await;
         }
         if source == key {
             // Nothing would change.
-            drop(self.call(&request, &[INVALID]).await);
+            self.call(&request, &[INVALID]).await;
             return;
         }
-        let condition = self.condition(source).filter(|_| self.random.one_in(3));
+        let condition = self.occasional_condition(source, 3);
         let (request, target) = match condition {
             None => self.with_target(key, request),
             Some(condition) => (
@@ -63,17 +63,14 @@ impl Worker {
                 Target::Anything,
             ),
         };
-        self.send_copy(
-            key,
-            Copy {
-                source,
-                request,
-                target,
-                condition,
-                value: None,
-            },
-        )
-        .await;
+        let copy = Copy {
+            source,
+            request,
+            target,
+            condition,
+            value: None,
+        };
+        self.send_copy(key, copy).await;
     }
 
     /// Sometimes adds a precondition: the destination is absent, or holds the value last seen there.
@@ -132,7 +129,7 @@ impl Worker {
         };
         let invoked = self.shared.tick();
         let (outcome, response) = self.call(&request, &[OK, NO_KEY, refusal, conflict]).await;
-        let response = response.filter(|_| outcome == Outcome::Done);
+        let response = outcome.if_done(response);
         let text = response
             .as_ref()
             .map(|response| response.text())
@@ -190,7 +187,12 @@ impl Worker {
                 .shared
                 .violation(format!("a copy of {source:?} has the ETag {etag}"));
         }
-        match value.or_else(|| copies.first().copied().filter(|_| copies.len() == 1)) {
+        let only_copy = if copies.len() == 1 {
+            copies.first().copied()
+        } else {
+            None
+        };
+        match value.or(only_copy) {
             Some(value) => {
                 let action = match target {
                     Target::Nothing => Action::Create(value),

@@ -95,7 +95,7 @@ impl Key {
             let is_lone_marker = place == 0 && version.is_marker && older_may_be_gone;
             let has_expired = match self.rule {
                 Rule::Current => is_lone_marker && is_a_day_ago(version.written),
-                Rule::Noncurrent => is_old || version.is_marker && older_may_be_gone,
+                Rule::Noncurrent => is_old || (version.is_marker && older_may_be_gone),
                 Rule::KeepOne => is_old && place > 1,
                 Rule::Tagged => is_old && version.is_tagged,
             };
@@ -248,7 +248,9 @@ impl Tenants {
         key.mark_expired();
         let version = &mut key.versions[place];
         match response.map(|response| response.status) {
-            Some(204) => drop(key.versions.remove(place)),
+            Some(204) => {
+                key.versions.remove(place);
+            }
             Some(200) => {
                 // It existed when it was changed, so only its new state can let a rule remove it.
                 version.may_be_gone = false;

@@ -22,8 +22,7 @@ impl Worker {
         for _ in 0..20 {
             let request = query.request(BUCKET, &after, token.as_deref());
             let invoked = self.shared.tick();
-            let (outcome, response) = self.call(&request, &[OK]).await;
-            let Some(response) = response.filter(|_| outcome == Outcome::Done) else {
+            let (Outcome::Done, Some(response)) = self.call(&request, &[OK]).await else {
                 return;
             };
             let page = Page::read(&response.text(), query, after, &self.shared.values.borrow());

@@ -151,19 +151,15 @@ impl Worker {
             _ => PART_BYTES_MIN + self.random.index(200 << 10),
         };
         // A client that sends a part again often sends the same bytes.
-        let before = upload
-            .parts
-            .borrow()
-            .get(&number)
-            .copied()
-            .filter(|_| self.random.one_in(2));
-        let make = || {
-            self.shared
+        let before = upload.parts.borrow().get(&number).copied();
+        let part = match before {
+            Some(before) if self.random.one_in(2) => before,
+            _ => self
+                .shared
                 .values
                 .borrow_mut()
-                .make(length, &mut self.random)
+                .make(length, &mut self.random),
         };
-        let part = before.unwrap_or_else(make);
         if self.random.one_in(4) {
             // Other clients may name the part in a Complete before it has arrived.
             upload.parts.borrow_mut().insert(number, part);
@@ -388,13 +384,10 @@ impl Worker {
         parts: &[(usize, ValueId)],
         value: ValueId,
     ) {
-        let known = self
-            .shared
-            .seen
-            .borrow()
-            .get(upload.key)
-            .copied()
-            .filter(|_| self.random.one_in(2));
+        let mut known = self.shared.seen.borrow().get(upload.key).copied();
+        if known.is_some() && !self.random.one_in(2) {
+            known = None;
+        }
         let request = self.complete_request(upload, parts);
         let (request, action, refused) = match known {
             None => (

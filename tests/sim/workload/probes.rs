@@ -43,6 +43,25 @@ struct Write {
     failed: Option<u64>,
 }
 
+/// The size of a probe's value.
+#[derive(Clone, Copy)]
+pub enum BlobSize {
+    /// It is stored in whole copies.
+    Small,
+    /// It is erasure-coded.
+    Large,
+}
+
+impl BlobSize {
+    fn draw(random: &mut Random) -> BlobSize {
+        if random.one_in(3) {
+            BlobSize::Large
+        } else {
+            BlobSize::Small
+        }
+    }
+}
+
 /// The probes of a run.
 pub struct Probes {
     shared: Rc<Shared>,
@@ -116,9 +135,10 @@ impl Probes {
         let (outcome, _) = worker
             .call(&Request::new("PUT", BUCKET.to_owned()), &[OK])
             .await;
-        (outcome == Outcome::Done)
-            .then_some(())
-            .ok_or_else(|| "CreateBucket failed on a new cluster".to_owned())
+        if outcome != Outcome::Done {
+            return Err("CreateBucket failed on a new cluster".to_owned());
+        }
+        Ok(())
     }
 
     /// Runs until the clients stop: writes a key at some node, then reads it at all nodes concurrently.
@@ -131,9 +151,13 @@ impl Probes {
             let among = [1, 1, 4, KEYS][random.index(4)];
             let key = random.index(among);
             let other = random.index(KEYS);
-            let is_large = key > 0 && random.one_in(3);
+            let size = if key > 0 {
+                BlobSize::draw(&mut random)
+            } else {
+                BlobSize::Small
+            };
             self.start(async move |probes| {
-                probes.write(key, is_large).await;
+                probes.write(key, size).await;
                 let servers = probes.shared.addresses.borrow().clone();
                 for server in servers {
                     probes.start(async move |probes| probes.inspect(key, server).await);
@@ -160,26 +184,23 @@ impl Probes {
     pub async fn write_some(&self, count: usize) {
         let mut random = control::random();
         for _ in 0..count {
-            self.write(random.index(KEYS), random.one_in(3)).await;
+            let key = random.index(KEYS);
+            self.write(key, BlobSize::draw(&mut random)).await;
         }
     }
 
-    async fn write(&self, key: usize, is_large: bool) -> Option<usize> {
-        self.write_at(
-            self.shared.any_address(&mut control::random()),
-            key,
-            is_large,
-        )
-        .await
+    async fn write(&self, key: usize, size: BlobSize) -> Option<usize> {
+        let server = self.shared.any_address(&mut control::random());
+        self.write_at(server, key, size).await
     }
 
     /// Writes a new value at a node. Returns its length if the write was acknowledged.
-    pub async fn write_at(&self, server: SocketAddr, key: usize, is_large: bool) -> Option<usize> {
+    pub async fn write_at(&self, server: SocketAddr, key: usize, size: BlobSize) -> Option<usize> {
         let mut worker = Worker::plain(&self.shared, server);
         // Values of more than 32 KiB are not cached, so every read of them needs a disk.
-        let (least, spread) = match (is_large, key % 2) {
-            (true, _) => (SMALL_BLOB_BYTES, 200 << 10),
-            (false, odd) => (odd * (32 << 10), 1000),
+        let (least, spread) = match size {
+            BlobSize::Large => (SMALL_BLOB_BYTES, 200 << 10),
+            BlobSize::Small => ((key % 2) * (32 << 10), 1000),
         };
         let mut length = least + 1 + worker.random.index(spread);
         while self.writes[key]
@@ -219,13 +240,14 @@ impl Probes {
         let mut worker = Worker::plain(&self.shared, server);
         let keyless = Request::new("GET", path(key));
         let request = match worker.random.index(10) {
-            0 if uses_sse_c(key) => return drop(worker.call(&keyless, &[INVALID, NO_KEY]).await),
+            0 if uses_sse_c(key) => {
+                worker.call(&keyless, &[INVALID, NO_KEY]).await;
+                return;
+            }
             1 if uses_sse_c(key) => {
-                return drop(
-                    worker
-                        .call(&with_sse_c(keyless, [0; 32]), &[LOCKED, NO_KEY])
-                        .await,
-                );
+                let wrong_key = with_sse_c(keyless, [0; 32]);
+                worker.call(&wrong_key, &[LOCKED, NO_KEY]).await;
+                return;
             }
             2..4 => Request::new("GET", BUCKET.to_owned()).query("prefix", format!("{key:02}")),
             4..7 => request("HEAD", key),
@@ -320,7 +342,7 @@ impl Probes {
         let key = random.index(KEYS);
         let server = self.shared.any_address(&mut random);
         let length = self
-            .write(key, true)
+            .write(key, BlobSize::Large)
             .await
             .ok_or("liveness: a write to an idle cluster failed")?;
         let whole: Rc<[u8]> = body(key, length).into();

@@ -36,16 +36,14 @@ pub async fn race(shared: &Rc<Shared>) -> Result<(), String> {
                 _ => is_sure = false,
             }
         }
-        if winners.len() > 1 || winners.is_empty() && is_sure {
+        if winners.len() > 1 || (winners.is_empty() && is_sure) {
             return Err(format!(
                 "expected one of {WRITERS} racing creates to win, got: {winners:?}"
             ));
         }
         if let [winner] = winners.as_slice() {
             let (outcome, response) = checker.call(&Request::new("GET", object(KEY)), &[OK]).await;
-            let found = response
-                .filter(|_| outcome == Outcome::Done)
-                .map(|response| response.text());
+            let found = outcome.if_done(response).map(|response| response.text());
             if found.as_ref().is_some_and(|found| found != winner) {
                 return Err(format!(
                     "client {winner} has created a key, which holds {found:?}"
@@ -67,8 +65,8 @@ impl Worker {
             .body_request("PUT", object(KEY), body)
             .header("if-none-match", "*");
         let (outcome, response) = self.call(&request, &[OK, FAILED_CONDITION]).await;
-        response
-            .filter(|_| outcome == Outcome::Done)
+        outcome
+            .if_done(response)
             .map(|response| response.status == 200)
     }
 }

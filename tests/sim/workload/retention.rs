@@ -71,21 +71,20 @@ pub async fn test_retention(shared: Rc<Shared>, availability: Rc<Availability>) 
                 .header("x-amz-bucket-object-lock-enabled", "true");
             has_bucket = worker.call(&create, &[OK, OWNED]).await.0 == Outcome::Done;
         } else if versions.len() < VERSIONS {
-            versions.extend(worker.put_locked().await);
+            if let Some(version) = worker.put_locked().await {
+                versions.push(version);
+            }
         } else {
             let version = versions.swap_remove(random.index(VERSIONS));
             // Occasionally drop a version, so that long retentions do not occupy every slot.
-            versions.extend(
-                worker
-                    .try_modify(version, &availability)
-                    .await
-                    .filter(|_| !random.one_in(30)),
-            );
+            if let Some(version) = worker.try_modify(version, &availability).await
+                && !random.one_in(30)
+            {
+                versions.push(version);
+            }
         }
-        sleep(Duration::from_millis(
-            random.below(if versions.len() < VERSIONS { 200 } else { 1200 }),
-        ))
-        .await;
+        let longest_ms = if versions.len() < VERSIONS { 200 } else { 1200 };
+        sleep(Duration::from_millis(random.below(longest_ms))).await;
     }
 }
 
@@ -134,15 +133,13 @@ impl Worker {
             request = request.header("x-amz-bypass-governance-retention", "true");
         }
         let extends = new.is_some_and(|new| new.mode == old.mode && new.until_s >= old.until_s);
-        let is_allowed = extends || bypasses && old.mode == "GOVERNANCE";
+        let is_allowed = extends || (bypasses && old.mode == "GOVERNANCE");
         let began = now();
         let has_ended = unix_ms() / 1000 > old.until_s + LATE_S;
         let (outcome, response) = self
             .call(&request, &[OK, NO_CONTENT, LOCKED, PAST_DATE])
             .await;
-        let status = response
-            .filter(|_| outcome == Outcome::Done)
-            .map(|response| response.status);
+        let status = outcome.if_done(response).map(|response| response.status);
         let is_calm =
             availability.is_steady_since(began) && began > availability.wrong_clock_until.get();
         let now_s = unix_ms() / 1000;

@@ -52,6 +52,22 @@ const CLEANING_RULES: &str = "<LifecycleConfiguration><Rule><Status>Enabled</Sta
     <AbortIncompleteMultipartUpload><DaysAfterInitiation>1</DaysAfterInitiation></AbortIncompleteMultipartUpload>\
     </Rule></LifecycleConfiguration>";
 
+/// The last thing that an operator has done with an access key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum KeyState {
+    Created,
+    Revoked,
+}
+
+/// An object that lifecycle rules may expire.
+struct WatchedObject {
+    path: String,
+    /// The start of its last acknowledged write, unless it has expired since.
+    written: Option<Instant>,
+    /// Whether a later write may be in flight.
+    is_uncertain: bool,
+}
+
 /// The clients. The cluster must have the generation of these features.
 pub struct Tenants {
     pub shared: Rc<Shared>,
@@ -134,9 +150,12 @@ impl Tenants {
             if self.admin::<CreateKey>(&create).await.is_err() {
                 continue;
             }
-            self.try_key(&key, true).await;
+            self.try_key(&key, KeyState::Created).await;
             if control::random().one_in(4) {
-                self.shared.access_keys.borrow_mut().push((key, true));
+                self.shared
+                    .access_keys
+                    .borrow_mut()
+                    .push((key, KeyState::Created));
                 continue;
             }
             let rotate = RotateRequest {
@@ -144,7 +163,7 @@ impl Tenants {
                 grace_ms: 0,
             };
             if control::random().one_in(3) && self.admin::<RotateAccessKey>(&rotate).await.is_ok() {
-                self.try_key(&key, false).await;
+                self.try_key(&key, KeyState::Revoked).await;
             }
             while self.pause(1000).await {
                 let revoked = self
@@ -156,8 +175,11 @@ impl Tenants {
                     .err()
                     .is_none_or(|error| error.code() == ErrorCode::NotFound)
                 {
-                    self.try_key(&key, false).await;
-                    self.shared.access_keys.borrow_mut().push((key, false));
+                    self.try_key(&key, KeyState::Revoked).await;
+                    self.shared
+                        .access_keys
+                        .borrow_mut()
+                        .push((key, KeyState::Revoked));
                     break;
                 }
             }
@@ -165,14 +187,14 @@ impl Tenants {
     }
 
     /// Uses a key at all nodes at once.
-    async fn try_key(&self, key: &Credential, is_valid: bool) {
+    async fn try_key(&self, key: &Credential, state: KeyState) {
         let mut tasks = Vec::new();
         for address in self.shared.addresses.borrow().iter() {
             tasks.push(spawn(check_key(
                 self.shared.clone(),
                 *address,
                 key.clone(),
-                is_valid,
+                state,
             )));
         }
         for task in tasks {
@@ -184,20 +206,30 @@ impl Tenants {
         self.insist(Request::new("PUT", "/expiring".to_owned()))
             .await;
         self.set_lifecycle("/expiring", RULES).await;
-        // Each path has the start of its last acknowledged write, and whether a later one may be in flight.
-        let mut objects =
-            ["old/1", "old/2", "kept"].map(|key| (format!("/expiring/{key}"), None, false));
+        let mut objects = ["old/1", "old/2", "kept"].map(|key| WatchedObject {
+            path: format!("/expiring/{key}"),
+            written: None,
+            is_uncertain: false,
+        });
         let mut random = control::random();
         while self.pause(1200).await {
-            let (path, written, is_uncertain): &mut (_, Option<Instant>, _) =
-                &mut objects[random.index(3)];
+            let WatchedObject {
+                path,
+                written,
+                is_uncertain,
+            } = &mut objects[random.index(3)];
             let began = now();
-            let Some(since) = written.filter(|_| !random.one_in(12)) else {
-                let is_done =
-                    self.worker().call(&put(path, &mut random), &[OK]).await.0 == Outcome::Done;
-                *written = is_done.then_some(began).or(*written);
-                *is_uncertain = *is_uncertain || !is_done;
-                continue;
+            let since = match *written {
+                Some(since) if !random.one_in(12) => since,
+                _ => {
+                    let (outcome, _) = self.worker().call(&put(path, &mut random), &[OK]).await;
+                    if outcome == Outcome::Done {
+                        *written = Some(began);
+                    } else {
+                        *is_uncertain = true;
+                    }
+                    continue;
+                }
             };
             let head = Request::new("HEAD", path.clone());
             let (Outcome::Done, Some(response)) = self.worker().call(&head, &[OK, MISSING]).await
@@ -218,7 +250,9 @@ impl Tenants {
                     response.status
                 ));
             }
-            *written = written.filter(|_| response.status == 200);
+            if response.status != 200 {
+                *written = None;
+            }
         }
     }
 
@@ -387,12 +421,12 @@ pub async fn check_keys(shared: &Rc<Shared>, address: SocketAddr) {
     let mut random = control::random();
     let mut keys = shared.access_keys.borrow().clone();
     keys.sort_by_cached_key(|_| random.number());
-    for (key, is_valid) in keys.into_iter().take(8) {
-        check_key(shared.clone(), address, key, is_valid).await;
+    for (key, state) in keys.into_iter().take(8) {
+        check_key(shared.clone(), address, key, state).await;
     }
 }
 
-async fn check_key(shared: Rc<Shared>, address: SocketAddr, key: Credential, is_valid: bool) {
+async fn check_key(shared: Rc<Shared>, address: SocketAddr, key: Credential, state: KeyState) {
     let mut random = control::random();
     // A read is authorised after a barrier, and a write where it is ordered.
     let request = match random.below(3) {
@@ -407,6 +441,7 @@ async fn check_key(shared: Rc<Shared>, address: SocketAddr, key: Credential, is_
     let answer = Worker::plain(&shared, address)
         .call(&request, &[OK, NO_CONTENT, UNKNOWN_KEY])
         .await;
+    let is_valid = state == KeyState::Created;
     if let (Outcome::Done, Some(response)) = answer
         && (response.status != UNKNOWN_KEY.0) != is_valid
     {

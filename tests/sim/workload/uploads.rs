@@ -124,8 +124,7 @@ impl Worker {
                 .query("key-marker", key)
                 .query("upload-id-marker", id)
                 .query("encoding-type", if query.encoded { "url" } else { "" });
-            let (outcome, response) = self.call(&request, &[OK]).await;
-            let Some(response) = response.filter(|_| outcome == Outcome::Done) else {
+            let (Outcome::Done, Some(response)) = self.call(&request, &[OK]).await else {
                 return;
             };
             if self.shared.verify(pages.add(&response.text())).is_none() {
@@ -170,8 +169,7 @@ impl Worker {
             .header("if-match", etag);
         let invoked = self.shared.tick();
         let expected = [OK, PARTIAL, NO_KEY, FAILED_CONDITION, NO_PART_NUMBER];
-        let (outcome, response) = self.call(&request, &expected).await;
-        let Some(response) = response.filter(|_| outcome == Outcome::Done) else {
+        let (Outcome::Done, Some(response)) = self.call(&request, &expected).await else {
             return;
         };
         let found = match response.status {

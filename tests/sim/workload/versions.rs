@@ -84,7 +84,7 @@ impl VersionedBucket {
 
     /// Returns the version id that reads report: none while the bucket is unversioned.
     fn reported_id<'a>(&self, id: &'a str) -> Option<&'a str> {
-        Some(id).filter(|_| self.state != Versioning::Unversioned)
+        (self.state != Versioning::Unversioned).then_some(id)
     }
 
     /// Adds the version that a response acknowledged with this id.
@@ -131,11 +131,11 @@ fn any_of<'a, T>(all: &'a [T], random: &mut Random) -> Option<&'a T> {
 impl Worker {
     /// Performs a few random operations on a versioned bucket.
     pub(super) async fn use_versions(&mut self) {
-        let known = self.shared.versioned.borrow_mut().pop();
-        let Some(mut bucket) = (match known {
-            Some(bucket) => Some(bucket),
-            None => self.create_versioned().await,
-        }) else {
+        let mut bucket = self.shared.versioned.borrow_mut().pop();
+        if bucket.is_none() {
+            bucket = self.create_versioned().await;
+        }
+        let Some(mut bucket) = bucket else {
             return;
         };
         for _ in 0..2 + self.random.index(8) {
@@ -286,7 +286,9 @@ impl Worker {
         let (outcome, response) = self
             .call(&request, &[if is_refused { FAILED_CONDITION } else { OK }])
             .await;
-        if let Some(response) = response.filter(|_| outcome == Outcome::Done && !is_refused) {
+        if let Some(response) = outcome.if_done(response)
+            && !is_refused
+        {
             self.add_version(bucket, key, &response, Some(value));
         }
         outcome != Outcome::Unknown
@@ -329,7 +331,7 @@ impl Worker {
             complete = complete.header("if-none-match", "*");
         }
         let (outcome, response) = self.call(&complete, &[OK, CONFLICT]).await;
-        let Some(response) = response.filter(|_| outcome == Outcome::Done) else {
+        let Some(response) = outcome.if_done(response) else {
             return outcome != Outcome::Unknown;
         };
         // A response whose head was sent early cannot report the new version id.
@@ -363,11 +365,12 @@ impl Worker {
     /// Puts a legal hold on a version, or lifts it.
     async fn hold_version(&mut self, bucket: &mut VersionedBucket, key: &'static str) -> bool {
         let objects: Vec<usize> = bucket.objects(key);
-        let Some(place) =
-            any_of(&objects, &mut self.random).filter(|_| bucket.locks == Locks::LegalHold)
-        else {
+        let Some(place) = any_of(&objects, &mut self.random) else {
             return true;
         };
+        if bucket.locks != Locks::LegalHold {
+            return true;
+        }
         let version = &mut bucket.keys.entry(key).or_default()[*place];
         let status = if version.is_locked { "OFF" } else { "ON" };
         let body = format!("<LegalHold><Status>{status}</Status></LegalHold>").into_bytes();
@@ -408,7 +411,7 @@ impl Worker {
         let (outcome, response) = self
             .call(&Request::new("DELETE", bucket.object(key)), &[NO_CONTENT])
             .await;
-        if let Some(response) = response.filter(|_| outcome == Outcome::Done) {
+        if let Some(response) = outcome.if_done(response) {
             let marks = response.header("x-amz-delete-marker") == Some("true");
             if marks != (bucket.state != Versioning::Unversioned) {
                 self.mismatch(format!(
@@ -441,7 +444,8 @@ impl Worker {
                 }],
             )
             .await;
-        if let Some(response) = response.filter(|_| outcome == Outcome::Done && !version.is_locked)
+        if let Some(response) = outcome.if_done(response)
+            && !version.is_locked
         {
             let marked = response.header("x-amz-delete-marker").is_some();
             let id = response.header("x-amz-version-id");
@@ -456,7 +460,7 @@ impl Worker {
                 .entry(key)
                 .or_default()
                 .retain(|other| other.id != version.id);
-            bucket.deleted = Some((key, version.id)).filter(|(_, id)| id != "null");
+            bucket.deleted = (version.id != "null").then_some((key, version.id));
         }
         outcome != Outcome::Unknown
     }
@@ -477,7 +481,7 @@ impl Worker {
         let request = Request::new("PUT", bucket.object(key)).header("x-amz-copy-source", source);
         let value = value.map(|value| self.shared.values.borrow().get(value).copy);
         let (outcome, response) = self.call(&request, &[OK]).await;
-        let Some(response) = response.filter(|_| outcome == Outcome::Done) else {
+        let Some(response) = outcome.if_done(response) else {
             return outcome != Outcome::Unknown;
         };
         // A long copy may fail after its response has begun, and that response cannot report the new version id.
@@ -530,9 +534,7 @@ impl Worker {
             _ => NO_KEY,
         };
         let (outcome, response) = self.call(&request, &[expected]).await;
-        let (Some(response), Some(version)) =
-            (response.filter(|_| outcome == Outcome::Done), named)
-        else {
+        let (Some(response), Some(version)) = (outcome.if_done(response), named) else {
             return;
         };
         let is_marked = response.header("x-amz-delete-marker") == Some("true");
@@ -577,8 +579,7 @@ impl Worker {
     /// Lists the keys that have an object.
     async fn list_keys(&mut self, bucket: &VersionedBucket) {
         let request = Request::new("GET", bucket.path.clone()).query("list-type", "2");
-        let (outcome, response) = self.call(&request, &[OK]).await;
-        let Some(response) = response.filter(|_| outcome == Outcome::Done) else {
+        let (Outcome::Done, Some(response)) = self.call(&request, &[OK]).await else {
             return;
         };
         let text = response.text();
@@ -619,8 +620,7 @@ impl Worker {
                 .query("max-keys", max.to_string())
                 .query("key-marker", markers.0)
                 .query("version-id-marker", markers.1);
-            let (outcome, response) = self.call(&request, &[OK]).await;
-            let Some(response) = response.filter(|_| outcome == Outcome::Done) else {
+            let (Outcome::Done, Some(response)) = self.call(&request, &[OK]).await else {
                 return;
             };
             let text = response.text();
