@@ -5,10 +5,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
+use engine::drives::DiskSpace;
 use engine::format::BlobHeader;
 use engine::frame::frame;
 use engine::ids::{DataId, Origin};
-use engine::io::{self, DiskSpace};
+use engine::io;
 use engine::segment::{Config, Store};
 
 #[global_allocator]

@@ -19,6 +19,7 @@ macro_rules! reach {
 }
 
 pub mod blob;
+pub mod breaker;
 pub mod budget;
 pub mod buf;
 pub mod crypto;

@@ -4,7 +4,8 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use engine::io::{DiskSpace, Listener, Stream, block_on, unix_ms};
+use engine::drives::DiskSpace;
+use engine::io::{Listener, Stream, block_on, unix_ms};
 use engine::shard::{self, ByteStore, ClusterView};
 use engine::transport::link_pool::Links;
 use hmac::Mac;

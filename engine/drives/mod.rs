@@ -1,5 +1,5 @@
-//! The drives of this node, as all cores share them: which core owns which store, and the status
-//! that is reported to peers.
+//! The drives of this node, as all cores share them: their free space and health, which core owns
+//! which store, and the status that is reported to peers.
 //!
 //! A drive is a directory on a file system of its own. It holds a fixed number of *stores*
 //! ([`crate::segment`]), and a shard lies in the store that its partition selects. The stores of
@@ -9,19 +9,24 @@
 //! Drives come and go while the node runs. Each opening of a drive gets a new *slot*, so whatever still refers to an earlier one
 //! fails, and never touches the files of the later one.
 
+mod health;
 mod pending;
 mod recent_errors;
+mod space;
 mod status;
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
+pub use health::{
+    Device, DiskFault, DriveHistory, Integrity, IoSource, PROBE_FILE, probe_count, probe_page,
+};
 pub use pending::{Arrivals, Suspects, UnconfirmedShard};
 pub use recent_errors::RecentErrors;
+pub use space::{Claim, DiskSpace, StoreUsage};
 pub use status::DriveStatus;
 
 use crate::error::{Error, Result};
-use crate::io::DiskSpace;
 use crate::limits::{
     DRIVE_SLOTS, LEAST_ROOM_BYTES, REPAIR_HEADROOM_DIVISOR, REPAIR_HEADROOM_MAX_BYTES,
 };

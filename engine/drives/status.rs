@@ -14,7 +14,8 @@
 //! | 6 | unstable |
 //! | 7 | corrupting |
 
-use crate::io::{ALIGNMENT, DiskFault};
+use super::DiskFault;
+use crate::io::ALIGNMENT;
 
 /// The status of a drive, as its node reports it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -7,11 +7,9 @@
 //!
 //! Out of scope: the contents of files ([`crate::segment`]), and the assignment of work to cores.
 
-mod breaker;
 mod fallback;
 #[cfg(all(not(sim), feature = "glommio"))]
 mod glommio;
-mod health;
 #[cfg(not(sim))]
 mod host;
 mod mailbox;
@@ -20,17 +18,12 @@ mod native;
 mod pacer;
 #[cfg(sim)]
 pub mod sim;
-mod space;
 mod sync;
 mod time;
 
-pub use breaker::{BreakerState, CircuitBreaker};
 pub use fallback::{Fallback, HAS_EPOLL};
 #[cfg(all(not(sim), feature = "glommio"))]
 use glommio as machine;
-pub use health::{
-    Device, DiskFault, DriveHistory, Integrity, IoSource, PROBE_FILE, probe_count, probe_page,
-};
 pub use machine::{
     Accepted, Executors, File, Isolation, JoinHandle, Listener, Parked, RequestInFlight, Sleep,
     Spool, Stream, begin_request, block_on, busy_share, close_sockets, create_dir_all, end_process,
@@ -45,7 +38,6 @@ use native as machine;
 pub use pacer::{Pacer, Writer, Writers};
 #[cfg(sim)]
 use sim as machine;
-pub use space::{Claim, DiskSpace, FileSystemSize, StoreUsage};
 pub use sync::{
     Canceled, Event, OneshotReceiver, OneshotSender, Permit, Semaphore, oneshot, yield_now,
 };
@@ -61,6 +53,17 @@ pub const LOCKED_BYTES_PER_CORE: u64 = if cfg!(feature = "glommio") {
 } else {
     128 << 10
 };
+
+/// The result of measuring a file system.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FileSystemSize {
+    /// Its size, bytes.
+    pub total_bytes: u64,
+    /// The bytes available to an unprivileged writer.
+    pub free_bytes: u64,
+    /// Its device number.
+    pub device: u64,
+}
 
 /// Rounds `bytes` up to the next multiple of [`ALIGNMENT`].
 pub const fn align_up(bytes: u64) -> u64 {

@@ -19,6 +19,7 @@ use super::stats::Counters;
 use super::syncs::Syncs;
 use super::{Class, Config};
 use crate::buf::Buf;
+use crate::drives::{IoSource, StoreUsage};
 use crate::error::{Error, Result};
 use crate::format::{FooterTrailer, PAGE_BYTES, Salt, SegmentEntry, encode_entries};
 use crate::hash::crc32c;
@@ -57,7 +58,7 @@ pub(super) struct SharedStore {
     pub(super) syncs: Syncs,
     pub(super) report: RefCell<Report>,
     /// The usage that the disk's sum includes.
-    pub(super) published: Cell<io::StoreUsage>,
+    pub(super) published: Cell<StoreUsage>,
     /// The number of pins of locations.
     pub(super) pins: Cell<usize>,
     /// Set when the writer has ended.
@@ -213,7 +214,7 @@ impl SharedStore {
         &self,
         write: impl Future<Output = std::io::Result<T>>,
     ) -> impl Future<Output = std::io::Result<T>> {
-        self.config.disk.track(io::IoSource::Segments, write)
+        self.config.disk.track(IoSource::Segments, write)
     }
 
     /// Waits until no background task touches files.
@@ -245,7 +246,7 @@ impl SharedStore {
         let state = self.state.borrow();
         let (_, _, log_live_bytes) = state.logs.totals();
         let (_, extent_live_bytes, _) = state.extents.totals();
-        let usage = io::StoreUsage {
+        let usage = StoreUsage {
             live_bytes: log_live_bytes + extent_live_bytes,
             reusable_bytes: state.extents.backed_bytes(),
         };

@@ -45,7 +45,7 @@ pub use recovery::{Damage, Report};
 pub use stats::Stats;
 pub use store::{PublishItem, Store};
 
-use crate::io::DiskSpace;
+use crate::drives::DiskSpace;
 use crate::limits;
 
 /// The type of a segment.

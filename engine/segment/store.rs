@@ -16,6 +16,7 @@ use super::recovery::Report;
 use super::state::{blob_slot, slot_offset};
 use super::stats::Stats;
 use super::{Class, Config, Location, open};
+use crate::drives::{DiskSpace, StoreUsage};
 use crate::error::{Corrupt, Error, Result};
 use crate::format::{
     BlobHeader, EntryKind, Publish, RecordKind, SegmentEntry, Tombstone, UNIT_BYTES,
@@ -574,7 +575,7 @@ impl Store {
     }
 
     /// The disk that holds the segments.
-    pub fn disk(&self) -> &Arc<io::DiskSpace> {
+    pub fn disk(&self) -> &Arc<DiskSpace> {
         &self.shared.config.disk
     }
 
@@ -597,7 +598,7 @@ impl Store {
         shared
             .config
             .disk
-            .replace_usage(shared.published.take(), io::StoreUsage::default());
+            .replace_usage(shared.published.take(), StoreUsage::default());
     }
 
     /// Makes the next data sync of an extent segment fail.

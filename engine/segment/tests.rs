@@ -28,7 +28,7 @@ fn config(data: &Path) -> Config {
         free_log_segments: 2,
         reserve_bytes: 0,
         background: false,
-        ..Config::new(&io::DiskSpace::new(data), 3)
+        ..Config::new(&crate::drives::DiskSpace::new(data), 3)
     }
 }
 

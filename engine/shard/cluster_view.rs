@@ -16,11 +16,10 @@ use std::time::Duration;
 use smallvec::SmallVec;
 
 use super::{ByteStore, Drive, Holder, Placement, RemoteDrive, ShardAddress};
-use crate::drives::DriveStatus;
+use crate::drives::{DiskFault, DriveStatus};
 use crate::error::{Error, Result};
 use crate::frame::framed_len;
 use crate::ids::DataId;
-use crate::io::DiskFault;
 use crate::limits::SMALL_BLOB_BYTES;
 use crate::placement::layout::{Layout, Role};
 use crate::placement::plan::{Condition, Topology};

@@ -7,8 +7,9 @@ use std::task::{Poll, ready};
 use std::time::Duration;
 
 use super::LocalDrive;
+use crate::drives::DiskSpace;
 use crate::error::{Error, Result};
-use crate::io::{DiskSpace, sleep};
+use crate::io::sleep;
 use crate::limits::DISK_TIMEOUT;
 
 /// How often a wait checks whether to abort.

@@ -11,10 +11,10 @@ use super::{
     ByteStore, Hold, Home, Lane, LocatedShard, MeshRequest, MeshResponse, ReservedSpace, SmallBlob,
     StoreId, StoreReply, StoreRequest, WrittenExtent,
 };
-use crate::drives::{NodeDrive, NodeDrives};
+use crate::drives::{DiskSpace, NodeDrive, NodeDrives};
 use crate::error::{Error, Result};
 use crate::ids::DataId;
-use crate::io::{DiskSpace, sleep};
+use crate::io::sleep;
 use crate::placement::{DriveId, Partition};
 use crate::segment::{Files, Location};
 

@@ -13,8 +13,9 @@ use std::rc::Rc;
 use super::drive::StoredShard;
 use super::{Hold, LocalDrive, LocatedShard};
 use crate::buf::Buf;
+use crate::drives::IoSource;
 use crate::error::{Corrupt, Error, Result};
-use crate::io::{IoSource, align_down, align_up};
+use crate::io::{align_down, align_up};
 use crate::limits::{BLOCK_BYTES, SMALL_BLOB_BYTES};
 use crate::segment::Location;
 

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{ByteStore, Home, Lane, LocalDrive, MeshRequest, MeshResponse, deadline};
-use crate::drives::{DriveConfig, NO_FREE_SLOT, NodeDrives};
+use crate::drives::{DiskFault, DriveConfig, NO_FREE_SLOT, NodeDrives};
 use crate::error::{Error, Result};
-use crate::io::{DiskFault, JoinHandle, Semaphore, spawn};
+use crate::io::{JoinHandle, Semaphore, spawn};
 use crate::limits::{MAX_OPEN_FILES, MIN_OPEN_FILES, WRITES_PER_DRIVE};
 use crate::segment::{Config, Files, Sizes};
 use crate::transport::mesh::Replier;

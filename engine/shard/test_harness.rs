@@ -11,7 +11,7 @@ use super::{
 use crate::blob::read::BlobReader;
 use crate::blob::write::{BlobWriter, Finished};
 use crate::buf::Buf;
-use crate::drives::{DriveConfig, NodeDrives, UnconfirmedShard};
+use crate::drives::{DiskSpace, DriveConfig, NodeDrives, UnconfirmedShard};
 use crate::hash::{Digests, Plan};
 use crate::ids::DataId;
 use crate::io;
@@ -48,7 +48,7 @@ pub(crate) async fn open(init: ByteStoreInit, drives: Arc<NodeDrives>) -> ByteSt
 
 /// Starts a node with one core and one drive.
 pub(crate) async fn start(node: u16, directory: &Path) -> ByteStore {
-    let drives = NodeDrives::single(node, 1, io::DiskSpace::new(directory));
+    let drives = NodeDrives::single(node, 1, DiskSpace::new(directory));
     open(mesh_inits(1).pop().expect("one"), drives).await
 }
 
@@ -64,14 +64,14 @@ pub(crate) fn drives_in(
         std::fs::create_dir_all(&path).expect("created");
         DriveConfig {
             number,
-            disk: io::DiskSpace::new(path),
+            disk: DiskSpace::new(path),
             stores,
         }
     };
     NodeDrives::new(
         1,
         cores,
-        io::DiskSpace::new(directory),
+        DiskSpace::new(directory),
         (1..=count).map(drive).collect(),
     )
 }

@@ -16,12 +16,13 @@ use std::time::Duration;
 use super::{LocalDrive, ReservedSpace, WrittenExtent, deadline};
 use crate::budget::{BudgetHolder, BudgetPermit};
 use crate::buf::Buf;
+use crate::drives::IoSource;
 use crate::erasure::Layout;
 use crate::error::{Error, Result};
 use crate::format::BlobHeader;
 use crate::frame::framed_len;
 use crate::hash::Ranges;
-use crate::io::{self, ALIGNMENT, File, IoSource, JoinHandle, Permit};
+use crate::io::{self, ALIGNMENT, File, JoinHandle, Permit};
 use crate::limits::{
     BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, MAX_EXTENTS, PIECE_BLOCKS, WRITES_IN_FLIGHT,
 };

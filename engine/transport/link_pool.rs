@@ -15,8 +15,8 @@ use futures_lite::future::BoxedLocal;
 
 use super::link::{Channel, End, Link, Message, Traffic};
 use super::peer_health::{LinkFault, PeerHealth, PeerHealthTable};
-use crate::drives::NodeDrives;
-use crate::io::{DiskFault, Event, Instant, Stream, now, sleep, spawn_urgent, timeout};
+use crate::drives::{DiskFault, NodeDrives};
+use crate::io::{Event, Instant, Stream, now, sleep, spawn_urgent, timeout};
 use crate::limits::{LINK_EXERCISE_BYTES, LINK_EXERCISE_INTERVAL, LINK_PROBE_BYTES};
 
 /// Opens a mutually authenticated connection to a node at an address. It applies its own timeout and reports its

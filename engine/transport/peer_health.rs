@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::io::{BreakerState, CircuitBreaker, Instant, now};
+use crate::breaker::{BreakerState, CircuitBreaker};
+use crate::io::{Instant, now};
 use crate::limits::LINK_EXERCISE_INTERVAL;
 
 /// How the links to a peer have failed.

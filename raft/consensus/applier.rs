@@ -9,9 +9,9 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use engine::drives::NodeDrives;
+use engine::drives::{IoSource, NodeDrives};
 use engine::ids::Origin;
-use engine::io::{IoSource, Receiver, Sender, mailbox, now, preemption_point, spawn_worker};
+use engine::io::{Receiver, Sender, mailbox, now, preemption_point, spawn_worker};
 use engine::placement::home_core;
 use smallvec::SmallVec;
 use tokio::sync::oneshot;
@@ -547,7 +547,7 @@ pub async fn replay<K: Kv>(kv: Arc<K>, entries: &[Entry]) -> crate::Result<()> {
     let stats = Arc::default();
     progress.digests.load(&kv.snapshot())?;
     let mut thread = ApplyThread {
-        drives: NodeDrives::single(0, 1, engine::io::DiskSpace::new("")),
+        drives: NodeDrives::single(0, 1, engine::drives::DiskSpace::new("")),
         kv,
         feeds,
         progress,

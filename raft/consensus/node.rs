@@ -12,10 +12,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use engine::drives::NodeDrives;
+use engine::drives::{DiskSpace, NodeDrives};
 use engine::io::{
-    DiskSpace, Pacer, Receiver, Sender, Writers, mailbox, mailboxes, random_u64, sleep, spawn,
-    timeout, unix_ms,
+    Pacer, Receiver, Sender, Writers, mailbox, mailboxes, random_u64, sleep, spawn, timeout,
+    unix_ms,
 };
 use engine::transport::link::Message;
 use futures_lite::future::BoxedLocal;

@@ -3,7 +3,8 @@
 use std::path::Path;
 use std::sync::Mutex;
 
-use engine::io::{DiskSpace, now, run_executors};
+use engine::drives::DiskSpace;
+use engine::io::{now, run_executors};
 
 mod index;
 mod install;

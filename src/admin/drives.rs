@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use engine::io::DriveHistory;
+use engine::drives::DriveHistory;
 use engine::limits::RESERVE_BYTES;
 use engine::placement::DriveId;
 use engine::placement::group::Group;

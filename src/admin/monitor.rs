@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use engine::io::{DiskFault, now, sleep, timeout};
+use engine::drives::DiskFault;
+use engine::io::{now, sleep, timeout};
 use engine::placement::DriveId;
 
 use super::Admin;
@@ -52,7 +53,7 @@ pub async fn run(admin: Admin) {
 
 fn drive_stats(drive: &status::Drive) -> DriveStats {
     let counts = drive.counts.unwrap_or_default();
-    let mut history = engine::io::DriveHistory::default();
+    let mut history = engine::drives::DriveHistory::default();
     history.read_errors = counts.read_errors;
     history.write_errors = counts.write_errors;
     history.corrupt_shards = counts.corrupt_shards;

@@ -10,7 +10,7 @@
 //! | `founding`       | lets the first start after `init` create the Raft group | `src/identity`                 |
 //! | `generation`     | the generation that a binary needs for this directory   | here                           |
 //! | `replaced/`      | the log and store before a resynchronisation or recovery| [`replaced`], with its markers |
-//! | `probe`          | a page that is overwritten to test the disk             | `engine/io/health.rs`          |
+//! | `probe`          | a page that is overwritten to test the disk             | `engine/drives/health/`        |
 //! | `quickstart.env` | the credential that `quickstart` generated              | [`crate::config::credentials`] |
 //!
 //! Segments, the Raft log and the metadata store are described in their own modules. Except for `lock`, `founding` and

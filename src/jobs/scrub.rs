@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use engine::blob::{RateLimiter, Verdict, verify_shard};
-use engine::drives::UnconfirmedShard;
-use engine::io::{DiskFault, Instant, Integrity, now, spawn, unix_ms};
+use engine::drives::{DiskFault, Integrity, UnconfirmedShard};
+use engine::io::{Instant, now, spawn, unix_ms};
 use engine::placement::group::BlobCount;
 use engine::placement::{DriveId, PARTITIONS, Partition};
 use engine::shard::LocalDrive;

@@ -10,8 +10,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use engine::blob::{Verdict, verify_shard};
-use engine::drives::UnconfirmedShard;
-use engine::io::{DriveHistory, spawn};
+use engine::drives::{DriveHistory, UnconfirmedShard};
+use engine::io::spawn;
 use engine::placement::DriveId;
 use engine::placement::group::BlobCount;
 use raft::state::command::Outcome;

@@ -4,8 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use engine::drives::{DriveConfig, NodeDrives};
-use engine::io::DiskSpace;
+use engine::drives::{DiskSpace, DriveConfig, NodeDrives};
 use engine::segment::core_dir;
 use raft::state::kv::Reader;
 use raft::state::read;

@@ -133,7 +133,7 @@ fn core_stats(sources: &Sources) -> CoreStats {
     stats
 }
 
-fn system(disk: &io::DiskSpace) -> SystemStats {
+fn system(disk: &engine::drives::DiskSpace) -> SystemStats {
     SystemStats {
         disk_available_bytes: disk.free_bytes(),
         disk_fault: disk.fault(),

@@ -4,7 +4,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use engine::io::{DiskSpace, block_on};
+use engine::drives::DiskSpace;
+use engine::io::block_on;
 use raft::consensus::wal::WalConfig;
 use raft::offline::{self, Damage};
 use raft::state::kv::{FjallKv, StoreMemory};

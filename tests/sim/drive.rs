@@ -5,10 +5,10 @@ use std::cell::Cell;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use engine::drives::DriveConfig;
+use engine::drives::{DiskSpace, DriveConfig};
 use engine::io::sim::control::{self, Attachment};
 use engine::io::sim::{Fault, NodeId};
-use engine::io::{ALIGNMENT, DiskSpace, read_small_file};
+use engine::io::{ALIGNMENT, read_small_file};
 use engine::placement::DriveId;
 use hamster::data_dir::drives::MARKER_FILE;
 use hamster::data_dir::drives::{DriveSource, FoundDrive};

@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use engine::drives::NodeDrives;
+use engine::drives::{DiskSpace, NodeDrives};
 use engine::io::sim::control::{self, DiskImage};
 use engine::io::sim::{NodeId, Random};
-use engine::io::{DiskSpace, Executors, run_executors, sleep};
+use engine::io::{Executors, run_executors, sleep};
 use engine::placement::DriveId;
 use engine::segment::Sizes;
 use hamster::cluster::LocalNode;

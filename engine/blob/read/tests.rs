@@ -278,7 +278,7 @@ fn a_held_small_blob_can_be_read_after_its_segment_was_emptied() {
 #[test]
 fn blobs_of_other_cores_are_written_and_read_through_local_handles() {
     let directory = directory();
-    let drives = NodeDrives::single(1, 2, io::DiskSpace::new(directory.path()));
+    let drives = NodeDrives::single(1, 2, crate::drives::DiskSpace::new(directory.path()));
     let inits = Arc::new(Mutex::new(
         mesh_inits(2).into_iter().map(Some).collect::<Vec<_>>(),
     ));

@@ -169,7 +169,7 @@ fn a_drive_that_is_missing_or_cannot_be_opened_is_skipped_and_left_alone() {
         });
         assert_eq!(
             (disk.fault(), disk.path().is_dir()),
-            (Some(crate::io::DiskFault::Missing), false)
+            (Some(crate::drives::DiskFault::Missing), false)
         );
     }
 }

@@ -8,10 +8,11 @@ use std::time::Duration;
 use super::*;
 use crate::blob::read::read_to_vec;
 use crate::blob::write::BlobWriter;
+use crate::drives::DiskFault;
 use crate::erasure::Layout;
 use crate::frame::frame;
 use crate::hash::Plan;
-use crate::io::{DiskFault, JoinHandle, Listener, Stream, block_on, sleep, spawn, timeout};
+use crate::io::{JoinHandle, Listener, Stream, block_on, sleep, spawn, timeout};
 use crate::limits::{BODY_BUDGET_BYTES, PEER_TIMEOUT};
 use crate::shard::test_harness::{directory, fill, keep, on_one_core, pattern, start};
 use crate::shard::{BlobRef, Drive, Holder, Placement, RemoteDrive};
@@ -406,7 +407,7 @@ fn a_read_waits_for_a_late_shard_only_if_it_needs_it() {
         read_without(&down).await;
         read_without(&silent).await;
 
-        let disk = crate::io::DiskSpace::new("hung");
+        let disk = crate::drives::DiskSpace::new("hung");
         disk.set_fault(Some(DiskFault::Hung));
         there.report_drives(&crate::drives::NodeDrives::single(DRIVE.node(), 1, disk));
         until(|| link.disk_fault() == Some(DiskFault::Hung)).await;

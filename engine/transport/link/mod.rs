@@ -34,8 +34,8 @@ use table::{Outgoing, Table};
 use task::Task;
 
 use crate::buf::Buf;
-use crate::drives::{DriveStatus, NodeDrives};
-use crate::io::{DiskFault, Event, Permit, Semaphore, Stream, spawn_urgent};
+use crate::drives::{DiskFault, DriveStatus, NodeDrives};
+use crate::io::{Event, Permit, Semaphore, Stream, spawn_urgent};
 use crate::limits::{
     LINK_BODY_BYTES, LINK_BULK_BYTES, LINK_BYTES_PER_SECOND, LINK_CALLS, LINK_CONGESTED_INTERVALS,
     LINK_QUEUEING_DELAY, LINK_STREAMS, QUEUE_TIMEOUT,

@@ -10,7 +10,8 @@ use std::task::{Context, Poll, ready};
 use super::frame::{self, Fault, FrameType, HEAD_BYTES, Head};
 use super::table::Outgoing;
 use super::{Channel, Link, LinkState, Traffic};
-use crate::io::{DiskFault, Instant, Sleep, Stream, now, sleep, yield_if_needed};
+use crate::drives::DiskFault;
+use crate::io::{Instant, Sleep, Stream, now, sleep, yield_if_needed};
 use crate::limits::{LINK_BODY_BYTES, LINK_PING_INTERVAL, LINK_TIMEOUT_INTERVALS};
 
 /// Size of one buffered read, in bytes. Any bulk data in it is copied.

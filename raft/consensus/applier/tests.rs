@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::task::{Context, Poll, Waker};
 
-use engine::io::DiskSpace;
+use engine::drives::DiskSpace;
 
 use super::*;
 use crate::consensus::proposal::Proposal;

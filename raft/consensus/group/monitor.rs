@@ -8,7 +8,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::io::{DiskSpace, Instant, now, sleep, spawn, spawn_urgent, timeout, unix_ms};
+use engine::drives::DiskSpace;
+use engine::io::{Instant, now, sleep, spawn, spawn_urgent, timeout, unix_ms};
 use openraft::async_runtime::WatchReceiver;
 
 use super::message::{PeerState, Probe, Voters};

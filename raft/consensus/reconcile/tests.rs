@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use engine::io::{DiskSpace, block_on, run_executors};
+use engine::drives::DiskSpace;
+use engine::io::{block_on, run_executors};
 use engine::shard::ByteStore;
 use openraft::BasicNode;
 use openraft::storage::IOFlushed;

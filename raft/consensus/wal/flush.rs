@@ -4,7 +4,8 @@ use std::io;
 use std::time::Duration;
 
 use engine::buf::Buf;
-use engine::io::{ALIGNMENT, IoSource, align_up, now, remove_file, sleep, spawn, sync_dir};
+use engine::drives::IoSource;
+use engine::io::{ALIGNMENT, align_up, now, remove_file, sleep, spawn, sync_dir};
 use engine::limits::METADATA_STORE_RESERVE_BYTES;
 
 use super::record::LogRecord;

@@ -26,8 +26,9 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use engine::drives::DiskSpace;
 use engine::io::{
-    ALIGNMENT, DiskSpace, Event, JoinHandle, OneshotSender, create_dir_all, oneshot, spawn_urgent,
+    ALIGNMENT, Event, JoinHandle, OneshotSender, create_dir_all, oneshot, spawn_urgent,
 };
 use index::{Lookup, WalIndex};
 use openraft::storage::IOFlushed;

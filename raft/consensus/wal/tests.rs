@@ -1,7 +1,8 @@
 use std::path::Path;
 
 use engine::buf::Buf;
-use engine::io::{DiskSpace, File, block_on, read_dir};
+use engine::drives::DiskSpace;
+use engine::io::{File, block_on, read_dir};
 use engine::limits::METADATA_STORE_RESERVE_BYTES;
 use openraft::storage::IOFlushed;
 

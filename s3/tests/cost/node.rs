@@ -4,7 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::io::{self, DiskSpace, Listener, Stream};
+use engine::drives::DiskSpace;
+use engine::io::{self, Listener, Stream};
 use engine::shard::{self, ByteStore, ClusterView};
 use engine::transport::link_pool::Links;
 use raft::GroupConfig;

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use engine::drives::DriveStatus;
+use engine::drives::{DriveStatus, Integrity, IoSource};
 use engine::ids::NodeId;
-use engine::io::{self, Fallback, Integrity, IoSource, spawn_urgent, timeout, unix_ms};
+use engine::io::{self, Fallback, spawn_urgent, timeout, unix_ms};
 use engine::placement::layout::{Layout, Policy, Role};
 use engine::placement::plan::{Condition, Reason, Topology};
 use engine::placement::redundancy::{Redundancy, State};
@@ -337,11 +337,11 @@ fn member(
     }
 }
 
-fn fault_number(fault: io::DiskFault) -> i32 {
+fn fault_number(fault: engine::drives::DiskFault) -> i32 {
     i32::from(match fault {
-        io::DiskFault::Hung => DiskFault::Hung,
-        io::DiskFault::Failing => DiskFault::Failing,
-        io::DiskFault::Missing => DiskFault::Missing,
+        engine::drives::DiskFault::Hung => DiskFault::Hung,
+        engine::drives::DiskFault::Failing => DiskFault::Failing,
+        engine::drives::DiskFault::Missing => DiskFault::Missing,
     })
 }
 
@@ -401,7 +401,7 @@ fn drives(
 }
 
 /// Returns what only this node knows of one of its drives.
-fn own_drive(disk: &io::DiskSpace, status: DriveStatus) -> Drive {
+fn own_drive(disk: &engine::drives::DiskSpace, status: DriveStatus) -> Drive {
     let history = disk.history();
     let device = disk.device().cloned().unwrap_or_default();
     let micros = |source| {

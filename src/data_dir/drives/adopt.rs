@@ -83,7 +83,7 @@ impl DataDir {
     /// it from the member's record. Of those drives it claims only the ones that are in the `given` directories, now or in a later
     /// call: the paths in the record may lead to the drives of a node that is intact, while this directory only tests a backup.
     pub fn adopt_drives(&self, member: &MemberRecord, given: &[PathBuf]) -> Result<()> {
-        files::remove(&self.path.join(engine::io::PROBE_FILE))?;
+        files::remove(&self.path.join(engine::drives::PROBE_FILE))?;
         let mut list = match self.read_drives()? {
             Some(list) => list,
             None if member.drives.is_empty() => return Ok(()),

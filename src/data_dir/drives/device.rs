@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use engine::io::Device;
+use engine::drives::Device;
 use rustix::fs::{major, minor};
 use sha2::{Digest, Sha256};
 

@@ -5,8 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::drives::NodeDrives;
-use engine::io::DriveHistory;
+use engine::drives::{DriveHistory, NodeDrives};
 
 use crate::data_dir::files::{self, Secrecy};
 use crate::data_dir::record::{self, RecordType};

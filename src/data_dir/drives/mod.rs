@@ -140,7 +140,7 @@ pub struct Drives {
     pub all: Vec<Drive>,
     /// A sentence for each `--drive` that is not used and is no missing drive either.
     pub skipped: Vec<String>,
-    /// The [`engine::io::probe_count`] from which the data directory goes on.
+    /// The [`engine::drives::probe_count`] from which the data directory goes on.
     pub probe_count: u64,
 }
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use engine::io::PROBE_FILE;
+use engine::drives::PROBE_FILE;
 
 use crate::data_dir::files::{self, Secrecy};
 use crate::data_dir::record::{self, RecordType};
@@ -54,7 +54,7 @@ pub struct Opened {
     pub size: u64,
     /// The device of its file system.
     pub device: u64,
-    /// See [`engine::io::probe_count`].
+    /// See [`engine::drives::probe_count`].
     pub probe_count: Option<u64>,
 }
 
@@ -204,9 +204,10 @@ fn open(path: &Path) -> Result<Opened, String> {
     })
 }
 
-/// Returns a directory's [`engine::io::probe_count`]; `None` if it cannot be read, as after a crash while it was written.
+/// Returns a directory's [`engine::drives::probe_count`]; `None` if it cannot be read, as after a
+/// crash while it was written.
 pub fn read_probe_count(path: &Path) -> Option<u64> {
-    engine::io::probe_count(&std::fs::read(path.join(PROBE_FILE)).ok()?)
+    engine::drives::probe_count(&std::fs::read(path.join(PROBE_FILE)).ok()?)
 }
 
 /// Returns the size in bytes and the device of a directory's file system.
@@ -236,7 +237,7 @@ pub fn format(path: &Path, marker: &Marker) -> Result<Opened, String> {
     open(path)
 }
 
-/// Overwrites a directory's [`engine::io::probe_count`], durably.
+/// Overwrites a directory's [`engine::drives::probe_count`], durably.
 pub fn write_probe_count(path: &Path, count: u64) -> Result<(), String> {
     let file = std::fs::OpenOptions::new()
         .write(true)
@@ -244,7 +245,7 @@ pub fn write_probe_count(path: &Path, count: u64) -> Result<(), String> {
         .truncate(false)
         .open(path.join(PROBE_FILE));
     file.and_then(|mut file| {
-        file.write_all(&engine::io::probe_page(count))
+        file.write_all(&engine::drives::probe_page(count))
             .and_then(|()| file.sync_all())
     })
     .map_err(|error| {

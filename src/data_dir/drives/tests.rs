@@ -480,7 +480,7 @@ fn a_data_directory_that_is_older_than_a_drive_is_refused() {
     let set = |name: &str, count| {
         fs::write(
             machine.path(name).join("probe"),
-            &engine::io::probe_page(count)[..],
+            &engine::drives::probe_page(count)[..],
         )
         .unwrap()
     };

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use engine::io::DriveHistory;
+use engine::drives::DriveHistory;
 use engine::placement::plan::Reason;
 use engine::placement::redundancy::State;
 use raft::state::record::UsageRecord;

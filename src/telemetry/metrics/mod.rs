@@ -158,7 +158,7 @@ pub struct SystemStats {
     /// Bytes left on the file system of the data directory.
     pub disk_available_bytes: Option<u64>,
     /// The fault, if any, that keeps that file system from accepting writes.
-    pub disk_fault: Option<engine::io::DiskFault>,
+    pub disk_fault: Option<engine::drives::DiskFault>,
     /// Resident memory of the process.
     pub memory_bytes: Option<u64>,
 }

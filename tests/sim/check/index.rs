@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use engine::io::DiskSpace;
+use engine::drives::DiskSpace;
 use engine::placement::DriveId;
 use engine::segment::{Config, Sizes, Store};
 

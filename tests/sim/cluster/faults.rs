@@ -7,9 +7,10 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine::drives::PROBE_FILE;
 use engine::io::sim::control::PartitionKind;
 use engine::io::sim::{Fault, FaultRates, NetworkRates, Random, control};
-use engine::io::{JoinHandle, PROBE_FILE, now, sleep, spawn, timeout};
+use engine::io::{JoinHandle, now, sleep, spawn, timeout};
 
 use super::mistakes::LogLoss;
 use super::{CORES_MAX, Cluster, FAULT_BOUNDARY, Node, drives, links, mistakes, verbs};

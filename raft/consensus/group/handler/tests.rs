@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
+use engine::drives::DiskSpace;
 use engine::ids::{Origin, mix64};
-use engine::io::{DiskSpace, run_executors, sleep};
+use engine::io::{run_executors, sleep};
 use futures_lite::future::{BoxedLocal, poll_once};
 
 use super::*;

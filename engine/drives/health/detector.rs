@@ -9,7 +9,8 @@
 //! | slow writes | all writes of segments were slow in [`SLOW_WRITE_TICKS`] | with fast writes, or after a while without writes |
 
 use super::{DiskFault, IoSource, SOURCES, TICK};
-use crate::io::{BreakerState, CircuitBreaker, Instant};
+use crate::breaker::{BreakerState, CircuitBreaker};
+use crate::io::Instant;
 
 /// A disk is hung after this many ticks without progress. With the probe's interval and a ping, peers know within 9 s.
 const HUNG_TICKS: u32 = 6;

@@ -17,8 +17,9 @@ use std::{fmt, io};
 use detector::{Detector, Sample, Verdict};
 pub use history::{DriveHistory, Integrity};
 
-use super::{ALIGNMENT, DiskSpace, File, Instant, now, sleep, spawn_urgent, sync_dir};
+use super::DiskSpace;
 use crate::buf::Buf;
+use crate::io::{ALIGNMENT, File, Instant, now, sleep, spawn_urgent, sync_dir};
 
 const TICK: Duration = Duration::from_secs(1);
 /// The file on each disk that the probe overwrites.

@@ -10,19 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::health::DiskHealth;
-use super::{Isolation, isolate, measure_file_system};
+use crate::io::{FileSystemSize, Isolation, isolate, measure_file_system};
 use crate::limits::RESERVE_BYTES;
-
-/// The result of measuring a file system.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FileSystemSize {
-    /// Its size, bytes.
-    pub total_bytes: u64,
-    /// The bytes available to an unprivileged writer.
-    pub free_bytes: u64,
-    /// Its device number.
-    pub device: u64,
-}
 
 /// The space inside the files of stores.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
