@@ -3,7 +3,8 @@
 use std::path::Path;
 use std::sync::Mutex;
 
-use engine::io::{DiskSpace, Receiver, now, run_executors};
+use engine::drives::DiskSpace;
+use engine::io::{Receiver, now, run_executors};
 
 mod buckets;
 mod index;

@@ -10,7 +10,7 @@
 //! | a marker         | the directory's phase, unless it is the normal one      | [`phase`]                      |
 //! | `generation`     | the generation that a binary needs for this directory   | here                           |
 //! | `replaced/`      | the log and store before a resynchronisation or recovery| [`replaced`]                   |
-//! | `probe`          | a page that is overwritten to test the disk             | `engine/io/health.rs`          |
+//! | `probe`          | a page that is overwritten to test the disk             | `engine/drives/health/`        |
 //! | `quickstart.env` | the credential that `quickstart` generated              | [`crate::config::credentials`] |
 //!
 //! Segments, the Raft log and the metadata store are described in their own modules. Except for `lock`, the founding marker and

@@ -7,7 +7,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::io::{DiskFault, DriveHistory, Instant, now, sleep, timeout};
+use engine::drives::{DiskFault, DriveHistory};
+use engine::io::{Instant, now, sleep, timeout};
 use engine::placement::DriveId;
 use engine::shard::ClusterView;
 use raft::Metadata;

@@ -3,7 +3,8 @@
 use std::fmt;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use engine::io::{DiskFault, Fallback};
+use engine::drives::DiskFault;
+use engine::io::Fallback;
 use raft::Unavailable;
 
 use super::{Check, CheckKind};

@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use engine::crypto::KeyRing;
-use engine::io::{DiskSpace, Fallback, Instant, now, sleep, timeout, unix_ms};
+use engine::drives::DiskSpace;
+use engine::io::{Fallback, Instant, now, sleep, timeout, unix_ms};
 use engine::limits::LEAST_ROOM_BYTES;
 use engine::transport::peer_health::LinkFault;
 use raft::Metadata;

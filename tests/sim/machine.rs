@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use engine::drives::NodeDrives;
+use engine::drives::{DiskSpace, NodeDrives};
 use engine::io::sim::control::{self, DiskImage};
 use engine::io::sim::{NodeId, Random};
-use engine::io::{DiskSpace, Executors, run_executors, sleep};
+use engine::io::{Executors, run_executors, sleep};
 use engine::placement::DriveId;
 use engine::segment::Sizes;
 use hamster::cluster::LocalNode;
@@ -60,6 +60,13 @@ pub struct Setup {
     pub snapshot_every: u64,
     /// The capacity of the row cache.
     pub row_cache_bytes: usize,
+}
+
+/// What becomes of the history of a node's starts when its log is deleted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum StartHistory {
+    Kept,
+    Deleted,
 }
 
 /// The contents of a data directory, without the node's identity.
@@ -223,15 +230,17 @@ impl Machine {
         ClusterKeys::new(self.identity(), Box::new(save)).expect("keys")
     }
 
-    /// Deletes the log of a stopped node, and the history of its starts unless it is kept.
-    pub fn delete_log(&self, keeps_history: bool) {
-        let is_kept = |path: &Path| keeps_history && path.ends_with(raft::offline::HISTORY_FILE);
+    /// Deletes the log of a stopped node.
+    pub fn delete_log(&self, history: StartHistory) {
+        let is_kept = |path: &Path| {
+            history == StartHistory::Kept && path.ends_with(raft::offline::HISTORY_FILE)
+        };
         control::remove_files(self.id, |path| path.starts_with(WAL_DIR) && !is_kept(path));
     }
 
     /// Makes a stopped node give up its log and its store, and get them from the leader.
-    pub fn resync(&self, keeps_history: bool) {
-        self.delete_log(keeps_history);
+    pub fn resync(&self, history: StartHistory) {
+        self.delete_log(history);
         self.kv.replace(Arc::default());
         self.resyncs.set(true);
     }
@@ -245,14 +254,10 @@ impl Machine {
     pub fn with_drives(setup: Setup, number: u16, count: u16) -> Machine {
         let id = control::add_node(setup.disk_bytes);
         let stores = setup.cores.div_ceil(count.max(1).into());
-        let drive = |drive| {
-            Rc::new(Drive::new(
-                id,
-                DriveId::new(number, drive),
-                setup.disk_bytes,
-                stores,
-            ))
-        };
+        // The data directory is drive 0.
+        let drives = (count.min(1)..=count)
+            .map(|drive| DriveId::new(number, drive))
+            .map(|drive| Rc::new(Drive::new(id, drive, setup.disk_bytes, stores)));
         Machine {
             id,
             setup,
@@ -266,7 +271,7 @@ impl Machine {
             founds: Cell::new(number == 1),
             repair_rate: None,
             cores: Cell::new(setup.cores),
-            drives: RefCell::new((count.min(1)..=count).map(drive).collect()),
+            drives: RefCell::new(drives.collect()),
             kv: RefCell::default(),
             running: RefCell::default(),
             clean: Cell::new(false),
@@ -289,12 +294,7 @@ impl Machine {
     fn note_known_blobs(&self) {
         let kv = self.kv();
         let mut known = self.known_blobs.borrow_mut();
-        if self
-            .running
-            .borrow()
-            .as_ref()
-            .is_some_and(|running| running.ready.load(Ordering::Relaxed))
-        {
+        if self.has_served() {
             known.clear();
             self.resyncs.set(false);
         }
@@ -305,6 +305,14 @@ impl Machine {
                 .flatten()
                 .map(|blob| blob.data_id.to_bytes()),
         );
+    }
+
+    /// Whether the current process has begun to serve, even if it has exited since.
+    fn has_served(&self) -> bool {
+        let running = self.running.borrow();
+        running
+            .as_ref()
+            .is_some_and(|running| running.ready.load(Ordering::Relaxed))
     }
 
     /// The metadata store.
@@ -398,7 +406,7 @@ impl Machine {
         let kept = drives.iter().filter(|drive| {
             removed
                 .iter()
-                .all(|it| it.number != u32::from(drive.id.number()))
+                .all(|record| record.number != u32::from(drive.id.number()))
         });
         let (configs, records) = kept.map(|drive| drive.open(system)).unzip();
         (
@@ -435,6 +443,45 @@ impl Machine {
         self.start();
     }
 
+    /// Its identity as a new process sees it.
+    fn local_node(&self) -> LocalNode {
+        let record = NodeRecord {
+            zone: self.zone.clone(),
+            host: self.host.clone(),
+            capacity_bytes: self.capacity_bytes,
+            ..self.identity().record
+        };
+        LocalNode {
+            record,
+            cluster_tls: self.keys(),
+            public_key: Vec::new(),
+            credentials: Vec::new(),
+        }
+    }
+
+    fn addresses(&self) -> Addresses {
+        Addresses {
+            s3: vec![self.address()],
+            listen: address(self.id, CLUSTER),
+            admin: address(self.id, ADMIN),
+            metrics: None,
+        }
+    }
+
+    fn config(&self) -> Config {
+        let settings = Settings {
+            region: sign::REGION.to_owned(),
+            sse_c_without_tls: true,
+            ..Settings::default()
+        };
+        Config {
+            data_dir: PathBuf::from(DATA_DIR),
+            settings: Arc::new(settings),
+            repair_rate: self.repair_rate,
+            ..Config::default()
+        }
+    }
+
     /// Starts a process.
     pub fn start(&self) {
         self.note_known_blobs();
@@ -445,52 +492,25 @@ impl Machine {
         let board = StatsRegistry::new(self.cores.get() as u16);
         let health = Arc::<NodeHealth>::default();
         let (opener, shutdown) = latch::latch();
-        let setup = self.setup;
-        let id = self.id;
-        let number = self.number;
-        let zone = self.zone.clone();
-        let host = self.host.clone();
-        let capacity_bytes = self.capacity_bytes;
-        let record = NodeRecord {
-            zone,
-            host,
-            capacity_bytes,
-            ..self.identity().record
+        let identity = self.local_node();
+        let keys = if self.lacks_old_key.get() {
+            operator::new_key()
+        } else {
+            operator::both_keys()
         };
-        let inner = LocalNode {
-            record,
-            cluster_tls: self.keys(),
-            public_key: Vec::new(),
-            credentials: Vec::new(),
-        };
-        let keys = operator::keys(self.lacks_old_key.get());
-        let addresses = Addresses {
-            s3: vec![self.address()],
-            listen: address(id, CLUSTER),
-            admin: address(id, ADMIN),
-            metrics: None,
-        };
-        let member = node::member_record(&inner.record, &addresses, self.cores.get());
+        let addresses = self.addresses();
+        let member = node::member_record(&identity.record, &addresses, self.cores.get());
         let plan = Plan {
-            config: Config {
-                data_dir: PathBuf::from(DATA_DIR),
-                settings: Arc::new(Settings {
-                    region: sign::REGION.to_owned(),
-                    sse_c_without_tls: true,
-                    ..Settings::default()
-                }),
-                repair_rate: self.repair_rate,
-                ..Config::default()
-            },
+            config: self.config(),
             connections_per_core: 1000,
-            sizes: setup.sizes,
+            sizes: self.setup.sizes,
             core_memory: Default::default(),
             credentials: Some(Credentials::single(
                 sign::ACCESS_KEY,
                 Secret::new(sign::SECRET_KEY),
             )),
             keys,
-            identity: inner,
+            identity,
             s3_tls: None,
             gateway: Default::default(),
             cluster_secret: None,
@@ -500,10 +520,11 @@ impl Machine {
             logger: None,
             addresses,
             shutdown,
-            buckets: (number == 1)
-                .then(|| BUCKET.to_owned())
-                .into_iter()
-                .collect(),
+            buckets: if self.number == 1 {
+                vec![BUCKET.to_owned()]
+            } else {
+                Vec::new()
+            },
             drive_source: Arc::new(crate::drive::Mounts),
             ready: Mutex::new(Some(Box::new(move |_: &Addresses| {
                 is_ready.store(true, Ordering::Relaxed)
@@ -581,17 +602,13 @@ impl Machine {
     }
 
     /// Cuts the machine's power. The metadata store loses the last few batches that were not persisted.
-    pub fn power_off(&self, lost: bool, random: &mut Random) {
+    pub fn power_off(&self, random: &mut Random) {
         self.mark_stopped();
         self.note_known_blobs();
         control::power_off(self.id);
         self.running.take();
         let kv = self.kv();
-        let kept = if lost {
-            random.index(kv.unpersisted() + 1)
-        } else {
-            kv.unpersisted()
-        };
+        let kept = random.index(kv.unpersisted() + 1);
         self.kv.replace(Arc::new(kv.crash(kept)));
     }
 

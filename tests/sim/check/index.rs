@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use engine::io::DiskSpace;
+use engine::drives::DiskSpace;
 use engine::placement::DriveId;
 use engine::segment::{Config, Sizes, Store};
 
@@ -86,7 +86,8 @@ pub async fn recover(
 /// Recovery found corruption.
 pub fn check_intact(drive: DriveId, recovered: &[Recovered]) -> Result<(), String> {
     let damage = recovered.iter().find_map(|found| found.damage.as_ref());
-    damage.map_or(Ok(()), |damage| {
-        Err(format!("{drive} reports corruption: {damage}"))
-    })
+    match damage {
+        Some(damage) => Err(format!("{drive} reports corruption: {damage}")),
+        None => Ok(()),
+    }
 }
