@@ -93,7 +93,9 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
         }
     });
     let credentials = credentials::accepted(credentials, environment)?;
-    node::run(startup::prepare(config, data, credentials, buckets, ready)?)
+    let mut launch = node::Launch::new(ready);
+    launch.buckets = buckets;
+    node::run(startup::prepare(config, data, credentials, launch)?)
 }
 
 /// Returns shell export lines and example commands. The whole text can be pasted into a shell.

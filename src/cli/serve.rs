@@ -244,9 +244,9 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
             data.path().display()
         ),
     )?;
-    let mut startup = startup::prepare(config, data, credentials, Vec::new(), ready)?;
-    startup.plan.cluster_secret = secret;
-    node::run(startup)
+    let mut launch = node::Launch::new(ready);
+    launch.cluster_secret = secret;
+    node::run(startup::prepare(config, data, credentials, launch)?)
 }
 
 /// Whether the labels are absent, or repeat those of the existing node, as when `init` and `serve` share an environment.

@@ -67,7 +67,7 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
         shared.drives.start_monitors();
     }
     let bytes = ByteStore::open(parts.bytes, shared.drives.clone(), |config| Config {
-        sizes: shared.plan.sizes,
+        sizes: shared.plan.sizing.segments,
         ..config
     });
     let bytes = bytes.await.unwrap_or_else(|error| {
@@ -110,7 +110,7 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
         }
     });
     let cluster = peer_pool.cluster.clone();
-    let registry = shared.plan.registry.clone();
+    let registry = shared.plan.telemetry.registry.clone();
     let context = Context {
         metadata: metadata.clone(),
         bytes: bytes.clone(),
@@ -147,7 +147,13 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
     }
     bytes.set_incarnation(metadata.incarnation());
     start_jobs(&shared, &context);
-    for name in shared.plan.buckets.iter().filter(|_| group.is_some()) {
+    for name in shared
+        .plan
+        .launch
+        .buckets
+        .iter()
+        .filter(|_| group.is_some())
+    {
         create_bucket(&metadata, name.clone(), &shared.plan.shutdown).await;
     }
     service
@@ -169,7 +175,7 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
     shared.plan.shutdown.wait().await;
     if core == 0 {
         tracing::info!("shutting down");
-        shared.plan.health.set_stage(Stage::ShuttingDown);
+        shared.plan.telemetry.health.set_stage(Stage::ShuttingDown);
     }
     let resignation = group
         .clone()
@@ -251,11 +257,15 @@ async fn start_raft(
     let plan = &shared.plan;
     let ca = Rc::<RefCell<_>>::default();
     let roots = Roots {
-        credentials: plan.credentials.clone(),
+        credentials: plan.ports.credentials.clone(),
         cluster: plan.identity.record.cluster.clone(),
         group: starting.node(),
     };
-    let drive_keeper = DriveKeeper::new(context.clone(), plan.drive_source.clone(), plan.sizes);
+    let drive_keeper = DriveKeeper::new(
+        context.clone(),
+        shared.drive_source.clone(),
+        plan.sizing.segments,
+    );
     let admin = Admin {
         record: plan.identity.record.clone(),
         metadata: metadata.clone(),
@@ -272,8 +282,8 @@ async fn start_raft(
             ca: ca.clone(),
         },
         monitoring: admin::Monitoring {
-            stats: plan.registry.clone(),
-            health: plan.health.clone(),
+            stats: plan.telemetry.registry.clone(),
+            health: plan.telemetry.health.clone(),
             tracer: shared.tracer.clone(),
             last_contacts: Rc::default(),
         },
@@ -285,7 +295,7 @@ async fn start_raft(
         backups: Rc::default(),
     };
     spawn(admin.clone().monitor_cluster());
-    plan.gateway.serve_calls(
+    plan.ports.gateway.serve_calls(
         admin.clone(),
         &plan.config.settings.region,
         shared.has_wrong_credential.clone(),
@@ -294,12 +304,12 @@ async fn start_raft(
     let keys = plan.identity.cluster_tls.clone();
     let server = Server {
         record,
-        cores: plan.registry.cores.count(),
+        cores: plan.telemetry.registry.cores.count(),
         keys: keys.clone(),
-        secret: plan.cluster_secret.clone(),
+        secret: plan.launch.cluster_secret.clone(),
         handler: admin,
     };
-    spawn_urgent(server.run(bind("the cluster port", plan.addresses.listen)));
+    spawn_urgent(server.run(bind("the cluster port", plan.ports.addresses.listen)));
     let node = starting.node();
     metadata.set_read_index_source(&node);
     let mut health = NodeMonitor::new(
@@ -323,13 +333,16 @@ async fn start_raft(
     peer_pool.set_started();
     health.check().await;
     spawn(async move { health.run::<()>().await });
-    jobs::start(&plan.registry, Survey::new(context.clone(), assessor));
-    jobs::start(&plan.registry, drive_keeper);
+    jobs::start(
+        &plan.telemetry.registry,
+        Survey::new(context.clone(), assessor),
+    );
+    jobs::start(&plan.telemetry.registry, drive_keeper);
     start_group_jobs(plan, context, roots);
     let group = node.clone();
     let dialler = peer_pool.dialler();
     jobs::start(
-        &plan.registry,
+        &plan.telemetry.registry,
         IdentityUpkeep {
             context: context.clone(),
             group,
@@ -345,14 +358,14 @@ async fn start_raft(
 fn monitor_setup(shared: &NodeContext) -> NodeSetup {
     let plan = &shared.plan;
     NodeSetup {
-        serves_s3: plan.credentials.is_some(),
+        serves_s3: plan.ports.credentials.is_some(),
         credentials: plan.identity.credentials.clone(),
         region: plan.config.settings.region.clone(),
         master_keys: plan.keys.clone(),
         system_disk: shared.drives.system.clone(),
-        drive_source: plan.drive_source.clone(),
-        health: plan.health.clone(),
-        registry: plan.registry.clone(),
+        drive_source: shared.drive_source.clone(),
+        health: plan.telemetry.health.clone(),
+        registry: plan.telemetry.registry.clone(),
         has_wrong_credential: shared.has_wrong_credential.clone(),
     }
 }
@@ -372,7 +385,7 @@ fn start_group_jobs(plan: &Plan, context: &Context, roots: Roots) {
     jobs::start(registry, BucketUsage::new(context.clone(), node.clone()));
     jobs::start(registry, KeySecrets::new(metadata.clone(), roots));
     jobs::start(registry, IssuerKeys::new(metadata.clone(), node.clone()));
-    if plan.keeps_backups {
+    if plan.launch.keeps_backups {
         jobs::start(
             registry,
             Backup::new(context.clone(), node, plan.identity.record.clone()),
@@ -416,16 +429,17 @@ fn open_s3(
     (balancer, inbox): (Balancer, Inbox),
 ) -> Option<Rc<Service>> {
     let plan = &shared.plan;
-    let credentials = plan.credentials.clone()?;
+    let credentials = plan.ports.credentials.clone()?;
     let listeners: Vec<_> = plan
+        .ports
         .addresses
         .s3
         .iter()
         .map(|address| bind("S3", *address))
         .collect();
-    let tls = plan.s3_tls.clone();
-    let logger = plan.logger.clone();
-    let health = plan.health.clone();
+    let tls = plan.ports.s3_tls.clone();
+    let logger = plan.telemetry.access_log.clone();
+    let health = plan.telemetry.health.clone();
     let tracer = shared.tracer.clone();
     let log = move |request: &RequestRecord<'_>| {
         stats::log_request(logger.as_ref(), request);
@@ -448,7 +462,7 @@ fn open_s3(
     let service = Service::new(config, metadata.clone(), bytes.clone(), cluster.clone());
     service.set_starting(true);
     s3::serve(&service, listeners, inbox);
-    plan.gateway.serve_s3(service.clone());
+    plan.ports.gateway.serve_s3(service.clone());
     Some(service)
 }
 

@@ -18,17 +18,14 @@ use crate::data_dir::drives::{
 use crate::data_dir::{DataDir, files};
 use crate::error::{Error, Result};
 
-/// The source of a node that has not opened its drives yet.
-pub struct NoDrives;
-
-impl DriveSource for NoDrives {}
-
 /// The drives of a node that is about to start.
 pub struct OpenDrives {
     /// The drives, as the cores share them.
     pub shared: Arc<NodeDrives>,
     /// The records for the node's member record.
     pub records: Vec<DriveRecord>,
+    /// Finds drives while the node runs.
+    pub source: Arc<dyn DriveSource>,
 }
 
 /// The drives in the host's file system.
@@ -46,10 +43,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Opens the drives, and sets the plan's source of drives. `rows` is this node's metadata, which may lag behind the cluster's.
+/// Opens the drives. `rows` is this node's metadata, which may lag behind the cluster's.
 pub(super) fn open(
     data: &Arc<DataDir>,
-    plan: &mut Plan,
+    plan: &Plan,
     cores: u16,
     rows: &impl Reader,
 ) -> Result<OpenDrives> {
@@ -109,19 +106,21 @@ pub(super) fn open(
         .shared_file_systems
         .iter()
         .for_each(|note| tracing::warn!("{note}"));
-    let open = OpenDrives {
-        shared: NodeDrives::new(record.number(), cores.into(), system, configs),
-        records: records(&drives),
-    };
-    plan.drive_source = Arc::new(HostDrives {
+    let shared = NodeDrives::new(record.number(), cores.into(), system, configs);
+    let records = records(&drives);
+    let source = Arc::new(HostDrives {
         data: data.clone(),
         node: record.node.clone(),
         cores,
-        initial_records: open.records.clone(),
+        initial_records: records.clone(),
         drives: Mutex::new(drives),
         notes: Mutex::new(notes),
     });
-    Ok(open)
+    Ok(OpenDrives {
+        shared,
+        records,
+        source,
+    })
 }
 
 fn store_paths(path: &Path, stores: u16) -> impl Iterator<Item = PathBuf> {

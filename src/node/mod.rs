@@ -29,7 +29,7 @@ use crate::cluster::LocalNode;
 use crate::cluster::discovery::ClusterSecret;
 use crate::cluster::peer_pool::Handover;
 use crate::config::{Config, MAX_REPAIR_RATE, REPAIR_RATE_PER_CORE};
-use crate::data_dir::drives::HistoryKeeper;
+use crate::data_dir::drives::{DriveSource, HistoryKeeper};
 use crate::data_dir::phase::Phase;
 use crate::data_dir::{Addresses, LOG_DIR};
 use crate::error::{Error, Result};
@@ -46,46 +46,87 @@ use crate::web::{self, Gateway};
 /// A callback that runs once, when the node serves on all of its ports.
 pub type Ready = Box<dyn FnOnce(&Addresses) + Send>;
 
-/// Everything that a node is built from except its metadata store: its options, and the resources acquired at start-up.
+/// Everything that a node is built from, except its metadata store and its drives.
 pub struct Plan {
     /// The options. The path of the data directory is absolute.
     pub config: Config,
+    /// This node's identity and keys, as presented on the cluster port.
+    pub identity: LocalNode,
+    /// The master keys: the current one, then the next one.
+    pub keys: Arc<KeyRing>,
+    /// How much of the machine each core may use.
+    pub sizing: Sizing,
+    /// Where the node listens, and whom it admits.
+    pub ports: Ports,
+    /// Where the node reports.
+    pub telemetry: Telemetry,
+    /// What the command that runs the node asks of it.
+    pub launch: Launch,
+    /// Opens when the node should shut down.
+    pub shutdown: Latch,
+}
+
+/// How much of the machine each core may use.
+pub struct Sizing {
     /// Maximum number of S3 connections per core.
     pub connections_per_core: usize,
     /// The sizes of the segment files, which hold the object data.
-    pub sizes: Sizes,
+    pub segments: Sizes,
     /// The sizes of each core's buffers and caches.
     pub core_memory: engine::budget::CoreMemory,
+}
+
+/// Where a node listens, and whom it admits.
+pub struct Ports {
+    /// The listening addresses, with the ports that the system chose.
+    pub addresses: Addresses,
     /// The credentials that may sign requests; `None` only if the S3 port is off.
     pub credentials: Option<Credentials>,
-    /// The master keys: the current one, then the next one.
-    pub keys: Arc<KeyRing>,
-    /// This node's identity and keys, as presented on the cluster port.
-    pub identity: LocalNode,
-    /// The secret with which new nodes obtain a join token.
-    pub cluster_secret: Option<ClusterSecret>,
-    /// Whether the node writes backups of the metadata to its drives.
-    pub keeps_backups: bool,
     /// TLS of the S3 port, if it is on.
     pub s3_tls: Option<Arc<FileTls>>,
     /// Carries the requests of the admin port to the cores.
     pub gateway: Gateway,
+}
+
+/// Where a node reports.
+pub struct Telemetry {
     /// The registry in which cores publish their statistics.
     pub registry: Arc<StatsRegistry>,
     /// Decides whether the node is ready.
     pub health: Arc<NodeHealth>,
     /// The access log, unless it is off.
-    pub logger: Option<Logger>,
-    /// The listening addresses, with the ports that the system chose.
-    pub addresses: Addresses,
-    /// Opens when the node should shut down.
-    pub shutdown: Latch,
+    pub access_log: Option<Logger>,
+}
+
+/// What `serve`, `quickstart` or the simulator asks of a node.
+pub struct Launch {
+    /// The secret with which new nodes obtain a join token.
+    pub cluster_secret: Option<ClusterSecret>,
     /// Buckets to create unless they exist.
     pub buckets: Vec<String>,
-    /// Finds drives while the node runs.
-    pub drive_source: Arc<dyn crate::data_dir::drives::DriveSource>,
+    /// Whether the node writes backups of the metadata to its drives.
+    pub keeps_backups: bool,
     /// Called once, when the node serves on all of its ports.
-    pub ready: Mutex<Option<Ready>>,
+    ready: Mutex<Option<Ready>>,
+}
+
+impl Launch {
+    /// Returns the usual launch: no secret, no buckets to create, and backups.
+    pub fn new(ready: Ready) -> Launch {
+        Launch {
+            cluster_secret: None,
+            buckets: Vec::new(),
+            keeps_backups: true,
+            ready: Mutex::new(Some(ready)),
+        }
+    }
+
+    fn take_ready(&self) -> Option<Ready> {
+        self.ready
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take()
+    }
 }
 
 /// Builds the member record that a node reports to the other members.
@@ -111,6 +152,8 @@ pub struct NodeContext {
     pub cores: usize,
     /// The drives, and the disk of the data directory.
     pub drives: Arc<NodeDrives>,
+    /// Finds drives while the node runs.
+    pub drive_source: Arc<dyn DriveSource>,
     /// When the process started, milliseconds since 1970. No id of this incarnation is older.
     pub started_ms: u64,
     /// Opens once this node has joined the Raft group and applied its log.
@@ -156,7 +199,12 @@ impl NodeContext {
     ///
     /// # Errors
     /// The store can't be read, or no thread can be started.
-    pub fn assemble<K: Kv>(plan: Plan, group: GroupConfig, kv: Arc<K>) -> Result<Arc<NodeContext>> {
+    pub fn assemble<K: Kv>(
+        plan: Plan,
+        group: GroupConfig,
+        kv: Arc<K>,
+        drive_source: Arc<dyn DriveSource>,
+    ) -> Result<Arc<NodeContext>> {
         let cores = group.cores;
         let drives = group.drives.clone();
         let (raft_init, metadata) =
@@ -166,10 +214,10 @@ impl NodeContext {
         let parts = shard::mesh_inits(cores)
             .into_iter()
             .zip(metadata)
-            .zip(Balancer::for_cores(cores, plan.connections_per_core))
+            .zip(Balancer::for_cores(cores, plan.sizing.connections_per_core))
             .zip(Handover::for_cores(cores))
             .map(|(((mut bytes, metadata), balancer), handover)| {
-                bytes.memory = plan.core_memory;
+                bytes.memory = plan.sizing.core_memory;
                 Mutex::new(Some(CoreParts {
                     bytes,
                     metadata,
@@ -181,11 +229,12 @@ impl NodeContext {
             .collect();
         let default_rate = MAX_REPAIR_RATE.min(REPAIR_RATE_PER_CORE * cores as u64);
         let default_repair_rate = plan.config.repair_rate.unwrap_or(default_rate);
-        plan.health.set_stage(Stage::OpeningSegments);
+        plan.telemetry.health.set_stage(Stage::OpeningSegments);
         Ok(Arc::new(NodeContext {
             plan,
             cores,
             drives,
+            drive_source,
             started_ms: engine::io::unix_ms(),
             group_started,
             start_cancelled: Arc::default(),
@@ -214,7 +263,7 @@ impl NodeContext {
     pub fn core_opened(&self, entries: usize) {
         self.index_entries.fetch_add(entries, Ordering::AcqRel);
         if self.opened.fetch_add(1, Ordering::AcqRel) + 1 == self.cores {
-            self.plan.health.set_stage(Stage::OpeningMetadata);
+            self.plan.telemetry.health.set_stage(Stage::OpeningMetadata);
         }
     }
 
@@ -229,15 +278,9 @@ impl NodeContext {
         if self.serving.fetch_add(1, Ordering::AcqRel) + 1 < self.cores {
             return;
         }
-        self.plan.health.set_stage(Stage::Serving);
-        if let Some(ready) = self
-            .plan
-            .ready
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take()
-        {
-            ready(&self.plan.addresses);
+        self.plan.telemetry.health.set_stage(Stage::Serving);
+        if let Some(ready) = self.plan.launch.take_ready() {
+            ready(&self.plan.ports.addresses);
         }
     }
 }
@@ -283,16 +326,16 @@ pub fn run(startup: Startup) -> Result<()> {
         memory,
         log_writer,
         admin_tls,
-        mut plan,
+        plan,
     } = startup;
     web::start(web::Port {
-        addresses: plan.addresses.clone(),
+        addresses: plan.ports.addresses.clone(),
         tls: admin_tls,
-        s3_has_tls: plan.s3_tls.is_some(),
+        s3_has_tls: plan.ports.s3_tls.is_some(),
         settings: plan.config.settings.clone(),
-        registry: plan.registry.clone(),
-        health: plan.health.clone(),
-        gateway: plan.gateway.clone(),
+        registry: plan.telemetry.registry.clone(),
+        health: plan.telemetry.health.clone(),
+        gateway: plan.ports.gateway.clone(),
     })?;
     tracing::info!(
         "using {} MiB of memory for buffers and caches",
@@ -303,7 +346,8 @@ pub fn run(startup: Startup) -> Result<()> {
     let drives::OpenDrives {
         shared: drives,
         records,
-    } = drives::open(&data, &mut plan, cores, &kv.snapshot())?;
+        source,
+    } = drives::open(&data, &plan, cores, &kv.snapshot())?;
     let _history = HistoryKeeper::start(data.path(), drives.clone())?;
     let cores = usize::from(cores);
     let number = plan.identity.record.number().into();
@@ -315,7 +359,7 @@ pub fn run(startup: Startup) -> Result<()> {
         public_key: plan.identity.public_key.clone(),
         signing: plan.identity.credentials.first().map(signing),
         drives: records,
-        ..member_record(&plan.identity.record, &plan.addresses, cores)
+        ..member_record(&plan.identity.record, &plan.ports.addresses, cores)
     };
     // An interrupted `init` can leave a directory in the founding phase, and `join` may use it later.
     let founds = number == 1 && phase == Phase::Founding;
@@ -337,7 +381,7 @@ pub fn run(startup: Startup) -> Result<()> {
         generation: store::generation_guard(&data),
         ..group
     };
-    let shared = NodeContext::assemble(plan, group, Arc::new(kv))?;
+    let shared = NodeContext::assemble(plan, group, Arc::new(kv), source)?;
 
     let closed = watch_exit(cores, shared.drives.clone())?;
     let run_core = move |core| {

@@ -1,7 +1,9 @@
 //! Prepares a node's start from its validated configuration: loads its identity and keys, checks the machine and the
 //! ports, and starts the logs.
 
-use std::sync::{Arc, Mutex};
+use std::net::SocketAddr;
+use std::os::unix::net::UnixListener;
+use std::sync::Arc;
 
 use engine::segment::Sizes;
 use s3::auth::sigv4::keys::{Credentials as Signers, Secret};
@@ -16,7 +18,7 @@ use crate::data_dir::{Addresses, DataDir, LOG_DIR};
 use crate::error::Result;
 use crate::identity::{self, Identity, NodeRecord};
 use crate::net::tls::FileTls;
-use crate::node::{Plan, Ready};
+use crate::node::{Launch, Plan, Ports, Sizing, Telemetry};
 use crate::telemetry::metrics::StatsRegistry;
 use crate::telemetry::{access_log, event_log};
 
@@ -25,7 +27,7 @@ pub struct Startup {
     /// The locked data directory: kept as long as the node runs.
     pub data: DataDir,
     /// Keep other nodes from starting with the same addresses.
-    pub port_claims: Vec<std::os::unix::net::UnixListener>,
+    pub port_claims: Vec<UnixListener>,
     /// The number of cores.
     pub cores: u16,
     /// The sizes of the buffers and caches.
@@ -43,7 +45,9 @@ pub struct Startup {
 /// # Errors
 /// The process may not use one of the CPUs, or no thread can be started.
 pub fn begin(config: &Config) -> Result<()> {
-    config.cpus.as_ref().map(cpus::set_affinity).transpose()?;
+    if let Some(cpus) = &config.cpus {
+        cpus::set_affinity(cpus)?;
+    }
     event_log::start(&config.event_log)
 }
 
@@ -52,8 +56,7 @@ pub fn prepare(
     mut config: Config,
     data: DataDir,
     mut credentials: Vec<Credentials>,
-    buckets: Vec<String>,
-    ready: Ready,
+    launch: Launch,
 ) -> Result<Startup> {
     let identity = identity::load(data.path())?;
     let record = identity.record.clone();
@@ -74,25 +77,7 @@ pub fn prepare(
             if config.drives.is_empty() { cores } else { 0 },
         )?;
     }
-    let mut port_claims = Vec::new();
-    let mut port = |flag, address| {
-        let address = checks::port(flag, address)?;
-        port_claims.extend(checks::claim_port(flag, address)?);
-        Ok(address)
-    };
-    let addresses = Addresses {
-        s3: config
-            .s3
-            .iter()
-            .map(|address| port("--s3", *address))
-            .collect::<Result<_>>()?,
-        listen: port("--listen", listen)?,
-        admin: port("--admin", config.admin)?,
-        metrics: config
-            .metrics
-            .map(|address| port("--metrics", address))
-            .transpose()?,
-    };
+    let (addresses, port_claims) = claim_ports(&config, listen)?;
     let keys = Arc::new(master_keys::load(&config.keys, &record.cluster)?);
     let public_key = identity.public_key()?;
     let data_dir = data.path().to_owned();
@@ -119,49 +104,46 @@ pub fn prepare(
     data.create_private_dirs()?;
     data.write_addresses(&addresses)?;
     let shutdown = signals::watch()?;
-    s3_tls
-        .iter()
-        .chain(&admin_tls)
-        .try_for_each(FileTls::watch)?;
+    for tls in s3_tls.iter().chain(&admin_tls) {
+        FileTls::watch(tls)?;
+    }
 
     config.data_dir = data.path().to_owned();
-    let s3_is_on = !config.s3.is_empty();
-    credentials.retain(|_| s3_is_on);
+    let serves_s3 = !config.s3.is_empty();
+    if !serves_s3 {
+        credentials.clear();
+    }
     let fingerprints = credentials
         .iter()
         .map(|credential| credential.fingerprint(&record.cluster))
         .collect();
-    let signer = |pair: Credentials| {
-        (
-            pair.access_key_id,
-            Secret::new(pair.secret_access_key.as_str()),
-        )
-    };
     let plan = Plan {
         config,
-        connections_per_core: checks::connections_per_core(open_files, cores),
-        sizes: Sizes::default(),
-        core_memory: memory.core,
-        credentials: s3_is_on.then(|| Signers::new(credentials.into_iter().map(signer))),
-        keys,
         identity: LocalNode {
             record,
             cluster_tls,
             public_key,
             credentials: fingerprints,
         },
-        cluster_secret: None,
-        keeps_backups: true,
-        s3_tls,
-        gateway: Default::default(),
-        registry,
-        health: Arc::default(),
-        logger,
-        addresses,
+        keys,
+        sizing: Sizing {
+            connections_per_core: checks::connections_per_core(open_files, cores),
+            segments: Sizes::default(),
+            core_memory: memory.core,
+        },
+        ports: Ports {
+            addresses,
+            credentials: serves_s3.then(|| signers(credentials)),
+            s3_tls,
+            gateway: Default::default(),
+        },
+        telemetry: Telemetry {
+            registry,
+            health: Arc::default(),
+            access_log: logger,
+        },
+        launch,
         shutdown,
-        buckets,
-        drive_source: Arc::new(super::drives::NoDrives),
-        ready: Mutex::new(Some(ready)),
     };
     Ok(Startup {
         data,
@@ -172,4 +154,44 @@ pub fn prepare(
         admin_tls,
         plan,
     })
+}
+
+/// Checks that the node's ports are free, and keeps other nodes from starting with them.
+fn claim_ports(config: &Config, listen: SocketAddr) -> Result<(Addresses, Vec<UnixListener>)> {
+    let mut claims = Vec::new();
+    let mut s3 = Vec::new();
+    for address in &config.s3 {
+        s3.push(claim_port("--s3", *address, &mut claims)?);
+    }
+    let listen = claim_port("--listen", listen, &mut claims)?;
+    let admin = claim_port("--admin", config.admin, &mut claims)?;
+    let metrics = match config.metrics {
+        Some(address) => Some(claim_port("--metrics", address, &mut claims)?),
+        None => None,
+    };
+    let addresses = Addresses {
+        s3,
+        listen,
+        admin,
+        metrics,
+    };
+    Ok((addresses, claims))
+}
+
+/// Returns the address with a real port in place of port 0.
+fn claim_port(
+    flag: &str,
+    address: SocketAddr,
+    claims: &mut Vec<UnixListener>,
+) -> Result<SocketAddr> {
+    let address = checks::port(flag, address)?;
+    claims.extend(checks::claim_port(flag, address)?);
+    Ok(address)
+}
+
+fn signers(credentials: Vec<Credentials>) -> Signers {
+    Signers::new(credentials.into_iter().map(|pair| {
+        let secret = Secret::new(pair.secret_access_key.as_str());
+        (pair.access_key_id, secret)
+    }))
 }

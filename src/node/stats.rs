@@ -38,13 +38,14 @@ pub async fn publish_every(
     sources: Sources,
 ) {
     loop {
-        shared.plan.registry.cores.publish(
+        shared.plan.telemetry.registry.cores.publish(
             u16::try_from(core).unwrap_or(u16::MAX),
             core_stats(&sources),
         );
         if core == 0 {
             shared
                 .plan
+                .telemetry
                 .registry
                 .publish_system(system(&shared.drives.system));
         }

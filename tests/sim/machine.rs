@@ -500,35 +500,36 @@ impl Machine {
         };
         let addresses = self.addresses();
         let member = node::member_record(&identity.record, &addresses, self.cores.get());
+        let mut launch = node::Launch::new(Box::new(move |_: &Addresses| {
+            is_ready.store(true, Ordering::Relaxed)
+        }));
+        launch.keeps_backups = false;
+        if self.number == 1 {
+            launch.buckets.push(BUCKET.to_owned());
+        }
+        let credentials = Credentials::single(sign::ACCESS_KEY, Secret::new(sign::SECRET_KEY));
         let plan = Plan {
             config: self.config(),
-            connections_per_core: 1000,
-            sizes: self.setup.sizes,
-            core_memory: Default::default(),
-            credentials: Some(Credentials::single(
-                sign::ACCESS_KEY,
-                Secret::new(sign::SECRET_KEY),
-            )),
-            keys,
             identity,
-            s3_tls: None,
-            gateway: Default::default(),
-            cluster_secret: None,
-            keeps_backups: false,
-            registry: board.clone(),
-            health: health.clone(),
-            logger: None,
-            addresses,
-            shutdown,
-            buckets: if self.number == 1 {
-                vec![BUCKET.to_owned()]
-            } else {
-                Vec::new()
+            keys,
+            sizing: node::Sizing {
+                connections_per_core: 1000,
+                segments: self.setup.sizes,
+                core_memory: Default::default(),
             },
-            drive_source: Arc::new(crate::drive::Mounts),
-            ready: Mutex::new(Some(Box::new(move |_: &Addresses| {
-                is_ready.store(true, Ordering::Relaxed)
-            }))),
+            ports: node::Ports {
+                addresses,
+                credentials: Some(credentials),
+                s3_tls: None,
+                gateway: Default::default(),
+            },
+            telemetry: node::Telemetry {
+                registry: board.clone(),
+                health: health.clone(),
+                access_log: None,
+            },
+            launch,
+            shutdown,
         };
         self.clean.set(false);
         let unknown_outcomes = control::reach_count(OUTCOME_UNKNOWN);
@@ -546,7 +547,8 @@ impl Machine {
         };
         let cores = control::start(self.id, || {
             let shared =
-                NodeContext::assemble(plan, group, self.kv()).map_err(|error| error.to_string())?;
+                NodeContext::assemble(plan, group, self.kv(), Arc::new(crate::drive::Mounts))
+                    .map_err(|error| error.to_string())?;
             run_executors(shared.cores, move |core| core::run(core, shared.clone()))
                 .map_err(|error| error.to_string())
         });
