@@ -1,21 +1,6 @@
 //! Background jobs that need both metadata and shards, and the runner that they share.
 //!
-//! | job | runs on | work |
-//! |---|---|---|
-//! | [`survey`] | core 0 of every node | computes the redundancy from the census |
-//! | [`repair`] | every core | carries out the planner's steps whose new shards go to this node |
-//! | [`inventory`] | the last core | compares the drives with the placement index; deletes orphans |
-//! | [`orphan_gc`] | the last core | deletes the shards that peers stored and abandoned |
-//! | [`verify`] | the last core | checks the shards that reads could not use, and records damage |
-//! | [`scrub`] | the last core | reads and verifies every shard |
-//! | [`topology`] | the leader | marks drives out and in; ends `optimize` and the retirement of drives |
-//! | [`drives`] | core 0 of every node | closes drives that are missing or removed; takes back those that are mounted again |
-//! | [`key_rotation`] | the leader | rewraps data keys |
-//! | [`identity`] | core 0 of every node | takes this node through a rotation of the CA; saves the list of members |
-//! | [`backup`] | core 0 of every node | writes backups of the metadata to the drives |
-//! | [`lifecycle`] | the leader | expires versions and aborts uploads |
-//! | [`usage`] | core 0 of every node | publishes the usage of buckets; the leader counts those of version 0.2 |
-//! | [`access_keys`] | core 0 of every node | encrypts secrets for a new root credential; the leader fetches the keys of issuers |
+//! `table.rs` lists them, with the core on which each runs.
 //!
 //! A job works in bounded steps. The runner repeats them, backs off after errors, and logs and counts each error.
 
@@ -28,9 +13,11 @@ pub(crate) mod key_rotation;
 mod lanes;
 pub(crate) mod lifecycle;
 pub(crate) mod orphan_gc;
+mod reclaim;
 pub(crate) mod repair;
 pub(crate) mod scrub;
 pub(crate) mod survey;
+pub(crate) mod table;
 pub(crate) mod topology;
 pub(crate) mod usage;
 pub(crate) mod verify;
@@ -92,7 +79,7 @@ fn backoff(failures: u32, longest: Duration) -> Duration {
 }
 
 /// Runs a job on this core for as long as the core runs.
-pub fn start<J: Job>(registry: &StatsRegistry, mut job: J) {
+fn start<J: Job>(registry: &StatsRegistry, mut job: J) {
     let progress = registry.job(J::NAME);
     spawn(async move {
         let mut failures = 0;
@@ -124,8 +111,12 @@ pub(crate) async fn blocking<T: Send + 'static>(
 ) -> Result<T, JobError> {
     let (sender, result) = flume::bounded(1);
     spawn_worker("job", async move || drop(sender.send(call())))?;
-    let result = timeout(limit, result.recv_async()).await;
-    Ok(result.map_err(|_| format!("there was no response within {limit:?}"))???)
+    let Ok(received) = timeout(limit, result.recv_async()).await else {
+        return Err(format!("there was no response within {} s", limit.as_secs()).into());
+    };
+    // The channel closes without a result only if the call has panicked.
+    let result = received?;
+    Ok(result?)
 }
 
 /// Builds the command that replaces the record of the blob that `row` references, if it is still `old`.

@@ -1,7 +1,7 @@
 //! The main task of each core: opens its segments, metadata and ports, starts the background jobs, serves until
 //! shutdown, and then drains. Core 0 also runs the Raft node, the cluster port and the admin operations.
 
-use std::cell::{LazyCell, RefCell};
+use std::cell::LazyCell;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::rc::Rc;
@@ -9,13 +9,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use engine::ids::DataId;
 use engine::io::{self, Listener, sleep, spawn, spawn_urgent, timeout};
 use engine::segment::Config;
-use engine::shard::{ByteStore, ClusterView, LocalDrive};
+use engine::shard::{ByteStore, ByteStoreInit, ClusterView};
 use futures_lite::future;
 use raft::state::command::{CommandKind, CreateBucket, Outcome};
-use raft::state::record::{Bytes16, ReleasedBlob};
 use raft::{Metadata, NodeInit, RESTORE_ADVICE};
 use s3::service::{RequestRecord, Service, ServiceConfig};
 use s3::{Balancer, Inbox};
@@ -28,24 +26,13 @@ use crate::data_dir::{LOG_DIR, METADATA_DIR, phase};
 use crate::error::Error;
 use crate::fatal;
 use crate::health::{NodeMonitor, NodeSetup, Stage};
-use crate::jobs::access_keys::{IssuerKeys, KeySecrets, Roots};
-use crate::jobs::backup::Backup;
+use crate::jobs::access_keys::Roots;
 use crate::jobs::drives::DriveKeeper;
-use crate::jobs::identity::IdentityUpkeep;
-use crate::jobs::inventory::Inventory;
-use crate::jobs::key_rotation::KeyRotation;
-use crate::jobs::lifecycle::Lifecycle;
-use crate::jobs::orphan_gc::OrphanGc;
-use crate::jobs::repair::Repair;
-use crate::jobs::scrub::Scrub;
-use crate::jobs::survey::{Assessor, Survey};
-use crate::jobs::topology::Upkeep;
-use crate::jobs::usage::BucketUsage;
-use crate::jobs::verify::Verify;
-use crate::jobs::{self, Context};
+use crate::jobs::survey::Assessor;
+use crate::jobs::{Context, table};
 use crate::latch::Latch;
 use crate::limits::REPORT_INTERVAL;
-use crate::node::{NodeContext, Plan};
+use crate::node::NodeContext;
 
 /// How long in-flight requests may take to finish once shutdown has begun.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -63,32 +50,7 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
     let Some(parts) = shared.take_parts(core) else {
         return;
     };
-    if core == 0 {
-        shared.drives.start_monitors();
-    }
-    let bytes = ByteStore::open(parts.bytes, shared.drives.clone(), |config| Config {
-        sizes: shared.plan.sizing.segments,
-        ..config
-    });
-    let bytes = bytes.await.unwrap_or_else(|error| {
-        fatal::exit(&Error::refused(format!(
-            "cannot open the segments: {error}"
-        )))
-    });
-    if core == 0 {
-        bytes
-            .drives()
-            .for_each(|drive| drop(spawn(drive.run_trials())));
-    }
-    bytes
-        .homes()
-        .for_each(|home| stats::log_damage(home.segments()));
-    shared.core_opened(
-        bytes
-            .homes()
-            .map(|home| home.segments().stats().index_entries)
-            .sum(),
-    );
+    let bytes = open_byte_store(core, &shared, parts.bytes).await;
     let metadata = parts.metadata.start(&bytes);
     let peer_pool = PeerPool::start(
         &shared.plan.identity,
@@ -96,26 +58,12 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
         &bytes,
         metadata.nonce(),
     );
-    let pool = peer_pool.clone();
-    let limiter = shared.repair_limiter.clone();
-    let default_rate = shared.default_repair_rate;
-    metadata.watch_members(move |members, settings| {
-        pool.update_members(members, settings);
-        if core == 0 {
-            limiter.set_rate(if settings.repair_rate > 0 {
-                settings.repair_rate
-            } else {
-                default_rate
-            });
-        }
-    });
-    let cluster = peer_pool.cluster.clone();
-    let registry = shared.plan.telemetry.registry.clone();
+    follow_cluster_changes(core, &shared, &metadata, peer_pool.clone());
     let context = Context {
         metadata: metadata.clone(),
         bytes: bytes.clone(),
-        cluster,
-        registry,
+        cluster: peer_pool.cluster.clone(),
+        registry: shared.plan.telemetry.registry.clone(),
     };
     let service = LazyCell::new(|| {
         open_s3(
@@ -146,19 +94,22 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
         return close(&shared, &bytes, group).await;
     }
     bytes.set_incarnation(metadata.incarnation());
-    start_jobs(&shared, &context);
-    for name in shared
-        .plan
-        .launch
-        .buckets
-        .iter()
-        .filter(|_| group.is_some())
-    {
-        create_bucket(&metadata, name.clone(), &shared.plan.shutdown).await;
+    table::start_on_every_core(
+        &context,
+        shared.plan.keys.clone(),
+        shared.repair_limiter.clone(),
+    );
+    if core + 1 == shared.cores {
+        table::start_on_last_core(&context);
     }
-    service
-        .iter()
-        .for_each(|service| service.set_starting(false));
+    if group.is_some() {
+        for name in &shared.plan.launch.buckets {
+            create_bucket(&metadata, name.clone(), &shared.plan.shutdown).await;
+        }
+    }
+    if let Some(service) = &*service {
+        service.set_starting(false);
+    }
     spawn(stats::publish_every(
         REPORT_INTERVAL,
         core,
@@ -167,7 +118,6 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
             service: service.clone(),
             bytes: bytes.clone(),
             metadata: metadata.clone(),
-
             peer_pool: peer_pool.clone(),
         },
     ));
@@ -187,6 +137,58 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
         resignation.await;
     }
     close(&shared, &bytes, group).await;
+}
+
+/// Opens a core's segments on every drive. Core 0 also starts to watch the drives.
+async fn open_byte_store(core: usize, shared: &NodeContext, init: ByteStoreInit) -> ByteStore {
+    if core == 0 {
+        shared.drives.start_monitors();
+    }
+    let sizes = shared.plan.sizing.segments;
+    let opened = ByteStore::open(init, shared.drives.clone(), |config| Config {
+        sizes,
+        ..config
+    });
+    let bytes = match opened.await {
+        Ok(bytes) => bytes,
+        Err(error) => fatal::exit(&Error::refused(format!(
+            "cannot open the segments: {error}"
+        ))),
+    };
+    if core == 0 {
+        for drive in bytes.drives() {
+            spawn(drive.run_trials());
+        }
+    }
+    let mut index_entries = 0;
+    for home in bytes.homes() {
+        stats::log_damage(home.segments());
+        index_entries += home.segments().stats().index_entries;
+    }
+    shared.core_opened(index_entries);
+    bytes
+}
+
+/// Passes each change of the members or the settings to the peer pool and to the repair limiter.
+fn follow_cluster_changes(
+    core: usize,
+    shared: &NodeContext,
+    metadata: &Metadata,
+    peer_pool: Rc<PeerPool>,
+) {
+    let limiter = shared.repair_limiter.clone();
+    let default_rate = shared.default_repair_rate;
+    metadata.watch_members(move |members, settings| {
+        peer_pool.update_members(members, settings);
+        // All cores share one limiter.
+        if core == 0 {
+            let rate = match settings.repair_rate {
+                0 => default_rate,
+                rate => rate,
+            };
+            limiter.set_rate(rate);
+        }
+    });
 }
 
 /// Closes a core's segments and, on core 0, the Raft node, once all cores have finished their requests.
@@ -219,29 +221,6 @@ async fn close(shared: &NodeContext, bytes: &ByteStore, group: Option<raft::Node
     }
 }
 
-/// Starts the jobs that need no Raft node. Those that run once per node go to the last core, since core 0 runs Raft.
-fn start_jobs(shared: &NodeContext, context: &Context) {
-    let registry = &context.registry;
-    let bytes = context.bytes.clone();
-    context.metadata.start_reclaim(Box::new(move |records| {
-        Box::pin(reclaim(bytes.clone(), records))
-    }));
-    jobs::start(
-        registry,
-        Repair::new(
-            context.clone(),
-            shared.plan.keys.clone(),
-            shared.repair_limiter.clone(),
-        ),
-    );
-    if context.bytes.core() + 1 == shared.cores {
-        jobs::start(registry, Inventory::new(context.clone()));
-        jobs::start(registry, OrphanGc::new(context.clone()));
-        jobs::start(registry, Verify::new(context.clone()));
-        jobs::start(registry, Scrub::new(context.clone()));
-    }
-}
-
 /// Starts the Raft node and joins the group, then starts the health check and the jobs of core 0. The cluster port opens
 /// before the join, which may need other members to reach this node.
 async fn start_raft(
@@ -251,61 +230,21 @@ async fn start_raft(
     peer_pool: &Rc<PeerPool>,
 ) -> raft::Result<raft::Node> {
     let metadata = &context.metadata;
-    let assessor = Assessor::new(context.metadata.clone());
     let starting = init.open(check_no_blobs(shared), peer_pool.peers()).await?;
     peer_pool.set_raft_handler(starting.rpc_handler());
     let plan = &shared.plan;
-    let ca = Rc::<RefCell<_>>::default();
-    let roots = Roots {
-        credentials: plan.ports.credentials.clone(),
-        cluster: plan.identity.record.cluster.clone(),
-        group: starting.node(),
-    };
-    let drive_keeper = DriveKeeper::new(
-        context.clone(),
-        shared.drive_source.clone(),
-        plan.sizing.segments,
-    );
-    let admin = Admin {
-        record: plan.identity.record.clone(),
-        metadata: metadata.clone(),
-        group: starting.node(),
-        peers: peer_pool.clone(),
-        start: admin::StartGate {
-            finished: shared.group_started.clone(),
-            cancelled: shared.start_cancelled.clone(),
-        },
-        secrets: admin::Secrets {
-            master_keys: plan.keys.clone(),
-            roots: roots.clone(),
-            cluster_keys: plan.identity.cluster_tls.clone(),
-            ca: ca.clone(),
-        },
-        monitoring: admin::Monitoring {
-            stats: plan.telemetry.registry.clone(),
-            health: plan.telemetry.health.clone(),
-            tracer: shared.tracer.clone(),
-            last_contacts: Rc::default(),
-        },
-        repair: admin::RepairControls {
-            assessor: assessor.clone(),
-            limiter: shared.repair_limiter.clone(),
-        },
-        drive_keeper: drive_keeper.clone(),
-        backups: Rc::default(),
-    };
+    let admin = new_admin(shared, context, peer_pool, starting.node());
+    let raft_jobs = raft_jobs(shared, &admin);
     spawn(admin.clone().monitor_cluster());
     plan.ports.gateway.serve_calls(
         admin.clone(),
         &plan.config.settings.region,
         shared.has_wrong_credential.clone(),
     );
-    let record = plan.identity.record.clone();
-    let keys = plan.identity.cluster_tls.clone();
     let server = Server {
-        record,
+        record: plan.identity.record.clone(),
         cores: plan.telemetry.registry.cores.count(),
-        keys: keys.clone(),
+        keys: plan.identity.cluster_tls.clone(),
         secret: plan.launch.cluster_secret.clone(),
         handler: admin,
     };
@@ -333,25 +272,71 @@ async fn start_raft(
     peer_pool.set_started();
     health.check().await;
     spawn(async move { health.run::<()>().await });
-    jobs::start(
-        &plan.telemetry.registry,
-        Survey::new(context.clone(), assessor),
-    );
-    jobs::start(&plan.telemetry.registry, drive_keeper);
-    start_group_jobs(plan, context, roots);
-    let group = node.clone();
-    let dialler = peer_pool.dialler();
-    jobs::start(
-        &plan.telemetry.registry,
-        IdentityUpkeep {
-            context: context.clone(),
-            group,
-            keys,
-            dialler,
-            seen: ca,
-        },
-    );
+    table::start_on_raft_core(context, raft_jobs);
     Ok(node)
+}
+
+/// Gathers what the admin operations need.
+fn new_admin(
+    shared: &NodeContext,
+    context: &Context,
+    peer_pool: &Rc<PeerPool>,
+    group: raft::Node,
+) -> Admin {
+    let plan = &shared.plan;
+    let roots = Roots {
+        credentials: plan.ports.credentials.clone(),
+        cluster: plan.identity.record.cluster.clone(),
+        group: group.clone(),
+    };
+    Admin {
+        record: plan.identity.record.clone(),
+        metadata: context.metadata.clone(),
+        group,
+        peers: peer_pool.clone(),
+        start: admin::StartGate {
+            finished: shared.group_started.clone(),
+            cancelled: shared.start_cancelled.clone(),
+        },
+        secrets: admin::Secrets {
+            master_keys: plan.keys.clone(),
+            roots,
+            cluster_keys: plan.identity.cluster_tls.clone(),
+            ca: Rc::default(),
+        },
+        monitoring: admin::Monitoring {
+            stats: plan.telemetry.registry.clone(),
+            health: plan.telemetry.health.clone(),
+            tracer: shared.tracer.clone(),
+            last_contacts: Rc::default(),
+        },
+        repair: admin::RepairControls {
+            assessor: Assessor::new(context.metadata.clone()),
+            limiter: shared.repair_limiter.clone(),
+        },
+        drive_keeper: DriveKeeper::new(
+            context.clone(),
+            shared.drive_source.clone(),
+            plan.sizing.segments,
+        ),
+        backups: Rc::default(),
+    }
+}
+
+/// Gathers what the jobs of the Raft core need. They share most of it with the admin operations.
+fn raft_jobs(shared: &NodeContext, admin: &Admin) -> table::RaftCore {
+    table::RaftCore {
+        group: admin.group.clone(),
+        record: admin.record.clone(),
+        master_keys: admin.secrets.master_keys.clone(),
+        cluster_keys: admin.secrets.cluster_keys.clone(),
+        roots: admin.secrets.roots.clone(),
+        dialler: admin.peers.dialler(),
+        assessor: admin.repair.assessor.clone(),
+        drive_keeper: admin.drive_keeper.clone(),
+        ca: admin.secrets.ca.clone(),
+        keeps_backups: shared.plan.launch.keeps_backups,
+    }
 }
 
 /// Gathers what the node monitor needs to know about this node.
@@ -367,29 +352,6 @@ fn monitor_setup(shared: &NodeContext) -> NodeSetup {
         health: plan.telemetry.health.clone(),
         registry: plan.telemetry.registry.clone(),
         has_wrong_credential: shared.has_wrong_credential.clone(),
-    }
-}
-
-/// Starts the jobs of core 0 that need only the Raft node.
-fn start_group_jobs(plan: &Plan, context: &Context, roots: Roots) {
-    let Context {
-        metadata, registry, ..
-    } = context;
-    let node = roots.group.clone();
-    jobs::start(registry, Upkeep::new(context.clone(), node.clone()));
-    jobs::start(
-        registry,
-        KeyRotation::new(context.clone(), node.clone(), plan.keys.clone()),
-    );
-    jobs::start(registry, Lifecycle::new(metadata.clone(), node.clone()));
-    jobs::start(registry, BucketUsage::new(context.clone(), node.clone()));
-    jobs::start(registry, KeySecrets::new(metadata.clone(), roots));
-    jobs::start(registry, IssuerKeys::new(metadata.clone(), node.clone()));
-    if plan.launch.keeps_backups {
-        jobs::start(
-            registry,
-            Backup::new(context.clone(), node, plan.identity.record.clone()),
-        );
     }
 }
 
@@ -464,45 +426,6 @@ fn open_s3(
     s3::serve(&service, listeners, inbox);
     plan.ports.gateway.serve_s3(service.clone());
     Some(service)
-}
-
-/// Deletes released shards, which no record refers to any more, and returns their ids. Those on a faulty drive are left to
-/// its next inventory, so that they do not hold up the other drives.
-async fn reclaim(bytes: ByteStore, blobs: Vec<ReleasedBlob>) -> Vec<Bytes16> {
-    let start = |drive: LocalDrive| {
-        let here = blobs
-            .iter()
-            .filter(|blob| blob.drives().any(|it| it == drive.id()));
-        let shards: Vec<_> = here
-            .map(|blob| (blob.partition as u16, DataId(blob.data_id.to_bytes())))
-            .collect();
-        spawn(async move {
-            let deleted = drive.delete_all(shards).await;
-            if let Err(error) = &deleted {
-                tracing::warn!(drive = %drive.id(), %error, "cannot delete released shards");
-            }
-            let is_faulty =
-                deleted.is_err() && (drive.disk().fault().is_some() || drive.shared().is_gone());
-            if is_faulty {
-                drive.disk().note_orphans();
-            }
-            deleted.is_ok() || is_faulty
-        })
-    };
-    let mut all_gone = true;
-    for task in bytes
-        .drives()
-        .filter(|drive| !drive.shared().is_gone())
-        .map(start)
-        .collect::<Vec<_>>()
-    {
-        all_gone &= task.await == Some(true);
-    }
-    blobs
-        .iter()
-        .filter(|_| all_gone)
-        .map(|blob| blob.data_id)
-        .collect()
 }
 
 /// Creates a bucket unless it exists. Retries until it succeeds or the node shuts down, since the disk may be slow.

@@ -89,18 +89,7 @@ pub fn prepare(
     let admin_tls = config.admin_tls.as_ref().map(FileTls::load).transpose()?;
     let registry = StatsRegistry::new(cores);
     let (logger, log_writer) = access_log::start(&config.access_log, &registry)?.unzip();
-    let record = NodeRecord {
-        advertise: config.advertise.clone().unwrap_or(record.advertise),
-        ..record
-    };
-    if record != cluster_tls.identity().record {
-        cluster_tls.update(|old| {
-            Ok(Identity {
-                record: record.clone(),
-                ..old.clone()
-            })
-        })?;
-    }
+    let record = advertise(&config, record, &cluster_tls)?;
     data.create_private_dirs()?;
     data.write_addresses(&addresses)?;
     let shutdown = signals::watch()?;
@@ -154,6 +143,22 @@ pub fn prepare(
         admin_tls,
         plan,
     })
+}
+
+/// Returns the node's record with the address of `--advertise`, and saves it if that is new.
+fn advertise(config: &Config, mut record: NodeRecord, keys: &ClusterKeys) -> Result<NodeRecord> {
+    if let Some(address) = &config.advertise {
+        record.advertise.clone_from(address);
+    }
+    if record != keys.identity().record {
+        keys.update(|old| {
+            Ok(Identity {
+                record: record.clone(),
+                ..old.clone()
+            })
+        })?;
+    }
+    Ok(record)
 }
 
 /// Checks that the node's ports are free, and keeps other nodes from starting with them.

@@ -1,0 +1,52 @@
+//! Deletes the shards of blobs that no record refers to any more.
+
+use engine::ids::DataId;
+use engine::io::spawn;
+use engine::placement::Partition;
+use engine::shard::{ByteStore, LocalDrive};
+use raft::state::record::{Bytes16, ReleasedBlob};
+
+use super::Context;
+
+/// Makes this core delete the blobs that apply releases. The metadata calls it when there is work.
+pub fn start(context: &Context) {
+    let bytes = context.bytes.clone();
+    context.metadata.start_reclaim(Box::new(move |blobs| {
+        Box::pin(reclaim(bytes.clone(), blobs))
+    }));
+}
+
+/// Deletes this node's shards of the blobs. Returns their ids, or none if the batch must be retried.
+async fn reclaim(bytes: ByteStore, blobs: Vec<ReleasedBlob>) -> Vec<Bytes16> {
+    let mut tasks = Vec::new();
+    for drive in bytes.drives().filter(|drive| !drive.shared().is_gone()) {
+        let shards = blobs
+            .iter()
+            .filter(|blob| blob.drives().any(|holder| holder == drive.id()))
+            .map(|blob| (blob.partition as Partition, DataId(blob.data_id.to_bytes())))
+            .collect();
+        tasks.push(spawn(delete_from(drive, shards)));
+    }
+    let mut is_done = true;
+    for task in tasks {
+        is_done &= task.await == Some(true);
+    }
+    if !is_done {
+        return Vec::new();
+    }
+    blobs.iter().map(|blob| blob.data_id).collect()
+}
+
+/// Returns whether the shards need no further attempt. Those on a faulty drive are left to its next
+/// inventory, so that they do not hold up the other drives.
+async fn delete_from(drive: LocalDrive, shards: Vec<(Partition, DataId)>) -> bool {
+    let Err(error) = drive.delete_all(shards).await else {
+        return true;
+    };
+    tracing::warn!(drive = %drive.id(), %error, "cannot delete released shards");
+    let is_faulty = drive.disk().fault().is_some() || drive.shared().is_gone();
+    if is_faulty {
+        drive.disk().note_orphans();
+    }
+    is_faulty
+}

@@ -1,0 +1,117 @@
+//! The table of all jobs: which ones exist, on which core each runs, and what it is given.
+//!
+//! A job that is missing here is never constructed, which the compiler reports as dead code.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use engine::blob::RateLimiter;
+use engine::crypto::KeyRing;
+use raft::state::record::CaRecord;
+
+use super::access_keys::{IssuerKeys, KeySecrets, Roots};
+use super::backup::Backup;
+use super::drives::DriveKeeper;
+use super::identity::IdentityUpkeep;
+use super::inventory::Inventory;
+use super::key_rotation::KeyRotation;
+use super::lifecycle::Lifecycle;
+use super::orphan_gc::OrphanGc;
+use super::repair::Repair;
+use super::scrub::Scrub;
+use super::survey::{Assessor, Survey};
+use super::topology::Upkeep;
+use super::usage::BucketUsage;
+use super::verify::Verify;
+use super::{Context, reclaim, start};
+use crate::cluster::dialler::Dialler;
+use crate::cluster::tls::ClusterKeys;
+use crate::identity::NodeRecord;
+
+/// What the jobs of the Raft core share with the admin operations, or need besides their [`Context`].
+pub(crate) struct RaftCore {
+    pub group: raft::Node,
+    pub record: NodeRecord,
+    pub master_keys: Arc<KeyRing>,
+    pub cluster_keys: Arc<ClusterKeys>,
+    pub roots: Roots,
+    pub dialler: Rc<Dialler>,
+    pub assessor: Assessor,
+    pub drive_keeper: DriveKeeper,
+    /// The state of the CA's rotation that this node has last seen.
+    pub ca: Rc<RefCell<CaRecord>>,
+    pub keeps_backups: bool,
+}
+
+/// Starts the jobs that run on every core.
+pub(crate) fn start_on_every_core(
+    context: &Context,
+    master_keys: Arc<KeyRing>,
+    limiter: Arc<RateLimiter>,
+) {
+    // Deletes the shards that apply has released.
+    reclaim::start(context);
+    // Carries out the planner's steps whose new shards go to this node.
+    start(
+        &context.registry,
+        Repair::new(context.clone(), master_keys, limiter),
+    );
+}
+
+/// Starts the jobs that run once per node and need no Raft node. They go to the last core, because
+/// core 0 runs Raft.
+pub(crate) fn start_on_last_core(context: &Context) {
+    let registry = &context.registry;
+    // Compares the drives with the placement index, and deletes orphans.
+    start(registry, Inventory::new(context.clone()));
+    // Deletes the shards that peers stored and abandoned.
+    start(registry, OrphanGc::new(context.clone()));
+    // Checks the shards that reads could not use, and records damage.
+    start(registry, Verify::new(context.clone()));
+    // Reads and verifies every shard.
+    start(registry, Scrub::new(context.clone()));
+}
+
+/// Starts the jobs of core 0. Those that work for the whole cluster do so only while this node leads.
+pub(crate) fn start_on_raft_core(context: &Context, core: RaftCore) {
+    let Context {
+        metadata, registry, ..
+    } = context;
+    let group = core.group;
+    // Computes the redundancy from the census.
+    start(registry, Survey::new(context.clone(), core.assessor));
+    // Closes drives that are missing or removed, and takes back those that are mounted again.
+    start(registry, core.drive_keeper);
+    // On the leader: marks drives out and in, and ends `optimize` and the retirement of drives.
+    start(registry, Upkeep::new(context.clone(), group.clone()));
+    // On the leader: rewraps data keys.
+    start(
+        registry,
+        KeyRotation::new(context.clone(), group.clone(), core.master_keys),
+    );
+    // On the leader: expires versions and aborts uploads.
+    start(registry, Lifecycle::new(metadata.clone(), group.clone()));
+    // Publishes the usage of buckets. The leader counts the buckets of version 0.2.
+    start(registry, BucketUsage::new(context.clone(), group.clone()));
+    // Encrypts the secrets of access keys for a new root credential.
+    start(registry, KeySecrets::new(metadata.clone(), core.roots));
+    // On the leader: fetches the signing keys of OIDC issuers.
+    start(registry, IssuerKeys::new(metadata.clone(), group.clone()));
+    // Writes backups of the metadata to the drives.
+    if core.keeps_backups {
+        start(
+            registry,
+            Backup::new(context.clone(), group.clone(), core.record),
+        );
+    }
+    // Takes this node through a rotation of the CA, and saves the list of members.
+    let identity = IdentityUpkeep {
+        context: context.clone(),
+        group,
+        keys: core.cluster_keys,
+        dialler: core.dialler,
+        seen: core.ca,
+    };
+    start(registry, identity);
+}
