@@ -27,6 +27,9 @@ pub enum Verdict {
     Unknown,
     /// The peer has a member's id and another key. It may have been readmitted after the last entry that this node has applied.
     OtherKey,
+    /// The peer was a member.
+    Removed,
+    /// The peer contradicts the roster, for this reason.
     Refused(&'static str),
 }
 
@@ -65,9 +68,7 @@ impl Roster {
             .iter()
             .find(|(_, record)| record.node_id.to_bytes() == peer.node.0)
         {
-            Some((_, record)) if record.state() == MemberState::Removed => {
-                Verdict::Refused(REMOVED)
-            }
+            Some((_, record)) if record.state() == MemberState::Removed => Verdict::Removed,
             Some((number, record)) if *number == peer.number && !record.has_key(&peer.key) => {
                 Verdict::OtherKey
             }
@@ -113,7 +114,8 @@ mod tests {
             [(1, 1, 1), (4, 4, 4), (1, 9, 1)].map(verdict),
             [Verdict::Member, Verdict::Unknown, Verdict::OtherKey]
         );
-        for peer in [(2, 2, 2), (1, 1, 4), (4, 4, 1), (4, 4, 2), (4, 4, 0)] {
+        assert_eq!(verdict((2, 2, 2)), Verdict::Removed);
+        for peer in [(1, 1, 4), (4, 4, 1), (4, 4, 2), (4, 4, 0)] {
             assert!(matches!(verdict(peer), Verdict::Refused(_)), "{peer:?}");
         }
     }

@@ -38,9 +38,28 @@ const RAFT_LINK_WAIT: (Duration, Duration) =
 const DUPLICATE_TIMEOUT: Duration = Duration::from_secs(6);
 /// A guest that is still unknown this long after this node has caught up is disconnected.
 const GUEST_TIMEOUT: Duration = Duration::from_secs(10);
-const DUPLICATE: &str = "another process of this node is running";
 const OTHER_KEY: &str = "the certificate's key is not the key that this member joined with";
 const UNKNOWN: &str = "the cluster has no member with this id";
+
+/// The error of a dial whose peer is connected to another process of this node.
+#[derive(Debug)]
+struct DuplicateProcess;
+
+impl std::fmt::Display for DuplicateProcess {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("another process of this node is running")
+    }
+}
+
+impl std::error::Error for DuplicateProcess {}
+
+/// The failure of the latest dials of a member.
+struct DialFailure {
+    /// Kept so that the same line is not logged again.
+    logged: String,
+    /// Since when every dial has failed with [`DuplicateProcess`].
+    duplicate_since: Option<Instant>,
+}
 
 /// The state of the Raft core's handshakes, by member.
 #[derive(Default)]
@@ -49,8 +68,8 @@ pub struct Handshakes {
     nonces: RefCell<BTreeMap<u16, u64>>,
     /// The guests, each with the last time at which this node was too far behind to know it.
     guests: RefCell<BTreeMap<u16, (PeerId, Instant)>>,
-    /// The error of the last dial, and when that error first occurred.
-    failures: RefCell<BTreeMap<u16, (String, Instant)>>,
+    /// The members whose last dial failed.
+    failures: RefCell<BTreeMap<u16, DialFailure>>,
     /// Whether this process has committed its incarnation.
     has_started: Cell<bool>,
 }
@@ -85,12 +104,13 @@ impl PeerPool {
     pub async fn authorize(&self, hello: &Hello, key: &[u8]) -> RpcResult<Hello> {
         let peer = self.peer_id(hello, key.to_vec());
         let verdict = self.verdict(&peer);
-        let code = if verdict == Verdict::Refused(REMOVED) {
+        let code = if verdict == Verdict::Removed {
             ErrorCode::Removed
         } else {
             ErrorCode::Denied
         };
         let reply = match (verdict, hello.purpose) {
+            (Verdict::Removed, _) => Err(io::Error::other(REMOVED)),
             (Verdict::Refused(reason), _) => Err(io::Error::other(reason)),
             (Verdict::Member, PURPOSE_CONTROL) => Ok(Hello::default()),
             (Verdict::OtherKey, PURPOSE_CONTROL) => Err(io::Error::other(OTHER_KEY)),
@@ -276,7 +296,7 @@ impl PeerPool {
             raft.check_last_seen(&hello.last_seen.unwrap_or_default(), true)
                 .await?;
             if hello.duplicate {
-                return Err(io::Error::other(DUPLICATE));
+                return Err(io::Error::other(DuplicateProcess));
             }
             self.bind_process(member, hello.nonce);
             Ok(stream)
@@ -308,44 +328,50 @@ impl PeerPool {
     /// Logs a failed dial unless the error is unchanged. Exits if this node was removed, or if this process is a
     /// duplicate.
     fn report_failure(&self, member: u16, address: &str, error: &io::Error) {
-        let reason = error.to_string();
         if RpcError::from_io(error).is_some_and(|error| error.code() == ErrorCode::Removed) {
             fatal::exit(&Error::refused(REMOVED));
         }
-        let mut failures = self.handshakes.failures.borrow_mut();
-        let Some((_, since)) = failures.get(&member).filter(|(last, _)| *last == reason) else {
-            let record = self
-                .roster
-                .borrow()
-                .members()
-                .get(&member)
-                .cloned()
-                .unwrap_or_default();
-            if record.state() == MemberState::Joining
-                && error.kind() == io::ErrorKind::ConnectionRefused
-            {
-                tracing::info!(
-                    "the new member {} does not listen at {address} yet",
-                    record.name
-                );
-            } else {
-                tracing::warn!(
-                    "cannot connect to member {member} ({}) at {address}: {reason}",
-                    record.name
-                );
-            }
-            failures.insert(member, (reason, now()));
-            return;
-        };
-        if reason == DUPLICATE
-            && since.elapsed() > DUPLICATE_TIMEOUT
-            && !self.handshakes.has_started.get()
+        let previous = self.handshakes.failures.borrow_mut().remove(&member);
+        let logged = error.to_string();
+        if previous.as_ref().is_none_or(|last| last.logged != logged) {
+            self.log_failure(member, address, error);
+        }
+        let mut duplicate_since = None;
+        if error
+            .get_ref()
+            .is_some_and(|cause| cause.is::<DuplicateProcess>())
         {
-            drop(failures);
-            fatal::exit(&Error::refused(format!(
-                "this data directory is a stale copy: member {member} reports that {DUPLICATE}. To test a backup, start it where \
-                 it cannot reach the cluster"
-            )));
+            let since = previous
+                .and_then(|last| last.duplicate_since)
+                .unwrap_or_else(now);
+            if since.elapsed() > DUPLICATE_TIMEOUT && !self.handshakes.has_started.get() {
+                fatal::exit(&Error::refused(format!(
+                    "this data directory is a stale copy: member {member} reports that \
+             {DuplicateProcess}. To test a backup, start it where it cannot reach the cluster"
+                )));
+            }
+            duplicate_since = Some(since);
+        }
+        let failure = DialFailure {
+            logged,
+            duplicate_since,
+        };
+        self.handshakes
+            .failures
+            .borrow_mut()
+            .insert(member, failure);
+    }
+
+    fn log_failure(&self, member: u16, address: &str, error: &io::Error) {
+        let record = self.roster.borrow().members().get(&member).cloned();
+        let record = record.unwrap_or_default();
+        let name = &record.name;
+        if record.state() == MemberState::Joining
+            && error.kind() == io::ErrorKind::ConnectionRefused
+        {
+            tracing::info!("the new member {name} does not listen at {address} yet");
+        } else {
+            tracing::warn!("cannot connect to member {member} ({name}) at {address}: {error}");
         }
     }
 }

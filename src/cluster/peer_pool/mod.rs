@@ -171,7 +171,7 @@ impl PeerPool {
     pub fn adopt(&self, hello: Hello, stream: Stream) {
         let peer = self.peer_id(&hello, tls::peer_key(&stream));
         // The member may have been removed since the handshake.
-        if let Verdict::Refused(_) = self.verdict(&peer) {
+        if let Verdict::Removed | Verdict::Refused(_) = self.verdict(&peer) {
             return;
         }
         let number = peer.number;
