@@ -127,6 +127,26 @@ struct PartPage {
 /// The size and the MD5 of parts, by number.
 type Parts = BTreeMap<u32, (u64, [u8; 16])>;
 
+/// Returns the mark by which a later run finds an upload of the same version with the same headers.
+/// It becomes the end of the upload's id, so its encoding is frozen.
+fn upload_mark(key: &str, version: &Version, headers: &[(String, String)]) -> String {
+    let mut headers = headers.to_vec();
+    headers.sort();
+    let modified_ms = version.modified_ms.to_string();
+    let size = version.size.to_string();
+    let mut fields = vec![key, &version.id, &modified_ms, &size, &version.etag];
+    for (name, value) in &headers {
+        fields.push(name);
+        fields.push(value);
+    }
+    let mut encoded = Vec::new();
+    for field in fields {
+        encoded.extend_from_slice(&(field.len() as u64).to_le_bytes());
+        encoded.extend_from_slice(field.as_bytes());
+    }
+    hex::encode(&Md5::digest(encoded)[..7])
+}
+
 /// The copy of one version.
 struct Copy<'a> {
     bucket: &'a Bucket<'a>,
@@ -476,10 +496,7 @@ impl Copy<'_> {
 
     /// Finds the upload that an earlier run has begun for this version, or begins one. Returns its id and its parts.
     fn open_upload(&self, headers: Vec<(String, String)>) -> Outcome<(String, Parts)> {
-        let mut sorted = headers.clone();
-        sorted.sort();
-        let mark =
-            hex::encode(&Md5::digest(format!("{:?}", (self.key, self.version, sorted)))[..7]);
+        let mark = upload_mark(self.key, self.version, &headers);
         let mut parts = BTreeMap::new();
         let Some(Upload { upload_id, .. }) = self
             .bucket
@@ -570,4 +587,25 @@ fn etag_of(headers: &HeaderMap) -> &str {
     header(headers, "etag")
         .unwrap_or_default()
         .trim_matches('"')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_mark_of_an_upload_is_frozen_and_ignores_the_order_of_headers() {
+        let version = Version {
+            id: "v".to_owned(),
+            modified_ms: 5,
+            size: 7,
+            etag: "e".to_owned(),
+            is_marker: false,
+        };
+        let headers = [
+            ("b".to_owned(), "2".to_owned()),
+            ("a".to_owned(), "1".to_owned()),
+        ];
+        assert_eq!(upload_mark("k", &version, &headers), "6e36a964aaaf2c");
+    }
 }
