@@ -1,5 +1,6 @@
 //! The results of applied commands: success, or the reason for a refusal.
 
+use std::fmt;
 use std::sync::Arc;
 
 use engine::placement::Profile;
@@ -116,6 +117,61 @@ pub enum Outcome {
     InvalidKey,
     /// Refused: the record in the command is inconsistent.
     InvalidRecord,
+}
+
+/// Says briefly what became of a command, for a caller that did not expect this outcome.
+impl fmt::Display for Outcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Outcome::Done => "it was executed",
+            Outcome::Cancelled => "it was withdrawn",
+            Outcome::Written { .. } => "the version was written",
+            Outcome::Deleted { .. } => "the version was deleted",
+            Outcome::Stale(_) => "the permissions changed before it was executed",
+            Outcome::CredentialsExpired => "the credentials have expired",
+            Outcome::NoSuchBucket => "the bucket does not exist",
+            Outcome::BucketAlreadyExists { .. } => "the bucket exists",
+            Outcome::BucketNotEmpty => "the bucket is not empty",
+            Outcome::LockNeedsVersioning => "Object Lock needs versioning",
+            Outcome::NoObjectLock => "the bucket has no Object Lock",
+            Outcome::ObjectLocked => "the version is locked",
+            Outcome::NotEncrypted => "the encryption settings have changed",
+            Outcome::NoSuchKey => "the object does not exist",
+            Outcome::PreconditionFailed => "a precondition does not hold",
+            Outcome::Conflict => "another request has changed the object",
+            Outcome::RecordChanged => "the record has changed meanwhile",
+            Outcome::FenceCleared => "the bucket was written to meanwhile",
+            Outcome::VersionIdUnusable => "the version cannot have the announced id",
+            Outcome::VersionReplaced => "the version was replaced meanwhile",
+            Outcome::NotExpired => "nothing has expired",
+            Outcome::ExpiryUnconfirmed => "too few clocks have passed the expiry",
+            Outcome::StartRefused => "the node may not start",
+            Outcome::NoSuchUpload => "the upload does not exist",
+            Outcome::InvalidPart { .. } => "a part is missing or differs",
+            Outcome::InvalidPartOrder => "the parts are not in order",
+            Outcome::EntityTooSmall { .. } => "a part is too small",
+            Outcome::EntityTooLarge => "the object is too large",
+            Outcome::BadChecksum => "the checksum differs",
+            Outcome::SizeMismatch => "the size differs",
+            Outcome::Joined { .. } => "the node has joined",
+            Outcome::JoinRefused(_) => "the node may not join",
+            Outcome::LayoutChanged => "the drives changed during the write",
+            Outcome::QuotaExceeded => "the quota would be exceeded",
+            Outcome::AclsDisabled => "the bucket's ACLs are disabled",
+            Outcome::KeyRefused(_) => "the access key may not be changed so",
+            Outcome::InvalidKey => "the bucket name or the key is invalid",
+            Outcome::InvalidRecord => "its record is inconsistent",
+            Outcome::TopologyRefused(refusal) => match refusal {
+                TopologyRefusal::NotFound => "the node or drive does not exist",
+                TopologyRefusal::LastDrive => "no drive would be left",
+                TopologyRefusal::HoldsShards(_) => "the drive still holds shards",
+                TopologyRefusal::WouldLoseData(_) => "data would be lost",
+                TopologyRefusal::LowersProfile { .. } => "the profile would be lowered",
+                TopologyRefusal::DrivesChanged => "the drives have changed meanwhile",
+                TopologyRefusal::ProfileDoesNotFit => "the profile does not fit the drives",
+            },
+        })
+    }
 }
 
 /// Why a change of an access key is refused.

@@ -138,9 +138,7 @@ fn needs_consent(consequences: &str) -> RpcError {
 }
 
 fn unexpected(outcome: &Outcome) -> RpcError {
-    ErrorCode::Internal.with(format!(
-        "the command had the unexpected outcome {outcome:?}"
-    ))
+    ErrorCode::Internal.with(format!("the command had an unexpected outcome: {outcome}"))
 }
 
 impl Handler for Admin {

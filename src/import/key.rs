@@ -323,7 +323,9 @@ impl Bucket<'_> {
                 attributes.retention = Some((
                     mode,
                     until_ms.ok_or_else(|| {
-                        Failure::Invalid(format!("a retention ends at {until:?}"))
+                        Failure::Invalid(format!(
+                            "a retention ends at the invalid time \"{until}\""
+                        ))
                     })?,
                 ));
             }

@@ -175,7 +175,9 @@ impl<'a> Lister<'a> {
                     } = entry;
                     let modified_ms =
                         parse_iso8601_ms(last_modified.as_bytes()).ok_or_else(|| {
-                            Failure::Invalid(format!("a listing has the time {last_modified:?}"))
+                            Failure::Invalid(format!(
+                                "a listing has the invalid time \"{last_modified}\""
+                            ))
                         })?;
                     let id = version_id
                         .filter(|id| !id.is_empty())

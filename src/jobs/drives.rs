@@ -222,7 +222,7 @@ impl DriveKeeper {
         };
         let outcome = metadata.commit(CommandKind::ReportDrives(report)).await?;
         if outcome != Outcome::Done {
-            return Err(format!("the record of the drives was refused: {outcome:?}").into());
+            return Err(format!("the record of the drives was refused: {outcome}").into());
         }
         self.state.unreported.take();
         Ok(())

@@ -154,7 +154,7 @@ impl Job for IdentityUpkeep {
         engine::reach!("ca-phase-completed");
         tracing::info!(
             round = state.round,
-            ?phase,
+            phase = phase.name(),
             "this node has completed a phase of the CA's rotation"
         );
         self.commit(state.round, CaStep::Complete(phase.into()))

@@ -155,7 +155,11 @@ impl Job for Upkeep {
                 )
             );
             if outcome != Outcome::Done {
-                tracing::debug!(?command, ?outcome, "a change of a drive was refused");
+                tracing::debug!(
+                    member = command.node,
+                    drive = command.drive,
+                    "a change of a drive was refused: {outcome}"
+                );
             }
         }
         self.end_optimize().await?;

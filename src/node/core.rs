@@ -449,7 +449,7 @@ async fn create_bucket(metadata: &Metadata, name: String, shutdown: &Latch) {
                 }
             }
             Ok(other) => fatal::exit(&Error::failed(format!(
-                "cannot create bucket {name}: {other:?}"
+                "cannot create bucket {name}: {other}"
             ))),
             Err(error) => fatal::exit(&Error::failed(format!(
                 "cannot create bucket {name}: {error}"

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use engine::drives::{DriveStatus, Integrity, IoSource};
 use engine::ids::NodeId;
-use engine::io::{self, Fallback, spawn_urgent, timeout, unix_ms};
+use engine::io::{Fallback, spawn_urgent, timeout, unix_ms};
 use engine::placement::layout::{Layout, Policy, Role};
 use engine::placement::plan::{Condition, Reason, Topology};
 use engine::placement::redundancy::{Redundancy, State};

@@ -137,7 +137,8 @@ pub fn examine(
             .find(|name| !IGNORED.iter().any(|ignored| name == ignored))
         {
             Some(name) => Err(format!(
-                "it holds {name:?}, but no file `{MARKER_FILE}`; empty it to use it as a new drive"
+                "it holds \"{}\", but no file `{MARKER_FILE}`; empty it to use it as a new drive",
+                name.to_string_lossy().escape_debug()
             )),
             None => Ok(Found::Empty),
         };

@@ -57,3 +57,15 @@ impl CaRecord {
 impl Record for CaRecord {
     const NAME: &'static str = "CA record";
 }
+
+impl CaPhase {
+    /// Returns its name in the log.
+    pub fn name(self) -> &'static str {
+        match self {
+            CaPhase::Idle => "idle",
+            CaPhase::Trust => "trust",
+            CaPhase::Reissue => "reissue",
+            CaPhase::Drop => "drop",
+        }
+    }
+}
