@@ -18,7 +18,8 @@ import time
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1]))
 
-from support.cluster import Cluster, ClusterWorker, enter_network, run_workers  # noqa: E402
+from support.failover import ClusterWorker, run_workers  # noqa: E402
+from support.network import NetworkLab, enter_network  # noqa: E402
 from support.disk import MIB, fill, mounted  # noqa: E402
 from support.lab import until  # noqa: E402
 from support.load import verify_all  # noqa: E402
@@ -30,10 +31,10 @@ from support.values import value  # noqa: E402
 LARGE = 300 * MIB
 
 
-def killed(cluster, node, seconds):
+def killed(lab, node, seconds):
     """Kills as many nodes together as the cluster tolerates."""
-    count = 1 if len(cluster.nodes) < 5 else 2
-    others = [other for other in cluster.nodes if other is not node]
+    count = 1 if len(lab.nodes) < 5 else 2
+    others = [other for other in lab.nodes if other is not node]
     victims = [node, *others[: count - 1]]
     for victim in victims:
         victim.kill()
@@ -48,23 +49,23 @@ def killed_alone(node, seconds):
     node.start()
 
 
-def leader_killed(cluster, _, seconds):
-    killed_alone(cluster.leader(), seconds)
+def leader_killed(lab, _, seconds):
+    killed_alone(lab.leader(), seconds)
 
 
-def leaders_killed(cluster, _, seconds):
+def leaders_killed(lab, _, seconds):
     for _ in range(3):
-        killed_alone(cluster.leader(), seconds)
+        killed_alone(lab.leader(), seconds)
 
 
-def leader_frozen(cluster, _, seconds):
-    node = cluster.leader()
+def leader_frozen(lab, _, seconds):
+    node = lab.leader()
     node.freeze()
     time.sleep(seconds)
     node.thaw()
 
 
-def cut_off(cluster, node, seconds):
+def cut_off(lab, node, seconds):
     node.cut()
     time.sleep(seconds)
     node.heal()
@@ -83,35 +84,35 @@ def slow(_, node, seconds):
     node.shape("pfifo_fast")
 
 
-def leader_cut_off(cluster, _, seconds):
-    cut_off(cluster, cluster.leader(), seconds)
+def leader_cut_off(lab, _, seconds):
+    cut_off(lab, lab.leader(), seconds)
 
 
-def shut_down(cluster, node, seconds):
+def shut_down(lab, node, seconds):
     assert node.stop() == 0
     time.sleep(seconds)
     node.start()
 
 
-def all_killed(cluster, _, seconds):
-    for node in cluster.nodes:
+def all_killed(lab, _, seconds):
+    for node in lab.nodes:
         node.kill()
     time.sleep(1)
-    for node in reversed(cluster.nodes):
+    for node in reversed(lab.nodes):
         node.spawn()
-    for node in cluster.nodes:
+    for node in lab.nodes:
         node.wait_ready()
 
 
-def nodes_added(cluster, _, seconds):
+def nodes_added(lab, _, seconds):
     for _ in range(3):
-        cluster.grow()
+        lab.add()
     time.sleep(seconds)
 
 
-def replaced(cluster, _, seconds):
+def replaced(lab, _, seconds):
     """Wipes and replaces the last node. The first node must stay, since it issues the join token."""
-    node = cluster.nodes[-1]
+    node = lab.nodes[-1]
     node.kill()
     node.wipe()
     time.sleep(seconds)
@@ -140,19 +141,19 @@ def disk_full(_, node, seconds):
     ballast.unlink()
 
 
-def key_rotated(cluster, node, seconds):
+def key_rotated(lab, node, seconds):
     """Enables encryption, then rotates the master key. Each change of keys is a rolling restart."""
-    usual = {node: node.serve_args for node in cluster.nodes}
+    usual = {node: node.serve_args for node in lab.nodes}
     old, new = (temp_dir("keys") / "key" for _ in range(2))
     for path in (old, new):
         path.write_bytes(os.urandom(32))
 
     def restart(*flags):
-        for each in cluster.nodes:
+        for each in lab.nodes:
             assert each.stop() == 0
             each.serve_args = [*usual[each], *flags]
             each.start()
-        cluster.settings["serve_args"] = flags
+        lab.shape["serve_args"] = flags
 
     restart("--master-key-file", old)
     node.cli("encrypt", "--data-dir", node.data_dir)
@@ -162,9 +163,9 @@ def key_rotated(cluster, node, seconds):
     restart("--master-key-file", new)
 
 
-def rotten(cluster, node, _):
+def rotten(lab, node, _):
     """Flips bits in the node's extent segments. Reads find some of the corruption, and a scrub finds the rest."""
-    cluster.wait_healed(300)
+    lab.healed(300)
     node.kill()
     for path in node.stored("core-*/extent-*.seg"):
         with open(path, "r+b") as file:
@@ -212,19 +213,20 @@ def main():
     enter_network()
     print(f"cluster: {args.nodes} nodes, {args.clients} clients, --seed {args.seed}", flush=True)
     rng = random.Random(args.seed)
-    cluster = Cluster(args.nodes, cores=args.cores)
-    workers = [ClusterWorker(number, cluster, rng, None, keys=20) for number in range(args.clients)]
-    Session(cluster.nodes[0].user).create_bucket("large")
+    lab = NetworkLab(cores=args.cores)
+    lab.cluster(args.nodes)
+    workers = [ClusterWorker(number, lab, rng, None, keys=20) for number in range(args.clients)]
+    Session(lab.nodes[0].user).create_bucket("large")
     large = {str(number): value(number, LARGE) for number in range(2)}
     for key, content in large.items():
-        assert Session(rng.choice(cluster.nodes).user, 60).put("large", key, content).status == 200
+        assert Session(rng.choice(lab.nodes).user, 60).put("large", key, content).status == 200
     events = {event.__name__: event for event in EVENTS}
     for name in args.events.split(","):
-        workers, stop = run_workers(cluster, workers, rng)
+        workers, stop = run_workers(lab, workers, rng)
         rate = Rate(workers)
         time.sleep(2)
         before = rate.next()
-        events[name](cluster, rng.choice(cluster.nodes), args.seconds)
+        events[name](lab, rng.choice(lab.nodes), args.seconds)
         during = rate.next()
         time.sleep(2)
         after = rate.next()
@@ -234,16 +236,18 @@ def main():
             if worker.error or worker.fault:
                 raise SystemExit(f"cluster: {name}: client {worker.number}: {worker.error or worker.fault!r}")
         slowest, operation = max(worker.session.slowest for worker in workers)
-        failures = verify_all(cluster.nodes[rng.randrange(len(cluster.nodes))].user, cluster.bucket, workers)
+        failures = verify_all(lab.nodes[rng.randrange(len(lab.nodes))].user, lab.bucket, workers)
         if failures:
             raise SystemExit("\n".join([f"cluster: LOST after {name}", *failures[:20]]))
         rates = f"{before:4.0f} operations/s before, {during:4.0f} during, {after:4.0f} after"
         print(f"{name:>15}: {rates}; the slowest ({operation}) took {slowest:.1f} s", flush=True)
-    took = cluster.wait_healed(300)
+    began = time.monotonic()
+    lab.healed(300)
+    took = time.monotonic() - began
     print(f"fully redundant after {took:.0f} s", flush=True)
     for key, content in large.items():
-        assert Session(rng.choice(cluster.nodes).user, 60).get("large", key).body == content, key
-    for node in cluster.nodes:
+        assert Session(rng.choice(lab.nodes).user, 60).get("large", key).body == content, key
+    for node in lab.nodes:
         assert node.stop() == 0, node.log_tail()
         node.delete()
     print("cluster: passed")

@@ -20,7 +20,7 @@ import time
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1]))
 
-from support.cluster import Cluster, enter_network  # noqa: E402
+from support.network import NetworkLab, enter_network  # noqa: E402
 from support.session import Session  # noqa: E402
 from support.values import value  # noqa: E402
 
@@ -42,16 +42,23 @@ class Costs:
             self.exceeded.append(what)
 
 
-def disk_bytes(cluster):
+def small_nodes(count):
+    """Starts a cluster whose nodes have one core, and only their data directory as a drive."""
+    lab = NetworkLab(cores=1, drives=0)
+    lab.cluster(count)
+    return lab
+
+
+def disk_bytes(lab):
     """The bytes that all nodes have read from disk, and written, since their start."""
-    both = [node.disk_bytes() for node in cluster.nodes]
+    both = [node.disk_bytes() for node in lab.nodes]
     return [sum(counts) for counts in zip(*both)]
 
 
 def sent(costs):
-    cluster, puts, size = Cluster(3, cores=1, drives=0), 10, 64 * MIB
-    leader = cluster.leader()
-    node = next(node for node in cluster.nodes if node is not leader)
+    lab, puts, size = small_nodes(3), 10, 64 * MIB
+    leader = lab.leader()
+    node = next(node for node in lab.nodes if node is not leader)
     session = Session(node)
 
     def counted():
@@ -60,29 +67,29 @@ def sent(costs):
 
     before = counted()
     for number in range(puts):
-        assert session.put(cluster.bucket, f"large-{number}", value(number, size)).status == 200
+        assert session.put(lab.bucket, f"large-{number}", value(number, size)).status == 200
     raft, shards = (now - then for now, then in zip(counted(), before))
     costs.add("64 MiB PUT: commands and Raft's messages to the leader", raft / puts / 1024, 64, "KiB")
     costs.add("64 MiB PUT: bytes to the leader, by those of its shard", shards / puts / (size / 2), 1.005, "times")
-    for node in cluster.nodes:
+    for node in lab.nodes:
         node.remove()
 
 
 def ranges(costs):
-    cluster, size = Cluster(3, cores=1, drives=0), 1 << 30
-    session, rng = Session(cluster.nodes[-1]), random.Random(1)
+    lab, size = small_nodes(3), 1 << 30
+    session, rng = Session(lab.nodes[-1]), random.Random(1)
     content = value(1, size)
-    assert session.put(cluster.bucket, "large", content).status == 200
+    assert session.put(lab.bucket, "large", content).status == 200
     for length, limit in ((4096, BLOCK * 1.2), (MIB, MIB * 1.2)):
         count = 100
-        before, _ = disk_bytes(cluster)
+        before, _ = disk_bytes(lab)
         for _ in range(count):
             start = rng.randrange(size - length)
-            reply = session.get(cluster.bucket, "large", (start, start + length))
+            reply = session.get(lab.bucket, "large", (start, start + length))
             assert reply.status == 206 and reply.body == content[start:start + length], reply
-        read = (disk_bytes(cluster)[0] - before) / count
+        read = (disk_bytes(lab)[0] - before) / count
         costs.add(f"{length >> 10} KiB of a 1 GiB object: read from disks", read / 1024, limit / 1024, "KiB")
-    for node in cluster.nodes:
+    for node in lab.nodes:
         node.remove()
 
 
@@ -108,39 +115,39 @@ class Client(threading.Thread):
 
 
 def repair(costs):
-    cluster, k = Cluster(6, cores=1, drives=0), 4
-    session = Session(cluster.nodes[0])
+    lab, k = small_nodes(6), 4
+    session = Session(lab.nodes[0])
     for count, size in ((12, 64 * MIB), (200, MIB), (500, 4096)):
         for number in range(count):
-            assert session.put(cluster.bucket, f"{size}-{number}", value(number, size)).status == 200
-    client = Client(cluster.nodes[1], cluster.bucket)
+            assert session.put(lab.bucket, f"{size}-{number}", value(number, size)).status == 200
+    client = Client(lab.nodes[1], lab.bucket)
     client.start()
     time.sleep(5)
     client.results()
-    _, written = disk_bytes(cluster)
+    _, written = disk_bytes(lab)
     time.sleep(15)
     requests, quiet = client.results()
-    per_request = (disk_bytes(cluster)[1] - written) / requests
-    victim = cluster.nodes[-1]
-    live = [node.metric("hamster_live_bytes") for node in cluster.nodes]
+    per_request = (disk_bytes(lab)[1] - written) / requests
+    victim = lab.nodes[-1]
+    live = [node.metric("hamster_live_bytes") for node in lab.nodes]
     victim.kill()
     victim.wipe()
     victim.start()
-    (read, written), began = disk_bytes(cluster), time.monotonic()
+    (read, written), began = disk_bytes(lab), time.monotonic()
     client.results()
-    while sum(node.metric("hamster_live_bytes") for node in cluster.nodes) < sum(live) * 0.999:
+    while sum(node.metric("hamster_live_bytes") for node in lab.nodes) < sum(live) * 0.999:
         assert time.monotonic() - began < 400, "the lost shards were not rebuilt"
         time.sleep(0.5)
     requests, during = client.results()
     client.ended.set()
     client.join()
-    read_now, written_now = disk_bytes(cluster)
+    read_now, written_now = disk_bytes(lab)
     print(f"{live[-1] / MIB:.0f} MiB were lost, and rebuilt after {time.monotonic() - began:.0f} s", flush=True)
     costs.add("repair: p99 of 4 KiB PUTs and GETs, by that before", during / quiet, 1.3, "times")
     costs.add("repair: read from disks, by what was lost", (read_now - read) / live[-1], k * 1.05, "times")
     written_now -= requests * per_request
     costs.add("repair: written to disks, by what was lost", (written_now - written) / live[-1], 1.05, "times")
-    for node in cluster.nodes:
+    for node in lab.nodes:
         node.remove()
 
 

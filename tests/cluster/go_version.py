@@ -21,7 +21,7 @@ import urllib.request
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1]))
 
 from readme import ROOT, active_voters, blocks  # noqa: E402
-from support.cluster import enter_network  # noqa: E402
+from support.network import enter_network  # noqa: E402
 from support.lab import MIB, until  # noqa: E402
 from support.server import binary, clean_env, temp_dir  # noqa: E402
 

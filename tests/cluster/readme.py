@@ -18,7 +18,7 @@ import time
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1]))
 
-from support.cluster import enter_network  # noqa: E402
+from support.network import enter_network  # noqa: E402
 from support.server import binary, clean_env, temp_dir  # noqa: E402
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]

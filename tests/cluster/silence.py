@@ -17,16 +17,17 @@ import time
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1]))
 
-from support.cluster import RETRYABLE, Cluster, Node, enter_network  # noqa: E402
+from support.failover import RETRYABLE  # noqa: E402
+from support.network import NetworkLab, NetworkMember, enter_network  # noqa: E402
 from support.server import binary  # noqa: E402
 from support.session import Session  # noqa: E402
 
 # For each event, the functions that inject the fault and undo it.
 EVENTS = {
-    "cut_off": (Node.cut, Node.heal),
-    "leader_cut_off": (Node.cut, Node.heal),
-    "leader_frozen": (Node.freeze, Node.thaw),
-    "leader_killed": (Node.kill, Node.start),
+    "cut_off": (NetworkMember.cut, NetworkMember.heal),
+    "leader_cut_off": (NetworkMember.cut, NetworkMember.heal),
+    "leader_frozen": (NetworkMember.freeze, NetworkMember.thaw),
+    "leader_killed": (NetworkMember.kill, NetworkMember.start),
 }
 
 
@@ -90,17 +91,17 @@ def wait_until(what, holds, seconds):
         time.sleep(0.1)
 
 
-def idle(cluster):
+def idle(lab):
     """Checks that an idle cluster also detects a node that is down."""
-    *others, victim = cluster.nodes
-    wait_until("YES everywhere", lambda: all(can_stop(node)[0] == 0 for node in cluster.nodes), 60)
+    *others, victim = lab.nodes
+    wait_until("YES everywhere", lambda: all(can_stop(node)[0] == 0 for node in lab.nodes), 60)
     victim.kill()
     for node in others:
         rows = lambda: node.cli("status", "--data-dir", node.data_dir).splitlines()  # noqa: E731
         wait_until(f"down at {node.name}", lambda: any(victim.name in row and " down " in row for row in rows()), 5)
         assert can_stop(node) == (1, f"NO: {node.name} cannot be stopped safely: {victim.name} is down"), can_stop(node)
     victim.start()
-    wait_until("YES again", lambda: all(can_stop(node)[0] == 0 for node in cluster.nodes), 60)
+    wait_until("YES again", lambda: all(can_stop(node)[0] == 0 for node in lab.nodes), 60)
     print("           idle: a node that is killed is down in every status within 5 s, and no other can stop", flush=True)
 
 
@@ -111,15 +112,17 @@ def main():
     options.add_argument("--events", default=",".join(EVENTS))
     args = options.parse_args()
     enter_network()
-    cluster, failures = Cluster(3), []
-    Session(cluster.nodes[0].user).put(cluster.bucket, KEY, b"x" * 4096)
-    idle(cluster)
+    lab = NetworkLab()
+    lab.cluster(3)
+    failures = []
+    Session(lab.nodes[0].user).put(lab.bucket, KEY, b"x" * 4096)
+    idle(lab)
     for event in args.events.split(","):
-        leader = cluster.leader()
-        victim = leader if event.startswith("leader") else next(node for node in cluster.nodes if node is not leader)
-        others = [node for node in cluster.nodes if node is not victim]
+        leader = lab.leader()
+        victim = leader if event.startswith("leader") else next(node for node in lab.nodes if node is not leader)
+        others = [node for node in lab.nodes if node is not victim]
         stop = threading.Event()
-        clients = [Client(node, cluster.bucket, name, stop) for node in others for name in OPERATIONS]
+        clients = [Client(node, lab.bucket, name, stop) for node in others for name in OPERATIONS]
         for client in clients:
             client.start()
         time.sleep(1)
@@ -137,8 +140,8 @@ def main():
         took = ", ".join(f"{name} {seconds:.2f} s" for name, seconds in slowest.items())
         print(f"{event:>15}: at most {took}; {refused} refused with 503", flush=True)
         wake(victim)
-        cluster.wait_healed(300)
-    for node in cluster.nodes:
+        lab.healed(300)
+    for node in lab.nodes:
         node.stop()
     if failures:
         raise SystemExit("\n".join(["silence: too slow, or wrong:", *failures]))

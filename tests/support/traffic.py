@@ -8,7 +8,7 @@ import threading
 import pytest
 from botocore.exceptions import ClientError
 
-from .cluster import ClusterWorker
+from .failover import ClusterWorker
 from .lab import KIB, MIB, until
 from .load import verify_all
 from .values import value
