@@ -13,7 +13,7 @@ use raft::state::record::{DriveRecord, DriveState};
 use super::Plan;
 use crate::data_dir::drives::{
     DRIVES_MAX, Drive, DriveNotes, DriveSource, Drives, FileSystem, FoundDrive, MARKER_FILE,
-    Request, device, device_and_free_bytes, with_deadline,
+    Origin, Request, device, device_and_free_bytes, with_deadline,
 };
 use crate::data_dir::{DataDir, files};
 use crate::error::{Error, Result};
@@ -156,35 +156,14 @@ fn records(drives: &Drives) -> Vec<DriveRecord> {
 }
 
 impl HostDrives {
-    fn update_notes(&self, drives: &Drives) {
-        *lock(&self.notes) = DriveNotes {
-            shared_file_systems: drives.notes(),
-            skipped: drives.skipped.clone(),
-        };
-    }
-}
-
-impl DriveSource for HostDrives {
-    fn is_mounted(&self, old: &DriveConfig) -> bool {
-        let is_it = |drive: &&Drive| drive.number == old.number;
-        let marker = lock(&self.drives)
-            .all
-            .iter()
-            .find(is_it)
-            .and_then(|drive| drive.marker.clone());
-        let path = old.disk.path();
-        files::read(&path.join(MARKER_FILE), files::Secrecy::Public).is_ok_and(|found| marker.is_some_and(|it| it[..] == found[..]))
-            && store_paths(path, old.stores).all(|store| store.exists())
-            // A frozen file system would hold up the opening of the drive.
-            && files::touch(path)
-    }
-
-    fn add(
+    /// Opens the drive in one more directory.
+    fn open(
         &self,
         path: &Path,
         replaces: Option<u16>,
         in_use: &[u16],
         removed: &[u32],
+        origin: Origin,
     ) -> Result<FoundDrive> {
         let mut drives = lock(&self.drives);
         if drives.all.len() >= DRIVES_MAX && !drives.all.iter().any(|drive| drive.path == path) {
@@ -208,7 +187,7 @@ impl DriveSource for HostDrives {
             replaces: replaces.as_slice(),
             removed,
         };
-        let (drive, retired) = self.data.open_drive(request, in_use)?;
+        let (drive, retired) = self.data.open_drive(request, in_use, origin)?;
         let has_served = drives.all.iter().any(|known| known.number == drive.number);
         let disk = DiskSpace::new(&drive.path);
         if let Err(cause) = create_stores(&drive, has_served, has_served && drives.all.len() == 1) {
@@ -229,6 +208,43 @@ impl DriveSource for HostDrives {
             config,
             records: records(&drives),
         })
+    }
+
+    fn update_notes(&self, drives: &Drives) {
+        *lock(&self.notes) = DriveNotes {
+            shared_file_systems: drives.notes(),
+            skipped: drives.skipped.clone(),
+        };
+    }
+}
+
+impl DriveSource for HostDrives {
+    fn is_mounted(&self, old: &DriveConfig) -> bool {
+        let is_it = |drive: &&Drive| drive.number == old.number;
+        let marker = lock(&self.drives)
+            .all
+            .iter()
+            .find(is_it)
+            .and_then(|drive| drive.marker.clone());
+        let path = old.disk.path();
+        files::read(&path.join(MARKER_FILE), files::Secrecy::Public).is_ok_and(|found| marker.is_some_and(|it| it[..] == found[..]))
+            && store_paths(path, old.stores).all(|store| store.exists())
+            // A frozen file system would hold up the opening of the drive.
+            && files::touch(path)
+    }
+
+    fn find_again(&self, old: &DriveConfig, in_use: &[u16], removed: &[u32]) -> Result<FoundDrive> {
+        self.open(old.disk.path(), None, in_use, removed, Origin::TakeBack)
+    }
+
+    fn add(
+        &self,
+        path: &Path,
+        replaces: Option<u16>,
+        in_use: &[u16],
+        removed: &[u32],
+    ) -> Result<FoundDrive> {
+        self.open(path, replaces, in_use, removed, Origin::Command)
     }
 
     fn inspect(&self, path: &Path) -> Result<FileSystem> {

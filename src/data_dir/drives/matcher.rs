@@ -52,10 +52,21 @@ pub struct Wishes<'a> {
     pub replaces: &'a [u32],
     /// The numbers of the drives that were removed.
     pub removed: &'a [u32],
-    /// Whether `hamster drive add` has just named the path. A flag, in contrast, may have been left in.
-    pub is_command: bool,
+    /// Who has named the paths.
+    pub origin: Origin,
     /// The directories in which that of a new drive may be created.
     pub creates_in: &'a [PathBuf],
+}
+
+/// Who has named a path. It decides whether an empty directory there may become a drive.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Origin {
+    /// A `--drive` flag, which may have been left in after its drive was replaced or removed.
+    Flag,
+    /// An operator's `hamster drive add` or `replace`, just now.
+    Command,
+    /// The node itself, which has seen a missing drive there again. Nothing is formatted.
+    TakeBack,
 }
 
 /// The answer of [`match_drives`].
@@ -278,13 +289,13 @@ impl Matcher<'_> {
         let is_free = match self.expected_at(path) {
             // A `--replaces-drive` for such a drive has had its effect, and was left in.
             Some(at) if self.drives()[at].is_retired || self.is_removed(at) => {
-                self.wishes.is_command
+                self.wishes.origin == Origin::Command
             }
             // The replacement is at the new path if there is one.
             Some(at) => self.is_replaced(at) && !self.has_new_path,
             None => !self.matching.record.vacated.contains(path),
         };
-        is_free && self.wishes.given.contains(path)
+        is_free && self.wishes.origin != Origin::TakeBack && self.wishes.given.contains(path)
     }
 
     /// Refuses wrong flags before anything is written.

@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 pub(super) use adopt::marker_owners;
 pub use adopt::{numbers, owner};
 pub use history::HistoryKeeper;
+pub use matcher::Origin;
 use matcher::{
     Decision, Finding, Matching, Whereabouts, Wishes, match_drives, paths_to_examine, removed_cause,
 };
@@ -234,7 +235,7 @@ impl DataDir {
             names_data_dir,
             replaces: &replaces,
             removed,
-            is_command: false,
+            origin: Origin::Flag,
             creates_in,
         };
         let mut survey = Survey::default();
@@ -277,7 +278,12 @@ impl DataDir {
     ///
     /// # Errors
     /// The directory cannot be used for that. The record is then unchanged.
-    pub fn open_drive(&self, request: Request<'_>, in_use: &[u16]) -> Result<(Drive, Vec<u32>)> {
+    pub fn open_drive(
+        &self,
+        request: Request<'_>,
+        in_use: &[u16],
+        origin: Origin,
+    ) -> Result<(Drive, Vec<u32>)> {
         let mut old = self.read_drives()?.unwrap_or_default();
         let (given, _) = self.given_paths(request.paths)?;
         let [path] = &given[..] else {
@@ -311,7 +317,7 @@ impl DataDir {
             names_data_dir: false,
             replaces: &replaces,
             removed,
-            is_command: true,
+            origin,
             creates_in: &[],
         };
         let mut survey = Survey::default();

@@ -46,9 +46,14 @@ pub trait DriveSource: Send + Sync {
     /// Returns a missing drive that [is mounted](DriveSource::is_mounted).
     ///
     /// # Errors
-    /// Those of [`DriveSource::add`].
-    fn find_again(&self, old: &DriveConfig, in_use: &[u16], removed: &[u32]) -> Result<FoundDrive> {
-        self.add(old.disk.path(), None, in_use, removed)
+    /// It is no longer there. An empty directory is never made a drive.
+    fn find_again(
+        &self,
+        _old: &DriveConfig,
+        _in_use: &[u16],
+        _removed: &[u32],
+    ) -> Result<FoundDrive> {
+        Err(Error::refused("this node cannot take drives back"))
     }
 
     /// Makes an empty directory a new drive, or finds a missing drive in it. That is durable on return.

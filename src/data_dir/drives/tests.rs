@@ -94,6 +94,10 @@ impl Machine {
 
     /// Does what `drive add` does while drive 1 is in use.
     fn add(&self, name: &str) -> Result<u16> {
+        self.open_one(name, Origin::Command)
+    }
+
+    fn open_one(&self, name: &str, origin: Origin) -> Result<u16> {
         let Machine {
             node,
             cores,
@@ -108,7 +112,7 @@ impl Machine {
             removed,
         };
         self.data
-            .open_drive(request, &[1])
+            .open_drive(request, &[1], origin)
             .map(|(drive, _)| drive.number)
     }
 
@@ -300,6 +304,16 @@ fn the_old_path_is_not_written_if_the_replacement_is_at_another() {
     assert_eq!(machine.start("a b c 2"), "1a 3c !");
     assert_eq!(machine.files("b"), 0);
     assert_eq!(machine.add("b").unwrap(), 4);
+}
+
+/// Regression: the drive was unmounted after the node had seen it again, and before it was opened.
+#[test]
+fn taking_a_drive_back_never_formats_its_mount_point() {
+    let machine = Machine::with("a b");
+    machine.remount("b", "dead");
+    assert_eq!(machine.start("a c 2"), "1a 2b?- 3c");
+    assert!(machine.open_one("b", Origin::TakeBack).is_err());
+    assert_eq!(machine.files("b"), 0);
 }
 
 #[test]

@@ -177,7 +177,7 @@ proptest! {
                 Step::Remove(number) => removed.extend(machine.record.drives.iter().map(|it| it.number).find(|it| *it == number)),
                 Step::Start { given, replaces, names_data_dir, crashes } => {
                     let given: Vec<String> = given.into_iter().map(path).collect();
-                    let wishes = Wishes { given: &given, names_data_dir, replaces: replaces.as_slice(), removed: &removed, is_command: false, creates_in: &[] };
+                    let wishes = Wishes { given: &given, names_data_dir, replaces: replaces.as_slice(), removed: &removed, origin: Origin::Flag, creates_in: &[] };
                     let Some(matching) = machine.start(wishes) else { continue };
                     machine.check(wishes, &matching);
                     if !crashes {
