@@ -21,7 +21,7 @@
 //! | V14 | as V8, but it has stores and the record was rebuilt   | it is newer than the backup      | skip it until it is claimed; nothing is written    |
 //! | V15 | as V2 or V5, but the directory does not exist         | a typing error, or no mount      | refuse, unless it is in or beside the data directory |
 //! | V16 | as V2, but a drive has moved from there to elsewhere  | its flag was left in             | skip it                                            |
-//! | V17 | as V5, but the drive is replaced at another path      | the old mount point is bare      | the drive is missing; nothing is written           |
+//! | V17 | as V5, but another flag may be the replacement        | the old mount point is bare      | the drive is missing; nothing is written           |
 
 use std::path::{Path, PathBuf};
 
@@ -126,7 +126,7 @@ pub fn match_drives(
     let mut matcher = Matcher {
         before,
         wishes,
-        has_new_path: false,
+        new_paths: 0,
         matching: Matching {
             record: before.clone(),
             whereabouts,
@@ -160,7 +160,7 @@ pub fn match_drives(
     {
         record.vacated.retain(|path| *path != known.path);
     }
-    matcher.has_new_path = matcher.finds_new_path(&others);
+    matcher.new_paths = matcher.count_new_paths(&others);
     matcher.check_flags(&others)?;
     for (path, finding) in others {
         if let Some(number) = matcher.explain(path, finding) {
@@ -185,8 +185,9 @@ pub fn match_drives(
 struct Matcher<'a> {
     before: &'a DrivesRecord,
     wishes: Wishes<'a>,
-    /// Whether a new drive is, or will be, at a path where there was none before.
-    has_new_path: bool,
+    /// The number of paths that hold, or may be meant to hold, a replacement away from the path of
+    /// the drive that it replaces.
+    new_paths: usize,
     matching: Matching,
 }
 
@@ -272,16 +273,30 @@ impl Matcher<'_> {
             .or_else(|| (0..drives.len()).filter(is_unmatched).find(is_displaced))
     }
 
-    /// Computes [`Matcher::has_new_path`], once the drives of this node have been recognised.
-    fn finds_new_path(&self, others: &[(&String, Finding)]) -> bool {
-        let is_new = |path: &String| self.before.drives.iter().all(|known| known.path != *path);
-        let added = &self.drives()[self.before.drives.len()..];
-        added.iter().any(|known| is_new(&known.path))
-            || others.iter().any(|(path, finding)| {
-                matches!(finding, Finding::Empty | Finding::Absent)
-                    && is_new(path)
-                    && self.is_vacant(path)
-            })
+    /// Whether `--replaces-drive` names this drive, and has not had its effect yet.
+    fn awaits_replacement(&self, at: usize) -> bool {
+        self.is_replaced(at) && self.is_live(at)
+    }
+
+    fn is_live(&self, at: usize) -> bool {
+        !self.is_removed(at) && !self.drives()[at].is_retired
+    }
+
+    /// Computes [`Matcher::new_paths`], once the drives of this node have been recognised.
+    ///
+    /// A flag counts whatever its directory holds. If the new disk there cannot be used, the old
+    /// drive's empty directory is still a bare mount point.
+    fn count_new_paths(&self, others: &[(&String, Finding)]) -> usize {
+        let added = self.drives()[self.before.drives.len()..].iter();
+        let unmatched = others
+            .iter()
+            .map(|(path, _)| *path)
+            .filter(|path| self.wishes.given.contains(path));
+        added
+            .map(|known| &known.path)
+            .chain(unmatched)
+            .filter(|path| self.expected_at(path).is_none_or(|at| !self.is_live(at)))
+            .count()
     }
 
     /// Whether an empty directory at this path becomes a new drive.
@@ -292,7 +307,7 @@ impl Matcher<'_> {
                 self.wishes.origin == Origin::Command
             }
             // The replacement is at the new path if there is one.
-            Some(at) => self.is_replaced(at) && !self.has_new_path,
+            Some(at) => self.is_replaced(at) && self.new_paths == 0,
             None => !self.matching.record.vacated.contains(path),
         };
         is_free && self.wishes.origin != Origin::TakeBack && self.wishes.given.contains(path)
@@ -310,6 +325,7 @@ impl Matcher<'_> {
                 "--replaces-drive {number}: this node has no such drive; `hamster status` lists the drives"
             )));
         }
+        self.check_replacements(others)?;
         let may_create = |path: &str| {
             self.wishes
                 .creates_in
@@ -327,6 +343,30 @@ impl Matcher<'_> {
         }
     }
 
+    /// Refuses to replace some drives in place and others at new paths. Nothing would show which of
+    /// the old, empty directories have a new disk, and which are bare mount points.
+    fn check_replacements(&self, others: &[(&String, Finding)]) -> Result<()> {
+        let awaited = (0..self.before.drives.len())
+            .filter(|at| self.awaits_replacement(*at))
+            .count();
+        if self.new_paths == 0 || self.new_paths >= awaited {
+            return Ok(());
+        }
+        for (path, finding) in others {
+            let is_old_path = self
+                .expected_at(path)
+                .is_some_and(|at| self.awaits_replacement(at));
+            if is_old_path && *finding == Finding::Empty && self.wishes.given.contains(path) {
+                return Err(Error::usage(format!(
+                    "cannot tell whether {path} has a new disk or is a bare mount point: start \
+                     without --replaces-drive and the new paths, and run `hamster drive replace` \
+                     for each drive"
+                )));
+            }
+        }
+        Ok(())
+    }
+
     /// Records why a directory is not used. Returns a number instead if it is to become that drive.
     fn explain(&mut self, path: &String, finding: Finding) -> Option<u32> {
         let expected = self.expected_at(path);
@@ -341,9 +381,13 @@ impl Matcher<'_> {
                 "drive {} was removed from there; leave out its flag, or for a new disk run `hamster drive add {path}`",
                 self.drives()[at].number
             ),
-            (_, Some(at))
-                if self.drives()[at].is_retired || (self.is_replaced(at) && self.has_new_path) =>
-            {
+            (_, Some(at)) if self.awaits_replacement(at) && self.new_paths > 0 => format!(
+                "its directory is empty or absent, and is not written because another --drive may be its \
+ replacement: leave out its flag, or if the new disk is here, run \
+ `hamster drive replace {} {path}`",
+                self.drives()[at].number
+            ),
+            (_, Some(at)) if self.drives()[at].is_retired => {
                 format!(
                     "its directory is empty or absent, and another drive replaces it: leave out its flag, \
                  or for a new disk run `hamster drive add {path}`"
@@ -419,10 +463,9 @@ impl Matcher<'_> {
     /// Retires one replaced drive for each new one.
     fn retire_replaced(&mut self) {
         let added = self.drives().len() - self.before.drives.len();
-        let is_due = |at: &usize| {
-            self.is_replaced(*at) && !self.is_removed(*at) && !self.drives()[*at].is_retired
-        };
-        let replaced: Vec<usize> = (0..self.before.drives.len()).filter(is_due).collect();
+        let replaced: Vec<usize> = (0..self.before.drives.len())
+            .filter(|at| self.awaits_replacement(*at))
+            .collect();
         for (count, at) in replaced.into_iter().enumerate() {
             let known = &mut self.matching.record.drives[at];
             known.is_retired = count < added;

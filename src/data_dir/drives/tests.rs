@@ -306,6 +306,29 @@ fn the_old_path_is_not_written_if_the_replacement_is_at_another() {
     assert_eq!(machine.add("b").unwrap(), 4);
 }
 
+/// Regression: the new disk could not be formatted, so the old mount point was.
+#[test]
+fn the_old_path_is_not_written_if_the_new_one_is_unusable() {
+    let machine = Machine::with("a b");
+    machine.remount("b", "dead");
+    fs::create_dir(machine.path("c")).unwrap();
+    fs::write(machine.path("c/stray"), "").unwrap();
+    assert_eq!(machine.start("a b c 2"), "1a 2b? ! !");
+    assert_eq!(machine.files("b"), 0);
+}
+
+/// Regression: the wrong drive was retired, and the next start formatted the bare mount point.
+#[test]
+fn replacements_in_place_and_elsewhere_are_not_mixed() {
+    let machine = Machine::with("a b c");
+    machine.remount("b", "dead");
+    machine.remount("c", "also-dead");
+    let refusal = machine.open("a b c d 2 3").unwrap_err().to_string();
+    assert!(refusal.contains("bare mount point"), "{refusal}");
+    assert!(!machine.path("d").exists());
+    assert_eq!(machine.start("a b c 2 3"), "1a 2b?- 3c?- 4b 5c");
+}
+
 /// Regression: the drive was unmounted after the node had seen it again, and before it was opened.
 #[test]
 fn taking_a_drive_back_never_formats_its_mount_point() {
