@@ -263,11 +263,11 @@ impl Matcher<'_> {
             !self.is_removed(*at)
                 && others.any(|other| self.matching.whereabouts[other] == Whereabouts::Present)
         };
-        let was_here = self
-            .before
-            .drives
-            .iter()
-            .rposition(|known| known.path == path)?;
+        let mut were_here =
+            (0..self.before.drives.len()).filter(|at| self.before.drives[*at].path == path);
+        // A drive that was taken back has its path again, although its replacement came later.
+        let live = were_here.clone().rfind(|at| self.is_live(*at));
+        let was_here = live.or_else(|| were_here.next_back())?;
         Some(was_here)
             .filter(is_unmatched)
             .or_else(|| (0..drives.len()).filter(is_unmatched).find(is_displaced))

@@ -329,6 +329,20 @@ fn replacements_in_place_and_elsewhere_are_not_mixed() {
     assert_eq!(machine.start("a b c 2 3"), "1a 2b?- 3c?- 4b 5c");
 }
 
+/// Regression: the path was taken for that of the removed replacement, and so could be formatted.
+#[test]
+fn a_drive_that_was_taken_back_has_its_path_again() {
+    let mut machine = Machine::with("a b");
+    machine.remount("b", "original");
+    assert_eq!(machine.start("a b 2"), "1a 2b?- 3b");
+    machine.data.reinstate_drive(2).unwrap();
+    machine.removed = vec![3];
+    machine.remount("b", "replacement");
+    assert!(machine.causes("a b").contains("mount the drive"));
+    assert!(machine.add("b").is_err());
+    assert_eq!(machine.files("b"), 0);
+}
+
 /// Regression: the drive was unmounted after the node had seen it again, and before it was opened.
 #[test]
 fn taking_a_drive_back_never_formats_its_mount_point() {

@@ -96,7 +96,15 @@ impl Machine {
             "only an empty directory that exists is written"
         );
         assert!(wishes.given.contains(path) && number > self.record.last_number);
-        if let Some(known) = self.record.drives.iter().rfind(|known| known.path == *path) {
+        let mut were_here = self
+            .record
+            .drives
+            .iter()
+            .filter(|known| known.path == *path);
+        let live = were_here
+            .clone()
+            .rfind(|known| !known.is_retired && !wishes.removed.contains(&known.number));
+        if let Some(known) = live.or_else(|| were_here.next_back()) {
             // A drive that has traded places with this one may be the one that is replaced.
             let has_moved = paths_to_examine(&self.record, wishes)
                 .iter()
