@@ -12,7 +12,8 @@ use engine::erasure::Layout;
 use engine::frame::framed_len;
 use engine::hash::Plan;
 use engine::limits::{RESERVE_BYTES, SMALL_BLOB_BYTES};
-use engine::placement::plan::{Action, Condition, Reason, Step};
+use engine::placement::group::Group;
+use engine::placement::plan::{Action, Condition, Reason, Step, Topology};
 use engine::placement::{DriveId, Profile};
 use engine::shard::{BlobRef, Durable, LocalDrive};
 use raft::state::command::Outcome;
@@ -35,6 +36,20 @@ fn shard_bytes(blob: &BlobRef, index: u8) -> u64 {
         }
         .shard_payload(blob.shard_at(index)),
     )
+}
+
+/// Whether a detour rebuilds an unavailable shard, or leaves the group as safe as the plan would.
+fn is_safe_detour(topology: &Topology, group: &Group, planned: &Action, detour: &Action) -> bool {
+    if let Action::Move { shard, .. } = detour
+        && !topology.is_available(group.drives[*shard])
+    {
+        return true;
+    }
+    let (profile, drives) = detour.outcome(group);
+    let (planned_profile, planned_drives) = planned.outcome(group);
+    topology
+        .layout
+        .is_as_safe((profile, &drives), (planned_profile, &planned_drives))
 }
 
 impl Shared {
@@ -108,10 +123,6 @@ impl Shared {
             return None;
         }
         let mut topology = self.context.cluster.topology();
-        // Until the upgrade is complete, the planner does not keep a drain from lowering the fault tolerance.
-        if step.reason == Reason::Drain && topology.layout.policy().is_legacy {
-            return None;
-        }
         for (drive, condition) in topology
             .layout
             .drives()
@@ -127,6 +138,12 @@ impl Shared {
         let other = topology
             .plan(&group)
             .filter(|other| other.reason <= Reason::Drain)?;
+        // Until the upgrade is complete, the planner does not keep a drain from lowering the fault tolerance.
+        if topology.layout.policy().is_legacy
+            && !is_safe_detour(&topology, &group, &step.action, &other.action)
+        {
+            return None;
+        }
         Some(other.action)
     }
 
