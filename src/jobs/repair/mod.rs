@@ -18,8 +18,7 @@ use std::time::Duration;
 
 use engine::blob::RateLimiter;
 use engine::crypto::KeyRing;
-use engine::io::{ALIGNMENT, Instant, Permit, Semaphore, now, spawn, yield_now};
-use engine::limits::SMALL_BLOB_BYTES;
+use engine::io::{Instant, Permit, Semaphore, now, spawn, yield_now};
 use engine::placement::group::{BlobCount, Group};
 use engine::placement::home_core;
 use engine::placement::plan::{Action, Reason, Step, Topology};
@@ -228,8 +227,10 @@ impl Repair {
                 } else {
                     None
                 };
-                if permits.is_some() && blob.size <= SMALL_BLOB_BYTES as u64 {
-                    limiter.acquire((blob.size as usize).max(ALIGNMENT)).await;
+                if permits.is_some()
+                    && let Some(bytes) = step::charge_in_advance(&planned.1.action, blob.size)
+                {
+                    limiter.acquire(bytes).await;
                 }
                 round.is_over = permits.is_none();
                 if checked.elapsed() > JOB_POLL_INTERVAL / 4 {

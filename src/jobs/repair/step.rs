@@ -11,6 +11,7 @@ use engine::drives::{Integrity, UnconfirmedShard};
 use engine::erasure::Layout;
 use engine::frame::framed_len;
 use engine::hash::Plan;
+use engine::io::ALIGNMENT;
 use engine::limits::{RESERVE_BYTES, SMALL_BLOB_BYTES};
 use engine::placement::group::Group;
 use engine::placement::plan::{Action, Condition, Reason, Step, Topology};
@@ -36,6 +37,20 @@ fn shard_bytes(blob: &BlobRef, index: u8) -> u64 {
         }
         .shard_payload(blob.shard_at(index)),
     )
+}
+
+/// Returns the bytes that are taken from the rate limiter before a step is started.
+///
+/// A small blob is paid for whole. A re-encoding pays for its first bytes, because it would reach the
+/// limiter only after its first read, and many could start in that time.
+pub(super) fn charge_in_advance(action: &Action, blob_bytes: u64) -> Option<usize> {
+    if blob_bytes <= SMALL_BLOB_BYTES as u64 {
+        return Some((blob_bytes as usize).max(ALIGNMENT));
+    }
+    match action {
+        Action::Reencode { .. } => Some(SMALL_BLOB_BYTES),
+        Action::Move { .. } => None,
+    }
 }
 
 /// Whether a detour rebuilds an unavailable shard, or leaves the group as safe as the plan would.
@@ -240,11 +255,15 @@ impl Shared {
             Some(blob.size),
             Plan::default(),
         )?;
+        // See `charge_in_advance`.
+        let mut paid = SMALL_BLOB_BYTES;
         while let Some((tag, mut rest)) = reader.next_as_stored().await? {
             writer.set_tag(tag);
             progress.add_traffic(rest.len() as u64, 0);
-            if blob.size > SMALL_BLOB_BYTES as u64 {
-                self.limiter.acquire(rest.len()).await;
+            let covered = paid.min(rest.len());
+            paid -= covered;
+            if blob.size > SMALL_BLOB_BYTES as u64 && covered < rest.len() {
+                self.limiter.acquire(rest.len() - covered).await;
             }
             while !rest.is_empty() {
                 let space = writer.space().await?;
