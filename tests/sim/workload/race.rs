@@ -5,7 +5,7 @@ use std::rc::Rc;
 use engine::io::sim::control;
 use engine::io::spawn;
 
-use super::{FAILED_CONDITION, NO_CONTENT, OK, Outcome, Shared, Worker, object};
+use super::{FAILED_CONDITION, NO_CONTENT, OK, Shared, Worker, object};
 use crate::client::Request;
 
 const WRITERS: usize = 100;
