@@ -354,7 +354,11 @@ impl DiskSpace {
         if was_slow {
             tracing::info!(%path, "the disk is no longer slow");
         } else {
-            tracing::warn!(%path, "the disk is slow: one page takes {took:.1?}; requests prefer other drives");
+            let millis = took.as_millis();
+            tracing::warn!(
+                %path,
+                "the disk is slow: one page takes {millis} ms; requests prefer other drives"
+            );
         }
     }
 
@@ -552,7 +556,7 @@ impl DiskSpace {
                 .swap(verdict.has_slow_writes, Relaxed);
             if verdict.has_slow_writes && !had_slow_writes {
                 let seconds = SLOW_OPERATION.as_secs();
-                tracing::warn!(%path, "the disk is slow: each write takes {seconds}s or more");
+                tracing::warn!(%path, "the disk is slow: each write takes {seconds} s or more");
             }
             if detector.stalled_ticks() == SLOW_TICKS {
                 tracing::warn!(%path, "the disk is slow: an operation has waited for {SLOW_TICKS} s");
