@@ -1,8 +1,9 @@
 //! The error type of the S3 front end, and the one table that maps errors to HTTP responses.
 //!
-//! A [`Code`] is an AWS error code. Its row in the table below gives its category ([`Fault`]), the HTTP status and a
-//! default message. An [`S3Error`] is a code with, where needed, a more specific message, the fields that AWS adds to
-//! the body of some errors, and headers. No other code in the crate knows the status of a failure.
+//! A [`Code`] is an AWS error code. Its row in the table below gives its category ([`Fault`]), the
+//! HTTP status and a default message. An [`S3Error`] is a code with, where needed, a more specific
+//! message, the fields that AWS adds to the body of some errors, and headers. No other code in the
+//! crate knows the status of a failure.
 //!
 //! Source of codes and statuses: AWS, "Error Responses", "List of Error Codes".
 
@@ -222,8 +223,8 @@ impl S3Error {
             .unwrap_or(self.code.message())
     }
 
-    /// Adds a field to the body, as AWS does for some codes (`Key`, `Region`, `Condition`, ...). `name` must be an XML
-    /// name.
+    /// Adds a field to the body, as AWS does for some codes (`Key`, `Region`, `Condition`, ...).
+    /// `name` must be an XML name.
     pub fn field(mut self, name: &'static str, value: impl Into<String>) -> S3Error {
         self.detail
             .get_or_insert_default()
@@ -255,7 +256,8 @@ impl S3Error {
         Some(value)
     }
 
-    /// Adds a header to the response: the validators of a 304, the `Content-Range` of a 416, the `Allow` of a 405.
+    /// Adds a header to the response: the validators of a 304, the `Content-Range` of a 416, the
+    /// `Allow` of a 405.
     pub fn header(mut self, name: &'static str, value: impl Into<String>) -> S3Error {
         self.detail
             .get_or_insert_default()
@@ -264,7 +266,8 @@ impl S3Error {
         self
     }
 
-    /// Returns the extra response headers: any added by [`S3Error::header`], and `Retry-After` for retryable errors.
+    /// Returns the extra response headers: any added by [`S3Error::header`], and `Retry-After` for
+    /// retryable errors.
     pub fn headers(&self) -> impl Iterator<Item = (&'static str, &str)> {
         let retryable = matches!(self.code, Code::SlowDown | Code::ServiceUnavailable);
         let added = self.detail.iter().flat_map(|detail| &detail.headers);
@@ -273,7 +276,8 @@ impl S3Error {
             .chain(retryable.then_some(("Retry-After", "1")))
     }
 
-    /// Delays the response until `instant`. The connection waits after the request has released everything that it holds.
+    /// Delays the response until `instant`. The connection waits after the request has released
+    /// everything that it holds.
     pub(crate) fn delayed_until(mut self, instant: Instant) -> S3Error {
         self.detail.get_or_insert_default().not_before = Some(instant);
         self
@@ -284,8 +288,8 @@ impl S3Error {
         self.detail.as_ref()?.not_before
     }
 
-    /// Whether the response has a body. A 304 must not have one. (Nor has the response to HEAD, but that is for the
-    /// caller to handle.)
+    /// Whether the response has a body. A 304 must not have one. (Nor has the response to HEAD, but
+    /// that is for the caller to handle.)
     pub fn has_body(&self) -> bool {
         self.code != Code::NotModified
     }

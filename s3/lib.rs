@@ -1,5 +1,5 @@
-//! The S3 front end of Hamster: the HTTP server, authentication, routing and the operation handlers. The protocol
-//! parsers do no I/O: they take bytes and the current time as arguments.
+//! The S3 front end of Hamster: the HTTP server, authentication, routing and the operation
+//! handlers. The protocol parsers do no I/O: they take bytes and the current time as arguments.
 #![forbid(unsafe_code)]
 
 pub mod auth;
@@ -24,8 +24,10 @@ pub use iam::{ACCOUNT_ID, OWNER_ID};
 pub use server::{Forwarded, serve, serve_forwarded};
 pub use service::{Balancer, Inbox};
 
-/// The header with which an administrator imports a version from another server; see `pipeline/import.rs`.
+/// The header with which an administrator imports a version from another server; see
+/// `pipeline/import.rs`.
 pub const IMPORT_HEADER: &str = "x-amz-hamster-import";
 
-/// The parameter that makes ListObjectVersions give times in milliseconds. `hamster import` recognises its copies by them.
+/// The parameter that makes ListObjectVersions give times in milliseconds. `hamster import`
+/// recognises its copies by them.
 pub const MILLISECONDS_PARAMETER: &str = "hamster-milliseconds";

@@ -1,5 +1,5 @@
-//! Every limit of the S3 front end, in one place. The protocol's limits are AWS's ("Amazon S3 quotas", "Multipart
-//! upload limits").
+//! Every limit of the S3 front end, in one place. The protocol's limits are AWS's ("Amazon S3
+//! quotas", "Multipart upload limits").
 
 use std::time::Duration;
 
@@ -11,11 +11,12 @@ pub const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 pub const KEEP_STATE: Duration = Duration::from_secs(2);
 /// A body or response that makes no progress for this long ends its connection.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// The minimum transfer rate of a request or response body; a slower client is disconnected. The rate is measured over
-/// all the time spent waiting for the client, and [`STALL_TIMEOUT`] is allowed on top. Unit tests use a higher rate to
-/// run quickly.
+/// The minimum transfer rate of a request or response body; a slower client is disconnected. The
+/// rate is measured over all the time spent waiting for the client, and [`STALL_TIMEOUT`] is
+/// allowed on top. Unit tests use a higher rate to run quickly.
 pub const BODY_BYTES_PER_SECOND: u64 = if cfg!(test) { 1 << 20 } else { 1024 };
-/// The response to a long copy begins after this time, before the work is done. Unit tests do not wait.
+/// The response to a long copy begins after this time, before the work is done. Unit tests do not
+/// wait.
 pub const DEFERRED_AFTER: Duration = Duration::from_millis(if cfg!(test) {
     0
 } else if cfg!(sim) {
@@ -41,13 +42,13 @@ pub const PROXY_HEADER_BYTES_MAX: usize = 1024;
 pub const PROXY_HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many entries of `X-Forwarded-For` are read, counted from the last.
 pub const PROXY_HOPS_MAX: usize = 32;
-/// The most connections that one core holds; fewer if the limit on open files is low. A connection that finds every
-/// core full is closed at once.
+/// The most connections that one core holds; fewer if the limit on open files is low. A connection
+/// that finds every core full is closed at once.
 pub const CONNECTIONS_PER_CORE: usize = 16_384;
 /// The capacity of a core's inbox for connections that other cores hand over.
 pub const HANDED_CONNECTIONS: usize = 256;
-/// The most bytes of an unwanted body that are read so that the connection can be reused; if more are left, the
-/// connection is closed.
+/// The most bytes of an unwanted body that are read so that the connection can be reused; if more
+/// are left, the connection is closed.
 pub const DISCARD_BYTES: u64 = 256 << 10;
 /// The most bytes read after the last response, so that a reset does not destroy it.
 pub const LINGER_BYTES: usize = 16 << 20;
@@ -74,7 +75,8 @@ pub const DELETE_OBJECTS_MAX: usize = 1000;
 
 /// How many blobs of one object are located at the same time.
 pub const LOCATE_CONCURRENCY: usize = if cfg!(sim) { 1 } else { 32 };
-/// A larger reply body is charged to the memory budget while it is sent. Smaller ones fit the connection's own allowance.
+/// A larger reply body is charged to the memory budget while it is sent. Smaller ones fit the
+/// connection's own allowance.
 pub const UNCHARGED_REPLY_BYTES: usize = if cfg!(sim) {
     1 << 10
 } else {
@@ -82,29 +84,30 @@ pub const UNCHARGED_REPLY_BYTES: usize = if cfg!(sim) {
 };
 /// The number of concurrent deletes per DeleteObjects request: enough to share group commits.
 pub const DELETE_CONCURRENCY: usize = if cfg!(sim) { 2 } else { 128 };
-/// The number of requests of one class that a core works on at the same time. It exceeds what fills the disks and the group
-/// commits, so that only overload queues.
+/// The number of requests of one class that a core works on at the same time. It exceeds what fills
+/// the disks and the group commits, so that only overload queues.
 pub const WORKING_REQUESTS: usize = if cfg!(sim) { 16 } else { 256 };
 /// A request that has waited this long for its turn is refused.
 pub const QUEUE_DELAY_MAX: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 1000 });
 /// A request that has waited this long for its first turn on the core is refused.
 pub const TURN_DELAY_MAX: Duration = Duration::from_secs(1);
-/// The scans of the metadata that the requests of one core have in flight. All cores share the scanning threads, so it bounds
-/// the queue that one key can put in front of the others.
+/// The scans of the metadata that the requests of one core have in flight. All cores share the
+/// scanning threads, so it bounds the queue that one key can put in front of the others.
 pub const SCANS_IN_FLIGHT: usize = 8;
-/// The bytes of the long XML bodies that the requests of one core hold, at the full size of the memory budget. Their buffers
-/// take up to twice as much. The replies that these requests reserve have the same limit.
+/// The bytes of the long XML bodies that the requests of one core hold, at the full size of the
+/// memory budget. Their buffers take up to twice as much. The replies that these requests reserve
+/// have the same limit.
 pub const DOCUMENT_BYTES_IN_FLIGHT: usize = engine::limits::BODY_BUDGET_BYTES / 8;
-/// The bytes of the commands that the requests of one core have in flight. It bounds the backlog that one key can put in front of
-/// the others, in the Raft log and in apply.
+/// The bytes of the commands that the requests of one core have in flight. It bounds the backlog
+/// that one key can put in front of the others, in the Raft log and in apply.
 pub const COMMAND_BYTES_IN_FLIGHT: usize = 2 << 20;
 /// Every command counts as at least this many bytes, so at most 1,024 are in flight. That is more
 /// than the small commands of all requests in progress, so only large commands and DeleteObjects
 /// wait.
 pub const COMMAND_BYTES_MIN: usize = 2 << 10;
 
-/// The number of failed authentications that one address may have at once. The simulator's clients share an address and a short
-/// secret, and expect the error of each wrong signature.
+/// The number of failed authentications that one address may have at once. The simulator's clients
+/// share an address and a short secret, and expect the error of each wrong signature.
 pub const AUTH_FAILURE_BURST: u32 = if cfg!(sim) { 1_000_000 } else { 100 };
 /// After those, it may have one in each such interval.
 pub const AUTH_FAILURE_INTERVAL: Duration = Duration::from_millis(200);

@@ -1,4 +1,5 @@
-//! Bucket names and object keys as validated types. They are checked once, when parsed, and need no later check.
+//! Bucket names and object keys as validated types. They are checked once, when parsed, and need no
+//! later check.
 
 use crate::error::{Code, S3Error};
 
@@ -10,8 +11,9 @@ pub const KEY_BYTES_MAX: usize = 1024;
 pub struct BucketName(String);
 
 impl BucketName {
-    /// Checks a name: 3 to 63 characters of `a-z0-9.-`, each label starting and ending with a letter or digit, not in
-    /// the form of an IPv4 address, and without the prefixes and suffixes that AWS reserves.
+    /// Checks a name: 3 to 63 characters of `a-z0-9.-`, each label starting and ending with a
+    /// letter or digit, not in the form of an IPv4 address, and without the prefixes and suffixes
+    /// that AWS reserves.
     pub fn parse(name: &str) -> Result<BucketName, S3Error> {
         if Self::is_valid(name) {
             Ok(BucketName(name.to_owned()))
@@ -60,7 +62,8 @@ fn is_valid_label(label: &[u8]) -> bool {
         && label.last().is_some_and(u8::is_ascii_alphanumeric)
 }
 
-/// A valid key: 1 to 1024 bytes of UTF-8 without NUL. It is a string of bytes, not a path: nothing is normalised.
+/// A valid key: 1 to 1024 bytes of UTF-8 without NUL. It is a string of bytes, not a path: nothing
+/// is normalised.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ObjectKey(String);
 
@@ -101,8 +104,8 @@ impl ObjectKey {
     }
 }
 
-/// Whether the key, read as a path, escapes its root through `..`. AWS rejects such keys, since clients that map keys
-/// to files would write outside their directory.
+/// Whether the key, read as a path, escapes its root through `..`. AWS rejects such keys, since
+/// clients that map keys to files would write outside their directory.
 fn escapes_root(key: &str) -> bool {
     if memchr::memmem::find(key.as_bytes(), b"..").is_none() {
         return false;

@@ -1,12 +1,14 @@
-//! The one table of S3's operations. A row states how a request selects the operation, its name in logs and metrics,
-//! the action by which a policy would allow it, the class under which its latency is counted, the features it supports,
-//! and the handler for it. [`crate::route`], `dispatch` in `op`, metrics, authorisation and the refusal of
-//! headers all use this table, so a new operation is a row here and a handler in `op/`. A row names its handler by the path from `op`.
+//! The one table of S3's operations. A row states how a request selects the operation, its name in
+//! logs and metrics, the action by which a policy would allow it, the class under which its latency
+//! is counted, the features it supports, and the handler for it. [`crate::route`], `dispatch` in
+//! `op`, metrics, authorisation and the refusal of headers all use this table, so a new operation
+//! is a row here and a handler in `op/`. A row names its handler by the path from `op`.
 //!
-//! All of AWS's operations are listed. `not_implemented::not_implemented` handles the operations that Hamster lacks, so a
-//! subresource is never mistaken for the plain request.
+//! All of AWS's operations are listed. `not_implemented::not_implemented` handles the operations
+//! that Hamster lacks, so a subresource is never mistaken for the plain request.
 //!
-//! Source: AWS, "Amazon S3 API Reference", "Actions"; "Actions, resources, and condition keys for Amazon S3".
+//! Source: AWS, "Amazon S3 API Reference", "Actions"; "Actions, resources, and condition keys for
+//! Amazon S3".
 
 use crate::error::{Code, S3Error};
 use crate::http::head::Method;
@@ -25,8 +27,9 @@ pub enum Target {
     Any,
 }
 
-/// A feature that a request can ask for with `x-amz-*` headers, beyond its operation. A header of a feature that the
-/// operation does not support is refused: ignoring it would report success for something that was not done.
+/// A feature that a request can ask for with `x-amz-*` headers, beyond its operation. A header of a
+/// feature that the operation does not support is refused: ignoring it would report success for
+/// something that was not done.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub enum Feature {
@@ -93,11 +96,12 @@ pub struct Row {
     pub target: Target,
     /// The method.
     pub method: Method,
-    /// Further conditions on the request, the subresource first: a query parameter (`uploads`), a parameter with a
-    /// value (`list-type=2`), or a header (`x-amz-…`). The first row that matches a request wins.
+    /// Further conditions on the request, the subresource first: a query parameter (`uploads`), a
+    /// parameter with a value (`list-type=2`), or a header (`x-amz-…`). The first row that matches
+    /// a request wins.
     pub selectors: &'static [&'static str],
-    /// The action that authorises the operation. `None` if the handler authenticates and authorises the request itself, because
-    /// its credentials are in its body, or because it needs none.
+    /// The action that authorises the operation. `None` if the handler authenticates and authorises
+    /// the request itself, because its credentials are in its body, or because it needs none.
     pub action: Option<Action>,
     /// The class under which its latency is counted.
     pub class: Class,
@@ -105,7 +109,8 @@ pub struct Row {
     pub features: &'static [Feature],
 }
 
-/// Calls the macro `$then` with all rows: `Operation Target Method [selectors] "action" Class [features] handler;`.
+/// Calls the macro `$then` with all rows: `Operation Target Method [selectors] "action" Class
+/// [features] handler;`.
 macro_rules! operations {
     ($then:ident) => {
         $then! {
@@ -236,7 +241,8 @@ macro_rules! operations {
 }
 pub(crate) use operations;
 
-/// Interprets the action of a row. An unknown or empty name fails the build, so no operation is without a check.
+/// Interprets the action of a row. An unknown or empty name fails the build, so no operation is
+/// without a check.
 const fn action(name: &str) -> Option<Action> {
     if name.eq_ignore_ascii_case("in the handler") {
         None
@@ -267,7 +273,8 @@ macro_rules! rows {
             features: &[$(Feature::$feature),*],
         },)+];
 
-        /// Target and method of each row. A search compares them first, and these fit into a few cache lines.
+        /// Target and method of each row. A search compares them first, and these fit into a few
+        /// cache lines.
         static KINDS: &[(Target, Method)] = &[$((Target::$target, Method::$method),)+];
     };
 }
@@ -297,7 +304,8 @@ impl Operation {
             && !selectors.contains(&"uploadId")
     }
 
-    /// Whether its credentials are in its body, so that its caller is unknown when its handler begins.
+    /// Whether its credentials are in its body, so that its caller is unknown when its handler
+    /// begins.
     pub fn authenticates_late(self) -> bool {
         matches!(
             self,

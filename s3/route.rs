@@ -1,7 +1,7 @@
 //! Maps a request to its S3 operation, by the table in [`crate::operation`].
 //!
-//! A subresource is never mistaken for the plain request: with a method that it does not support it is refused.
-//! Parameters that select nothing are ignored, as at AWS.
+//! A subresource is never mistaken for the plain request: with a method that it does not support it
+//! is refused. Parameters that select nothing are ignored, as at AWS.
 
 use crate::error::{Code, S3Error};
 use crate::http::head::{Method, RequestHead};
@@ -23,7 +23,8 @@ pub struct Route {
 }
 
 impl Route {
-    /// Routes a request. `domains` are the domains under which a host `bucket.domain` names a bucket.
+    /// Routes a request. `domains` are the domains under which a host `bucket.domain` names a
+    /// bucket.
     pub fn of(head: &RequestHead, domains: &[String]) -> Result<Route, S3Error> {
         let host_bucket = bucket_of_host(head.host(), domains);
         let path = match head.path() {
@@ -62,8 +63,8 @@ impl Route {
     }
 }
 
-/// The bucket that a host names: the part before `.domain`, ignoring the port. If several domains match, the longest
-/// counts.
+/// The bucket that a host names: the part before `.domain`, ignoring the port. If several domains
+/// match, the longest counts.
 pub fn bucket_of_host<'a>(host: &'a [u8], domains: &[String]) -> Option<&'a str> {
     if domains.is_empty() {
         return None;
@@ -80,7 +81,8 @@ pub fn bucket_of_host<'a>(host: &'a [u8], domains: &[String]) -> Option<&'a str>
         .min_by_key(|bucket| bucket.len())
 }
 
-/// Returns the part of `host` before `.domain`, if there is one. The case of the domain does not matter.
+/// Returns the part of `host` before `.domain`, if there is one. The case of the domain does not
+/// matter.
 fn subdomain<'a>(host: &'a str, domain: &str) -> Option<&'a str> {
     let dot = host.len().checked_sub(domain.len() + 1)?;
     let bytes = host.as_bytes();

@@ -32,8 +32,8 @@ pub fn head(headers: &str) -> RequestHead {
     head
 }
 
-/// Runs `test` against a single-core node with in-memory metadata and a bucket named `bucket`. Passes the service and
-/// the address of its S3 port.
+/// Runs `test` against a single-core node with in-memory metadata and a bucket named `bucket`.
+/// Passes the service and the address of its S3 port.
 pub fn on_a_node(test: impl AsyncFnOnce(Rc<Service>, SocketAddr)) {
     let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
     let disk = DiskSpace::new(directory.path());
@@ -174,7 +174,8 @@ impl Client {
         }
     }
 
-    /// Sends a signed request. `line` is the method and target; the query must be sorted and URL-encoded.
+    /// Sends a signed request. `line` is the method and target; the query must be sorted and
+    /// URL-encoded.
     pub async fn send(&mut self, line: &str, headers: &[(&str, &str)], body: &str) {
         let request = self.signed_head(line, headers, body.len()) + body;
         self.send_text(&request).await;

@@ -1,8 +1,9 @@
-//! Finds the secret and the identity of an access key id: a root credential, an access key, or a session.
+//! Finds the secret and the identity of an access key id: a root credential, an access key, or a
+//! session.
 //!
-//! Sessions are not stored. The session token describes the session, and ends with a MAC. The MAC and the session's secret derive
-//! from the secret of its key and from a salt that only the cluster knows. So only the cluster makes tokens, and a session ends with
-//! its key.
+//! Sessions are not stored. The session token describes the session, and ends with a MAC. The MAC
+//! and the session's secret derive from the secret of its key and from a salt that only the cluster
+//! knows. So only the cluster makes tokens, and a session ends with its key.
 
 use std::cell::Cell;
 use std::hash::BuildHasher;
@@ -31,7 +32,8 @@ const TOKEN_BYTES_MAX: usize = 8 << 10;
 const MAC_BYTES: usize = 16;
 /// The first byte of a decoded session token.
 const TOKEN_VERSION: u8 = 1;
-/// A shorter secret may have been chosen by a person, and so could be guessed. Generated secrets have 40 bytes.
+/// A shorter secret may have been chosen by a person, and so could be guessed. Generated secrets
+/// have 40 bytes.
 const STRONG_SECRET_BYTES: usize = 32;
 
 /// The contents of a session token. Field numbers are frozen.
@@ -109,7 +111,8 @@ impl Identities {
         }
     }
 
-    /// Empties the cache if any credential has changed. Returns the root credentials if those have changed.
+    /// Empties the cache if any credential has changed. Returns the root credentials if those have
+    /// changed.
     pub(super) fn refresh(&mut self) -> Option<&CredentialTable> {
         let has_new_roots = self.roots.refresh(&mut self.snapshot);
         let version = self.keys.version();
@@ -250,7 +253,8 @@ impl Identities {
         Ok((secret, identity, bytes))
     }
 
-    /// Derives the key of one session from the encoded token, and from the keys on which it depends.
+    /// Derives the key of one session from the encoded token, and from the keys on which it
+    /// depends.
     fn session_key(&self, token: &SessionToken, encoded: &[u8]) -> S3Result<Zeroizing<[u8; 32]>> {
         let mut key = sign(b"hamster session", encoded);
         for id in [&token.key_id].into_iter().chain(&token.caller_id) {
@@ -260,7 +264,8 @@ impl Identities {
         Ok(key)
     }
 
-    /// Verifies a session token. Returns the session's secret and identity, and the length of its policies' text.
+    /// Verifies a session token. Returns the session's secret and identity, and the length of its
+    /// policies' text.
     fn session(&self, text: &[u8]) -> S3Result<(Secret, Identity, usize)> {
         if text.len() > TOKEN_BYTES_MAX {
             return Err(Code::InvalidToken.into());

@@ -143,8 +143,8 @@ impl PostPolicy {
         Ok(())
     }
 
-    /// Checks that the policy has not expired, that the fields meet all conditions, and that each field has a condition. `fields`
-    /// includes `bucket`.
+    /// Checks that the policy has not expired, that the fields meet all conditions, and that each
+    /// field has a condition. `fields` includes `bucket`.
     pub fn check(&self, fields: &Fields, now_ms: u64) -> S3Result<()> {
         if now_ms > self.expires_ms {
             return Err(denied("Policy expired.".to_owned()));

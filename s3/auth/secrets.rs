@@ -1,5 +1,6 @@
-//! Encrypts the secrets of access keys for the metadata, with AES-256-GCM and a key derived from the root credential. The root
-//! credential is the one secret that every node which serves S3 has, and that neither the metadata nor its backups contain.
+//! Encrypts the secrets of access keys for the metadata, with AES-256-GCM and a key derived from
+//! the root credential. The root credential is the one secret that every node which serves S3 has,
+//! and that neither the metadata nor its backups contain.
 
 use aes_gcm::{AeadInOut, Aes256Gcm, KeyInit};
 use raft::state::record::KeyPair;
@@ -14,7 +15,8 @@ fn cipher(root: &Secret) -> Aes256Gcm {
     Aes256Gcm::new((&*sign(root.expose(), b"hamster access key secrets")).into())
 }
 
-/// Returns a random nonce, the encrypted secret and its tag. The result is bound to the access key id.
+/// Returns a random nonce, the encrypted secret and its tag. The result is bound to the access key
+/// id.
 pub fn encrypt(root: &Secret, access_key_id: &str, secret: &Secret) -> Vec<u8> {
     let mut nonce = [0; NONCE_BYTES];
     let mut bytes = secret.expose().to_vec();

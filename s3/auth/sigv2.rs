@@ -1,14 +1,17 @@
-//! Verifies Signature Version 2 presigned URLs, which boto3 and aws CLI 1.x still create by default in us-east-1.
+//! Verifies Signature Version 2 presigned URLs, which boto3 and aws CLI 1.x still create by default
+//! in us-east-1.
 //!
-//! Only query authentication is supported: [`super::sigv4`] rejects a version 2 Authorization header. Source: AWS,
-//! "Signing and authenticating REST requests" (version 2), "Query string request authentication alternative".
+//! Only query authentication is supported: [`super::sigv4`] rejects a version 2 Authorization
+//! header. Source: AWS, "Signing and authenticating REST requests" (version 2), "Query string
+//! request authentication alternative".
 //!
-//! The signature covers the method, the path, `x-amz-*` headers and a fixed list of parameters. An unlisted parameter
-//! that would select another operation is rejected, so that the holder of a URL cannot add it.
+//! The signature covers the method, the path, `x-amz-*` headers and a fixed list of parameters. An
+//! unlisted parameter that would select another operation is rejected, so that the holder of a URL
+//! cannot add it.
 //!
-//! The string to sign does not escape its separators. A value that contains one could therefore swallow the fields after it, which
-//! would then be signed but have no effect. [`RequestHead`] refuses line feeds in headers, and this module refuses their
-//! counterpart in parameters.
+//! The string to sign does not escape its separators. A value that contains one could therefore
+//! swallow the fields after it, which would then be signed but have no effect. [`RequestHead`]
+//! refuses line feeds in headers, and this module refuses their counterpart in parameters.
 
 use hmac::{Hmac, KeyInit, Mac};
 use sha1::Sha1;
@@ -62,8 +65,8 @@ const SIGNED_PARAMETERS: [&str; 33] = [
     "website",
 ];
 
-/// Verifies a presigned URL and returns its signer. `host_bucket` is the bucket of a virtual-hosted request:
-/// version 2 signs the path as if it began with the bucket.
+/// Verifies a presigned URL and returns its signer. `host_bucket` is the bucket of a virtual-hosted
+/// request: version 2 signs the path as if it began with the bucket.
 pub fn verify(
     head: &RequestHead,
     host_bucket: Option<&str>,
@@ -116,7 +119,8 @@ pub(super) fn matches(secret: &Secret, text: &[u8], signature: &str) -> bool {
     ours.as_slice().ct_eq(&signed).into()
 }
 
-/// Builds the string to sign: method, Content-MD5, Content-Type, Expires, `x-amz-*` headers, resource.
+/// Builds the string to sign: method, Content-MD5, Content-Type, Expires, `x-amz-*` headers,
+/// resource.
 fn string_to_sign(
     head: &RequestHead,
     host_bucket: Option<&str>,
@@ -181,7 +185,8 @@ fn string_to_sign(
     Ok(out)
 }
 
-/// Whether a decoded value has text such as `&versionId=1`, which reads like a further parameter in the string to sign.
+/// Whether a decoded value has text such as `&versionId=1`, which reads like a further parameter in
+/// the string to sign.
 fn contains_signed_parameter(value: &[u8]) -> bool {
     value.split(|byte| *byte == b'&').skip(1).any(|pair| {
         let name = pair.split(|byte| *byte == b'=').next().unwrap_or_default();
@@ -203,8 +208,8 @@ mod tests {
         head
     }
 
-    /// AWS, "Signing and authenticating REST requests", the examples "Upload" and "List objects", with the expiry time
-    /// of a URL in place of their date.
+    /// AWS, "Signing and authenticating REST requests", the examples "Upload" and "List objects",
+    /// with the expiry time of a URL in place of their date.
     #[test]
     fn the_string_to_sign_matches_the_examples_of_aws() {
         let upload = head(

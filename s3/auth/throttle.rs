@@ -1,4 +1,5 @@
-//! Limits the rate at which one address can try wrong credentials. The admin port and the S3 port each have a [`Throttle`].
+//! Limits the rate at which one address can try wrong credentials. The admin port and the S3 port
+//! each have a [`Throttle`].
 //!
 //! The limit always applies per address, so that a stranger elsewhere cannot lock out the owner of
 //! a key.
@@ -9,7 +10,8 @@ use std::time::Duration;
 
 use engine::io::Instant;
 
-/// The maximum number of sources that are remembered. Beyond it, the half with the fewest recent failures is forgotten.
+/// The maximum number of sources that are remembered. Beyond it, the half with the fewest recent
+/// failures is forgotten.
 const SOURCES_MAX: usize = 16_384;
 
 /// The attempts that are counted together.

@@ -1,6 +1,8 @@
-//! Verifies OpenID Connect ID tokens (OpenID Connect Core 1.0, 3.1.3.7) with `jsonwebtoken`, on the signature algorithms of `ring`.
+//! Verifies OpenID Connect ID tokens (OpenID Connect Core 1.0, 3.1.3.7) with `jsonwebtoken`, on the
+//! signature algorithms of `ring`.
 //!
-//! Only public-key algorithms are accepted, so a token cannot turn the issuer's public key into an HMAC secret.
+//! Only public-key algorithms are accepted, so a token cannot turn the issuer's public key into an
+//! HMAC secret.
 
 use std::fmt;
 
@@ -152,7 +154,8 @@ fn public_key(json: serde_json::Value) -> Option<(Jwk, DecodingKey)> {
     (is_public && is_for_signatures).then_some((jwk, key))
 }
 
-/// Returns a key set with only the public signature keys of `jwks`, in a stable order and without their certificates.
+/// Returns a key set with only the public signature keys of `jwks`, in a stable order and without
+/// their certificates.
 ///
 /// # Errors
 /// It is not a key set, or has no such key, or too many.
@@ -171,7 +174,8 @@ pub fn normalise_keys(jwks: &str) -> Result<String, KeySetError> {
 /// Verifies a token against a role's trust, and returns its subject.
 ///
 /// # Errors
-/// The token is invalid, expired or for another issuer or audience, or the role does not accept its subject.
+/// The token is invalid, expired or for another issuer or audience, or the role does not accept its
+/// subject.
 pub fn verify(trust: &WebIdentity, token: &str, now_ms: u64) -> S3Result<String> {
     // It fails only if the provider is installed already.
     let _ = PROVIDER.install_default();

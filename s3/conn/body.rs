@@ -1,9 +1,10 @@
 //! Reads a request body from the connection ([`Wire`]) and decodes its framing, as a stream.
 //!
-//! There are two layers of framing, either of which may be absent: that of HTTP (a length, or chunked) and that of AWS
-//! (aws-chunked, signed or not, with or without trailers). Unless HTTP's chunks frame it, content goes from the socket
-//! straight into the buffer of the caller, within the chunks of aws-chunked too. A client that asked for `100 Continue`
-//! gets it before the first byte is awaited.
+//! There are two layers of framing, either of which may be absent: that of HTTP (a length, or
+//! chunked) and that of AWS (aws-chunked, signed or not, with or without trailers). Unless HTTP's
+//! chunks frame it, content goes from the socket straight into the buffer of the caller, within the
+//! chunks of aws-chunked too. A client that asked for `100 Continue` gets it before the first byte
+//! is awaited.
 
 use super::wire::{Transfer, Wire};
 use crate::auth::sigv4::PayloadMode;
@@ -20,9 +21,11 @@ use crate::limits::DISCARD_BYTES;
 pub(crate) enum BodyEvent {
     /// This many bytes were written to the buffer of the caller.
     Data(usize),
-    /// The client is stalled and memory is low: the caller must release its buffers and wait for [`Body::ready`].
+    /// The client is stalled and memory is low: the caller must release its buffers and wait for
+    /// [`Body::ready`].
     Shrink,
-    /// A signed chunk ended: the caller must pass its SHA-256 to [`Body::verify_chunk`], now or later.
+    /// A signed chunk ended: the caller must pass its SHA-256 to [`Body::verify_chunk`], now or
+    /// later.
     ChunkEnd,
     /// The body is complete.
     End,
@@ -46,8 +49,8 @@ pub(crate) enum UnreadBody {
 }
 
 impl UnreadBody {
-    /// Whether the rest can be read and discarded so that the connection can be reused. A client that still waits for a
-    /// 100 would mistake the next reply for it.
+    /// Whether the rest can be read and discarded so that the connection can be reused. A client
+    /// that still waits for a 100 would mistake the next reply for it.
     pub(crate) fn can_discard(self) -> bool {
         matches!(self, UnreadBody::Bytes(left) if left <= DISCARD_BYTES)
     }
@@ -79,7 +82,8 @@ pub(crate) struct Body<'a> {
     expects_continue: bool,
     declared_length: Option<u64>,
     ended: bool,
-    /// No more bytes will arrive: the client disconnected or timed out, or the request was aborted to free memory.
+    /// No more bytes will arrive: the client disconnected or timed out, or the request was aborted
+    /// to free memory.
     failed: bool,
 }
 
@@ -152,7 +156,8 @@ impl<'a> Body<'a> {
         Ok(())
     }
 
-    /// Waits until the socket is readable, so that the caller allocates no buffer before data arrives.
+    /// Waits until the socket is readable, so that the caller allocates no buffer before data
+    /// arrives.
     pub(crate) async fn ready(&mut self) -> S3Result<()> {
         let complete = match &self.framing {
             Framing::Length(left) => *left == 0,
@@ -192,8 +197,8 @@ impl<'a> Body<'a> {
         Ok(BodyEvent::Data(count))
     }
 
-    /// Reads at most `max` bytes from the socket straight into `dst`. Returns `None` unless the body has a
-    /// Content-Length, bytes remain and the input buffer is empty.
+    /// Reads at most `max` bytes from the socket straight into `dst`. Returns `None` unless the
+    /// body has a Content-Length, bytes remain and the input buffer is empty.
     async fn read_direct(&mut self, dst: &mut [u8], max: u64) -> S3Result<Option<BodyEvent>> {
         let Framing::Length(left @ 1..) = &mut self.framing else {
             return Ok(None);
@@ -290,8 +295,8 @@ impl<'a> Body<'a> {
             .map_or(Ok(()), |decoder| decoder.verify_chunk(sha256))
     }
 
-    /// Completes the aws-chunked verification at the end of the body. The content must not be used before this
-    /// succeeds.
+    /// Completes the aws-chunked verification at the end of the body. The content must not be used
+    /// before this succeeds.
     pub(crate) fn verify_end(&mut self) -> S3Result<()> {
         self.aws
             .as_mut()
@@ -303,9 +308,11 @@ impl<'a> Body<'a> {
         self.aws.iter().flat_map(|decoder| decoder.trailers())
     }
 
-    /// Ensures that content is at the front of the input buffer, unless the body ends or memory must be released.
+    /// Ensures that content is at the front of the input buffer, unless the body ends or memory
+    /// must be released.
     async fn fill_front(&mut self) -> S3Result<Front> {
-        // Buffer only the chunk header: the chunk's content is read straight into the caller's buffer.
+        // Buffer only the chunk header: the chunk's content is read straight into the caller's
+        // buffer.
         let only_header = self.aws.is_some() && matches!(self.framing, Framing::Length(_));
         while self.front == 0 {
             let buffered = self.wire.buffered().len();
@@ -360,8 +367,8 @@ impl<'a> Body<'a> {
     }
 }
 
-/// Returns the error code if the server aborted the I/O (timeout or memory pressure); `None` if the client
-/// disconnected.
+/// Returns the error code if the server aborted the I/O (timeout or memory pressure); `None` if the
+/// client disconnected.
 pub(crate) fn abort_code(error: &std::io::Error) -> Option<Code> {
     engine::reach!(
         "client-too-slow",

@@ -1,9 +1,9 @@
-//! Early replies for slow copies: the reply begins before the work is done and its result is deferred, so that the
-//! client does not time out and retry a request that is still running.
+//! Early replies for slow copies: the reply begins before the work is done and its result is
+//! deferred, so that the client does not time out and retry a request that is still running.
 //!
-//! AWS, "CopyObject" and "UploadPartCopy": the reply begins with 200, white space follows as
-//! a keepalive while the work goes on, and then comes the document, or an `<Error>` for which the client must check.
-//! Short work keeps its proper status.
+//! AWS, "CopyObject" and "UploadPartCopy": the reply begins with 200, white space follows as a
+//! keepalive while the work goes on, and then comes the document, or an `<Error>` for which the
+//! client must check. Short work keeps its proper status.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -67,7 +67,8 @@ impl EarlyReply {
         }
     }
 
-    /// Lets the reply begin early with these header lines. Returns false if it has already begun with other ones.
+    /// Lets the reply begin early with these header lines. Returns false if it has already begun
+    /// with other ones.
     pub(crate) fn allow(&mut self, headers: Vec<u8>) -> bool {
         if self.has_begun() {
             return self.headers == headers;
@@ -211,8 +212,8 @@ impl EarlyReply {
 pub(crate) enum Completion {
     /// The reply did not begin early: the caller must send the result.
     NotBegun(S3Result<Reply>),
-    /// The reply began early and has ended. `error` is the error in its document; `close` means that the connection
-    /// must be closed.
+    /// The reply began early and has ended. `error` is the error in its document; `close` means
+    /// that the connection must be closed.
     Ended {
         sent: Sent,
         error: Option<Code>,

@@ -1,4 +1,5 @@
-//! The I/O of one client connection: buffered input and output, request bodies, replies, and streamed objects.
+//! The I/O of one client connection: buffered input and output, request bodies, replies, and
+//! streamed objects.
 //!
 //! Handlers in `op` use these types; the loop that drives a connection is in `server`.
 

@@ -1,15 +1,15 @@
-//! Streams a byte range of an object, for downloads and copies. An object consists of blobs (one per PUT or part),
-//! which are read in order, in verified slices.
+//! Streams a byte range of an object, for downloads and copies. An object consists of blobs (one
+//! per PUT or part), which are read in order, in verified slices.
 //!
-//! The stream holds memory only for the current slice and its read-ahead, and can release that while the client is
-//! stalled ([`ObjectStream::release`]).
+//! The stream holds memory only for the current slice and its read-ahead, and can release that
+//! while the client is stalled ([`ObjectStream::release`]).
 //!
-//! A sliding window of at most [`LOCATED_PARTS`] blobs is located and pinned ahead of the read. An object that fits the
-//! window is therefore read to its end even if it is replaced meanwhile. A part of a longer object may be reclaimed
-//! before the window reaches it; the read then fails.
+//! A sliding window of at most [`LOCATED_PARTS`] blobs is located and pinned ahead of the read. An
+//! object that fits the window is therefore read to its end even if it is replaced meanwhile. A
+//! part of a longer object may be reclaimed before the window reaches it; the read then fails.
 //!
-//! A shard may also be moved or re-encoded during a read. The stream then resolves the version again, and continues at the
-//! same offset.
+//! A shard may also be moved or re-encoded during a read. The stream then resolves the version
+//! again, and continues at the same offset.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -49,9 +49,11 @@ pub(crate) struct ObjectStream {
     left: u64,
     /// The locations of the next blobs; `None` for a blob that is not stored entirely on this node.
     located: VecDeque<Option<LocatedShard>>,
-    /// Pins the shards of the window's other blobs. Each entry has the index one past its last blob.
+    /// Pins the shards of the window's other blobs. Each entry has the index one past its last
+    /// blob.
     pins: VecDeque<(usize, Pins)>,
-    /// The blobs of the range that are still to be located. A single-blob object is located by its reader.
+    /// The blobs of the range that are still to be located. A single-blob object is located by its
+    /// reader.
     unlocated: Range<usize>,
     /// The memory charged for the window, if the range has many blobs.
     held: Option<BudgetPermit>,
@@ -93,14 +95,17 @@ impl<'a> BlobAccess<'a> {
 }
 
 impl ObjectStream {
-    /// Opens a range, which must lie within the version, and loads its first slice. `located` is the location of a
-    /// single-blob object, if known. Returns `None` if the version was reclaimed or moved since it was resolved;
-    /// the caller must resolve the key again, and may serve the new result.
+    /// Opens a range, which must lie within the version, and loads its first slice. `located` is
+    /// the location of a single-blob object, if known. Returns `None` if the version was reclaimed
+    /// or moved since it was resolved; the caller must resolve the key again, and may serve the new
+    /// result.
     ///
-    /// The blobs of the window stay pinned until they have been read, even if the version is replaced.
+    /// The blobs of the window stay pinned until they have been read, even if the version is
+    /// replaced.
     ///
     /// # Errors
-    /// If the bytes cannot be read, or if those of the same record were already `reclaimed` in the previous attempt.
+    /// If the bytes cannot be read, or if those of the same record were already `reclaimed` in the
+    /// previous attempt.
     pub(crate) async fn open(
         access: BlobAccess<'_>,
         holder: &Rc<BudgetHolder>,
@@ -139,7 +144,8 @@ impl ObjectStream {
             Ok(()) => Ok(Some(stream)),
             Err(Unreadable::NotStored) => {
                 let previous = reclaimed.0.replace(stream.version.clone());
-                // If the record has not changed since the last attempt, its bytes are really missing.
+                // If the record has not changed since the last attempt, its bytes are really
+                // missing.
                 if previous.is_some_and(|previous| previous == stream.version) {
                     return Err(Unreadable::NotStored.into());
                 }
@@ -162,8 +168,8 @@ impl ObjectStream {
         }
     }
 
-    /// Resolves the version again after a failed read, and rewinds to the first byte that was not consumed. Returns false if the
-    /// version is gone or its record is unchanged.
+    /// Resolves the version again after a failed read, and rewinds to the first byte that was not
+    /// consumed. Returns false if the version is gone or its record is unchanged.
     async fn resolve_again(&mut self) -> S3Result<bool> {
         let Some(Origin {
             metadata,
@@ -283,7 +289,8 @@ impl ObjectStream {
         self.left + self.reader.as_ref().map_or(0, |(_, left)| *left)
     }
 
-    /// The next slice; empty at the end. It returns the same bytes until they are [consumed](ObjectStream::consume).
+    /// The next slice; empty at the end. It returns the same bytes until they are
+    /// [consumed](ObjectStream::consume).
     pub(crate) async fn fill(&mut self) -> S3Result<&[u8]> {
         while let Err(unreadable) = self.load().await {
             // Boxed, so that the state of this rare path does not enlarge every download.
@@ -354,7 +361,8 @@ impl ObjectStream {
         if self.left == 0 {
             return Ok(false);
         }
-        // Release the previous blob first, so that at most a window is pinned, including the current blob.
+        // Release the previous blob first, so that at most a window is pinned, including the
+        // current blob.
         self.reader = None;
         self.pins.retain(|(end, _)| *end > self.next_blob);
         if self.located.len() <= WINDOW / 2 {

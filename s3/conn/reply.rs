@@ -1,5 +1,5 @@
-//! The HTTP response that a handler returns, and the code that sends it: the head and a small body in one write, a
-//! large body in vectored writes of several blocks.
+//! The HTTP response that a handler returns, and the code that sends it: the head and a small body
+//! in one write, a large body in vectored writes of several blocks.
 
 use std::io::IoSlice;
 use std::ops::Range;
@@ -45,7 +45,8 @@ pub(crate) struct Reply {
     /// Header lines beyond the common ones, each ended by CR LF.
     pub(crate) headers: Vec<u8>,
     pub(crate) body: ReplyBody,
-    /// Memory for the body from [`Reply::reserve`]. Without it, a long body may be refused for lack of memory.
+    /// Memory for the body from [`Reply::reserve`]. Without it, a long body may be refused for lack
+    /// of memory.
     pub(crate) reserved: Option<BudgetPermit>,
     /// The caller's share of that memory, which is held until the body is sent.
     pub(crate) share: Option<FairPermit>,
@@ -58,8 +59,9 @@ pub(crate) enum Sent {
     Complete,
     /// The connection is lost.
     Lost,
-    /// The server aborted the reply, because the object became unreadable or the client read too slowly. The connection
-    /// must be closed, so that the client does not mistake the partial body for the whole.
+    /// The server aborted the reply, because the object became unreadable or the client read too
+    /// slowly. The connection must be closed, so that the client does not mistake the partial body
+    /// for the whole.
     Aborted(Code),
 }
 
@@ -87,8 +89,8 @@ impl Reply {
         reply
     }
 
-    /// Reserves memory for a body of about `bytes`. A write whose reply can be long calls this before its first command,
-    /// because `SlowDown` promises that a request had no effect.
+    /// Reserves memory for a body of about `bytes`. A write whose reply can be long calls this
+    /// before its first command, because `SlowDown` promises that a request had no effect.
     ///
     /// # Errors
     /// `SlowDown` if the memory does not become free in time.
@@ -156,7 +158,8 @@ impl Reply {
     /// Sends the head in `out` and the body.
     ///
     /// # Errors
-    /// If the object cannot be read, or there is no memory to send it from, and nothing has been sent yet.
+    /// If the object cannot be read, or there is no memory to send it from, and nothing has been
+    /// sent yet.
     pub(crate) async fn send(self, wire: &mut Wire, out: &mut Vec<u8>) -> Result<Sent, S3Error> {
         let _share = self.share;
         let sent = match self.body {
@@ -225,8 +228,8 @@ fn class_of(bytes: usize) -> Class {
     }
 }
 
-/// Streams an object to the client. If memory is low and the client is stalled, releases the buffers and reads their
-/// bytes again once the socket is writable.
+/// Streams an object to the client. If memory is low and the client is stalled, releases the
+/// buffers and reads their bytes again once the socket is writable.
 async fn send_object(
     wire: &mut Wire,
     out: &mut Vec<u8>,

@@ -1,5 +1,6 @@
-//! Buffered socket I/O for one client connection. [`Wire`] enforces the timeouts and the minimum transfer rate, charges
-//! buffered input to the memory budget, and yields so that a fast client cannot starve other tasks.
+//! Buffered socket I/O for one client connection. [`Wire`] enforces the timeouts and the minimum
+//! transfer rate, charges buffered input to the memory budget, and yields so that a fast client
+//! cannot starve other tasks.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -18,16 +19,19 @@ use crate::http::head::HEAD_BYTES_MAX;
 use crate::limits::BODY_BYTES_PER_SECOND;
 use crate::service::deadline::Deadline;
 
-/// The maximum size of a buffered read, used for heads and framed content. These bytes are copied; other content is
-/// read straight into the caller's buffer.
+/// The maximum size of a buffered read, used for heads and framed content. These bytes are copied;
+/// other content is read straight into the caller's buffer.
 const SCRATCH_BYTES: usize = 16 << 10;
-/// The maximum size of a read for a chunk header, when the chunk's content will go straight into the caller's buffer.
+/// The maximum size of a read for a chunk header, when the chunk's content will go straight into
+/// the caller's buffer.
 const CHUNK_HEADER_BYTES: usize = 4 << 10;
-/// The bytes between the contents of two signed chunks, at most: a line end, a length, a signature and a line end.
+/// The bytes between the contents of two signed chunks, at most: a line end, a length, a signature
+/// and a line end.
 const SIGNED_CHUNK_HEADER_BYTES: usize = 96;
 /// The number of free input buffers that a core keeps.
 const FREE_BUFFERS: usize = 256;
-/// How many bytes a connection may transfer before it yields. Each read or write also counts as `YIELD_BYTES_PER_IO`.
+/// How many bytes a connection may transfer before it yields. Each read or write also counts as
+/// `YIELD_BYTES_PER_IO`.
 const YIELD_BYTES: usize = 1 << 20;
 const YIELD_BYTES_PER_IO: usize = YIELD_BYTES / 32;
 
@@ -41,8 +45,8 @@ thread_local! {
 pub(crate) enum Transfer {
     /// This many bytes were read or written.
     Bytes(usize),
-    /// The client is stalled and memory is low: the caller must release the buffers that it can restore, then wait
-    /// again.
+    /// The client is stalled and memory is low: the caller must release the buffers that it can
+    /// restore, then wait again.
     Shrink,
 }
 
@@ -63,8 +67,8 @@ struct RateMeter {
 }
 
 impl RateMeter {
-    /// Returns the timeout for the next transfer, given that the current wait has lasted `waiting`. Time is earned per
-    /// byte, so a client cannot extend its deadline by trickling bytes.
+    /// Returns the timeout for the next transfer, given that the current wait has lasted `waiting`.
+    /// Time is earned per byte, so a client cannot extend its deadline by trickling bytes.
     fn timeout(&self, stall: Duration, waiting: Duration) -> Duration {
         let earned = Duration::from_millis(self.bytes.saturating_mul(1000) / BODY_BYTES_PER_SECOND);
         (stall + earned)
@@ -169,8 +173,8 @@ impl Wire {
             .clone()
     }
 
-    /// Cancels the current request's commands if the client has closed the connection, or its sending half: TCP does not tell
-    /// them apart. Does not wait.
+    /// Cancels the current request's commands if the client has closed the connection, or its
+    /// sending half: TCP does not tell them apart. Does not wait.
     pub(crate) async fn cancel_if_disconnected(&mut self) {
         // Another request is already buffered, and reading past it would need memory.
         if !self.buffered().is_empty() {
@@ -188,7 +192,8 @@ impl Wire {
         }
     }
 
-    /// Reduces the memory charged for input to `bytes`, or to nothing if that fits the free allowance.
+    /// Reduces the memory charged for input to `bytes`, or to nothing if that fits the free
+    /// allowance.
     fn release_input(&mut self, bytes: usize) {
         if bytes <= FREE_INPUT_BYTES {
             self.input_held = None;
@@ -197,7 +202,8 @@ impl Wire {
         }
     }
 
-    /// Waits for more bytes and buffers them; 0 at the end of the stream. The caller sets the deadline.
+    /// Waits for more bytes and buffers them; 0 at the end of the stream. The caller sets the
+    /// deadline.
     pub(crate) async fn fill(&mut self) -> io::Result<usize> {
         loop {
             if let Transfer::Bytes(count) =
@@ -274,8 +280,8 @@ impl Wire {
         Ok(moved)
     }
 
-    /// Like [`Wire::fill`], but within a body: times out if the client is too slow. With `only_header`, reads little
-    /// more than a chunk header.
+    /// Like [`Wire::fill`], but within a body: times out if the client is too slow. With
+    /// `only_header`, reads little more than a chunk header.
     pub(crate) async fn fill_body(&mut self, only_header: bool) -> io::Result<Transfer> {
         // Tiny chunks cost far more than their bytes, so counting bytes does not yield soon enough.
         yield_if_needed().await;
@@ -303,8 +309,8 @@ impl Wire {
         self.charge_input()
     }
 
-    /// Charges the buffered input and the head to the memory budget. Fails with `ResourceBusy` if the budget is
-    /// exhausted.
+    /// Charges the buffered input and the head to the memory budget. Fails with `ResourceBusy` if
+    /// the budget is exhausted.
     fn charge_input(&mut self) -> io::Result<()> {
         let bytes = self.input.len() + self.head_bytes;
         self.release_input(bytes);
@@ -335,7 +341,8 @@ impl Wire {
         Ok(())
     }
 
-    /// Waits until the socket is writable, without allocating a buffer. Returns `Bytes(0)` when it is.
+    /// Waits until the socket is writable, without allocating a buffer. Returns `Bytes(0)` when it
+    /// is.
     pub(crate) async fn writable(&mut self) -> io::Result<Transfer> {
         self.set_body_deadline(&self.rate_out);
         let stream = &mut self.stream;
@@ -350,7 +357,8 @@ impl Wire {
         Ok(moved)
     }
 
-    /// Records the end of a wait for the client and returns its duration. `Shrink` does not end the wait.
+    /// Records the end of a wait for the client and returns its duration. `Shrink` does not end the
+    /// wait.
     fn end_wait(&mut self, moved: io::Result<Transfer>) -> io::Result<(Transfer, Duration)> {
         let waited = match &moved {
             Ok(Transfer::Shrink) => Duration::ZERO,
@@ -394,8 +402,8 @@ impl Wire {
         }
     }
 
-    /// Reads bytes of a body: first those buffered, then from the socket straight into `dst`. If `dst` ends a chunk, the
-    /// same system call buffers the next chunk's header.
+    /// Reads bytes of a body: first those buffered, then from the socket straight into `dst`. If
+    /// `dst` ends a chunk, the same system call buffers the next chunk's header.
     pub(crate) async fn read(&mut self, dst: &mut [u8], ends_chunk: bool) -> io::Result<Transfer> {
         let buffered = self.buffered();
         if !buffered.is_empty() {
@@ -429,7 +437,8 @@ impl Wire {
         Ok(moved)
     }
 
-    /// Writes some bytes of consecutive slices, none of which is empty. Times out if the client reads too slowly.
+    /// Writes some bytes of consecutive slices, none of which is empty. Times out if the client
+    /// reads too slowly.
     pub(crate) async fn write(&mut self, bytes: &[IoSlice<'_>]) -> io::Result<Transfer> {
         self.write_some(bytes, OnShrink::Return).await
     }
@@ -496,8 +505,8 @@ impl Wire {
         self.deadline.set_idle(false);
     }
 
-    /// Closes the sending side and reads what the client still sends for a moment: closing with unread bytes would
-    /// reset the connection and could destroy the reply on its way.
+    /// Closes the sending side and reads what the client still sends for a moment: closing with
+    /// unread bytes would reset the connection and could destroy the reply on its way.
     pub(crate) async fn linger(&mut self, limit_bytes: usize, wait: Duration) {
         // Sending TLS close_notify blocks if the client does not read, so it needs a deadline.
         self.set_body_deadline(&self.rate_out);
@@ -522,7 +531,8 @@ impl Wire {
         }
     }
 
-    /// Yields after `YIELD_BYTES`. A socket that is always ready would otherwise starve the other tasks.
+    /// Yields after `YIELD_BYTES`. A socket that is always ready would otherwise starve the other
+    /// tasks.
     async fn maybe_yield(&mut self) {
         self.since_yield += YIELD_BYTES_PER_IO;
         if self.since_yield > YIELD_BYTES {
@@ -542,8 +552,8 @@ impl Transfer {
     }
 }
 
-/// Returns the result of the poll if it is ready; otherwise polls for a demand to release memory. A caller that cannot
-/// shrink keeps waiting until the budget aborts it.
+/// Returns the result of the poll if it is ready; otherwise polls for a demand to release memory. A
+/// caller that cannot shrink keeps waiting until the budget aborts it.
 fn or_shrink(
     polled: Poll<io::Result<usize>>,
     holder: &BudgetHolder,

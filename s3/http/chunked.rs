@@ -1,8 +1,9 @@
 //! A strict, incremental decoder for `Transfer-Encoding: chunked` (RFC 9112, 7.1).
 //!
-//! Content is never copied: the decoder returns ranges of its input. Lines end with CR LF, sizes are 1 to 15 hex digits
-//! and nothing else, and extensions and trailers are skipped up to a limit. Anything else is rejected, since two
-//! parsers that disagree on the end of a body allow request smuggling.
+//! Content is never copied: the decoder returns ranges of its input. Lines end with CR LF, sizes
+//! are 1 to 15 hex digits and nothing else, and extensions and trailers are skipped up to a limit.
+//! Anything else is rejected, since two parsers that disagree on the end of a body allow request
+//! smuggling.
 
 use super::{Line, LineBuffer, Step};
 use crate::error::{Code, S3Error};
@@ -76,7 +77,8 @@ impl ChunkedDecoder {
         }
     }
 
-    /// Takes one line of framing. Returns the number of bytes consumed, or `None` if the line is incomplete.
+    /// Takes one line of framing. Returns the number of bytes consumed, or `None` if the line is
+    /// incomplete.
     fn take_line(&mut self, rest: &[u8]) -> Result<Option<usize>, S3Error> {
         let max = if self.state == Expecting::Trailers {
             EXTRA_BYTES_MAX
@@ -136,7 +138,8 @@ mod tests {
 
     use super::*;
 
-    /// Decodes a body given in pieces; returns the content and the number of bytes left after its end.
+    /// Decodes a body given in pieces; returns the content and the number of bytes left after its
+    /// end.
     fn decode(pieces: &[&[u8]]) -> Result<(Vec<u8>, usize, bool), S3Error> {
         let mut decoder = ChunkedDecoder::new();
         let mut content = Vec::new();

@@ -1,4 +1,5 @@
-//! Parses the `multipart/form-data` body of an upload form (RFC 7578; AWS, "POST Object"): fields, and then one file.
+//! Parses the `multipart/form-data` body of an upload form (RFC 7578; AWS, "POST Object"): fields,
+//! and then one file.
 //!
 //! The caller owns the buffer. The fields must fit into it, and the file is streamed through it.
 
@@ -86,8 +87,8 @@ fn parse_part_head(head: &[u8]) -> S3Result<(String, &str)> {
     Ok((name.to_ascii_lowercase(), disposition))
 }
 
-/// Finds `needle` in `body` from `start` on, and returns its offset. Skips the first `searched` bytes of the body, in which an
-/// earlier call has not found it, and updates that count.
+/// Finds `needle` in `body` from `start` on, and returns its offset. Skips the first `searched`
+/// bytes of the body, in which an earlier call has not found it, and updates that count.
 fn find_from(
     needle: &Finder<'_>,
     body: &[u8],
@@ -140,8 +141,8 @@ impl Form {
         })
     }
 
-    /// Parses the fields in `body`, which is all that has arrived. Returns the offset of the file's content, or `None` if more
-    /// bytes are needed.
+    /// Parses the fields in `body`, which is all that has arrived. Returns the offset of the file's
+    /// content, or `None` if more bytes are needed.
     pub fn parse_fields(&mut self, body: &[u8]) -> S3Result<Option<usize>> {
         let needle = self.delimiter.needle();
         loop {
@@ -225,7 +226,8 @@ impl Form {
         Ok(())
     }
 
-    /// Returns how many bytes at the start of `rest` are certainly content of the file, and whether the file ends there.
+    /// Returns how many bytes at the start of `rest` are certainly content of the file, and whether
+    /// the file ends there.
     pub fn file_content(&self, rest: &[u8]) -> (usize, bool) {
         match self.delimiter.find(rest) {
             Some(length) => (length, true),
@@ -236,7 +238,8 @@ impl Form {
         }
     }
 
-    /// Checks the end of the body, from the delimiter after the file on. Fields after the file are ignored, as at AWS.
+    /// Checks the end of the body, from the delimiter after the file on. Fields after the file are
+    /// ignored, as at AWS.
     pub fn check_end(&self, rest: &[u8]) -> S3Result<()> {
         for at in self.delimiter.find_iter(rest) {
             let after = &rest[at + self.delimiter.needle().len()..];

@@ -1,13 +1,14 @@
 //! Parses and validates the head of an HTTP/1.1 request: the request line and the headers.
 //!
-//! Once the whole head has arrived, the parser copies it into the [`RequestHead`] (a memcpy of some 600 bytes) and
-//! records the positions of its parts, so that the head outlives the receive buffer without an allocation per header. A
-//! connection reuses this memory for its next request.
+//! Once the whole head has arrived, the parser copies it into the [`RequestHead`] (a memcpy of some
+//! 600 bytes) and records the positions of its parts, so that the head outlives the receive buffer
+//! without an allocation per header. A connection reuses this memory for its next request.
 //!
-//! To prevent request smuggling, it rejects everything that two HTTP parsers could read differently: bare CR or LF,
-//! folded headers, a space before the colon, more than one Content-Length, Content-Length together with
-//! Transfer-Encoding, any transfer coding except `chunked`, more than one Host, and a Host that differs from the host
-//! in the request target (the signature covers only the header, and the target could name another bucket).
+//! To prevent request smuggling, it rejects everything that two HTTP parsers could read
+//! differently: bare CR or LF, folded headers, a space before the colon, more than one
+//! Content-Length, Content-Length together with Transfer-Encoding, any transfer coding except
+//! `chunked`, more than one Host, and a Host that differs from the host in the request target (the
+//! signature covers only the header, and the target could name another bucket).
 
 use std::borrow::Cow;
 use std::mem::MaybeUninit;
@@ -98,7 +99,8 @@ pub struct RequestHead {
     headers: SmallVec<[(Span, Span); 24]>,
     /// The number of headers sent as header lines; the rest come from a presigned query.
     sent: usize,
-    /// A one-word Bloom filter of the header names (see [`name_bit`]): most lookups are for absent headers.
+    /// A one-word Bloom filter of the header names (see [`name_bit`]): most lookups are for absent
+    /// headers.
     name_filter: u64,
     http_1_0: bool,
     content_length: Option<u64>,
@@ -142,9 +144,10 @@ impl RequestHead {
         }
     }
 
-    /// Parses the head at the start of `input`, which contains everything received since the last request. Returns the
-    /// number of bytes consumed, or `None` if more are needed: then call again with the same bytes followed by more
-    /// (bytes already searched are not searched again). After an error the connection must be closed.
+    /// Parses the head at the start of `input`, which contains everything received since the last
+    /// request. Returns the number of bytes consumed, or `None` if more are needed: then call again
+    /// with the same bytes followed by more (bytes already searched are not searched again). After
+    /// an error the connection must be closed.
     pub fn parse(&mut self, input: &[u8]) -> Result<Option<usize>, S3Error> {
         // Up to four empty lines before the request line are ignored (RFC 9112, 2.2).
         let lead = 2 * input
@@ -242,9 +245,10 @@ impl RequestHead {
         self.add_query_headers()
     }
 
-    /// Adds the headers that the signer of a presigned URL put into its query. They are treated like ordinary headers,
-    /// since the user of the URL cannot omit them (AWS, "Authenticating Requests: Using Query Parameters"; "Query
-    /// string request authentication alternative" for version 2).
+    /// Adds the headers that the signer of a presigned URL put into its query. They are treated
+    /// like ordinary headers, since the user of the URL cannot omit them (AWS, "Authenticating
+    /// Requests: Using Query Parameters"; "Query string request authentication alternative" for
+    /// version 2).
     fn add_query_headers(&mut self) -> Result<(), S3Error> {
         let Some(scheme) = Presigned::of(self.query()) else {
             return Ok(());
@@ -266,7 +270,8 @@ impl RequestHead {
                 );
             }
             let text = String::from_utf8_lossy(&name);
-            // Version 2 signs headers as lines, so a value with a line feed could swallow the headers after it.
+            // Version 2 signs headers as lines, so a value with a line feed could swallow the
+            // headers after it.
             if value
                 .iter()
                 .any(|byte| byte.is_ascii_control() && *byte != b'\t')
@@ -278,7 +283,8 @@ impl RequestHead {
                     )
                     .field("ArgumentName", text));
             }
-            // The lines of a header are joined, so even an equal second line would change the value that was signed.
+            // The lines of a header are joined, so even an equal second line would change the value
+            // that was signed.
             let is_repeated = self.header_all(&text).nth(1).is_some();
             let sent = self.header(&text);
             if is_repeated || sent.is_some_and(|sent| sent != value.trim_ascii()) {
@@ -311,7 +317,8 @@ impl RequestHead {
         }
     }
 
-    /// Interprets the headers that determine where the message ends and whether the connection stays open.
+    /// Interprets the headers that determine where the message ends and whether the connection
+    /// stays open.
     fn interpret(&mut self) -> Result<(), S3Error> {
         self.content_length = None;
         self.chunked = false;
@@ -390,8 +397,8 @@ impl RequestHead {
         self.query_index.query(&self.bytes[self.query.range()])
     }
 
-    /// The request's host and port, from the Host header (which must match an absolute target) or, for an HTTP/1.0
-    /// request without that header, from the target.
+    /// The request's host and port, from the Host header (which must match an absolute target) or,
+    /// for an HTTP/1.0 request without that header, from the target.
     pub fn host(&self) -> &[u8] {
         self.host
             .or(self.authority)
@@ -414,7 +421,8 @@ impl RequestHead {
         self.values(name.as_bytes(), &self.headers)
     }
 
-    /// The lines of a header as one comma-separated list (RFC 9110, 5.3). Bytes that are not UTF-8 become U+FFFD.
+    /// The lines of a header as one comma-separated list (RFC 9110, 5.3). Bytes that are not UTF-8
+    /// become U+FFFD.
     pub fn header_list(&self, name: &str) -> Option<Cow<'_, str>> {
         let mut lines = self.header_all(name).map(String::from_utf8_lossy);
         let mut list = lines.next()?;
@@ -498,8 +506,8 @@ impl Presigned {
         }
     }
 
-    /// Whether a parameter of this name, in lower case, stands for a header. Version 4's own signature parameters do
-    /// not.
+    /// Whether a parameter of this name, in lower case, stands for a header. Version 4's own
+    /// signature parameters do not.
     fn is_header(self, name: &[u8]) -> bool {
         const SIGNATURE_PARAMETERS: [&[u8]; 8] = [
             b"x-amz-algorithm",
@@ -524,7 +532,8 @@ impl Presigned {
         }
     }
 
-    /// The error for a header that contradicts the query. With version 2, AWS would compute another signature.
+    /// The error for a header that contradicts the query. With version 2, AWS would compute another
+    /// signature.
     fn conflict(self) -> Code {
         match self {
             Presigned::V4 => Code::InvalidArgument,

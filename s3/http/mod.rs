@@ -1,5 +1,5 @@
-//! HTTP/1.1 (RFC 9112) without I/O: parses request heads, writes response heads and decodes chunked bodies. Also covers
-//! URIs, dates, encoded header values and the PROXY protocol.
+//! HTTP/1.1 (RFC 9112) without I/O: parses request heads, writes response heads and decodes chunked
+//! bodies. Also covers URIs, dates, encoded header values and the PROXY protocol.
 
 pub mod chunked;
 pub mod form;
@@ -13,8 +13,8 @@ pub mod uri;
 
 use std::ops::Range;
 
-/// The result of feeding a body decoder. Every variant says how many bytes it consumed from the front of the input; the
-/// caller passes the rest again in the next call.
+/// The result of feeding a body decoder. Every variant says how many bytes it consumed from the
+/// front of the input; the caller passes the rest again in the next call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
     /// These bytes of the input are content; everything up to the end of the range is consumed.
@@ -60,8 +60,8 @@ pub(crate) struct LineBuffer {
 }
 
 impl LineBuffer {
-    /// Takes bytes up to and including the next LF; `None` if all of `input` was taken without finding one. A line
-    /// longer than `max` bytes, or with a CR in it, is an error.
+    /// Takes bytes up to and including the next LF; `None` if all of `input` was taken without
+    /// finding one. A line longer than `max` bytes, or with a CR in it, is an error.
     pub(crate) fn take<'a>(
         &'a mut self,
         input: &'a [u8],

@@ -1,9 +1,10 @@
 //! Trusted proxies: determines the client's address when a request arrives through reverse proxies.
 //!
-//! A proxy reports the address of its own peer, through the PROXY protocol ([`super::proxy_header`]) or as the last
-//! entry of `X-Forwarded-For`. The report is accepted only if the proxy's own address is in a configured network. The
-//! client is therefore the first address, counting outwards from this server, that is not a trusted proxy. Entries
-//! written by an untrusted peer are never read.
+//! A proxy reports the address of its own peer, through the PROXY protocol
+//! ([`super::proxy_header`]) or as the last entry of `X-Forwarded-For`. The report is accepted only
+//! if the proxy's own address is in a configured network. The client is therefore the first
+//! address, counting outwards from this server, that is not a trusted proxy. Entries written by an
+//! untrusted peer are never read.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -21,8 +22,8 @@ pub struct Cidr {
 }
 
 impl Cidr {
-    /// Whether the network contains an address. An IPv4 address counts as IPv4 also in its IPv6-mapped form, in which a
-    /// dual-stack listener sees it.
+    /// Whether the network contains an address. An IPv4 address counts as IPv4 also in its
+    /// IPv6-mapped form, in which a dual-stack listener sees it.
     pub fn contains(&self, address: IpAddr) -> bool {
         masked(address.to_canonical(), self.prefix) == Some(self.network)
     }
@@ -48,7 +49,8 @@ impl Cidr {
     }
 }
 
-/// Clears all but the first `prefix` bits of an address; `None` if `prefix` is longer than the address.
+/// Clears all but the first `prefix` bits of an address; `None` if `prefix` is longer than the
+/// address.
 fn masked(address: IpAddr, prefix: u8) -> Option<IpAddr> {
     let host_bits = u32::from(address_bits(address).checked_sub(prefix)?);
     // With the prefix length 0 the shift overflows, and the mask is empty.
@@ -174,8 +176,8 @@ impl TrustedProxies {
         self.0.iter().any(|network| network.contains(address))
     }
 
-    /// Returns the client behind `peer`, given the request's `X-Forwarded-For` values in order. The port is 0 if the
-    /// header gives none.
+    /// Returns the client behind `peer`, given the request's `X-Forwarded-For` values in order. The
+    /// port is 0 if the header gives none.
     pub fn client<'a>(
         &self,
         peer: SocketAddr,
@@ -194,7 +196,8 @@ impl TrustedProxies {
             if !self.is_trusted(client.ip()) {
                 break;
             }
-            // An entry that is not an address (such as `unknown`) leaves the proxy that wrote it as the client.
+            // An entry that is not an address (such as `unknown`) leaves the proxy that wrote it as
+            // the client.
             let Some(address) = forwarded_address(entry) else {
                 break;
             };
@@ -208,7 +211,8 @@ impl TrustedProxies {
 fn forwarded_address(entry: &[u8]) -> Option<SocketAddr> {
     let text = std::str::from_utf8(entry).ok()?.trim_matches([' ', '\t']);
     if text.contains('%') {
-        // A zone names an interface of the machine that wrote it and means nothing here (RFC 4007, 11).
+        // A zone names an interface of the machine that wrote it and means nothing here (RFC 4007,
+        // 11).
         return None;
     }
     if let Ok(with_port) = text.parse() {
@@ -302,7 +306,8 @@ mod tests {
             ("10.0.0.1", &["203.0.113.9:77"], "203.0.113.9:77"),
             ("10.0.0.1", &["2001:db8::1"], "[2001:db8::1]:0"),
             ("10.0.0.1", &["[2001:db8::1]:5"], "[2001:db8::1]:5"),
-            // Each proxy appends its own peer; an untrusted client may have forged any entry before its own address.
+            // Each proxy appends its own peer; an untrusted client may have forged any entry before
+            // its own address.
             (
                 "10.0.0.1",
                 &["198.51.100.1, 203.0.113.9, 10.0.0.2"],

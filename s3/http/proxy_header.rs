@@ -1,9 +1,9 @@
-//! Parses the PROXY protocol header (HAProxy, "The PROXY protocol, versions 1 & 2"), which a proxy sends at the start
-//! of a connection to report its client's address.
+//! Parses the PROXY protocol header (HAProxy, "The PROXY protocol, versions 1 & 2"), which a proxy
+//! sends at the start of a connection to report its client's address.
 //!
-//! Parsing is strict: a header that does not follow the specification exactly closes the connection, since it could
-//! otherwise yield a different client than the proxy meant. Its length is limited to [`PROXY_HEADER_BYTES_MAX`]. The
-//! caller decides whether a peer may send a header.
+//! Parsing is strict: a header that does not follow the specification exactly closes the
+//! connection, since it could otherwise yield a different client than the proxy meant. Its length
+//! is limited to [`PROXY_HEADER_BYTES_MAX`]. The caller decides whether a peer may send a header.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -18,8 +18,8 @@ pub enum ProxyHeader {
     Partial,
     /// There is no header: the bytes are the client's own.
     Absent,
-    /// A complete header: its length in bytes, and the client's address. The address is `None` for the proxy's own
-    /// connections (health checks) and for clients without an IP address.
+    /// A complete header: its length in bytes, and the client's address. The address is `None` for
+    /// the proxy's own connections (health checks) and for clients without an IP address.
     Complete(usize, Option<SocketAddr>),
 }
 
@@ -31,7 +31,8 @@ const SIGNATURE_1: &[u8] = b"PROXY ";
 const SIGNATURE_2: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
 /// The maximum length of a version 1 line, including CR LF.
 const LINE_BYTES_MAX: usize = 107;
-/// The length of version 2's fixed part: signature, version and command, family and transport, length.
+/// The length of version 2's fixed part: signature, version and command, family and transport,
+/// length.
 const FIXED_BYTES: usize = 16;
 // The values of version 2's byte for the version and the command.
 const COMMAND_LOCAL: u8 = 0x20;
@@ -157,8 +158,8 @@ fn parse_binary(bytes: &[u8]) -> Result<ProxyHeader, Malformed> {
     Ok(ProxyHeader::Complete(header.len(), client))
 }
 
-/// Checks that the extensions fill their space exactly, and verifies the checksum, if any. The checksum is computed
-/// with its own field zeroed.
+/// Checks that the extensions fill their space exactly, and verifies the checksum, if any. The
+/// checksum is computed with its own field zeroed.
 fn check_extensions(header: &[u8], mut extensions: &[u8]) -> Result<(), Malformed> {
     while let [kind, high, low, rest @ ..] = extensions {
         let length = usize::from(u16::from_be_bytes([*high, *low]));

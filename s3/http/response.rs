@@ -1,4 +1,5 @@
-//! Writes HTTP response heads (status line and headers) directly into a buffer that is reused for each response.
+//! Writes HTTP response heads (status line and headers) directly into a buffer that is reused for
+//! each response.
 
 use super::push_u64;
 
@@ -34,8 +35,8 @@ impl DateCache {
 /// The interim response that tells a client to send its body.
 pub const CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
 
-/// A response head under construction at the end of a buffer. Control characters in values become spaces, which
-/// prevents header injection through stored metadata.
+/// A response head under construction at the end of a buffer. Control characters in values become
+/// spaces, which prevents header injection through stored metadata.
 #[derive(Debug)]
 pub struct ResponseHead<'a> {
     out: &'a mut Vec<u8>,
@@ -61,7 +62,8 @@ impl<'a> ResponseHead<'a> {
         head
     }
 
-    /// Starts a buffer of header lines only, to be inserted into a head later by [`ResponseHead::raw`].
+    /// Starts a buffer of header lines only, to be inserted into a head later by
+    /// [`ResponseHead::raw`].
     pub fn lines(out: &'a mut Vec<u8>) -> ResponseHead<'a> {
         ResponseHead { out }
     }
@@ -107,8 +109,8 @@ impl<'a> ResponseHead<'a> {
         self
     }
 
-    /// Writes a header whose name came from a client, such as `x-amz-meta-*`. It is omitted unless the name is a token
-    /// (RFC 9110, 5.6.2).
+    /// Writes a header whose name came from a client, such as `x-amz-meta-*`. It is omitted unless
+    /// the name is a token (RFC 9110, 5.6.2).
     pub fn client_header(&mut self, prefix: &str, name: &str, value: &[u8]) -> &mut Self {
         let is_token = name
             .bytes()

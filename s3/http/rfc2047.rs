@@ -1,15 +1,17 @@
-//! Encodes and decodes RFC 2047 encoded words (`=?UTF-8?B?...?=`), which S3 uses for non-ASCII metadata values.
+//! Encodes and decodes RFC 2047 encoded words (`=?UTF-8?B?...?=`), which S3 uses for non-ASCII
+//! metadata values.
 
 use std::borrow::Cow;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-/// The maximum input per word: 45 bytes become 60 of base64, and with `=?UTF-8?B?` and `?=` 72 of the 75 allowed.
+/// The maximum input per word: 45 bytes become 60 of base64, and with `=?UTF-8?B?` and `?=` 72 of
+/// the 75 allowed.
 const WORD_BYTES_MAX: usize = 45;
 
-/// Encodes a value for a header. Printable ASCII that cannot be mistaken for encoded words is unchanged; anything else
-/// becomes base64 encoded words.
+/// Encodes a value for a header. Printable ASCII that cannot be mistaken for encoded words is
+/// unchanged; anything else becomes base64 encoded words.
 pub fn encode(value: &str) -> Cow<'_, str> {
     let is_printable = value.bytes().all(|b| matches!(b, b' '..=b'~' | b'\t'));
     if is_printable && (!value.contains("=?") || decode(value) == value) {
@@ -34,8 +36,8 @@ pub fn encode(value: &str) -> Cow<'_, str> {
     Cow::Owned(out)
 }
 
-/// Decodes the encoded words of a value. White space between two of them is not part of the value. A word that cannot
-/// be decoded stays as it is.
+/// Decodes the encoded words of a value. White space between two of them is not part of the value.
+/// A word that cannot be decoded stays as it is.
 pub fn decode(value: &str) -> String {
     if !value.contains("=?") {
         return value.to_owned();
@@ -77,7 +79,8 @@ fn split_word(text: &str) -> Option<(String, usize)> {
     let charset = parts.next()?;
     let encoding = parts.next()?;
     let rest = parts.next()?;
-    // The encoded text has no `?` (RFC 2047, 2). So the search stops before the next word, and decoding takes linear time.
+    // The encoded text has no `?` (RFC 2047, 2). So the search stops before the next word, and
+    // decoding takes linear time.
     let end = rest.find('?')?;
     let body = &rest[..end];
     if !rest[end..].starts_with("?=") || body.contains(' ') {
@@ -150,7 +153,8 @@ mod tests {
     fn values_that_are_not_ascii_are_encoded() {
         assert_eq!(encode("a b~"), "a b~");
         assert_eq!(encode("ü"), "=?UTF-8?B?w7w=?=");
-        // Text that looks like an encoded word is itself encoded, so that it is read back literally.
+        // Text that looks like an encoded word is itself encoded, so that it is read back
+        // literally.
         assert_eq!(
             encode("=?UTF-8?B?w7w=?="),
             "=?UTF-8?B?PT9VVEYtOD9CP3c3dz0/PQ==?="

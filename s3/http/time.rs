@@ -1,5 +1,7 @@
-//! Formats and parses the dates of HTTP and S3: RFC 9110's IMF-fixdate (and the two obsolete formats, for parsing
-//! only), ISO 8601 with milliseconds, and the basic format of `x-amz-date`. Formatting uses hand-written calendar arithmetic for speed, since a list page prints 1,000 dates.
+//! Formats and parses the dates of HTTP and S3: RFC 9110's IMF-fixdate (and the two obsolete
+//! formats, for parsing only), ISO 8601 with milliseconds, and the basic format of `x-amz-date`.
+//! Formatting uses hand-written calendar arithmetic for speed, since a list page prints 1,000
+//! dates.
 
 use jiff::civil::DateTime;
 
@@ -23,8 +25,8 @@ struct Civil {
     weekday: usize,
 }
 
-/// Converts seconds since 1970 to a date of the proleptic Gregorian calendar. It counts from 1 March, so that the leap
-/// day comes last.
+/// Converts seconds since 1970 to a date of the proleptic Gregorian calendar. It counts from 1
+/// March, so that the leap day comes last.
 fn civil(unix_s: u64) -> Civil {
     let unix_s = unix_s.min(LAST_SECOND);
     let days = (unix_s / 86_400) as u32;
@@ -53,7 +55,8 @@ fn civil(unix_s: u64) -> Civil {
     }
 }
 
-/// Converts a date and time to seconds since 1970; `None` if a field is out of range or the year is before 1970.
+/// Converts a date and time to seconds since 1970; `None` if a field is out of range or the year is
+/// before 1970.
 fn unix(year: u32, month: u32, day: u32, (hour, minute, second): (u32, u32, u32)) -> Option<u64> {
     const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
     // A leap second counts as the second before it.
@@ -111,7 +114,8 @@ pub fn iso8601_ms(unix_ms: u64) -> [u8; 24] {
     out
 }
 
-/// `20151021T072800Z`, the format of `x-amz-date`; its first eight bytes are the day of a credential scope.
+/// `20151021T072800Z`, the format of `x-amz-date`; its first eight bytes are the day of a
+/// credential scope.
 pub fn amz_date(unix_s: u64) -> [u8; 16] {
     let time = civil(unix_s);
     let mut out = *b"19700101T000000Z";
@@ -171,8 +175,9 @@ pub fn parse_amz_date(text: &[u8]) -> Option<u64> {
     )
 }
 
-/// Parses an HTTP date in any of the three formats of RFC 9110, 5.6.7. The zone may also be `UTC`, `Z`, `+0000`, or
-/// `-0000` (RFC 5322, 3.3: UTC, from an unknown zone), which botocore writes and signs.
+/// Parses an HTTP date in any of the three formats of RFC 9110, 5.6.7. The zone may also be `UTC`,
+/// `Z`, `+0000`, or `-0000` (RFC 5322, 3.3: UTC, from an unknown zone), which botocore writes and
+/// signs.
 pub fn parse_http_date(text: &[u8]) -> Option<u64> {
     let mut words: smallvec::SmallVec<[&[u8]; 8]> = smallvec::SmallVec::new();
     for word in text.split(|b| *b == b' ').filter(|word| !word.is_empty()) {
@@ -214,7 +219,8 @@ fn is_utc(zone: &[u8]) -> bool {
     matches!(zone, b"GMT" | b"UTC" | b"+0000" | b"-0000" | b"Z")
 }
 
-/// Parses ISO 8601 in its extended format, with a zone and an optional fraction, into milliseconds since 1970.
+/// Parses ISO 8601 in its extended format, with a zone and an optional fraction, into milliseconds
+/// since 1970.
 pub fn parse_iso8601_ms(text: &[u8]) -> Option<u64> {
     if text.len() < 20 || text[4] != b'-' || text[7] != b'-' || text[10] != b'T' {
         return None;
@@ -234,7 +240,8 @@ pub fn parse_iso8601_ms(text: &[u8]) -> Option<u64> {
     Some(unix_s * 1000 + fraction_ms(fraction)?)
 }
 
-/// Parses the fraction of a second into whole milliseconds. It is empty, or a dot and one to nine digits.
+/// Parses the fraction of a second into whole milliseconds. It is empty, or a dot and one to nine
+/// digits.
 fn fraction_ms(fraction: &[u8]) -> Option<u64> {
     match fraction {
         [] => Some(0),

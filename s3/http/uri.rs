@@ -1,12 +1,13 @@
-//! Percent-encoding and query strings, as S3 and Signature Version 4 use them. A URI is treated as bytes: it is not
-//! normalised, and is decoded exactly once.
+//! Percent-encoding and query strings, as S3 and Signature Version 4 use them. A URI is treated as
+//! bytes: it is not normalised, and is decoded exactly once.
 
 use std::borrow::Cow;
 use std::ops::Range;
 
 use crate::error::{Code, S3Error};
 
-/// The maximum number of parameters in the query of a request. A presigned URL may carry as many headers as a head.
+/// The maximum number of parameters in the query of a request. A presigned URL may carry as many
+/// headers as a head.
 pub const PARAMETERS_MAX: usize = 256;
 
 /// The set of bytes that encoding leaves as they are.
@@ -16,8 +17,9 @@ pub enum EncodeSet {
     Unreserved,
     /// The unreserved characters and `/`: for the canonical URI.
     Path,
-    /// The characters that AWS leaves unencoded in a list with `encoding-type=url`: the unreserved ones without `~`,
-    /// plus `/` and `*`. A space becomes `%20`, since not every decoder accepts `+` for a space.
+    /// The characters that AWS leaves unencoded in a list with `encoding-type=url`: the unreserved
+    /// ones without `~`, plus `/` and `*`. A space becomes `%20`, since not every decoder accepts
+    /// `+` for a space.
     ListEncoding,
 }
 
@@ -77,8 +79,8 @@ pub fn encode_into(bytes: &[u8], set: EncodeSet, out: &mut Vec<u8>) {
     }
 }
 
-/// Appends `raw`, decoded and encoded again, so that it comes out in canonical form however the client wrote it.
-/// `plus_is_space` is for queries. A `%` that starts no escape stands for itself.
+/// Appends `raw`, decoded and encoded again, so that it comes out in canonical form however the
+/// client wrote it. `plus_is_space` is for queries. A `%` that starts no escape stands for itself.
 pub fn recode_into(raw: &[u8], set: EncodeSet, plus_is_space: bool, out: &mut Vec<u8>) {
     let table = set.table();
     let mut at = 0;
@@ -149,16 +151,16 @@ pub fn decode_str(raw: &[u8], plus_is_space: bool) -> Result<Cow<'_, str>, S3Err
     text.ok_or_else(|| Code::InvalidURI.with("The URI is not UTF-8 after decoding."))
 }
 
-/// A query string, parsed in place. Names and values are decoded on access. If a name is repeated, the first value is
-/// used.
+/// A query string, parsed in place. Names and values are decoded on access. If a name is repeated,
+/// the first value is used.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Query<'a> {
     raw: &'a [u8],
     index: Option<&'a QueryIndex>,
 }
 
-/// The parameters of a query, sorted by their decoded names. Routing alone asks for hundreds of names, so the query of a request
-/// is parsed once into this index.
+/// The parameters of a query, sorted by their decoded names. Routing alone asks for hundreds of
+/// names, so the query of a request is parsed once into this index.
 #[derive(Debug, Default)]
 pub struct QueryIndex {
     /// The decoded names, one after the other.
@@ -233,7 +235,8 @@ impl QueryIndex {
 }
 
 impl<'a> Query<'a> {
-    /// Creates a query from the bytes after the `?`. Each lookup scans them, so use a [`QueryIndex`] for more than a few.
+    /// Creates a query from the bytes after the `?`. Each lookup scans them, so use a
+    /// [`QueryIndex`] for more than a few.
     pub fn new(raw: &'a [u8]) -> Query<'a> {
         Query { raw, index: None }
     }

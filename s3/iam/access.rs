@@ -1,7 +1,9 @@
-//! Decides whether a caller may perform an action (AWS, "Policy evaluation logic"; "How Amazon S3 authorizes a request").
+//! Decides whether a caller may perform an action (AWS, "Policy evaluation logic"; "How Amazon S3
+//! authorizes a request").
 //!
-//! In this order: a Deny in any policy refuses. A session's policy must allow. Then the root credential and admin keys may do
-//! everything, and others need an Allow in their own policy or in the bucket's, or a grant of an ACL.
+//! In this order: a Deny in any policy refuses. A session's policy must allow. Then the root
+//! credential and admin keys may do everything, and others need an Allow in their own policy or in
+//! the bucket's, or a grant of an ACL.
 
 use std::cell::Cell;
 use std::fmt;
@@ -58,7 +60,8 @@ pub struct Decision {
     pub is_allowed: bool,
     /// The reason for the decision.
     pub reason: Reason,
-    /// The decision has consulted the object's tags or ACL. If the object was [`Object::Unknown`], the caller must look it up and decide again.
+    /// The decision has consulted the object's tags or ACL. If the object was [`Object::Unknown`],
+    /// the caller must look it up and decide again.
     pub depends_on_object: bool,
 }
 
@@ -263,7 +266,8 @@ impl Request<'_> {
             return Some(Reason::BucketAcl);
         }
         let permission = acl::on_object(self.action);
-        // Consult the object only if its ACL can matter, because that makes the decision depend on it.
+        // Consult the object only if its ACL can matter, because that makes the decision depend on
+        // it.
         if permission != 0 && acl::has(context.object()?.grants, is_signed, permission) {
             return Some(Reason::ObjectAcl);
         }
@@ -275,12 +279,14 @@ impl Request<'_> {
         match self.principal {
             Principal::Anonymous => false,
             Principal::Root(_) => true,
-            // By assuming another key, an admin key could escape the Deny statements of its own policy.
+            // By assuming another key, an admin key could escape the Deny statements of its own
+            // policy.
             Principal::Key(key) => key.is_admin && self.action != Action::ASSUME_ROLE,
         }
     }
 
-    /// Whether the action could be allowed on some object of the bucket. If not, every object is denied; if so, each object must still be checked.
+    /// Whether the action could be allowed on some object of the bucket. If not, every object is
+    /// denied; if so, each object must still be checked.
     pub fn may_allow(&self) -> bool {
         let mut policies = self
             .own_policies()

@@ -1,7 +1,8 @@
 //! Access control lists (AWS, "Access control list (ACL) overview").
 //!
-//! One account owns everything and always has full control, so an ACL is only its grants to the two public groups. They are stored
-//! as a bit set whose layout is frozen: four permissions for all users, then the same four for authenticated users.
+//! One account owns everything and always has full control, so an ACL is only its grants to the two
+//! public groups. They are stored as a bit set whose layout is frozen: four permissions for all
+//! users, then the same four for authenticated users.
 
 use super::OWNER_ID;
 use super::action::Action;

@@ -1,10 +1,12 @@
-//! The actions that policies can name (AWS, "Actions, resources, and condition keys for Amazon S3").
+//! The actions that policies can name (AWS, "Actions, resources, and condition keys for Amazon
+//! S3").
 
 use std::fmt;
 use std::ops::{BitAnd, BitOr, Not};
 use std::sync::LazyLock;
 
-/// All actions. Some belong to features that Hamster lacks, so that policies written for AWS are accepted.
+/// All actions. Some belong to features that Hamster lacks, so that policies written for AWS are
+/// accepted.
 const NAMES: &[&str] = &[
     "s3-object-lambda:WriteGetObjectResponse",
     "s3:AbortMultipartUpload",
@@ -115,8 +117,9 @@ const NAMES: &[&str] = &[
 /// One more than the length of the longest name.
 const POSITIONS: usize = 56;
 
-/// An index from letters and lengths to the sets of actions whose names have them. With it a pattern is tried on all names at once: a policy can have thousands of
-/// patterns, and trying each on each name would stall a core.
+/// An index from letters and lengths to the sets of actions whose names have them. With it a
+/// pattern is tried on all names at once: a policy can have thousands of patterns, and trying each
+/// on each name would stall a core.
 struct Spelling {
     /// For each ASCII character and position, the names that have it there, in lower case.
     with_letter: Vec<[u128; POSITIONS]>,
@@ -238,7 +241,8 @@ impl Action {
         self.name().starts_with("s3:Get")
     }
 
-    /// Whether conditions on the tags of the existing object apply to it. As at AWS, writes and deletes have none.
+    /// Whether conditions on the tags of the existing object apply to it. As at AWS, writes and
+    /// deletes have none.
     pub fn sees_object_tags(self) -> bool {
         let name = self.name();
         let changes_object = name.starts_with("s3:PutObject") && self != Action::PUT_OBJECT;

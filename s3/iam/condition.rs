@@ -14,10 +14,11 @@ use super::pattern::{Caseless, Pattern};
 use crate::http::proxies::Cidr;
 use crate::http::time::parse_iso8601_ms;
 
-/// The results of the conditions that are the same for all objects of one request. A match of a long header can take
-/// milliseconds, which a DeleteObjects must not pay for each object.
+/// The results of the conditions that are the same for all objects of one request. A match of a
+/// long header can take milliseconds, which a DeleteObjects must not pay for each object.
 ///
-/// A condition is identified by its address, so a cache must be dropped before any policy that it has seen is replaced.
+/// A condition is identified by its address, so a cache must be dropped before any policy that it
+/// has seen is replaced.
 #[derive(Default)]
 pub struct ConditionCache(RefCell<HashMap<usize, bool, FixedState>>);
 
@@ -113,7 +114,8 @@ fn parse_all<T>(
     })
 }
 
-/// Parses values into a list of exactly their number. Collecting results would let the list double as it grows.
+/// Parses values into a list of exactly their number. Collecting results would let the list double
+/// as it grows.
 pub(super) fn parse_each<T>(
     values: &[&str],
     parse: impl Fn(&str) -> Result<T, PolicyError>,
@@ -202,7 +204,8 @@ impl Condition {
         if let Test::Null(wanted) = &self.test {
             return wanted.contains(&values.is_empty());
         }
-        // A value that is too long to compare decides against the caller: an Allow fails, and a Deny holds.
+        // A value that is too long to compare decides against the caller: an Allow fails, and a
+        // Deny holds.
         if values.iter().any(|value| value.len() > VALUE_BYTES_MAX) {
             return !allows;
         }
@@ -225,7 +228,8 @@ impl Condition {
         }
     }
 
-    /// Whether it limits a statement to fixed callers or networks, so that it is not public (AWS, "The meaning of public").
+    /// Whether it limits a statement to fixed callers or networks, so that it is not public (AWS,
+    /// "The meaning of public").
     pub(super) fn limits_callers(&self) -> bool {
         use CallerKey::{Account, Arn, Id, Name};
         let is_required =
@@ -256,7 +260,8 @@ fn compare(value: Option<f64>, orders: &[Ordering], bounds: &[f64]) -> bool {
 }
 
 impl Test {
-    /// Parses the values of an operator, whose `name` is without its quantifier, `Not` and `IfExists`. Returns `None` if the operator is unknown.
+    /// Parses the values of an operator, whose `name` is without its quantifier, `Not` and
+    /// `IfExists`. Returns `None` if the operator is unknown.
     fn parse(
         name: &str,
         values: &[&str],

@@ -254,7 +254,8 @@ impl Key {
     }
 }
 
-/// Returns what follows `prefix` in `name`, unless that is empty. The case of the prefix does not matter.
+/// Returns what follows `prefix` in `name`, unless that is empty. The case of the prefix does not
+/// matter.
 fn after_prefix<'a>(name: &'a str, prefix: &str) -> Option<&'a str> {
     let (start, rest) = name.split_at_checked(prefix.len())?;
     (start.eq_ignore_ascii_case(prefix) && !rest.is_empty()).then_some(rest)

@@ -2,11 +2,12 @@
 //! none of their resources or conditions. The most common mistake is a missing `/*`, after which a
 //! Deny is stored and protects nothing.
 //!
-//! AWS refuses such a statement in the policy of a bucket, and accepts it in that of a user. Published policies for users rely on
-//! this, so in the policy of a key or a session only a Deny is refused: an Allow without effect grants nothing.
+//! AWS refuses such a statement in the policy of a bucket, and accepts it in that of a user.
+//! Published policies for users rely on this, so in the policy of a key or a session only a Deny is
+//! refused: an Allow without effect grants nothing.
 //!
-//! A condition on a key that an action lacks either always holds, as `StringNotEquals` does, or never. Only the second kind leaves
-//! a Deny without effect.
+//! A condition on a key that an action lacks either always holds, as `StringNotEquals` does, or
+//! never. Only the second kind leaves a Deny without effect.
 
 use std::sync::LazyLock;
 
@@ -18,7 +19,8 @@ use super::json::{Json, Members};
 use super::policy::{Holder, S3_ARN, Statement};
 use crate::name::BucketName;
 
-/// The actions of features that Hamster lacks, which published policies list next to the others. No request escapes a Deny of them.
+/// The actions of features that Hamster lacks, which published policies list next to the others. No
+/// request escapes a Deny of them.
 static NEVER_PERFORMED: LazyLock<ActionSet> = LazyLock::new(|| {
     ActionSet::matching_any(&[
         "s3:Replicate*",
@@ -31,7 +33,8 @@ static NEVER_PERFORMED: LazyLock<ActionSet> = LazyLock::new(|| {
     ])
 });
 
-/// The kind of resource on which an action is authorised (AWS, "Actions, resources, and condition keys for Amazon S3").
+/// The kind of resource on which an action is authorised (AWS, "Actions, resources, and condition
+/// keys for Amazon S3").
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ResourceKind {
     Service,
@@ -102,7 +105,8 @@ impl ResourceKind {
     }
 }
 
-/// Checks the statements of a policy that is otherwise valid. `parsed` has the statements of `json`.
+/// Checks the statements of a policy that is otherwise valid. `parsed` has the statements of
+/// `json`.
 ///
 /// # Errors
 /// The error names the statement, and the action or the condition key that does not fit.
@@ -209,7 +213,8 @@ fn key_names(block: &Json) -> Result<Vec<&str>, PolicyError> {
     Ok(names)
 }
 
-/// Checks that the conditions of a Deny can hold for its actions. `names` are the names of their keys.
+/// Checks that the conditions of a Deny can hold for its actions. `names` are the names of their
+/// keys.
 fn check_conditions(
     names: &[&str],
     deny: &Statement,
@@ -262,10 +267,12 @@ fn holds_without_key(condition: &Condition) -> bool {
     condition.holds(&Vec::new(), false)
 }
 
-/// Whether a condition on the key reads like a choice of objects, so that its author expects it to bind every listed action.
+/// Whether a condition on the key reads like a choice of objects, so that its author expects it to
+/// bind every listed action.
 ///
-/// The other keys are options of a request. An action without that option cannot do what the Deny forbids, and published policies
-/// list such actions too: `s3:GetObjectAcl` next to `s3:PutObjectAcl`, with a condition on `s3:x-amz-acl`.
+/// The other keys are options of a request. An action without that option cannot do what the Deny
+/// forbids, and published policies list such actions too: `s3:GetObjectAcl` next to
+/// `s3:PutObjectAcl`, with a condition on `s3:x-amz-acl`.
 fn selects_data(key: &Key) -> bool {
     matches!(
         key,

@@ -8,16 +8,19 @@ use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor}
 
 use super::PolicyError;
 
-/// A JSON value. Policies do not distinguish numbers and booleans from their text, and have no null.
+/// A JSON value. Policies do not distinguish numbers and booleans from their text, and have no
+/// null.
 #[derive(Debug)]
 pub(crate) enum Json {
     Text(Box<str>),
     List(Box<[Json]>),
-    /// Sorted by name. A map would take hundreds of bytes for each pair of braces in a hostile document.
+    /// Sorted by name. A map would take hundreds of bytes for each pair of braces in a hostile
+    /// document.
     Object(Box<[(String, Json)]>),
 }
 
-/// The members of an object by name. A parser removes those that it understands, and refuses the rest.
+/// The members of an object by name. A parser removes those that it understands, and refuses the
+/// rest.
 pub(crate) type Members<'a> = BTreeMap<&'a str, &'a Json>;
 
 impl Json {
@@ -72,7 +75,8 @@ impl Json {
     }
 }
 
-/// Collects a sequence. The first allocation has room for only one item, because deeply nested values have no more.
+/// Collects a sequence. The first allocation has room for only one item, because deeply nested
+/// values have no more.
 fn collect<T, E>(mut next: impl FnMut() -> Result<Option<T>, E>) -> Result<Vec<T>, E> {
     let Some(first) = next()? else {
         return Ok(Vec::new());

@@ -28,8 +28,8 @@ pub const ACCOUNT_ID: &str = "426783700000";
 pub struct Owner<'a> {
     /// The canonical user id.
     pub id: &'a str,
-    /// The twelve-digit account id, which requests give as the expected bucket owner. Responses show it as the display
-    /// name, since S3 has no other field for it.
+    /// The twelve-digit account id, which requests give as the expected bucket owner. Responses
+    /// show it as the display name, since S3 has no other field for it.
     pub account_id: &'a str,
 }
 

@@ -1,5 +1,5 @@
-//! Text with wildcards and policy variables (AWS, "IAM policy elements: Variables and tags"). The value of a variable is always
-//! literal, so a `*` in a name or a header grants nothing.
+//! Text with wildcards and policy variables (AWS, "IAM policy elements: Variables and tags"). The
+//! value of a variable is always literal, so a `*` in a name or a header grants nothing.
 
 use std::borrow::Cow;
 use std::cell::OnceCell;
@@ -34,7 +34,8 @@ impl Variable {
     }
 }
 
-/// A request's value for comparisons that ignore case. It is copied only if a pattern of about its length needs that.
+/// A request's value for comparisons that ignore case. It is copied only if a pattern of about its
+/// length needs that.
 pub(super) struct Caseless<'a> {
     text: &'a str,
     lower_case: OnceCell<String>,
@@ -117,7 +118,8 @@ impl Pattern {
         self.0.iter().all(|token| matches!(token, Token::Text(_)))
     }
 
-    /// The number of steps that a match can take for each character of the text, beyond a single comparison.
+    /// The number of steps that a match can take for each character of the text, beyond a single
+    /// comparison.
     pub(super) fn cost(&self) -> usize {
         let mut tokens = self.0.iter();
         // Matching never backtracks to the tokens up to the first wildcard.
@@ -138,7 +140,8 @@ impl Pattern {
         let mut at = 0;
         let mut rest = text;
         let mut last_star = None;
-        // The values of the variables that were reached, by position. Backtracking reaches them again and again.
+        // The values of the variables that were reached, by position. Backtracking reaches them
+        // again and again.
         let mut values: SmallVec<[(usize, Cow<'_, str>); 2]> = SmallVec::new();
         loop {
             let after = match self.0.get(at) {
@@ -167,7 +170,8 @@ impl Pattern {
                 rest = after;
                 continue;
             }
-            // The token does not match: let the last `*` take one more character, and go on from there.
+            // The token does not match: let the last `*` take one more character, and go on from
+            // there.
             let Some((star, from)) = last_star else {
                 return false;
             };
@@ -191,8 +195,8 @@ impl Pattern {
         }
     }
 
-    /// Whether a pattern without wildcards equals `value`, whatever the case of either. The pattern must have passed
-    /// [`Pattern::prepare_ignoring_case`].
+    /// Whether a pattern without wildcards equals `value`, whatever the case of either. The pattern
+    /// must have passed [`Pattern::prepare_ignoring_case`].
     pub(super) fn equals_ignoring_case(&self, value: &Caseless<'_>, context: &dyn Context) -> bool {
         if let [Token::Text(text)] = &self.0[..] {
             return value.equals(text);

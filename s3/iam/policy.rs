@@ -1,7 +1,8 @@
 //! Parses and evaluates policies in AWS's JSON (AWS, "IAM JSON policy reference").
 //!
-//! The parser refuses every element, action, operator and key that evaluation does not understand, so no part of a stored policy
-//! is ignored. Evaluation allocates only where a condition asks for a value that must be formatted.
+//! The parser refuses every element, action, operator and key that evaluation does not understand,
+//! so no part of a stored policy is ignored. Evaluation allocates only where a condition asks for a
+//! value that must be formatted.
 
 use std::fmt;
 use std::rc::Rc;
@@ -105,7 +106,8 @@ impl Policy {
     /// Parses a new policy.
     ///
     /// # Errors
-    /// The error names the statement, and the element that is not understood or can never take effect.
+    /// The error names the statement, and the element that is not understood or can never take
+    /// effect.
     pub fn parse(text: &str, holder: Holder<'_>) -> Result<Policy, PolicyError> {
         let json = parse_json(text)?;
         let policy = Policy::read(text, &json, holder)?;
@@ -113,7 +115,8 @@ impl Policy {
         Ok(policy)
     }
 
-    /// Builds a policy from its `text` and the `json` parsed from it. Statements without effect are accepted, because earlier versions have stored them.
+    /// Builds a policy from its `text` and the `json` parsed from it. Statements without effect are
+    /// accepted, because earlier versions have stored them.
     fn read(text: &str, json: &Json, holder: Holder<'_>) -> Result<Policy, PolicyError> {
         let mut members = json.object("the policy")?;
         let has_variables = match take_text(&mut members, "Version")? {
@@ -166,7 +169,8 @@ impl Policy {
         }
     }
 
-    /// Returns the statement that decides a request on the ARN `resource`: the first that denies it, or else the first that allows it.
+    /// Returns the statement that decides a request on the ARN `resource`: the first that denies
+    /// it, or else the first that allows it.
     pub fn evaluate(
         &self,
         principal: &Principal,
@@ -369,7 +373,8 @@ impl Statement {
         let Some(principals) = &self.principals else {
             return true;
         };
-        // As at AWS, an Allow for the account leaves the decision to each key's own policy. Only a Deny for it covers all keys.
+        // As at AWS, an Allow for the account leaves the decision to each key's own policy. Only a
+        // Deny for it covers all keys.
         let account_covers_keys = !self.allows && !principals.is_negated;
         principals.matches(|grantee| match (grantee, principal.name()) {
             (Grantee::Everyone, _) => true,
@@ -380,7 +385,8 @@ impl Statement {
     }
 }
 
-/// Parses `Action` or `NotAction`. Keys have no trust policy, so `*` and `NotAction` never allow `sts:AssumeRole`: it would undo every limit of the policy.
+/// Parses `Action` or `NotAction`. Keys have no trust policy, so `*` and `NotAction` never allow
+/// `sts:AssumeRole`: it would undo every limit of the policy.
 fn parse_actions(
     (json, is_negated): (&Json, bool),
     allows: bool,
@@ -433,7 +439,8 @@ fn check_resource(text: &str, holder: Holder<'_>) -> Result<(), PolicyError> {
     }
 }
 
-/// Returns the name in the ARN of a key of this account, or [`ROOT_NAME`]. The account may be omitted.
+/// Returns the name in the ARN of a key of this account, or [`ROOT_NAME`]. The account may be
+/// omitted.
 pub fn key_of_arn(arn: &str) -> Option<&str> {
     let rest = arn.strip_prefix("arn:aws:iam::")?;
     let rest = rest

@@ -42,7 +42,8 @@ const WRITE_ACTIONS: [&str; 9] = [
     "s3:PutObjectTagging",
 ];
 
-/// The actions that need both flags. With `--write` alone, a key could publish an object in order to read it.
+/// The actions that need both flags. With `--write` alone, a key could publish an object in order
+/// to read it.
 const ACL_ACTIONS: [&str; 2] = ["s3:GetObjectAcl", "s3:PutObjectAcl"];
 
 /// The sender of a request.
@@ -76,7 +77,8 @@ pub struct Identity {
     /// When the key was created, in milliseconds since 1970. A revoked key may be imported again
     /// with its name and its id.
     pub created_ms: u64,
-    /// The records from which it was made: that of the key and, for a session, that of the key that assumed it.
+    /// The records from which it was made: that of the key and, for a session, that of the key that
+    /// assumed it.
     pub records: Vec<AccessVersion>,
     /// Set for temporary credentials.
     pub session: Option<Session>,
@@ -198,8 +200,9 @@ impl Principal {
         matches!(self, Principal::Root(_))
     }
 
-    /// Whether the caller may administer the cluster: it is the root credential or an admin key. A session, or an admin key with a
-    /// policy of its own, may not: it could create a key without its restrictions.
+    /// Whether the caller may administer the cluster: it is the root credential or an admin key. A
+    /// session, or an admin key with a policy of its own, may not: it could create a key without
+    /// its restrictions.
     pub fn is_administrator(&self) -> bool {
         match self {
             Principal::Anonymous => false,

@@ -1,4 +1,5 @@
-//! Tests of policies: what the parser refuses, AWS's rules of evaluation, and agreement with an independent evaluator.
+//! Tests of policies: what the parser refuses, AWS's rules of evaluation, and agreement with an
+//! independent evaluator.
 
 use proptest::prelude::*;
 use proptest::sample::{select, subsequence};
@@ -269,7 +270,8 @@ fn conditions_compare_booleans_numbers_dates_and_addresses() {
     }
 }
 
-/// Asserts whether a condition with the value `wanted` holds for a request in which the key `name` has these `values`.
+/// Asserts whether a condition with the value `wanted` holds for a request in which the key `name`
+/// has these `values`.
 fn assert_condition(
     operator: &str,
     name: &str,
@@ -574,7 +576,8 @@ fn every_operation_is_authorised_on_the_kind_of_resource_that_its_action_needs()
     }
 }
 
-/// Regression: a Deny of `s3:DeleteObject` on the bucket's ARN, without `/*`, was stored and protected nothing.
+/// Regression: a Deny of `s3:DeleteObject` on the bucket's ARN, without `/*`, was stored and
+/// protected nothing.
 #[test]
 fn a_statement_that_can_never_take_effect_is_refused_but_still_loads() {
     for (actions, path, fits) in [
@@ -617,7 +620,8 @@ fn a_statement_that_can_never_take_effect_is_refused_but_still_loads() {
     assert!(decide(&stored, None, GET, &[]).0);
 }
 
-/// Regression: one action that had the key was enough, so `s3:GetObject` next to `s3:ListBucket` was stored and never denied.
+/// Regression: one action that had the key was enough, so `s3:GetObject` next to `s3:ListBucket`
+/// was stored and never denied.
 #[test]
 fn a_deny_is_refused_if_an_action_escapes_its_condition() {
     for (actions, operator, keys, fits) in [

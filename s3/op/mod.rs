@@ -2,8 +2,8 @@
 //! and builds a reply.
 //!
 //! A handler is given an [`Exchange`]: a request that is authenticated and authorised, and whose
-//! bucket and key are well-formed. [`crate::server`] sends the reply that it returns. The steps that
-//! handlers share are in [`crate::pipeline`].
+//! bucket and key are well-formed. [`crate::server`] sends the reply that it returns. The steps
+//! that handlers share are in [`crate::pipeline`].
 
 mod acl;
 pub(crate) mod bucket;
@@ -21,8 +21,8 @@ use crate::pipeline::Exchange;
 macro_rules! dispatch {
     ($($name:ident $target:ident $method:ident $selectors:tt $action:literal $class:ident $features:tt
        $handler:path;)+) => {
-        /// Calls the operation's handler. Its future is boxed: it is a few KiB, and every enclosing future would copy
-        /// it.
+        /// Calls the operation's handler. Its future is boxed: it is a few KiB, and every enclosing
+        /// future would copy it.
         pub(crate) async fn dispatch(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             match ex.route.operation {
                 $(Operation::$name => Box::pin($handler(ex)).await,)+

@@ -1,7 +1,9 @@
-//! The security token service: temporary credentials (AWS, "AWS Security Token Service API Reference").
+//! The security token service: temporary credentials (AWS, "AWS Security Token Service API
+//! Reference").
 //!
-//! Every access key can be named as the role `arn:aws:iam::ACCOUNT:role/NAME`. A key may assume itself, and any key for which it has
-//! `sts:AssumeRole`. A session has the permissions of the assumed key, limited by its own policy.
+//! Every access key can be named as the role `arn:aws:iam::ACCOUNT:role/NAME`. A key may assume
+//! itself, and any key for which it has `sts:AssumeRole`. A session has the permissions of the
+//! assumed key, limited by its own policy.
 
 use std::fmt::Display;
 
@@ -24,7 +26,8 @@ use crate::xml::write::Xml;
 
 /// The maximum size of a request's body, in bytes.
 const BODY_BYTES_MAX: u64 = 32 << 10;
-/// AWS's limits of a session's policy without white space, in bytes, and of its duration, in seconds.
+/// AWS's limits of a session's policy without white space, in bytes, and of its duration, in
+/// seconds.
 const POLICY_BYTES_MAX: usize = 2048;
 const DURATIONS_S: std::ops::RangeInclusive<u64> = 900..=43_200;
 const DEFAULT_DURATION_S: u64 = 3600;
@@ -197,7 +200,8 @@ fn invalid_session_policy(why: impl Display) -> S3Error {
     Code::MalformedPolicyDocument.with(format!("The session policy is not valid: {why}."))
 }
 
-/// Describes the session that a signed request asks for: of the caller's own key, or of a role that it may assume.
+/// Describes the session that a signed request asks for: of the caller's own key, or of a role that
+/// it may assume.
 async fn with_signature(ex: &Exchange<'_, '_>, parameters: Query<'_>) -> S3Result<SessionToken> {
     let principal = &ex.access.principal;
     // A session could otherwise shed its policy and renew itself for ever.

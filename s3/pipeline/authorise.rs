@@ -1,4 +1,5 @@
-//! Authorises requests: the action of the operation's row before its handler runs, and each further action when the handler finds that it is needed.
+//! Authorises requests: the action of the operation's row before its handler runs, and each further
+//! action when the handler finds that it is needed.
 //!
 //! A decision that depends on an object's tags or ACL is made again for the exact version that the
 //! handler then uses, so that a concurrent write cannot swap in another object. [`super::commit`]
@@ -49,7 +50,8 @@ pub(crate) struct Access {
     pub(crate) authorised_at: Option<Instant>,
     /// The same time in milliseconds since 1970, if it was authorised more than once.
     pub(crate) reauthorised_ms: Option<u64>,
-    /// Whether apply can tell if the authorisation still holds. It cannot during an upgrade, until every member stores access versions.
+    /// Whether apply can tell if the authorisation still holds. It cannot during an upgrade, until
+    /// every member stores access versions.
     pub(crate) is_checked_in_apply: bool,
     /// The reason for the first denial.
     pub(crate) denial: RefCell<Option<String>>,
@@ -80,7 +82,8 @@ impl Access {
         }
     }
 
-    /// Takes the caller from a result of [`Service::authenticate`](crate::service::Service::authenticate).
+    /// Takes the caller from a result of
+    /// [`Service::authenticate`](crate::service::Service::authenticate).
     pub(crate) fn adopt(&mut self, verified: &Verified) {
         self.principal = verified.principal.clone();
         self.signature = verified.signature;
@@ -101,7 +104,8 @@ pub(crate) struct Check<'a> {
 }
 
 impl Check<'_> {
-    /// Returns the same check for another action, or for that action's version form if the check names a version.
+    /// Returns the same check for another action, or for that action's version form if the check
+    /// names a version.
     fn for_action(self, action: Action) -> Self {
         let action = if self.details.version_id.is_some() {
             action.of_version()
@@ -189,7 +193,8 @@ impl Exchange<'_, '_> {
         self.with_request(check, resource, |request| request.decide())
     }
 
-    /// Records a denial for the access log, and returns its error. Only the log names the statement.
+    /// Records a denial for the access log, and returns its error. Only the log names the
+    /// statement.
     pub(crate) fn deny(&self, action: Action, resource: &str, reason: &Reason) -> S3Error {
         self.access
             .denial
@@ -226,7 +231,8 @@ impl Exchange<'_, '_> {
         }
     }
 
-    /// Fails unless the caller may learn that the object of a check does not exist. The error is the same as if the object existed.
+    /// Fails unless the caller may learn that the object of a check does not exist. The error is
+    /// the same as if the object existed.
     pub(crate) fn require_listing(&self, check: &Check<'_>) -> S3Result<()> {
         let decision = self.decide(&check.listing());
         if decision.is_allowed {
@@ -268,7 +274,8 @@ impl Exchange<'_, '_> {
         then(check.for_action(action))
     }
 
-    /// Authorises the request's operation. The root credential has passed no read barrier, so it is denied only after one.
+    /// Authorises the request's operation. The root credential has passed no read barrier, so it is
+    /// denied only after one.
     pub(crate) async fn authorise(&mut self) -> S3Result<()> {
         self.access.authorised_at = Some(io::now());
         self.access.is_checked_in_apply =
@@ -303,7 +310,8 @@ impl Exchange<'_, '_> {
         if operation == Operation::DeleteObjects && self.may_delete_some_object() {
             return Ok(());
         }
-        // A caller who may list the bucket may learn that a key is missing, even if it could not read the object.
+        // A caller who may list the bucket may learn that a key is missing, even if it could not
+        // read the object.
         let may_list = matches!(operation, Operation::GetObject | Operation::HeadObject)
             && decision.reason == Reason::NoAllow
             && self
@@ -363,7 +371,8 @@ impl Exchange<'_, '_> {
         })
     }
 
-    /// Fails if a policy denies a further action on the version that the caller reads. That action needs no Allow.
+    /// Fails if a policy denies a further action on the version that the caller reads. That action
+    /// needs no Allow.
     pub(crate) fn require_not_denied(
         &self,
         action: Action,
@@ -379,7 +388,8 @@ impl Exchange<'_, '_> {
         })
     }
 
-    /// Returns the grants of an ACL for the request's bucket or one of its objects, if the bucket accepts them.
+    /// Returns the grants of an ACL for the request's bucket or one of its objects, if the bucket
+    /// accepts them.
     pub(crate) async fn accepted_grants(&self, acl: Acl) -> S3Result<u32> {
         if acl.needs_acls {
             let bucket = self.bucket_record().await?;
@@ -410,8 +420,8 @@ impl Exchange<'_, '_> {
         Ok(grants)
     }
 
-    /// Authorises the object that a completion creates, as if the caller created its upload now. Otherwise an open upload would
-    /// keep rights that its key has lost.
+    /// Authorises the object that a completion creates, as if the caller created its upload now.
+    /// Otherwise an open upload would keep rights that its key has lost.
     pub(crate) async fn authorise_upload(&self) -> S3Result<()> {
         let upload = self.access.upload.as_ref().ok_or(Code::InternalError)?;
         self.authorise_grants(upload.grants).await?;

@@ -1,11 +1,12 @@
 //! Commits the write of a request, under the authority that allowed it.
 //!
-//! A client can hold back its body for as long as it likes, and a copy can take hours. So the command names the versions of the
-//! key and the buckets that allowed it ([`Authority`]), and apply hands it back if one has changed. Every check that the write
-//! needs is then repeated. If it is still allowed, it is proposed again with the same blob; if not, the blob is deleted.
+//! A client can hold back its body for as long as it likes, and a copy can take hours. So the
+//! command names the versions of the key and the buckets that allowed it ([`Authority`]), and apply
+//! hands it back if one has changed. Every check that the write needs is then repeated. If it is
+//! still allowed, it is proposed again with the same blob; if not, the blob is deleted.
 //!
-//! While an upgrade is in progress, apply cannot make that comparison. The checks are then repeated before every commit, after a
-//! read barrier.
+//! While an upgrade is in progress, apply cannot make that comparison. The checks are then repeated
+//! before every commit, after a read barrier.
 
 use std::pin::{Pin, pin};
 use std::time::Duration;
@@ -22,19 +23,22 @@ use crate::service::audit;
 /// An authorisation older than this is repeated before the commit, because a policy may depend on
 /// the time.
 const AUTHORISATION_TTL: Duration = Duration::from_secs(1);
-/// The interval at which a request that waits for a commit checks that its client is still there. A quicker commit is never
-/// cancelled, so a client that only closes its sending half is served.
+/// The interval at which a request that waits for a commit checks that its client is still there. A
+/// quicker commit is never cancelled, so a client that only closes its sending half is served.
 const DISCONNECT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// How often a write is proposed while its permissions keep changing. After that the client gets SlowDown.
+/// How often a write is proposed while its permissions keep changing. After that the client gets
+/// SlowDown.
 pub(crate) const ATTEMPTS_MAX: usize = 20;
 
 impl Exchange<'_, '_> {
-    /// Commits a write that the handler has authorised. Returns its outcome, or an error if it was refused.
+    /// Commits a write that the handler has authorised. Returns its outcome, or an error if it was
+    /// refused.
     pub(crate) async fn commit(&mut self, write: CommandKind) -> S3Result<Outcome> {
         self.commit_with_blob(write, None).await
     }
 
-    /// Like [`Exchange::commit`], for a write that may refer to a new blob. The blob is deleted if the write is not allowed.
+    /// Like [`Exchange::commit`], for a write that may refer to a new blob. The blob is deleted if
+    /// the write is not allowed.
     pub(crate) async fn commit_with_blob(
         &mut self,
         mut write: CommandKind,
@@ -100,8 +104,8 @@ impl Exchange<'_, '_> {
         self.wait_for_commit(work).await
     }
 
-    /// Waits for work that commits this request's commands. Meanwhile it cancels them if the client disconnects, and sends the
-    /// keepalives that are due.
+    /// Waits for work that commits this request's commands. Meanwhile it cancels them if the client
+    /// disconnects, and sends the keepalives that are due.
     pub(crate) async fn wait_for_commit<T>(
         &mut self,
         mut work: Pin<&mut impl Future<Output = T>>,
@@ -127,7 +131,8 @@ impl Exchange<'_, '_> {
         }
     }
 
-    /// Returns the versions of the records that have allowed the request; `None` while apply cannot check them.
+    /// Returns the versions of the records that have allowed the request; `None` while apply cannot
+    /// check them.
     pub(crate) fn authority(&self) -> Option<Authority> {
         if !self.access.is_checked_in_apply {
             return None;
@@ -151,7 +156,8 @@ impl Exchange<'_, '_> {
         self.needs_barrier() || authorised_at.is_some_and(|at| at.elapsed() > AUTHORISATION_TTL)
     }
 
-    /// Whether only a read barrier can reveal that the caller has lost its rights. The root credential never passes one.
+    /// Whether only a read barrier can reveal that the caller has lost its rights. The root
+    /// credential never passes one.
     fn needs_barrier(&self) -> bool {
         !self.access.is_checked_in_apply && !self.access.principal.is_root()
     }
@@ -167,18 +173,21 @@ impl Exchange<'_, '_> {
 
     /// Authorises the request's operation again, after apply has handed back its command.
     pub(crate) async fn authorise_after_change(&mut self) -> S3Result<()> {
-        // The change precedes the command in the log, so this node has applied it, but this core may not have seen it yet.
+        // The change precedes the command in the log, so this node has applied it, but this core
+        // may not have seen it yet.
         self.service.metadata.wait_for_cores().await?;
         self.authorise_again(true).await
     }
 
-    /// Authorises the operation of a request that succeeds without a command, because it would change nothing.
+    /// Authorises the operation of a request that succeeds without a command, because it would
+    /// change nothing.
     pub(crate) async fn authorise_without_commit(&mut self) -> S3Result<()> {
         self.service.metadata.read_barrier().await?;
         self.authorise_again(true).await
     }
 
-    /// Looks up the caller again, and authorises the request's operation. `is_fresh` says whether this core has seen every change that was acknowledged before the request began.
+    /// Looks up the caller again, and authorises the request's operation. `is_fresh` says whether
+    /// this core has seen every change that was acknowledged before the request began.
     async fn authorise_again(&mut self, is_fresh: bool) -> S3Result<()> {
         let now_ms = io::unix_ms();
         self.access.is_fresh.set(is_fresh);
@@ -190,7 +199,8 @@ impl Exchange<'_, '_> {
                 token,
                 now_ms / 1000,
             )?;
-            // If the key was revoked and a new one has the same id, the signature proves nothing about the new key.
+            // If the key was revoked and a new one has the same id, the signature proves nothing
+            // about the new key.
             let new = signer.principal.identity();
             let is_same_key = new.is_some_and(|new| new.created_ms == old.created_ms);
             if !is_same_key {

@@ -1,7 +1,7 @@
 //! The values of the condition keys of a request.
 //!
-//! A key has a value only in the operations that act on it. Otherwise a caller could meet a condition with a header or a parameter
-//! that has no effect.
+//! A key has a value only in the operations that act on it. Otherwise a caller could meet a
+//! condition with a header or a parameter that has no effect.
 
 use std::borrow::Cow;
 use std::cell::OnceCell;
@@ -27,8 +27,9 @@ const DAY_MS: u64 = 86_400_000;
 /// The maximum length of a version id, in bytes.
 const VERSION_ID_BYTES_MAX: usize = 64;
 
-/// The values that conditions have read from the head of one request. A policy can ask for a key hundreds of times, and a
-/// request can evaluate its policies thousands of times, so each value is parsed only once.
+/// The values that conditions have read from the head of one request. A policy can ask for a key
+/// hundreds of times, and a request can evaluate its policies thousands of times, so each value is
+/// parsed only once.
 #[derive(Default)]
 pub(crate) struct HeadValues {
     tags: OnceCell<Option<Tags>>,
@@ -36,8 +37,8 @@ pub(crate) struct HeadValues {
     texts: OnceCell<Box<ParsedText>>,
 }
 
-/// An entry of a list that only grows, so that its values can be borrowed. It has at most one entry for each condition key
-/// that names a header or a parameter.
+/// An entry of a list that only grows, so that its values can be borrowed. It has at most one entry
+/// for each condition key that names a header or a parameter.
 struct ParsedText {
     key: Key,
     text: Option<String>,
@@ -184,7 +185,8 @@ impl Context for RequestContext<'_, '_, '_> {
             Key::Account | Key::Caller(_) | Key::ExistingTag(_) => Value::Absent,
             // The remaining keys describe the target of a write, and not the source of a copy.
             _ if self.action.is_get() || self.action == Action::LIST_BUCKET => Value::Absent,
-            // For a multipart upload they are checked at its creation, and again at its completion, once the upload's record has been read.
+            // For a multipart upload they are checked at its creation, and again at its completion,
+            // once the upload's record has been read.
             _ if continues_upload && access.upload.is_none() => Value::Deferred,
             Key::ObjectHeader(name) => self.object_header(key, name),
             Key::RequestTag(_) | Key::RequestTagKeys => self.tag(key),
@@ -197,7 +199,8 @@ impl Context for RequestContext<'_, '_, '_> {
     }
 }
 
-/// Returns the one spelling of a version id that policies see. Longer text names no version, and is not worth a copy.
+/// Returns the one spelling of a version id that policies see. Longer text names no version, and is
+/// not worth a copy.
 fn canonical_version_id(text: &str) -> Cow<'_, str> {
     if text.len() > VERSION_ID_BYTES_MAX {
         text.into()
@@ -206,7 +209,8 @@ fn canonical_version_id(text: &str) -> Cow<'_, str> {
     }
 }
 
-/// Returns the value that takes effect: every line of a grant, but only the first line of another header.
+/// Returns the value that takes effect: every line of a grant, but only the first line of another
+/// header.
 fn object_header<'h>(head: &'h RequestHead, name: &str) -> Option<Cow<'h, str>> {
     if name.starts_with("x-amz-grant-") {
         head.header_list(name)
@@ -250,7 +254,8 @@ impl RequestContext<'_, '_, '_> {
         head_values.text(key, || head.header(name).map(String::from_utf8_lossy))
     }
 
-    /// Returns a header that describes a new object, from the request or from the upload that it completes.
+    /// Returns a header that describes a new object, from the request or from the upload that it
+    /// completes.
     fn object_header(&self, key: &Key, name: &str) -> Value<'_> {
         if let Some(upload) = &self.ex.access.upload {
             return match &upload.policy_headers {
@@ -295,7 +300,8 @@ impl RequestContext<'_, '_, '_> {
 
     fn lock(&self, key: &Key) -> Value<'_> {
         let upload = self.ex.access.upload.as_ref();
-        // The days count from the start of a write, so that an unchanged policy allows a slow upload to end.
+        // The days count from the start of a write, so that an unchanged policy allows a slow
+        // upload to end.
         let now_ms = upload.map_or(self.ex.now_ms, |upload| upload.created_ms);
         let lock = match (self.details.lock, self.ex.route.operation) {
             (Some(lock), _) => lock,

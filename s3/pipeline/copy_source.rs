@@ -76,7 +76,8 @@ fn authorise_source(
     Ok(())
 }
 
-/// Authorises the request's source again, if it is a copy, with the current settings of the source's bucket.
+/// Authorises the request's source again, if it is a copy, with the current settings of the
+/// source's bucket.
 pub(crate) async fn authorise_source_again(ex: &mut Exchange<'_, '_>) -> S3Result<()> {
     let Some(source) = &mut ex.access.source else {
         return Ok(());
@@ -91,7 +92,8 @@ pub(crate) async fn authorise_source_again(ex: &mut Exchange<'_, '_>) -> S3Resul
     Ok(())
 }
 
-/// Resolves and authorises the source version, and checks its SSE-C key and the `x-amz-copy-source-if-*` conditions.
+/// Resolves and authorises the source version, and checks its SSE-C key and the
+/// `x-amz-copy-source-if-*` conditions.
 pub(crate) async fn find_source(
     ex: &mut Exchange<'_, '_>,
     name: &CopySource,

@@ -48,8 +48,9 @@ pub(crate) struct Exchange<'r, 'w> {
 }
 
 impl<'r> Exchange<'r, '_> {
-    /// Moves a request that [authenticates late](Operation::authenticates_late) to the share of its caller, and admits it there.
-    /// Before that it does not queue in the anonymous share, which strangers could fill.
+    /// Moves a request that [authenticates late](Operation::authenticates_late) to the share of its
+    /// caller, and admits it there. Before that it does not queue in the anonymous share, which
+    /// strangers could fill.
     pub(crate) async fn admit_caller(&mut self, verified: &Verified) -> S3Result<Admitted<'r>> {
         self.access.adopt(verified);
         self.access.stopwatch.lap(Stage::Auth);
@@ -104,8 +105,8 @@ impl<'r> Exchange<'r, '_> {
         record.ok_or_else(|| no_such_bucket(name))
     }
 
-    /// Like `existing_bucket`, but may use stale state. For requests that end in a Raft command: the command fails if
-    /// another node has just deleted the bucket, so no read barrier is needed.
+    /// Like `existing_bucket`, but may use stale state. For requests that end in a Raft command:
+    /// the command fails if another node has just deleted the bucket, so no read barrier is needed.
     pub(crate) async fn bucket_for_write(&self) -> S3Result<&str> {
         let name = self.bucket()?;
         match self.service.metadata.known_bucket(name).await? {
@@ -136,7 +137,8 @@ impl<'r> Exchange<'r, '_> {
         )
     }
 
-    /// Parses the SSE-C key for a new object, if any, and validates the request's other encryption headers.
+    /// Parses the SSE-C key for a new object, if any, and validates the request's other encryption
+    /// headers.
     pub(crate) fn customer_key_for_write(&self) -> S3Result<Option<CustomerKey>> {
         let key = self.customer_key(&sse::OBJECT_KEY_HEADERS)?;
         sse::check_requested(
@@ -147,7 +149,8 @@ impl<'r> Exchange<'r, '_> {
         Ok(key)
     }
 
-    /// Parses the Object Lock headers for a new object; fails if they are present and the bucket has no Object Lock.
+    /// Parses the Object Lock headers for a new object; fails if they are present and the bucket
+    /// has no Object Lock.
     pub(crate) async fn new_object_lock(&self) -> S3Result<Option<ObjectLock>> {
         // An imported retention may have ended.
         let earliest_ms = if import::fields(self)?.is_some() {
@@ -260,7 +263,8 @@ impl<'r> Exchange<'r, '_> {
     }
 }
 
-/// Runs `keepalive` to completion while polling `work`. Returns the output of `work` if it completed too.
+/// Runs `keepalive` to completion while polling `work`. Returns the output of `work` if it
+/// completed too.
 pub(crate) async fn poll_alongside<T>(
     mut work: Pin<&mut impl Future<Output = T>>,
     keepalive: impl Future<Output = ()>,
@@ -284,7 +288,9 @@ pub(crate) fn no_such_bucket(name: &str) -> S3Error {
     Code::NoSuchBucket.field("BucketName", name)
 }
 
-/// Makes the checks that precede a handler: the sizes of lists in the head, the caller's permission, and input that `operation` would ignore. A form's fields are checked here too, as the head of a PutObject.
+/// Makes the checks that precede a handler: the sizes of lists in the head, the caller's
+/// permission, and input that `operation` would ignore. A form's fields are checked here too, as
+/// the head of a PutObject.
 pub(crate) async fn check_head(ex: &mut Exchange<'_, '_>, operation: Operation) -> S3Result<()> {
     // Conditions of policies parse these lists.
     condition::check_list_sizes(ex.head)?;
@@ -313,7 +319,8 @@ mod tests {
 
     use super::*;
 
-    /// Regression: a copy stalled, holding its buffers and its permit, while its client did not read the keepalive.
+    /// Regression: a copy stalled, holding its buffers and its permit, while its client did not
+    /// read the keepalive.
     #[test]
     fn work_continues_while_a_keepalive_waits_for_the_client() {
         let ended = io::Event::new();

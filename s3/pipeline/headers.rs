@@ -1,4 +1,5 @@
-//! Helpers that handlers share to convert between HTTP headers and metadata: version ids, preconditions and checksums.
+//! Helpers that handlers share to convert between HTTP headers and metadata: version ids,
+//! preconditions and checksums.
 
 use engine::hash::Checksum;
 use raft::state::command::Precondition;
@@ -14,8 +15,8 @@ use crate::request::checksum;
 use crate::request::condition::Conditions;
 use crate::xml;
 
-/// Returns the version id to report on a read: `null` for a version written while versioning was not enabled, and
-/// `None` if the bucket was never versioned.
+/// Returns the version id to report on a read: `null` for a version written while versioning was
+/// not enabled, and `None` if the bucket was never versioned.
 pub(crate) async fn reported_version_id(
     ex: &Exchange<'_, '_>,
     bucket: &str,
@@ -37,8 +38,8 @@ pub(crate) fn write_version_id(lines: &mut ResponseHead<'_>, version: &VersionRe
     }
 }
 
-/// Parses and checks the precondition of a write against the current object. This early check avoids receiving a body
-/// that would be rejected; the state machine checks again and decides.
+/// Parses and checks the precondition of a write against the current object. This early check
+/// avoids receiving a body that would be rejected; the state machine checks again and decides.
 pub(crate) async fn write_precondition(ex: &Exchange<'_, '_>) -> S3Result<Option<Precondition>> {
     let Some(precondition) = parse_precondition(ex) else {
         return Ok(None);
@@ -62,7 +63,8 @@ pub(crate) fn check_precondition(
     Conditions::from_head(ex.head).check_write(current.map(VersionRecord::etag).as_deref())
 }
 
-/// A condition on the ETag reveals the ETag, so it needs the permission to read the object (AWS, "Conditional writes").
+/// A condition on the ETag reveals the ETag, so it needs the permission to read the object (AWS,
+/// "Conditional writes").
 pub(crate) fn authorise_precondition(
     ex: &Exchange<'_, '_>,
     precondition: &Precondition,

@@ -1,5 +1,5 @@
-//! The header `x-amz-hamster-import`, with which `hamster import` keeps the history of another server. Its value has the form of
-//! a query string:
+//! The header `x-amz-hamster-import`, with which `hamster import` keeps the history of another
+//! server. Its value has the form of a query string:
 //!
 //! | operation | value | effect |
 //! |---|---|---|
@@ -7,7 +7,8 @@
 //! | CreateMultipartUpload | `mark=HEX` | the upload's id ends with `ff` and these 7 bytes, by which a later run finds it |
 //! | HeadBucket | any | the response has the header too |
 //!
-//! Only an administrator may send it: a backdated version makes lifecycle rules expire its predecessor early.
+//! Only an administrator may send it: a backdated version makes lifecycle rules expire its
+//! predecessor early.
 
 use raft::state::command::{Import, Precondition};
 use raft::state::generation::IMPORT_GENERATION;
@@ -21,7 +22,9 @@ use crate::http::time::LAST_SECOND;
 use crate::http::uri::Query;
 use crate::operation::Operation;
 
-/// Returns the fields of the header, if the request has it. Always read the header through this function: a form's fields become headers only after the dispatch, so one check before the dispatch would miss them.
+/// Returns the fields of the header, if the request has it. Always read the header through this
+/// function: a form's fields become headers only after the dispatch, so one check before the
+/// dispatch would miss them.
 ///
 /// # Errors
 /// The caller, the operation or the cluster's generation does not allow the header.

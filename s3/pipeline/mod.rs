@@ -1,5 +1,6 @@
-//! The steps that a request takes on its way through a handler: authorisation, looking up a version,
-//! receiving a body, and committing a write. Nothing here calls a handler of [`crate::op`].
+//! The steps that a request takes on its way through a handler: authorisation, looking up a
+//! version, receiving a body, and committing a write. Nothing here calls a handler of
+//! [`crate::op`].
 
 pub(crate) mod authorise;
 pub(crate) mod commit;

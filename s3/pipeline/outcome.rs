@@ -1,4 +1,5 @@
-//! Maps the outcomes of Raft commands, and the errors of the `raft` and `engine` crates, to S3 errors.
+//! Maps the outcomes of Raft commands, and the errors of the `raft` and `engine` crates, to S3
+//! errors.
 
 use raft::state::command::Outcome;
 
@@ -108,7 +109,8 @@ mod tests {
         (error.code(), error.status())
     }
 
-    /// AWS, "Error responses": the code determines what a client does next, and the status whether it retries.
+    /// AWS, "Error responses": the code determines what a client does next, and the status whether
+    /// it retries.
     #[test]
     fn every_refusal_has_its_code_and_status() {
         let cases = [

@@ -1,5 +1,5 @@
-//! Streams an upload's body into a new blob (the bytes of one PUT or one part), verifies the signatures and checksums
-//! that the client declared, and commits the blob as an object or a part.
+//! Streams an upload's body into a new blob (the bytes of one PUT or one part), verifies the
+//! signatures and checksums that the client declared, and commits the blob as an object or a part.
 
 use std::sync::Arc;
 
@@ -27,7 +27,8 @@ use crate::service::stages::Stage;
 /// A blob whose bytes have all arrived.
 pub(crate) struct Received {
     blob: BlobRecord,
-    /// The digests of the body. The checksum uses the client's algorithm, the upload's, or the default.
+    /// The digests of the body. The checksum uses the client's algorithm, the upload's, or the
+    /// default.
     digests: Digests,
     finished: Finished,
 }
@@ -45,8 +46,9 @@ pub(crate) struct NewObject {
     pub(crate) precondition: Option<Precondition>,
 }
 
-/// Reads the request's body into a new blob of `partition`, encrypted with the client's key if it sends one. `default` is the
-/// checksum to compute if the client sent none; a part is always stored with it. An error leaves nothing behind.
+/// Reads the request's body into a new blob of `partition`, encrypted with the client's key if it
+/// sends one. `default` is the checksum to compute if the client sent none; a part is always stored
+/// with it. An error leaves nothing behind.
 pub(crate) async fn receive(
     ex: &mut Exchange<'_, '_>,
     partition: Partition,
@@ -85,8 +87,8 @@ pub(crate) async fn receive(
     received.verify(ex, &declared).await
 }
 
-/// Creates a writer for a new blob. Also returns the wrapped data key if the blob is encrypted, by SSE-C or by cluster
-/// encryption.
+/// Creates a writer for a new blob. Also returns the wrapped data key if the blob is encrypted, by
+/// SSE-C or by cluster encryption.
 pub(crate) fn new_writer(
     ex: &Exchange<'_, '_>,
     partition: Partition,
@@ -124,7 +126,8 @@ async fn fill(
             ex.body.ready().await?;
         }
         let space = writer.space().await?;
-        // Once the declared length has arrived, read on into one spare byte to see the end of the body.
+        // Once the declared length has arrived, read on into one spare byte to see the end of the
+        // body.
         let is_full = space.is_empty();
         let target = if is_full { &mut overflow[..] } else { space };
         match ex.body.read(target).await? {
@@ -156,7 +159,8 @@ fn too_large() -> S3Error {
     Code::EntityTooLarge.field("MaxSizeAllowed", limits::OBJECT_PUT_BYTES_MAX.to_string())
 }
 
-/// Verifies the body against its declared signatures and checksums. `digests` includes the chunks not yet verified.
+/// Verifies the body against its declared signatures and checksums. `digests` includes the chunks
+/// not yet verified.
 pub(crate) fn verify_body(
     ex: &mut Exchange<'_, '_>,
     declared: &DeclaredDigests,
@@ -361,7 +365,8 @@ impl Received {
     }
 }
 
-/// Commits a finished blob with the command that refers to it. Returns the outcome, or an error if the command was refused.
+/// Commits a finished blob with the command that refers to it. Returns the outcome, or an error if
+/// the command was refused.
 async fn commit(
     ex: &mut Exchange<'_, '_>,
     finished: Finished,

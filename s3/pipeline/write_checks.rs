@@ -1,5 +1,5 @@
-//! The checks that a write needs besides the action of its operation. A handler makes them first, and
-//! [`super::commit`] repeats them if permissions change before the write takes effect.
+//! The checks that a write needs besides the action of its operation. A handler makes them first,
+//! and [`super::commit`] repeats them if permissions change before the write takes effect.
 
 use std::fmt::Display;
 
@@ -80,7 +80,8 @@ impl Exchange<'_, '_> {
         }
     }
 
-    /// Fails unless the request's bucket accepts a new setting. Every setting is listed, so that the author of a new one has to decide whether it needs a check.
+    /// Fails unless the request's bucket accepts a new setting. Every setting is listed, so that
+    /// the author of a new one has to decide whether it needs a check.
     async fn authorise_setting(&self, setting: &Setting) -> S3Result<()> {
         match setting {
             // An empty text deletes the policy.
@@ -121,8 +122,8 @@ impl Exchange<'_, '_> {
         Ok(())
     }
 
-    /// Authorises a change of the version that the request names. If the decision depends on that version, the command is bound
-    /// to it.
+    /// Authorises a change of the version that the request names. If the decision depends on that
+    /// version, the command is bound to it.
     pub(crate) async fn authorise_change(&self, command: &mut ChangeVersion) -> S3Result<()> {
         // This lookup gives a more specific not-found error than the state machine does.
         let found = lookup::existing_object(self).await?.version;
@@ -189,7 +190,8 @@ pub(crate) fn authorise_bypass(ex: &Exchange<'_, '_>, bypasses_governance: bool)
     })
 }
 
-/// Authorises each setting of a new bucket that needs an action of its own. Returns whether there is one.
+/// Authorises each setting of a new bucket that needs an action of its own. Returns whether there
+/// is one.
 pub(crate) fn authorise_settings(ex: &Exchange<'_, '_>, create: &CreateBucket) -> S3Result<bool> {
     let has_acls = create
         .ownership

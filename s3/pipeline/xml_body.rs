@@ -1,4 +1,5 @@
-//! Reads an XML request body (a *document*) into memory, up to a size limit, and verifies its signature and checksums.
+//! Reads an XML request body (a *document*) into memory, up to a size limit, and verifies its
+//! signature and checksums.
 
 use std::ops::Deref;
 
@@ -44,7 +45,9 @@ impl Document {
         if self.received < self.bytes.len() {
             return Ok(&mut self.bytes[self.received..]);
         }
-        // A document that outgrows its first buffer counts against its caller's share. The body of an STS request is exempt: it is small, and its caller must not queue behind strangers in the anonymous share.
+        // A document that outgrows its first buffer counts against its caller's share. The body of
+        // an STS request is exempt: it is small, and its caller must not queue behind strangers in
+        // the anonymous share.
         let is_long = self.received > 0;
         if is_long && self.share.is_none() && !ex.route.operation.authenticates_late() {
             let declared = ex.body.declared_length();
@@ -81,8 +84,8 @@ impl Deref for Document {
     }
 }
 
-/// Reads the document of a setting into memory and verifies it against the digests that its headers declare. Its parsed form
-/// can be many times as large, and is charged to the memory budget too.
+/// Reads the document of a setting into memory and verifies it against the digests that its headers
+/// declare. Its parsed form can be many times as large, and is charged to the memory budget too.
 pub(crate) async fn read(ex: &mut Exchange<'_, '_>) -> S3Result<Document> {
     let declared = DeclaredDigests::from_head(ex.head)?;
     let mut document = read_with_digests(ex, &declared).await?;
@@ -101,7 +104,8 @@ pub(crate) async fn read(ex: &mut Exchange<'_, '_>) -> S3Result<Document> {
     Ok(document)
 }
 
-/// Reads the body and verifies it against `declared`. Only the bytes of the document are charged to the memory budget.
+/// Reads the body and verifies it against `declared`. Only the bytes of the document are charged to
+/// the memory budget.
 pub(crate) async fn read_with_digests(
     ex: &mut Exchange<'_, '_>,
     declared: &DeclaredDigests,
@@ -149,7 +153,8 @@ mod tests {
 
     use crate::test_support::{Client, on_a_node};
 
-    /// Regression: five long documents each held a fifth of a small budget, and all waited for more until their timeout.
+    /// Regression: five long documents each held a fifth of a small budget, and all waited for more
+    /// until their timeout.
     #[test]
     fn a_long_document_does_not_wait_for_memory_while_it_holds_some() {
         on_a_node(async |service, address| {

@@ -1,9 +1,9 @@
-//! Parses and formats S3 checksums: `x-amz-checksum-*` headers and trailers ([`ChecksumAlgorithm`]), and Content-MD5
-//! (AWS, "Checking object integrity").
+//! Parses and formats S3 checksums: `x-amz-checksum-*` headers and trailers
+//! ([`ChecksumAlgorithm`]), and Content-MD5 (AWS, "Checking object integrity").
 //!
-//! Values are sent as base64 of the big-endian bytes. A multipart object has either a *composite* value, which is the
-//! hash of the parts' values followed by `-N`, or a *full-object* value, which only CRCs allow: they can be combined
-//! without reading the data again.
+//! Values are sent as base64 of the big-endian bytes. A multipart object has either a *composite*
+//! value, which is the hash of the parts' values followed by `-N`, or a *full-object* value, which
+//! only CRCs allow: they can be combined without reading the data again.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -16,8 +16,8 @@ use crate::http::head::{RequestHead, strip_prefix_ignoring_case};
 /// The algorithm used if the client specifies none, as at AWS; see [`ChecksumSpec::DEFAULT`].
 pub const DEFAULT: ChecksumAlgorithm = ChecksumAlgorithm::Crc64Nvme;
 
-/// An algorithm's name in `x-amz-checksum-algorithm`, the header or trailer that carries its value, and the XML element
-/// of its value.
+/// An algorithm's name in `x-amz-checksum-algorithm`, the header or trailer that carries its value,
+/// and the XML element of its value.
 fn spellings(algorithm: ChecksumAlgorithm) -> [&'static str; 3] {
     match algorithm {
         ChecksumAlgorithm::Crc32 => ["CRC32", "x-amz-checksum-crc32", "ChecksumCRC32"],
@@ -95,7 +95,8 @@ pub fn text(value: &Checksum, kind: ChecksumType, parts: u32) -> String {
     }
 }
 
-/// Splits the text of a composite value into the base64 and the number of parts; a plain value has no number.
+/// Splits the text of a composite value into the base64 and the number of parts; a plain value has
+/// no number.
 pub fn split_composite(text: &str) -> (&str, Option<u32>) {
     match text.rsplit_once('-') {
         Some((value, parts)) if !parts.is_empty() && parts.bytes().all(|b| b.is_ascii_digit()) => {
@@ -190,8 +191,9 @@ impl DeclaredDigests {
     }
 }
 
-/// Whether a checksum is that of an empty body, and comes from a presigned query. SDKs add such a checksum to every URL, because
-/// they compute it before there is a body, so it says nothing about the upload.
+/// Whether a checksum is that of an empty body, and comes from a presigned query. SDKs add such a
+/// checksum to every URL, because they compute it before there is a body, so it says nothing about
+/// the upload.
 pub fn is_placeholder(head: &RequestHead, checksum: &Checksum) -> bool {
     let algorithm = checksum.algorithm();
     head.sent_header_all(header(algorithm)).next().is_none()
@@ -229,7 +231,8 @@ pub fn parse_algorithm(name: &str) -> Result<ChecksumAlgorithm, S3Error> {
     })
 }
 
-/// The checksum that a CreateMultipartUpload requests with `x-amz-checksum-algorithm` and `x-amz-checksum-type`.
+/// The checksum that a CreateMultipartUpload requests with `x-amz-checksum-algorithm` and
+/// `x-amz-checksum-type`.
 pub fn multipart_from_head(head: &RequestHead) -> Result<Option<ChecksumSpec>, S3Error> {
     let algorithm = head
         .header_str("x-amz-checksum-algorithm")

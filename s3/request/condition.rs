@@ -1,8 +1,9 @@
-//! Evaluates conditional requests: If-Match, If-None-Match, If-Modified-Since, If-Unmodified-Since, their
-//! `x-amz-copy-source-` counterparts, and If-Range. Precedence follows RFC 9110, 13.2.2, as at AWS.
+//! Evaluates conditional requests: If-Match, If-None-Match, If-Modified-Since, If-Unmodified-Since,
+//! their `x-amz-copy-source-` counterparts, and If-Range. Precedence follows RFC 9110, 13.2.2, as
+//! at AWS.
 //!
-//! Entity tags take precedence over dates: with If-Match, If-Unmodified-Since is ignored; with If-None-Match,
-//! If-Modified-Since is ignored.
+//! Entity tags take precedence over dates: with If-Match, If-Unmodified-Since is ignored; with
+//! If-None-Match, If-Modified-Since is ignored.
 
 use crate::error::{Code, S3Error};
 use crate::http::head::RequestHead;
@@ -20,8 +21,9 @@ const LIST_HEADERS: [&str; 4] = [
     "x-amz-copy-source-if-none-match",
 ];
 
-/// Checks the sizes of a request's lists of entity tags, before anything parses them. A parsed list is kept while the request
-/// waits, and travels through the Raft log, so it must be small enough to need no memory from the budget.
+/// Checks the sizes of a request's lists of entity tags, before anything parses them. A parsed list
+/// is kept while the request waits, and travels through the Raft log, so it must be small enough to
+/// need no memory from the budget.
 ///
 /// # Errors
 /// InvalidArgument if a list exceeds [`TAGS_MAX`] or [`LIST_BYTES_MAX`].
@@ -67,15 +69,16 @@ enum EntityTags {
 }
 
 impl EntityTags {
-    /// Reads a header, whose list may span several lines (RFC 9110, 5.3). S3's tags contain no commas, and S3 accepts
-    /// them with or without quotes.
+    /// Reads a header, whose list may span several lines (RFC 9110, 5.3). S3's tags contain no
+    /// commas, and S3 accepts them with or without quotes.
     fn read(head: &RequestHead, name: &str, comparison: Comparison) -> Option<EntityTags> {
         let list = head.header_list(name)?;
         if list.trim() == "*" {
             return Some(EntityTags::Any);
         }
         let tags = list.split(',').map(|tag| opaque_tag(tag, comparison));
-        // As an ordinary tag, a quoted or repeated `*` would match nothing, and If-None-Match would then protect nothing.
+        // As an ordinary tag, a quoted or repeated `*` would match nothing, and If-None-Match would
+        // then protect nothing.
         if comparison == Comparison::Weak && tags.clone().any(|tag| tag == "*") {
             return Some(EntityTags::Any);
         }
@@ -117,9 +120,9 @@ fn opaque_tag(listed: &str, comparison: Comparison) -> &str {
     }
 }
 
-/// Returns whether to honour the request's range: true if If-Range is absent, or matches the object's current ETag
-/// (`etag`, without quotes) or its modification time to the second (RFC 9110, 13.1.5). Weak tags and malformed values
-/// never match: the client then gets the whole object.
+/// Returns whether to honour the request's range: true if If-Range is absent, or matches the
+/// object's current ETag (`etag`, without quotes) or its modification time to the second (RFC 9110,
+/// 13.1.5). Weak tags and malformed values never match: the client then gets the whole object.
 pub fn if_range_holds(head: &RequestHead, etag: &str, modified_ms: u64) -> bool {
     let mut lines = head.header_all("if-range");
     let Some(validator) = lines.next() else {
@@ -178,26 +181,29 @@ impl Conditions {
         }
     }
 
-    /// Drops an If-Modified-Since that lies in the future, as AWS does (RFC 2616, 14.25). A date that is less than a minute ahead
-    /// stays, because it may be a Last-Modified from another node's clock.
+    /// Drops an If-Modified-Since that lies in the future, as AWS does (RFC 2616, 14.25). A date
+    /// that is less than a minute ahead stays, because it may be a Last-Modified from another
+    /// node's clock.
     pub fn without_future_date(mut self, now_ms: u64) -> Conditions {
         self.if_modified_since
             .take_if(|since| *since > now_ms / 1000 + 60);
         self
     }
 
-    /// Checks a GET or HEAD of an object with this tag (without quotes) and time of last modification: NotModified or
-    /// PreconditionFailed if a condition does not hold.
+    /// Checks a GET or HEAD of an object with this tag (without quotes) and time of last
+    /// modification: NotModified or PreconditionFailed if a condition does not hold.
     pub fn check_read(&self, etag: &str, modified_ms: u64) -> Result<(), S3Error> {
         self.check(etag, modified_ms / 1000, |_| Code::NotModified.into())
     }
 
-    /// Checks the source of a copy. Any failed condition gives PreconditionFailed, never NotModified.
+    /// Checks the source of a copy. Any failed condition gives PreconditionFailed, never
+    /// NotModified.
     pub fn check_copy_source(&self, etag: &str, modified_ms: u64) -> Result<(), S3Error> {
         self.check(etag, modified_ms / 1000, failed)
     }
 
-    /// Checks all four conditions. `unchanged` makes the error for a failed If-None-Match or If-Modified-Since from its name.
+    /// Checks all four conditions. `unchanged` makes the error for a failed If-None-Match or
+    /// If-Modified-Since from its name.
     fn check(
         &self,
         etag: &str,
@@ -216,8 +222,9 @@ impl Conditions {
         }
     }
 
-    /// Checks a write (PutObject, CompleteMultipartUpload, the target of CopyObject, DeleteObject). `current` is the
-    /// tag of the current version, `None` if there is no object. Dates do not apply.
+    /// Checks a write (PutObject, CompleteMultipartUpload, the target of CopyObject, DeleteObject).
+    /// `current` is the tag of the current version, `None` if there is no object. Dates do not
+    /// apply.
     pub fn check_write(&self, current: Option<&str>) -> Result<(), S3Error> {
         match (&self.if_match, &self.if_none_match, current) {
             (_, Some(tags), Some(etag)) if tags.matches(etag) => Err(failed("If-None-Match")),
@@ -227,14 +234,14 @@ impl Conditions {
         }
     }
 
-    /// Returns the If-Match tags, one of which the current object must have. `*` gives an empty list: any object
-    /// matches.
+    /// Returns the If-Match tags, one of which the current object must have. `*` gives an empty
+    /// list: any object matches.
     pub fn required_tags(&self) -> Option<&[String]> {
         self.if_match.as_ref().map(EntityTags::list)
     }
 
-    /// Returns the If-None-Match tags, which the current object must not have. `*` gives an empty list: the object must
-    /// not exist.
+    /// Returns the If-None-Match tags, which the current object must not have. `*` gives an empty
+    /// list: the object must not exist.
     pub fn forbidden_tags(&self) -> Option<&[String]> {
         self.if_none_match.as_ref().map(EntityTags::list)
     }
@@ -282,8 +289,8 @@ mod tests {
         }
     }
 
-    /// Regression test: only the first header line was read, so a cache whose tag was on the second line was sent the
-    /// whole object again.
+    /// Regression test: only the first header line was read, so a cache whose tag was on the second
+    /// line was sent the whole object again.
     #[test]
     fn a_list_of_tags_may_be_spread_over_several_lines() {
         assert_eq!(
@@ -303,7 +310,8 @@ mod tests {
         );
     }
 
-    /// Regression test: If-Match compares strongly (RFC 9110, 13.1.1), but the prefix of a weak tag was skipped.
+    /// Regression test: If-Match compares strongly (RFC 9110, 13.1.1), but the prefix of a weak tag
+    /// was skipped.
     #[test]
     fn a_weak_tag_matches_only_for_if_none_match() {
         assert_eq!(read("If-Match: W/\"abc\"\r\n"), 412);
@@ -311,8 +319,8 @@ mod tests {
         assert_eq!(read("If-None-Match: W/\"x\", W/\"abc\"\r\n"), 304);
     }
 
-    /// Regression test: If-Range was ignored, so a download resumed after an overwrite got the end of a different
-    /// object.
+    /// Regression test: If-Range was ignored, so a download resumed after an overwrite got the end
+    /// of a different object.
     #[test]
     fn if_range_holds_only_for_the_current_object() {
         for (validator, holds) in [

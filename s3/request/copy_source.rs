@@ -16,7 +16,8 @@ pub struct CopySource {
 }
 
 impl CopySource {
-    /// Parses the header: `bucket/key` or `/bucket/key`, percent-encoded, optionally followed by `?versionId=`.
+    /// Parses the header: `bucket/key` or `/bucket/key`, percent-encoded, optionally followed by
+    /// `?versionId=`.
     pub fn from_head(head: &RequestHead) -> Result<CopySource, S3Error> {
         let source = head
             .header("x-amz-copy-source")
@@ -26,8 +27,8 @@ impl CopySource {
                 Code::NotImplemented.with("Copy sources by access point are not implemented.")
             );
         }
-        // In an encoded source the query begins at the last '?', since a '?' in the key is encoded as %3F. An unencoded
-        // key may itself contain '?'.
+        // In an encoded source the query begins at the last '?', since a '?' in the key is encoded
+        // as %3F. An unencoded key may itself contain '?'.
         let (path, query) = match memchr::memmem::rfind(source, b"?versionId=") {
             Some(at) => (&source[..at], &source[at + 1..]),
             None => (source, &source[..0]),
@@ -52,7 +53,8 @@ impl CopySource {
         })
     }
 
-    /// Returns the one spelling that policies see: decoded, and without a leading slash or a version id.
+    /// Returns the one spelling that policies see: decoded, and without a leading slash or a
+    /// version id.
     pub fn canonical(&self) -> String {
         format!("{}/{}", self.bucket.as_str(), self.key.as_str())
     }

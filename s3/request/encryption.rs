@@ -1,9 +1,10 @@
-//! Server-side encryption (SSE-S3 and SSE-C): parses and writes its headers, and creates and unwraps data keys (AWS,
-//! "Protecting data with encryption", "Using server-side encryption with customer-provided keys").
+//! Server-side encryption (SSE-S3 and SSE-C): parses and writes its headers, and creates and
+//! unwraps data keys (AWS, "Protecting data with encryption", "Using server-side encryption with
+//! customer-provided keys").
 //!
-//! Each blob (the bytes of one PUT or one part) is encrypted with its own data key. The data key is wrapped either with
-//! the cluster's master key, or with a key that the client sends with each request (SSE-C) and that the cluster never
-//! stores.
+//! Each blob (the bytes of one PUT or one part) is encrypted with its own data key. The data key is
+//! wrapped either with the cluster's master key, or with a key that the client sends with each
+//! request (SSE-C) and that the cluster never stores.
 
 use std::sync::Arc;
 
@@ -52,8 +53,8 @@ pub struct CustomerKey {
 }
 
 impl CustomerKey {
-    /// Parses the key from a request's headers, if present. Rejects it unless `key_allowed` is set, because a key must
-    /// not be sent over an insecure connection.
+    /// Parses the key from a request's headers, if present. Rejects it unless `key_allowed` is set,
+    /// because a key must not be sent over an insecure connection.
     pub fn from_head(
         head: &RequestHead,
         names: &KeyHeaders,
@@ -92,8 +93,9 @@ impl CustomerKey {
         }))
     }
 
-    /// Derives the ETag of a body with this MD5. Listings show the ETag without the key, so it must not help to guess
-    /// the body. It differs between objects, but a part that is uploaded twice gets the same ETag.
+    /// Derives the ETag of a body with this MD5. Listings show the ETag without the key, so it must
+    /// not help to guess the body. It differs between objects, but a part that is uploaded twice
+    /// gets the same ETag.
     pub fn etag(&self, bucket: &str, key: &str, md5: [u8; 16]) -> [u8; 16] {
         self.key
             .etag(&[&md5[..], bucket.as_bytes(), &[0], key.as_bytes()].concat())
@@ -132,7 +134,8 @@ fn decode(text: &[u8]) -> Option<Zeroizing<[u8; KEY_BYTES]>> {
     Some(Zeroizing::new(*bytes.first_chunk()?))
 }
 
-/// Validates the encryption requested for a new object. `encrypts` is whether the cluster has encryption enabled.
+/// Validates the encryption requested for a new object. `encrypts` is whether the cluster has
+/// encryption enabled.
 pub fn check_requested(head: &RequestHead, has_customer_key: bool, encrypts: bool) -> S3Result<()> {
     match head.header(METHOD) {
         Some(_) if has_customer_key => invalid_method(
@@ -168,8 +171,8 @@ pub fn is_requested(head: &RequestHead) -> bool {
     head.header(METHOD).is_some()
 }
 
-/// Returns the wrapped key of an object's first part, or `None` if any part is unencrypted, as happens when the upload
-/// began before encryption was enabled.
+/// Returns the wrapped key of an object's first part, or `None` if any part is unencrypted, as
+/// happens when the upload began before encryption was enabled.
 fn key_of(version: &VersionRecord) -> Option<&WrappedKey> {
     if version.blobs.iter().any(|blob| blob.key.is_none()) {
         return None;
@@ -177,7 +180,8 @@ fn key_of(version: &VersionRecord) -> Option<&WrappedKey> {
     version.blobs.first()?.key.as_deref()
 }
 
-/// Checks that a request supplies the object's SSE-C key, or no key if the object does not use SSE-C.
+/// Checks that a request supplies the object's SSE-C key, or no key if the object does not use
+/// SSE-C.
 pub fn check_customer_key(version: &VersionRecord, sent: Option<&CustomerKey>) -> S3Result<()> {
     match (key_of(version).filter(|key| key.by_client), sent) {
         (None, None) => Ok(()),
@@ -192,8 +196,8 @@ pub fn check_customer_key(version: &VersionRecord, sent: Option<&CustomerKey>) -
     }
 }
 
-/// Checks that a request supplies the SSE-C key with which its multipart upload began; `needed` is that key's
-/// fingerprint.
+/// Checks that a request supplies the SSE-C key with which its multipart upload began; `needed` is
+/// that key's fingerprint.
 pub fn check_upload_key(needed: Option<u64>, sent: Option<&CustomerKey>) -> S3Result<()> {
     match (needed, sent.map(CustomerKey::fingerprint)) {
         (needed, sent) if needed == sent => Ok(()),
@@ -206,8 +210,8 @@ pub fn check_upload_key(needed: Option<u64>, sent: Option<&CustomerKey>) -> S3Re
     }
 }
 
-/// [`check_upload_key`] for requests that need the key only if the upload has a checksum (AWS, "CompleteMultipartUpload",
-/// "ListParts").
+/// [`check_upload_key`] for requests that need the key only if the upload has a checksum (AWS,
+/// "CompleteMultipartUpload", "ListParts").
 pub fn check_upload_key_if_needed(
     upload: &UploadRecord,
     sent: Option<&CustomerKey>,
@@ -218,7 +222,8 @@ pub fn check_upload_key_if_needed(
     }
 }
 
-/// Writes the encryption headers for a new or stored object. `key` is the wrapped key of one of its blobs.
+/// Writes the encryption headers for a new or stored object. `key` is the wrapped key of one of its
+/// blobs.
 pub fn write_headers(
     key: Option<&WrappedKey>,
     sent: Option<&CustomerKey>,
@@ -242,8 +247,8 @@ pub fn write_version_headers(
     write_headers(key_of(version), sent, response);
 }
 
-/// Writes the encryption headers for a copy or a new multipart upload. `encrypts` is whether the cluster has encryption
-/// enabled.
+/// Writes the encryption headers for a copy or a new multipart upload. `encrypts` is whether the
+/// cluster has encryption enabled.
 pub fn write_upload_headers(
     encrypts: bool,
     sent: Option<&CustomerKey>,
@@ -264,8 +269,8 @@ fn write_customer_key(sent: &CustomerKey, response: &mut ResponseHead<'_>) {
         .header(OBJECT_KEY_HEADERS.md5, &sent.md5);
 }
 
-/// Generates a data key for a new blob and wraps it with the client's key, or else with the master key whose
-/// fingerprint is `master`. Returns `None` if there is neither.
+/// Generates a data key for a new blob and wraps it with the client's key, or else with the master
+/// key whose fingerprint is `master`. Returns `None` if there is neither.
 pub fn new_data_key(
     ring: &KeyRing,
     master: Option<u64>,
@@ -296,7 +301,8 @@ fn master_key(ring: &KeyRing, fingerprint: u64) -> S3Result<&WrappingKey> {
     })
 }
 
-/// Rewraps a blob's data key with `master`, if a different master key wraps it and both keys are in the ring.
+/// Rewraps a blob's data key with `master`, if a different master key wraps it and both keys are in
+/// the ring.
 pub fn rewrap(ring: &KeyRing, master: u64, blob: &mut BlobRecord) {
     let id = blob.encrypted_as();
     let Some(key) = &mut blob.key else {

@@ -1,7 +1,9 @@
-//! Refuses protective input that would have no effect: a condition, a lock or a version id that the operation does not evaluate.
-//! Ignoring it would let a request succeed without the protection that its sender relies on.
+//! Refuses protective input that would have no effect: a condition, a lock or a version id that the
+//! operation does not evaluate. Ignoring it would let a request succeed without the protection that
+//! its sender relies on.
 //!
-//! [`super::object_headers::refuse_unsupported`] does the same for the `x-amz-*` headers of features.
+//! [`super::object_headers::refuse_unsupported`] does the same for the `x-amz-*` headers of
+//! features.
 
 use std::sync::LazyLock;
 
@@ -49,7 +51,8 @@ static NARROWING: LazyLock<Vec<&str>> = LazyLock::new(|| {
 /// Fails if the request has protective input that `operation` would ignore.
 ///
 /// # Errors
-/// NotImplemented for a condition that the operation does not have, and InvalidArgument for input in the wrong form or place.
+/// NotImplemented for a condition that the operation does not have, and InvalidArgument for input
+/// in the wrong form or place.
 pub fn refuse(head: &RequestHead, operation: Operation) -> S3Result<()> {
     refuse_headers(head, operation)?;
     refuse_parameters(head, operation)
@@ -58,7 +61,8 @@ pub fn refuse(head: &RequestHead, operation: Operation) -> S3Result<()> {
 fn refuse_headers(head: &RequestHead, operation: Operation) -> S3Result<()> {
     for (name, value) in head.headers() {
         if has_one_value(name) && head.header(&String::from_utf8_lossy(name)) != Some(value) {
-            // Signatures join the lines with commas, so the holder of a URL could cut a signed value at a comma.
+            // Signatures join the lines with commas, so the holder of a URL could cut a signed
+            // value at a comma.
             return Err(invalid(
                 name,
                 "is sent twice with different values: send it once",
@@ -122,7 +126,8 @@ fn refuse_parameters(head: &RequestHead, operation: Operation) -> S3Result<()> {
     Ok(())
 }
 
-/// Returns the narrowing parameter from which a name differs only in its case, hyphens and underscores.
+/// Returns the narrowing parameter from which a name differs only in its case, hyphens and
+/// underscores.
 fn meant_parameter(name: &[u8]) -> Option<&'static str> {
     // This is longer than every parameter, and bounds the time of the comparisons.
     const NAME_BYTES_MAX: usize = 32;
@@ -176,14 +181,16 @@ fn forbids_tags(name: &[u8]) -> bool {
     is(name, "if-none-match") || is(name, "x-amz-copy-source-if-none-match")
 }
 
-/// If-Modified-Since on a read only saves a download, so an invalid one is ignored (RFC 9110, 13.1.3).
+/// If-Modified-Since on a read only saves a download, so an invalid one is ignored (RFC 9110,
+/// 13.1.3).
 fn is_protective_date(name: &[u8]) -> bool {
     is(name, "if-unmodified-since")
         || is(name, "x-amz-copy-source-if-unmodified-since")
         || is(name, "x-amz-copy-source-if-modified-since")
 }
 
-/// Whether the operation evaluates a conditional header. True for every header that is not a condition.
+/// Whether the operation evaluates a conditional header. True for every header that is not a
+/// condition.
 fn is_evaluated(name: &[u8], operation: Operation) -> bool {
     use Operation::{
         CompleteMultipartUpload, CopyObject, CreateMultipartUpload, DeleteObject, GetObject,
@@ -194,7 +201,8 @@ fn is_evaluated(name: &[u8], operation: Operation) -> bool {
         operation,
         PutObject | CopyObject | CreateMultipartUpload | CompleteMultipartUpload | DeleteObject
     );
-    // Caches add If-None-Match and If-Modified-Since to any read. A full response to them does no harm.
+    // Caches add If-None-Match and If-Modified-Since to any read. A full response to them does no
+    // harm.
     if is(name, "if-match") {
         reads_object || writes_object
     } else if is(name, "if-none-match") {

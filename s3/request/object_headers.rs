@@ -1,8 +1,8 @@
-//! Object metadata headers: parses and writes the system headers and user metadata that are stored with an object, and
-//! rejects headers that request an unsupported feature.
+//! Object metadata headers: parses and writes the system headers and user metadata that are stored
+//! with an object, and rejects headers that request an unsupported feature.
 //!
-//! User metadata is stored as UTF-8. Values that are not ASCII are sent as RFC 2047 encoded words, in both directions
-//! (AWS, "Working with object metadata").
+//! User metadata is stored as UTF-8. Values that are not ASCII are sent as RFC 2047 encoded words,
+//! in both directions (AWS, "Working with object metadata").
 
 use std::borrow::Cow;
 
@@ -54,7 +54,8 @@ pub fn stored_headers(head: &RequestHead) -> Result<ObjectHeaders, S3Error> {
     Ok(stored)
 }
 
-/// Returns the stored headers except user metadata, with the request's `response-*` overrides applied.
+/// Returns the stored headers except user metadata, with the request's `response-*` overrides
+/// applied.
 pub fn system_headers<'a>(
     stored: &'a ObjectHeaders,
     overrides: &'a Overrides<'_>,
@@ -143,7 +144,8 @@ fn to_text(value: &[u8]) -> Cow<'_, str> {
     }
 }
 
-/// Returns the lines of a header joined by commas, which is the value that a signature covers; `None` if that is empty.
+/// Returns the lines of a header joined by commas, which is the value that a signature covers;
+/// `None` if that is empty.
 fn joined(head: &RequestHead, name: &str) -> Option<String> {
     let mut lines = head.header_all(name).map(to_text);
     let mut value = lines.next()?.into_owned();
@@ -154,7 +156,8 @@ fn joined(head: &RequestHead, name: &str) -> Option<String> {
     Some(value).filter(|value| !value.is_empty())
 }
 
-/// Returns Content-Encoding as sent, minus `aws-chunked`, which describes the request's framing and not the object.
+/// Returns Content-Encoding as sent, minus `aws-chunked`, which describes the request's framing and
+/// not the object.
 fn content_encoding(head: &RequestHead) -> Option<String> {
     let mut kept = String::new();
     for line in head.header_all("content-encoding").map(to_text) {
@@ -170,7 +173,8 @@ fn content_encoding(head: &RequestHead) -> Option<String> {
     Some(kept.trim().to_owned()).filter(|kept| !kept.is_empty())
 }
 
-/// Collects the `x-amz-meta-*` headers in order of first appearance. Values with the same name are joined by commas.
+/// Collects the `x-amz-meta-*` headers in order of first appearance. Values with the same name are
+/// joined by commas.
 fn user_metadata(head: &RequestHead) -> Result<Vec<UserMetadata>, S3Error> {
     let mut user: Vec<UserMetadata> = Vec::new();
     for (name, value) in head.headers() {
@@ -220,7 +224,8 @@ pub fn metadata_directive(head: &RequestHead) -> Result<MetadataDirective, S3Err
     }
 }
 
-/// The storage classes of AWS's general purpose buckets. The class is recorded but does not affect storage.
+/// The storage classes of AWS's general purpose buckets. The class is recorded but does not affect
+/// storage.
 const STORAGE_CLASSES: [&str; 8] = [
     "STANDARD",
     "STANDARD_IA",
@@ -252,8 +257,9 @@ pub fn storage_class(head: &RequestHead) -> Result<Option<String>, S3Error> {
         .map(str::to_owned))
 }
 
-/// Rejects a request whose headers ask for a feature that its operation does not support. `features` lists the
-/// supported features; `owner` is the single owner of all buckets. Must be called for every operation.
+/// Rejects a request whose headers ask for a feature that its operation does not support.
+/// `features` lists the supported features; `owner` is the single owner of all buckets. Must be
+/// called for every operation.
 pub fn refuse_unsupported(
     head: &RequestHead,
     features: &[Feature],
@@ -298,7 +304,8 @@ fn check(name: &[u8], value: &[u8], features: &[Feature], owner: Owner<'_>) -> R
             storage_class_named(value)?;
             Ok(())
         }
-        // Only a copy has a tagging directive, but `mc cp --preserve` sends the value ACCESS with every download.
+        // Only a copy has a tagging directive, but `mc cp --preserve` sends the value ACCESS with
+        // every download.
         b"tagging-directive" if value != b"REPLACE" => Ok(()),
         b"tagging" | b"tagging-directive" => require(Feature::Tags, "Tags are"),
         b"object-ownership" if value == b"BucketOwnerEnforced" => Ok(()),
@@ -350,7 +357,8 @@ fn check(name: &[u8], value: &[u8], features: &[Feature], owner: Owner<'_>) -> R
     }
 }
 
-/// Fails unless the operation supports the `feature` for which the header `x-amz-` + `name` asks. `what` begins the error's message.
+/// Fails unless the operation supports the `feature` for which the header `x-amz-` + `name` asks.
+/// `what` begins the error's message.
 fn require_feature(
     name: &[u8],
     supported: &[Feature],
@@ -366,8 +374,8 @@ fn require_feature(
         .field("Header", header))
 }
 
-/// Checks an expected bucket owner against the actual owner. Accepts the twelve-digit account id or the canonical user
-/// id.
+/// Checks an expected bucket owner against the actual owner. Accepts the twelve-digit account id or
+/// the canonical user id.
 fn expected_owner(expected: &[u8], owner: Owner<'_>) -> Result<(), S3Error> {
     if expected == owner.account_id.as_bytes() || expected == owner.id.as_bytes() {
         return Ok(());

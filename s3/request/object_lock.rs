@@ -1,4 +1,5 @@
-//! Parses and writes the Object Lock headers: retention and legal hold (AWS, "PutObject", "GetObject").
+//! Parses and writes the Object Lock headers: retention and legal hold (AWS, "PutObject",
+//! "GetObject").
 
 use raft::state::record::{LockMode, ObjectLock, Retention};
 
@@ -13,7 +14,8 @@ const LEGAL_HOLD: &str = "x-amz-object-lock-legal-hold";
 /// The header by which a sender bypasses retentions in governance mode.
 pub const BYPASS: &str = "x-amz-bypass-governance-retention";
 
-/// Whether the sender wants to bypass retentions in governance mode, which needs a permission of its own.
+/// Whether the sender wants to bypass retentions in governance mode, which needs a permission of
+/// its own.
 pub fn asks_to_bypass(head: &RequestHead) -> bool {
     head.header(BYPASS)
         .is_some_and(|value| value.eq_ignore_ascii_case(b"true"))

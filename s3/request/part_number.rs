@@ -1,5 +1,5 @@
-//! The part number of a multipart upload as a validated type. It is checked once, when parsed, and needs no later
-//! check.
+//! The part number of a multipart upload as a validated type. It is checked once, when parsed, and
+//! needs no later check.
 
 use crate::error::{Code, S3Error};
 use crate::limits::PART_NUMBER_MAX;
@@ -9,7 +9,8 @@ use crate::limits::PART_NUMBER_MAX;
 pub struct PartNumber(u16);
 
 impl PartNumber {
-    /// Parses a part number from a query parameter. Fails with InvalidArgument if it is malformed or out of range.
+    /// Parses a part number from a query parameter. Fails with InvalidArgument if it is malformed
+    /// or out of range.
     pub fn parse(text: &str) -> Result<PartNumber, S3Error> {
         text.parse()
             .ok()

@@ -1,4 +1,5 @@
-//! Parses the Range header (RFC 9110, 14.2) as S3 interprets it, and resolves it against an object's size.
+//! Parses the Range header (RFC 9110, 14.2) as S3 interprets it, and resolves it against an
+//! object's size.
 
 use crate::error::{Code, S3Error};
 
@@ -23,8 +24,9 @@ pub struct ResolvedRange {
 }
 
 impl ByteRange {
-    /// Parses the header. Returns `None` for a range that has to be ignored: another unit, several ranges (S3 answers
-    /// those with the whole object), an end before the start, or white space, which the grammar does not allow.
+    /// Parses the header. Returns `None` for a range that has to be ignored: another unit, several
+    /// ranges (S3 answers those with the whole object), an end before the start, or white space,
+    /// which the grammar does not allow.
     pub fn parse(header: &[u8]) -> Option<ByteRange> {
         let text = std::str::from_utf8(header).ok()?;
         let (unit, set) = text.split_once('=')?;
@@ -42,9 +44,9 @@ impl ByteRange {
         }
     }
 
-    /// The bytes that the range selects in an object of `size` bytes; InvalidRange if there are none. For an empty
-    /// object, a suffix range selects the whole, empty object (RFC 9110, 14.1.2), so that clients can read a footer
-    /// without knowing the size.
+    /// The bytes that the range selects in an object of `size` bytes; InvalidRange if there are
+    /// none. For an empty object, a suffix range selects the whole, empty object (RFC 9110,
+    /// 14.1.2), so that clients can read a footer without knowing the size.
     pub fn resolve(self, size: u64) -> Result<ResolvedRange, S3Error> {
         let (start, end) = match self {
             ByteRange::From(first) => (first, size),
@@ -63,8 +65,8 @@ impl ByteRange {
         })
     }
 
-    /// Parses `x-amz-copy-source-range`, which is stricter: it allows only `bytes=first-last`, and only within the
-    /// source.
+    /// Parses `x-amz-copy-source-range`, which is stricter: it allows only `bytes=first-last`, and
+    /// only within the source.
     pub fn parse_copy_source(header: &[u8]) -> Result<ByteRange, S3Error> {
         match (header.starts_with(b"bytes="), ByteRange::parse(header)) {
             (true, Some(range @ ByteRange::FromTo(..))) => Ok(range),
@@ -142,8 +144,8 @@ mod tests {
         }
     }
 
-    /// Regression test: a suffix range of an empty object was rejected, where AWS returns 200 with an empty body.
-    /// Readers of file formats with a footer failed on empty files.
+    /// Regression test: a suffix range of an empty object was rejected, where AWS returns 200 with
+    /// an empty body. Readers of file formats with a footer failed on empty files.
     #[test]
     fn a_suffix_range_of_an_empty_object_selects_the_object() {
         assert_eq!(resolve("bytes=-5", 0), Some(Ok((0, 0))));
@@ -167,8 +169,9 @@ mod tests {
         }
     }
 
-    /// White space used to be skipped: first all of Unicode's, then spaces and tabs. A range that another parser
-    /// considers invalid was honoured, so the two disagreed about the length of the response.
+    /// White space used to be skipped: first all of Unicode's, then spaces and tabs. A range that
+    /// another parser considers invalid was honoured, so the two disagreed about the length of the
+    /// response.
     #[test]
     fn a_range_with_white_space_is_ignored() {
         for space in [' ', '\t', '\u{a0}', '\u{2003}', '\u{85}', '\n', '\u{c}'] {

@@ -1,5 +1,5 @@
-//! Validates object and bucket tags, and parses the `x-amz-tagging` header (AWS, "Categorizing your storage using
-//! tags").
+//! Validates object and bucket tags, and parses the `x-amz-tagging` header (AWS, "Categorizing your
+//! storage using tags").
 
 use raft::state::record::{Tag, Tags};
 

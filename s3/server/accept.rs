@@ -1,5 +1,5 @@
-//! Accepts connections: distributes them over the cores, handles the PROXY protocol and TLS if configured, and stops
-//! when the service drains.
+//! Accepts connections: distributes them over the cores, handles the PROXY protocol and TLS if
+//! configured, and stops when the service drains.
 
 use std::future::Future;
 use std::io::ErrorKind;
@@ -19,8 +19,8 @@ use crate::service::{Peer, Service};
 /// The pause after a failure to accept (for example, when no descriptors are left).
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(50);
 
-/// Serves S3 on this core until the service drains: its share of the connections that arrive at `listeners`, and those
-/// that other cores hand over.
+/// Serves S3 on this core until the service drains: its share of the connections that arrive at
+/// `listeners`, and those that other cores hand over.
 pub fn serve(service: &Rc<Service>, listeners: Vec<Listener>, inbox: Inbox) {
     service.deadlines.start();
     for listener in listeners {
@@ -90,8 +90,8 @@ async fn receive(service: Rc<Service>, mut inbox: Inbox) {
     }
 }
 
-/// Returns the output of `next`, or `None` once the core is draining. Draining wins a tie, because the drain waits only
-/// for connections that are already counted.
+/// Returns the output of `next`, or `None` once the core is draining. Draining wins a tie, because
+/// the drain waits only for connections that are already counted.
 async fn unless_draining<T>(service: &Service, next: impl Future<Output = T>) -> Option<T> {
     let drained = async {
         service.drain_begun().await;
@@ -122,8 +122,8 @@ fn admit(service: &Rc<Service>, Assigned { connection, permit }: Assigned) {
     });
 }
 
-/// Reads the PROXY header and performs the TLS handshake, if configured. Returns the stream and the client's address,
-/// or `None` if the connection failed.
+/// Reads the PROXY header and performs the TLS handshake, if configured. Returns the stream and the
+/// client's address, or `None` if the connection failed.
 async fn handshake(
     service: &Service,
     mut stream: Stream,
@@ -152,8 +152,8 @@ mod tests {
     use super::*;
     use crate::test_support::on_a_node;
 
-    /// Regression: such a connection was served although the drain had not counted it, so its upload was cut off and
-    /// its blob orphaned.
+    /// Regression: such a connection was served although the drain had not counted it, so its
+    /// upload was cut off and its blob orphaned.
     #[test]
     fn a_connection_that_arrives_as_the_drain_begins_is_not_accepted() {
         on_a_node(async |service, _| {

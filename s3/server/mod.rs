@@ -1,9 +1,9 @@
-//! The HTTP/1.1 server of the S3 port. Each connection runs a loop that reads a request, authenticates it, calls its
-//! handler in [`crate::op`] and sends the reply.
+//! The HTTP/1.1 server of the S3 port. Each connection runs a loop that reads a request,
+//! authenticates it, calls its handler in [`crate::op`] and sends the reply.
 //!
-//! Guarantees: every request is answered exactly once or its connection is closed; a rejection before `100 Continue`
-//! was sent closes the connection; memory per connection is bounded whatever the client sends. A connection stays on
-//! the core to which it was assigned before its first byte.
+//! Guarantees: every request is answered exactly once or its connection is closed; a rejection
+//! before `100 Continue` was sent closes the connection; memory per connection is bounded whatever
+//! the client sends. A connection stays on the core to which it was assigned before its first byte.
 
 mod accept;
 mod probe;
@@ -75,7 +75,8 @@ async fn serve_connection(
     let mut out = Vec::new();
     loop {
         let next = match receive_head(&mut wire, &mut head, limits::IDLE_TIMEOUT).await {
-            // Boxed, so that an idle connection does not keep the request future, which is several KiB.
+            // Boxed, so that an idle connection does not keep the request future, which is several
+            // KiB.
             HeadResult::Head => {
                 Box::pin(serve_requests(
                     &service, &mut wire, &mut head, peer, &mut out,
@@ -150,7 +151,8 @@ async fn receive_head(wire: &mut Wire, head: &mut RequestHead, timeout: Duration
                 }
                 Ok(None) => {
                     wire.compact();
-                    // A head has this long to arrive from its first byte on, however many pieces it comes in.
+                    // A head has this long to arrive from its first byte on, however many pieces it
+                    // comes in.
                     if !begun {
                         begun = true;
                         wire.extend(limits::HEAD_TIMEOUT);
@@ -165,7 +167,8 @@ async fn receive_head(wire: &mut Wire, head: &mut RequestHead, timeout: Duration
             Err(error) if error.kind() == ErrorKind::TimedOut && wire.buffered().is_empty() => {
                 return HeadResult::Idle;
             }
-            // Read the whole head before rejecting it: a client that is rejected immediately retries immediately.
+            // Read the whole head before rejecting it: a client that is rejected immediately
+            // retries immediately.
             Err(error)
                 if error.kind() == ErrorKind::ResourceBusy && !wire.buffered().is_empty() =>
             {
@@ -186,7 +189,8 @@ async fn receive_head(wire: &mut Wire, head: &mut RequestHead, timeout: Duration
     }
 }
 
-/// Sends the error for a head that could not be received or parsed. The connection cannot be reused.
+/// Sends the error for a head that could not be received or parsed. The connection cannot be
+/// reused.
 async fn refuse_head(
     service: &Service,
     wire: &mut Wire,
@@ -279,8 +283,8 @@ async fn answer(
     }
     record.principal = access.principal;
     record.audit = access.audit.into_inner();
-    // Ignore an abort for memory pressure that arrived with the last bytes of the body: the work is done, so its reply
-    // must be sent.
+    // Ignore an abort for memory pressure that arrived with the last bytes of the body: the work is
+    // done, so its reply must be sent.
     wire.holder().reset_stall();
     let (sent, close) = match early_reply.finish(result, head.path(), wire).await {
         Completion::Ended { sent, error, close } => {
@@ -323,8 +327,8 @@ async fn answer(
     }
 }
 
-/// Adds `x-amz-bucket-region` to an error if the client signed for another region or sent a HEAD. Clients look up a
-/// bucket's region with HEAD, whose reply has no body that could name it.
+/// Adds `x-amz-bucket-region` to an error if the client signed for another region or sent a HEAD.
+/// Clients look up a bucket's region with HEAD, whose reply has no body that could name it.
 fn with_region(error: S3Error, head: &RequestHead, service: &Service) -> S3Error {
     let wrong_region = error.field_value("Region").is_some();
     let refused_head = head.method() == Method::Head && error.status() >= 400;
@@ -335,7 +339,8 @@ fn with_region(error: S3Error, head: &RequestHead, service: &Service) -> S3Error
     }
 }
 
-/// Authenticates and authorises a request and dispatches it. `rest` is set to what remains of the body.
+/// Authenticates and authorises a request and dispatches it. `rest` is set to what remains of the
+/// body.
 async fn handle(
     service: &Rc<Service>,
     wire: &mut Wire,
@@ -362,7 +367,8 @@ async fn handle(
         None => Ok(Verified::anonymous(PayloadMode::Unsigned)),
     };
     access.stopwatch.lap(Stage::Auth);
-    // All further work is done in the caller's turns. A request that has failed to authenticate counts as anonymous.
+    // All further work is done in the caller's turns. A request that has failed to authenticate
+    // counts as anonymous.
     let class = record
         .operation
         .map_or(Class::Other, |operation| operation.row().class);
@@ -412,7 +418,8 @@ async fn handle(
     if result.is_ok()
         && let Err(error) = body.send_continue().await
     {
-        // An accepted request gets its 100 even if its body was not read, for example because it is empty.
+        // An accepted request gets its 100 even if its body was not read, for example because it is
+        // empty.
         result = Err(error);
     }
     *rest = body.unread();
@@ -442,7 +449,8 @@ async fn run_handler(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     admitted.run(ex.holder, pin!(op::dispatch(ex))).await
 }
 
-/// Returns the CORS header lines of the reply to a request. An error needs them too, or a browser would hide it.
+/// Returns the CORS header lines of the reply to a request. An error needs them too, or a browser
+/// would hide it.
 async fn cors_headers(
     service: &Service,
     head: &RequestHead,
@@ -483,7 +491,8 @@ impl ReplySender<'_> {
         Reply::error(&error, &resource, self.request_id)
     }
 
-    /// Sends the reply of a handler, or the error if the handler, or reading the first byte of its object, failed.
+    /// Sends the reply of a handler, or the error if the handler, or reading the first byte of its
+    /// object, failed.
     async fn send(
         &self,
         result: S3Result<Reply>,

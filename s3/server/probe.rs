@@ -1,4 +1,5 @@
-//! Handles the non-S3 traffic on the S3 port: health checks, and the PROXY header that names the client behind a proxy.
+//! Handles the non-S3 traffic on the S3 port: health checks, and the PROXY header that names the
+//! client behind a proxy.
 
 use std::net::SocketAddr;
 
@@ -50,8 +51,9 @@ pub(super) async fn respond(
     }
 }
 
-/// Reads the PROXY header that may precede everything else on a connection from a trusted proxy. Returns the client, or
-/// the proxy itself if the header names none; `None` if the header is malformed or late, or the proxy disconnects.
+/// Reads the PROXY header that may precede everything else on a connection from a trusted proxy.
+/// Returns the client, or the proxy itself if the header names none; `None` if the header is
+/// malformed or late, or the proxy disconnects.
 pub(super) async fn read_proxy_header(
     stream: &mut Stream,
     deadline: &Deadline,
@@ -59,7 +61,8 @@ pub(super) async fn read_proxy_header(
 ) -> Option<SocketAddr> {
     let mut bytes = vec![0; limits::PROXY_HEADER_BYTES_MAX];
     let mut filled = 0;
-    // A proxy may connect before it has a request, but once a header has begun it must be complete soon.
+    // A proxy may connect before it has a request, but once a header has begun it must be complete
+    // soon.
     deadline.set_idle(true);
     loop {
         let free = &mut bytes[filled..];

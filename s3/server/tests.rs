@@ -37,8 +37,9 @@ async fn connected(service: &Service, stall: Duration) -> (Wire, Client) {
     )
 }
 
-/// Sends the second half of the body after the budget has aborted the request but before the request notices, and keeps
-/// the send buffer full until `bucket/k` exists. The reply must still arrive.
+/// Sends the second half of the body after the budget has aborted the request but before the
+/// request notices, and keeps the send buffer full until `bucket/k` exists. The reply must still
+/// arrive.
 async fn expect_reply_after_abort(service: &Rc<Service>, line: &str, body: &str) {
     let (mut wire, mut client) = connected(service, limits::STALL_TIMEOUT).await;
     // The socket's buffer may grow while the first bytes travel.
@@ -145,8 +146,8 @@ fn an_upload_takes_no_memory_before_its_body_comes() {
     });
 }
 
-/// Regression: the client was rejected as soon as its memory was needed, and retried a second later with as large a
-/// head.
+/// Regression: the client was rejected as soon as its memory was needed, and retried a second later
+/// with as large a head.
 #[test]
 fn a_slow_head_that_holds_memory_others_want_is_dropped_and_refused_when_it_ends() {
     on_a_node(async |service, address| {
@@ -239,8 +240,8 @@ fn a_node_that_drains_is_live_but_not_ready() {
     });
 }
 
-/// Regression: an abort that arrived with the last bytes of a body stayed pending until the next wait. If the send
-/// buffer was full, it hit the reply of a committed PUT, and that reply was lost.
+/// Regression: an abort that arrived with the last bytes of a body stayed pending until the next
+/// wait. If the send buffer was full, it hit the reply of a committed PUT, and that reply was lost.
 #[test]
 fn a_put_aborted_as_its_body_completes_still_sends_its_reply() {
     on_a_node(async |service, _| {
@@ -295,7 +296,8 @@ fn a_client_that_takes_a_download_too_slowly_is_cut_off() {
             HeadResult::Head
         ));
         let mut out = Vec::new();
-        // 64 KiB every 150 ms: the client never stalls, but reads at less than half the minimum rate.
+        // 64 KiB every 150 ms: the client never stalls, but reads at less than half the minimum
+        // rate.
         let slowly = async {
             loop {
                 for _ in 0..16 {
@@ -317,7 +319,8 @@ fn a_client_that_takes_a_download_too_slowly_is_cut_off() {
     });
 }
 
-/// Regression: a connection yielded only after 32 reads and writes, however long its requests had taken.
+/// Regression: a connection yielded only after 32 reads and writes, however long its requests had
+/// taken.
 #[test]
 fn a_connection_yields_between_pipelined_requests_once_its_time_slice_is_over() {
     on_a_node(async |service, _| {

@@ -33,8 +33,9 @@ impl LoadedBucket {
     }
 }
 
-/// Verifies a request. Unless the root credential has signed it, this passes the read barrier first, so that keys and policies
-/// include every change that was acknowledged before: a node that cannot know of a revocation accepts no key.
+/// Verifies a request. Unless the root credential has signed it, this passes the read barrier
+/// first, so that keys and policies include every change that was acknowledged before: a node that
+/// cannot know of a revocation accepts no key.
 pub async fn authenticate(
     metadata: &Metadata,
     verifier: &RefCell<Verifier>,
@@ -58,7 +59,8 @@ pub async fn authenticate(
 }
 
 impl Service {
-    /// Calls [`authenticate`] with this core's verifier, and throttles a client that fails too often.
+    /// Calls [`authenticate`] with this core's verifier, and throttles a client that fails too
+    /// often.
     pub(crate) async fn authenticate(
         &self,
         client: Option<SocketAddr>,

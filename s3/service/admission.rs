@@ -1,14 +1,17 @@
-//! Sheds load by queueing delay, per core and class of request, and divides a core's resources fairly between keys.
+//! Sheds load by queueing delay, per core and class of request, and divides a core's resources
+//! fairly between keys.
 //!
-//! A core works on [`WORKING_REQUESTS`] requests of a class. Further ones queue, and a request that has queued for
-//! [`QUEUE_DELAY_MAX`] gets 503 `SlowDown` before any work was done for it. The wait also slows down a client that retries at
-//! once, so refusals take little of the core's time.
+//! A core works on [`WORKING_REQUESTS`] requests of a class. Further ones queue, and a request that
+//! has queued for [`QUEUE_DELAY_MAX`] gets 503 `SlowDown` before any work was done for it. The wait
+//! also slows down a client that retries at once, so refusals take little of the core's time.
 //!
-//! A request does not count while it waits for its client or sends its reply, so slow clients take no room. The size of an
-//! object and its service time do not matter either: only a queue that does not move causes a refusal.
+//! A request does not count while it waits for its client or sends its reply, so slow clients take
+//! no room. The size of an object and its service time do not matter either: only a queue that does
+//! not move causes a refusal.
 //!
-//! The places for requests, the commands, scans and documents in flight and the copy permits are each a `FairSemaphore`, and the core's time is
-//! divided by the `Scheduler`. So only a key that wants more than its part queues, and only its requests are shed.
+//! The places for requests, the commands, scans and documents in flight and the copy permits are
+//! each a `FairSemaphore`, and the core's time is divided by the `Scheduler`. So only a key that
+//! wants more than its part queues, and only its requests are shed.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -37,11 +40,14 @@ pub struct Admission {
     /// The bytes of the commands that this core's requests have in flight.
     commands: FairSemaphore,
     scans: FairSemaphore,
-    /// The bytes of long documents. They stay in memory while their requests wait, so the budget cannot reclaim them.
+    /// The bytes of long documents. They stay in memory while their requests wait, so the budget
+    /// cannot reclaim them.
     documents: FairSemaphore,
-    /// The bytes that writes have reserved for long replies. They are acquired after those of the document.
+    /// The bytes that writes have reserved for long replies. They are acquired after those of the
+    /// document.
     replies: FairSemaphore,
-    /// The copies that hold a copy permit or are next in line for one. The permits themselves are shared with repair.
+    /// The copies that hold a copy permit or are next in line for one. The permits themselves are
+    /// shared with repair.
     large_copies: FairSemaphore,
     small_copies: FairSemaphore,
     /// The requests that were refused, indexed by [`Class`].
@@ -57,7 +63,8 @@ pub(crate) struct Admitted<'a> {
     permit: Option<FairPermit>,
 }
 
-/// Returns the account to which a request's memory is charged. IPv6 addresses are grouped by their /64 prefix.
+/// Returns the account to which a request's memory is charged. IPv6 addresses are grouped by their
+/// /64 prefix.
 pub(crate) fn account(principal: &Principal, peer: Option<SocketAddr>) -> Account {
     let address = match peer.map(|peer| peer.ip().to_canonical()) {
         None => 0,
@@ -123,8 +130,9 @@ impl Admission {
     /// Waits until a request may propose a command. Hold the permit until the outcome is known.
     ///
     /// # Errors
-    /// `SlowDown` after [`QUEUE_TIMEOUT`]. The wait is long because the request's work is done. Meanwhile the request keeps its
-    /// place, so newer requests of its key are shed before they have cost anything.
+    /// `SlowDown` after [`QUEUE_TIMEOUT`]. The wait is long because the request's work is done.
+    /// Meanwhile the request keeps its place, so newer requests of its key are shed before they
+    /// have cost anything.
     pub(crate) async fn admit_command(
         &self,
         share: Share,
@@ -133,7 +141,8 @@ impl Admission {
         self.admit_command_bytes(share, command.encoded_len()).await
     }
 
-    /// Like [`Admission::admit_command`], for work that costs the log and apply as much as a command of `bytes`.
+    /// Like [`Admission::admit_command`], for work that costs the log and apply as much as a
+    /// command of `bytes`.
     pub(crate) async fn admit_command_bytes(
         &self,
         share: Share,
@@ -152,13 +161,15 @@ impl Admission {
     /// Waits until a request may scan the metadata. Hold the permit until the scan has ended.
     ///
     /// # Errors
-    /// `SlowDown` after [`QUEUE_TIMEOUT`]. Meanwhile the request keeps its place, so newer requests of its key are shed first.
+    /// `SlowDown` after [`QUEUE_TIMEOUT`]. Meanwhile the request keeps its place, so newer requests
+    /// of its key are shed first.
     pub(crate) async fn admit_scan(&self, share: Share) -> S3Result<FairPermit> {
         let permit = self.scans.acquire_within(share, 1, QUEUE_TIMEOUT).await;
         permit.ok_or_else(|| Code::SlowDown.with("This key has too many listings in progress."))
     }
 
-    /// Waits until a request may read a document of `bytes`. Hold the permit as long as the document.
+    /// Waits until a request may read a document of `bytes`. Hold the permit as long as the
+    /// document.
     ///
     /// # Errors
     /// `SlowDown` after [`QUEUE_TIMEOUT`].
@@ -171,7 +182,8 @@ impl Admission {
             .ok_or_else(|| Code::SlowDown.with("This key has too many long documents in progress."))
     }
 
-    /// Waits until a write may reserve `bytes` for its reply. Hold the permit until the reply is sent.
+    /// Waits until a write may reserve `bytes` for its reply. Hold the permit until the reply is
+    /// sent.
     ///
     /// # Errors
     /// `SlowDown` after [`QUEUE_TIMEOUT`].
@@ -216,7 +228,8 @@ impl Admitted<'_> {
         self.permit = None;
     }
 
-    /// Runs the request's handler. A request that has begun never queues again: it may hold memory that others wait for.
+    /// Runs the request's handler. A request that has begun never queues again: it may hold memory
+    /// that others wait for.
     pub(crate) async fn run<F: Future>(
         mut self,
         client: &BudgetHolder,
@@ -297,7 +310,8 @@ mod tests {
         });
     }
 
-    /// Regression: the places were shared in the order of arrival, so one key could have everyone's requests shed.
+    /// Regression: the places were shared in the order of arrival, so one key could have everyone's
+    /// requests shed.
     #[test]
     fn a_key_that_holds_every_place_and_every_command_does_not_delay_another() {
         on_a_node(async |service, address| {
@@ -326,7 +340,8 @@ mod tests {
         });
     }
 
-    /// Sends a request while `semaphore` is exhausted by its own key. It must wait, and succeed or fail afterwards.
+    /// Sends a request while `semaphore` is exhausted by its own key. It must wait, and succeed or
+    /// fail afterwards.
     async fn waits_for(
         semaphore: &FairSemaphore,
         address: SocketAddr,
@@ -349,7 +364,8 @@ mod tests {
         reply.await.0
     }
 
-    /// Regression: one key filled the queue of the scanning threads, and everyone's listings took seconds.
+    /// Regression: one key filled the queue of the scanning threads, and everyone's listings took
+    /// seconds.
     #[test]
     fn every_scan_waits_while_its_own_key_has_too_many_in_flight() {
         on_a_node(async |service, address| {
@@ -371,7 +387,8 @@ mod tests {
         });
     }
 
-    /// Regression: forms and STS requests took the places of the anonymous share, which a stranger could fill.
+    /// Regression: forms and STS requests took the places of the anonymous share, which a stranger
+    /// could fill.
     #[test]
     fn a_request_with_credentials_in_its_body_takes_a_place_of_its_caller() {
         on_a_node(async |service, address| {
@@ -399,7 +416,8 @@ mod tests {
         });
     }
 
-    /// Regression: the DeleteObjects of one key held all memory while they waited for that key's commands.
+    /// Regression: the DeleteObjects of one key held all memory while they waited for that key's
+    /// commands.
     #[test]
     fn a_long_document_waits_while_its_own_key_has_too_many_in_flight() {
         on_a_node(async |service, address| {

@@ -1,7 +1,8 @@
-//! What the access log says about a request beyond its bucket and key: the versions that it read, wrote or deleted, and the
-//! credentials that it claimed.
+//! What the access log says about a request beyond its bucket and key: the versions that it read,
+//! wrote or deleted, and the credentials that it claimed.
 //!
-//! Handlers note only what the head does not show. The rest is parsed from the head, and only if the log is on.
+//! Handlers note only what the head does not show. The rest is parsed from the head, and only if
+//! the log is on.
 
 use std::borrow::Cow;
 
@@ -110,7 +111,8 @@ fn claimed_in(head: &RequestHead) -> Option<String> {
         .map(Cow::into_owned)
 }
 
-/// Returns the start of `access-key/day/region/service/aws4_request`. The access key id may contain slashes itself.
+/// Returns the start of `access-key/day/region/service/aws4_request`. The access key id may contain
+/// slashes itself.
 pub(crate) fn access_key_of(credential: &str) -> Option<&str> {
     credential.rsplitn(5, '/').nth(4)
 }

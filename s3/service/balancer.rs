@@ -1,19 +1,21 @@
 //! Balances client connections across cores: assigns each new connection to the least loaded core.
 //!
-//! The kernel spreads connections over the listeners of one address by a hash, so four connections may all land on one
-//! core. The accepting core therefore picks the core with the fewest active connections, breaks ties by total
-//! connections and then in its own favour, and hands the connection over before its first byte is read.
+//! The kernel spreads connections over the listeners of one address by a hash, so four connections
+//! may all land on one core. The accepting core therefore picks the core with the fewest active
+//! connections, breaks ties by total connections and then in its own favour, and hands the
+//! connection over before its first byte is read.
 //!
-//! A connection is *active* as soon as it is assigned. It becomes inactive once it has waited between two requests for
-//! a while (`deadline` checks every second), and its next request makes it active again. So a burst is spread evenly
-//! before any of it has sent a request, the short pauses of a busy client do not count, and a pool of idle connections
-//! does not hide which core is working. Consecutive requests touch no shared memory.
+//! A connection is *active* as soon as it is assigned. It becomes inactive once it has waited
+//! between two requests for a while (`deadline` checks every second), and its next request makes it
+//! active again. So a burst is spread evenly before any of it has sent a request, the short pauses
+//! of a busy client do not count, and a pool of idle connections does not hide which core is
+//! working. Consecutive requests touch no shared memory.
 //!
-//! Core 0 also runs Raft, whose work grows with the requests of all cores. With four cores it gets half as many connections as each
-//! other core, and from eight cores on a quarter.
+//! Core 0 also runs Raft, whose work grows with the requests of all cores. With four cores it gets
+//! half as many connections as each other core, and from eight cores on a quarter.
 //!
-//! Choosing a core and counting the connection there is one step under a lock: cores that accept at the same time would
-//! otherwise all pick the same one.
+//! Choosing a core and counting the connection there is one step under a lock: cores that accept at
+//! the same time would otherwise all pick the same one.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -72,8 +74,8 @@ impl Loads {
     }
 }
 
-/// Chooses a core for a connection that core `own` accepted; `None` if every core is full. `loads` has the number of
-/// active and of all connections of each core.
+/// Chooses a core for a connection that core `own` accepted; `None` if every core is full. `loads`
+/// has the number of active and of all connections of each core.
 fn choose(loads: &[(usize, usize)], own: usize, connections_max: usize) -> Option<usize> {
     let with_room = (0..loads.len()).filter(|core| loads[*core].1 < connections_max);
     let raft_core_weight = (loads.len() / 2).clamp(1, RAFT_CORE_WEIGHT);
@@ -141,8 +143,8 @@ pub struct Balancer {
 pub struct Inbox(pub(crate) Receiver<Assigned>);
 
 impl Balancer {
-    /// Creates a balancer and an inbox for each of `cores` cores. Each core holds at most `connections_max`
-    /// connections.
+    /// Creates a balancer and an inbox for each of `cores` cores. Each core holds at most
+    /// `connections_max` connections.
     pub fn for_cores(cores: usize, connections_max: usize) -> Vec<(Balancer, Inbox)> {
         let loads = Loads {
             cores: (0..cores).map(|_| Load::default()).collect(),
@@ -183,7 +185,8 @@ impl Balancer {
         else {
             return Destination::OtherCore;
         };
-        // The chosen core's inbox is full or closed: serve the connection here if this core has room.
+        // The chosen core's inbox is full or closed: serve the connection here if this core has
+        // room.
         match self.acquire_own() {
             Some(permit) => Destination::Local(Assigned {
                 connection: refused.connection,

@@ -1,9 +1,9 @@
 //! Connection timeouts, without a timer per read or write.
 //!
-//! Each connection has a [`Deadline`]. One task per core checks all deadlines every second and wakes the expired
-//! connections, so a request costs two memory writes and no timer. A connection that timed out may set a new deadline,
-//! so that it can still send the timeout error to its client. The same list ends idle connections at shutdown, and marks
-//! them for the balancer.
+//! Each connection has a [`Deadline`]. One task per core checks all deadlines every second and
+//! wakes the expired connections, so a request costs two memory writes and no timer. A connection
+//! that timed out may set a new deadline, so that it can still send the timeout error to its
+//! client. The same list ends idle connections at shutdown, and marks them for the balancer.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -59,8 +59,8 @@ impl Deadline {
         }
     }
 
-    /// Expires the connection if its deadline has passed, and marks it inactive if it is idle for the second check in a
-    /// row.
+    /// Expires the connection if its deadline has passed, and marks it inactive if it is idle for
+    /// the second check in a row.
     fn check(&self, now: Instant) {
         if self.expires_at.get() <= now && self.waker.borrow().is_some() {
             self.expire(Expiry::TimedOut);

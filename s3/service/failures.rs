@@ -1,14 +1,15 @@
 //! Throttles failed authentication on the S3 port, per client address.
 //!
-//! An address that has failed too often gets a late 503 in place of each further error. That makes a flood of bad requests cheap,
-//! and does not affect valid requests from the same address.
+//! An address that has failed too often gets a late 503 in place of each further error. That makes
+//! a flood of bad requests cheap, and does not affect valid requests from the same address.
 //!
 //! It would not stop guessing, since a right guess would still succeed. So the attempts of an
 //! address on a short secret are counted separately, and while they are over the limit, that
 //! address gets the same late 503 for the right secret too. Only a client that shares both its
 //! address and a short secret with a guesser suffers, and a longer secret ends that.
 //!
-//! Nothing that a stranger can observe may depend on whether a throttled guess was right: not the time of the answer, and no metric.
+//! Nothing that a stranger can observe may depend on whether a throttled guess was right: not the
+//! time of the answer, and no metric.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -40,7 +41,8 @@ impl Default for AuthFailures {
 }
 
 impl AuthFailures {
-    /// Returns whether a source may learn the result of an attempt. If it may, a failure is counted.
+    /// Returns whether a source may learn the result of an attempt. If it may, a failure is
+    /// counted.
     fn admits(&self, source: Source, has_failed: bool, now: Instant) -> bool {
         if !has_failed && now.as_nanos() >= self.blocks_until.load(Ordering::Relaxed) {
             return true;
@@ -71,8 +73,9 @@ fn is_wrong_credential(code: Code) -> bool {
 }
 
 impl Service {
-    /// Passes on the result of an attempt to authenticate, unless its client has failed too often. `guessable` identifies the short
-    /// secret that the attempt has tested, if any, and `began` is the time before the attempt.
+    /// Passes on the result of an attempt to authenticate, unless its client has failed too often.
+    /// `guessable` identifies the short secret that the attempt has tested, if any, and `began` is
+    /// the time before the attempt.
     ///
     /// # Errors
     /// The attempt's own error, or a `SlowDown` that is sent [`THROTTLED_DELAY`] after `began`.

@@ -1,9 +1,11 @@
 //! A semaphore of one core that divides its units fairly between callers (max-min fairness).
 //!
 //! A share that is alone may take all units. When several compete:
-//! - A share that stays within an equal part of the limit never waits, even if others hold everything and never release it. The
-//!   limit is then exceeded until they do, by at most such a part, or one acquisition, for each share.
-//! - Released units go to the waiting share that holds the fewest, and within a share to its oldest waiter.
+//! - A share that stays within an equal part of the limit never waits, even if others hold
+//!   everything and never release it. The limit is then exceeded until they do, by at most such a
+//!   part, or one acquisition, for each share.
+//! - Released units go to the waiting share that holds the fewest, and within a share to its oldest
+//!   waiter.
 //!
 //! So only a share that wants more than its part waits, and times out.
 
@@ -19,8 +21,8 @@ use hashbrown::HashMap;
 
 use crate::iam::principal::Principal;
 
-/// The callers that count as one when a resource is divided: a key or a role with all its sessions, the root credential with
-/// its sessions, or all anonymous callers.
+/// The callers that count as one when a resource is divided: a key or a role with all its sessions,
+/// the root credential with its sessions, or all anonymous callers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Share(pub(crate) u64);
 
@@ -64,7 +66,8 @@ struct Waiter {
     sender: OneshotSender<FairPermit>,
 }
 
-/// The position of a waiting share: the one that holds the fewest units comes first, then the one that has waited longest.
+/// The position of a waiting share: the one that holds the fewest units comes first, then the one
+/// that has waited longest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     held: usize,
@@ -157,7 +160,8 @@ impl FairSemaphore {
         FairSemaphore(Rc::new(RefCell::new(state)))
     }
 
-    /// Takes `units` at once, ahead of the waiters and beyond any limit. They count against the share like any others.
+    /// Takes `units` at once, ahead of the waiters and beyond any limit. They count against the
+    /// share like any others.
     pub(crate) fn overdraw(&self, share: Share, units: usize) -> FairPermit {
         self.0
             .borrow_mut()

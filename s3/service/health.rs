@@ -1,7 +1,9 @@
-//! Health checks on the S3 port, for load balancers that can reach no other port: `PATH/live` and `PATH/ready`.
+//! Health checks on the S3 port, for load balancers that can reach no other port: `PATH/live` and
+//! `PATH/ready`.
 //!
-//! A health check is a GET or HEAD without a signature, query or body, on a host that names no bucket. Everything else
-//! under these paths is S3, so signed requests can still reach a bucket of that name.
+//! A health check is a GET or HEAD without a signature, query or body, on a host that names no
+//! bucket. Everything else under these paths is S3, so signed requests can still reach a bucket of
+//! that name.
 
 use std::fmt;
 
@@ -49,8 +51,8 @@ fn is_plain_segment(segment: &str) -> bool {
 }
 
 impl HealthPath {
-    /// Checks a path: `/` and segments of unreserved characters (RFC 3986, section 2.3), which no client or proxy
-    /// rewrites.
+    /// Checks a path: `/` and segments of unreserved characters (RFC 3986, section 2.3), which no
+    /// client or proxy rewrites.
     pub fn parse(path: &str) -> Result<HealthPath, InvalidHealthPath> {
         match path.strip_prefix('/') {
             Some(rest) if path.len() <= PATH_BYTES_MAX && rest.split('/').all(is_plain_segment) => {

@@ -1,5 +1,5 @@
-//! The state that the connections of one core share: the stores, the verifier, the counters, and whether the core is
-//! draining.
+//! The state that the connections of one core share: the stores, the verifier, the counters, and
+//! whether the core is draining.
 
 pub(crate) mod access;
 pub mod admission;
@@ -93,8 +93,8 @@ pub struct ServiceConfig {
     pub log: LogSink,
     /// See [`Readiness`].
     pub ready: Readiness,
-    /// Set while `credentials` lacks the cluster's root credential. Requests are then refused, because the credential
-    /// that signed them may have been revoked.
+    /// Set while `credentials` lacks the cluster's root credential. Requests are then refused,
+    /// because the credential that signed them may have been revoked.
     pub has_wrong_credential: Arc<AtomicBool>,
     /// Set while the stages of requests are timed.
     pub is_traced: Arc<AtomicBool>,
@@ -172,7 +172,8 @@ impl Service {
             settings: config.settings,
             balancer: config.balancer,
             dates: RefCell::default(),
-            // Within a process, ids differ by core and count; between processes, by the random part.
+            // Within a process, ids differ by core and count; between processes, by the random
+            // part.
             request_prefix: ((io::random_u64() << 8) | config.core as u64) << 32,
             requests: Cell::new(0),
             starting: Cell::new(false),
@@ -186,8 +187,8 @@ impl Service {
         })
     }
 
-    /// Stops accepting, closes each connection after its current request, and waits until all are closed or `limit` has
-    /// passed; then aborts the rest. Returns whether all closed in time.
+    /// Stops accepting, closes each connection after its current request, and waits until all are
+    /// closed or `limit` has passed; then aborts the rest. Returns whether all closed in time.
     pub async fn drain(&self, limit: Duration) -> bool {
         self.draining.set(true);
         self.drain.notify();
@@ -201,7 +202,8 @@ impl Service {
         self.counters.connections.get() == 0
     }
 
-    /// Sets whether the node is starting. While it is, health checks are answered and S3 requests get 503.
+    /// Sets whether the node is starting. While it is, health checks are answered and S3 requests
+    /// get 503.
     pub fn set_starting(&self, starting: bool) {
         self.starting.set(starting);
     }
@@ -268,7 +270,8 @@ impl Service {
             .client(peer, head.header_all("x-forwarded-for"))
     }
 
-    /// Whether a request from `peer` came over TLS: to this port, or to a trusted proxy that says so.
+    /// Whether a request from `peer` came over TLS: to this port, or to a trusted proxy that says
+    /// so.
     pub(crate) fn is_secure(&self, peer: Peer, head: &RequestHead) -> bool {
         let is_trusted = peer.address.is_some_and(|address| self.trusts(address));
         let stated = if is_trusted {
@@ -417,7 +420,8 @@ mod tests {
     use super::*;
     use crate::test_support::on_a_node;
 
-    /// Regression: the first waiter consumed the notification, so the core's other listeners kept accepting.
+    /// Regression: the first waiter consumed the notification, so the core's other listeners kept
+    /// accepting.
     #[test]
     fn the_drain_wakes_all_waiters() {
         on_a_node(async |service, _| {

@@ -1,12 +1,14 @@
-//! Divides the time of a core between shares, by deficit round robin (Shreedhar and Varghese, SIGCOMM '95).
+//! Divides the time of a core between shares, by deficit round robin (Shreedhar and Varghese,
+//! SIGCOMM '95).
 //!
-//! The executor runs ready tasks in order, so a caller with 10,000 busy connections would get 10,000 turns for each turn of
-//! another. Here every poll of a request is timed and charged to its share. A share that has used up its credit waits, outside the
-//! executor's queue, for the next round. A round ends as soon as the executor has been through its queue, so the core never idles
+//! The executor runs ready tasks in order, so a caller with 10,000 busy connections would get
+//! 10,000 turns for each turn of another. Here every poll of a request is timed and charged to its
+//! share. A share that has used up its credit waits, outside the executor's queue, for the next
+//! round. A round ends as soon as the executor has been through its queue, so the core never idles
 //! while a request waits, and a share that is alone gets all of it.
 //!
-//! A request runs freely until its caller is known, and that time is charged afterwards. Tasks that a request spawns, and its
-//! work on other cores, are not charged.
+//! A request runs freely until its caller is known, and that time is charged afterwards. Tasks that
+//! a request spawns, and its work on other cores, are not charged.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -20,14 +22,16 @@ use engine::io;
 
 use super::fair_semaphore::Share;
 
-/// The credit of all busy shares in one round. A request waits for about this long each time that it becomes ready.
+/// The credit of all busy shares in one round. A request waits for about this long each time that
+/// it becomes ready.
 const ROUND: Duration = Duration::from_millis(10);
 /// The least credit of one share in one round.
 const QUANTUM_MIN: Duration = Duration::from_micros(100);
 /// The most time that one poll is charged. A longer poll must have been preempted by the kernel,
 /// since requests yield much sooner.
 const CHARGE_MAX: Duration = Duration::from_millis(50);
-/// A round wakes this many waiting requests of a share, and two more for each that ran in the last round.
+/// A round wakes this many waiting requests of a share, and two more for each that ran in the last
+/// round.
 const WAKE_MIN: usize = 8;
 
 /// The scheduler of one core.
@@ -44,7 +48,8 @@ struct Rounds {
 
 #[derive(Default)]
 struct Account {
-    /// The time that the share may still use in this round. It is negative after a poll that took more than was left.
+    /// The time that the share may still use in this round. It is negative after a poll that took
+    /// more than was left.
     credit_ns: Cell<i64>,
     /// The number of its polls in this round.
     polls: Cell<usize>,
@@ -107,7 +112,8 @@ impl Scheduler {
 }
 
 impl Rounds {
-    /// Gives each share new credit, and wakes requests to use it. Returns whether any request was waiting.
+    /// Gives each share new credit, and wakes requests to use it. Returns whether any request was
+    /// waiting.
     fn next_round(&self) -> bool {
         let mut accounts = self.accounts.borrow_mut();
         if accounts
@@ -147,7 +153,8 @@ impl Account {
         if self.credit_ns.get() <= 0 {
             return;
         }
-        // It is not known in advance how many requests the credit will cover. Those that wake up to no credit keep their places.
+        // It is not known in advance how many requests the credit will cover. Those that wake up to
+        // no credit keep their places.
         for (ticket, waker) in self.waiting.borrow().iter().take(WAKE_MIN + 2 * polls) {
             self.woken_below.set(ticket + 1);
             waker.wake_by_ref();
@@ -156,7 +163,8 @@ impl Account {
 }
 
 impl Turns<'_> {
-    /// Runs a request. Once it has called [`Turns::join`], it is polled only in the turns of its share.
+    /// Runs a request. Once it has called [`Turns::join`], it is polled only in the turns of its
+    /// share.
     pub(crate) async fn run<F: Future>(&self, mut request: Pin<&mut F>) -> F::Output {
         poll_fn(|cx| {
             if !self.has_turn(cx.waker()) {
@@ -170,8 +178,8 @@ impl Turns<'_> {
         .await
     }
 
-    /// Assigns the request to a share, and waits for its turn. Returns how long that took. A request whose credentials
-    /// are in its body joins twice: first as an anonymous one.
+    /// Assigns the request to a share, and waits for its turn. Returns how long that took. A
+    /// request whose credentials are in its body joins twice: first as an anonymous one.
     pub(crate) async fn join(&self, share: Share) -> Duration {
         // A running request has no ticket, so it leaves nothing behind in its former share.
         self.account.replace(Some(self.scheduler.account(share)));
@@ -188,7 +196,8 @@ impl Turns<'_> {
         .await
     }
 
-    /// Returns whether the request may run now. If not, it is queued, and `waker` is woken in a later round.
+    /// Returns whether the request may run now. If not, it is queued, and `waker` is woken in a
+    /// later round.
     fn has_turn(&self, waker: &Waker) -> bool {
         let Some(account) = &*self.account.borrow() else {
             return true;

@@ -1,4 +1,5 @@
-//! Times the stages of a request for `hamster trace`. Without a trace, no clock is read and nothing is allocated.
+//! Times the stages of a request for `hamster trace`. Without a trace, no clock is read and nothing
+//! is allocated.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -8,7 +9,8 @@ use engine::io::{Instant, now};
 /// A stage of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// Verifying the signature, and evaluating policies. For an access key this includes the read barrier.
+    /// Verifying the signature, and evaluating policies. For an access key this includes the read
+    /// barrier.
     Auth,
     /// Waiting for admission.
     Queue,

@@ -63,7 +63,8 @@ fn parse_rule(rule: &Element) -> S3Result<CorsRule> {
     })
 }
 
-/// Returns the texts of a rule's children with this name, each of which may have at most `wildcards_max` asterisks.
+/// Returns the texts of a rule's children with this name, each of which may have at most
+/// `wildcards_max` asterisks.
 fn parse_list(rule: &Element, name: &str, wildcards_max: usize) -> S3Result<Vec<String>> {
     let mut list = Vec::new();
     for element in rule.all(name) {

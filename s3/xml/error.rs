@@ -3,7 +3,8 @@
 use super::write::Xml;
 use crate::error::S3Error;
 
-/// Appends the body. `resource` is the requested path, `request_id` the value of `x-amz-request-id`.
+/// Appends the body. `resource` is the requested path, `request_id` the value of
+/// `x-amz-request-id`.
 pub fn write(error: &S3Error, resource: &str, request_id: &str, out: &mut Vec<u8>) {
     let mut xml = Xml::document(out);
     xml.open("Error");

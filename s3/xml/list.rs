@@ -1,4 +1,5 @@
-//! Writes the XML responses of ListBuckets, GetBucketLocation, ListObjects, ListObjectsV2 and ListObjectVersions.
+//! Writes the XML responses of ListBuckets, GetBucketLocation, ListObjects, ListObjectsV2 and
+//! ListObjectVersions.
 //!
 //! Each function takes the request parameters that the response echoes, and the page.
 
@@ -144,7 +145,8 @@ pub struct Continuation<'a> {
     pub next_token: Option<&'a str>,
 }
 
-/// Appends `ListBucketResult` of ListObjectsV2. It names the owner of each object if `owner` is given.
+/// Appends `ListBucketResult` of ListObjectsV2. It names the owner of each object if `owner` is
+/// given.
 pub fn objects_v2(
     echo: ListEcho<'_>,
     continuation: Continuation<'_>,

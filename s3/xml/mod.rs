@@ -1,8 +1,13 @@
 //! The XML documents of S3 requests and responses.
 //!
-//! [`mod@write`] is the writer; [`error`], [`list`], [`multipart`] and [`object`] write responses. [`parse`] is the parser; [`request`] parses request bodies. [`acl`], [`cors`], [`lifecycle`], [`object_lock`] and [`tags`] do both. A short document that belongs to one sub-resource, such as `VersioningConfiguration`, is beside its handlers in `op/bucket/`.
+//! [`mod@write`] is the writer; [`error`], [`list`], [`multipart`] and [`object`] write responses.
+//! [`parse`] is the parser; [`request`] parses request bodies. [`acl`], [`cors`], [`lifecycle`],
+//! [`object_lock`] and [`tags`] do both. A short document that belongs to one sub-resource, such as
+//! `VersioningConfiguration`, is beside its handlers in `op/bucket/`.
 //!
-//! Every request body goes through [`parse`]. A setting is read into the tree of the module `tree`. Only lists of objects, parts and tags are read as a stream, because they can be too large for a tree, or arrive in a form, where a tree would not be charged to the memory budget.
+//! Every request body goes through [`parse`]. A setting is read into the tree of the module `tree`.
+//! Only lists of objects, parts and tags are read as a stream, because they can be too large for a
+//! tree, or arrive in a form, where a tree would not be charged to the memory budget.
 
 use engine::hash::ChecksumAlgorithm;
 use raft::state::record::{ChecksumSpec, ChecksumType};

@@ -1,4 +1,5 @@
-//! Parses and writes the XML documents of Object Lock: `ObjectLockConfiguration`, `Retention` and `LegalHold`.
+//! Parses and writes the XML documents of Object Lock: `ObjectLockConfiguration`, `Retention` and
+//! `LegalHold`.
 
 use raft::state::record::{BucketLock, DefaultRetention, LockMode, Retention};
 

@@ -1,9 +1,10 @@
 //! A validating pull parser for XML request bodies.
 //!
-//! It never recurses and rejects nesting deeper than 8, so no document can overflow the stack. It rejects DOCTYPE
-//! declarations and thus custom entities: only the five predefined entities and numeric references are resolved.
-//! Characters that XML 1.0 forbids, literal or as references, and any other malformed input give MalformedXML. Prefixes
-//! and namespaces are ignored. It yields regularly, so that a long document does not starve the core's other tasks.
+//! It never recurses and rejects nesting deeper than 8, so no document can overflow the stack. It
+//! rejects DOCTYPE declarations and thus custom entities: only the five predefined entities and
+//! numeric references are resolved. Characters that XML 1.0 forbids, literal or as references, and
+//! any other malformed input give MalformedXML. Prefixes and namespaces are ignored. It yields
+//! regularly, so that a long document does not starve the core's other tasks.
 
 use engine::io;
 use quick_xml::Reader;
@@ -15,7 +16,8 @@ use crate::error::{Code, S3Error};
 /// The deepest nesting allowed; S3's documents need at most 4.
 const DEPTH_MAX: usize = 8;
 
-/// The number of events parsed between yields. They take up to 0.2 ms; a document of 10,000 parts takes 10 to 50 ms.
+/// The number of events parsed between yields. They take up to 0.2 ms; a document of 10,000 parts
+/// takes 10 to 50 ms.
 const EVENTS_PER_YIELD: usize = 1000;
 
 /// The next event in a document.
@@ -165,7 +167,8 @@ impl<'a> Elements<'a> {
         }
     }
 
-    /// Opens the next child of the current element and returns its name; `None` at the element's end.
+    /// Opens the next child of the current element and returns its name; `None` at the element's
+    /// end.
     pub async fn child(&mut self) -> Result<Option<String>, S3Error> {
         match self.node().await? {
             Node::Open(name) => Ok(Some(name)),

@@ -1,7 +1,8 @@
 //! Parses XML request bodies: CreateBucketConfiguration, Delete and CompleteMultipartUpload.
 //!
-//! Each has a limit in bytes (the caller reads no more of the body) and in entries. Content that S3 allows and Hamster
-//! does not support is NotImplemented; content that S3 does not allow is MalformedXML. No element is silently ignored.
+//! Each has a limit in bytes (the caller reads no more of the body) and in entries. Content that S3
+//! allows and Hamster does not support is NotImplemented; content that S3 does not allow is
+//! MalformedXML. No element is silently ignored.
 
 use engine::hash::Checksum;
 use raft::state::record::Tags;
@@ -17,7 +18,8 @@ use crate::name::ObjectKey;
 use crate::request::part_number::PartNumber;
 use crate::request::{checksum, tags};
 
-/// Parses CreateBucketConfiguration into its location constraint, if any, and the bucket's tags; the body may be empty.
+/// Parses CreateBucketConfiguration into its location constraint, if any, and the bucket's tags;
+/// the body may be empty.
 pub async fn create_bucket(document: &[u8]) -> Result<(Option<String>, Option<Tags>), S3Error> {
     if document.is_empty() {
         return Ok((None, None));
@@ -176,7 +178,8 @@ async fn complete_part(elements: &mut Elements<'_>) -> Result<CompletePart, S3Er
             "ETag" => set_once(&mut etag, unquoted(&text))?,
             name => {
                 let algorithm = checksum::algorithm_of_element(name).ok_or_else(malformed)?;
-                // Some clients write an element for every algorithm that they know, empty if they have no value.
+                // Some clients write an element for every algorithm that they know, empty if they
+                // have no value.
                 if !text.trim().is_empty() {
                     set_once(
                         &mut found,
@@ -193,7 +196,8 @@ async fn complete_part(elements: &mut Elements<'_>) -> Result<CompletePart, S3Er
     })
 }
 
-/// A number out of range is an invalid argument; anything that is not a number makes the document malformed.
+/// A number out of range is an invalid argument; anything that is not a number makes the document
+/// malformed.
 fn part_number(text: &str) -> Result<PartNumber, S3Error> {
     let number = text.parse().map_err(|_| malformed())?;
     PartNumber::new(number).ok_or_else(|| PartNumber::invalid(text))

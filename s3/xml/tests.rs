@@ -30,7 +30,8 @@ fn e() -> (Bytes16, String) {
     ([0x0e; 16].into(), "0e".repeat(16))
 }
 
-/// Writes a response, checks its declaration and the name of its root, and returns the root's content.
+/// Writes a response, checks its declaration and the name of its root, and returns the root's
+/// content.
 fn inner(root: &str, write: impl FnOnce(&mut Vec<u8>)) -> String {
     let mut out = Vec::new();
     write(&mut out);

@@ -9,8 +9,10 @@ use crate::error::{Code, S3Error, S3Result};
 
 /// The maximum size of any document that is parsed into a tree, in bytes.
 const DOCUMENT_BYTES_MAX: usize = 256 << 10;
-/// A document may have one element for this many bytes of its maximum size. The elements of valid documents are longer on
-/// average: `<Rule><Status>Enabled</Status><Expiration><Days>1</Days></Expiration></Rule>` has 19 bytes for each.
+/// A document may have one element for this many bytes of its maximum size. The elements of valid
+/// documents are longer on average:
+/// `<Rule><Status>Enabled</Status><Expiration><Days>1</Days></Expiration></Rule>` has 19 bytes for
+/// each.
 const BYTES_PER_ELEMENT: usize = 16;
 
 /// Returns an upper bound on the memory of the tree of a document, in bytes.

@@ -1,12 +1,13 @@
 //! A minimal XML writer for the small, flat documents of S3 responses.
 //!
-//! It appends to the caller's buffer and allocates nothing else: a list page of 1,000 keys has 10,000 elements, and
-//! building events for a general-purpose writer costs more than writing the bytes. Element names are our own and
-//! trusted; text is escaped.
+//! It appends to the caller's buffer and allocates nothing else: a list page of 1,000 keys has
+//! 10,000 elements, and building events for a general-purpose writer costs more than writing the
+//! bytes. Element names are our own and trusted; text is escaped.
 //!
-//! Guarantee: the document is well-formed XML 1.0 for any text. Characters that XML 1.0 forbids, even as numeric
-//! references, are written as U+FFFD. (AWS writes the references, and parsers then reject the whole document, including
-//! an error's code.) Lists with `encoding-type=url` preserve such keys.
+//! Guarantee: the document is well-formed XML 1.0 for any text. Characters that XML 1.0 forbids,
+//! even as numeric references, are written as U+FFFD. (AWS writes the references, and parsers then
+//! reject the whole document, including an error's code.) Lists with `encoding-type=url` preserve
+//! such keys.
 
 use crate::http::push_u64;
 use crate::http::time::iso8601_ms;
@@ -92,7 +93,8 @@ impl<'a> Xml<'a> {
         self.close(name);
     }
 
-    /// Writes a time without its fraction of a second, as AWS does, so that it agrees with the Last-Modified header.
+    /// Writes a time without its fraction of a second, as AWS does, so that it agrees with the
+    /// Last-Modified header.
     pub fn second(&mut self, name: &str, unix_ms: u64) {
         self.time(name, unix_ms - unix_ms % 1000);
     }
@@ -104,7 +106,8 @@ impl<'a> Xml<'a> {
         self.raw(&["&quot;</ETag>"]);
     }
 
-    /// Writes an element that contains a key or prefix, percent-encoded if the request has `encoding-type=url`.
+    /// Writes an element that contains a key or prefix, percent-encoded if the request has
+    /// `encoding-type=url`.
     pub fn key(&mut self, name: &str, key: &str, url: bool) {
         self.open(name);
         if url {
@@ -133,7 +136,8 @@ pub fn is_xml_char(character: char) -> bool {
     matches!(character, '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'..)
 }
 
-/// Appends text with XML's special characters escaped and its forbidden characters replaced by U+FFFD.
+/// Appends text with XML's special characters escaped and its forbidden characters replaced by
+/// U+FFFD.
 pub fn escape(text: &str, out: &mut Vec<u8>) {
     let bytes = text.as_bytes();
     let mut clean = 0;
@@ -180,8 +184,9 @@ mod tests {
         );
     }
 
-    /// Regression test: control characters were written as numeric references, which XML 1.0 also forbids. Parsers
-    /// rejected the documents, and boto3 could not read the code of an error that echoed such a key.
+    /// Regression test: control characters were written as numeric references, which XML 1.0 also
+    /// forbids. Parsers rejected the documents, and boto3 could not read the code of an error that
+    /// echoed such a key.
     #[test]
     fn characters_that_xml_forbids_become_the_replacement_character() {
         assert_eq!(

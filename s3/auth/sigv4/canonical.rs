@@ -1,4 +1,5 @@
-//! Builds the SigV4 canonical request: the text that client and server both derive from a request in order to sign it.
+//! Builds the SigV4 canonical request: the text that client and server both derive from a request
+//! in order to sign it.
 //!
 //! S3's rules differ from those of other services: the path is encoded once and not normalised.
 
@@ -17,11 +18,12 @@ fn lower_case(text: &[u8]) -> LowerCase {
     lower
 }
 
-/// Rejects a request that does not sign `host` and every `x-amz-*` header present. (The signature always covers
-/// `x-amz-date` and `x-amz-content-sha256`.)
+/// Rejects a request that does not sign `host` and every `x-amz-*` header present. (The signature
+/// always covers `x-amz-date` and `x-amz-content-sha256`.)
 ///
-/// The signed names must be distinct and limited in number, so that the canonical request is about as long as the head.
-/// Otherwise a 64 KiB head could list one long header repeatedly and expand to 500 MiB.
+/// The signed names must be distinct and limited in number, so that the canonical request is about
+/// as long as the head. Otherwise a 64 KiB head could list one long header repeatedly and expand to
+/// 500 MiB.
 pub(crate) fn check_signed_headers(
     head: &RequestHead,
     signed: &[u8],
@@ -51,7 +53,8 @@ pub(crate) fn check_signed_headers(
             ));
         }
     }
-    // If-Match overrides If-Unmodified-Since (RFC 9110, 13.2.2), so the holder of a URL could use it to lift that condition.
+    // If-Match overrides If-Unmodified-Since (RFC 9110, 13.2.2), so the holder of a URL could use
+    // it to lift that condition.
     let adds_if_match =
         presigned && head.sent_header_all("if-match").next().is_some() && !listed(b"if-match");
     if adds_if_match && head.header("if-unmodified-since").is_some() {
@@ -76,7 +79,8 @@ fn is_unmodified_since(raw_name: &[u8]) -> bool {
     uri::decode(raw_name, true).is_ok_and(|name| name.eq_ignore_ascii_case(b"if-unmodified-since"))
 }
 
-/// Appends the canonical request to `out`. For a presigned request, the signature query parameter is omitted.
+/// Appends the canonical request to `out`. For a presigned request, the signature query parameter
+/// is omitted.
 pub(crate) fn request(
     head: &RequestHead,
     signed: &[u8],
@@ -131,7 +135,8 @@ pub(crate) fn request(
     out.extend_from_slice(payload);
 }
 
-/// Appends a trimmed value with each run of spaces and tabs collapsed to one space, as boto3 and the SDK for Rust sign it.
+/// Appends a trimmed value with each run of spaces and tabs collapsed to one space, as boto3 and
+/// the SDK for Rust sign it.
 fn collapse(value: &[u8], out: &mut Vec<u8>) {
     if memchr::memchr2(b' ', b'\t', value).is_none() {
         out.extend_from_slice(value);
@@ -152,7 +157,8 @@ fn query(head: &RequestHead, presigned: bool, out: &mut Vec<u8>) {
     if head.query().raw().is_empty() {
         return;
     }
-    // The parameters are written one after the other into one buffer, and their positions are sorted.
+    // The parameters are written one after the other into one buffer, and their positions are
+    // sorted.
     let mut text = Vec::with_capacity(head.query().raw().len() + 64);
     let mut spans: SmallVec<[(usize, usize, usize); 16]> = SmallVec::new();
     for (name, value) in head.query().pairs() {

@@ -1,13 +1,15 @@
-//! Decodes `aws-chunked` request bodies, signed or unsigned, with or without trailers (AWS, "Signature calculations for
-//! the Authorization header: transferring payload in multiple chunks", and "… including trailing headers").
+//! Decodes `aws-chunked` request bodies, signed or unsigned, with or without trailers (AWS,
+//! "Signature calculations for the Authorization header: transferring payload in multiple chunks",
+//! and "… including trailing headers").
 //!
-//! A trailer ends either in CR LF, as the AWS SDKs write it, or in LF with one CR LF after the last trailer, as AWS
-//! documents it and minio-go writes it. No other form is accepted, and no bytes may follow the empty line that ends the
-//! body.
+//! A trailer ends either in CR LF, as the AWS SDKs write it, or in LF with one CR LF after the last
+//! trailer, as AWS documents it and minio-go writes it. No other form is accepted, and no bytes may
+//! follow the empty line that ends the body.
 //!
-//! The decoder never hashes content. It reports where each chunk ends, and the caller later passes the chunk's SHA-256
-//! to [`AwsChunked::verify_chunk`], so that many chunks can be hashed in parallel. Content is returned before its chunk
-//! is verified; only the commit has to wait: [`AwsChunked::verify_end`] fails while any chunk is unverified.
+//! The decoder never hashes content. It reports where each chunk ends, and the caller later passes
+//! the chunk's SHA-256 to [`AwsChunked::verify_chunk`], so that many chunks can be hashed in
+//! parallel. Content is returned before its chunk is verified; only the commit has to wait:
+//! [`AwsChunked::verify_end`] fails while any chunk is unverified.
 
 use std::collections::VecDeque;
 
@@ -141,7 +143,8 @@ pub struct AwsChunked {
 enum Expecting {
     Size,
     Data(u64),
-    /// A chunk's content is complete, but its end has not been reported yet; `last` marks the final, empty chunk.
+    /// A chunk's content is complete, but its end has not been reported yet; `last` marks the
+    /// final, empty chunk.
     Ended {
         last: bool,
     },
@@ -251,7 +254,8 @@ impl AwsChunked {
         }
     }
 
-    /// Advances over `count` content bytes, at most [`Self::content_left`], that the caller read without the decoder.
+    /// Advances over `count` content bytes, at most [`Self::content_left`], that the caller read
+    /// without the decoder.
     pub fn skip_content(&mut self, count: u64) {
         if let Expecting::Data(left) = self.state {
             debug_assert!(count <= left);
@@ -263,9 +267,10 @@ impl AwsChunked {
         }
     }
 
-    /// Decodes the next bytes; see [`Step`]. Returns at most `max_len` bytes of content at a time. If chunks are
-    /// signed, each chunk, including the final empty one, is followed by a `ChunkEnd`. The caller must call
-    /// `verify_chunk` for each, leaving at most [`PENDING_MAX`] unverified.
+    /// Decodes the next bytes; see [`Step`]. Returns at most `max_len` bytes of content at a time.
+    /// If chunks are signed, each chunk, including the final empty one, is followed by a
+    /// `ChunkEnd`. The caller must call `verify_chunk` for each, leaving at most [`PENDING_MAX`]
+    /// unverified.
     pub fn feed(&mut self, input: &[u8], max_len: usize) -> Result<Step, S3Error> {
         let mut at = 0;
         loop {
@@ -304,7 +309,8 @@ impl AwsChunked {
         }
     }
 
-    /// Takes one line of framing; returns the number of bytes consumed, or `None` if the line is incomplete.
+    /// Takes one line of framing; returns the number of bytes consumed, or `None` if the line is
+    /// incomplete.
     fn take_line(&mut self, rest: &[u8]) -> Result<Option<usize>, S3Error> {
         let max = if self.state == Expecting::Trailers {
             TRAILER_BYTES_MAX
@@ -378,7 +384,8 @@ impl AwsChunked {
         }
         let after_lf = std::mem::replace(&mut self.after_lf, line.bare_lf);
         if line.text.is_empty() {
-            // After a trailer that ends in LF, this CR LF belongs to the trailer, and the end is still to come.
+            // After a trailer that ends in LF, this CR LF belongs to the trailer, and the end is
+            // still to come.
             if !after_lf {
                 self.state = Expecting::Done;
             }
@@ -421,7 +428,8 @@ impl AwsChunked {
         }
     }
 
-    /// Checks that the framing is complete. Call it after [`Step::Done`], or when the request has no more bytes.
+    /// Checks that the framing is complete. Call it after [`Step::Done`], or when the request has
+    /// no more bytes.
     pub fn finish(&mut self) -> Result<(), S3Error> {
         // Some clients omit the last empty line if there are no trailers.
         let bare_end = self.state == Expecting::Trailers
@@ -446,8 +454,9 @@ impl AwsChunked {
         Ok(())
     }
 
-    /// Verifies that the body has ended and all its chunks are verified, and verifies the signature of the trailers.
-    /// Only after this has succeeded may content and [`Self::trailers`] be trusted.
+    /// Verifies that the body has ended and all its chunks are verified, and verifies the signature
+    /// of the trailers. Only after this has succeeded may content and [`Self::trailers`] be
+    /// trusted.
     pub fn verify_end(&mut self) -> Result<(), S3Error> {
         if self.state != Expecting::Done || !self.pending.is_empty() {
             return Err(Code::InternalError.with("A chunk's signature has not been verified."));
@@ -465,7 +474,8 @@ impl AwsChunked {
         Ok(())
     }
 
-    /// The trailers, with their names in lower case; none before [`Self::verify_end`] has succeeded.
+    /// The trailers, with their names in lower case; none before [`Self::verify_end`] has
+    /// succeeded.
     pub fn trailers(&self) -> impl Iterator<Item = (&str, &str)> {
         let verified: &[_] = if self.is_verified {
             &self.trailers

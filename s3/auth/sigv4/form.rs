@@ -1,5 +1,5 @@
-//! Verifies the signature of an upload form, which covers its policy (AWS, "Authenticating Requests: Browser-Based Uploads Using
-//! POST"). Versions 4 and 2 are accepted.
+//! Verifies the signature of an upload form, which covers its policy (AWS, "Authenticating
+//! Requests: Browser-Based Uploads Using POST"). Versions 4 and 2 are accepted.
 
 use super::{ALGORITHM, AuthType, PayloadMode, Signature, Verified, Verifier, hex32, keys, scope};
 use crate::auth::sigv2;

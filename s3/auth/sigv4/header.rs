@@ -6,7 +6,8 @@ use crate::http::head::RequestHead;
 use crate::http::time;
 
 impl Verifier {
-    /// Verifies a request by its Authorization header. `other` is set for a service other than S3: its name, and the hash of the body in hexadecimal.
+    /// Verifies a request by its Authorization header. `other` is set for a service other than S3:
+    /// its name, and the hash of the body in hexadecimal.
     pub(super) fn verify_header(
         &mut self,
         head: &RequestHead,
@@ -43,7 +44,8 @@ impl Verifier {
     }
 }
 
-/// Returns the request time in `x-amz-date` format and in seconds, after checking it against the allowed clock skew.
+/// Returns the request time in `x-amz-date` format and in seconds, after checking it against the
+/// allowed clock skew.
 fn timestamp<'a>(
     head: &'a RequestHead,
     buffer: &'a mut [u8; 16],
@@ -86,8 +88,8 @@ fn missing(field: &str) -> S3Error {
     ))
 }
 
-/// Parses Credential, SignedHeaders and Signature of an Authorization header. It works on bytes, since searching a
-/// `str` for a character takes several times as long in std as with memchr.
+/// Parses Credential, SignedHeaders and Signature of an Authorization header. It works on bytes,
+/// since searching a `str` for a character takes several times as long in std as with memchr.
 fn parse_authorization(authorization: &[u8]) -> Result<(&str, &[u8], [u8; 32]), S3Error> {
     let (algorithm, mut rest) = split_at(authorization, b' ').unwrap_or((authorization, b""));
     if !algorithm.starts_with(b"AWS4-") {

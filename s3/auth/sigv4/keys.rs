@@ -1,10 +1,11 @@
 //! Holds the root credentials, and caches the SigV4 signing keys derived from any secret.
 //!
-//! Secrets and keys are zeroised on drop and never printed. A signature computed here leaves this module only as the
-//! result of `matches`, so every comparison is constant-time.
+//! Secrets and keys are zeroised on drop and never printed. A signature computed here leaves this
+//! module only as the result of `matches`, so every comparison is constant-time.
 //!
-//! The credential table may be replaced while the node runs. Each core uses a snapshot and checks for a newer one on
-//! every request, so no request that arrives after [`Credentials::replace`] returns is verified against the old table.
+//! The credential table may be replaced while the node runs. Each core uses a snapshot and checks
+//! for a newer one on every request, so no request that arrives after [`Credentials::replace`]
+//! returns is verified against the old table.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -124,8 +125,9 @@ impl Credentials {
     }
 }
 
-/// A signing key, kept as an HMAC that has already absorbed it: starting from there saves two of four SHA-256 blocks.
-/// It is wiped on drop by the `zeroize` feature of the hash crates, which a test below checks.
+/// A signing key, kept as an HMAC that has already absorbed it: starting from there saves two of
+/// four SHA-256 blocks. It is wiped on drop by the `zeroize` feature of the hash crates, which a
+/// test below checks.
 #[derive(Clone)]
 pub struct SigningKey(HmacSha256);
 
@@ -185,9 +187,9 @@ pub(crate) fn matches(mac: HmacSha256, claimed: &[u8; 32]) -> bool {
     ours.ct_eq(claimed).into()
 }
 
-/// A cache of signing keys: one per access key and day, for this endpoint's region. A lookup must also match the secret
-/// from which the key was derived. Only known access keys and days within the lifetime of a presigned URL get an entry,
-/// but the cache is bounded anyway.
+/// A cache of signing keys: one per access key and day, for this endpoint's region. A lookup must
+/// also match the secret from which the key was derived. Only known access keys and days within the
+/// lifetime of a presigned URL get an entry, but the cache is bounded anyway.
 #[derive(Debug, Default)]
 pub struct SigningKeyCache {
     recent: Vec<Entry>,
@@ -260,7 +262,8 @@ mod tests {
 
     const SECRET: &str = "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY";
 
-    /// Compiles only if these types wipe their contents. An HMAC is two states of its hash, each of which wipes itself.
+    /// Compiles only if these types wipe their contents. An HMAC is two states of its hash, each of
+    /// which wipes itself.
     #[test]
     fn secrets_and_keys_derived_from_them_are_wiped_on_drop() {
         fn wiped<T: ZeroizeOnDrop>(_: &T) {}
@@ -291,8 +294,9 @@ mod tests {
         );
     }
 
-    /// Regression test: the cache was keyed by access key, day and region only. After a secret changed, the key derived
-    /// from the old secret stayed in use for the rest of the day: the old secret was accepted and the new one rejected.
+    /// Regression test: the cache was keyed by access key, day and region only. After a secret
+    /// changed, the key derived from the old secret stayed in use for the rest of the day: the old
+    /// secret was accepted and the new one rejected.
     #[test]
     fn a_changed_secret_never_uses_a_key_derived_from_the_old_one() {
         let id = Arc::from("ID");

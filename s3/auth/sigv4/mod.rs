@@ -1,13 +1,14 @@
-//! AWS Signature Version 4 (AWS, "Authenticating Requests (AWS Signature Version 4)"): verifies who sent a request and
-//! determines how its body must be checked.
+//! AWS Signature Version 4 (AWS, "Authenticating Requests (AWS Signature Version 4)"): verifies who
+//! sent a request and determines how its body must be checked.
 //!
-//! Guarantee: a non-anonymous principal is returned only for a request whose signature covers its method,
-//! path, query, host and every `x-amz-*` header, and was made within the last 15 minutes (or within the lifetime of a
-//! presigned URL). Signatures are compared in constant time. The caller must check the body as [`PayloadMode`]
-//! specifies.
+//! Guarantee: a non-anonymous principal is returned only for a request whose signature covers its
+//! method, path, query, host and every `x-amz-*` header, and was made within the last 15 minutes
+//! (or within the lifetime of a presigned URL). Signatures are compared in constant time. The
+//! caller must check the body as [`PayloadMode`] specifies.
 //!
-//! There is one [`Verifier`] per core. It keeps scratch space and the signing keys of the day, so that in steady state
-//! a verification costs one SHA-256 and one HMAC and allocates only to sort a query.
+//! There is one [`Verifier`] per core. It keeps scratch space and the signing keys of the day, so
+//! that in steady state a verification costs one SHA-256 and one HMAC and allocates only to sort a
+//! query.
 
 pub mod canonical;
 pub mod chunks;
@@ -108,7 +109,8 @@ pub enum PayloadMode {
     Unsigned,
     /// The body must have this SHA-256.
     Signed([u8; 32]),
-    /// aws-chunked; the signature of each chunk continues the chain, as does that of the trailers, if any.
+    /// aws-chunked; the signature of each chunk continues the chain, as does that of the trailers,
+    /// if any.
     SignedChunks {
         /// The chain, starting at the request's own signature.
         chain: Box<chunks::ChunkVerifier>,
@@ -221,7 +223,8 @@ impl Verifier {
         &self.region
     }
 
-    /// Verifies a request. `host_bucket` is the bucket of a virtual-hosted request; `now_s` is Unix time in seconds.
+    /// Verifies a request. `host_bucket` is the bucket of a virtual-hosted request; `now_s` is Unix
+    /// time in seconds.
     pub fn verify(
         &mut self,
         head: &RequestHead,
@@ -264,7 +267,8 @@ impl Verifier {
         }
     }
 
-    /// Verifies a request to a service other than S3, such as `sts`, whose signature covers the SHA-256 of its body.
+    /// Verifies a request to a service other than S3, such as `sts`, whose signature covers the
+    /// SHA-256 of its body.
     pub fn verify_service(
         &mut self,
         service: &'static str,
@@ -480,7 +484,8 @@ pub fn hex64(bytes: &[u8; 32]) -> [u8; 64] {
     out
 }
 
-/// Decodes 32 bytes from 64 hexadecimal digits. It has no branches, so that the compiler can vectorise it.
+/// Decodes 32 bytes from 64 hexadecimal digits. It has no branches, so that the compiler can
+/// vectorise it.
 pub fn hex32(text: &[u8]) -> Option<[u8; 32]> {
     let digits: &[u8; 64] = text.try_into().ok()?;
     let mut values = [0; 64];

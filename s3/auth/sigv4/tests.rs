@@ -1,4 +1,5 @@
-//! Tests SigV4 against AWS's published examples, and checks that each kind of invalid request is rejected.
+//! Tests SigV4 against AWS's published examples, and checks that each kind of invalid request is
+//! rejected.
 
 use super::keys::Secret;
 use super::*;
@@ -212,8 +213,9 @@ fn a_request_without_a_signature_is_anonymous() {
     assert_eq!(verify(&unsigned).unwrap().principal, Principal::Anonymous);
 }
 
-/// Regression test, found by the fuzz target `sigv4_header`: a header named just `x-amz-` did not have to be signed. A
-/// bit flip could turn the signed, empty `x-amz-acl: ` into `x-amz-:cl: `, and the signature still verified.
+/// Regression test, found by the fuzz target `sigv4_header`: a header named just `x-amz-` did not
+/// have to be signed. A bit flip could turn the signed, empty `x-amz-acl: ` into `x-amz-:cl: `, and
+/// the signature still verified.
 #[test]
 fn a_header_named_by_the_prefix_alone_must_be_signed_too() {
     let request = example_get().replace("Range:", "X-Amz-: b\r\nRange:");
@@ -320,7 +322,8 @@ fn a_verifier_uses_the_current_credentials() {
 
 #[test]
 fn presigned_urls_of_version_2_verify_and_expire() {
-    // AWS's example of query string authentication, with a resource in the bucket that its host names.
+    // AWS's example of query string authentication, with a resource in the bucket that its host
+    // names.
     let url = "GET /photos/puppy.jpg?AWSAccessKeyId=AKIAIOSFODNN7EXAMPLE&Signature=NpgCjnDzrM%2BWFzoENXmpNDUsSn8%3D\
         &Expires=1175139620 HTTP/1.1\r\nHost: johnsmith.s3.amazonaws.com";
     let at = |url: &str, bucket, now| {
@@ -355,7 +358,8 @@ fn presigned_urls_of_version_2_verify_and_expire() {
         Err(Code::AccessDenied)
     );
     assert!(verifier().verify(&head(url), Some("johnsmith"), 0).is_ok());
-    // A parameter that would select another operation must be signed or is rejected; other parameters are ignored.
+    // A parameter that would select another operation must be signed or is rejected; other
+    // parameters are ignored.
     for name in crate::route::selecting_parameters() {
         let code = at(
             &url.replace("?AWS", &format!("?{name}&AWS")),
@@ -395,8 +399,9 @@ fn only_hexadecimal_digits_are_accepted_in_either_case() {
     }
 }
 
-/// Regression test: a single unauthenticated request of 62 KB produced a canonical request of 340 MB and kept a core
-/// busy for two seconds, because its SignedHeaders listed one long header repeatedly.
+/// Regression test: a single unauthenticated request of 62 KB produced a canonical request of 340
+/// MB and kept a core busy for two seconds, because its SignedHeaders listed one long header
+/// repeatedly.
 #[test]
 fn signed_headers_cannot_amplify_a_request() {
     let value = "v".repeat(30_000);

@@ -1,4 +1,5 @@
-//! Tests of early replies to queued copies, against an in-process node. In unit tests [`DEFERRED_AFTER`] is zero.
+//! Tests of early replies to queued copies, against an in-process node. In unit tests
+//! [`DEFERRED_AFTER`] is zero.
 
 use std::rc::Rc;
 
@@ -156,7 +157,8 @@ fn parts_are_deferred_like_copies_and_completions_keep_their_status() {
     });
 }
 
-/// Regression: a copy queued behind all large copies before it resolved its source, so its error came late and as 200.
+/// Regression: a copy queued behind all large copies before it resolved its source, so its error
+/// came late and as 200.
 #[test]
 fn a_missing_source_fails_immediately_and_a_small_copy_does_not_wait_for_large_copies() {
     on_a_node(async |service, address| {

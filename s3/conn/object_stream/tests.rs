@@ -170,8 +170,8 @@ async fn commit(service: &Service, version: &VersionRecord) -> Arc<VersionRecord
     }
 }
 
-/// Moves a blob of `long`, or re-encodes it if its `content` is given. Its old shard is deleted, and overwritten so that a
-/// pin does not help.
+/// Moves a blob of `long`, or re-encodes it if its `content` is given. Its old shard is deleted,
+/// and overwritten so that a pin does not help.
 async fn relocate(service: &Service, data_id: Bytes16, content: Option<&[u8]>) -> Bytes16 {
     let metadata = &service.metadata;
     let drive = drive(service);
@@ -240,7 +240,8 @@ async fn relocate(service: &Service, data_id: Bytes16, content: Option<&[u8]>) -
     new_id
 }
 
-/// Reads a range in steps, and moves or re-encodes the blob at the position and all later ones before each step.
+/// Reads a range in steps, and moves or re-encodes the blob at the position and all later ones
+/// before each step.
 async fn read_while_relocated(
     service: &Service,
     contents: &[Vec<u8>],

@@ -129,8 +129,8 @@ fn a_long_head_that_comes_byte_by_byte_is_not_copied_for_each() {
     .unwrap();
 }
 
-/// Regression: a long head or the start of a body stayed charged until the connection closed, so a hundred idle
-/// connections slowed down input for all clients.
+/// Regression: a long head or the start of a body stayed charged until the connection closed, so a
+/// hundred idle connections slowed down input for all clients.
 #[test]
 fn consumed_input_is_released_from_the_budget() {
     block_on(async {

@@ -71,9 +71,9 @@ fn an_absolute_target_names_the_host_that_the_header_names() {
     );
 }
 
-/// Regression test: a presigned URL for `http://one.example/k` was also valid for `/k` in the bucket `two`. With the
-/// absolute target `http://two.example/k`, the signature was checked against the Host header, but the bucket was taken
-/// from the target.
+/// Regression test: a presigned URL for `http://one.example/k` was also valid for `/k` in the
+/// bucket `two`. With the absolute target `http://two.example/k`, the signature was checked against
+/// the Host header, but the bucket was taken from the target.
 #[test]
 fn an_absolute_target_of_another_host_is_refused() {
     for (authority, host) in [
@@ -317,8 +317,9 @@ fn a_header_is_found_in_any_case_and_among_many_others() {
     assert!(names.iter().all(|name| head.header(name).is_none()));
 }
 
-/// Regression test: `x-amz-meta-*`, `x-amz-acl` and `x-amz-copy-source` in a presigned query were silently dropped. The
-/// SDKs for JavaScript and Java and boto3's version 2 signer put headers there.
+/// Regression test: `x-amz-meta-*`, `x-amz-acl` and `x-amz-copy-source` in a presigned query were
+/// silently dropped. The SDKs for JavaScript and Java and boto3's version 2 signer put headers
+/// there.
 #[test]
 fn headers_in_a_presigned_query_count_as_sent() {
     let presigned = |query: &str, headers: &str| {

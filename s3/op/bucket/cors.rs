@@ -1,5 +1,6 @@
-//! Cross-origin requests: a bucket's CORS rules, preflights, and the headers of other responses (AWS, "Using cross-origin resource
-//! sharing"; WHATWG, "Fetch", 3.2). CORS grants no access: a cross-origin request is authorised like any other.
+//! Cross-origin requests: a bucket's CORS rules, preflights, and the headers of other responses
+//! (AWS, "Using cross-origin resource sharing"; WHATWG, "Fetch", 3.2). CORS grants no access: a
+//! cross-origin request is authorised like any other.
 
 use raft::state::command::Setting;
 use raft::state::record::{Cors, CorsRule};

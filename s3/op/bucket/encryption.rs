@@ -1,8 +1,9 @@
-//! The default encryption of a bucket (AWS, "GetBucketEncryption", "PutBucketEncryption", "DeleteBucketEncryption").
+//! The default encryption of a bucket (AWS, "GetBucketEncryption", "PutBucketEncryption",
+//! "DeleteBucketEncryption").
 //!
-//! As at AWS, once cluster encryption is enabled every new object is encrypted, and a bucket cannot opt out. These
-//! operations therefore report the cluster's setting and reject any other. A bucket only records that encryption was
-//! configured, because an object may then be copied onto itself.
+//! As at AWS, once cluster encryption is enabled every new object is encrypted, and a bucket cannot
+//! opt out. These operations therefore report the cluster's setting and reject any other. A bucket
+//! only records that encryption was configured, because an object may then be copied onto itself.
 
 use raft::state::command::Setting;
 

@@ -1,5 +1,5 @@
-//! The operations on a bucket: CreateBucket, HeadBucket, DeleteBucket and GetBucketLocation here, and
-//! one module for each sub-resource.
+//! The operations on a bucket: CreateBucket, HeadBucket, DeleteBucket and GetBucketLocation here,
+//! and one module for each sub-resource.
 
 pub(crate) mod cors;
 pub(super) mod encryption;
@@ -55,8 +55,8 @@ pub(crate) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         Err(error) if error.code() == Code::AccessControlListNotSupported => {
             return Err(Code::InvalidBucketAclWithObjectOwnership.into());
         }
-        // In us-east-1, creating a bucket that the caller already owns succeeds (AWS, "CreateBucket"), unless the
-        // request has settings, which would not be applied.
+        // In us-east-1, creating a bucket that the caller already owns succeeds (AWS,
+        // "CreateBucket"), unless the request has settings, which would not be applied.
         Err(error)
             if error.code() == Code::BucketAlreadyOwnedByYou
                 && own_region == "us-east-1"
@@ -81,7 +81,8 @@ fn requested_ownership(ex: &Exchange<'_, '_>) -> S3Result<Option<Ownership>> {
     let Some(ownership) = xml::acl::ownership_named(name) else {
         return Err(Code::InvalidArgument.field("ArgumentName", HEADER));
     };
-    // A cluster that is being upgraded cannot store the choice yet, but this is the only ownership that it has.
+    // A cluster that is being upgraded cannot store the choice yet, but this is the only ownership
+    // that it has.
     let is_upgrading = ex.service.metadata.generation() < TENANCY_GENERATION;
     if is_upgrading && ownership == Ownership::BucketOwnerEnforced {
         return Ok(None);

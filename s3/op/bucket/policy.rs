@@ -1,5 +1,5 @@
-//! The operations on a bucket's policy and its public access block (AWS, "PutBucketPolicy", "PutPublicAccessBlock" and their Get
-//! and Delete counterparts, "GetBucketPolicyStatus").
+//! The operations on a bucket's policy and its public access block (AWS, "PutBucketPolicy",
+//! "PutPublicAccessBlock" and their Get and Delete counterparts, "GetBucketPolicyStatus").
 
 use raft::state::command::Setting;
 

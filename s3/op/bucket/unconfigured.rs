@@ -1,5 +1,6 @@
-//! The Get and List operations for settings that Hamster does not support. They respond as AWS does when the setting is
-//! absent: with an empty document or a specific error. Many clients query these before they do anything else.
+//! The Get and List operations for settings that Hamster does not support. They respond as AWS does
+//! when the setting is absent: with an empty document or a specific error. Many clients query these
+//! before they do anything else.
 //!
 //! Source: AWS, "Amazon S3 API Reference", the pages of the operations, and "List of Error Codes".
 
@@ -53,7 +54,8 @@ pub(crate) async fn website(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     not_found(ex, Code::NoSuchWebsiteConfiguration).await
 }
 
-/// Handles the operations that read one analytics, tiering, inventory or metrics configuration by its id.
+/// Handles the operations that read one analytics, tiering, inventory or metrics configuration by
+/// its id.
 pub(crate) async fn by_id(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     not_found(ex, Code::NoSuchConfiguration).await
 }

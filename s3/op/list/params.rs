@@ -45,7 +45,8 @@ impl<'a> ListRequest<'a> {
         }
     }
 
-    /// Rejects a page whose next marker has characters that XML cannot represent. Any other marker would skip keys.
+    /// Rejects a page whose next marker has characters that XML cannot represent. Any other marker
+    /// would skip keys.
     pub(crate) fn check_next_marker(&self, next: Option<&str>) -> S3Result<()> {
         if let Some(next) = next
             && !self.url

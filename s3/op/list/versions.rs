@@ -1,5 +1,5 @@
-//! ListObjectVersions (AWS, "ListObjectVersions"). It also works on buckets without versioning, where each key has one
-//! version, `null`.
+//! ListObjectVersions (AWS, "ListObjectVersions"). It also works on buckets without versioning,
+//! where each key has one version, `null`.
 
 use raft::state::command::Selector;
 use raft::state::list::VersionMarker;

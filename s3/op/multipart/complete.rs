@@ -1,7 +1,8 @@
 //! CompleteMultipartUpload (AWS, "CompleteMultipartUpload").
 //!
-//! The operation is idempotent: a client that retries after a lost response gets the same response. By then the upload
-//! record is deleted, so checks that need it run here only while the upload is open. The state machine checks the rest.
+//! The operation is idempotent: a client that retries after a lost response gets the same response.
+//! By then the upload record is deleted, so checks that need it run here only while the upload is
+//! open. The state machine checks the rest.
 
 use engine::hash::{self, ChecksumAlgorithm};
 use raft::state::command::{CommandKind, CompleteUpload, CompletedPart, Outcome};
@@ -31,7 +32,8 @@ pub(crate) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let expected_size = object_size(ex)?;
     // Some clients repeat the encryption headers here.
     let customer_key = ex.customer_key_for_write()?;
-    // The document's memory stays charged until the commit, and so covers the list that is parsed from it.
+    // The document's memory stays charged until the commit, and so covers the list that is parsed
+    // from it.
     let document = read_document(ex).await?;
     let parts = request::complete(&document).await?;
     let metadata = &ex.service.metadata;
@@ -56,7 +58,8 @@ pub(crate) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             if customer_key.is_some() {
                 encryption::check_customer_key(version, customer_key.as_ref())?;
             }
-            // The version does not record whether its upload asked for the default algorithm or for none, so assume none.
+            // The version does not record whether its upload asked for the default algorithm or for
+            // none, so assume none.
             let spec = version.checksum.as_ref().map(Checksum::spec);
             spec.filter(|spec| *spec != ChecksumSpec::DEFAULT)
         }
@@ -71,7 +74,9 @@ pub(crate) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             checksum::type_name(spec.kind())
         )));
     }
-    // The parts of an upload without an algorithm have only the default checksum, from which no other can be computed. So ignore a checksum of another algorithm, as AWS does: BadDigest would report intact data as damaged.
+    // The parts of an upload without an algorithm have only the default checksum, from which no
+    // other can be computed. So ignore a checksum of another algorithm, as AWS does: BadDigest
+    // would report intact data as damaged.
     if has_no_algorithm {
         expected_checksum.take_if(|(value, _)| Some(value.algorithm()) != spec.algorithm());
     }
@@ -90,7 +95,8 @@ pub(crate) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         expected_size,
     };
     let outcome = match state {
-        // Answer a retry here: a command would make every node repeat the costly search for this version.
+        // Answer a retry here: a command would make every node repeat the costly search for this
+        // version.
         Some(UploadState::Completed(version)) => command.repeated(version),
         _ => commit(ex, CommandKind::CompleteUpload(Box::new(command))).await?,
     };
@@ -142,8 +148,9 @@ async fn read_document(ex: &mut Exchange<'_, '_>) -> S3Result<Document> {
     xml_body::read_with_digests(ex, &declared).await
 }
 
-/// Checks the part list of an upload that was created with a checksum: its numbers have no gaps, and for a composite
-/// checksum each part states its own (AWS, "CompletedPart"; "Checking object integrity").
+/// Checks the part list of an upload that was created with a checksum: its numbers have no gaps,
+/// and for a composite checksum each part states its own (AWS, "CompletedPart"; "Checking object
+/// integrity").
 fn check_parts(
     parts: &[CompletePart],
     algorithm: ChecksumAlgorithm,
@@ -172,8 +179,8 @@ fn check_parts(
     Ok(())
 }
 
-/// Converts a listed part to the form that the state machine compares. Drops a checksum whose algorithm differs from
-/// the upload's, since no such value is stored.
+/// Converts a listed part to the form that the state machine compares. Drops a checksum whose
+/// algorithm differs from the upload's, since no such value is stored.
 fn to_completed_part(part: &CompletePart, spec: ChecksumSpec) -> S3Result<CompletedPart> {
     let checksum = part
         .checksum
@@ -218,7 +225,8 @@ fn object_size(ex: &Exchange<'_, '_>) -> S3Result<Option<u64>> {
     }
 }
 
-/// The checksum that the client expects the object to have, from a header; a composite one may end in `-N`.
+/// The checksum that the client expects the object to have, from a header; a composite one may end
+/// in `-N`.
 fn object_checksum(
     ex: &Exchange<'_, '_>,
 ) -> S3Result<Option<(hash::Checksum, Option<ChecksumType>)>> {

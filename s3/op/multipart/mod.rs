@@ -1,5 +1,5 @@
-//! CreateMultipartUpload, UploadPart, AbortMultipartUpload (AWS, "CreateMultipartUpload", "UploadPart",
-//! "AbortMultipartUpload").
+//! CreateMultipartUpload, UploadPart, AbortMultipartUpload (AWS, "CreateMultipartUpload",
+//! "UploadPart", "AbortMultipartUpload").
 
 pub(super) mod complete;
 

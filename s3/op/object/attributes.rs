@@ -1,4 +1,5 @@
-//! GetObjectAttributes (AWS, "GetObjectAttributes"): returns an object's ETag, checksum, parts, storage class and size.
+//! GetObjectAttributes (AWS, "GetObjectAttributes"): returns an object's ETag, checksum, parts,
+//! storage class and size.
 
 use crate::conn::Reply;
 use crate::error::{Code, S3Error, S3Result};

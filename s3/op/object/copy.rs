@@ -1,5 +1,5 @@
-//! CopyObject and UploadPartCopy (AWS, "CopyObject", "UploadPartCopy"): the server reads the source and writes the copy
-//! as a stream.
+//! CopyObject and UploadPartCopy (AWS, "CopyObject", "UploadPartCopy"): the server reads the source
+//! and writes the copy as a stream.
 
 use std::ops::Range;
 use std::pin::pin;
@@ -29,7 +29,8 @@ use crate::service::Service;
 use crate::service::fair_semaphore::{FairPermit, Share};
 use crate::{limits, xml};
 
-/// How far in the future the timestamp of a reserved version id lies, so that writes during the copy get lower ids.
+/// How far in the future the timestamp of a reserved version id lies, so that writes during the
+/// copy get lower ids.
 const RESERVED_AHEAD_MS: u64 = 6 * 60 * 60 * 1000;
 
 /// Handles CopyObject.
@@ -78,8 +79,8 @@ pub(crate) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     };
     let tags = new_tags.unwrap_or_else(|| source.version.tags.clone());
     let grants = ex.authorise_new_object(tags.as_ref(), lock).await?;
-    // A copy keeps the algorithm of its source. The value is computed again, since a composite one does not apply to a
-    // single blob.
+    // A copy keeps the algorithm of its source. The value is computed again, since a composite one
+    // does not apply to a single blob.
     let stored = source.version.checksum.as_ref();
     let algorithm = requested
         .or_else(|| stored?.spec().algorithm())
@@ -148,8 +149,9 @@ fn part_of_source(version: &VersionRecord, requested: Option<ByteRange>) -> S3Re
     Ok(range)
 }
 
-/// Reserves a version id for a copy whose reply begins before its commit. The ids of a key ascend, so this id must
-/// still be the highest at the commit; only another slow copy to the same key can overtake it.
+/// Reserves a version id for a copy whose reply begins before its commit. The ids of a key ascend,
+/// so this id must still be the highest at the commit; only another slow copy to the same key can
+/// overtake it.
 async fn reserve_version_id(ex: &Exchange<'_, '_>) -> S3Result<Bytes16> {
     /// The bits of a UUIDv7 below its time in milliseconds.
     const RANDOM_BITS: u32 = 80;
@@ -235,11 +237,13 @@ struct Source {
     id: Option<String>,
     stream: ObjectStream,
     size: u64,
-    /// Limits concurrent copies: each holds read buffers while it waits for write buffers, so too many could deadlock.
+    /// Limits concurrent copies: each holds read buffers while it waits for write buffers, so too
+    /// many could deadlock.
     _permit: (FairPermit, Permit),
 }
 
-/// Waits for a permit to copy `size` bytes. Keys take turns, so the long copies of one do not keep the others waiting.
+/// Waits for a permit to copy `size` bytes. Keys take turns, so the long copies of one do not keep
+/// the others waiting.
 async fn copy_permit(service: &Service, share: Share, size: u64) -> S3Result<(FairPermit, Permit)> {
     let is_small = size <= SMALL_BLOB_BYTES as u64;
     let both = async {
@@ -253,8 +257,9 @@ async fn copy_permit(service: &Service, share: Share, size: u64) -> S3Result<(Fa
 }
 
 impl Source {
-    /// Resolves the version that `name` refers to, checks the conditions on it, and opens the part of it that `range`
-    /// selects. From then on the reply may begin, with the header lines `early` and the version id of the source.
+    /// Resolves the version that `name` refers to, checks the conditions on it, and opens the part
+    /// of it that `range` selects. From then on the reply may begin, with the header lines `early`
+    /// and the version id of the source.
     async fn open(
         ex: &mut Exchange<'_, '_>,
         name: &CopySource,
@@ -268,8 +273,8 @@ impl Source {
         // The version that an early reply has already named.
         let mut chosen = None;
         loop {
-            // Resolve first, so that an invalid or missing source fails without waiting for a permit. After a wait, the
-            // key may resolve to another version.
+            // Resolve first, so that an invalid or missing source fails without waiting for a
+            // permit. After a wait, the key may resolve to another version.
             let version = match chosen.take() {
                 Some(version) => version,
                 None => find_source(ex, name, key.as_ref()).await?,
@@ -284,7 +289,8 @@ impl Source {
                 );
             }
             let size = range.end - range.start;
-            // Small and large copies have separate permits, and the size may have changed during the wait.
+            // Small and large copies have separate permits, and the size may have changed during
+            // the wait.
             let small = size <= SMALL_BLOB_BYTES as u64;
             let Some((_, permit)) = acquired.take().filter(|(for_small, _)| *for_small == small)
             else {

@@ -71,13 +71,14 @@ pub(crate) async fn one(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     Ok(reply)
 }
 
-/// Returns the error for a conditional delete with a version id. AWS rejects it too: it evaluates conditions only on
-/// the current object ("How to perform conditional deletes").
+/// Returns the error for a conditional delete with a version id. AWS rejects it too: it evaluates
+/// conditions only on the current object ("How to perform conditional deletes").
 fn conditional_delete_of_version() -> S3Error {
     Code::NotImplemented.with("Conditional deletes of a version by its id are not implemented.")
 }
 
-/// Whether the request asks to bypass retentions in governance mode. Only buckets with Object Lock have them.
+/// Whether the request asks to bypass retentions in governance mode. Only buckets with Object Lock
+/// have them.
 async fn bypasses_governance(ex: &Exchange<'_, '_>) -> S3Result<bool> {
     let bypasses = asks_to_bypass(ex.head);
     if !bypasses || ex.bucket_record().await?.object_lock.is_some() {
@@ -90,7 +91,8 @@ async fn bypasses_governance(ex: &Exchange<'_, '_>) -> S3Result<bool> {
         .field("ArgumentName", BYPASS))
 }
 
-/// The result for one object of a DeleteObjects request: the id of the delete marker that was added or removed, if any.
+/// The result for one object of a DeleteObjects request: the id of the delete marker that was added
+/// or removed, if any.
 type KeyResult = S3Result<Option<String>>;
 
 /// Handles DeleteObjects.
@@ -112,7 +114,8 @@ pub(crate) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         return Err(Code::MaxMessageLengthExceeded
             .with("The result would be too long: list fewer objects."));
     }
-    // A short reply takes hardly any memory, so it need not queue behind long ones that nobody reads.
+    // A short reply takes hardly any memory, so it need not queue behind long ones that nobody
+    // reads.
     let mut share = None;
     if reply_bytes > UNCHARGED_REPLY_BYTES {
         let admission = &ex.service.admission;
@@ -164,8 +167,8 @@ fn result_bytes(object: &DeleteObject) -> usize {
     MARKUP_BYTES + escaped
 }
 
-/// Treats an empty version id as none if the bucket was never versioned, where it can only mean the one version of its key.
-/// minio-js sends one for each object of a listing.
+/// Treats an empty version id as none if the bucket was never versioned, where it can only mean the
+/// one version of its key. minio-js sends one for each object of a listing.
 async fn drop_empty_version_ids(
     ex: &Exchange<'_, '_>,
     objects: &mut [DeleteObject],
@@ -311,7 +314,8 @@ fn authorise_listed(
     Ok(())
 }
 
-/// Validates and authorises the delete of one object of a DeleteObjects request, and returns its command.
+/// Validates and authorises the delete of one object of a DeleteObjects request, and returns its
+/// command.
 fn listed_command(
     ex: &Exchange<'_, '_>,
     object: &DeleteObject,
@@ -379,7 +383,8 @@ mod tests {
     use crate::service::fair_semaphore::Share;
     use crate::test_support::{Client, on_a_node};
 
-    /// Regression: a request that wanted more memory than there is waited for it, and kept all others from getting any.
+    /// Regression: a request that wanted more memory than there is waited for it, and kept all
+    /// others from getting any.
     #[test]
     fn overlong_entries_are_refused_before_they_cost_memory_or_time() {
         on_a_node(async |_, address| {

@@ -77,7 +77,8 @@ pub(crate) async fn head(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     Ok(reply)
 }
 
-/// The parameters of a GET or HEAD. All of them are parsed, and refused if invalid, before the key is looked up.
+/// The parameters of a GET or HEAD. All of them are parsed, and refused if invalid, before the key
+/// is looked up.
 struct ReadRequest<'h> {
     head: &'h RequestHead,
     version: Option<Selector>,
@@ -169,8 +170,8 @@ impl<'h> ReadRequest<'h> {
         })
     }
 
-    /// Adds to a 304 the headers of the corresponding 200 that caches use (RFC 9110, 15.4.5). Vary is omitted: no reply
-    /// depends on headers that caches would have to compare.
+    /// Adds to a 304 the headers of the corresponding 200 that caches use (RFC 9110, 15.4.5). Vary
+    /// is omitted: no reply depends on headers that caches would have to compare.
     fn not_modified(&self, error: S3Error, found: &FoundObject) -> S3Error {
         let version = &found.version;
         let mut error = error
@@ -286,7 +287,8 @@ fn select_part(version: &VersionRecord, number: u32) -> S3Result<Selection> {
         .field("ActualPartCount", version.part_count.max(1).to_string()))
 }
 
-/// Writes the stored checksum if the client asked for it: of the whole object, or of the part that is read.
+/// Writes the stored checksum if the client asked for it: of the whole object, or of the part that
+/// is read.
 fn write_checksum(
     lines: &mut ResponseHead<'_>,
     head: &RequestHead,

@@ -1,7 +1,7 @@
 //! PostObject: an upload from a browser's form (AWS, "POST Object").
 //!
-//! The form's fields carry the credentials and become the headers of an equivalent PutObject, which is authorised and stored like
-//! any other. The file is streamed.
+//! The form's fields carry the credentials and become the headers of an equivalent PutObject, which
+//! is authorised and stored like any other. The file is streamed.
 
 use std::ops::RangeInclusive;
 
@@ -180,7 +180,8 @@ pub(crate) async fn post(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     respond(ex, &form.fields, &version, &stored)
 }
 
-/// Builds the head of the PutObject that the fields describe. Of the real headers it keeps only those that describe the client.
+/// Builds the head of the PutObject that the fields describe. Of the real headers it keeps only
+/// those that describe the client.
 async fn equivalent_head(real: &RequestHead, fields: &Fields) -> S3Result<RequestHead> {
     let mut text = b"PUT / HTTP/1.0\r\n".to_vec();
     for name in ["referer", "user-agent", "x-forwarded-proto"] {

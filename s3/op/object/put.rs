@@ -57,7 +57,8 @@ async fn check_quota(ex: &Exchange<'_, '_>, size: u64) -> S3Result<()> {
     if usage.allows(0, size) {
         return Ok(());
     }
-    // The bytes that the write may free. With suspended versioning they are not looked up, so the write passes.
+    // The bytes that the write may free. With suspended versioning they are not looked up, so the
+    // write passes.
     let replaced = match ex.bucket_record().await?.versioning() {
         Versioning::Enabled => 0,
         Versioning::Unversioned => ex.current_object().await?.map_or(0, |current| current.size),

@@ -21,7 +21,8 @@ fn a_large_body_that_does_not_match_its_digest_leaves_nothing_behind() {
                 .segments()
                 .clone()
         };
-        // A lone body is hashed as it arrives; with concurrent requests, its tail is hashed after it is stored.
+        // A lone body is hashed as it arrives; with concurrent requests, its tail is hashed after
+        // it is stored.
         for others in [0, 5] {
             let _others: Vec<_> = (0..others).map(|_| begin_request()).collect();
             let (head, refused) = client.request("PUT /bucket/key", &[OTHER_MD5], &body).await;

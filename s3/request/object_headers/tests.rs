@@ -95,7 +95,8 @@ const ME: Owner<'static> = Owner {
     account_id: "123456789012",
 };
 
-/// Regression test: only the canonical user id was compared, but clients send the twelve-digit account id.
+/// Regression test: only the canonical user id was compared, but clients send the twelve-digit
+/// account id.
 #[test]
 fn the_expected_owner_is_an_account() {
     for header in [
@@ -119,7 +120,8 @@ fn the_expected_owner_is_an_account() {
     }
 }
 
-/// Regression test: every class except STANDARD was rejected, although backup programs are configured with others.
+/// Regression test: every class except STANDARD was rejected, although backup programs are
+/// configured with others.
 #[test]
 fn storage_classes_keep_their_name_and_standard_is_not_stored() {
     let of = |class: &str| {

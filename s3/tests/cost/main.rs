@@ -1,14 +1,17 @@
-//! The cost fuzzer: no request may cost more CPU time or allocation than a budget that is linear in its size.
+//! The cost fuzzer: no request may cost more CPU time or allocation than a budget that is linear in
+//! its size.
 //!
-//! It sends whole requests to the S3 service of an in-process node. Each case puts generated text into one place of a
-//! request (`shapes.rs`), picks a caller, and installs a bucket policy or a session policy that looks at that place
-//! (`policies.rs`). The size of a case is the bytes of its request, of its reply, and of the settings that it consults.
+//! It sends whole requests to the S3 service of an in-process node. Each case puts generated text
+//! into one place of a request (`shapes.rs`), picks a caller, and installs a bucket policy or a
+//! session policy that looks at that place (`policies.rs`). The size of a case is the bytes of its
+//! request, of its reply, and of the settings that it consults.
 //!
-//! CPU time is that of the core's thread, and its budget is in units that are measured in the same process. So neither the
-//! build profile nor the load of the machine matters. Allocation is that of all threads, and so includes apply.
+//! CPU time is that of the core's thread, and its budget is in units that are measured in the same
+//! process. So neither the build profile nor the load of the machine matters. Allocation is that of
+//! all threads, and so includes apply.
 //!
-//! `cargo test --workspace --test cost` runs a fixed set of seeds. `COST_SECONDS=N` runs fresh seeds for that long instead,
-//! and `COST_SEED=N` replays one.
+//! `cargo test --workspace --test cost` runs a fixed set of seeds. `COST_SECONDS=N` runs fresh
+//! seeds for that long instead, and `COST_SEED=N` replays one.
 
 mod node;
 mod policies;
@@ -33,17 +36,19 @@ static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 const PUTS_PER_REQUEST: f64 = 4.0;
 /// In addition, it may take as long as this many plain loops over its bytes.
 const PASSES_PER_BYTE: f64 = 120.0;
-/// Wildcards are matched by backtracking, so they cost up to one more pass for each part of a pattern, and an action's pattern
-/// is tried on every action. The limits of a policy bound both factors.
+/// Wildcards are matched by backtracking, so they cost up to one more pass for each part of a
+/// pattern, and an action's pattern is tried on every action. The limits of a policy bound both
+/// factors.
 const PASSES_PER_BYTE_WITH_WILDCARDS: f64 = 4000.0;
-/// Each object of a DeleteObjects is committed like a request of its own, and may take this many passes over the policies. It
-/// gets no further time for the head or for wildcards.
+/// Each object of a DeleteObjects is committed like a request of its own, and may take this many
+/// passes over the policies. It gets no further time for the head or for wildcards.
 const PASSES_PER_OBJECT: f64 = 30.0;
 /// Any request may allocate this many bytes.
 const ALLOCATION_PER_REQUEST: usize = 256 << 10;
 /// In addition, it may allocate this many bytes for each of its own, in total.
 const ALLOCATION_PER_BYTE: usize = 32;
-/// A suspect is sent this often. It fails only if it exceeds its budget every time, since noise can only add to a cost.
+/// A suspect is sent this often. It fails only if it exceeds its budget every time, since noise can
+/// only add to a cost.
 const ATTEMPTS: usize = 5;
 /// The number of fixed seeds for each shape.
 const FIXED_SEEDS_PER_SHAPE: u64 = 12;
@@ -141,7 +146,8 @@ impl Units {
     }
 }
 
-/// Sends a case until it stays within its budget, at most [`ATTEMPTS`] times. Returns its lowest usage.
+/// Sends a case until it stays within its budget, at most [`ATTEMPTS`] times. Returns its lowest
+/// usage.
 async fn lowest_usage(node: &Node, units: &Units, case: &Case) -> Usage {
     let request = node.prepare(case).await;
     let mut lowest = units.usage(case, &measure(node, &request).await);
@@ -161,7 +167,8 @@ async fn run(node: &Node, units: &mut Units, seed: u64) -> (u16, Option<String>)
     let case = Case::generate(seed, &node.upload_id);
     let mut usage = lowest_usage(node, units, &case).await;
     if usage.cpu > 1.0 && usage.allocation <= 1.0 {
-        // The machine may have become slower, for example because another process now shares the core's caches.
+        // The machine may have become slower, for example because another process now shares the
+        // core's caches.
         *units = Units::measure(node).await;
         usage = lowest_usage(node, units, &case).await;
     }

@@ -194,7 +194,8 @@ impl Node {
         reply
     }
 
-    /// Sends a request on a new connection, and passes the bytes of the reply to `sink`. Returns its status and its length.
+    /// Sends a request on a new connection, and passes the bytes of the reply to `sink`. Returns
+    /// its status and its length.
     pub async fn exchange(&self, request: &[u8], mut sink: impl FnMut(&[u8])) -> (u16, usize) {
         let exchange = async {
             let mut stream = Stream::connect(self.address).await.unwrap();

@@ -1,5 +1,5 @@
-//! Generates valid policies that are expensive to parse or to evaluate. Each allows everything in the end, so that the
-//! request also reaches its handler.
+//! Generates valid policies that are expensive to parse or to evaluate. Each allows everything in
+//! the end, so that the request also reaches its handler.
 
 use crate::text::Random;
 
@@ -50,7 +50,8 @@ impl Holder {
         }
     }
 
-    /// Returns a short policy with the pattern that takes longest to compare with the condition key `key`.
+    /// Returns a short policy with the pattern that takes longest to compare with the condition key
+    /// `key`.
     pub fn slowest_match(self, key: &str) -> Policy {
         let pattern = format!("*{}z", "?".repeat(250));
         let rest = format!(

@@ -38,7 +38,8 @@ pub struct Request {
     pub query: String,
     pub headers: Vec<(String, String)>,
     pub body: String,
-    /// The body is sent in HTTP chunks of this many bytes, which the server reads one by one, as from a slow client.
+    /// The body is sent in HTTP chunks of this many bytes, which the server reads one by one, as
+    /// from a slow client.
     pub chunk_bytes: Option<usize>,
     /// Further names in `SignedHeaders`, of headers that are not sent.
     pub signed_names: Vec<String>,

@@ -11,7 +11,8 @@ use crate::policies::{BUCKET_POLICY_BYTES, Holder, Policy, SESSION_POLICY_BYTES}
 use crate::request::{Request, Signing};
 use crate::text::{Random, fill, to_bytes};
 
-/// The sizes of hostile text in a head. The largest leaves room for a session token and a signature.
+/// The sizes of hostile text in a head. The largest leaves room for a session token and a
+/// signature.
 const HEAD_BYTES: [usize; 4] = [2000, 8000, 56_000, 56_000];
 /// The size of hostile text in a form or an STS request.
 const FIELDS_BYTES: usize = 30_000;
@@ -200,7 +201,8 @@ impl Case {
         }
     }
 
-    /// The size of the stored settings that the request consults. A session's policy is in the request itself.
+    /// The size of the stored settings that the request consults. A session's policy is in the
+    /// request itself.
     pub fn settings_bytes(&self) -> usize {
         self.bucket_policy.len() + self.cors.as_ref().map_or(0, String::len)
     }

@@ -1,4 +1,5 @@
-//! Generates hostile text: a few pieces of a grammar, repeated or nested until the text has a given size.
+//! Generates hostile text: a few pieces of a grammar, repeated or nested until the text has a given
+//! size.
 
 /// A small deterministic generator (SplitMix64).
 pub struct Random(u64);
@@ -29,7 +30,8 @@ impl Random {
         (0..count).map(|_| self.pick(pieces)).collect()
     }
 
-    /// Repeats a unit of `pieces` to fill about `bytes`. The text may end differently, as a search for its end would fear.
+    /// Repeats a unit of `pieces` to fill about `bytes`. The text may end differently, as a search
+    /// for its end would fear.
     pub fn repeated(&mut self, pieces: &[&str], bytes: usize) -> String {
         let unit = self.unit(pieces);
         let end = if self.one_in(3) {
@@ -40,8 +42,8 @@ impl Random {
         fill(&unit, bytes) + end
     }
 
-    /// Returns items that fill about `bytes` together: very many short ones, or just as many long ones as a limit might allow.
-    /// They are equal, or differ only at their ends.
+    /// Returns items that fill about `bytes` together: very many short ones, or just as many long
+    /// ones as a limit might allow. They are equal, or differ only at their ends.
     pub fn items(&mut self, pieces: &[&str], bytes: usize, count_max: usize) -> Vec<String> {
         let unit = self.unit(pieces);
         let are_distinct = !self.one_in(3);

@@ -112,8 +112,8 @@ fn a_delete_has_limits_and_must_be_complete() {
     assert_eq!(code(delete(b"<Delete>\xff</Delete>")), Code::MalformedXML);
 }
 
-/// Regression test: a Delete could name keys with control characters, although XML 1.0 cannot represent them. The
-/// response then echoed them in a form that no parser accepts.
+/// Regression test: a Delete could name keys with control characters, although XML 1.0 cannot
+/// represent them. The response then echoed them in a form that no parser accepts.
 #[test]
 fn characters_that_xml_forbids_are_refused() {
     for key in [
@@ -210,7 +210,8 @@ fn a_completion_yields_its_parts_in_order() {
     assert_eq!(of(&all).unwrap().len(), 10_000);
 }
 
-/// Regression test: a document of 10,000 parts kept its core busy for 10 ms, and a crafted document for 50 ms.
+/// Regression test: a document of 10,000 parts kept its core busy for 10 ms, and a crafted document
+/// for 50 ms.
 #[test]
 fn a_long_document_lets_other_tasks_run() {
     let part =
@@ -234,8 +235,8 @@ fn a_long_document_lets_other_tasks_run() {
     }
 }
 
-/// Regression test: clients that write an element for each algorithm, empty if they have no value, could not complete
-/// any upload.
+/// Regression test: clients that write an element for each algorithm, empty if they have no value,
+/// could not complete any upload.
 #[test]
 fn an_empty_checksum_of_a_completed_part_is_ignored() {
     let of = |inner: &str| {

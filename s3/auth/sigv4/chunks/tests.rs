@@ -76,8 +76,8 @@ const WITH_TRAILER: [&str; 3] = [
 ];
 const TRAILER_SIGNATURE: &str = "d81f82fc3505edab99d459891051a732e8730629a2e4a59689829ca17fe2e435";
 
-/// Decodes in pieces and verifies chunks as they end; returns the content and the number of bytes after the end of the
-/// body.
+/// Decodes in pieces and verifies chunks as they end; returns the content and the number of bytes
+/// after the end of the body.
 fn decode(decoder: &mut AwsChunked, pieces: &[&[u8]]) -> Result<(Vec<u8>, usize), S3Error> {
     let mut content = Vec::new();
     let mut left = 0;
@@ -353,8 +353,9 @@ impl Recorded {
     }
 }
 
-/// Regression test: minio-go ends the trailers of an unsigned body with LF and two CR LF. The first empty line was
-/// taken for the end of the body and the second for excess data, so every minio-go upload over TLS failed.
+/// Regression test: minio-go ends the trailers of an unsigned body with LF and two CR LF. The first
+/// empty line was taken for the end of the body and the second for excess data, so every minio-go
+/// upload over TLS failed.
 #[test]
 fn the_framing_of_each_sdk_decodes_however_it_is_split() {
     for recorded in RECORDED {
@@ -398,7 +399,8 @@ fn the_framing_of_each_sdk_decodes_however_it_is_split() {
                 "{sdk}"
             );
         }
-        // Nothing may be missing at the end either, except the last empty line if there are no trailers.
+        // Nothing may be missing at the end either, except the last empty line if there are no
+        // trailers.
         for end in 0..bytes.len() - if trailer.is_empty() { 2 } else { 0 } {
             assert!(
                 decode(&mut recorded.decoder(), &[&bytes[..end]]).is_err(),
