@@ -5,7 +5,7 @@
 
 use crate::error::{Code, S3Error};
 use crate::http::head::{Method, RequestHead};
-use crate::http::uri::{self, Query};
+use crate::http::uri::{self, Plus, Query};
 use crate::name::{BucketName, ObjectKey};
 use crate::operation::{self, Operation, ROWS, Row, Target, rows_for};
 
@@ -40,12 +40,12 @@ impl Route {
             },
         };
         let bucket = match bucket {
-            Some(raw) => Some(BucketName::parse(&uri::decode_str(raw, false)?)?),
+            Some(raw) => Some(BucketName::parse(&uri::decode_str(raw, Plus::Literal)?)?),
             None => None,
         };
         let key = match key {
             b"" => None,
-            raw => Some(ObjectKey::parse(uri::decode_str(raw, false)?)?),
+            raw => Some(ObjectKey::parse(uri::decode_str(raw, Plus::Literal)?)?),
         };
         let target = match (&bucket, &key) {
             (None, _) => Target::Service,

@@ -23,7 +23,7 @@ use super::sigv4::keys::Secret;
 use crate::error::{Code, S3Error};
 use crate::http::head::RequestHead;
 use crate::http::time::{LAST_SECOND, iso8601_string};
-use crate::http::uri;
+use crate::http::uri::{self, Plus};
 use crate::iam::principal::Principal;
 use crate::request::checksum::base64_decode;
 use crate::route;
@@ -170,7 +170,7 @@ fn string_to_sign(
         out.push(separator);
         separator = b'&';
         out.extend_from_slice(name.as_bytes());
-        let value = uri::decode(value, true)?;
+        let value = uri::decode(value, Plus::Space)?;
         if contains_signed_parameter(&value) {
             return Err(Code::AccessDenied.with(format!(
                 "The value of {name} contains another parameter, which version 2 cannot sign \

@@ -16,7 +16,7 @@ use std::ops::Range;
 
 use smallvec::SmallVec;
 
-use super::uri::{self, Query, QueryIndex};
+use super::uri::{self, Plus, Query, QueryIndex};
 use crate::error::{Code, S3Error};
 
 /// The maximum size of a head (request line and headers), in bytes.
@@ -255,9 +255,9 @@ impl RequestHead {
         };
         let mut adopted: SmallVec<[(Vec<u8>, Vec<u8>); 4]> = SmallVec::new();
         for (name, value) in self.query().pairs() {
-            let name = uri::decode(name, true)?.to_ascii_lowercase();
+            let name = uri::decode(name, Plus::Space)?.to_ascii_lowercase();
             if scheme.is_header(&name) {
-                adopted.push((name, uri::decode(value, true)?.into_owned()));
+                adopted.push((name, uri::decode(value, Plus::Space)?.into_owned()));
             }
         }
         for (name, value) in adopted {

@@ -10,6 +10,15 @@ use crate::error::{Code, S3Error};
 /// headers as a head.
 pub const PARAMETERS_MAX: usize = 256;
 
+/// What a `+` means in encoded text.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Plus {
+    /// A space, as in a query.
+    Space,
+    /// A plus sign, as in a path.
+    Literal,
+}
+
 /// The set of bytes that encoding leaves as they are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EncodeSet {
@@ -80,8 +89,8 @@ pub fn encode_into(bytes: &[u8], set: EncodeSet, out: &mut Vec<u8>) {
 }
 
 /// Appends `raw`, decoded and encoded again, so that it comes out in canonical form however the
-/// client wrote it. `plus_is_space` is for queries. A `%` that starts no escape stands for itself.
-pub fn recode_into(raw: &[u8], set: EncodeSet, plus_is_space: bool, out: &mut Vec<u8>) {
+/// client wrote it. A `%` that starts no escape stands for itself.
+pub fn recode_into(raw: &[u8], set: EncodeSet, plus: Plus, out: &mut Vec<u8>) {
     let table = set.table();
     let mut at = 0;
     loop {
@@ -101,7 +110,7 @@ pub fn recode_into(raw: &[u8], set: EncodeSet, plus_is_space: bool, out: &mut Ve
                 Some(byte) => (byte, 3),
                 None => (b'%', 1),
             },
-            b'+' if plus_is_space => (b' ', 1),
+            b'+' if plus == Plus::Space => (b' ', 1),
             byte => (byte, 1),
         };
         push(byte, table, out);
@@ -117,10 +126,10 @@ fn escape_at(raw: &[u8], at: usize) -> Option<u8> {
 }
 
 /// Decodes once; borrows if nothing was encoded. A broken escape is [`Code::InvalidURI`].
-pub fn decode(raw: &[u8], plus_is_space: bool) -> Result<Cow<'_, [u8]>, S3Error> {
+pub fn decode(raw: &[u8], plus: Plus) -> Result<Cow<'_, [u8]>, S3Error> {
     let first_special = raw
         .iter()
-        .position(|&byte| byte == b'%' || (plus_is_space && byte == b'+'));
+        .position(|&byte| byte == b'%' || (plus == Plus::Space && byte == b'+'));
     let Some(first) = first_special else {
         return Ok(Cow::Borrowed(raw));
     };
@@ -133,7 +142,7 @@ pub fn decode(raw: &[u8], plus_is_space: bool) -> Result<Cow<'_, [u8]>, S3Error>
                 Some(byte) => (byte, 3),
                 None => return Err(Code::InvalidURI.with("The URI has a broken % escape.")),
             },
-            b'+' if plus_is_space => (b' ', 1),
+            b'+' if plus == Plus::Space => (b' ', 1),
             byte => (byte, 1),
         };
         out.push(byte);
@@ -143,8 +152,8 @@ pub fn decode(raw: &[u8], plus_is_space: bool) -> Result<Cow<'_, [u8]>, S3Error>
 }
 
 /// Decodes once to text; [`Code::InvalidURI`] if the result is not UTF-8.
-pub fn decode_str(raw: &[u8], plus_is_space: bool) -> Result<Cow<'_, str>, S3Error> {
-    let text = match decode(raw, plus_is_space)? {
+pub fn decode_str(raw: &[u8], plus: Plus) -> Result<Cow<'_, str>, S3Error> {
+    let text = match decode(raw, plus)? {
         Cow::Borrowed(bytes) => std::str::from_utf8(bytes).ok().map(Cow::Borrowed),
         Cow::Owned(bytes) => String::from_utf8(bytes).ok().map(Cow::Owned),
     };
@@ -192,7 +201,7 @@ impl QueryIndex {
                 )));
             }
             // A name with a broken escape matches nothing.
-            let Ok(name) = decode(name, true) else {
+            let Ok(name) = decode(name, Plus::Space) else {
                 continue;
             };
             let name_start = names.len();
@@ -273,7 +282,7 @@ impl<'a> Query<'a> {
     /// The decoded value of a parameter.
     pub fn get(&self, name: &str) -> Result<Option<Cow<'a, str>>, S3Error> {
         self.get_raw(name)
-            .map(|value| decode_str(value, true))
+            .map(|value| decode_str(value, Plus::Space))
             .transpose()
     }
 
@@ -304,7 +313,7 @@ pub fn name_is(raw: &[u8], name: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn recoded(raw: &str, set: EncodeSet, plus: bool) -> String {
+    fn recoded(raw: &str, set: EncodeSet, plus: Plus) -> String {
         let mut out = Vec::new();
         recode_into(raw.as_bytes(), set, plus, &mut out);
         String::from_utf8(out).unwrap()
@@ -313,22 +322,28 @@ mod tests {
     #[test]
     fn a_path_is_encoded_once_no_matter_how_it_was_sent() {
         assert_eq!(
-            recoded("/a%2fb/(x)+%7e%20y", EncodeSet::Path, false),
+            recoded("/a%2fb/(x)+%7e%20y", EncodeSet::Path, Plus::Literal),
             "/a/b/%28x%29%2B~%20y"
         );
-        assert_eq!(recoded("100%", EncodeSet::Path, false), "100%25");
-        assert_eq!(recoded("a+b/c", EncodeSet::Unreserved, true), "a%20b%2Fc");
+        assert_eq!(recoded("100%", EncodeSet::Path, Plus::Literal), "100%25");
+        assert_eq!(
+            recoded("a+b/c", EncodeSet::Unreserved, Plus::Space),
+            "a%20b%2Fc"
+        );
     }
 
     #[test]
     fn decoding_happens_once_and_refuses_broken_escapes() {
-        assert_eq!(decode_str(b"a%252Fb+c", false).unwrap(), "a%2Fb+c");
-        assert_eq!(decode_str(b"a+%C3%BC", true).unwrap(), "a ü");
+        assert_eq!(decode_str(b"a%252Fb+c", Plus::Literal).unwrap(), "a%2Fb+c");
+        assert_eq!(decode_str(b"a+%C3%BC", Plus::Space).unwrap(), "a ü");
         for broken in [&b"%"[..], b"%4", b"%zz", b"%+1"] {
-            assert_eq!(decode(broken, false).unwrap_err().code(), Code::InvalidURI);
+            assert_eq!(
+                decode(broken, Plus::Literal).unwrap_err().code(),
+                Code::InvalidURI
+            );
         }
         assert_eq!(
-            decode_str(b"%ff", false).unwrap_err().code(),
+            decode_str(b"%ff", Plus::Literal).unwrap_err().code(),
             Code::InvalidURI
         );
     }

@@ -2,7 +2,7 @@
 
 use crate::error::{Code, S3Error};
 use crate::http::head::RequestHead;
-use crate::http::uri::{self, Query};
+use crate::http::uri::{self, Plus, Query};
 use crate::name::{BucketName, ObjectKey};
 
 /// A copy's source.
@@ -34,7 +34,7 @@ impl CopySource {
             None => (source, &source[..0]),
         };
         // Some clients also encode the first slash. As at AWS, `+` is a space.
-        let decoded = uri::decode_str(path, true)?;
+        let decoded = uri::decode_str(path, Plus::Space)?;
         let path = decoded.strip_prefix('/').unwrap_or(&decoded);
         let (bucket, key) = match path.split_once('/') {
             Some((bucket, key)) if !key.is_empty() => (bucket, key),

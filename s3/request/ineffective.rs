@@ -10,7 +10,8 @@ use std::sync::LazyLock;
 use super::condition;
 use crate::error::{Code, S3Error, S3Result};
 use crate::http::head::{CONDITIONS, Method, RequestHead};
-use crate::http::{time, uri};
+use crate::http::time;
+use crate::http::uri::{self, Plus};
 use crate::operation::{Operation, ROWS, Row};
 
 /// The prefixes of the `x-amz-*` headers whose lines form one list. For any other header, only the
@@ -96,7 +97,7 @@ fn refuse_headers(head: &RequestHead, operation: Operation) -> S3Result<()> {
 fn refuse_parameters(head: &RequestHead, operation: Operation) -> S3Result<()> {
     for (name, value) in head.query().pairs() {
         // A name with a broken escape is no parameter of S3.
-        let Ok(name) = uri::decode(name, true) else {
+        let Ok(name) = uri::decode(name, Plus::Space) else {
             continue;
         };
         // The parameters of a presigned URL have become headers.

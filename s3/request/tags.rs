@@ -5,7 +5,7 @@ use raft::state::record::{Tag, Tags};
 
 use crate::error::{Code, S3Error};
 use crate::http::head::RequestHead;
-use crate::http::uri;
+use crate::http::uri::{self, Plus};
 
 /// The maximum number of tags on an object.
 pub const OBJECT_TAGS_MAX: usize = 10;
@@ -100,7 +100,7 @@ fn has_valid_characters(text: &str) -> bool {
 
 /// Decodes a key or a value of `x-amz-tagging`.
 fn decode(raw: &[u8]) -> Result<String, S3Error> {
-    let text = uri::decode_str(raw, true).map_err(|_| invalid_header())?;
+    let text = uri::decode_str(raw, Plus::Space).map_err(|_| invalid_header())?;
     Ok(text.into_owned())
 }
 

@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use md5::{Digest, Md5};
 use s3::IMPORT_HEADER;
 use s3::http::time::iso8601_string;
-use s3::http::uri::decode_str;
+use s3::http::uri::{Plus, decode_str};
 use s3::limits::OBJECT_PUT_BYTES_MAX;
 use serde::Deserialize;
 use ureq::Body;
@@ -223,7 +223,7 @@ impl Bucket<'_> {
                     .1,
             )?;
             for Upload { key, upload_id } in page.upload {
-                let key = decode_str(key.as_bytes(), true)
+                let key = decode_str(key.as_bytes(), Plus::Space)
                     .map_err(|error| Failure::Invalid(error.to_string()))?
                     .into_owned();
                 if only.is_some_and(|only| only != key) {

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::VecDeque;
 
 use s3::http::time::parse_iso8601_ms;
-use s3::http::uri::decode_str;
+use s3::http::uri::{Plus, decode_str};
 use serde::Deserialize;
 
 use super::client::{Client, Failure, Outcome, parse};
@@ -152,7 +152,7 @@ impl<'a> Lister<'a> {
             .iter()
             .any(|it| matches!(it, Element::EncodingType(kind) if kind == "url"));
         let decode = |text: String| match is_encoded {
-            true => decode_str(text.as_bytes(), true)
+            true => decode_str(text.as_bytes(), Plus::Space)
                 .map(String::from)
                 .map_err(|_| Failure::Invalid(format!("{text} is not UTF-8"))),
             false => Ok(text),

@@ -7,7 +7,7 @@ use smallvec::SmallVec;
 
 use crate::error::{Code, S3Error};
 use crate::http::head::{HEADERS_MAX, RequestHead};
-use crate::http::uri::{self, EncodeSet};
+use crate::http::uri::{self, EncodeSet, Plus};
 
 /// Header names in lower case, so that sorting and searching them compares plain bytes.
 type LowerCase = SmallVec<[u8; 512]>;
@@ -76,7 +76,8 @@ fn not_signed(header: &str) -> S3Error {
 }
 
 fn is_unmodified_since(raw_name: &[u8]) -> bool {
-    uri::decode(raw_name, true).is_ok_and(|name| name.eq_ignore_ascii_case(b"if-unmodified-since"))
+    uri::decode(raw_name, Plus::Space)
+        .is_ok_and(|name| name.eq_ignore_ascii_case(b"if-unmodified-since"))
 }
 
 /// Appends the canonical request to `out`. For a presigned request, the signature query parameter
@@ -92,7 +93,7 @@ pub(crate) fn request(
     out.push(b'\n');
     match head.path() {
         b"" => out.push(b'/'),
-        path => uri::recode_into(path, EncodeSet::Path, false, out),
+        path => uri::recode_into(path, EncodeSet::Path, Plus::Literal, out),
     }
     out.push(b'\n');
     query(head, presigned, out);
@@ -166,9 +167,9 @@ fn query(head: &RequestHead, presigned: bool, out: &mut Vec<u8>) {
             continue;
         }
         let start = text.len();
-        uri::recode_into(name, EncodeSet::Unreserved, true, &mut text);
+        uri::recode_into(name, EncodeSet::Unreserved, Plus::Space, &mut text);
         let middle = text.len();
-        uri::recode_into(value, EncodeSet::Unreserved, true, &mut text);
+        uri::recode_into(value, EncodeSet::Unreserved, Plus::Space, &mut text);
         spans.push((start, middle, text.len()));
     }
     spans.sort_by_key(|&(start, middle, end)| (&text[start..middle], &text[middle..end]));

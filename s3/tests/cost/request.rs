@@ -2,7 +2,7 @@
 
 use hmac::{Hmac, KeyInit, Mac};
 use s3::http::time::amz_date;
-use s3::http::uri::{self, EncodeSet};
+use s3::http::uri::{self, EncodeSet, Plus};
 use sha2::{Digest, Sha256};
 
 use crate::text::to_bytes;
@@ -221,6 +221,11 @@ fn collapsed(value: &str) -> String {
 
 fn recoded(text: &str, set: EncodeSet) -> String {
     let mut out = Vec::new();
-    uri::recode_into(&to_bytes(text), set, set == EncodeSet::Unreserved, &mut out);
+    let plus = if set == EncodeSet::Unreserved {
+        Plus::Space
+    } else {
+        Plus::Literal
+    };
+    uri::recode_into(&to_bytes(text), set, plus, &mut out);
     String::from_utf8(out).unwrap()
 }

@@ -5,8 +5,8 @@
 use hamster_fuzz::{Source, bounded, percent_decode, percent_encode};
 use libfuzzer_sys::fuzz_target;
 use s3::http::head::RequestHead;
-use s3::request::copy_source::CopySource;
 use s3::name::{BucketName, ObjectKey};
+use s3::request::copy_source::CopySource;
 
 type Named = (String, String, Option<String>);
 

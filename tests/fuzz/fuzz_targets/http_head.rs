@@ -5,10 +5,10 @@
 use hamster_fuzz::{bounded, percent_decode, percent_encode};
 use libfuzzer_sys::fuzz_target;
 use s3::error::S3Error;
-use s3::http::head::{HEADERS_MAX, HEAD_BYTES_MAX, RequestHead};
+use s3::http::head::{HEAD_BYTES_MAX, HEADERS_MAX, RequestHead};
 use s3::iam::Owner;
-use s3::request::object_headers;
 use s3::request::copy_source::CopySource;
+use s3::request::object_headers;
 use s3::route::Route;
 
 type Parsed = Result<Option<usize>, (u16, String)>;

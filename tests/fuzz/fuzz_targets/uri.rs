@@ -3,7 +3,9 @@
 
 use hamster_fuzz::{Source, bounded, percent_decode, percent_encode};
 use libfuzzer_sys::fuzz_target;
-use s3::http::uri::{EncodeSet, Query, decode, decode_str, encode_into, name_is, recode_into};
+use s3::http::uri::{
+    EncodeSet, Plus, Query, decode, decode_str, encode_into, name_is, recode_into,
+};
 
 fn encoded(bytes: &[u8], set: EncodeSet) -> Vec<u8> {
     let mut out = Vec::new();
@@ -11,9 +13,9 @@ fn encoded(bytes: &[u8], set: EncodeSet) -> Vec<u8> {
     out
 }
 
-fn recoded(raw: &[u8], set: EncodeSet, plus_is_space: bool) -> Vec<u8> {
+fn recoded(raw: &[u8], set: EncodeSet, plus: Plus) -> Vec<u8> {
     let mut out = Vec::new();
-    recode_into(raw, set, plus_is_space, &mut out);
+    recode_into(raw, set, plus, &mut out);
     out
 }
 
@@ -31,15 +33,15 @@ fn one_text(raw: &[u8]) {
         EncodeSet::Path,
         EncodeSet::ListEncoding,
     ] {
-        for plus_is_space in [false, true] {
+        for plus in [Plus::Literal, Plus::Space] {
             let ours = encoded(raw, set);
-            let decoded = decode(&ours, plus_is_space).expect("ours is well-formed");
+            let decoded = decode(&ours, plus).expect("ours is well-formed");
             assert_eq!(*decoded, *raw, "{set:?}");
         }
     }
-    for plus in [false, true] {
+    for plus in [Plus::Literal, Plus::Space] {
         let decoded = decode(raw, plus).ok().map(|text| text.into_owned());
-        assert_eq!(decoded, percent_decode(raw, plus));
+        assert_eq!(decoded, percent_decode(raw, plus == Plus::Space));
         let text = decode_str(raw, plus).ok().map(|text| text.into_owned());
         assert_eq!(
             text,
@@ -81,7 +83,7 @@ fn raw_query(raw: &[u8]) {
     let query = Query::new(raw);
     assert_eq!(query.pairs().collect::<Vec<_>>(), expected);
     for (name, _) in &expected {
-        let Ok(text) = decode_str(name, true) else {
+        let Ok(text) = decode_str(name, Plus::Space) else {
             continue;
         };
         assert!(name_is(name, &text) && query.has(&text));
