@@ -444,6 +444,12 @@ fn xml_setting(draft: &mut Draft<'_>) -> Request {
         ("/scratch?tagging", "Tagging", "<TagSet/>"),
         ("/scratch?acl", "AccessControlPolicy", "<Owner/>"),
         (
+            "/scratch?versioning",
+            "VersioningConfiguration",
+            "<Status/>",
+        ),
+        ("/scratch?object-lock", "ObjectLockConfiguration", "<Rule/>"),
+        (
             "/scratch?publicAccessBlock",
             "PublicAccessBlockConfiguration",
             "<BlockPublicAcls/>",
