@@ -1,4 +1,5 @@
-//! Builds the SigV4 canonical request: the text that client and server both derive from a request in order to sign it.
+//! Builds the SigV4 canonical request: the text that client and server both derive from a request
+//! in order to sign it.
 //!
 //! S3's rules differ from those of other services: the path is encoded once and not normalised.
 
@@ -6,7 +7,7 @@ use smallvec::SmallVec;
 
 use crate::error::{Code, S3Error};
 use crate::http::head::{HEADERS_MAX, RequestHead};
-use crate::http::uri::{self, EncodeSet};
+use crate::http::uri::{self, EncodeSet, Plus};
 
 /// Header names in lower case, so that sorting and searching them compares plain bytes.
 type LowerCase = SmallVec<[u8; 512]>;
@@ -17,11 +18,12 @@ fn lower_case(text: &[u8]) -> LowerCase {
     lower
 }
 
-/// Rejects a request that does not sign `host` and every `x-amz-*` header present. (The signature always covers
-/// `x-amz-date` and `x-amz-content-sha256`.)
+/// Rejects a request that does not sign `host` and every `x-amz-*` header present. (The signature
+/// always covers `x-amz-date` and `x-amz-content-sha256`.)
 ///
-/// The signed names must be distinct and limited in number, so that the canonical request is about as long as the head.
-/// Otherwise a 64 KiB head could list one long header repeatedly and expand to 500 MiB.
+/// The signed names must be distinct and limited in number, so that the canonical request is about
+/// as long as the head. Otherwise a 64 KiB head could list one long header repeatedly and expand to
+/// 500 MiB.
 pub(crate) fn check_signed_headers(
     head: &RequestHead,
     signed: &[u8],
@@ -51,7 +53,8 @@ pub(crate) fn check_signed_headers(
             ));
         }
     }
-    // If-Match overrides If-Unmodified-Since (RFC 9110, 13.2.2), so the holder of a URL could use it to lift that condition.
+    // If-Match overrides If-Unmodified-Since (RFC 9110, 13.2.2), so the holder of a URL could use
+    // it to lift that condition.
     let adds_if_match =
         presigned && head.sent_header_all("if-match").next().is_some() && !listed(b"if-match");
     if adds_if_match && head.header("if-unmodified-since").is_some() {
@@ -73,10 +76,12 @@ fn not_signed(header: &str) -> S3Error {
 }
 
 fn is_unmodified_since(raw_name: &[u8]) -> bool {
-    uri::decode(raw_name, true).is_ok_and(|name| name.eq_ignore_ascii_case(b"if-unmodified-since"))
+    uri::decode(raw_name, Plus::Space)
+        .is_ok_and(|name| name.eq_ignore_ascii_case(b"if-unmodified-since"))
 }
 
-/// Appends the canonical request to `out`. For a presigned request, the signature query parameter is omitted.
+/// Appends the canonical request to `out`. For a presigned request, the signature query parameter
+/// is omitted.
 pub(crate) fn request(
     head: &RequestHead,
     signed: &[u8],
@@ -88,7 +93,7 @@ pub(crate) fn request(
     out.push(b'\n');
     match head.path() {
         b"" => out.push(b'/'),
-        path => uri::recode_into(path, EncodeSet::Path, false, out),
+        path => uri::recode_into(path, EncodeSet::Path, Plus::Literal, out),
     }
     out.push(b'\n');
     query(head, presigned, out);
@@ -131,7 +136,8 @@ pub(crate) fn request(
     out.extend_from_slice(payload);
 }
 
-/// Appends a trimmed value with each run of spaces and tabs collapsed to one space, as boto3 and the SDK for Rust sign it.
+/// Appends a trimmed value with each run of spaces and tabs collapsed to one space, as boto3 and
+/// the SDK for Rust sign it.
 fn collapse(value: &[u8], out: &mut Vec<u8>) {
     if memchr::memchr2(b' ', b'\t', value).is_none() {
         out.extend_from_slice(value);
@@ -152,7 +158,8 @@ fn query(head: &RequestHead, presigned: bool, out: &mut Vec<u8>) {
     if head.query().raw().is_empty() {
         return;
     }
-    // The parameters are written one after the other into one buffer, and their positions are sorted.
+    // The parameters are written one after the other into one buffer, and their positions are
+    // sorted.
     let mut text = Vec::with_capacity(head.query().raw().len() + 64);
     let mut spans: SmallVec<[(usize, usize, usize); 16]> = SmallVec::new();
     for (name, value) in head.query().pairs() {
@@ -160,9 +167,9 @@ fn query(head: &RequestHead, presigned: bool, out: &mut Vec<u8>) {
             continue;
         }
         let start = text.len();
-        uri::recode_into(name, EncodeSet::Unreserved, true, &mut text);
+        uri::recode_into(name, EncodeSet::Unreserved, Plus::Space, &mut text);
         let middle = text.len();
-        uri::recode_into(value, EncodeSet::Unreserved, true, &mut text);
+        uri::recode_into(value, EncodeSet::Unreserved, Plus::Space, &mut text);
         spans.push((start, middle, text.len()));
     }
     spans.sort_by_key(|&(start, middle, end)| (&text[start..middle], &text[middle..end]));

@@ -2,7 +2,7 @@
 
 use hmac::{Hmac, KeyInit, Mac};
 use s3::http::time::amz_date;
-use s3::http::uri::{self, EncodeSet};
+use s3::http::uri::{self, EncodeSet, Plus};
 use sha2::{Digest, Sha256};
 
 use crate::text::to_bytes;
@@ -38,7 +38,8 @@ pub struct Request {
     pub query: String,
     pub headers: Vec<(String, String)>,
     pub body: String,
-    /// The body is sent in HTTP chunks of this many bytes, which the server reads one by one, as from a slow client.
+    /// The body is sent in HTTP chunks of this many bytes, which the server reads one by one, as
+    /// from a slow client.
     pub chunk_bytes: Option<usize>,
     /// Further names in `SignedHeaders`, of headers that are not sent.
     pub signed_names: Vec<String>,
@@ -220,6 +221,11 @@ fn collapsed(value: &str) -> String {
 
 fn recoded(text: &str, set: EncodeSet) -> String {
     let mut out = Vec::new();
-    uri::recode_into(&to_bytes(text), set, set == EncodeSet::Unreserved, &mut out);
+    let plus = if set == EncodeSet::Unreserved {
+        Plus::Space
+    } else {
+        Plus::Literal
+    };
+    uri::recode_into(&to_bytes(text), set, plus, &mut out);
     String::from_utf8(out).unwrap()
 }
