@@ -27,21 +27,26 @@ pub struct Flags {
     remote: Remote,
 }
 
-/// Fetches the backup, verifies it, and gives it its name.
+/// Fetches the backup into a temporary file, verifies it, and renames it.
 pub fn run(Flags { file, remote }: &Flags, out: Out<'_>) -> Result<()> {
     // A rename would replace a device or a pipe, such as /dev/stdout.
     if file.symlink_metadata().is_ok_and(|found| !found.is_file()) {
         return Err(Error::usage(format!(
-            "{} is not a regular file: give the name of one",
+            "{} is not a regular file: choose another path for the backup",
             file.display()
         )));
     }
     let mut draft = file.as_os_str().to_owned();
     draft.push(format!(".{}.partial", std::process::id()));
     let draft = PathBuf::from(draft);
-    let fetched =
-        fetch(remote, &draft).and_then(|size| Ok((size, BackupFile::open(&draft)?.read()?.1)));
-    let (size, summary) = fetched.or_else(|error| files::remove(&draft).and(Err(error)))?;
+    let verified = fetch(remote, &draft).and_then(|size| {
+        let (_, summary) = BackupFile::open(&draft)?.read()?;
+        Ok((size, summary))
+    });
+    if verified.is_err() {
+        files::remove(&draft)?;
+    }
+    let (size, summary) = verified?;
     files::rename(&draft, file)?;
     let totals = summary.totals;
     let (_, index) = summary.end.unwrap_or_default();
@@ -74,7 +79,8 @@ fn fetch(remote: &Remote, path: &Path) -> Result<u64> {
             offset: request.offset + chunk.bytes.len() as u64,
         };
         if chunk.is_last {
-            return file.sync_all().map(|()| request.offset).map_err(failed);
+            file.sync_all().map_err(failed)?;
+            return Ok(request.offset);
         }
         if chunk.bytes.is_empty() {
             park_timeout(POLL_INTERVAL);

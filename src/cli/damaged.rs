@@ -23,9 +23,9 @@ pub fn run(Flags { remote, limit }: Flags, out: Out<'_>) -> Result<()> {
     let mut cursor = Vec::new();
     loop {
         let page = remote.call::<ListDamaged>(&DamagedRequest { cursor })?;
-        page.objects
-            .into_iter()
-            .for_each(|object| found.add(object));
+        for object in page.objects {
+            found.add(object);
+        }
         cursor = page.cursor;
         if cursor.is_empty() || found.count() > limit {
             break;

@@ -15,38 +15,36 @@ pub struct Flags {
     remote: Remote,
     #[command(subcommand)]
     action: Action,
-    /// Do not ask, even if the directory shares its file system or is too small, objects take more space, or shards leave the data directory
+    /// Do not ask for confirmation, even if the directory is small or shares a file system, objects will take more space, or shards will move out of the data directory
     #[arg(long, global = true)]
     yes: bool,
 }
 
 #[derive(clap::Subcommand)]
 enum Action {
-    /// Make an empty directory a drive, or take back a drive that has moved, was replaced or kept corrupting
+    /// Add an empty directory as a drive, or reattach a drive that has moved, was replaced or kept corrupting data
     Add {
         /// The directory
         path: PathBuf,
     },
-    /// Make an empty directory a drive, and move the shards of another drive off it
+    /// Add an empty directory as a drive, and drain the drive that it replaces
     Replace {
         /// Number or path of the old drive
         old: String,
-        /// Directory of the new drive; it may be that of the old one if that is missing
+        /// Directory of the new drive; it may be the old drive's path if that drive is missing
         path: PathBuf,
     },
-    /// List the drives of the node, with their devices and the counts of their faults
+    /// List the drives of the node, with their devices and fault counts
     List,
 }
 
 /// Runs an action.
-pub fn run(
-    Flags {
+pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
+    let Flags {
         remote,
         action,
         yes,
-    }: Flags,
-    out: Out<'_>,
-) -> Result<()> {
+    } = flags;
     match action {
         Action::Add { path } => add(&remote, &path, None, yes, out),
         Action::Replace { old, path } => add(&remote, &path, Some(old), yes, out),
@@ -74,7 +72,7 @@ fn add(
         .ok()
         .and_then(|path| path.into_os_string().into_string().ok());
     let path = absolute
-        .ok_or_else(|| Error::usage(format!("{} is no valid path in UTF-8", path.display())))?;
+        .ok_or_else(|| Error::usage(format!("{} is not a valid UTF-8 path", path.display())))?;
     let request = AddDriveRequest {
         path: path.clone(),
         replaces,
@@ -98,7 +96,7 @@ fn add(
     };
     for number in &added.retired {
         text.push_str(&format!(
-            "drive {number} is drained, and disappears from `hamster drive list` once it is empty; then leave out its --drive\n"
+            "drive {number} is being drained, and disappears from `hamster drive list` once it is empty; then remove its --drive flag\n"
         ));
     }
     remote.print(out, &added, &text)

@@ -19,22 +19,27 @@ pub fn environment(name: &str) -> Option<String> {
 /// Binds the flags of a verb to environment variables. Commas separate the values of a repeatable flag.
 pub fn with_variables(verb: Command) -> Command {
     let takes_all = NODE_VERBS.contains(&verb.get_name());
-    verb.mut_args(|flag| match flag.get_long() {
-        Some(long) if long == "data-dir" || takes_all && !SECRET_FLAGS.contains(&long) => {
-            let name = format!("HAMSTER_{}", long.to_uppercase().replace('-', "_"));
-            with_variable(flag, name)
+    verb.mut_args(|flag| {
+        let Some(long) = flag.get_long() else {
+            return flag;
+        };
+        let has_variable = long == "data-dir" || (takes_all && !SECRET_FLAGS.contains(&long));
+        if !has_variable {
+            return flag;
         }
-        _ => flag,
+        let name = format!("HAMSTER_{}", long.to_uppercase().replace('-', "_"));
+        with_variable(flag, name)
     })
 }
 
 fn with_variable(flag: Arg, name: String) -> Arg {
     let is_switch = matches!(flag.get_action(), ArgAction::SetTrue);
-    // clap would count these as given, and report conflicts with other flags.
-    let is_unset =
-        |value: String| value.is_empty() || is_switch && OFF.contains(&&value.to_lowercase()[..]);
-    if std::env::var(&name).is_ok_and(is_unset) {
-        return flag;
+    if let Ok(value) = std::env::var(&name) {
+        let is_off = is_switch && OFF.contains(&value.to_lowercase().as_str());
+        // clap would count the flag as given, and report conflicts with other flags.
+        if value.is_empty() || is_off {
+            return flag;
+        }
     }
     let flag = flag.env(name).hide_env_values(true);
     match flag.get_action() {

@@ -46,7 +46,7 @@ pub struct Flags {
     /// Number of keys that are copied at the same time
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=256))]
     jobs: u16,
-    /// Delete the versions and settings of these buckets that the source does not have, and weaken locks to match it, even if clients made them in Hamster
+    /// Make the buckets mirror the source: delete versions and settings that it lacks, and weaken locks to match it, even those that clients created in Hamster
     #[arg(long)]
     delete: bool,
     /// Print each finding, and then the totals, as one line of JSON
@@ -69,30 +69,26 @@ fn importer(flags: &Flags, events: flume::Sender<Event>) -> Result<Importer> {
         ))
     })?;
     let token = credentials::variable_or_file(&environment, "HAMSTER_SOURCE_SESSION_TOKEN")?;
-    let client = |endpoint: &Endpoint, signer| {
-        Ok(Client::new(
-            endpoint.clone(),
-            http_agent(flags.ca.as_deref())?,
-            signer,
-            events.clone(),
-        ))
-    };
+    let token = token.as_deref().map(String::as_str);
+    let source_signer = Signer::new(&source_key, token, &flags.from_region);
+    let target_signer = Signer::new(&admin_key("import")?, None, &flags.to_region);
+    let ca = flags.ca.as_deref();
     Ok(Importer {
-        source: client(
-            &flags.from,
-            Signer::new(
-                &source_key,
-                token.as_deref().map(String::as_str),
-                &flags.from_region,
-            ),
-        )?,
-        target: client(
-            &flags.to,
-            Signer::new(&admin_key("import")?, None, &flags.to_region),
-        )?,
+        source: Client::new(
+            flags.from.clone(),
+            http_agent(ca)?,
+            source_signer,
+            events.clone(),
+        ),
+        target: Client::new(
+            flags.to.clone(),
+            http_agent(ca)?,
+            target_signer,
+            events.clone(),
+        ),
         jobs: flags.jobs.into(),
         deletes: flags.delete,
-        events: events.clone(),
+        events,
     })
 }
 
@@ -102,22 +98,27 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     let importer = importer(&flags, sender)?;
     let buckets = flags.buckets;
     let (done, result) = flume::bounded(1);
-    spawn_thread("import", move || drop(done.send(importer.run(buckets))))
-        .map_err(|error| Error::refused(format!("cannot start a thread: {error}")))?;
+    spawn_thread("import", move || {
+        let _ = done.send(importer.run(buckets));
+    })
+    .map_err(|error| Error::refused(format!("cannot start a thread: {error}")))?;
     let mut summary = Summary::default();
     let mut bucket = "all buckets".to_owned();
-    let mut shown = (now(), 0);
-    let mut advanced = now();
+    let mut shown_at = now();
+    let mut shown_bytes = 0;
+    let mut advanced_at = now();
     let mut problem = String::new();
     loop {
         let event = match events.recv_timeout(PROGRESS_INTERVAL) {
             Err(RecvTimeoutError::Disconnected) => break,
             received => received.ok(),
         };
-        event.iter().for_each(|event| summary.add(event));
+        if let Some(event) = &event {
+            summary.add(event);
+        }
         if !matches!(event, None | Some(Event::Retrying(_))) {
-            advanced = now();
-        } else if advanced.elapsed() > STALL_TIMEOUT {
+            advanced_at = now();
+        } else if advanced_at.elapsed() > STALL_TIMEOUT {
             let cause = format!(
                 "the import has made no progress for {}s{problem}",
                 STALL_TIMEOUT.as_secs()
@@ -138,15 +139,16 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
             Some(Event::Finding(finding)) => print_line(out, format_args!("{finding}"))?,
             _ => {}
         }
-        if shown.0.elapsed() >= PROGRESS_INTERVAL {
-            let rate = (summary.bytes - shown.1) as f64 / shown.0.elapsed().as_secs_f64();
+        if shown_at.elapsed() >= PROGRESS_INTERVAL {
+            let rate = (summary.bytes - shown_bytes) as f64 / shown_at.elapsed().as_secs_f64();
             note(format_args!(
                 "{}: {summary}; {}/s{problem}",
                 bucket.escape_debug(),
                 bytes(rate as u64)
             ));
-            shown = (now(), summary.bytes);
-            if advanced.elapsed() < PROGRESS_INTERVAL {
+            shown_at = now();
+            shown_bytes = summary.bytes;
+            if advanced_at.elapsed() < PROGRESS_INTERVAL {
                 problem.clear();
             }
         }
@@ -157,9 +159,12 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         summary.to_string()
     };
     print_line(out, format_args!("{text}"))?;
-    result
-        .recv()
-        .map_err(|_| Error::failed("the import has ended unexpectedly: run it again"))??;
+    let Ok(outcome) = result.recv() else {
+        return Err(Error::failed(
+            "the import stopped unexpectedly: run it again",
+        ));
+    };
+    outcome?;
     match summary.failures {
         0 => Ok(()),
         count => Err(Error::failed(format!(

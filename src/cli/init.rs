@@ -53,22 +53,22 @@ impl Labels {
             (&self.host, &record.host),
             (&self.zone, &record.zone),
         ];
-        names
+        let names_match = names
             .iter()
-            .all(|(given, own)| given.as_ref().is_none_or(|given| given == *own))
-            && self
-                .capacity
-                .is_none_or(|capacity| capacity == record.capacity_bytes)
+            .all(|(given, own)| given.as_ref().is_none_or(|given| given == *own));
+        let capacity_matches = self
+            .capacity
+            .is_none_or(|capacity| capacity == record.capacity_bytes);
+        names_match && capacity_matches
     }
 
     /// Builds the record of a new node from these flags.
     pub fn record(&self, listen: SocketAddr, advertise: Option<&str>) -> Result<NodeRecord> {
-        let or_host = |name: &Option<String>| name.clone().unwrap_or_else(identity::host_name);
         let record = NodeRecord {
             listen: listen.to_string(),
             advertise: advertise.unwrap_or_default().to_owned(),
-            node_name: or_host(&self.node),
-            host: or_host(&self.host),
+            node_name: self.node.clone().unwrap_or_else(identity::host_name),
+            host: self.host.clone().unwrap_or_else(identity::host_name),
             zone: self.zone.clone().unwrap_or_else(|| "default".to_owned()),
             capacity_bytes: self.capacity.unwrap_or_default(),
             ..NodeRecord::default()

@@ -22,13 +22,13 @@ pub struct Flags {
 
 impl Flags {
     fn request(&self) -> JobRequest {
+        let action = if self.cancel {
+            JobAction::Cancel
+        } else {
+            JobAction::Start
+        };
         JobRequest {
-            action: if self.cancel {
-                JobAction::Cancel
-            } else {
-                JobAction::Start
-            }
-            .into(),
+            action: action.into(),
             confirmed: false,
         }
     }
@@ -39,7 +39,7 @@ impl Flags {
 pub struct OptimizeFlags {
     #[command(flatten)]
     job: Flags,
-    /// Also re-encode objects that then tolerate fewer failures
+    /// Also re-encode objects that would then tolerate fewer failures
     #[arg(long)]
     yes: bool,
 }
@@ -82,7 +82,10 @@ pub fn optimize(OptimizeFlags { job: flags, yes }: &OptimizeFlags, out: Out<'_>)
     }
     remote.say(
         out,
-        &format!("re-encoding {}; Ctrl-C stops only the watching", first.left),
+        &format!(
+            "re-encoding {}; after Ctrl-C it continues in the background",
+            first.left
+        ),
     )?;
     let progress = remote.watch(out, || remote.call::<api::Optimize>(&JobRequest::default()))?;
     remote.conclude(out, &progress, &progress, "optimize", DONE)
@@ -96,7 +99,7 @@ pub fn scrub(flags: &Flags, out: Out<'_>) -> Result<()> {
         return remote.print(
             out,
             &first,
-            "the scrub is cancelled; the continuous scrub goes on",
+            "the scrub is cancelled; the continuous scrub keeps running",
         );
     } else if flags.no_wait {
         return remote.print(
@@ -105,7 +108,10 @@ pub fn scrub(flags: &Flags, out: Out<'_>) -> Result<()> {
             "the scrub has started: `hamster jobs` shows the progress",
         );
     }
-    remote.say(out, "scrubbing all drives; Ctrl-C stops only the watching")?;
+    remote.say(
+        out,
+        "scrubbing all drives; after Ctrl-C it continues in the background",
+    )?;
     let report = remote.watch(out, || remote.call::<api::Scrub>(&JobRequest::default()))?;
     let lines: Vec<String> = report.nodes.iter().map(node_line).collect();
     remote.conclude(
@@ -115,13 +121,14 @@ pub fn scrub(flags: &Flags, out: Out<'_>) -> Result<()> {
         "the scrub",
         &lines.join("\n"),
     )?;
-    match scrub_problems(&report.nodes)[..] {
-        [] => remote.say(out, "the scrub found no damage"),
-        ref problems => Err(Error::failed(format!(
+    let problems = scrub_problems(&report.nodes);
+    if !problems.is_empty() {
+        return Err(Error::failed(format!(
             "{}: see `hamster status`",
             problems.join("; ")
-        ))),
+        )));
     }
+    remote.say(out, "the scrub found no damage")
 }
 
 fn node_line(node: &NodeScrub) -> String {
@@ -147,21 +154,16 @@ fn scrub_problems(nodes: &[NodeScrub]) -> Vec<String> {
             counted(damaged, "damaged shard")
         ));
     }
-    for NodeScrub {
-        name,
-        finished,
-        skipped,
-        ..
-    } in nodes
-    {
-        if !finished {
+    for node in nodes {
+        let name = &node.name;
+        if !node.finished {
             problems.push(format!(
                 "{name} is down, and scrubs its drives when it returns"
             ));
-        } else if *skipped > 0 {
+        } else if node.skipped > 0 {
             problems.push(format!(
-                "{name} skipped {} on missing or faulty drives, or that did not respond",
-                counted(*skipped, "shard")
+                "{name} skipped {} because their drives are missing, faulty or not responding",
+                counted(node.skipped, "shard")
             ));
         }
     }

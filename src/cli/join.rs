@@ -16,7 +16,7 @@ use crate::node::recovery;
 /// The sources of a join token.
 #[derive(clap::Args)]
 pub struct TokenFlags {
-    /// Token that `hamster token` printed at a member [env: HAMSTER_TOKEN]
+    /// Token from `hamster token`, run on any member [env: HAMSTER_TOKEN]
     #[arg(long, value_name = "TOKEN", help_heading = "Joining")]
     token: Option<String>,
     /// Read the token from a file, which keeps it out of the process list [env: HAMSTER_TOKEN_FILE]
@@ -70,12 +70,13 @@ impl JoinFlags {
 
     /// The member that the new node replaces.
     pub fn replaces(&self) -> Replaces<'_> {
-        self.replaces
-            .as_deref()
-            .map_or(Replaces::Nobody, |node| Replaces::Member {
+        match &self.replaces {
+            Some(node) => Replaces::Member {
                 node,
                 force: self.force,
-            })
+            },
+            None => Replaces::Nobody,
+        }
     }
 
     /// The member that a node with `--peer` replaces, if that member has its name or its address.
@@ -116,7 +117,7 @@ pub struct Flags {
     advertise: Option<String>,
     #[command(flatten)]
     join: JoinFlags,
-    /// Return as the member that this node was, with its shards; its log and metadata are set aside
+    /// Rejoin as the same member and keep its shards; its old log and metadata are set aside
     #[arg(long, conflicts_with = "replaces", help_heading = "Joining")]
     readmit: bool,
     /// With --readmit: a surviving drive of a node whose data directory is lost; repeat it for each drive
@@ -142,33 +143,7 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     }
     user::become_owner(&flags.data_dir, &flags.drive)?;
     let record = if flags.readmit {
-        let record = returning(flags, record)?;
-        let data = DataDir::lock(&flags.data_dir)?;
-        let position = if flags.join.force {
-            None
-        } else {
-            recovery::local_position(&data)?
-        };
-        if !flags.join.force && position.is_none() {
-            print_line(
-                out,
-                format_args!(
-                    "this node has no readable metadata: it gets the cluster's, and keeps its shards"
-                ),
-            )?;
-        }
-        let record = join_client::readmit(&data, &token, &record, &flags.drive, position)?;
-        for (number, path) in data.unclaimed_drives() {
-            let path = path.display();
-            print_line(
-                out,
-                format_args!(
-                    "drive {number} ({path}) was not named, and counts as missing: if it has survived, repeat this command with a \
-                     new token and --drive {path}"
-                ),
-            )?;
-        }
-        record
+        readmit(flags, &token, record, out)?
     } else {
         join_client::join(
             &DataDir::lock(&flags.data_dir)?,
@@ -197,6 +172,35 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
             flags.data_dir.display()
         ),
     )
+}
+
+/// Rejoins as the member that this node was. Returns its record.
+fn readmit(flags: &Flags, token: &str, new: NodeRecord, out: Out<'_>) -> Result<NodeRecord> {
+    let record = returning(flags, new)?;
+    let data = DataDir::lock(&flags.data_dir)?;
+    let mut position = None;
+    if !flags.join.force {
+        position = recovery::local_position(&data)?;
+        if position.is_none() {
+            print_line(
+                out,
+                format_args!(
+                    "this node has no readable metadata: it will fetch the cluster's metadata, and keep its shards"
+                ),
+            )?;
+        }
+    }
+    let record = join_client::readmit(&data, token, &record, &flags.drive, position)?;
+    for (number, path) in data.unclaimed_drives() {
+        let path = path.display();
+        print_line(
+            out,
+            format_args!(
+                "drive {number} ({path}) was not named, and counts as missing: if it has survived, repeat this command with a new token and --drive {path}"
+            ),
+        )?;
+    }
+    Ok(record)
 }
 
 /// Returns the record of the member that is readmitted: from its identity, or else from its drives and the record `new`.

@@ -17,6 +17,7 @@ use crate::admin::api::{
 use crate::cluster::CALL_BYTES_MAX;
 use crate::data_dir::files;
 use crate::error::{Error, Result};
+use s3::http::time::parse_iso8601_ms;
 
 /// The flags of `key`.
 #[derive(clap::Args)]
@@ -50,11 +51,11 @@ enum Action {
         /// Name of the key
         name: String,
     },
-    /// Change a key; any flag that gives a permission replaces all of its permissions
+    /// Change a key; the permission flags, if any are given, replace all of its permissions
     Update {
         #[command(flatten)]
         settings: Settings,
-        /// Take all permissions from the key
+        /// Remove all of the key's permissions
         #[arg(long, conflicts_with_all = ["read", "write", "policy", "admin", "read_only_admin"], help_heading = "Permissions")]
         no_permissions: bool,
     },
@@ -71,7 +72,7 @@ enum Action {
         /// Name of the key
         name: String,
     },
-    /// Say which statement decides a request; exits with 1 if it is denied
+    /// Show which policy statement allows or denies a request; exits with 1 if it is denied
     Check {
         /// Name of the key, or root, or anonymous
         name: String,
@@ -80,7 +81,7 @@ enum Action {
         /// BUCKET or BUCKET/KEY
         #[arg(default_value = "", hide_default_value = true)]
         resource: String,
-        /// Value of a condition key, such as aws:SourceIp=192.0.2.1; repeat it for each
+        /// Value of a condition key, such as aws:SourceIp=192.0.2.1; repeatable
         #[arg(long, value_name = "KEY=VALUE")]
         context: Vec<String>,
     },
@@ -90,22 +91,22 @@ enum Action {
 struct Settings {
     /// Name of the key
     name: String,
-    /// Let it get and list the objects of this bucket, or of all with '*'; repeat it for each
+    /// Allow getting and listing the objects of this bucket, or of all buckets with '*'; repeatable
     #[arg(long, value_name = "BUCKET", help_heading = "Permissions")]
     read: Vec<String>,
-    /// Let it create this bucket, and put and delete its objects; this does not include --read
+    /// Allow creating this bucket, and putting and deleting its objects; this does not include --read
     #[arg(long, value_name = "BUCKET", help_heading = "Permissions")]
     write: Vec<String>,
     /// File with a policy in AWS's JSON; - for standard input
     #[arg(long, value_name = "FILE", help_heading = "Permissions")]
     policy: Option<PathBuf>,
-    /// Let it do everything in S3 that no policy denies; without --policy, also manage keys and operate the cluster
+    /// Allow everything in S3 that no policy denies; without --policy, also allow managing keys and operating the cluster
     #[arg(long, help_heading = "Permissions")]
     admin: bool,
-    /// Let it run the admin commands that change nothing, and see the console; this gives no access to objects
+    /// Allow read-only admin commands and viewing the console; this gives no access to objects
     #[arg(long, conflicts_with_all = ["admin", "policy", "oidc_issuer"], help_heading = "Permissions")]
     read_only_admin: bool,
-    /// When it stops working: after a time such as 90d, on a date such as 2030-01-31 (UTC), or never
+    /// When the key expires: after a time such as 90d, on a date such as 2030-01-31 (UTC), or never
     #[arg(long, value_name = "WHEN", value_parser = parse_expiry)]
     expires: Option<u64>,
     /// URL of the OpenID Connect issuer whose tokens may assume this role
@@ -119,7 +120,7 @@ struct Settings {
         help_heading = "Web identity"
     )]
     oidc_audience: Option<String>,
-    /// Subject that a token may have, with * and ? as wildcards; repeat it for each
+    /// Subject that a token may have, with * and ? as wildcards; repeatable
     #[arg(
         long,
         value_name = "PATTERN",
@@ -147,19 +148,21 @@ struct Settings {
 }
 
 /// Parses a duration from now, a date or a timestamp into milliseconds since 1970, or `never` as 0.
-fn parse_expiry(text: &str) -> std::result::Result<u64, String> {
-    let parse = |text: &str| s3::http::time::parse_iso8601_ms(text.as_bytes());
-    let after = parse_time_ms(text)
-        .ok()
-        .filter(|ms| *ms > 0)
-        .map(|ms| unix_ms().saturating_add(ms));
-    let at = after
-        .or_else(|| parse(text))
-        .or_else(|| parse(&format!("{text}T00:00:00Z")))
-        .map(|ms| ms.max(1));
-    at.or((text == "never").then_some(0)).ok_or_else(|| {
-        "expected a time such as 90d, a date such as 2030-01-31, or never".to_owned()
-    })
+fn parse_expiry(text: &str) -> std::result::Result<u64, &'static str> {
+    if text == "never" {
+        return Ok(0);
+    }
+    if let Ok(lifetime_ms @ 1..) = parse_time_ms(text) {
+        return Ok(unix_ms().saturating_add(lifetime_ms));
+    }
+    let midnight = format!("{text}T00:00:00Z");
+    let time_ms =
+        parse_iso8601_ms(text.as_bytes()).or_else(|| parse_iso8601_ms(midnight.as_bytes()));
+    match time_ms {
+        // 0 would mean never.
+        Some(time_ms) => Ok(time_ms.max(1)),
+        None => Err("expected a time such as 90d, a date such as 2030-01-31, or never"),
+    }
 }
 
 /// Reads a file that goes into a request; `-` is standard input.
@@ -185,31 +188,36 @@ fn read(path: &Path) -> Result<String> {
     Ok(text)
 }
 
+fn read_optional(path: Option<PathBuf>) -> Result<Option<String>> {
+    path.as_deref().map(read).transpose()
+}
+
 impl Settings {
     fn request(self) -> Result<KeyRequest> {
-        let file = |path: Option<PathBuf>| path.map(|path| read(&path)).transpose();
         let permissions = Permissions {
             read: self.read,
             write: self.write,
-            policy: file(self.policy)?,
+            policy: read_optional(self.policy)?,
             is_admin: self.admin,
             is_read_only_admin: self.read_only_admin,
         };
-        let ca = file(self.oidc_ca)?.unwrap_or_default();
-        let jwks = file(self.oidc_keys)?.unwrap_or_default();
-        let trust = |(issuer, audience)| WebIdentity {
+        let ca = read_optional(self.oidc_ca)?.unwrap_or_default();
+        let jwks = read_optional(self.oidc_keys)?.unwrap_or_default();
+        let provider = self.oidc_issuer.zip(self.oidc_audience);
+        let web_identity = provider.map(|(issuer, audience)| WebIdentity {
             issuer,
             audience,
             subjects: self.oidc_subject,
             jwks,
             is_static: false,
             ca,
-        };
+        });
+        let has_permissions = permissions != Permissions::default();
         Ok(KeyRequest {
             name: self.name,
-            permissions: Some(permissions).filter(|given| *given != Permissions::default()),
+            permissions: has_permissions.then_some(permissions),
             expires_ms: self.expires,
-            web_identity: self.oidc_issuer.zip(self.oidc_audience).map(trust),
+            web_identity,
             pair: None,
         })
     }
@@ -243,9 +251,9 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
             no_permissions,
         } => {
             let mut request = settings.request()?;
-            request.permissions = request
-                .permissions
-                .or(no_permissions.then(Permissions::default));
+            if no_permissions {
+                request.permissions.get_or_insert_default();
+            }
             if request.permissions.is_none()
                 && request.expires_ms.is_none()
                 && request.web_identity.is_none()
@@ -275,57 +283,76 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
             resource,
             context,
         } => {
-            let report = remote.call::<CheckKey>(&CheckRequest {
+            let request = CheckRequest {
                 name,
                 action,
                 resource,
                 context,
-            })?;
-            let mut text = format!(
-                "{}: {}",
-                if report.allowed { "allowed" } else { "denied" },
-                report.reason
-            );
-            if report.lacks_context {
-                text.push_str(
-                    "\nA condition tests a key that counts as absent here: give it with --context.",
-                );
-            }
-            remote.print(out, &report, &text)?;
-            return if report.allowed {
-                Ok(())
-            } else {
-                Err(Error::failed("the request would be denied"))
             };
+            return check(&remote, &request, out);
         }
     };
-    remote.print(out, &key, &describe(&key, shows_policies))?;
+    let mut text = describe(&key);
+    if shows_policies {
+        text.push_str(&policies(&key));
+    }
+    if key.secret_access_key.is_some() {
+        text.push_str("\nSave the secret now: it is not shown again.");
+    }
+    remote.print(out, &key, &text)?;
     // An earlier version ignores the field in the request.
     if wants_read_only_admin && !key.read_only_admin {
         return Err(Error::failed(format!(
-            "the key {} was stored without --read-only-admin, which the node does not know: upgrade all nodes, and run `hamster key update`",
+            "the key {} was stored without --read-only-admin, which the node does not support: upgrade all nodes, and run `hamster key update`",
             key.name
         )));
     }
     Ok(())
 }
 
-fn permissions(key: &KeyReport) -> String {
-    let buckets =
-        |verb, list: &[String]| (!list.is_empty()).then(|| format!("{verb} {}", list.join(", ")));
-    let parts = [
-        key.admin.then(|| "admin".to_owned()),
-        key.read_only_admin.then(|| "read-only admin".to_owned()),
-        buckets("read", &key.read),
-        buckets("write", &key.write),
-        key.policy.as_ref().map(|_| "policy".to_owned()),
-    ];
-    Some(parts.into_iter().flatten().collect::<Vec<_>>().join("; "))
-        .filter(|all| !all.is_empty())
-        .unwrap_or("none of its own".to_owned())
+/// Prints why a request would be allowed or denied, and fails if it would be denied.
+fn check(remote: &Remote, request: &CheckRequest, out: Out<'_>) -> Result<()> {
+    let report = remote.call::<CheckKey>(request)?;
+    let verdict = if report.allowed { "allowed" } else { "denied" };
+    let mut text = format!("{verdict}: {}", report.reason);
+    if report.lacks_context {
+        text.push_str(
+            "\nA condition tests a key that has no value in this check: set it with --context.",
+        );
+    }
+    remote.print(out, &report, &text)?;
+    if !report.allowed {
+        return Err(Error::failed("the request would be denied"));
+    }
+    Ok(())
 }
 
-fn describe(key: &KeyReport, with_policies: bool) -> String {
+/// Summarises a key's permissions in one line.
+fn permissions(key: &KeyReport) -> String {
+    let mut parts = Vec::new();
+    if key.admin {
+        parts.push("admin".to_owned());
+    }
+    if key.read_only_admin {
+        parts.push("read-only admin".to_owned());
+    }
+    if !key.read.is_empty() {
+        parts.push(format!("read {}", key.read.join(", ")));
+    }
+    if !key.write.is_empty() {
+        parts.push(format!("write {}", key.write.join(", ")));
+    }
+    if key.policy.is_some() {
+        parts.push("policy".to_owned());
+    }
+    if parts.is_empty() {
+        return "none of its own".to_owned();
+    }
+    parts.join("; ")
+}
+
+/// Lists the fields that the key has, one per line.
+fn describe(key: &KeyReport) -> String {
     let previous = key
         .previous
         .iter()
@@ -355,68 +382,60 @@ fn describe(key: &KeyReport, with_policies: bool) -> String {
             Some(key.expires.clone().unwrap_or("never".to_owned())),
         ),
     ];
-    let mut text: String = lines
-        .into_iter()
-        .filter_map(|(name, value)| Some(format!("{name:<19}{}\n", value?)))
-        .collect();
-    let pretty = |text: &String| {
-        serde_json::from_str::<serde_json::Value>(text)
-            .map_or(text.clone(), |json| format!("{json:#}"))
-    };
-    for (title, policy) in [
-        ("Its policy", key.policy.clone()),
-        (
-            "--read and --write stand for",
-            key.shorthand_policy.as_ref().map(pretty),
-        ),
-    ] {
-        text.extend(
-            policy
-                .filter(|_| with_policies)
-                .map(|policy| format!("\n{title}:\n{}\n", policy.trim_end())),
-        );
+    let mut text = String::new();
+    for (name, value) in lines {
+        if let Some(value) = value {
+            text.push_str(&format!("{name:<19}{value}\n"));
+        }
     }
-    text.extend(
-        key.secret_access_key
-            .as_ref()
-            .map(|_| "\nSave the secret now: it is not shown again."),
-    );
+    text
+}
+
+/// Formats the key's own policy, and the one that `--read` and `--write` generate.
+fn policies(key: &KeyReport) -> String {
+    let mut text = String::new();
+    if let Some(policy) = &key.policy {
+        text.push_str(&format!("\nIts policy:\n{}\n", policy.trim_end()));
+    }
+    if let Some(policy) = &key.shorthand_policy {
+        let pretty = match serde_json::from_str::<serde_json::Value>(policy) {
+            Ok(json) => format!("{json:#}"),
+            Err(_) => policy.trim_end().to_owned(),
+        };
+        text.push_str(&format!("\n--read and --write stand for:\n{pretty}\n"));
+    }
     text
 }
 
 fn list(remote: &Remote, out: Out<'_>) -> Result<()> {
     let mut all = KeyPage::default();
     loop {
+        let last_name = all.keys.last().map(|last| last.name.clone());
         let page = remote.call::<ListKeys>(&KeyName {
-            name: all
-                .keys
-                .last()
-                .map(|last| last.name.clone())
-                .unwrap_or_default(),
+            name: last_name.unwrap_or_default(),
         })?;
         if page.keys.is_empty() {
             break;
         }
         all.keys.extend(page.keys);
     }
-    let row = |key: &KeyReport| {
-        let expires = key
-            .expires
-            .as_ref()
-            .and_then(|time| time.get(..10))
-            .unwrap_or("never");
-        [
-            key.name.clone(),
-            key.access_key_id.clone().unwrap_or("(role)".to_owned()),
-            key.state.clone(),
-            expires.to_owned(),
-            permissions(key),
-        ]
-    };
+
     let mut page = Page::default();
     page.table(
         ["name", "access key id", "state", "expires", "permissions"],
-        all.keys.iter().map(row),
+        all.keys.iter().map(key_row),
     );
     remote.print(out, &all, page.0.trim_start())
+}
+
+fn key_row(key: &KeyReport) -> [String; 5] {
+    // The timestamp starts with the date, YYYY-MM-DD.
+    let expiry_date = key.expires.as_ref().and_then(|time| time.get(..10));
+    [
+        key.name.clone(),
+        key.access_key_id.clone().unwrap_or("(role)".to_owned()),
+        key.state.clone(),
+        expiry_date.unwrap_or("never").to_owned(),
+        permissions(key),
+    ]
 }

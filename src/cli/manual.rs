@@ -5,7 +5,7 @@ use std::path::Path;
 use clap::Command;
 use clap_complete::Shell;
 
-use super::{Out, Verb, print_line, verbs};
+use super::{Out, print_line, verbs};
 use crate::data_dir::files::cannot;
 use crate::error::Result;
 
@@ -16,17 +16,17 @@ pub struct Flags {
     shell: Shell,
 }
 
-/// The command line, with one line for each verb where the help has the whole description.
+/// Returns the command line for completions and manual pages, which list each verb by its summary alone.
 fn command() -> Command {
-    let verb = |verb: &Verb| {
+    let verbs = verbs::all().map(|verb| {
         verb.command()
             .about(verb.summary)
             .long_about(format!("{}.\n\n{}", verb.summary, verb.description))
-    };
-    let root = Command::new("hamster")
+    });
+    Command::new("hamster")
         .about("An S3-compatible object store")
-        .disable_help_subcommand(true);
-    root.subcommands(verbs::all().map(verb))
+        .disable_help_subcommand(true)
+        .subcommands(verbs)
 }
 
 /// Prints the completion script.
@@ -41,9 +41,7 @@ pub fn completions(flags: &Flags, out: Out<'_>) -> Result<()> {
 
 /// Writes `hamster.1`, and `hamster-VERB.1` for each verb, to a directory.
 pub fn write_pages(directory: &Path) -> Result<()> {
-    let write = || {
-        std::fs::create_dir_all(directory)
-            .and_then(|()| clap_mangen::generate_to(command(), directory))
-    };
-    write().map_err(|error| cannot("write the manual pages to", directory, &error))
+    std::fs::create_dir_all(directory)
+        .and_then(|()| clap_mangen::generate_to(command(), directory))
+        .map_err(|error| cannot("write the manual pages to", directory, &error))
 }

@@ -63,23 +63,15 @@ pub struct KeyFlags {
 impl KeyFlags {
     /// Returns the source of the current key, then the source of the next key.
     pub fn sources(self) -> Vec<KeySource> {
-        let source =
-            |file: Option<PathBuf>, command: Option<String>, passphrase: Option<PathBuf>| {
-                let command = command.map(KeySource::Command);
-                file.map(KeySource::File)
-                    .or(command)
-                    .or(passphrase.map(KeySource::Passphrase))
-            };
-        let current = source(
-            self.master_key_file,
-            self.master_key_command,
-            self.master_passphrase_file,
-        );
-        let next = source(
-            self.new_master_key_file,
-            self.new_master_key_command,
-            self.new_master_passphrase_file,
-        );
-        current.into_iter().chain(next).collect()
+        // The groups of the flags allow at most one source for each key.
+        let sources = [
+            self.master_key_file.map(KeySource::File),
+            self.master_key_command.map(KeySource::Command),
+            self.master_passphrase_file.map(KeySource::Passphrase),
+            self.new_master_key_file.map(KeySource::File),
+            self.new_master_key_command.map(KeySource::Command),
+            self.new_master_passphrase_file.map(KeySource::Passphrase),
+        ];
+        sources.into_iter().flatten().collect()
     }
 }

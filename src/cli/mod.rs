@@ -94,16 +94,17 @@ pub fn run(arguments: Vec<OsString>, out: Out<'_>) -> Result<()> {
 /// Writes a line of output.
 pub fn print_line(out: Out<'_>, text: std::fmt::Arguments<'_>) -> Result<()> {
     match writeln!(out, "{text}") {
+        Ok(()) => Ok(()),
         // A reader such as `head` may close the pipe early, which is not a failure.
-        Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => Err(Error::failed(
-            format!("cannot write to standard output: {error}"),
-        )),
-        _ => Ok(()),
+        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
+        Err(error) => Err(Error::failed(format!(
+            "cannot write to standard output: {error}"
+        ))),
     }
 }
 
 /// Writes and flushes the output of a verb that runs until it is stopped. Returns false once the reader has closed the pipe.
-fn write_while_read(out: Out<'_>, text: &str) -> Result<bool> {
+fn write_unless_closed(out: Out<'_>, text: &str) -> Result<bool> {
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(false),
         Err(error) => Err(Error::failed(format!(
@@ -118,14 +119,12 @@ fn command() -> Command {
         .long("version")
         .short('V')
         .action(clap::ArgAction::SetTrue);
-    verbs::all().fold(
-        Command::new("hamster")
-            .override_help(overview())
-            .disable_help_subcommand(true)
-            .disable_version_flag(true)
-            .arg(version),
-        |command, verb| command.subcommand(verb.command()),
-    )
+    Command::new("hamster")
+        .override_help(overview())
+        .disable_help_subcommand(true)
+        .disable_version_flag(true)
+        .arg(version)
+        .subcommands(verbs::all().map(Verb::command))
 }
 
 fn overview() -> String {
@@ -143,10 +142,10 @@ fn overview() -> String {
 fn verb(name: &str) -> Result<&'static Verb> {
     verbs::all()
         .find(|verb| verb.name == name)
-        .ok_or_else(|| unknown(name))
+        .ok_or_else(|| unknown_verb(name))
 }
 
-fn unknown(name: &str) -> Error {
+fn unknown_verb(name: &str) -> Error {
     Error::usage(format!(
         "unknown verb '{name}': `hamster help` lists the verbs"
     ))
@@ -161,14 +160,10 @@ fn version(_: &ArgMatches, out: Out<'_>) -> Result<()> {
 }
 
 fn help(matches: &ArgMatches, out: Out<'_>) -> Result<()> {
-    if let Some(directory) = matches
-        .try_get_one::<std::path::PathBuf>("man")
-        .ok()
-        .flatten()
-    {
+    // The root command lacks these arguments, so `get_one` would panic there.
+    if let Ok(Some(directory)) = matches.try_get_one::<std::path::PathBuf>("man") {
         return manual::write_pages(directory);
     }
-    // The root command has no such argument; `get_one` would panic there.
     match matches.try_get_one::<String>("verb").ok().flatten() {
         None => print_line(out, format_args!("{}", overview().trim_end())),
         Some(name) => {
@@ -195,7 +190,7 @@ fn handle_clap_error(error: &clap::Error, out: Out<'_>) -> Result<()> {
             first_paragraph(error)
         ))),
         ErrorKind::InvalidSubcommand => match error.get(ContextKind::InvalidSubcommand) {
-            Some(name) => Err(unknown(&name.to_string())),
+            Some(name) => Err(unknown_verb(&name.to_string())),
             None => Err(Error::usage(first_paragraph(error))),
         },
         _ => Err(Error::usage(format!(
@@ -205,15 +200,12 @@ fn handle_clap_error(error: &clap::Error, out: Out<'_>) -> Result<()> {
     }
 }
 
+/// Returns the first paragraph of clap's message, on one line.
 fn first_paragraph(error: &clap::Error) -> String {
     let text = error.render().to_string();
     let text = text.strip_prefix("error: ").unwrap_or(&text);
-    let words: Vec<&str> = text
-        .split("\n\n")
-        .next()
-        .unwrap_or_default()
-        .split_whitespace()
-        .collect();
+    let paragraph = text.split("\n\n").next().unwrap_or_default();
+    let words: Vec<&str> = paragraph.split_whitespace().collect();
     words.join(" ")
 }
 

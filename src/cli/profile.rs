@@ -13,29 +13,26 @@ pub struct Flags {
     profile: Option<String>,
     #[command(flatten)]
     remote: Remote,
-    /// Do not ask, even if the profile has less parity or tolerates fewer failures
+    /// Do not ask for confirmation, even if the profile has less parity or tolerates fewer failures
     #[arg(long)]
     yes: bool,
 }
 
 /// Changes the profile if one is given, and prints the profile that applies.
-pub fn run(
-    Flags {
+pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
+    let Flags {
         profile,
         remote,
         yes,
-    }: Flags,
-    out: Out<'_>,
-) -> Result<()> {
+    } = flags;
     let request = ProfileRequest {
         profile,
         confirmed: false,
     };
     let mut report = remote.call::<ChangeProfile>(&request)?;
-    report
-        .facts
-        .iter()
-        .try_for_each(|fact| remote.say(out, fact))?;
+    for fact in &report.facts {
+        remote.say(out, fact)?;
+    }
     if !report.applied {
         remote.confirm(out, &report, &report.question, yes)?;
         report = remote.call::<ChangeProfile>(&ProfileRequest {

@@ -42,10 +42,7 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
             "quickstart needs the S3 port: omit --no-s3, or run `hamster serve`",
         ));
     }
-    if ["HAMSTER_TOKEN", "HAMSTER_TOKEN_FILE"]
-        .into_iter()
-        .any(|name| environment(name).is_some())
-    {
+    if environment("HAMSTER_TOKEN").is_some() || environment("HAMSTER_TOKEN_FILE").is_some() {
         return Err(Error::usage(
             "quickstart creates a cluster of its own, but a join token is set: run `hamster serve` to join, or unset \
              HAMSTER_TOKEN and HAMSTER_TOKEN_FILE",
@@ -72,15 +69,15 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
         None => credentials::quickstart(data.path())?,
     };
     // The output of a container often goes to a log, so a secret that the operator knows already is not printed.
-    let shown = (!is_given).then(|| credentials.clone());
-    let region = config.settings.region.clone();
-    let encrypted = config.tls.is_some();
-    let bucket = buckets.first().cloned().unwrap_or_default();
-    let console_scheme = if config.admin_tls.is_some() {
-        "https"
+    let shown = if is_given {
+        None
     } else {
-        "http"
+        Some(credentials.clone())
     };
+    let region = config.settings.region.clone();
+    let s3_scheme = scheme(config.tls.as_ref());
+    let bucket = buckets.first().cloned().unwrap_or_default();
+    let console_scheme = scheme(config.admin_tls.as_ref());
     let ready = Box::new(move |addresses: &Addresses| {
         if let Some(address) = addresses.s3.first() {
             // This is the only place that prints the secret.
@@ -88,7 +85,7 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
                 std::io::stdout(),
                 "# The console is at {console_scheme}://{}; sign in with the credential below.\n{}",
                 dial_address(addresses.admin),
-                instructions(*address, encrypted, &region, &bucket, shown.as_ref())
+                instructions(*address, s3_scheme, &region, &bucket, shown.as_ref())
             );
         }
     });
@@ -96,10 +93,14 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
     node::run(startup::prepare(config, data, credentials, buckets, ready)?)
 }
 
+fn scheme(tls: Option<&config::TlsFiles>) -> &'static str {
+    if tls.is_some() { "https" } else { "http" }
+}
+
 /// Returns shell export lines and example commands. The whole text can be pasted into a shell.
 fn instructions(
     address: SocketAddr,
-    encrypted: bool,
+    scheme: &str,
     region: &str,
     bucket: &str,
     generated: Option<&Credentials>,
@@ -114,7 +115,6 @@ fn instructions(
                 .to_owned()
         }
     };
-    let scheme = if encrypted { "https" } else { "http" };
     let endpoint = dial_address(address);
     format!(
         "\
@@ -147,7 +147,7 @@ mod tests {
         let credentials = Credentials::new("AKEY", Zeroizing::new("secret-secret".into())).unwrap();
         let text = instructions(
             "0.0.0.0:9000".parse().unwrap(),
-            false,
+            "http",
             "us-east-1",
             "things",
             Some(&credentials),

@@ -17,10 +17,10 @@ pub struct Flags {
     remote: Remote,
     /// Bucket to show or to limit [default: show all]
     bucket: Option<String>,
-    /// Limit the size of its versions and of the parts of its uploads, such as 500GiB, or none
+    /// Maximum total size of the bucket's versions and uploaded parts, such as 500GiB, or none
     #[arg(long, value_name = "SIZE", requires = "bucket", value_parser = parse_size)]
     bytes: Option<u64>,
-    /// Limit the number of its object versions, or none
+    /// Maximum number of object versions in the bucket, or none
     #[arg(long, value_name = "COUNT", requires = "bucket", value_parser = parse_count)]
     objects: Option<u64>,
 }
@@ -33,23 +33,24 @@ fn parse_size(text: &str) -> std::result::Result<u64, String> {
     }
 }
 
-fn parse_count(text: &str) -> std::result::Result<u64, String> {
-    let count = text.parse().ok().filter(|count| *count > 0);
-    count
-        .or((text == "none").then_some(0))
-        .ok_or_else(|| "expected a positive number, or none".to_owned())
+fn parse_count(text: &str) -> std::result::Result<u64, &'static str> {
+    if text == "none" {
+        return Ok(0);
+    }
+    match text.parse() {
+        Ok(count) if count > 0 => Ok(count),
+        _ => Err("expected a positive number, or none"),
+    }
 }
 
 /// Applies the given limits, and prints the usage.
-pub fn run(
-    Flags {
+pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
+    let Flags {
         remote,
         bucket,
         bytes,
         objects,
-    }: Flags,
-    out: Out<'_>,
-) -> Result<()> {
+    } = flags;
     if let Some(bucket) = bucket {
         let report = remote.call::<ChangeQuota>(&QuotaRequest {
             bucket,
@@ -73,22 +74,23 @@ pub fn run(
     }
 }
 
+fn row(report: &UsageReport) -> [String; 6] {
+    let unknown = if report.is_absent { "-" } else { "?" };
+    [
+        report.bucket.clone(),
+        report
+            .objects
+            .map_or(unknown.to_owned(), |count| count.to_string()),
+        report.bytes.map_or(unknown.to_owned(), bytes),
+        report.upload_bytes.map_or(unknown.to_owned(), bytes),
+        report
+            .quota_objects
+            .map_or("none".to_owned(), |count| count.to_string()),
+        report.quota_bytes.map_or("none".to_owned(), bytes),
+    ]
+}
+
 fn table(reports: &[UsageReport]) -> String {
-    let row = |report: &UsageReport| {
-        let unknown = if report.is_absent { "-" } else { "?" };
-        [
-            report.bucket.clone(),
-            report
-                .objects
-                .map_or(unknown.to_owned(), |count| count.to_string()),
-            report.bytes.map_or(unknown.to_owned(), bytes),
-            report.upload_bytes.map_or(unknown.to_owned(), bytes),
-            report
-                .quota_objects
-                .map_or("none".to_owned(), |count| count.to_string()),
-            report.quota_bytes.map_or("none".to_owned(), bytes),
-        ]
-    };
     let mut page = Page::default();
     page.table(
         [
@@ -107,7 +109,7 @@ fn table(reports: &[UsageReport]) -> String {
         .any(|report| report.objects.is_none() && !report.is_absent)
     {
         notes.push(
-            "? marks a bucket that is counted once the upgrade is complete. Its quota applies from then on.",
+            "? marks a bucket whose usage is counted once the upgrade is complete. Its quota applies from then on.",
         );
     }
     if reports.iter().any(|report| report.is_absent) {

@@ -1,4 +1,4 @@
-//! What the verbs that ask a running node share: their flags, their output, questions, and watching a long operation.
+//! Shared by the verbs that call a running node: connection flags, output, confirmation prompts and progress reports.
 
 use std::cell::OnceCell;
 use std::io::{IsTerminal, Write};
@@ -24,10 +24,10 @@ use crate::text::{bytes, duration};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The least time between two lines of progress.
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
-/// Watching ends when an operation has had an obstacle, and made no progress, for this long.
+/// Stop watching an operation that has been blocked, without progress, for this long.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(30);
-/// Watching ends when the node could not be asked for this long.
-const ASK_TIMEOUT: Duration = Duration::from_secs(60);
+/// Stop watching when the node has been unreachable for this long.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The node to ask.
 #[derive(clap::Args)]
@@ -36,7 +36,7 @@ pub struct Connection {
     #[arg(long, value_name = "DIR", default_value = config::DATA_DIR)]
     pub data_dir: PathBuf,
     /// URL of a node's admin port, instead of --data-dir; needs an admin key in HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY,
-    /// and is refused for whatever can destroy data or reveal the cluster's keys
+    /// and does not allow operations that can destroy data or reveal the cluster's keys
     #[arg(long, value_name = "URL")]
     pub endpoint: Option<Endpoint>,
     /// CA certificates (PEM) for an https --endpoint [default: those of the system]
@@ -52,45 +52,45 @@ impl Connection {
         let Some(endpoint) = &self.endpoint else {
             return client::call::<O>(&self.data_dir, request);
         };
-        let connect = || {
-            let signer = Signer::new(&admin_key("--endpoint")?, None, config::REGION);
-            Ok(HttpClient {
-                endpoint: endpoint.clone(),
-                agent: http_agent(self.ca.as_deref())?,
-                signer,
-            })
-        };
-        self.client
-            .get_or_init(connect)
-            .as_ref()
-            .map_err(Error::clone)?
-            .call::<O>(request)
+        match self.client.get_or_init(|| self.connect(endpoint)) {
+            Ok(client) => client.call::<O>(request),
+            Err(error) => Err(error.clone()),
+        }
+    }
+
+    fn connect(&self, endpoint: &Endpoint) -> Result<HttpClient> {
+        let signer = Signer::new(&admin_key("--endpoint")?, None, config::REGION);
+        Ok(HttpClient {
+            endpoint: endpoint.clone(),
+            agent: http_agent(self.ca.as_deref())?,
+            signer,
+        })
     }
 
     /// Whether no process listens at the node's address.
     pub fn is_stopped(&self) -> bool {
-        self.endpoint.as_ref().map_or_else(
-            || client::is_stopped(&self.data_dir),
-            Endpoint::refuses_connections,
-        )
+        match &self.endpoint {
+            Some(endpoint) => endpoint.refuses_connections(),
+            None => client::is_stopped(&self.data_dir),
+        }
     }
 }
 
-/// Reads the admin key from the environment. `user` names the flag or verb that needs it.
-pub fn admin_key(user: &str) -> Result<Credentials> {
+/// Reads the admin key from the environment. `needed_by` names a flag or a verb, for the error.
+pub fn admin_key(needed_by: &str) -> Result<Credentials> {
     credentials::from_environment(environment)?.ok_or_else(|| {
         Error::usage(format!(
-            "{user} needs an admin key: set HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY"
+            "{needed_by} needs an admin key: set HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY"
         ))
     })
 }
 
 /// Returns an HTTP client that trusts the CA certificates in a file, or those of the system.
 pub fn http_agent(ca: Option<&Path>) -> Result<ureq::Agent> {
-    let pem = ca
-        .map(|path| files::read(path, Secrecy::Public))
-        .transpose()?
-        .unwrap_or_default();
+    let pem = match ca {
+        Some(path) => files::read(path, Secrecy::Public)?,
+        None => Default::default(),
+    };
     http::client(&String::from_utf8_lossy(&pem)).map_err(Error::usage)
 }
 
@@ -105,7 +105,7 @@ pub struct Remote {
 }
 
 impl Remote {
-    /// Runs an operation at the node. An argument that only the node can reject, such as a name, counts as a refusal.
+    /// Runs an operation at the node. If the node rejects an argument, such as a name, the exit code is that of a failure, not of a wrong command line.
     pub fn call<O: Operation>(&self, request: &O::Request) -> Result<O::Response> {
         self.connection
             .call::<O>(request)
@@ -115,7 +115,7 @@ impl Remote {
             })
     }
 
-    /// Prints a line for people. With `--json` it goes to standard error, which leaves the output to the result.
+    /// Prints a line for people. With `--json` it goes to standard error, so that standard output holds only the result.
     pub fn say(&self, out: Out<'_>, line: &str) -> Result<()> {
         let out = if self.json {
             &mut std::io::stderr()
@@ -141,35 +141,34 @@ impl Remote {
         out: Out<'_>,
         poll: impl Fn() -> Result<R>,
     ) -> Result<R> {
-        let mut answered = now();
-        let mut advanced = now();
-        let mut left = None;
-        let mut shown = None;
+        let mut answered_at = now();
+        let mut advanced_at = now();
+        let mut shown_at = None;
+        let mut previous_left = None;
         loop {
             match poll() {
                 Ok(response) => {
                     let progress = response.as_ref();
-                    answered = now();
-                    if left.replace(progress.left) != Some(progress.left)
-                        || progress.obstacle.is_empty()
-                    {
-                        advanced = now();
+                    answered_at = now();
+                    if previous_left != Some(progress.left) || progress.obstacle.is_empty() {
+                        advanced_at = now();
                     }
-                    if progress.state() != ProgressState::Running
-                        || advanced.elapsed() > STUCK_TIMEOUT
-                    {
+                    previous_left = Some(progress.left);
+                    let is_stuck = advanced_at.elapsed() > STUCK_TIMEOUT;
+                    if progress.state() != ProgressState::Running || is_stuck {
                         return Ok(response);
                     }
-                    if progress.left.blobs > 0 && shown.is_none_or(|at| now() - at >= LINE_INTERVAL)
-                    {
+                    let is_line_due = shown_at.is_none_or(|at| now() - at >= LINE_INTERVAL);
+                    if progress.left.blobs > 0 && is_line_due {
                         self.say(out, &progress_line(progress))?;
-                        shown = Some(now());
+                        shown_at = Some(now());
                     }
                 }
-                Err(Error::Refused(_)) if answered.elapsed() < ASK_TIMEOUT => {}
+                // The node may be restarting.
+                Err(Error::Refused(_)) if answered_at.elapsed() < UNREACHABLE_TIMEOUT => {}
                 Err(Error::Refused(cause)) => {
                     return Err(Error::refused(format!(
-                        "{cause}; the operation goes on in the cluster"
+                        "{cause}; the operation continues in the cluster"
                     )));
                 }
                 Err(error) => return Err(error),
@@ -198,10 +197,10 @@ impl Remote {
         match progress.state() {
             ProgressState::Done => Ok(()),
             ProgressState::Cancelled => Err(Error::failed(format!(
-                "{what} was cancelled meanwhile{left}"
+                "{what} was cancelled by another command{left}"
             ))),
             ProgressState::Running => Err(Error::failed(format!(
-                "{what} is stuck{left}, and goes on when it can: {}",
+                "{what} is stuck{left}, and will continue when it can: {}",
                 progress.obstacle
             ))),
         }
@@ -228,7 +227,7 @@ fn ask(question: &str) -> Result<()> {
     let mut answer = String::new();
     if !input.is_terminal() {
         return Err(Error::failed(format!(
-            "{question} Nothing was changed: to agree without a terminal, give --yes"
+            "{question} Nothing was changed: to confirm without a terminal, pass --yes"
         )));
     }
     let asked =
@@ -241,17 +240,13 @@ fn ask(question: &str) -> Result<()> {
 }
 
 fn progress_line(progress: &Progress) -> String {
-    let eta = progress
-        .eta_seconds
-        .map(|eta| format!(", about {}", duration(Duration::from_secs(eta))));
-    let mut line = format!(
-        "{} left, {}/s{}",
-        progress.left,
-        bytes(progress.bytes_per_second as u64),
-        eta.unwrap_or_default()
-    );
+    let rate = bytes(progress.bytes_per_second as u64);
+    let mut line = format!("{} left, {rate}/s", progress.left);
+    if let Some(eta) = progress.eta_seconds {
+        line.push_str(&format!(", about {}", duration(Duration::from_secs(eta))));
+    }
     if !progress.obstacle.is_empty() {
-        line = format!("{line}; waiting: {}", progress.obstacle);
+        line.push_str(&format!("; waiting: {}", progress.obstacle));
     }
     line
 }

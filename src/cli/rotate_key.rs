@@ -38,11 +38,12 @@ pub fn run(connection: &Connection, out: Out<'_>) -> Result<()> {
             )?;
             shown = left;
         }
-        // The status can be older than the reply.
-        state = status
-            .encryption
-            .filter(|polled| polled.master_key == state.master_key)
-            .unwrap_or(state);
+        // Ignore a status from before the rotation began.
+        if let Some(polled) = status.encryption
+            && polled.master_key == state.master_key
+        {
+            state = polled;
+        }
     }
     print_line(
         out,

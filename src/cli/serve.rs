@@ -33,7 +33,7 @@ pub struct ServeFlags {
     serve: Flags,
     #[command(flatten)]
     join: JoinFlags,
-    /// Cluster port of a node with which to form a cluster unattended; repeat it for each node, this one too
+    /// Form a cluster automatically with the node at this cluster port; repeat it for every node, including this one
     #[arg(long, value_name = "HOST:PORT", value_parser = config::parse_host_port, help_heading = "Joining")]
     peer: Vec<String>,
     #[command(flatten)]
@@ -49,7 +49,7 @@ pub struct Flags {
     /// Directory on a file system of its own that holds object data; repeat it for each drive [default: --data-dir]
     #[arg(long, value_name = "DIR", help_heading = "Drives")]
     drive: Vec<PathBuf>,
-    /// Give up the drive with this number for a new, empty --drive, which may be at the same path
+    /// Replace the drive with this number by a new, empty --drive, which may be at the same path
     #[arg(
         long,
         value_name = "NUMBER",
@@ -134,7 +134,7 @@ pub struct Flags {
     /// Accept customer-provided keys (SSE-C) over plain HTTP, for use behind a TLS proxy
     #[arg(long, help_heading = "Encryption")]
     sse_c_without_tls: bool,
-    /// Address of a further port that serves only metrics and health checks, so that --admin can stay private
+    /// Address of an extra port that serves only metrics and health checks, so that --admin can stay private
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address, help_heading = "Logs and metrics")]
     metrics: Option<SocketAddr>,
     /// Format of the event log, which goes to standard error
@@ -180,33 +180,34 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
         ));
     }
     let token = match join_flags.token.read() {
-        Ok(None) if !peers.is_empty() => None,
-        // The token file may have been deleted after the join.
-        Err(_) if identity::exists(&serve.data_dir) => None,
-        Ok(None) if !describes_node(&labels, &serve.data_dir) || join_flags.replaces.is_some() => {
+        Ok(None)
+            if peers.is_empty()
+                && (join_flags.replaces.is_some() || !describes_node(&labels, &serve.data_dir)) =>
+        {
             return Err(Error::usage(
                 "--node, --host, --zone, --capacity and --replaces describe a new node: add --token",
             ));
         }
-        token => token?,
+        Ok(token) => token,
+        // The token file may have been deleted after the join.
+        Err(_) if identity::exists(&serve.data_dir) => None,
+        Err(error) => return Err(error),
     };
     let config = config(serve)?;
     startup::begin(&config)?;
-    let credentials = credentials::from_environment(environment)?;
-    if !config.s3.is_empty() && credentials.is_none() {
-        return Err(credentials::missing());
-    }
-    let credentials = credentials.map_or(Ok(Vec::new()), |root| {
-        credentials::accepted(root, environment)
-    })?;
+    let credentials = match credentials::from_environment(environment)? {
+        Some(root) => credentials::accepted(root, environment)?,
+        None if config.s3.is_empty() => Vec::new(),
+        None => return Err(credentials::missing()),
+    };
     // Validate the token or identity before taking the lock, which would create the directory.
-    let forms = token.is_none() && !peers.is_empty() && !identity::exists(&config.data_dir);
-    let joining = if forms {
+    let forms_cluster = token.is_none() && !peers.is_empty() && !identity::exists(&config.data_dir);
+    let joining = if forms_cluster {
         None
     } else {
         joining(token, &labels, &config)?
     };
-    let replaces = if forms {
+    let replaces = if forms_cluster {
         join_flags.replaces_former_self()?
     } else {
         Replaces::Nobody
@@ -216,20 +217,21 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
     if let Some((token, record)) = joining {
         join(&data, &token, &record, join_flags.replaces())?;
     }
-    if let Some(secret) = secret.as_ref().filter(|_| forms) {
+    if forms_cluster && let Some(secret) = &secret {
         let record = labels.record(
             config.listen.unwrap_or(config::LISTEN_ADDRESS),
             config.advertise.as_deref(),
         )?;
         let shutdown = node::signals::watch()?;
-        if !forming::form(
+        let is_formed = forming::form(
             &data,
             record,
             (&peers, secret),
             &config.drives,
             replaces,
             || shutdown.is_open(),
-        )? {
+        )?;
+        if !is_formed {
             return Ok(());
         }
     }
@@ -276,7 +278,7 @@ fn joining(
     let record = identity::load(data_dir)?.record;
     if Token::parse(&token).is_ok_and(|token| token.cluster != record.cluster) {
         return Err(Error::refused(format!(
-            "{} holds a node, but the token belongs to another cluster: give another --data-dir, or omit --token",
+            "{} holds a node, but the token belongs to another cluster: use another --data-dir, or omit --token",
             data_dir.display()
         )));
     }
@@ -305,10 +307,15 @@ pub fn config(flags: Flags) -> Result<Config> {
         .map(|path| config::check_health(path, flags.s3_health_over_bucket))
         .transpose()?;
     let s3 = if flags.no_s3 { Vec::new() } else { flags.s3 };
-    let ports = s3.iter().map(|address| ("--s3", *address));
-    let ports = ports.chain([("--admin", flags.admin)]);
-    let ports = ports.chain(flags.metrics.map(|address| ("--metrics", address)));
-    config::check_ports(ports.chain(flags.listen.map(|address| ("--listen", address))))?;
+    let mut ports: Vec<_> = s3.iter().map(|address| ("--s3", *address)).collect();
+    ports.push(("--admin", flags.admin));
+    if let Some(address) = flags.metrics {
+        ports.push(("--metrics", address));
+    }
+    if let Some(address) = flags.listen {
+        ports.push(("--listen", address));
+    }
+    config::check_ports(ports.into_iter())?;
     let proxies = TrustedProxies::new(flags.trust_proxy);
     Ok(Config {
         data_dir: flags.data_dir,

@@ -36,11 +36,10 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
         }
         None => issue(flags)?,
     };
-    if flags.address.is_none()
-        && address
-            .parse()
-            .is_ok_and(|address: SocketAddr| address.ip().is_loopback())
-    {
+    let is_loopback = address
+        .parse()
+        .is_ok_and(|address: SocketAddr| address.ip().is_loopback());
+    if is_loopback && flags.address.is_none() {
         note(format_args!(
             "other machines cannot connect to {address}: to join from them, give --address HOST:PORT, or run `hamster serve` with \
              --listen or --advertise"
@@ -60,9 +59,10 @@ fn issue(flags: &Flags) -> Result<TokenReport> {
             let address = identity
                 .record
                 .advertised(listen.unwrap_or(identity.record.listen_address()));
-            address
-                .parse()
-                .map_or(address, |numeric| dial_address(numeric).to_string())
+            match address.parse() {
+                Ok(numeric) => dial_address(numeric).to_string(),
+                Err(_) => address,
+            }
         }
     };
     Ok(TokenReport {

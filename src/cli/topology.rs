@@ -28,7 +28,7 @@ struct TargetFlags {
 pub struct DrainFlags {
     #[command(flatten)]
     target: TargetFlags,
-    /// Do not ask, even if the profile is lowered, fewer failures are tolerated or space is short
+    /// Do not ask for confirmation, even if the profile is lowered, fewer failures are tolerated or space is short
     #[arg(long, alias = "reencode")]
     yes: bool,
     /// Return at once, without showing the progress
@@ -41,7 +41,7 @@ pub struct DrainFlags {
 pub struct UndrainFlags {
     #[command(flatten)]
     target: TargetFlags,
-    /// Do not ask, even if fewer failures are tolerated
+    /// Do not ask for confirmation, even if fewer failures are tolerated
     #[arg(long)]
     yes: bool,
 }
@@ -51,10 +51,10 @@ pub struct UndrainFlags {
 pub struct RemoveFlags {
     #[command(flatten)]
     target: TargetFlags,
-    /// Remove it although it holds shards
+    /// Remove the node or drive even if it still holds shards
     #[arg(long)]
     force: bool,
-    /// Do not ask, even if objects are lost, the profile is lowered or fewer failures are tolerated
+    /// Do not ask for confirmation, even if objects are lost, the profile is lowered or fewer failures are tolerated
     #[arg(long)]
     yes: bool,
 }
@@ -68,15 +68,13 @@ struct Watched<'a> {
 }
 
 /// Starts a drain, and waits until the node or drive holds no shards.
-pub fn drain(
-    DrainFlags {
+pub fn drain(flags: DrainFlags, out: Out<'_>) -> Result<()> {
+    let DrainFlags {
         target,
         yes,
         no_wait,
-    }: DrainFlags,
-    out: Out<'_>,
-) -> Result<()> {
-    let report = target.change::<api::Drain>(out, false, yes)?;
+    } = flags;
+    let report = target.change::<api::Drain>(out, target.request(), yes)?;
     let remote = &target.remote;
     let name = &report.name;
     let flags = target.to_flags();
@@ -89,7 +87,7 @@ pub fn drain(
     }
     remote.say(
         out,
-        &format!("draining {name}; Ctrl-C stops only the watching"),
+        &format!("draining {name}; after Ctrl-C it continues in the background"),
     )?;
     let progress = &remote.watch(out, || remote.call::<api::GetDrainProgress>(&report.target))?;
     let done = format!("{name} is drained: remove it with `hamster remove {flags}`");
@@ -107,7 +105,7 @@ pub fn drain(
 
 /// Undoes a drain, or a removal that is not complete.
 pub fn undrain(UndrainFlags { target, yes }: UndrainFlags, out: Out<'_>) -> Result<()> {
-    let report = target.change::<api::Undrain>(out, false, yes)?;
+    let report = target.change::<api::Undrain>(out, target.request(), yes)?;
     target
         .remote
         .print(out, &report, &format!("{} is undrained", report.name))
@@ -115,7 +113,11 @@ pub fn undrain(UndrainFlags { target, yes }: UndrainFlags, out: Out<'_>) -> Resu
 
 /// Removes a node or drive, and waits until that is complete.
 pub fn remove(RemoveFlags { target, force, yes }: RemoveFlags, out: Out<'_>) -> Result<()> {
-    let report = target.change::<api::Remove>(out, force, yes)?;
+    let request = ChangeRequest {
+        force,
+        ..target.request()
+    };
+    let report = target.change::<api::Remove>(out, request, yes)?;
     let remote = &target.remote;
     let poll = || match remote.call::<api::GetRemovalProgress>(&report.target) {
         // The process of a node exits when the node is removed.
@@ -154,22 +156,23 @@ impl TargetFlags {
             .unwrap_or_default()
     }
 
-    /// Makes a change. Prints its consequences, and first asks the operator if the node wants that.
-    fn change<O>(&self, out: Out<'_>, force: bool, yes: bool) -> Result<ChangeReport>
+    fn request(&self) -> ChangeRequest {
+        ChangeRequest {
+            node: self.node().to_owned(),
+            drive: self.drive.clone(),
+            ..ChangeRequest::default()
+        }
+    }
+
+    /// Prints the consequences of a change and makes it, after a confirmation if the node needs one.
+    fn change<O>(&self, out: Out<'_>, request: ChangeRequest, yes: bool) -> Result<ChangeReport>
     where
         O: Operation<Request = ChangeRequest, Response = ChangeReport>,
     {
-        let request = ChangeRequest {
-            node: self.node().to_owned(),
-            drive: self.drive.clone(),
-            force,
-            ..ChangeRequest::default()
-        };
         let report = self.remote.call::<O>(&request)?;
-        report
-            .facts
-            .iter()
-            .try_for_each(|fact| self.remote.say(out, fact))?;
+        for fact in &report.facts {
+            self.remote.say(out, fact)?;
+        }
         if report.applied {
             return Ok(report);
         }
@@ -184,13 +187,9 @@ impl TargetFlags {
     }
 
     fn to_flags(&self) -> String {
-        format!(
-            "--node {}{}",
-            self.node(),
-            self.drive
-                .as_ref()
-                .map(|it| format!(" --drive {it}"))
-                .unwrap_or_default()
-        )
+        match &self.drive {
+            Some(drive) => format!("--node {} --drive {drive}", self.node()),
+            None => format!("--node {}", self.node()),
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! `hamster trace`: prints the S3 requests of all nodes as they end.
+//! `hamster trace`: prints the S3 requests of all nodes as they finish.
 
 use std::fmt::Write;
 use std::thread::park_timeout;
@@ -7,10 +7,10 @@ use std::time::Duration;
 use s3::http::time::iso8601_string;
 
 use super::remote::Remote;
-use super::{Out, write_while_read};
+use super::{Out, write_unless_closed};
 use crate::admin::api::{ReadTrace, TraceRequest};
 use crate::error::{Error, Result, note};
-use crate::telemetry::trace::{Filter, Stages, TracedRequest};
+use crate::telemetry::trace::{Filter, TracedRequest};
 use crate::text::{bytes, counted};
 
 /// The interval at which the nodes are polled.
@@ -30,15 +30,16 @@ pub struct Flags {
     /// Show only requests that took at least this long, such as 100ms
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     slower_than: Option<u64>,
-    /// End after this many requests
+    /// Exit after this many requests
     #[arg(long, value_name = "N")]
     count: Option<usize>,
 }
 
 fn parse_status(text: &str) -> std::result::Result<u32, &'static str> {
-    let (digits, range) = text
-        .strip_suffix("xx")
-        .map_or((text, 200..600), |class| (class, 2..6));
+    let (digits, range) = match text.strip_suffix("xx") {
+        Some(class) => (class, 2..6),
+        None => (text, 200..600),
+    };
     digits
         .parse()
         .ok()
@@ -55,20 +56,12 @@ fn parse_duration(text: &str) -> std::result::Result<u64, &'static str> {
 }
 
 /// Prints requests until Ctrl-C. Everything that is missing from the output is noted on standard error.
-pub fn run(
-    Flags {
-        remote,
-        bucket,
-        status,
-        slower_than,
-        count,
-    }: Flags,
-    out: Out<'_>,
-) -> Result<()> {
+pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
+    let remote = &flags.remote;
     let filter = Filter {
-        buckets: bucket,
-        statuses: status,
-        min_duration_us: slower_than.unwrap_or(0),
+        buckets: flags.bucket,
+        statuses: flags.status,
+        min_duration_us: flags.slower_than.unwrap_or(0),
     };
     let request = TraceRequest {
         id: engine::io::random_u64(),
@@ -77,7 +70,7 @@ pub fn run(
     };
     let mut polled = Ok(remote.call::<ReadTrace>(&request)?);
     let mut missing = Vec::new();
-    let mut left = count.unwrap_or(usize::MAX);
+    let mut left = flags.count.unwrap_or(usize::MAX);
     while left > 0 {
         let page = match polled {
             Err(Error::Refused(cause)) => crate::admin::api::TracePage {
@@ -92,27 +85,22 @@ pub fn run(
                 page.started.join(", ")
             ));
         }
-        page.missing
-            .iter()
-            .filter(|why| !missing.contains(*why))
-            .for_each(|why| note(format_args!("requests are missing: {why}")));
-        missing = page.missing;
-        let render = |request| {
-            if remote.json {
-                format!("{}\n", serde_json::json!(request))
-            } else {
-                line(request)
+        for reason in &page.missing {
+            if !missing.contains(reason) {
+                note(format_args!("requests are missing: {reason}"));
             }
-        };
-        if !write_while_read(
-            out,
-            &page
-                .requests
-                .iter()
-                .take(left)
-                .map(render)
-                .collect::<String>(),
-        )? {
+        }
+        missing = page.missing;
+        let mut text = String::new();
+        for request in page.requests.iter().take(left) {
+            if remote.json {
+                text.push_str(&serde_json::json!(request).to_string());
+            } else {
+                text.push_str(&line(request));
+            }
+            text.push('\n');
+        }
+        if !write_unless_closed(out, &text)? {
             break;
         }
         if page.dropped > 0 {
@@ -132,9 +120,12 @@ fn millis(micros: u64) -> String {
     format!("{:.1}ms", micros as f64 / 1000.0)
 }
 
+fn escaped(field: &Option<String>) -> String {
+    field.as_deref().unwrap_or("-").escape_debug().to_string()
+}
+
 /// Formats a request. A key cannot add lines or escape sequences.
 fn line(request: &TracedRequest) -> String {
-    let text = |field: &Option<String>| field.as_deref().unwrap_or("-").escape_debug().to_string();
     let key = request
         .key
         .as_ref()
@@ -146,38 +137,32 @@ fn line(request: &TracedRequest) -> String {
         time.split('T').nth(1).unwrap_or_default(),
         request.node,
         request.status,
-        text(&request.operation),
-        text(&request.bucket),
-        text(&request.key_name),
-        text(&request.client),
+        escaped(&request.operation),
+        escaped(&request.bucket),
+        escaped(&request.key_name),
+        escaped(&request.client),
         bytes(request.bytes_in.max(request.bytes_out)).replace(' ', ""),
         millis(request.duration_us),
     );
-    let Stages {
-        auth,
-        queue,
-        metadata,
-        receive,
-        sync,
-        commit,
-        send,
-    } = request.stages_us.unwrap_or_default();
-    let names = [
-        "auth", "queue", "metadata", "receive", "sync", "commit", "send",
-    ];
-    for (name, micros) in names
-        .into_iter()
-        .zip([auth, queue, metadata, receive, sync, commit, send])
-        .filter(|it| it.1 >= 50)
-    {
-        let _ = write!(line, " {name}={}", millis(micros));
+    let stages = request.stages_us.unwrap_or_default();
+    for (name, micros) in [
+        ("auth", stages.auth),
+        ("queue", stages.queue),
+        ("metadata", stages.metadata),
+        ("receive", stages.receive),
+        ("sync", stages.sync),
+        ("commit", stages.commit),
+        ("send", stages.send),
+    ] {
+        // A shorter stage would be shown as 0.0ms.
+        if micros >= 50 {
+            let _ = write!(line, " {name}={}", millis(micros));
+        }
     }
-    line + &request
-        .error
-        .as_ref()
-        .map(|code| format!(" {code}"))
-        .unwrap_or_default()
-        + "\n"
+    if let Some(code) = &request.error {
+        let _ = write!(line, " {code}");
+    }
+    line
 }
 
 #[cfg(test)]

@@ -32,22 +32,22 @@ pub struct Flags {
     /// Enable ACLs on new buckets, for clients that send x-amz-acl: public-read [default: off]
     #[arg(long, value_name = "on|off", value_parser = parse_switch)]
     default_acls: Option<bool>,
-    /// Resume lifecycle on a single node whose clock has jumped, and is right now
+    /// Confirm that a single node's clock is correct after a jump, so that lifecycle rules resume
     #[arg(long)]
     trust_clock: bool,
     /// Name, number or id of the node whose labels to show or change
     #[arg(long, value_name = "NODE", help_heading = "Labels")]
     node: Option<String>,
-    /// Its zone
+    /// Zone of that node
     #[arg(long, value_name = "NAME", requires = "node", help_heading = "Labels")]
     zone: Option<String>,
-    /// Its physical machine
+    /// Physical machine of that node
     #[arg(long, value_name = "NAME", requires = "node", help_heading = "Labels")]
     host: Option<String>,
-    /// Its weight in placement [default: the size of its drives]
+    /// Capacity of that node, which sets its share of new shards [default: the size of its drives]
     #[arg(long, value_name = "SIZE", requires = "node", value_parser = parse_size, help_heading = "Labels")]
     capacity: Option<u64>,
-    /// Change the labels even if fewer failures are tolerated with them
+    /// Change the labels even if the cluster then tolerates fewer failures
     #[arg(long, requires = "node", help_heading = "Labels")]
     yes: bool,
 }
@@ -123,11 +123,12 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     flags.remote.print(out, &settings, &lines.join("\n"))
 }
 
-fn parse_switch(text: &str) -> std::result::Result<bool, String> {
-    ["on", "off", "default"]
-        .contains(&text)
-        .then_some(text == "on")
-        .ok_or_else(|| "expected on or off".to_owned())
+fn parse_switch(text: &str) -> std::result::Result<bool, &'static str> {
+    match text {
+        "on" => Ok(true),
+        "off" | "default" => Ok(false),
+        _ => Err("expected on or off"),
+    }
 }
 
 /// Parses a number of bytes, or `default` as 0.
@@ -140,18 +141,19 @@ fn parse_size(text: &str) -> std::result::Result<u64, String> {
 }
 
 /// Parses a duration into milliseconds, or `default` as 0.
-pub(super) fn parse_time_ms(text: &str) -> std::result::Result<u64, String> {
-    let span = text.parse::<jiff::Span>().ok();
-    let time = span.and_then(|span| {
-        span.to_duration(jiff::SpanRelativeTo::days_are_24_hours())
-            .ok()
-    });
-    match time.and_then(|time| u64::try_from(time.as_millis()).ok()) {
-        Some(ms) if ms >= 1000 => Ok(ms),
-        _ if text == "default" => Ok(0),
-        _ => Err(
-            "expected default, or a time of at least 1s, such as 5s, 10m, 12h or 14d".to_owned(),
-        ),
+pub(super) fn parse_time_ms(text: &str) -> std::result::Result<u64, &'static str> {
+    const EXPECTED: &str =
+        "expected default, or a time of at least 1s, such as 5s, 10m, 12h or 14d";
+    if text == "default" {
+        return Ok(0);
+    }
+    let time = text
+        .parse::<jiff::Span>()
+        .and_then(|span| span.to_duration(jiff::SpanRelativeTo::days_are_24_hours()))
+        .map_err(|_| EXPECTED)?;
+    match u64::try_from(time.as_millis()) {
+        Ok(ms) if ms >= 1000 => Ok(ms),
+        _ => Err(EXPECTED),
     }
 }
 

@@ -445,7 +445,7 @@ def test_a_running_node_grows_from_its_data_directory_to_three_drives(lab):
     question = node.refuses("drive", "add", paths[0])
     assert "file system of the data directory" in question and "all its shards move" in question and not list(paths[0].iterdir())
     with Load(lab).running(objects):
-        assert "drive 0 is drained" in node.does("drive", "add", paths[0], "--yes")
+        assert "drive 0 is being drained" in node.does("drive", "add", paths[0], "--yes")
         for number, path in enumerate(paths[1:], 2):
             assert f"is drive {number}" in node.does("drive", "add", path, "--yes")
         node.shows(lambda status: numbers(status) == [1, 2, 3] and status["data"]["profile"] == "2+1")

@@ -23,36 +23,35 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Flags {
     #[command(flatten)]
     remote: Remote,
-    /// Refresh every second until Ctrl-C; in place on a terminal, and as one line each with --json
+    /// Refresh every second until Ctrl-C; with --json, print one line per refresh
     #[arg(long)]
     watch: bool,
 }
 
 /// Shows the status.
 pub fn run(Flags { remote, watch }: &Flags, out: Out<'_>) -> Result<()> {
-    let fetch = || remote.call::<api::GetStatus>(&api::StatusRequest::default());
-    let mut status = fetch()?;
+    let request = api::StatusRequest::default();
+    let status = remote.call::<api::GetStatus>(&request)?;
     if !watch {
         return remote.print(out, &status, &table::table(&status));
     }
-    let mut failure = None;
+    let mut latest = Ok(status);
     loop {
-        // An earlier status would look healthier than the cluster may be.
-        let text = match (&failure, remote.json) {
-            (None, true) => serde_json::json!(status).to_string(),
-            (Some(cause), true) => serde_json::json!({ "error": cause }).to_string(),
-            (None, false) => frame(&table::table(&status)),
-            (Some(cause), false) => frame(&format!("no status: {cause}")),
+        let text = match latest {
+            Ok(status) if remote.json => serde_json::json!(status).to_string(),
+            Ok(status) => frame(&table::table(&status)),
+            // Show the failure: the previous status might look healthier than the cluster is.
+            Err(Error::Refused(cause)) if remote.json => {
+                serde_json::json!({ "error": cause }).to_string()
+            }
+            Err(Error::Refused(cause)) => frame(&format!("no status: {cause}")),
+            Err(error) => return Err(error),
         };
-        if !super::write_while_read(out, &format!("{text}\n"))? {
+        if !super::write_unless_closed(out, &format!("{text}\n"))? {
             return Ok(());
         }
         park_timeout(WATCH_INTERVAL);
-        match fetch() {
-            Ok(next) => (status, failure) = (next, None),
-            Err(Error::Refused(cause)) => failure = Some(cause),
-            Err(error) => return Err(error),
-        }
+        latest = remote.call::<api::GetStatus>(&request);
     }
 }
 
@@ -63,12 +62,10 @@ fn frame(text: &str) -> String {
     if !terminal.is_terminal() {
         return format!("{text}\n");
     }
-    let size = rustix::termios::tcgetwinsize(&terminal)
-        .ok()
-        .filter(|size| size.ws_row > 1 && size.ws_col > 1);
-    let (rows, columns) = size.map_or((usize::MAX, usize::MAX), |size| {
-        (size.ws_row.into(), size.ws_col.into())
-    });
+    let (rows, columns) = match rustix::termios::tcgetwinsize(&terminal) {
+        Ok(size) if size.ws_row > 1 && size.ws_col > 1 => (size.ws_row.into(), size.ws_col.into()),
+        _ => (usize::MAX, usize::MAX),
+    };
     let lines: Vec<String> = text
         .lines()
         .take(rows - 1)

@@ -5,37 +5,18 @@ pub const WIDTH: usize = 100;
 /// The width of the labels in front of paragraphs.
 const LABEL_WIDTH: usize = 10;
 
-/// Text that is being written.
+/// The text written so far.
 #[derive(Default)]
 pub struct Page(pub String);
 
 impl Page {
     /// Writes a label and a wrapped paragraph. Only a word that is longer than a line is broken.
     pub fn paragraph(&mut self, label: &str, text: &str) {
-        const ROOM: usize = WIDTH - LABEL_WIDTH;
-        let mut line = Vec::new();
         let mut label = label;
-        let mut flush = |line: &mut Vec<char>| {
-            let text: String = line.drain(..).collect();
-            self.0.push_str(&format!(
-                "{:<LABEL_WIDTH$}{text}\n",
-                std::mem::take(&mut label)
-            ));
-        };
-        // Errors can quote object keys, whose control characters must not reach the terminal.
-        for word in text
-            .split(|it: char| it == ' ' || it.is_control())
-            .filter(|word| !word.is_empty())
-        {
-            for piece in word.chars().collect::<Vec<_>>().chunks(ROOM) {
-                if !line.is_empty() && line.len() + 1 + piece.len() > ROOM {
-                    flush(&mut line);
-                }
-                line.extend((!line.is_empty()).then_some(' '));
-                line.extend(piece);
-            }
+        for line in wrap(text, WIDTH - LABEL_WIDTH) {
+            self.0.push_str(&format!("{label:<LABEL_WIDTH$}{line}\n"));
+            label = "";
         }
-        flush(&mut line);
     }
 
     /// Writes an empty line, then left-aligned columns two spaces apart. The widest columns are shortened to fit.
@@ -45,18 +26,17 @@ impl Page {
         rows: impl IntoIterator<Item = [String; N]>,
     ) {
         let rows: Vec<[String; N]> = [heads.map(str::to_owned)].into_iter().chain(rows).collect();
-        let mut widths: [usize; N] = std::array::from_fn(|at| {
-            rows.iter()
-                .map(|row| row[at].chars().count())
-                .max()
-                .unwrap_or_default()
-        });
-        while widths.iter().sum::<usize>() + 2 * (N - 1) > WIDTH {
-            widths
-                .iter_mut()
-                .max()
-                .into_iter()
-                .for_each(|widest| *widest -= 1);
+        let mut widths = [0; N];
+        for row in &rows {
+            for (width, cell) in widths.iter_mut().zip(row) {
+                *width = cell.chars().count().max(*width);
+            }
+        }
+        let gaps = 2 * (N - 1);
+        while widths.iter().sum::<usize>() + gaps > WIDTH {
+            if let Some(widest) = widths.iter_mut().max() {
+                *widest -= 1;
+            }
         }
         self.0.push('\n');
         for row in rows {
@@ -69,6 +49,28 @@ impl Page {
             self.0.push('\n');
         }
     }
+}
+
+/// Breaks a text into lines of at most `width` characters. Returns at least one line.
+fn wrap(text: &str, width: usize) -> Vec<String> {
+    let mut lines = Vec::new();
+    let mut line = Vec::new();
+    // Errors can quote object keys, whose control characters must not reach the terminal.
+    let words = text.split(|character: char| character == ' ' || character.is_control());
+    for word in words {
+        let word: Vec<char> = word.chars().collect();
+        for piece in word.chunks(width) {
+            if !line.is_empty() && line.len() + 1 + piece.len() > width {
+                lines.push(line.drain(..).collect());
+            }
+            if !line.is_empty() {
+                line.push(' ');
+            }
+            line.extend_from_slice(piece);
+        }
+    }
+    lines.push(line.into_iter().collect());
+    lines
 }
 
 /// Replaces the middle of a text that is too long by `~`. Names and paths tend to differ at their ends.

@@ -10,6 +10,24 @@ use crate::health::report::{
 };
 use crate::text::{bytes, counted, duration};
 
+const MEMBER_HEADS: [&str; 10] = [
+    "member", "name", "host", "zone", "role", "state", "seen by", "contact", "used", "capacity",
+];
+const LOAD_HEADS: [&str; 8] = [
+    "node",
+    "cluster port",
+    "version",
+    "lag",
+    "req/s",
+    "GB/s in",
+    "GB/s out",
+    "busy",
+];
+const CORE_HEADS: [&str; 11] = [
+    "core", "req/s", "GB/s in", "GB/s out", "p50 ms", "p99 ms", "busy", "conns", "queued", "live",
+    "dead",
+];
+const JOB_HEADS: [&str; 7] = ["job", "state", "done", "left", "rate", "ETA", "errors"];
 const DRIVE_HEADS: [&str; 8] = [
     "node", "drive", "path", "state", "shards", "used", "free", "capacity",
 ];
@@ -22,84 +40,60 @@ pub fn table(status: &Status) -> String {
     data(&mut page, status);
     cluster(&mut page, status);
     keys(&mut page, status);
-    let heads = [
-        "member", "name", "host", "zone", "role", "state", "seen by", "contact", "used", "capacity",
-    ];
+    let members = &status.members;
     page.table(
-        heads,
-        status
-            .members
-            .iter()
-            .map(|member| member_row(status, member)),
+        MEMBER_HEADS,
+        members.iter().map(|member| member_row(status, member)),
     );
-    let has_problem = |drive: &Drive| {
-        drive.fault.is_some()
-            || drive.full
-            || drive.slow
-            || drive.unstable
-            || drive.corrupting
-            || drive.state() != DriveState::Active
-    };
-    if status
-        .members
-        .iter()
-        .any(|member| member.drives.len() > 1 || member.drives.iter().any(has_problem))
-    {
-        let rows = status
-            .members
-            .iter()
-            .flat_map(|member| member.drives.iter().map(|it| drive_row(member, it)));
-        page.table(DRIVE_HEADS, rows);
+    if members.iter().any(has_notable_drives) {
+        page.table(DRIVE_HEADS, members.iter().flat_map(drive_rows));
     }
-    drive_counts(&mut page, &status.members, |drive| {
-        drive.slow || drive.counts.is_some_and(|it| it.has_faults())
+    drive_counts(&mut page, members, |drive| {
+        drive.slow || drive.counts.is_some_and(|counts| counts.has_faults())
     });
-    // The planner is busy whenever one of its jobs is.
-    let is_shown = |job: &&Job| {
-        job.running && job.name != "planner" || job.error_within(RECENT_ERROR).is_some()
-    };
-    jobs(
-        &mut page,
-        status,
-        &status.jobs.iter().filter(is_shown).collect::<Vec<_>>(),
-    );
-    let heads = [
-        "node",
-        "cluster port",
-        "version",
-        "lag",
-        "req/s",
-        "GB/s in",
-        "GB/s out",
-        "busy",
-    ];
+    let notable_jobs: Vec<&Job> = status.jobs.iter().filter(|job| is_notable(job)).collect();
+    jobs(&mut page, status, &notable_jobs);
     page.table(
-        heads,
-        status.members.iter().map(|member| load_row(status, member)),
+        LOAD_HEADS,
+        members.iter().map(|member| load_row(status, member)),
     );
-    let heads = [
-        "core", "req/s", "GB/s in", "GB/s out", "p50 ms", "p99 ms", "busy", "conns", "queued",
-        "live", "dead",
-    ];
-    page.table(heads, status.cores.iter().map(core_row));
+    page.table(CORE_HEADS, status.cores.iter().map(core_row));
     page.0
+}
+
+/// Whether the table of drives would add anything to the member's own row.
+fn has_notable_drives(member: &Member) -> bool {
+    member.drives.len() > 1 || member.drives.iter().any(has_problem)
+}
+
+fn has_problem(drive: &Drive) -> bool {
+    drive.fault.is_some()
+        || drive.full
+        || drive.slow
+        || drive.unstable
+        || drive.corrupting
+        || drive.state() != DriveState::Active
+}
+
+/// Whether `status` lists the job: it is running, or has failed recently.
+fn is_notable(job: &Job) -> bool {
+    // The planner runs whenever one of its jobs does, so its row would add nothing.
+    let is_working = job.running && job.name != "planner";
+    is_working || job.error_within(RECENT_ERROR).is_some()
 }
 
 /// Formats the drives of one member, with their counts and serial numbers.
 pub fn drives_of(member: &Member) -> String {
     let mut page = Page::default();
-    page.table(
-        DRIVE_HEADS,
-        member.drives.iter().map(|drive| drive_row(member, drive)),
-    );
+    page.table(DRIVE_HEADS, drive_rows(member));
     drive_counts(&mut page, std::slice::from_ref(member), |_| true);
     for drive in &member.drives {
-        let serial = drive
-            .serial
-            .as_ref()
-            .map(|serial| format!("serial number {serial}"));
-        for text in serial.iter().chain(&drive.cause) {
-            page.paragraph(&format!("drive {}", drive.number), text);
+        let label = format!("drive {}", drive.number);
+        if let Some(serial) = &drive.serial {
+            page.paragraph(&label, &format!("serial number {serial}"));
+        }
+        if let Some(cause) = &drive.cause {
+            page.paragraph(&label, cause);
         }
     }
     page.0.trim_start().to_owned()
@@ -115,18 +109,14 @@ pub fn all_jobs(status: &Status) -> String {
             page.paragraph("error", &format!("{}, {age} ago: {error}", job.name));
         }
     }
-    for member in status
-        .members
-        .iter()
-        .filter(|member| member.is_counted() && status.of(member).is_none())
-    {
-        page.paragraph(
-            "note",
-            &format!(
+    for member in &status.members {
+        if member.is_counted() && status.of(member).is_none() {
+            let note = format!(
                 "{} did not respond, so its jobs are not counted",
                 member.name
-            ),
-        );
+            );
+            page.paragraph("note", &note);
+        }
     }
     page.0.trim_start().to_owned()
 }
@@ -237,100 +227,129 @@ fn keys(page: &mut Page, status: &Status) {
     }
     page.paragraph("keys", &text);
     for member in &status.members {
-        let lacks = |key: &&String| {
-            !key.is_empty()
-                && status
-                    .of(member)
-                    .is_some_and(|it| !it.master_keys.contains(key))
+        let Some(report) = status.of(member) else {
+            continue;
         };
-        for key in [master, retiring].into_iter().filter(lacks) {
-            page.paragraph(
-                "keys",
-                &format!(
-                    "{} LACKS the master key {key}: start it with that key",
-                    member.name
-                ),
-            );
+        for key in [master, retiring] {
+            if !key.is_empty() && !report.master_keys.contains(key) {
+                let name = &member.name;
+                page.paragraph(
+                    "keys",
+                    &format!("{name} LACKS the master key {key}: start it with that key"),
+                );
+            }
         }
     }
 }
 
 fn member_row(status: &Status, member: &Member) -> [String; 10] {
-    let observers: Vec<&Status> = status
-        .all()
-        .filter(|other| other.number != member.number)
-        .collect();
-    let reaches = |observer: &&&Status| {
-        observer
-            .members
-            .iter()
-            .any(|seen| seen.number == member.number && seen.reachable)
-    };
     [
         member.number.to_string(),
         member.name.clone(),
         member.host.clone(),
         member.zone.clone(),
         json_name(member.role()),
-        match member.disk_fault {
-            _ if member.detached => "detached".to_owned(),
-            Some(_) => format!("disk {}", json_name(member.disk_fault())),
-            None if member.reachable || member.state() != MemberState::Active => {
-                json_name(member.state())
-            }
-            None => "down".to_owned(),
-        },
-        match observers.len() {
-            0 => "-".to_owned(),
-            all => format!("{} of {all}", observers.iter().filter(reaches).count()),
-        },
-        match member.last_contact_ms {
-            _ if member.reachable => "now".to_owned(),
-            Some(ms) => format!("{} ago", duration(Duration::from_millis(ms))),
-            None => "-".to_owned(),
-        },
+        member_state(member),
+        seen_by(status, member),
+        last_contact(member),
         bytes(member.drives.iter().map(|drive| drive.used_bytes).sum()),
         bytes(member.capacity_bytes),
     ]
 }
 
-fn drive_row(member: &Member, drive: &Drive) -> [String; 8] {
-    let condition = match drive.fault {
-        _ if !member.reachable => Some("down".to_owned()),
-        Some(_) => Some(json_name(drive.fault())),
-        None if drive.corrupting => Some("corrupting".to_owned()),
-        None if !drive.verified => Some("unverified".to_owned()),
-        None if drive.unstable => Some("unstable".to_owned()),
-        None if drive.slow => Some("slow".to_owned()),
-        None => drive.full.then(|| "full".to_owned()),
-    };
-    [
-        member.name.clone(),
-        drive.number.to_string(),
-        drive.path.clone(),
-        match (drive.state(), condition) {
-            (DriveState::Active, Some(condition)) => condition,
-            (state, Some(condition)) => format!("{}, {condition}", json_name(state)),
-            (state, None) => json_name(state),
-        },
-        drive.shards.to_string(),
-        bytes(drive.used_bytes),
-        drive.free_bytes.map_or("-".to_owned(), bytes),
-        bytes(drive.capacity_bytes),
-    ]
+fn member_state(member: &Member) -> String {
+    if member.detached {
+        "detached".to_owned()
+    } else if member.disk_fault.is_some() {
+        format!("disk {}", json_name(member.disk_fault()))
+    } else if !member.reachable && member.state() == MemberState::Active {
+        "down".to_owned()
+    } else {
+        json_name(member.state())
+    }
 }
 
-/// Lists the counts and the latency of some drives.
-fn drive_counts(page: &mut Page, members: &[Member], is_shown: impl Fn(&Drive) -> bool) {
-    let millis = |micros: Option<u64>| {
-        micros.map_or("-".to_owned(), |micros| {
-            format!("{:.1}", micros as f64 / 1e3)
-        })
+/// Says how many of the other responding nodes can reach the member.
+fn seen_by(status: &Status, member: &Member) -> String {
+    let mut observers = 0;
+    let mut reaching = 0;
+    for observer in status.all().filter(|other| other.number != member.number) {
+        observers += 1;
+        if observer
+            .members
+            .iter()
+            .any(|seen| seen.number == member.number && seen.reachable)
+        {
+            reaching += 1;
+        }
+    }
+    if observers == 0 {
+        return "-".to_owned();
+    }
+    format!("{reaching} of {observers}")
+}
+
+fn last_contact(member: &Member) -> String {
+    if member.reachable {
+        return "now".to_owned();
+    }
+    match member.last_contact_ms {
+        Some(ms) => format!("{} ago", duration(Duration::from_millis(ms))),
+        None => "-".to_owned(),
+    }
+}
+
+fn drive_rows(member: &Member) -> impl Iterator<Item = [String; 8]> {
+    member.drives.iter().map(|drive| {
+        [
+            member.name.clone(),
+            drive.number.to_string(),
+            drive.path.clone(),
+            drive_state(member, drive),
+            drive.shards.to_string(),
+            bytes(drive.used_bytes),
+            drive.free_bytes.map_or("-".to_owned(), bytes),
+            bytes(drive.capacity_bytes),
+        ]
+    })
+}
+
+fn drive_state(member: &Member, drive: &Drive) -> String {
+    match (drive.state(), worst_condition(member, drive)) {
+        (DriveState::Active, Some(condition)) => condition,
+        (state, Some(condition)) => format!("{}, {condition}", json_name(state)),
+        (state, None) => json_name(state),
+    }
+}
+
+/// Names the most serious problem of a drive, if it has any.
+fn worst_condition(member: &Member, drive: &Drive) -> Option<String> {
+    let condition = if !member.reachable {
+        "down"
+    } else if drive.fault.is_some() {
+        return Some(json_name(drive.fault()));
+    } else if drive.corrupting {
+        "corrupting"
+    } else if !drive.verified {
+        "unverified"
+    } else if drive.unstable {
+        "unstable"
+    } else if drive.slow {
+        "slow"
+    } else if drive.full {
+        "full"
+    } else {
+        return None;
     };
+    Some(condition.to_owned())
+}
+
+/// Lists the fault counts and the latency of the drives that `is_shown` selects.
+fn drive_counts(page: &mut Page, members: &[Member], is_shown: impl Fn(&Drive) -> bool) {
     let mut rows = Vec::new();
     for member in members {
-        for drive in &member.drives {
-            let Some(counts) = drive.counts.filter(|_| is_shown(drive)) else {
+        for drive in member.drives.iter().filter(|drive| is_shown(drive)) {
+            let Some(counts) = drive.counts else {
                 continue;
             };
             rows.push([
@@ -354,64 +373,48 @@ fn drive_counts(page: &mut Page, members: &[Member], is_shown: impl Fn(&Drive) -
     }
 }
 
-fn jobs(page: &mut Page, status: &Status, jobs: &[&Job]) {
-    let row = |job: &&Job| {
-        let pending = status
-            .data
-            .pending
-            .by_reason()
-            .find(|(reason, _)| *reason == job.name);
-        [
-            job.name.clone(),
-            if job.running { "running" } else { "idle" }.to_owned(),
-            format!("{} ({})", job.done_blobs, bytes(job.done_bytes)),
-            match (pending, job.fraction) {
-                (Some((_, left)), _) if left.blobs > 0 => {
-                    format!("{} ({})", left.blobs, bytes(left.bytes))
-                }
-                (_, Some(fraction)) => format!("{:.0} %", 100.0 * (1.0 - fraction)),
-                _ => "-".to_owned(),
-            },
-            format!("{}/s", bytes(job.bytes_per_second as u64)),
-            job.eta_seconds
-                .map_or("-".to_owned(), |eta| duration(Duration::from_secs(eta))),
-            job.errors.to_string(),
-        ]
-    };
-    if !jobs.is_empty() {
-        page.table(
-            ["job", "state", "done", "left", "rate", "ETA", "errors"],
-            jobs.iter().map(row),
-        );
+fn millis(micros: Option<u64>) -> String {
+    match micros {
+        Some(micros) => format!("{:.1}", micros as f64 / 1e3),
+        None => "-".to_owned(),
     }
 }
 
-fn load_row(status: &Status, member: &Member) -> [String; 8] {
-    let load = |own: &Status| {
-        // `sum` of nothing is -0.0.
-        let total = |value: fn(&Core) -> f64| {
-            own.cores
-                .iter()
-                .map(value)
-                .fold(0.0, |sum, next| sum + next)
-        };
-        let committed = status.raft.as_ref().map_or(0, |raft| raft.committed);
-        [
-            committed
-                .saturating_sub(own.raft.as_ref().map_or(0, |raft| raft.applied))
-                .to_string(),
-            format!("{:.0}", total(|core| core.requests_per_second)),
-            format!("{:.3}", total(|core| core.bytes_in_per_second / 1e9)),
-            format!("{:.3}", total(|core| core.bytes_out_per_second / 1e9)),
-            format!(
-                "{:.0} %",
-                100.0 * total(|core| core.utilization) / own.cores.len().max(1) as f64
-            ),
-        ]
+fn jobs(page: &mut Page, status: &Status, jobs: &[&Job]) {
+    if !jobs.is_empty() {
+        page.table(JOB_HEADS, jobs.iter().map(|job| job_row(status, job)));
+    }
+}
+
+fn job_row(status: &Status, job: &Job) -> [String; 7] {
+    let state = if job.running { "running" } else { "idle" };
+    let pending = status
+        .data
+        .pending
+        .by_reason()
+        .find(|(reason, _)| *reason == job.name);
+    let left = match (pending, job.fraction) {
+        (Some((_, left)), _) if left.blobs > 0 => format!("{} ({})", left.blobs, bytes(left.bytes)),
+        (_, Some(fraction)) => format!("{:.0} %", 100.0 * (1.0 - fraction)),
+        _ => "-".to_owned(),
     };
-    let [lag, requests, received, sent, busy] = status
-        .of(member)
-        .map_or_else(|| ["-"; 5].map(str::to_owned), load);
+    [
+        job.name.clone(),
+        state.to_owned(),
+        format!("{} ({})", job.done_blobs, bytes(job.done_bytes)),
+        left,
+        format!("{}/s", bytes(job.bytes_per_second as u64)),
+        job.eta_seconds
+            .map_or("-".to_owned(), |eta| duration(Duration::from_secs(eta))),
+        job.errors.to_string(),
+    ]
+}
+
+fn load_row(status: &Status, member: &Member) -> [String; 8] {
+    let [lag, requests, received, sent, busy] = match status.of(member) {
+        Some(report) => load_cells(status, report),
+        None => ["-"; 5].map(str::to_owned),
+    };
     [
         member.name.clone(),
         member.listen.clone(),
@@ -422,6 +425,29 @@ fn load_row(status: &Status, member: &Member) -> [String; 8] {
         sent,
         busy,
     ]
+}
+
+/// Formats the lag and the load of the node that sent `report`.
+fn load_cells(status: &Status, report: &Status) -> [String; 5] {
+    let committed = status.raft.as_ref().map_or(0, |raft| raft.committed);
+    let applied = report.raft.as_ref().map_or(0, |raft| raft.applied);
+    let cores = &report.cores;
+    let busy_percent = 100.0 * total(cores, |core| core.utilization) / cores.len().max(1) as f64;
+    [
+        committed.saturating_sub(applied).to_string(),
+        format!("{:.0}", total(cores, |core| core.requests_per_second)),
+        format!("{:.3}", total(cores, |core| core.bytes_in_per_second / 1e9)),
+        format!(
+            "{:.3}",
+            total(cores, |core| core.bytes_out_per_second / 1e9)
+        ),
+        format!("{busy_percent:.0} %"),
+    ]
+}
+
+fn total(cores: &[Core], value: fn(&Core) -> f64) -> f64 {
+    // `sum` would return -0.0 for no cores, which prints as "-0".
+    cores.iter().map(value).fold(0.0, |sum, next| sum + next)
 }
 
 fn core_row(core: &Core) -> [String; 11] {

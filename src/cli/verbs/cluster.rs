@@ -19,14 +19,14 @@ Prints the verdict (OK, WARN or ERROR) with its reasons and next steps, the fail
 data tolerates now, the space, the members and their drives, the running jobs, and this node's cores.
 It also works without a quorum. Rates and latencies cover the last 5 to 10 seconds.
 
-  tolerates  further failures of one kind that leave every object readable; those of nodes, hosts
-             and zones also leave a quorum
+  tolerates  how many more failures of one kind leave every object readable; for nodes, hosts and
+             zones, the cluster must also keep its quorum
   seen by    how many of the other responding nodes can reach the member
   contact    when this node last had a connection to the member
-  used       space that the shards take there
+  used       space that shards occupy on the member
   lag        committed Raft entries that the member has not applied yet
   busy       share of time in which the cores ran tasks
-  queued     operations that wait; --json lists them by queue
+  queued     waiting operations; --json lists them by queue
   live       stored bytes that are still needed
   dead       bytes of deleted small objects that compaction has not reclaimed yet",
         examples: &[
@@ -40,7 +40,7 @@ It also works without a quorum. Rates and latencies cover the last 5 to 10 secon
     Verb {
         name: "trace",
         group: "observe",
-        summary: "Print the S3 requests of all nodes as they end",
+        summary: "Print the S3 requests of all nodes as they finish",
         description: "\
 Each line has the time, node, status, operation, object, caller, size and duration, and the stages
 that took 0.1 ms or more. Standard error says when requests are missing. Ctrl-C ends the trace.
@@ -95,10 +95,10 @@ object can be read again when its nodes and drives return. A lost object has too
         group: "operate",
         summary: "Check whether a node can be stopped safely",
         description: "\
-Says YES if the other nodes are ready, keep a quorum, and can read every object and store new ones
-without the node. Any member gives the exact answer.
+Prints YES if, without the node, the others are ready, keep a quorum, and can read every object and
+store new ones. You can ask any member.
 
-Exit code: 0 yes, 1 no, 2 wrong command line, 3 the node could not be asked.",
+Exit code: 0 yes, 1 no, 2 wrong command line, 3 the node could not be reached.",
         examples: &["hamster can-stop --data-dir /var/lib/hamster --node node-2"],
         flags: can_stop::Flags::augment_args,
         run: |matches, out| can_stop::run(flags(matches)?, out),
@@ -109,8 +109,9 @@ Exit code: 0 yes, 1 no, 2 wrong command line, 3 the node could not be asked.",
         summary: "Add, replace or list the drives of a running node",
         description: "\
 Run it on the node's machine. The directory must exist, be empty, and belong to the node's user. The
-node remembers the drive, so its flags need no change. A node's first drive takes all object data out
-of its data directory. To take a drive away, see `hamster drain` and `hamster remove`.",
+node remembers the drive, so its flags need no change. When a node gets its first drive, all object
+data moves there from the data directory. To retire a drive, use `hamster drain` and then
+`hamster remove`.",
         examples: &[
             "hamster drive list --data-dir /var/lib/hamster",
             "hamster drive add /mnt/disk4 --data-dir /var/lib/hamster",
@@ -128,10 +129,10 @@ of its data directory. To take a drive away, see `hamster drain` and `hamster re
         group: "operate",
         summary: "Move all shards off a node or a drive",
         description: "\
-States what will move, and asks first if that lowers the profile or the tolerated failures, or if space
-is short. The shards of a node or drive that is down are rebuilt from the others. The command waits
-until none are left, or fails if the drain is stuck. Ctrl-C stops only the waiting; `hamster undrain`
-undoes the drain.",
+Shows what will move. Asks for confirmation if the drain lowers the profile or the fault tolerance,
+or if space is short. If the node or drive is down, its shards are rebuilt from the others. The
+command waits until no shards are left, and fails if the drain is stuck. After Ctrl-C the drain
+continues in the background; `hamster undrain` cancels it.",
         examples: &[
             "hamster drain --node node-3",
             "hamster drain --node node-3 --drive /mnt/disk2 --no-wait",
@@ -145,7 +146,7 @@ undoes the drain.",
         summary: "Let a drained node or drive hold shards again",
         description: "\
 Rebalancing moves shards back to it. This also cancels a node's removal that is not complete yet.
-It asks first if the profile that results tolerates fewer failures of some kind.",
+It asks for confirmation if the resulting profile tolerates fewer failures of any kind.",
         examples: &["hamster undrain --node node-3", "hamster undrain --node node-3 --drive 2"],
         flags: topology::UndrainFlags::augment_args,
         run: |matches, out| topology::undrain(flags(matches)?, out),
@@ -153,11 +154,11 @@ It asks first if the profile that results tolerates fewer failures of some kind.
     Verb {
         name: "remove",
         group: "operate",
-        summary: "Take a drained node or drive out of the cluster for good",
+        summary: "Permanently remove a drained node or drive from the cluster",
         description: "\
-Refuses while it holds shards, or if the remaining voters would have no quorum. With --force it gives
-up the shards, after stating which objects that loses. A removal cannot be undone: the node's process
-exits, and the machine can return only with a new data directory.",
+Refuses if the node or drive still holds shards, or if the remaining voters would have no quorum.
+With --force it abandons the shards, after showing which objects would be lost. A removal cannot be
+undone: the node's process exits, and the machine can return only with a new data directory.",
         examples: &["hamster remove --node node-3", "hamster remove --node node-3 --drive 2 --force"],
         flags: topology::RemoveFlags::augment_args,
         run: |matches, out| topology::remove(flags(matches)?, out),
@@ -167,10 +168,10 @@ exits, and the machine can return only with a new data directory.",
         group: "operate",
         summary: "Re-encode all objects to the cluster's current profile",
         description: "\
-After nodes or drives were added, repair re-encodes objects only where the number of nodes or a
-pinned profile calls for more parity. This command re-encodes the others, which saves space or adds
-parity. If some objects would then tolerate fewer failures, it needs --yes. It runs at the repair
-rate, and waits until it is done. Ctrl-C stops only the waiting.",
+After you add nodes or drives, repair re-encodes only the objects that need more parity, because of
+the number of nodes or a pinned profile. This command re-encodes the rest, which saves space or adds
+parity. It needs --yes if some objects would then tolerate fewer failures. It runs at the repair
+rate, and waits until it is done. After Ctrl-C the job continues in the background.",
         examples: &["hamster optimize --data-dir /var/lib/hamster", "hamster optimize --cancel"],
         flags: jobs::OptimizeFlags::augment_args,
         run: |matches, out| jobs::optimize(&flags(matches)?, out),
@@ -181,7 +182,8 @@ rate, and waits until it is done. Ctrl-C stops only the waiting.",
         summary: "Read and verify every shard now",
         description: "\
 Each node begins a new pass at the scrub rate, and repair rebuilds what is damaged. Without this
-command, a pass takes the scrub interval. Ctrl-C stops only the waiting.
+command, a pass is spread over the scrub interval. After Ctrl-C the scrub continues in the
+background.
 
 Exit code: 0 all shards are intact, 1 some are damaged or were not read.",
         examples: &["hamster scrub --data-dir /var/lib/hamster", "hamster scrub --cancel"],
@@ -194,8 +196,8 @@ Exit code: 0 all shards are intact, 1 some are damaged or were not read.",
         summary: "Show or pin the erasure-coding profile",
         description: "\
 An object is stored as K data and M parity shards, and survives the loss of any M. By default the
-profile follows the numbers of nodes and of drives. Existing objects are re-encoded
-at once if the new profile has more parity, and otherwise by `hamster optimize`.",
+profile depends on the number of nodes and drives. If the new profile has more parity, existing
+objects are re-encoded automatically. Otherwise, run `hamster optimize` to re-encode them.",
         examples: &["hamster profile", "hamster profile 8+3", "hamster profile auto --yes"],
         flags: profile::Flags::augment_args,
         run: |matches, out| profile::run(flags(matches)?, out),
@@ -222,7 +224,8 @@ After a change of labels, shards move to restore their spread over zones and hos
         description: "\
 Usage is exact. It counts all versions and the parts of open uploads, in bytes as clients sent them.
 A write that would exceed a quota gets 403 QuotaExceeded. Reads and deletes always work.
-A quota belongs to the name: it can be set before the bucket is created, and stays after it is deleted.",
+A quota is tied to the bucket's name: you can set it before creating the bucket, and it remains
+after the bucket is deleted.",
         examples: &[
             "hamster quota --data-dir /var/lib/hamster",
             "hamster quota photos --bytes 500GiB --objects none",

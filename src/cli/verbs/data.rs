@@ -30,9 +30,9 @@ HAMSTER_SOURCE_SESSION_TOKEN), and an admin key in HAMSTER_ACCESS_KEY_ID and HAM
         group: "data",
         summary: "Write a backup of the metadata while the cluster runs",
         description: "\
-The file has all buckets, object names, versions, locks and settings at one moment, and says where the
-shards are. It has neither object data nor any private key. `hamster recover --from` restores it beside
-the surviving drives. Each node also keeps its four latest backups in `backups/` on its drives.",
+The file is a snapshot of all buckets, object names, versions, locks, settings and shard locations.
+It contains no object data and no private keys. `hamster recover --from` restores it for use with the
+surviving drives. Each node also keeps its four latest backups in `backups/` on its drives.",
         examples: &["hamster backup /mnt/safe/hamster.backup --data-dir /var/lib/hamster"],
         flags: backup::Flags::augment_args,
         run: |matches, out| backup::run(&flags(matches)?, out),
@@ -40,13 +40,14 @@ the surviving drives. Each node also keeps its four latest backups in `backups/`
     Verb {
         name: "recover",
         group: "data",
-        summary: "Restart a cluster that has lost its quorum or its metadata for good",
+        summary: "Restart a cluster that has permanently lost its quorum or its metadata",
         description: "\
 Stop all surviving nodes, and run it on one of them. It explains what would be lost and exits with 2;
 with --force it makes that node the only voter. The other survivors return with `hamster join --readmit`.
 Do not use it while the missing nodes may come back: a cluster with a quorum needs no recovery.
 
-In an empty data directory it takes over only the drives that --drive names. To test a backup, name none.",
+With an empty data directory, it uses only the drives given with --drive. To test a backup, omit
+--drive.",
         examples: &[
             "hamster recover --data-dir /var/lib/hamster",
             "hamster recover --data-dir /var/lib/hamster --force",

@@ -53,7 +53,7 @@ once per cluster, then start the node with `hamster serve`. Other nodes use `ham
         group: "run",
         summary: "Print a token that lets one node join the cluster",
         description: "\
-Run it at any member. The token is a secret, admits one node, and expires. The member must be
+Run it on any member. The token is a secret, admits one node, and expires. The member must be
 running when the new node joins.",
         examples: &["hamster token --data-dir /var/lib/hamster --ttl 30m"],
         flags: |command| {
@@ -70,8 +70,9 @@ running when the new node joins.",
 Run it on the new node, with a token from `hamster token`. It writes the node's identity to the data
 directory. Then start the node with `hamster serve`. A join that failed can be repeated.
 
-With --readmit, a stopped member returns with its shards and gets the metadata from the cluster: after
-`hamster recover` on another node, or if its data directory is stale, or lost while its drives are not.",
+With --readmit, a stopped member rejoins: it keeps its shards and fetches the metadata from the
+cluster. Use it after `hamster recover` on another node, if the data directory is stale, or if the
+data directory is lost but the drives have survived.",
         examples: &[
             "hamster join --data-dir /var/lib/hamster --listen 192.0.2.2:7946 --token-file token.txt",
             "hamster join --data-dir /var/lib/hamster --listen 192.0.2.4:7946 --token-file token.txt --replaces node-3",
@@ -90,9 +91,9 @@ With a token, it first joins the cluster if the directory holds no node. SIGTERM
 requests finish and stops the node.
 
 With --peer and HAMSTER_CLUSTER_SECRET (or HAMSTER_CLUSTER_SECRET_FILE), nodes form a cluster without
-`init` and tokens. Give every node the same list: the first founds the cluster once all have answered
-that they are empty. A member that returns with an empty directory waits, because its volume may only
-be unmounted. It logs what to do if the volume is lost for good.
+`init` and tokens. Give every node the same list. The first node in it creates the cluster once all
+the others have confirmed that they are empty. A member that restarts with an empty directory waits,
+because its volume may just be unmounted. It logs what to do if the volume is permanently lost.
 
 Set the root credential in HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY, or name files in the
 same variables with the suffix _FILE. All nodes need the same credential.",
@@ -109,7 +110,8 @@ same variables with the suffix _FILE. All nodes need the same credential.",
         summary: "Manage the access keys of applications and people",
         description: "\
 A key can do only what its permissions or a bucket's policy allow. Its secret is shown once. A change
-holds on all nodes when the command returns. `hamster key ACTION --help` shows the flags of an action.",
+is in effect on all nodes when the command returns. `hamster key ACTION --help` shows the flags of
+an action.",
         examples: &[
             "hamster key create gallery --read photos --write photos --data-dir /var/lib/hamster",
             "hamster key create backup --policy append-only.json --expires 365d --json",
@@ -141,7 +143,7 @@ unencrypted. Encryption cannot be turned off, and encrypted objects are lost wit
         description: "\
 First restart every node with both keys: --master-key-file OLD --new-master-key-file NEW. The cluster
 rewraps the objects' data keys; it does not rewrite their bytes. The command waits until no object
-needs the old key. Ctrl-C stops only the waiting.",
+needs the old key. After Ctrl-C the rotation continues in the background.",
         examples: &["hamster rotate-key --data-dir /var/lib/hamster"],
         flags: Connection::augment_args,
         run: |matches, out| rotate_key::run(&flags(matches)?, out),
@@ -153,7 +155,8 @@ needs the old key. Ctrl-C stops only the waiting.",
         description: "\
 Run it after removing a machine that is no longer trusted, or if ca.key is lost or leaked. All members
 first trust the new CA too, then get new certificates, and then drop the old CA. No node restarts.
-Each step waits for every member. Ctrl-C stops only the waiting; run it again to go on watching.",
+Each step waits for every member. After Ctrl-C the rotation continues in the background; run the
+command again to watch it.",
         examples: &["hamster rotate-ca --data-dir /var/lib/hamster"],
         flags: rotate_ca::Flags::augment_args,
         run: |matches, out| rotate_ca::run(&flags(matches)?, out),
