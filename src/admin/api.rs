@@ -115,13 +115,14 @@ impl Row {
 
 /// Returns the HTTP path of an operation, such as `/api/v1/get-status` for `GetStatus`.
 pub fn path(name: &str) -> String {
-    let words = name.chars().flat_map(|letter| {
-        [
-            letter.is_uppercase().then_some('-'),
-            Some(letter.to_ascii_lowercase()),
-        ]
-    });
-    format!("/api/v1/{}", words.flatten().skip(1).collect::<String>())
+    let mut path = String::from("/api/v1/");
+    for (index, letter) in name.chars().enumerate() {
+        if index > 0 && letter.is_uppercase() {
+            path.push('-');
+        }
+        path.push(letter.to_ascii_lowercase());
+    }
+    path
 }
 
 /// Declares the operations. A row ends with the level that every request needs, and then with each higher level that some
@@ -257,7 +258,7 @@ operations! {
     // A member gets the CA's key and all data, and has the level local.
     CreateToken = 67: TokenRequest => TokenReport, TIMEOUT, token::create, Local;
     /// Adds a drive to the node that is asked, or replaces one.
-    // The node writes to the directory, and a false one would hold shards where nobody expects them.
+    // The node writes to the directory, and a wrong path would put shards where nobody expects them.
     AddDrive = 69: AddDriveRequest => AddedDrive, DRIVE_TIMEOUT, drives::add, Local;
 }
 
@@ -274,12 +275,11 @@ fn is_poll(admin: &Admin, kind: u16, body: &[u8]) -> bool {
             true
         }
         Optimize::KIND | Scrub::KIND | RotateCa::KIND => {
-            JobRequest::decode(body).is_ok_and(|it| it.action() == JobAction::Show)
+            JobRequest::decode(body).is_ok_and(|request| request.action() == JobAction::Show)
         }
-        ReadBackup::KIND => BackupRequest::decode(body).is_ok_and(|it| it.id != 0),
-        ReadTrace::KIND => {
-            TraceRequest::decode(body).is_ok_and(|it| admin.monitoring.tracer.is_running(it.id))
-        }
+        ReadBackup::KIND => BackupRequest::decode(body).is_ok_and(|request| request.id != 0),
+        ReadTrace::KIND => TraceRequest::decode(body)
+            .is_ok_and(|request| admin.monitoring.tracer.is_running(request.id)),
         _ => false,
     }
 }
@@ -290,12 +290,11 @@ async fn timed_out<O: Operation>(admin: &Admin, level: Level) -> RpcError {
     if level == Level::Observe {
         return ErrorCode::Unavailable.with(format!("{what}: try again"));
     }
-    // The check that the error advises must not miss a command that takes effect after it.
+    // The error tells the operator to check the result, so no command may take effect after it.
     admin.metadata.abandon_commands().await;
-    let shows = if O::NAME.ends_with("Key") {
-        "key list"
-    } else {
-        "status"
+    let shows = match O::KIND {
+        CreateKey::KIND | UpdateKey::KIND | RotateAccessKey::KIND | RevokeKey::KIND => "key list",
+        _ => "status",
     };
     ErrorCode::Unavailable.with(format!(
         "{what}, and may have taken effect: check `hamster {shows}` and try again"
@@ -335,9 +334,10 @@ async fn run<O: Operation>(
         Ok(response) => response,
         Err(_) => Err(timed_out::<O>(admin, requirement.level).await),
     };
-    let result = response
-        .as_ref()
-        .map_or_else(|error| error.message.as_str(), |_| "ok");
+    let result = match &response {
+        Ok(_) => "ok",
+        Err(error) => error.message.as_str(),
+    };
     if is_poll {
         tracing::debug!(target: AUDIT, operation, caller, result, "admin operation");
     } else {

@@ -70,7 +70,7 @@ pub struct Exports(RefCell<BTreeMap<u64, Rc<Export>>>);
 struct Export {
     /// Set when the export has ended.
     file: OnceCell<RpcResult<Spool>>,
-    asked: Cell<Instant>,
+    last_read: Cell<Instant>,
 }
 
 fn disk_failed(error: std::io::Error) -> RpcError {
@@ -79,6 +79,17 @@ fn disk_failed(error: std::io::Error) -> RpcError {
     ))
 }
 
+async fn export_to_file(admin: &Admin) -> std::io::Result<Spool> {
+    let file = Spool::create(admin.drives().system.path()).await?;
+    let description = describe(&admin.record);
+    admin
+        .group
+        .export(description, Box::new(file.clone()))
+        .await?;
+    Ok(file)
+}
+
+/// Starts an export in the background, and returns its id.
 async fn start(admin: &Admin) -> RpcResult<u64> {
     admin.wait_for_start().await?;
     admin.metadata.read_barrier().await?;
@@ -90,23 +101,15 @@ async fn start(admin: &Admin) -> RpcResult<u64> {
     let id = random_u64().max(1);
     let export = Rc::new(Export {
         file: OnceCell::new(),
-        asked: Cell::new(now()),
+        last_read: Cell::new(now()),
     });
     admin.backups.0.borrow_mut().insert(id, export.clone());
     let admin = admin.clone();
     spawn(async move {
-        let write = async {
-            let file = Spool::create(admin.drives().system.path()).await?;
-            admin
-                .group
-                .export(describe(&admin.record), Box::new(file.clone()))
-                .await
-                .map(|_| file)
-        };
-        let file = write.await.map_err(disk_failed);
+        let file = export_to_file(&admin).await.map_err(disk_failed);
         export.file.get_or_init(|| file);
         while admin.backups.0.borrow().contains_key(&id)
-            && export.asked.get().elapsed() < IDLE_TIMEOUT
+            && export.last_read.get().elapsed() < IDLE_TIMEOUT
         {
             sleep(Duration::from_secs(1)).await;
         }
@@ -127,9 +130,10 @@ pub(super) async fn read(
     }
     let export = admin.backups.0.borrow().get(&id).cloned();
     let export = export.ok_or_else(|| {
-        ErrorCode::Unavailable.with("the node has restarted or given up this backup: try again")
+        ErrorCode::Unavailable
+            .with("the node has restarted, or this backup has timed out: try again")
     })?;
-    export.asked.set(now());
+    export.last_read.set(now());
     let Some(file) = export.file.get() else {
         return Ok(BackupChunk {
             id,

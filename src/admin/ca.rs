@@ -10,22 +10,19 @@ use crate::health::report::CaStatus;
 use crate::identity::fingerprint;
 use crate::net::tls::certificates;
 
-/// Says whom a rotation waits for.
+/// Says which members a rotation is waiting for.
 fn waits_for(admin: &Admin, ca: &CaRecord) -> String {
     let members = admin.metadata.members();
-    let name = |member: &raft::state::record::Member| match admin
-        .peers
-        .cluster
-        .is_reachable(member.number)
-    {
-        true => member.record.name.clone(),
-        false => format!("{} (down: start it, or remove it)", member.record.name),
-    };
-    let names = ca
-        .pending(&members)
-        .map(name)
-        .collect::<Vec<_>>()
-        .join(", ");
+    let mut names = Vec::new();
+    for member in ca.pending(&members) {
+        let name = &member.record.name;
+        if admin.peers.cluster.is_reachable(member.number) {
+            names.push(name.clone());
+        } else {
+            names.push(format!("{name} (down: start it, or remove it)"));
+        }
+    }
+    let names = names.join(", ");
     match ca.phase() {
         CaPhase::Idle => "it waits for the leader to generate a CA".to_owned(),
         CaPhase::Trust => format!("it waits for {names} to trust the new CA"),
@@ -56,22 +53,18 @@ pub(super) async fn rotate(admin: &Admin, request: JobRequest) -> RpcResult<Prog
             step: Some(CaStep::Request(true)),
             ..ChangeCa::default()
         };
-        match admin.metadata.commit(CommandKind::ChangeCa(change)).await? {
+        match admin.commit(CommandKind::ChangeCa(change)).await? {
             Outcome::Done => {}
             other => return Err(unexpected(&other)),
         }
     }
     let ca = admin.metadata.local_ca().await?;
-    let progress = match ca.is_requested {
-        true => Progress {
-            obstacle: waits_for(admin, &ca),
-            ..Progress::default()
-        },
-        false => Progress {
-            state: ProgressState::Done.into(),
-            ..Progress::default()
-        },
-    };
+    let mut progress = Progress::default();
+    if ca.is_requested {
+        progress.obstacle = waits_for(admin, &ca);
+    } else {
+        progress.set_state(ProgressState::Done);
+    }
     admin.secrets.ca.replace(ca);
     Ok(progress)
 }

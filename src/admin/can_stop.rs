@@ -1,14 +1,14 @@
 //! Decides whether a node can be stopped without loss of availability.
 
 use engine::placement::DriveId;
-use engine::placement::plan::Condition;
+use engine::placement::plan::{Condition, Topology};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::status::{self, tolerance};
 use super::{Admin, dependents, find_member};
 use crate::cluster::RpcResult;
-use crate::health::report::{Drive, Member, MemberState, Status};
+use crate::health::report::{Member, MemberState, Status};
 
 /// The request of [`super::api::CanStop`]. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
@@ -22,7 +22,7 @@ pub struct CanStopRequest {
 /// The response of [`super::api::CanStop`]. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct StopVerdict {
-    /// Whether reads and writes of all objects go on without the node.
+    /// Whether reads and writes of all objects continue without the node.
     #[prost(bool, tag = "1")]
     pub can_stop: bool,
     /// The node's name.
@@ -35,43 +35,55 @@ pub struct StopVerdict {
 
 pub(super) async fn ask(admin: &Admin, request: CanStopRequest) -> RpcResult<StopVerdict> {
     admin.wait_for_start().await?;
-    // A NO needs no quorum, so it does not wait for one.
+    // Check the members first: that needs no quorum, so a NO does not wait for one.
     let (node, mut reason) = judge_members(admin, &request, &[]).await?;
     if reason.is_none() {
         let topology = admin.current_topology().await?;
-        let on_node = |drive: DriveId| u32::from(drive.node()) == node.number;
-        let found = dependents::find(admin, on_node, |drive| topology.is_verified(drive)).await?;
-        let writes =
-            |excluded: &dyn Fn(DriveId) -> bool| tolerance::accepts_writes(&topology, excluded);
-        reason = if found.count.blobs > 0 {
-            let has_bad_link = topology.conditions.contains(&Condition::Skipped);
-            let next_step = if has_bad_link {
-                "mend the failing link first"
-            } else if topology.conditions.contains(&Condition::Corrupting) {
-                "replace the drive that keeps corrupting shards first"
-            } else {
-                "wait for repair to finish"
-            };
-            Some(format!(
-                "{found} can't be read without {}; {next_step}",
-                node.name
-            ))
-        } else if writes(&|_| false) && !writes(&on_node) {
-            Some("too few drives with room would be left for new objects".to_owned())
-        } else {
+        reason = data_objection(admin, &topology, &node).await?;
+        if reason.is_none() {
             // The barrier may have brought changes of the members, and a node may have failed meanwhile.
             let drives = topology.layout.drives().iter().map(|drive| drive.id);
             let counted: Vec<DriveId> = drives
                 .filter(|drive| topology.is_verified(*drive))
                 .collect();
-            judge_members(admin, &request, &counted).await?.1
-        };
+            (_, reason) = judge_members(admin, &request, &counted).await?;
+        }
     }
     Ok(StopVerdict {
         can_stop: reason.is_none(),
         node: node.name,
         reason: reason.unwrap_or_default(),
     })
+}
+
+/// Returns why objects could not be read or written without the drives of `node`, if that is so.
+async fn data_objection(
+    admin: &Admin,
+    topology: &Topology,
+    node: &Member,
+) -> RpcResult<Option<String>> {
+    let on_node = |drive: DriveId| u32::from(drive.node()) == node.number;
+    let found = dependents::find(admin, on_node, |drive| topology.is_verified(drive)).await?;
+    if found.count.blobs > 0 {
+        let next_step = if topology.conditions.contains(&Condition::Skipped) {
+            "mend the failing link first"
+        } else if topology.conditions.contains(&Condition::Corrupting) {
+            "replace the drive that keeps corrupting shards first"
+        } else {
+            "wait for repair to finish"
+        };
+        return Ok(Some(format!(
+            "{found} can't be read without {}; {next_step}",
+            node.name
+        )));
+    }
+    let accepts_writes_now = tolerance::accepts_writes(topology, |_| false);
+    if accepts_writes_now && !tolerance::accepts_writes(topology, on_node) {
+        return Ok(Some(
+            "too few drives with room would be left for new objects".to_owned(),
+        ));
+    }
+    Ok(None)
 }
 
 /// Asks the peers. Returns the requested node, and the [`objection`] to stopping it.
@@ -85,8 +97,8 @@ async fn judge_members(
         .node
         .clone()
         .unwrap_or_else(|| admin.record.node_id().to_string());
-    let node = find_member(&text, &status.members, |it| {
-        (&it.name, it.number, it.node_id.parse().ok())
+    let node = find_member(&text, &status.members, |member| {
+        (&member.name, member.number, member.node_id.parse().ok())
     })?;
     Ok((node.clone(), objection(&status, node, counted)))
 }
@@ -94,89 +106,107 @@ async fn judge_members(
 /// Returns the reason why the state of the other members does not allow stopping `node`, if there is one. The answer
 /// so far relies on the shards of the `counted` drives.
 fn objection(status: &Status, node: &Member, counted: &[DriveId]) -> Option<String> {
-    let others = || {
-        status
-            .members
-            .iter()
-            .filter(|member| member.number != node.number)
-    };
-    if others().all(|member| member.state() == MemberState::Joining) {
+    let others: Vec<&Member> = status
+        .members
+        .iter()
+        .filter(|member| member.number != node.number)
+        .collect();
+    if others
+        .iter()
+        .all(|member| member.state() == MemberState::Joining)
+    {
         return Some("it is the only node".to_owned());
     }
     // A node that is draining or out may be down. While it is up, the caller counts on its shards, so all must reach it.
-    let must_be_reached = |number: u32| {
-        number != node.number && status.shard_holders().any(|holder| holder.number == number)
-    };
-    for member in others() {
-        let name = &member.name;
-        let own = || {
-            counted
-                .iter()
-                .filter(|drive| u32::from(drive.node()) == member.number)
-        };
-        let is_needed = member.state() == MemberState::Active || own().next().is_some();
-        match status.of(member) {
-            None if must_be_reached(member.number) => {
-                return Some(format!("{name} does not respond"));
-            }
-            _ if is_needed && !member.reachable => return Some(format!("{name} is down")),
-            Some(report) if is_needed && !report.waits_for.is_empty() => {
-                return Some(format!(
-                    "{name} is not ready: it waits for {}",
-                    report.waits_for.join(", ")
-                ));
-            }
-            Some(report) if is_needed && report.lacks_metadata_space => {
-                return Some(format!(
-                    "{name} may have to stop: free space on the disk of its data directory"
-                ));
-            }
-            Some(report) if report.suspect_shards > 0 => {
-                return Some(format!(
-                    "{name} is verifying shards that may be damaged; try again"
-                ));
-            }
-            _ => {}
+    let required: Vec<u32> = status
+        .shard_holders()
+        .map(|holder| holder.number)
+        .filter(|number| *number != node.number)
+        .collect();
+    for member in &others {
+        if required.contains(&member.number) && status.of(member).is_none() {
+            return Some(format!("{} does not respond", member.name));
         }
-        let has_failed = |drive: &&Drive| {
-            !drive.verified && own().any(|id| u32::from(id.number()) == drive.number)
-        };
-        if let Some(drive) = member.drives.iter().find(has_failed) {
+        if let Some(reason) = member_objection(status, member, counted) {
+            return Some(reason);
+        }
+    }
+    for member in others
+        .iter()
+        .filter(|member| required.contains(&member.number))
+    {
+        if let Some(report) = status.of(member)
+            && report
+                .members
+                .iter()
+                .any(|seen| !seen.reachable && required.contains(&seen.number))
+        {
+            return Some(format!("{} cannot reach all other nodes", member.name));
+        }
+    }
+    for ends @ [one, other] in crate::health::faulty_links(status).into_keys() {
+        if !ends.contains(&node.name.as_str()) {
+            return Some(format!(
+                "the link between {one} and {other} is faulty; see `hamster status`"
+            ));
+        }
+    }
+    // A voter that is out still counts towards the size of the quorum.
+    for voters in status.voter_sets() {
+        let ready: Vec<&Member> = status
+            .ready_among(voters)
+            .filter(|voter| voter.number != node.number)
+            .collect();
+        let all = voters.len();
+        let left = status.count_linked(&ready);
+        if 2 * left <= all {
+            return Some(format!(
+                "{left} of {all} voters would be left, which is not a quorum"
+            ));
+        }
+    }
+    None
+}
+
+/// Returns why the cluster cannot rely on `member`, one of the nodes that keep running.
+fn member_objection(status: &Status, member: &Member, counted: &[DriveId]) -> Option<String> {
+    let name = &member.name;
+    let counted_drives: Vec<u32> = counted
+        .iter()
+        .filter(|drive| u32::from(drive.node()) == member.number)
+        .map(|drive| drive.number().into())
+        .collect();
+    let is_needed = member.state() == MemberState::Active || !counted_drives.is_empty();
+    if is_needed && !member.reachable {
+        return Some(format!("{name} is down"));
+    }
+    if let Some(report) = status.of(member) {
+        if is_needed && !report.waits_for.is_empty() {
+            return Some(format!(
+                "{name} is not ready: it waits for {}",
+                report.waits_for.join(", ")
+            ));
+        }
+        if is_needed && report.lacks_metadata_space {
+            return Some(format!(
+                "{name} may have to stop: free space on the disk of its data directory"
+            ));
+        }
+        if report.suspect_shards > 0 {
+            return Some(format!(
+                "{name} is verifying shards that may be damaged; try again"
+            ));
+        }
+    }
+    for drive in &member.drives {
+        if !drive.verified && counted_drives.contains(&drive.number) {
             return Some(format!(
                 "drive {} of {name} has just failed or restarted; try again",
                 drive.number
             ));
         }
     }
-    let is_cut_off = |member: &&Member| {
-        let misses = |seen: &Member| !seen.reachable && must_be_reached(seen.number);
-        must_be_reached(member.number)
-            && status
-                .of(member)
-                .is_some_and(|it| it.members.iter().any(misses))
-    };
-    if let Some(member) = others().find(is_cut_off) {
-        return Some(format!("{} cannot reach all other nodes", member.name));
-    }
-    if let Some([one, other]) = crate::health::faulty_links(status)
-        .into_keys()
-        .find(|ends| !ends.contains(&node.name.as_str()))
-    {
-        return Some(format!(
-            "the link between {one} and {other} is faulty; see `hamster status`"
-        ));
-    }
-    // A voter that is out still counts towards the size of the quorum.
-    status.voter_sets().find_map(|voters| {
-        let ready: Vec<&Member> = status
-            .ready_among(voters)
-            .filter(|it| it.number != node.number)
-            .collect();
-        let all = voters.len();
-        let left = status.count_linked(&ready);
-        (2 * left <= all)
-            .then(|| format!("{left} of {all} voters would be left, which is not a quorum"))
-    })
+    None
 }
 
 #[cfg(test)]

@@ -42,7 +42,7 @@ pub fn call<O: Operation>(data_dir: &Path, request: &O::Request) -> Result<O::Re
 /// Whether no process listens at the address of the node in `data_dir`.
 pub fn is_stopped(data_dir: &Path) -> bool {
     data_dir::addresses(data_dir)
-        .is_ok_and(|addresses| addresses.is_none_or(|it| is_closed(it.listen)))
+        .is_ok_and(|addresses| addresses.is_none_or(|addresses| is_closed(addresses.listen)))
 }
 
 /// A client of one node's admin API.
@@ -105,7 +105,7 @@ impl HttpClient {
         let error: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
         Err(match (error["message"].as_str(), status) {
             (None, _) => Error::refused(format!(
-                "{endpoint} responded with {status}: give the admin port of a current Hamster"
+                "{endpoint} responded with {status}: check that --endpoint is the admin port of an up-to-date Hamster node"
             )),
             (Some(message), 400 | 404) => Error::usage(message),
             (Some(message), 503) => Error::refused(message),

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 
 use engine::io::{now, spawn};
 use engine::placement::group::Group;
+use engine::placement::plan::Topology;
 use engine::placement::redundancy::State;
 use raft::Metadata;
 use raft::state::command::Selector;
 use raft::state::key::{self, RowKey};
-use raft::state::record::public_id;
+use raft::state::record::{BlobRecord, public_id};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -78,7 +79,16 @@ pub struct DamagedPage {
 
 /// Damaged objects, each once and in order.
 #[derive(Default)]
-pub struct DamagedSet(BTreeMap<[Option<String>; 4], DamagedObject>);
+pub struct DamagedSet(BTreeMap<ObjectId, DamagedObject>);
+
+/// Identifies and orders the entries of a [`DamagedSet`].
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ObjectId {
+    bucket: String,
+    key: String,
+    version: Option<String>,
+    upload_id: Option<String>,
+}
 
 impl DamagedSet {
     /// Adds an object, or worsens its state.
@@ -90,10 +100,13 @@ impl DamagedSet {
             upload_id,
             state,
         } = object.clone();
-        let known = self
-            .0
-            .entry([Some(bucket), Some(key), version, upload_id])
-            .or_insert(object);
+        let id = ObjectId {
+            bucket,
+            key,
+            version,
+            upload_id,
+        };
+        let known = self.0.entry(id).or_insert(object);
         known.state = known.state.max(state);
     }
 
@@ -114,7 +127,7 @@ pub(super) async fn list(
 ) -> RpcResult<DamagedPage> {
     admin.wait_for_start().await?;
     let topology = admin.current_topology().await?;
-    // By the first possible row of each group.
+    // The unreadable groups, keyed by the first key of their index range.
     let mut groups = BTreeMap::new();
     let visit = |group: Group, _| {
         let damage = match topology.availability(&group) {
@@ -131,8 +144,7 @@ pub(super) async fn list(
     let mut lookups = Vec::new();
     let mut next = None;
     let deadline = now() + EXAMINATION_TIME;
-    let exists = |drive| topology.layout.position(drive).is_some();
-    let is_available = |drive| topology.is_available(drive);
+
     for (first, (group, damage)) in groups {
         next = Some(first.max(cursor.clone()));
         while let Some(start) =
@@ -147,19 +159,10 @@ pub(super) async fn list(
                 }
                 let mut damage = damage;
                 if group.damaged != 0 {
-                    // The blob that is begun last has its own time, so that every page makes progress.
-                    let deadline = now() + EXAMINATION_TIME;
-                    if dependents::survives(admin, &blob, is_available, is_available, deadline)
-                        .await
-                        == Some(true)
-                    {
-                        continue;
-                    }
-                    // An operator may delete what is called lost, so that needs proof.
-                    if dependents::survives(admin, &blob, exists, is_available, deadline).await
-                        != Some(false)
-                    {
-                        damage = Damage::Unavailable;
+                    match examine(admin, &topology, &blob).await {
+                        None => continue,
+                        Some(Damage::Unavailable) => damage = Damage::Unavailable,
+                        Some(Damage::Lost) => {}
                     }
                 }
                 lookups.push(spawn(describe(
@@ -175,16 +178,31 @@ pub(super) async fn list(
     }
     let mut found = DamagedSet::default();
     for lookup in lookups {
-        found.add(
-            lookup
-                .await
-                .ok_or(ErrorCode::Unavailable.with("the node is stopping"))??,
-        );
+        let Some(object) = lookup.await else {
+            return Err(ErrorCode::Unavailable.with("the node is stopping"));
+        };
+        found.add(object?);
     }
     Ok(DamagedPage {
         objects: found.into_objects(),
         cursor: next.unwrap_or_default(),
     })
+}
+
+/// Reads a blob's damaged shards to learn how bad the damage is. Returns `None` if the blob is still readable.
+async fn examine(admin: &Admin, topology: &Topology, blob: &BlobRecord) -> Option<Damage> {
+    let exists = |drive| topology.layout.position(drive).is_some();
+    let is_available = |drive| topology.is_available(drive);
+    // Each blob gets a deadline of its own, so that every page makes progress.
+    let deadline = now() + EXAMINATION_TIME;
+    if dependents::survives(admin, blob, is_available, is_available, deadline).await == Some(true) {
+        return None;
+    }
+    // An operator may delete what is called lost, so that needs proof.
+    match dependents::survives(admin, blob, exists, is_available, deadline).await {
+        Some(false) => Some(Damage::Lost),
+        Some(true) | None => Some(Damage::Unavailable),
+    }
 }
 
 /// Names the object that owns a blob, given the `owner` row of its index entry.
@@ -195,14 +213,8 @@ async fn describe(metadata: Metadata, owner: Vec<u8>, damage: Damage) -> RpcResu
             let null = metadata
                 .resolve(name.bucket(), name.key(), Selector::Null(true))
                 .await?;
-            (
-                name,
-                Some(public_id(
-                    id,
-                    null.is_some_and(|null| null.version_id == id),
-                )),
-                None,
-            )
+            let is_null = null.is_some_and(|null| null.version_id == id);
+            (name, Some(public_id(id, is_null)), None)
         }
         _ => {
             return Err(ErrorCode::Internal.with("an entry of the placement index names no object"));

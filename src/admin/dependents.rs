@@ -95,17 +95,15 @@ pub async fn survives(
             Source::Trusted
         });
     }
-    timeout(
-        deadline - now(),
-        is_recoverable(cluster.local(), blob.to_ref()?, &sources),
-    )
-    .await
-    .ok()?
-    .ok()
+    let time_left = deadline - now();
+    let check = is_recoverable(cluster.local(), blob.to_ref()?, &sources);
+    match timeout(time_left, check).await {
+        Ok(Ok(is_recoverable)) => Some(is_recoverable),
+        Ok(Err(_)) | Err(_) => None,
+    }
 }
 
-/// Finds the blobs that can be read with the `leaving` drives, at the latest once all drives are back, but not from the other
-/// `available` ones. The caller has passed a read barrier.
+/// Finds the blobs that depend on the `leaving` drives: they are readable when all drives are up, but not from the other `available` drives alone. The caller must have passed a read barrier.
 pub async fn find(
     admin: &Admin,
     leaving: impl Fn(DriveId) -> bool,
@@ -135,10 +133,9 @@ pub async fn find(
             }
             if found.examples.len() < MAX_EXAMPLES {
                 let (blobs, _) = admin.metadata.blobs_of(group, None).await?;
-                blobs
-                    .iter()
-                    .take(1)
-                    .for_each(|(_, (row, _))| found.add_example(row));
+                if let Some((_, (row, _))) = blobs.first() {
+                    found.add_example(row);
+                }
             }
             continue;
         }
@@ -176,9 +173,11 @@ pub async fn find(
 
 impl Dependents {
     fn add_example(&mut self, row: &[u8]) {
-        if self.examples.len() < MAX_EXAMPLES {
+        if self.examples.len() < MAX_EXAMPLES
+            && let Some(name) = object_name(row)
+        {
             self.examples
-                .extend(object_name(row).map(|name| format!("{}/{}", name.bucket(), name.key())));
+                .insert(format!("{}/{}", name.bucket(), name.key()));
         }
     }
 }

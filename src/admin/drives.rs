@@ -14,6 +14,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Admin;
+use super::topology::storage_overhead;
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::data_dir::drives::FileSystem;
 use crate::jobs::JobError;
@@ -54,10 +55,7 @@ pub struct AddedDrive {
 
 /// The drives of this node that were not removed.
 fn own_drives(admin: &Admin) -> RpcResult<Vec<DriveRecord>> {
-    let mut drives = admin
-        .member(&admin.record.node_id().to_string())?
-        .record
-        .drives;
+    let mut drives = admin.own_member()?.record.drives;
     drives.retain(|drive| drive.state() != DriveState::Removed);
     Ok(drives)
 }
@@ -77,18 +75,13 @@ fn replaced(drives: &[DriveRecord], text: &str) -> RpcResult<u16> {
     }
 }
 
-/// Says so if objects would take more space once `change` has been made to the drives of this node.
+/// Returns a warning if objects would take more space after `change` to this node's drives.
 fn costlier_profile(admin: &Admin, change: impl FnOnce(&mut Vec<DriveRecord>)) -> Option<String> {
     let before = admin.peers.cluster.layout();
     let node = admin.peers.number();
     let mut members = admin.metadata.members().to_vec();
-    change(
-        &mut members
-            .iter_mut()
-            .find(|member| member.number == node)?
-            .record
-            .drives,
-    );
+    let own = members.iter_mut().find(|member| member.number == node)?;
+    change(&mut own.record.drives);
     let settings = settings_after(
         &before,
         &members,
@@ -97,13 +90,14 @@ fn costlier_profile(admin: &Admin, change: impl FnOnce(&mut Vec<DriveRecord>)) -
     );
     let old = before.profile();
     let new = layout(&members, &settings).profile();
-    let [was, is] = [old, new].map(|profile| profile.shards() as f64 / f64::from(profile.k));
-    (is > was).then(|| {
-        format!(
-            "The profile changes from {old} to {new}, and the storage overhead from {was:.2}x to {is:.2}x; the smallest drive's \
-             size may then limit what can be stored. "
-        )
-    })
+    let was = storage_overhead(old);
+    let is = storage_overhead(new);
+    if is <= was {
+        return None;
+    }
+    Some(format!(
+        "The profile changes from {old} to {new}, and the storage overhead from {was:.2}x to {is:.2}x; the smallest drive's size may then limit what can be stored. "
+    ))
 }
 
 fn set_state(drives: &mut [DriveRecord], number: u32, state: DriveState) {
@@ -166,7 +160,7 @@ async fn question(
     let mut facts = match sharer {
         Some(sharer) => {
             format!(
-                "{path} is on the file system of {sharer}, so its disk may not be mounted; one failure would take both. "
+                "{path} is on the file system of {sharer}, so its disk may not be mounted; one failure would destroy both. "
             )
         }
         None => costlier_profile(admin, |drives| add_record(drives, leaving)).unwrap_or_default(),
@@ -192,7 +186,10 @@ async fn question(
             bytes(needed)
         );
     }
-    Ok((!facts.is_empty()).then(|| format!("{facts}Use {path} as a drive?")))
+    if facts.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(format!("{facts}Use {path} as a drive?")))
 }
 
 /// Takes back a drive that is open, but was replaced or keeps corrupting shards.
@@ -212,7 +209,7 @@ async fn reinstate(
     }
     if is_corrupting && !drive.disk().history().is_found_clean() {
         return Err(ErrorCode::FailedPrecondition.with(format!(
-            "drive {number} has kept corrupting shards: mend the cause, and repeat `hamster scrub` until it finds no damage"
+            "drive {number} has kept corrupting shards: fix the cause, and repeat `hamster scrub` until it finds no damage"
         )));
     }
     let mut question = String::new();
@@ -225,7 +222,7 @@ async fn reinstate(
     }
     if is_corrupting {
         question = format!(
-            "Drive {number} has kept corrupting shards. Is the cause mended, so that it may get shards again? {question}"
+            "Drive {number} has kept corrupting shards. Has the cause been fixed, so that it can store shards again? {question}"
         );
     }
     if !question.is_empty() && !is_confirmed {
@@ -316,13 +313,8 @@ pub(super) async fn add(admin: &Admin, request: AddDriveRequest) -> RpcResult<Ad
             ..AddedDrive::default()
         });
     }
-    let number = u32::from(
-        admin
-            .drive_keeper
-            .add(path, replaces)
-            .await
-            .map_err(refusal)?,
-    );
+    let added = admin.drive_keeper.add(path, replaces).await;
+    let number = u32::from(added.map_err(refusal)?);
     let after = own_drives(admin)?;
     let Some(record) = after.iter().find(|drive| drive.number == number) else {
         return Err(removed_meanwhile(number));
@@ -334,21 +326,17 @@ pub(super) async fn add(admin: &Admin, request: AddDriveRequest) -> RpcResult<Ad
     {
         return reinstate(admin, record, drive, request.confirmed).await;
     }
-    let was_retired = |old: &&DriveRecord| {
-        !old.is_retired
-            && after
-                .iter()
-                .find(|new| new.number == old.number)
-                .is_none_or(|new| new.is_retired)
-    };
+    let mut retired = Vec::new();
+    for old in before.iter().filter(|old| !old.is_retired) {
+        let new = after.iter().find(|new| new.number == old.number);
+        if new.is_none_or(|new| new.is_retired) {
+            retired.push(old.number);
+        }
+    }
     Ok(AddedDrive {
         number,
         is_new: before.iter().all(|drive| drive.number != number),
-        retired: before
-            .iter()
-            .filter(was_retired)
-            .map(|drive| drive.number)
-            .collect(),
+        retired,
         question: String::new(),
     })
 }

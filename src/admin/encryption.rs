@@ -16,52 +16,65 @@ pub(super) async fn change(admin: &Admin, request: EncryptionRequest) -> RpcResu
     admin.metadata.read_barrier().await?;
     let from = admin.metadata.encryption();
     let held: Vec<u64> = admin.secrets.master_keys.fingerprints().collect();
-    let report = |record| Ok(Encryption::new(record, 0));
-    let (master, needed) = match (request.rotate, from, held.as_slice()) {
-        (false, Some(record), _) => return report(record),
-        (
-            true,
-            Some(
-                record @ EncryptionRecord {
-                    retiring: Some(_), ..
-                },
-            ),
-            _,
-        ) => return report(record),
-        (true, None, _) => {
-            return Err(refuse(
-                "the cluster does not encrypt: run `hamster encrypt` first",
-            ));
-        }
-        (false, None, [master, ..]) => (*master, vec![*master]),
-        (true, Some(record), [_, next]) if record.master == *next => return report(record),
-        (true, Some(record), [_, next]) => (*next, vec![record.master, *next]),
-        (false, None, []) => {
-            return Err(refuse(
-                "this node has no master key: start every node with --master-key-file",
-            ));
-        }
-        (true, Some(_), _) => {
-            return Err(refuse(
-                "this node has no next master key: start every node with --new-master-key-file",
-            ));
-        }
+    let to = if request.rotate {
+        rotated(from, &held)?
+    } else {
+        enabled(from, &held)?
     };
+    if from == Some(to) {
+        return Ok(Encryption::new(to, 0));
+    }
+    let needed: Vec<u64> = to.retiring.into_iter().chain([to.master]).collect();
     check_members(admin, &needed).await?;
-    let to = EncryptionRecord {
-        master,
-        retiring: from.map(|record| record.master),
-    };
-    match admin
-        .metadata
-        .commit(CommandKind::ChangeEncryption(ChangeEncryption { from, to }))
-        .await?
-    {
-        Outcome::Done => report(to),
+    let change = ChangeEncryption { from, to };
+    match admin.commit(CommandKind::ChangeEncryption(change)).await? {
+        Outcome::Done => Ok(Encryption::new(to, 0)),
         _ => Err(refuse(
             "another command changed the encryption settings meanwhile: see `hamster status`",
         )),
     }
+}
+
+/// Returns the settings with encryption on. `held` has the fingerprints of this node's master keys.
+fn enabled(current: Option<EncryptionRecord>, held: &[u64]) -> RpcResult<EncryptionRecord> {
+    if let Some(current) = current {
+        return Ok(current);
+    }
+    let Some(&master) = held.first() else {
+        return Err(refuse(
+            "this node has no master key: start every node with --master-key-file",
+        ));
+    };
+    Ok(EncryptionRecord {
+        master,
+        retiring: None,
+    })
+}
+
+/// Returns the settings with which the cluster rotates to the second of the `held` master keys.
+fn rotated(current: Option<EncryptionRecord>, held: &[u64]) -> RpcResult<EncryptionRecord> {
+    let Some(current) = current else {
+        return Err(refuse(
+            "the cluster does not encrypt: run `hamster encrypt` first",
+        ));
+    };
+    // A rotation is running already.
+    if current.retiring.is_some() {
+        return Ok(current);
+    }
+    let &[_, next] = held else {
+        return Err(refuse(
+            "this node has no next master key: start every node with --new-master-key-file",
+        ));
+    };
+    // The rotation has finished.
+    if current.master == next {
+        return Ok(current);
+    }
+    Ok(EncryptionRecord {
+        master: next,
+        retiring: Some(current.master),
+    })
 }
 
 /// Checks that every member has these master keys. A member without them could not serve.

@@ -11,7 +11,7 @@ use super::status::{self, tolerance};
 use super::topology::Target;
 use super::{Admin, dependents};
 use crate::cluster::{ErrorCode, RpcResult};
-use crate::health::report::Count;
+use crate::health::report::{Count, Status};
 
 /// The request of [`super::api::PredictFailure`]. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
@@ -61,23 +61,13 @@ pub(super) async fn predict(
     admin.wait_for_start().await?;
     let status = status::with_peers(admin).await;
     let before = admin.current_topology().await?;
-    for Target { node, drive } in &targets {
-        let member = status.members.iter().find(|member| member.number == *node);
-        if !member.is_some_and(|it| {
-            drive.is_none_or(|drive| it.drives.iter().any(|it| it.number == drive))
-        }) {
-            let name = drive.map_or(format!("node {node}"), |drive| {
-                format!("drive {drive} of node {node}")
-            });
-            return Err(ErrorCode::NotFound.with(format!(
-                "{name} does not exist: `hamster status` lists the members"
-            )));
-        }
+    for target in &targets {
+        check_exists(&status, *target)?;
     }
     let node_fails = |node: u32| {
         targets
             .iter()
-            .any(|it| it.node == node && it.drive.unwrap_or(0) == 0)
+            .any(|target| target.node == node && target.drive.unwrap_or(0) == 0)
     };
     let fails = |id: DriveId| {
         node_fails(id.node().into())
@@ -92,7 +82,9 @@ pub(super) async fn predict(
             *condition = Condition::Down;
         }
     }
-    let [mut unreadable, mut critical, mut degraded] = [BlobCount::default(); 3];
+    let mut unreadable = BlobCount::default();
+    let mut critical = BlobCount::default();
+    let mut degraded = BlobCount::default();
     let add = |group: Group, count| match after.availability(&group) {
         Some(State::Lost | State::Unavailable) => unreadable += count,
         Some(State::Critical) => critical += count,
@@ -106,13 +98,13 @@ pub(super) async fn predict(
     let keeps_quorum = |voters: &[u32]| {
         let left: Vec<_> = status
             .ready_among(voters)
-            .filter(|it| !node_fails(it.number))
+            .filter(|member| !node_fails(member.number))
             .collect();
         2 * status.count_linked(&left) > voters.len()
     };
     let remaining: Vec<_> = status
         .shard_holders()
-        .filter(|it| !node_fails(it.number))
+        .filter(|member| !node_fails(member.number))
         .collect();
     Ok(FailureReport {
         has_quorum: status.voter_sets().all(keeps_quorum),
@@ -128,4 +120,19 @@ pub(super) async fn predict(
             .count() as u32,
         faulty_links: crate::health::bad_links(&status, &remaining).len() as u32,
     })
+}
+
+fn check_exists(status: &Status, Target { node, drive }: Target) -> RpcResult<()> {
+    let member = status.members.iter().find(|member| member.number == node);
+    let mut drives = member.iter().flat_map(|member| &member.drives);
+    let name = match drive {
+        None if member.is_none() => format!("node {node}"),
+        Some(number) if !drives.any(|drive| drive.number == number) => {
+            format!("drive {number} of node {node}")
+        }
+        _ => return Ok(()),
+    };
+    Err(ErrorCode::NotFound.with(format!(
+        "{name} does not exist: `hamster status` lists the members"
+    )))
 }

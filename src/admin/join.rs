@@ -49,45 +49,42 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
     if let Some(text) = &candidate.replaces {
         admin.metadata.read_barrier().await?;
         let replaced = admin.member(text);
+        // An unknown name is reported only after the token has been checked.
         join.replaces = Some(
             replaced
                 .as_ref()
                 .map_or(Bytes16::default(), |member| member.record.node_id),
         );
         // The errors below name members and objects, so a used or revoked token must not get that far.
-        if let Some(Outcome::JoinRefused(refusal)) = admin
-            .metadata
-            .preview_join(Join {
-                force: true,
-                ..join.clone()
-            })
-            .await?
+        if let Some(refusal) = preview_refusal(admin, &join).await?
             && refusal != JoinRefusal::ReplacesNonMember
         {
             return Err(refused(admin, refusal, &candidate.name));
         }
         // A retry after a lost response replaces nothing, although the name may now match the candidate itself.
-        if !admin
+        let is_retry = admin
             .metadata
             .members()
             .iter()
-            .any(|member| member.record.node_id.to_bytes() == candidate.node.0)
-        {
+            .any(|member| member.record.node_id.to_bytes() == candidate.node.0);
+        if !is_retry {
             let replaced = replaced?;
-            let lost;
-            (join.unavailable_drives, lost) = check_replacement(admin, &replaced).await?;
-            loss = (lost.count.blobs > 0)
-                .then(|| format!("replacing {} loses {lost}", replaced.record.name));
+            let (unavailable_drives, lost) = check_replacement(admin, &replaced).await?;
+            join.unavailable_drives = unavailable_drives;
+            if lost.count.blobs > 0 {
+                loss = Some(format!("replacing {} loses {lost}", replaced.record.name));
+            }
         }
     }
     if candidate.needs_unused_address {
         check_address(admin, &join).await?;
     }
-    match (admin.metadata.commit(CommandKind::Join(join)).await?, loss) {
+    match (admin.commit(CommandKind::Join(join)).await?, loss) {
         (Outcome::Joined { number }, loss) => {
-            let loss = loss.filter(|_| candidate.force);
-            loss.iter()
-                .for_each(|loss| tracing::warn!("{loss}; continuing because of --force"));
+            let loss = if candidate.force { loss } else { None };
+            if let Some(loss) = &loss {
+                tracing::warn!("{loss}; continuing because of --force");
+            }
             Ok(Admission {
                 number,
                 members: admin.metadata.members().to_vec(),
@@ -99,6 +96,18 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
         }
         (Outcome::JoinRefused(refusal), _) => Err(refused(admin, refusal, &candidate.name)),
         (other, _) => Err(unexpected(&other)),
+    }
+}
+
+/// Returns why the join would be refused even with `--force`. Commits nothing.
+async fn preview_refusal(admin: &Admin, join: &Join) -> RpcResult<Option<JoinRefusal>> {
+    let forced = Join {
+        force: true,
+        ..join.clone()
+    };
+    match admin.metadata.preview_join(forced).await? {
+        Some(Outcome::JoinRefused(refusal)) => Ok(Some(refusal)),
+        _ => Ok(None),
     }
 }
 
@@ -124,14 +133,7 @@ async fn check_address(admin: &Admin, join: &Join) -> RpcResult<()> {
     });
     let Some(holder) = holder else { return Ok(()) };
     // The error below names a member, so a used or revoked token must not get that far.
-    if let Some(Outcome::JoinRefused(refusal)) = admin
-        .metadata
-        .preview_join(Join {
-            force: true,
-            ..join.clone()
-        })
-        .await?
-    {
+    if let Some(refusal) = preview_refusal(admin, join).await? {
         return Err(refused(admin, refusal, &new.name));
     }
     let conflict = format!(
@@ -185,7 +187,7 @@ async fn check_readmission(
 }
 
 /// Refuses to replace a member that is up. Returns the drives that repair cannot rely on, and the blobs that it could not
-/// rebuild from the others. Apply counts those again, and decides.
+/// rebuild from the others. The state machine counts those again, and makes the decision.
 async fn check_replacement(admin: &Admin, member: &Member) -> RpcResult<(Vec<u32>, Dependents)> {
     if admin.peers.cluster.is_reachable(member.number) {
         return Err(ErrorCode::FailedPrecondition.with(format!(
@@ -203,26 +205,17 @@ async fn check_replacement(admin: &Admin, member: &Member) -> RpcResult<(Vec<u32
     Ok((dependents::unverified_drives(&topology), lost))
 }
 
-/// Explains the choices of a node without data whose name a member has.
+/// Returns the error for a node without data that has the name of a member.
 fn name_taken(admin: &Admin, name: &str) -> RpcError {
-    let Some(namesake) = admin
-        .peers
-        .members()
-        .into_iter()
-        .find(|member| member.record.name == name)
-    else {
-        return ErrorCode::NameTaken.with(format!(
-            "another member is called {name}: give this node another --node"
-        ));
-    };
-    identity_taken(
-        &format!("another member is called {name}"),
-        &namesake.record,
-        "--node",
-    )
+    let conflict = format!("another member is called {name}");
+    let members = admin.peers.members();
+    match members.iter().find(|member| member.record.name == name) {
+        Some(namesake) => identity_taken(&conflict, &namesake.record, "--node"),
+        None => ErrorCode::NameTaken.with(format!("{conflict}: give this node another --node")),
+    }
 }
 
-/// Explains the choices of a node without data that may be this `member`. A new node changes `flag` to end the conflict.
+/// Returns the error for a node without data that might be `member`. If it really is a new node, another value of `flag` resolves the conflict.
 fn identity_taken(conflict: &str, member: &MemberRecord, flag: &str) -> RpcError {
     ErrorCode::NameTaken.with(format!(
         "{conflict}: if this is that member, mount its volume and start it again; if its data is lost for good, add \
@@ -249,13 +242,13 @@ fn refused(admin: &Admin, refusal: JoinRefusal, name: &str) -> RpcError {
         }
         JoinRefusal::NameTaken => name_taken(admin, name),
         JoinRefusal::ReplacesNonMember => {
-            NotFound.with("the member that --replaces names was removed meanwhile: see `hamster status`")
+            NotFound.with("the member that --replaces names has just been removed: see `hamster status`")
         }
         JoinRefusal::WouldLoseData(lost) => {
             ErrorCode::DataLoss.with(format!("the replacement leaves {} blobs with too few intact shards, and may lose them", lost.blobs))
         }
         JoinRefusal::NotAMember => {
-            NotFound.with("the cluster's metadata does not know this node, and so names none of its shards: join with a new data directory")
+            NotFound.with("the cluster's metadata does not know this node, so its shards cannot be used: join with a new data directory")
         }
         JoinRefusal::TooOld(generation) => FailedPrecondition
             .with(format!("the cluster has reached generation {generation}, which this binary does not support: use a later version")),

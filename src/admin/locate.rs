@@ -52,7 +52,7 @@ pub struct BlobLocation {
     /// Its size, bytes.
     #[prost(uint64, tag = "2")]
     pub bytes: u64,
-    /// The number of shards that a read needs. The first so many hold the data, and the others parity or copies.
+    /// The number of shards that a read needs. That many shards come first and hold the data; the rest hold parity or copies.
     #[prost(uint32, tag = "3")]
     pub data_shards: u32,
     /// Its shards.
@@ -103,22 +103,13 @@ pub(super) async fn locate(admin: &Admin, request: LocateRequest) -> RpcResult<L
         .filter(|version| !version.is_delete_marker())
         .ok_or_else(missing)?;
     let members = admin.metadata.members();
-    let describe = |blob: &BlobRecord| BlobLocation {
-        part: blob.part_number,
-        bytes: blob.size,
-        data_shards: blob.k,
-        shards: blob
-            .shards()
-            .filter(|_| blob.size > 0)
-            .map(|shard| place(shard, &topology, &members))
-            .collect(),
-    };
+
     let blobs = version
         .blobs
         .iter()
         .skip(offset as usize)
         .take(PAGE_BLOBS)
-        .map(describe)
+        .map(|blob| locate_blob(blob, &topology, &members))
         .collect();
     Ok(Location {
         blob_count: version.blobs.len() as u32,
@@ -126,22 +117,32 @@ pub(super) async fn locate(admin: &Admin, request: LocateRequest) -> RpcResult<L
     })
 }
 
-fn place(
-    ShardAddress {
-        drive, is_damaged, ..
-    }: ShardAddress,
-    topology: &Topology,
-    members: &[Member],
-) -> ShardLocation {
-    let state = match (
-        topology.layout.position(drive),
-        is_damaged,
-        topology.is_available(drive),
-    ) {
-        (None, ..) => "missing",
-        (_, true, _) => "damaged",
-        (_, _, false) => "down",
-        (_, _, true) => "available",
+fn locate_blob(blob: &BlobRecord, topology: &Topology, members: &[Member]) -> BlobLocation {
+    let shards = if blob.size == 0 {
+        Vec::new()
+    } else {
+        blob.shards()
+            .map(|shard| locate_shard(shard, topology, members))
+            .collect()
+    };
+    BlobLocation {
+        part: blob.part_number,
+        bytes: blob.size,
+        data_shards: blob.k,
+        shards,
+    }
+}
+
+fn locate_shard(shard: ShardAddress, topology: &Topology, members: &[Member]) -> ShardLocation {
+    let drive = shard.drive;
+    let state = if topology.layout.position(drive).is_none() {
+        "missing"
+    } else if shard.is_damaged {
+        "damaged"
+    } else if topology.is_available(drive) {
+        "available"
+    } else {
+        "down"
     };
     let node = members
         .iter()

@@ -35,7 +35,7 @@ use engine::io::Stream;
 use engine::placement::plan::Topology;
 pub(crate) use parts::{Monitoring, RepairControls, Secrets, StartGate};
 use raft::Metadata;
-use raft::state::command::Outcome;
+use raft::state::command::{CommandKind, Outcome};
 use raft::state::record::{Member, MemberState};
 
 use crate::cluster::join_server::{Admission, Candidate};
@@ -96,8 +96,7 @@ impl Admin {
 
     /// Returns the topology, and waits until the census includes everything that was acknowledged before.
     ///
-    /// The order matters: a drive commits the shards that it lacks before it reports itself verified, so only a barrier after
-    /// that report is sure to bring them.
+    /// The order matters. A drive commits the list of its missing shards before it reports itself as verified, so only a barrier after that report is sure to include the list.
     async fn current_topology(&self) -> RpcResult<Topology> {
         loop {
             let topology = self.peers.cluster.topology();
@@ -111,6 +110,16 @@ impl Admin {
     /// Whether the layout has not changed since a topology was taken.
     fn is_current(&self, topology: &Topology) -> bool {
         Rc::ptr_eq(&topology.layout, &self.peers.cluster.layout())
+    }
+
+    /// Returns this node's own member record.
+    fn own_member(&self) -> RpcResult<Member> {
+        self.member(&self.record.node_id().to_string())
+    }
+
+    /// Commits a command, and returns its outcome.
+    async fn commit(&self, command: CommandKind) -> RpcResult<Outcome> {
+        Ok(self.metadata.commit(command).await?)
     }
 
     /// Finds the member, among those that were not removed, that `text` identifies.
@@ -133,7 +142,7 @@ impl Admin {
 /// Returns the refusal of a request that would have these consequences, and is not confirmed.
 fn needs_consent(consequences: &str) -> RpcError {
     ErrorCode::FailedPrecondition.with(format!(
-        "{consequences}. Nothing was changed: to agree, give --yes"
+        "{consequences}. Nothing was changed: to confirm, pass --yes"
     ))
 }
 
@@ -181,9 +190,8 @@ fn find_member<'a, M>(
 ) -> RpcResult<&'a M> {
     let mut found = members.into_iter().filter(|member| {
         let (name, number, id) = describe(member);
-        text == name
-            || text.parse() == Ok(number)
-            || id.is_some_and(|id| text.parse().ok() == Some(id))
+        let is_id = id.is_some() && text.parse().ok() == id;
+        text == name || text.parse() == Ok(number) || is_id
     });
     match (found.next(), found.next()) {
         (Some(member), None) => Ok(member),

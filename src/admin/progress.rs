@@ -15,7 +15,7 @@ use super::topology::Target;
 use super::{Admin, needs_consent};
 use crate::cluster::RpcResult;
 use crate::health;
-use crate::health::report::{Count, Member, by_name, eta_seconds};
+use crate::health::report::{Count, Member, Status, by_name, eta_seconds};
 use crate::limits::REPAIR_BACKOFF_MAX;
 
 /// The state of a long operation. Numbers are frozen.
@@ -48,7 +48,7 @@ pub struct Progress {
     /// The time that the rest takes at that rate, if known.
     #[prost(uint64, optional, tag = "4")]
     pub eta_seconds: Option<u64>,
-    /// What keeps it from advancing, with the next step; empty if nothing is known to.
+    /// Why the operation is blocked and what to do; empty if it is not blocked.
     #[prost(string, tag = "5")]
     pub obstacle: String,
 }
@@ -120,8 +120,11 @@ impl JobRequest {
 
     /// Returns whether to start or to cancel the job; `None` for neither.
     fn starts(self) -> Option<bool> {
-        self.is_change()
-            .then_some(self.action() == JobAction::Start)
+        match self.action() {
+            JobAction::Show => None,
+            JobAction::Start => Some(true),
+            JobAction::Cancel => Some(false),
+        }
     }
 }
 
@@ -181,48 +184,36 @@ pub(super) async fn drain(admin: &Admin, target: Target) -> RpcResult<Progress> 
         .drives()
         .iter()
         .filter(|drive| command.concerns(drive.id));
-    let is_wanted = drives.all(|drive| drive.role == Role::Draining);
-    let progress = planned(admin, &topology, |group| {
+    let is_draining = drives.all(|drive| drive.role == Role::Draining);
+    let mut progress = planned(admin, &topology, |group| {
         group.drives.iter().any(|drive| is_there(*drive))
     })
     .await;
-    Ok(if is_wanted {
-        progress
-    } else {
-        Progress {
-            state: ProgressState::Cancelled.into(),
-            ..progress
-        }
-    })
+    if !is_draining {
+        progress.set_state(ProgressState::Cancelled);
+    }
+    Ok(progress)
 }
 
-/// Passes no read barrier, which a node that is being removed might not get.
+/// Reports a removal. It skips the read barrier, which might never complete on a node that is being removed.
 pub(super) async fn removal(admin: &Admin, target: Target) -> RpcResult<Progress> {
     let members = admin.metadata.members();
     let member = members
         .iter()
         .find(|member| u32::from(member.number) == target.node);
-    let is_present = member.is_some_and(|it| {
-        target
-            .command(TopologyChange::Remove)
-            .applied_to(&it.record)
-            .is_some()
-    });
-    let state = match member.map(|member| member.record.state()) {
-        _ if !is_present => ProgressState::Done,
-        Some(MemberState::Leaving) => ProgressState::Running,
-        _ => ProgressState::Cancelled,
+    let removal = target.command(TopologyChange::Remove);
+    let state = match member {
+        None => ProgressState::Done,
+        // The command no longer applies once its target is gone.
+        Some(member) if removal.applied_to(&member.record).is_none() => ProgressState::Done,
+        Some(member) if member.record.state() == MemberState::Leaving => ProgressState::Running,
+        Some(_) => ProgressState::Cancelled,
     };
-    let obstacle = "the node has not given up its vote, which needs a quorum of the other voters: start those that are down";
-    let obstacle = if state == ProgressState::Running {
-        obstacle.to_owned()
-    } else {
-        String::new()
-    };
-    Ok(Progress {
-        obstacle,
-        ..Progress::new(state, BlobCount::default())
-    })
+    let mut progress = Progress::new(state, BlobCount::default());
+    if state == ProgressState::Running {
+        progress.obstacle = "the node has not given up its vote, which needs a quorum of the other voters: start those that are down".to_owned();
+    }
+    Ok(progress)
 }
 
 pub(super) async fn optimize(admin: &Admin, request: JobRequest) -> RpcResult<Progress> {
@@ -230,13 +221,12 @@ pub(super) async fn optimize(admin: &Admin, request: JobRequest) -> RpcResult<Pr
     if request.action() == JobAction::Start && !request.confirmed {
         check_optimize(admin).await?;
     }
-    if let optimize @ Some(_) = request.starts() {
-        admin
-            .change_settings(ChangeSettings {
-                optimize,
-                ..ChangeSettings::default()
-            })
-            .await?;
+    if request.is_change() {
+        let change = ChangeSettings {
+            optimize: request.starts(),
+            ..ChangeSettings::default()
+        };
+        admin.change_settings(change).await?;
     }
     let topology = admin.current_topology().await?;
     let profile = topology.layout.profile();
@@ -290,29 +280,27 @@ async fn planned(admin: &Admin, topology: &Topology, is_left: impl Fn(&Group) ->
         return Progress::new(ProgressState::Done, left);
     }
     let status = status::with_peers(admin).await;
-    let is_planned = |job: &str| Reason::ALL.iter().any(|reason| reason.name() == job);
-    let jobs = || status.jobs.iter().filter(|job| is_planned(&job.name));
-    let rate: f64 = jobs().map(|job| job.bytes_per_second).sum();
-    let error = jobs().find_map(|job| job.error_within(REPAIR_BACKOFF_MAX));
-    // A large blob takes long without changing the counts, so failed steps count only while no other runs.
-    let mut peers_jobs = status.all().skip(1).flat_map(|peer| &peer.jobs);
-    let is_working = peers_jobs.any(|job| job.running && is_planned(&job.name))
-        || admin
-            .monitoring
-            .stats
-            .jobs()
-            .iter()
-            .any(|job| job.is_busy && is_planned(job.name));
-    let obstacle = match error {
-        _ if !is_readable => {
-            "they cannot be read: bring back what is down, or see `hamster damaged`".to_owned()
-        }
-        _ if !has_step => {
-            let obstacle = health::why_stuck(&status);
-            format!("{}: {}", obstacle.cause, obstacle.next_step)
-        }
-        Some(error) if !is_working => format!("{error}; see `hamster jobs`"),
-        _ => String::new(),
+    let jobs: Vec<_> = status
+        .jobs
+        .iter()
+        .filter(|job| is_planned(&job.name))
+        .collect();
+    let rate: f64 = jobs.iter().map(|job| job.bytes_per_second).sum();
+    let error = jobs
+        .iter()
+        .find_map(|job| job.error_within(REPAIR_BACKOFF_MAX));
+    let obstacle = if !is_readable {
+        "they cannot be read: bring back the nodes or drives that are down, or see `hamster damaged`".to_owned()
+    } else if !has_step {
+        let obstacle = health::why_stuck(&status);
+        format!("{}: {}", obstacle.cause, obstacle.next_step)
+    } else if let Some(error) = error
+        // A large blob takes long without changing the counts, so failed steps count only while no other runs.
+        && !is_any_step_running(admin, &status)
+    {
+        format!("{error}; see `hamster jobs`")
+    } else {
+        String::new()
     };
     Progress {
         obstacle,
@@ -321,15 +309,29 @@ async fn planned(admin: &Admin, topology: &Topology, is_left: impl Fn(&Group) ->
     .at_rate(rate)
 }
 
+/// Whether the planner chooses the work of the job with this name.
+fn is_planned(job: &str) -> bool {
+    Reason::ALL.iter().any(|reason| reason.name() == job)
+}
+
+fn is_any_step_running(admin: &Admin, status: &Status) -> bool {
+    // The first report is this node's. Its jobs are sums, which count as running while work is pending.
+    let mut peers_jobs = status.all().skip(1).flat_map(|peer| &peer.jobs);
+    let own_jobs = admin.monitoring.stats.jobs();
+    peers_jobs.any(|job| job.running && is_planned(&job.name))
+        || own_jobs
+            .iter()
+            .any(|job| job.is_busy && is_planned(job.name))
+}
+
 pub(super) async fn scrub(admin: &Admin, request: JobRequest) -> RpcResult<ScrubReport> {
     admin.wait_for_start().await?;
-    if let scrub @ Some(_) = request.starts() {
-        admin
-            .change_settings(ChangeSettings {
-                scrub,
-                ..ChangeSettings::default()
-            })
-            .await?;
+    if request.is_change() {
+        let change = ChangeSettings {
+            scrub: request.starts(),
+            ..ChangeSettings::default()
+        };
+        admin.change_settings(change).await?;
     }
     admin.metadata.read_barrier().await?;
     let settings = admin.metadata.settings();
@@ -343,12 +345,14 @@ pub(super) async fn scrub(admin: &Admin, request: JobRequest) -> RpcResult<Scrub
             .cloned()
             .unwrap_or_default();
         let node = node_scrub(member, &record, settings.scrub_request);
-        let unread = |stored: u64| (stored as f64 * (1.0 - node.fraction)) as u64;
-        for drive in member.drives.iter().filter(|_| node.reachable) {
-            left += BlobCount {
-                blobs: unread(drive.shards),
-                bytes: unread(drive.used_bytes),
-            };
+        if node.reachable {
+            let unread = 1.0 - node.fraction;
+            for drive in &member.drives {
+                left += BlobCount {
+                    blobs: (drive.shards as f64 * unread) as u64,
+                    bytes: (drive.used_bytes as f64 * unread) as u64,
+                };
+            }
         }
         nodes.push(node);
     }
@@ -381,32 +385,22 @@ pub(super) async fn scrub(admin: &Admin, request: JobRequest) -> RpcResult<Scrub
 
 fn node_scrub(member: &Member, record: &ScrubRecord, request: u64) -> NodeScrub {
     let finished = record.finished_request >= request;
-    let (
-        ScrubFindings {
-            shards,
-            bytes,
-            damaged,
-            skipped,
-        },
-        fraction,
-    ) = if finished {
+    let (findings, fraction) = if finished {
         (record.last, 1.0)
     } else if record.started_request >= request {
-        (
-            record.current,
-            f64::from(key::partition_in_index(&record.cursor)) / f64::from(PARTITIONS),
-        )
+        let partition = key::partition_in_index(&record.cursor);
+        (record.current, f64::from(partition) / f64::from(PARTITIONS))
     } else {
-        Default::default()
+        (ScrubFindings::default(), 0.0)
     };
     NodeScrub {
         name: member.name.clone(),
         reachable: member.reachable,
         finished,
         fraction,
-        shards,
-        bytes,
-        damaged,
-        skipped,
+        shards: findings.shards,
+        bytes: findings.bytes,
+        damaged: findings.damaged,
+        skipped: findings.skipped,
     }
 }

@@ -34,11 +34,11 @@ pub struct QuotaRequest {
 impl QuotaRequest {
     /// Whether the request does more than ask for the usage.
     pub(super) fn is_change(&self) -> bool {
-        *self
-            != QuotaRequest {
-                bucket: self.bucket.clone(),
-                ..QuotaRequest::default()
-            }
+        let query = QuotaRequest {
+            bucket: self.bucket.clone(),
+            ..QuotaRequest::default()
+        };
+        *self != query
     }
 }
 
@@ -85,14 +85,12 @@ pub struct UsagePage {
     pub buckets: Vec<UsageReport>,
 }
 
-fn report(
-    bucket: String,
-    UsageRecord {
+fn report(bucket: String, record: UsageRecord) -> UsageReport {
+    let UsageRecord {
         usage,
         is_counted,
         quota,
-    }: UsageRecord,
-) -> UsageReport {
+    } = record;
     UsageReport {
         bucket,
         objects: is_counted.then_some(usage.objects),
@@ -104,17 +102,15 @@ fn report(
     }
 }
 
-pub(super) async fn change(
-    admin: &Admin,
-    QuotaRequest {
+pub(super) async fn change(admin: &Admin, request: QuotaRequest) -> RpcResult<UsageReport> {
+    let QuotaRequest {
         bucket,
         bytes,
         objects,
-    }: QuotaRequest,
-) -> RpcResult<UsageReport> {
+    } = request;
     admin.wait_for_start().await?;
     let exists = admin.metadata.bucket(&bucket).await?.is_some();
-    let is_change = bytes.or(objects).is_some();
+    let is_change = bytes.is_some() || objects.is_some();
     if is_change {
         if !exists && BucketName::parse(&bucket).is_err() {
             return Err(ErrorCode::InvalidRequest.with(format!(
@@ -128,11 +124,7 @@ pub(super) async fn change(
             quota_objects: objects,
             initial: None,
         };
-        match admin
-            .metadata
-            .commit(CommandKind::ChangeUsage(change))
-            .await?
-        {
+        match admin.commit(CommandKind::ChangeUsage(change)).await? {
             Outcome::Done => {}
             Outcome::NoSuchBucket => {
                 return Err(ErrorCode::NotFound.with(format!(
@@ -142,7 +134,7 @@ pub(super) async fn change(
             other => return Err(unexpected(&other)),
         }
     }
-    // The store cannot hold a name of any length.
+    // An overlong name cannot be looked up in the store.
     let is_name = key::check_bucket(&bucket).is_ok();
     let usage = if is_name {
         admin.metadata.usage(&bucket).await?

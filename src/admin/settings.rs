@@ -70,12 +70,12 @@ pub struct TuneRequest {
 impl TuneRequest {
     /// Whether the request does more than ask for the settings, and for the labels of a node.
     pub(super) fn is_change(&self) -> bool {
-        *self
-            != TuneRequest {
-                node: self.node.clone(),
-                confirmed: self.confirmed,
-                ..TuneRequest::default()
-            }
+        let query = TuneRequest {
+            node: self.node.clone(),
+            confirmed: self.confirmed,
+            ..TuneRequest::default()
+        };
+        *self != query
     }
 
     /// Whether the request can cost data. False labels let shards gather in one failure domain while `status` reports a
@@ -176,11 +176,7 @@ pub struct ProfileReport {
 impl Admin {
     /// Commits a change of the settings.
     pub(super) async fn change_settings(&self, change: ChangeSettings) -> RpcResult<()> {
-        match self
-            .metadata
-            .commit(CommandKind::ChangeSettings(change))
-            .await?
-        {
+        match self.commit(CommandKind::ChangeSettings(change)).await? {
             Outcome::Done => Ok(()),
             Outcome::TopologyRefused(refusal) => {
                 let ProfileRecord { k, m } = change.profile.unwrap_or_default();
@@ -192,7 +188,7 @@ impl Admin {
 }
 
 pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Settings> {
-    check(&request).map_err(|why| ErrorCode::InvalidRequest.with(why))?;
+    check(&request)?;
     admin.wait_for_start().await?;
     admin.metadata.read_barrier().await?;
     let TuneRequest {
@@ -216,21 +212,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         check_labels(admin, member.number, zone.as_ref(), host.as_ref())?;
     }
     if trust_clock {
-        let saved = admin.metadata.saved_clock().await?;
-        let now_ms = engine::io::unix_ms();
-        let clock = ClockRecord {
-            seen_ms: now_ms,
-            paused_until_ms: 0,
-            ..clock::observe(saved, None, now_ms)
-        };
-        let save = SaveLifecycle {
-            clock: Some(clock),
-            ..SaveLifecycle::default()
-        };
-        admin
-            .metadata
-            .commit(CommandKind::SaveLifecycle(save))
-            .await?;
+        resume_lifecycle(admin).await?;
     }
     if let Some(member) = member
         && (zone.is_some() || host.is_some() || capacity_bytes.is_some())
@@ -241,11 +223,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
             host,
             capacity_bytes,
         };
-        match admin
-            .metadata
-            .commit(CommandKind::ChangeLabels(change))
-            .await?
-        {
+        match admin.commit(CommandKind::ChangeLabels(change)).await? {
             Outcome::Done => {}
             Outcome::TopologyRefused(refusal) => return Err(refused(refusal, &member.record.name)),
             other => return Err(unexpected(&other)),
@@ -263,11 +241,9 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
     if change != ChangeSettings::default() {
         admin.change_settings(change).await?;
     }
-    let labels = |Member { record, .. }| Labels {
-        name: record.name,
-        zone: record.zone,
-        host: record.host,
-        capacity_bytes: Some(record.capacity_bytes).filter(|bytes| *bytes > 0),
+    let labels = match node {
+        Some(text) => Some(labels_of(admin.member(&text)?)),
+        None => None,
     };
     let settings = admin.metadata.settings();
     Ok(Settings {
@@ -278,10 +254,34 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         out_delay_ms: settings.out_delay().as_millis() as u64,
         backup_interval_ms: settings.backup_interval().as_millis() as u64,
         default_acls: settings.acls_by_default,
-        node: node
-            .map(|text| admin.member(&text).map(labels))
-            .transpose()?,
+        node: labels,
     })
+}
+
+fn labels_of(Member { record, .. }: Member) -> Labels {
+    Labels {
+        name: record.name,
+        zone: record.zone,
+        host: record.host,
+        capacity_bytes: (record.capacity_bytes > 0).then_some(record.capacity_bytes),
+    }
+}
+
+/// Accepts this node's clock as correct, which ends a pause of lifecycle.
+async fn resume_lifecycle(admin: &Admin) -> RpcResult<()> {
+    let saved = admin.metadata.saved_clock().await?;
+    let now_ms = engine::io::unix_ms();
+    let clock = ClockRecord {
+        seen_ms: now_ms,
+        paused_until_ms: 0,
+        ..clock::observe(saved, None, now_ms)
+    };
+    let save = SaveLifecycle {
+        clock: Some(clock),
+        ..SaveLifecycle::default()
+    };
+    admin.commit(CommandKind::SaveLifecycle(save)).await?;
+    Ok(())
 }
 
 /// Refuses labels for a member with which new blobs would tolerate fewer failures.
@@ -313,35 +313,34 @@ fn check_labels(
     Ok(())
 }
 
-fn check(request: &TuneRequest) -> Result<(), String> {
+fn check(request: &TuneRequest) -> RpcResult<()> {
     for (flag, time_ms) in [
         ("out-delay", request.out_delay_ms),
         ("scrub-interval", request.scrub_interval_ms),
         ("backup-interval", request.backup_interval_ms),
     ] {
         if time_ms.is_some_and(|ms| ms > 0 && Duration::from_millis(ms) < SHORTEST_TIME) {
-            return Err(format!(
+            return Err(ErrorCode::InvalidRequest.with(format!(
                 "--{flag} must be at least {}s",
                 SHORTEST_TIME.as_secs()
-            ));
+            )));
         }
     }
     for (flag, label) in [("zone", &request.zone), ("host", &request.host)] {
-        label
-            .iter()
-            .try_for_each(|label| check_label(flag, label))
-            .map_err(|error| error.to_string())?;
+        if let Some(label) = label {
+            check_label(flag, label)
+                .map_err(|error| ErrorCode::InvalidRequest.with(error.to_string()))?;
+        }
     }
     if request.host.as_deref() == Some("default") {
-        return Err(
-            "--host has no default that the cluster knows: give the name of the node's machine"
-                .to_owned(),
-        );
+        return Err(ErrorCode::InvalidRequest.with(
+            "--host has no default that the cluster knows: give the name of the node's machine",
+        ));
     }
     let has_label =
         request.zone.is_some() || request.host.is_some() || request.capacity_bytes.is_some();
     if has_label && request.node.is_none() {
-        return Err("--zone, --host and --capacity need --node".to_owned());
+        return Err(ErrorCode::InvalidRequest.with("--zone, --host and --capacity need --node"));
     }
     Ok(())
 }
@@ -351,7 +350,9 @@ pub(super) async fn profile(admin: &Admin, request: ProfileRequest) -> RpcResult
     admin.wait_for_start().await?;
     let before = admin.current_topology().await?.layout;
     let settings = admin.metadata.settings();
-    if let Some(profile) = wanted.flatten().filter(|profile| !before.allows(*profile)) {
+    if let Some(Some(profile)) = wanted
+        && !before.allows(profile)
+    {
         return Err(refused(
             TopologyRefusal::ProfileDoesNotFit,
             &profile.to_string(),
@@ -379,13 +380,15 @@ pub(super) async fn profile(admin: &Admin, request: ProfileRequest) -> RpcResult
     };
     admin.metadata.census().for_each(|_| true, visit).await;
     let mut facts = profile_change(&before, &after);
-    facts.extend((now.blobs > 0).then(|| format!("re-encoded now: {}", Count::from(now))));
-    facts.extend((later.blobs > 0).then(|| {
-        format!(
+    if now.blobs > 0 {
+        facts.push(format!("re-encoded now: {}", Count::from(now)));
+    }
+    if later.blobs > 0 {
+        facts.push(format!(
             "re-encoded only by `hamster optimize`: {}",
             Count::from(later)
-        )
-    }));
+        ));
+    }
     let question = if profile.m < before.profile().m {
         format!("Lower the profile to {profile}?")
     } else if ToleranceChange::between(&before, &after).is_reduction() {
@@ -406,7 +409,7 @@ pub(super) async fn profile(admin: &Admin, request: ProfileRequest) -> RpcResult
     Ok(ProfileReport {
         applied,
         profile: profile.to_string(),
-        pinned: pinned.map(|it| it.to_string()),
+        pinned: pinned.map(|pinned| pinned.to_string()),
         facts,
         question,
     })
@@ -414,19 +417,22 @@ pub(super) async fn profile(admin: &Admin, request: ProfileRequest) -> RpcResult
 
 /// Parses `K+M`, or `auto` as `None`.
 fn parse_profile(text: &str) -> RpcResult<Option<Profile>> {
+    if text == "auto" {
+        return Ok(None);
+    }
     let parsed = text.split_once('+').and_then(|(k, m)| {
         Some(Profile {
             k: k.parse().ok()?,
             m: m.parse().ok()?,
         })
     });
-    match parsed.filter(|profile| profile.is_supported()) {
-        None if text != "auto" => Err(ErrorCode::InvalidRequest.with(format!(
+    match parsed {
+        Some(profile) if profile.is_supported() => Ok(Some(profile)),
+        _ => Err(ErrorCode::InvalidRequest.with(format!(
             "{text} is not a profile: give auto, 1+0, or K+M from 1+1 to {}, such as 4+2",
             Profile::MAX,
             text = quoted(text)
         ))),
-        profile => Ok(profile),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Issues join tokens at a running node. `hamster token` needs none: it signs with the keys in the data directory.
+//! Issues join tokens at a running node. `hamster token` also works without one: it signs with the keys in the data directory.
 
 use std::time::Duration;
 
@@ -46,12 +46,7 @@ pub(super) async fn create(
     admin.wait_for_start().await?;
     let address = match address {
         Some(text) => parse_host_port(&text).map_err(|why| ErrorCode::InvalidRequest.with(why))?,
-        None => {
-            admin
-                .member(&admin.record.node_id().to_string())?
-                .record
-                .address
-        }
+        None => admin.own_member()?.record.address,
     };
     let token = Token::issue(&admin.secrets.cluster_keys.identity(), address.clone(), ttl);
     Ok(TokenReport {

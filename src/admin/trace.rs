@@ -57,70 +57,79 @@ pub(super) async fn read(admin: &Admin, request: TraceRequest) -> RpcResult<Trac
             "the trace's filter has {values} buckets and statuses: give at most {FILTER_VALUES_MAX}"
         )));
     }
-    let peers = &admin.peers;
-    let name = &admin.record.node_name;
-    let started =
-        Vec::from_iter((!admin.monitoring.tracer.is_running(request.id)).then(|| name.clone()));
-    let (mut requests, dropped) = admin
-        .monitoring
-        .tracer
-        .poll(request.id, &request.filter)
-        .ok_or_else(|| {
-            ErrorCode::FailedPrecondition.with(format!(
-                "{TRACES_MAX} traces are running: end one, and wait 5 s"
-            ))
-        })?;
-    requests
-        .iter_mut()
-        .for_each(|request| request.node.clone_from(name));
-    let mut page = TracePage {
-        requests,
-        dropped,
-        missing: Vec::new(),
-        started,
-    };
-    let forwarded = TraceRequest {
-        local_only: true,
-        ..request.clone()
-    };
-    let start_call = |Member { number, record }| {
-        let dialler = peers.dialler();
-        let name = record.name.clone();
-        let message = wire::encode(ReadTrace::KIND, |out| forwarded.encode_raw(out));
-        let call = async move {
-            dialler
-                .call::<TracePage>(&record, &message, ReadTrace::KIND + 1)
-                .await
-        };
-        (
-            name,
-            peers
-                .cluster
-                .is_reachable(number)
-                .then(|| spawn_urgent(call)),
-        )
-    };
-    let others = peers
-        .members()
-        .into_iter()
-        .filter(|member| member.number != peers.number() && !request.local_only);
-    for (name, call) in others.map(start_call).collect::<Vec<_>>() {
-        match if let Some(call) = call {
-            call.await
-        } else {
-            None
-        } {
-            Some(Ok(own)) => {
-                page.requests.extend(own.requests);
-                page.started.extend(own.started);
-                page.dropped += own.dropped;
-            }
-            Some(Err(error)) => page.missing.push(format!("{name}: {error}")),
-            None => page.missing.push(format!("{name}: it is down")),
-        }
+    let mut page = read_local(admin, &request)?;
+    if !request.local_only {
+        add_peers(admin, request, &mut page).await;
     }
     page.requests.sort_by_key(|request| request.ended_ms);
     page.dropped += page.requests.len().saturating_sub(PAGE_REQUESTS_MAX) as u64;
     page.requests.truncate(PAGE_REQUESTS_MAX);
     Ok(page)
+}
+
+/// Returns the requests that this node has traced since the last poll.
+fn read_local(admin: &Admin, request: &TraceRequest) -> RpcResult<TracePage> {
+    let tracer = &admin.monitoring.tracer;
+    let name = &admin.record.node_name;
+    let mut started = Vec::new();
+    if !tracer.is_running(request.id) {
+        started.push(name.clone());
+    }
+    let Some((mut requests, dropped)) = tracer.poll(request.id, &request.filter) else {
+        return Err(ErrorCode::FailedPrecondition.with(format!(
+            "{TRACES_MAX} traces are running: end one, and wait 5 s"
+        )));
+    };
+    for request in &mut requests {
+        request.node.clone_from(name);
+    }
+    Ok(TracePage {
+        requests,
+        dropped,
+        missing: Vec::new(),
+        started,
+    })
+}
+
+/// Polls all other members at once, and adds their requests to `page`.
+async fn add_peers(admin: &Admin, request: TraceRequest, page: &mut TracePage) {
+    let peers = &admin.peers;
+    let forwarded = TraceRequest {
+        local_only: true,
+        ..request
+    };
+    let mut calls = Vec::new();
+    for Member { number, record } in peers.members() {
+        if number == peers.number() {
+            continue;
+        }
+        let name = record.name.clone();
+        if !peers.cluster.is_reachable(number) {
+            calls.push((name, None));
+            continue;
+        }
+        let dialler = peers.dialler();
+        let message = wire::encode(ReadTrace::KIND, |out| forwarded.encode_raw(out));
+        let call = spawn_urgent(async move {
+            dialler
+                .call::<TracePage>(&record, &message, ReadTrace::KIND + 1)
+                .await
+        });
+        calls.push((name, Some(call)));
+    }
+    for (name, call) in calls {
+        let response = match call {
+            Some(call) => call.await,
+            None => None,
+        };
+        match response {
+            Some(Ok(theirs)) => {
+                page.requests.extend(theirs.requests);
+                page.started.extend(theirs.started);
+                page.dropped += theirs.dropped;
+            }
+            Some(Err(error)) => page.missing.push(format!("{name}: {error}")),
+            None => page.missing.push(format!("{name}: it is down")),
+        }
+    }
 }

@@ -60,6 +60,7 @@ fn core_stats(sources: &Sources) -> CoreStats {
         .fold(Stats::default(), Stats::plus);
     let metadata = sources.metadata.stats();
     let (busy, total) = io::busy_share();
+    let budget = sources.bytes.budget();
     let mut stats = CoreStats {
         at: io::now(),
         queues: vec![
@@ -85,12 +86,11 @@ fn core_stats(sources: &Sources) -> CoreStats {
         orphans_deleted: store.orphans_deleted,
         index_entries: store.index_entries as u64,
         index_bytes: store.index_bytes as u64,
-        buffers_used_bytes: (sources.bytes.budget().memory().bodies - sources.bytes.budget_free())
-            as u64,
-        buffers_limit_bytes: sources.bytes.budget().memory().bodies as u64,
-        shortages: sources.bytes.budget().shortages(),
-        input_used_bytes: sources.bytes.budget().held(MemoryClass::Input) as u64,
-        reserved_bytes: sources.bytes.budget().held(MemoryClass::Space) as u64,
+        buffers_used_bytes: (budget.memory().bodies - sources.bytes.budget_free()) as u64,
+        buffers_limit_bytes: budget.memory().bodies as u64,
+        shortages: budget.shortages(),
+        input_used_bytes: budget.held(MemoryClass::Input) as u64,
+        reserved_bytes: budget.held(MemoryClass::Space) as u64,
         corrupt_reads: sources.bytes.corrupt_reads(),
         damaged: store.damaged,
         busy,
@@ -183,7 +183,7 @@ pub fn log_request(logger: Option<&Logger>, request: &RequestRecord<'_>) {
     let name = request.principal.name();
     let session = name
         .zip(request.principal.session())
-        .map(|(name, it)| format!("{name}/{}/{}", it.name, it.caller));
+        .map(|(name, session)| format!("{name}/{}/{}", session.name, session.caller));
     let version_id = request.version_id();
     let source = request.copy_source();
     let claimed_access_key = request.claimed_access_key();

@@ -13,7 +13,7 @@ use s3::iam::policy::{Holder, Policy, S3_ARN, key_of_arn};
 use s3::iam::principal::{Identity, Principal, ROOT_NAME};
 use s3::request::name::KEY_BYTES_MAX;
 
-use super::{ANONYMOUS, CheckReport, CheckRequest, find, invalid, state};
+use super::{ANONYMOUS, CheckReport, CheckRequest, KeyState, find, invalid, state};
 use crate::admin::Admin;
 use crate::cluster::RpcResult;
 use crate::text::quoted;
@@ -26,47 +26,59 @@ const CONTEXT_KEYS_MAX: usize = 32;
 /// The maximum size of all condition keys and their values.
 const CONTEXT_BYTES_MAX: usize = 2048;
 
-/// The given condition keys. Notes whether a policy asks for another one.
-struct Given(Vec<(Key, String)>, Cell<bool>);
+/// The condition keys that the operator gave.
+struct GivenContext {
+    values: Vec<(Key, String)>,
+    /// Set when a policy asks for a key that was not given.
+    is_incomplete: Cell<bool>,
+}
 
-impl Context for Given {
+impl Context for GivenContext {
     fn get(&self, key: &Key) -> Value<'_> {
-        let value = self.0.get(key);
-        self.1.set(self.1.get() || value == Value::Absent);
+        let value = self.values.get(key);
+        if value == Value::Absent {
+            self.is_incomplete.set(true);
+        }
         value
     }
 }
 
-fn check_size(request: &CheckRequest) -> Result<(), String> {
+fn check_size(request: &CheckRequest) -> RpcResult<()> {
     if request.resource.len() > RESOURCE_BYTES_MAX {
-        return Err(format!(
+        return Err(invalid(format!(
             "the resource has {} bytes, more than any object's: a key has at most {KEY_BYTES_MAX}",
             request.resource.len()
-        ));
+        )));
     }
     let bytes: usize = request.context.iter().map(String::len).sum();
     if request.context.len() > CONTEXT_KEYS_MAX || bytes > CONTEXT_BYTES_MAX {
-        return Err(format!(
+        return Err(invalid(format!(
             "--context has {} values in {bytes} bytes: give at most {CONTEXT_KEYS_MAX}, in {CONTEXT_BYTES_MAX} bytes",
             request.context.len()
-        ));
+        )));
     }
     Ok(())
 }
 
-fn parse_context(pairs: &[String]) -> Result<Given, String> {
-    let parse = |pair: &String| {
-        let (name, value) = pair
-            .split_once('=')
-            .ok_or_else(|| format!("--context {pair} is not KEY=VALUE"))?;
-        match Key::parse(name)? {
-            Key::Caller(_) | Key::Account | Key::ExistingTag(_) => Err(format!(
-                "{name} comes from the key or from the stored object"
-            )),
-            key => Ok((key, value.to_owned())),
-        }
+/// Parses `KEY=VALUE`.
+fn parse_pair(pair: &str) -> RpcResult<(Key, String)> {
+    let Some((name, value)) = pair.split_once('=') else {
+        return Err(invalid(format!("--context {pair} is not KEY=VALUE")));
     };
-    let mut given = pairs.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
+    match Key::parse(name).map_err(invalid)? {
+        Key::Caller(_) | Key::Account | Key::ExistingTag(_) => Err(invalid(format!(
+            "{name} comes from the key or from the stored object"
+        ))),
+        key => Ok((key, value.to_owned())),
+    }
+}
+
+/// Parses the condition keys, and adds the current time unless it is given.
+fn parse_context(pairs: &[String]) -> RpcResult<GivenContext> {
+    let mut given = Vec::new();
+    for pair in pairs {
+        given.push(parse_pair(pair)?);
+    }
     for (key, value) in [
         (Key::CurrentTime, iso8601_string(unix_ms())),
         (Key::EpochTime, (unix_ms() / 1000).to_string()),
@@ -75,31 +87,35 @@ fn parse_context(pairs: &[String]) -> Result<Given, String> {
             given.push((key, value));
         }
     }
-    Ok(Given(given, Cell::new(false)))
+    Ok(GivenContext {
+        values: given,
+        is_incomplete: Cell::new(false),
+    })
 }
 
 pub(in crate::admin) async fn check(
     admin: &Admin,
     request: CheckRequest,
 ) -> RpcResult<CheckReport> {
-    check_size(&request).map_err(invalid)?;
+    check_size(&request)?;
     let action = Action::named(&request.action).ok_or_else(|| {
         invalid(format!(
             "{} is not an action: give one such as s3:GetObject",
             quoted(&request.action)
         ))
     })?;
-    let context = parse_context(&request.context).map_err(invalid)?;
+    let context = parse_context(&request.context)?;
     admin.metadata.read_barrier().await?;
     let principal = match request.name.as_str() {
         ANONYMOUS => Principal::Anonymous,
         ROOT_NAME => Principal::Root("".into()),
         name => {
             let key = find(admin, name)?;
-            if let state @ ("expired" | "unusable") = state(admin, &key) {
+            let state = state(admin, &key);
+            if state != KeyState::Active {
                 return Ok(CheckReport {
                     allowed: false,
-                    reason: format!("the key is {state}"),
+                    reason: format!("the key is {}", state.name()),
                     lacks_context: false,
                 });
             }
@@ -114,9 +130,11 @@ pub(in crate::admin) async fn check(
         .strip_prefix(S3_ARN)
         .or(request.resource.strip_prefix("s3://"))
         .unwrap_or(&request.resource);
-    let (name, key) = path.split_once('/').map_or((path, None), |(name, key)| {
-        (name, Some(key).filter(|key| !key.is_empty()))
-    });
+    let (name, key) = match path.split_once('/') {
+        None => (path, None),
+        Some((name, "")) => (name, None),
+        Some((name, key)) => (name, Some(key)),
+    };
     let resource = if path.starts_with("arn:") {
         path.to_owned()
     } else {
@@ -129,19 +147,19 @@ pub(in crate::admin) async fn check(
             Holder::Bucket(name),
         ))
     });
-    let version = match key.filter(|_| record.is_some()) {
-        Some(key) => {
+    let version = match key {
+        Some(key) if record.is_some() => {
             admin
                 .metadata
                 .resolve_local(name, key, Selector::Current(true))
                 .await?
         }
-        None => None,
+        _ => None,
     };
-    let object = version
-        .as_deref()
-        .filter(|it| !it.is_delete_marker())
-        .map_or(Object::Missing, Object::Found);
+    let object = match version.as_deref() {
+        Some(version) if !version.is_delete_marker() => Object::Found(version),
+        _ => Object::Missing,
+    };
     let bucket = record.as_deref().map(|record| Bucket {
         record,
         policy: policy.as_ref(),
@@ -155,16 +173,16 @@ pub(in crate::admin) async fn check(
         context: &context,
     }
     .decide();
-    let is_itself = action == Action::ASSUME_ROLE
+    let assumes_itself = action == Action::ASSUME_ROLE
         && decision.reason == Reason::NoAllow
         && key_of_arn(&resource).is_some_and(|name| Some(name) == principal.name());
     Ok(CheckReport {
-        allowed: decision.is_allowed || is_itself,
-        reason: if is_itself {
+        allowed: decision.is_allowed || assumes_itself,
+        reason: if assumes_itself {
             "a key may assume itself".to_owned()
         } else {
             decision.reason.to_string()
         },
-        lacks_context: context.1.get(),
+        lacks_context: context.is_incomplete.get(),
     })
 }

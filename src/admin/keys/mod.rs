@@ -29,10 +29,30 @@ use crate::text::quoted;
 
 /// The name by which `key check` means a caller without a key.
 const ANONYMOUS: &str = "anonymous";
-/// The largest error of its clock at which a node sets deadlines, milliseconds.
+/// A node whose clock is off by more than this refuses to set deadlines, milliseconds.
 const SKEW_MAX_MS: u64 = 60_000;
 /// The number of keys on a page.
 const PAGE_KEYS: usize = 200;
+
+/// Whether a key can be used.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum KeyState {
+    Active,
+    Expired,
+    /// None of this node's root credentials decrypts the key's secret.
+    Unusable,
+}
+
+impl KeyState {
+    /// Returns the value of [`KeyReport::state`].
+    fn name(self) -> &'static str {
+        match self {
+            KeyState::Active => "active",
+            KeyState::Expired => "expired",
+            KeyState::Unusable => "unusable",
+        }
+    }
+}
 
 fn invalid(why: impl Into<String>) -> RpcError {
     ErrorCode::InvalidRequest.with(why)
@@ -67,41 +87,53 @@ fn trusted_time(admin: &Admin) -> RpcResult<u64> {
     }
 }
 
-async fn begin(admin: &Admin) -> RpcResult<()> {
+/// Waits until this node knows every key change that has been acknowledged.
+async fn catch_up(admin: &Admin) -> RpcResult<()> {
     admin.wait_for_start().await?;
     Ok(admin.metadata.read_barrier().await?)
 }
 
-fn state(admin: &Admin, key: &KeyRecord) -> &'static str {
-    let roots = admin.secrets.roots.table();
+fn state(admin: &Admin, key: &KeyRecord) -> KeyState {
     if key.expires_ms.is_some_and(|ms| ms <= unix_ms()) {
-        "expired"
-    } else if admin.secrets.roots.credentials.is_some()
-        && roots
-            .iter()
-            .all(|(_, root)| secrets::decrypt(root, &key.pairs[0]).is_none())
-    {
-        "unusable"
-    } else {
-        "active"
+        return KeyState::Expired;
     }
+    // A node without a root credential cannot tell whether the secret can be decrypted.
+    if admin.secrets.roots.credentials.is_none() {
+        return KeyState::Active;
+    }
+    let roots = admin.secrets.roots.table();
+    let can_decrypt = roots
+        .iter()
+        .any(|(_, root)| secrets::decrypt(root, &key.pairs[0]).is_some());
+    if can_decrypt {
+        KeyState::Active
+    } else {
+        KeyState::Unusable
+    }
+}
+
+/// Describes an earlier pair, unless its grace period has ended.
+fn previous_pair(pair: &KeyPair) -> Option<PreviousPair> {
+    let until_ms = pair.until_ms.filter(|ms| *ms > unix_ms())?;
+    Some(PreviousPair {
+        access_key_id: pair.access_key_id.clone(),
+        expires: iso8601_string(until_ms),
+    })
 }
 
 fn report(admin: &Admin, key: &KeyRecord, secret: Option<String>) -> KeyReport {
     let trust = key.web_identity.as_ref();
-    let previous = |pair: &KeyPair| {
-        let expires = iso8601_string(pair.until_ms.filter(|ms| *ms > unix_ms())?);
-        Some(PreviousPair {
-            access_key_id: pair.access_key_id.clone(),
-            expires,
-        })
-    };
+    let is_role = trust.is_some();
     KeyReport {
         name: key.name.clone(),
-        arn: key_arn(&key.name, trust.is_some()),
-        access_key_id: trust.is_none().then(|| key.pairs[0].access_key_id.clone()),
-        secret_access_key: secret.filter(|_| trust.is_none()),
-        state: state(admin, key).to_owned(),
+        arn: key_arn(&key.name, is_role),
+        access_key_id: if is_role {
+            None
+        } else {
+            Some(key.pairs[0].access_key_id.clone())
+        },
+        secret_access_key: if is_role { None } else { secret },
+        state: state(admin, key).name().to_owned(),
         created: iso8601_string(key.created_ms),
         expires: key.expires_ms.map(iso8601_string),
         admin: key.is_admin,
@@ -110,7 +142,7 @@ fn report(admin: &Admin, key: &KeyRecord, secret: Option<String>) -> KeyReport {
         write: key.write.clone(),
         policy: Some(key.policy.clone()).filter(|policy| !policy.is_empty()),
         shorthand_policy: shorthand_policy(key),
-        previous: key.pairs.iter().filter_map(previous).collect(),
+        previous: key.pairs.iter().filter_map(previous_pair).collect(),
         oidc_issuer: trust.map(|trust| trust.issuer.clone()),
         oidc_audience: trust.map(|trust| trust.audience.clone()),
         oidc_subjects: trust
@@ -131,7 +163,6 @@ async fn commit(
         new: new.cloned(),
     };
     let why = match admin
-        .metadata
         .commit(CommandKind::ChangeKey(Box::new(change)))
         .await?
     {
@@ -161,13 +192,8 @@ async fn encrypt(admin: &Admin, pair: &Credentials) -> RpcResult<KeyPair> {
         ErrorCode::FailedPrecondition
             .with("this node lacks the cluster's root credential, which encrypts the secret: run the command at a node that serves S3")
     })?;
-    if admin
-        .secrets
-        .roots
-        .table()
-        .get(&pair.access_key_id)
-        .is_some()
-    {
+    let roots = admin.secrets.roots.table();
+    if roots.get(&pair.access_key_id).is_some() {
         return Err(invalid(
             "this is the access key id of the root credential: change that first",
         ));
@@ -267,25 +293,28 @@ async fn complete(trust: WebIdentity) -> RpcResult<WebIdentity> {
     })
 }
 
+fn is_valid_name(name: &str) -> bool {
+    let has_valid_characters = name
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"_+=,.@-".contains(&byte));
+    let is_reserved = name.eq_ignore_ascii_case(ROOT_NAME) || name.eq_ignore_ascii_case(ANONYMOUS);
+    (1..=64).contains(&name.len()) && has_valid_characters && !is_reserved
+}
+
+fn import_pair(pair: Pair) -> RpcResult<Credentials> {
+    Credentials::new(&pair.access_key_id, pair.secret_access_key.into())
+        .map_err(|_| invalid("an access key id has 3 to 128 letters, digits and _-. and a secret has 8 to 128 visible ASCII characters"))
+}
+
 pub(super) async fn create(admin: &Admin, mut request: KeyRequest) -> RpcResult<KeyReport> {
     let name = request.name.clone();
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_+=,.@-".contains(&byte);
-    if !(1..=64).contains(&name.len())
-        || !name.bytes().all(is_allowed)
-        || [ROOT_NAME, ANONYMOUS]
-            .iter()
-            .any(|it| it.eq_ignore_ascii_case(&name))
-    {
+    if !is_valid_name(&name) {
         return Err(invalid(format!(
-            "{name} cannot name a key: use 1 to 64 letters, digits and _+=,.@-, but not root or anonymous",
+            "{name} is not a valid key name: use 1 to 64 letters, digits and _+=,.@-, but not root or anonymous",
             name = quoted(&name)
         )));
     }
-    let import = |pair: Pair| {
-        Credentials::new(&pair.access_key_id, pair.secret_access_key.into())
-            .map_err(|_| invalid("an access key id has 3 to 128 letters, digits and _-. and a secret has 8 to 128 visible ASCII characters"))
-    };
-    let imported = request.pair.take().map(import).transpose()?;
+    let imported = request.pair.take().map(import_pair).transpose()?;
     if imported.is_some() && request.web_identity.is_some() {
         return Err(invalid("a role has no pair to import"));
     }
@@ -295,23 +324,22 @@ pub(super) async fn create(admin: &Admin, mut request: KeyRequest) -> RpcResult<
         ..KeyRecord::default()
     };
     apply(admin, request, &mut key).await?;
-    begin(admin).await?;
+    catch_up(admin).await?;
     let pair = imported.clone().unwrap_or_else(credentials::random);
     key.pairs.push(encrypt(admin, &pair).await?);
     commit(admin, &key.name, None, Some(&key)).await?;
-    Ok(report(
-        admin,
-        &key,
-        imported
-            .is_none()
-            .then(|| pair.secret_access_key.to_string()),
-    ))
+    let generated_secret = match imported {
+        Some(_) => None,
+        None => Some(pair.secret_access_key.to_string()),
+    };
+    Ok(report(admin, &key, generated_secret))
 }
 
 pub(super) async fn update(admin: &Admin, request: KeyRequest) -> RpcResult<KeyReport> {
-    begin(admin).await?;
+    catch_up(admin).await?;
     let old = find(admin, &request.name)?;
-    if request.pair.is_some() || request.web_identity.is_some() && old.web_identity.is_none() {
+    let becomes_role = request.web_identity.is_some() && old.web_identity.is_none();
+    if request.pair.is_some() || becomes_role {
         return Err(invalid(
             "an update cannot change a pair or turn a key into a role: use `hamster key rotate` or `create`",
         ));
@@ -323,10 +351,10 @@ pub(super) async fn update(admin: &Admin, request: KeyRequest) -> RpcResult<KeyR
 }
 
 pub(super) async fn rotate(admin: &Admin, request: RotateRequest) -> RpcResult<KeyReport> {
-    begin(admin).await?;
+    catch_up(admin).await?;
     let old = find(admin, &request.name)?;
     let pair = credentials::random();
-    if state(admin, &old) == "expired" {
+    if state(admin, &old) == KeyState::Expired {
         return Err(invalid(format!(
             "the key {} has expired: extend it with `hamster key update --expires` first",
             old.name
@@ -342,20 +370,19 @@ pub(super) async fn rotate(admin: &Admin, request: RotateRequest) -> RpcResult<K
         let end_ms = now_ms
             .saturating_add(request.grace_ms)
             .min(LAST_SECOND * 1000);
-        let limit = |pair: &KeyPair| KeyPair {
-            until_ms: Some(pair.until_ms.unwrap_or(end_ms).min(end_ms)),
-            ..pair.clone()
-        };
-        key.pairs.extend(
-            old.pairs
-                .iter()
-                .map(limit)
-                .filter(|pair| pair.until_ms > Some(now_ms)),
-        );
+        for earlier in &old.pairs {
+            let until_ms = earlier.until_ms.unwrap_or(end_ms).min(end_ms);
+            if until_ms > now_ms {
+                key.pairs.push(KeyPair {
+                    until_ms: Some(until_ms),
+                    ..earlier.clone()
+                });
+            }
+        }
     }
     if key.pairs.len() > KEY_PAIRS_MAX {
         return Err(invalid(format!(
-            "the key has {KEY_PAIRS_MAX} working pairs: wait for the end of a grace, or omit --grace"
+            "the key has {KEY_PAIRS_MAX} working pairs: wait until a grace period ends, or omit --grace"
         )));
     }
     commit(admin, &key.name, Some(&old), Some(&key)).await?;
@@ -368,20 +395,19 @@ pub(super) async fn rotate(admin: &Admin, request: RotateRequest) -> RpcResult<K
 
 /// Deletes a key. Every node passes a read barrier before it accepts a key, so the commit is all that is needed.
 pub(super) async fn revoke(admin: &Admin, KeyName { name }: KeyName) -> RpcResult<KeyName> {
-    begin(admin).await?;
+    catch_up(admin).await?;
     find(admin, &name)?;
-    commit(admin, &name, None, None)
-        .await
-        .map(|()| KeyName { name })
+    commit(admin, &name, None, None).await?;
+    Ok(KeyName { name })
 }
 
 pub(super) async fn show(admin: &Admin, KeyName { name }: KeyName) -> RpcResult<KeyReport> {
-    begin(admin).await?;
+    catch_up(admin).await?;
     Ok(report(admin, &*find(admin, &name)?, None))
 }
 
 pub(super) async fn list(admin: &Admin, after: KeyName) -> RpcResult<KeyPage> {
-    begin(admin).await?;
+    catch_up(admin).await?;
     let keys = admin
         .metadata
         .keys()

@@ -13,7 +13,7 @@ use engine::placement::{DriveId, Profile};
 use engine::transport::{peer_health, wire};
 use futures_lite::future;
 use prost::Message;
-use raft::state::record::{self, DriveRecord};
+use raft::state::record;
 
 use super::{cores, space, tolerance};
 use crate::admin::api::{GetStatus, Operation, StatusRequest};
@@ -30,7 +30,7 @@ use crate::telemetry::metrics::JobStats;
 /// How long `status` waits for a quorum before it reports counts that may be stale.
 const BARRIER_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// The own reports of peers, by number.
+/// Each peer's report about itself, by member number.
 type Reports = BTreeMap<u16, Status>;
 
 /// Handles [`GetStatus`].
@@ -96,32 +96,23 @@ fn has_quorum(admin: &Admin) -> bool {
 
 async fn ask_peers(admin: &Admin) -> Reports {
     let peers = &admin.peers;
-    let start_call = |record::Member { number, record }| {
+    let mut calls = Vec::new();
+    for record::Member { number, record } in peers.members() {
+        if number == peers.number() || !peers.cluster.is_reachable(number) {
+            continue;
+        }
         let dialler = peers.dialler();
-        let request = wire::encode(GetStatus::KIND, |out| {
-            StatusRequest { local_only: true }.encode_raw(out)
-        });
-        (
-            number,
-            spawn_urgent(async move { dialler.call(&record, &request, GetStatus::KIND + 1).await }),
-        )
-    };
-    let is_called = |member: &record::Member| {
-        member.number != peers.number() && peers.cluster.is_reachable(member.number)
-    };
+        let request = StatusRequest { local_only: true };
+        let message = wire::encode(GetStatus::KIND, |out| request.encode_raw(out));
+        let call =
+            spawn_urgent(async move { dialler.call(&record, &message, GetStatus::KIND + 1).await });
+        calls.push((number, call));
+    }
     let mut reports = Reports::new();
-    for (number, call) in peers
-        .members()
-        .into_iter()
-        .filter(is_called)
-        .map(start_call)
-        .collect::<Vec<_>>()
-    {
-        reports.extend(
-            call.await
-                .and_then(Result::ok)
-                .map(|report| (number, report)),
-        );
+    for (number, call) in calls {
+        if let Some(Ok(report)) = call.await {
+            reports.insert(number, report);
+        }
     }
     reports
 }
@@ -180,23 +171,26 @@ fn build(
     let mut members = Vec::new();
     for known in known_members(admin) {
         let number = u64::from(known.number);
-        let follower = if raft.voters.contains(&number) {
+        let role = if raft.leader == Some(number) {
+            MemberRole::Leader
+        } else if raft.voters.contains(&number) {
             MemberRole::Voter
         } else {
             MemberRole::Learner
         };
         let drives = drives(admin, &known, topology, redundancy, &reports);
         members.push(Member {
-            role: if raft.leader == Some(number) {
-                MemberRole::Leader
-            } else {
-                follower
-            }
-            .into(),
+            role: role.into(),
             status: reports.remove(&known.number).map(Box::new),
             ..member(admin, known, drives)
         });
     }
+    let unclaimed_bytes = admin.drives().system.unclaimed_bytes();
+    let io = if Fallback::Epoll.is_enabled() {
+        IoBackend::Epoll
+    } else {
+        IoBackend::IoUring
+    };
     let mut status = Status {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         cluster_id: record.cluster_id().to_string(),
@@ -204,22 +198,10 @@ fn build(
         number: record.number().into(),
         uptime_ms: stats.uptime().as_millis() as u64,
         waits_for: health.waits_for(),
-        lacks_metadata_space: admin
-            .peers
-            .cluster
-            .local()
-            .node_drives()
-            .system
-            .unclaimed_bytes()
-            < engine::limits::RESERVE_BYTES / 2,
+        lacks_metadata_space: unclaimed_bytes < engine::limits::RESERVE_BYTES / 2,
         drive_notes: admin.drive_keeper.source.notes().shared_file_systems,
         suspect_shards: admin.drives().suspects_waiting() as u64,
-        io: if Fallback::Epoll.is_enabled() {
-            IoBackend::Epoll
-        } else {
-            IoBackend::IoUring
-        }
-        .into(),
+        io: io.into(),
         data: Data {
             is_current,
             ..data(admin, topology, redundancy, &members)
@@ -250,7 +232,7 @@ fn build(
         jobs: stats
             .jobs()
             .into_iter()
-            .map(|it| job(&record.node_name, it))
+            .map(|stats| job(&record.node_name, stats))
             .collect(),
         ..Status::default()
     };
@@ -358,7 +340,11 @@ fn drives(
     redundancy: &Redundancy,
     reports: &Reports,
 ) -> Vec<Drive> {
-    let describe = |record: &DriveRecord| {
+    let mut drives = Vec::new();
+    for record in &member.record.drives {
+        if record.state() == record::DriveState::Removed {
+            continue;
+        }
         let id = DriveId::new(member.number, record.number as u16);
         let status = admin.peers.cluster.drive_status(id).unwrap_or_default();
         let stored = redundancy.drives.get(&id).copied().unwrap_or_default();
@@ -371,14 +357,16 @@ fn drives(
             Some(Role::Out) => DriveState::Out,
             Some(Role::Draining) | None => DriveState::Draining,
         };
-        Drive {
+        // A faulty link hides a drive from this node, but does not undo its verification.
+        let is_behind_faulty_link = topology.condition(id) == Condition::Skipped;
+        let verified = topology.is_verified(id)
+            || (is_behind_faulty_link && !topology.unverified.contains(&id));
+        drives.push(Drive {
             number: record.number,
             path: record.path.clone(),
             state: state.into(),
             fault: own.fault.or(status.fault.map(fault_number)),
-            verified: topology.is_verified(id)
-                || (topology.condition(id) == Condition::Skipped
-                    && !topology.unverified.contains(&id)),
+            verified,
             full: status.is_full || own.full,
             slow: status.is_slow || own.slow,
             unstable: status.is_unstable || own.unstable,
@@ -388,15 +376,9 @@ fn drives(
             used_bytes: stored.bytes.max(own.used_bytes),
             shards: stored.blobs,
             ..own
-        }
-    };
-    member
-        .record
-        .drives
-        .iter()
-        .filter(|drive| drive.state() != record::DriveState::Removed)
-        .map(describe)
-        .collect()
+        });
+    }
+    drives
 }
 
 /// Returns what only this node knows of one of its drives.
@@ -407,7 +389,11 @@ fn own_drive(disk: &io::DiskSpace, status: DriveStatus) -> Drive {
         disk.latency(source)
             .map(|latency| latency.as_micros() as u64)
     };
-    let free_bytes = disk.free_bytes().filter(|_| status.fault.is_none());
+    let free_bytes = if status.fault.is_none() {
+        disk.free_bytes()
+    } else {
+        None
+    };
     Drive {
         cause: disk.missing_cause().map(str::to_owned),
         used_bytes: if disk.missing_cause().is_some() {
@@ -438,9 +424,9 @@ fn data(admin: &Admin, topology: &Topology, redundancy: &Redundancy, members: &[
     let totals = admin.metadata.census().totals();
     let settings = admin.metadata.settings();
     let [healthy, misplaced, degraded, critical, unavailable, lost] =
-        State::ALL.map(|it| redundancy.count(it).into());
+        State::ALL.map(|state| redundancy.count(state).into());
     let [repair, drain, spread, optimize, rebalance] = redundancy.work.map(Into::into);
-    let drives = || members.iter().flat_map(|member| &member.drives);
+    let drives = members.iter().flat_map(|member| &member.drives);
     let space = space::of(members, topology.layout.profile());
     Data {
         is_current: false,
@@ -455,7 +441,7 @@ fn data(admin: &Admin, topology: &Topology, redundancy: &Redundancy, members: &[
         buckets: totals.buckets,
         objects: totals.objects,
         object_bytes: totals.object_bytes,
-        used_bytes: drives().map(|drive| drive.used_bytes).sum(),
+        used_bytes: drives.map(|drive| drive.used_bytes).sum(),
         free_bytes: space.free_bytes,
         usable_bytes: space.usable_bytes,
         healthy,
@@ -485,16 +471,11 @@ fn data(admin: &Admin, topology: &Topology, redundancy: &Redundancy, members: &[
 /// Returns the default profile if an earlier one is kept in its place.
 fn weaker_default(layout: &Layout) -> Option<Profile> {
     layout.policy().kept?;
-    Some(
-        Layout::new(
-            layout.drives().to_vec(),
-            Policy {
-                kept: None,
-                ..layout.policy()
-            },
-        )
-        .profile(),
-    )
+    let default_policy = Policy {
+        kept: None,
+        ..layout.policy()
+    };
+    Some(Layout::new(layout.drives().to_vec(), default_policy).profile())
 }
 
 fn job(node: &str, stats: JobStats) -> Job {
@@ -527,14 +508,13 @@ fn all_jobs(status: &Status) -> Vec<Job> {
     };
     let mut jobs = Vec::from(Reason::ALL.map(|reason| named(reason.name())));
     for job in status.all().flat_map(|node| &node.jobs) {
-        let at = jobs
-            .iter()
-            .position(|sum| sum.name == job.name)
-            .unwrap_or_else(|| {
-                jobs.push(named(&job.name));
-                jobs.len() - 1
-            });
-        jobs[at].add(job);
+        if let Some(sum) = jobs.iter_mut().find(|sum| sum.name == job.name) {
+            sum.add(job);
+        } else {
+            let mut sum = named(&job.name);
+            sum.add(job);
+            jobs.push(sum);
+        }
     }
     for (job, (_, pending)) in jobs.iter_mut().zip(status.data.pending.by_reason()) {
         job.running |= pending.blobs > 0;

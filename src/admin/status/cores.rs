@@ -37,7 +37,10 @@ fn core_status(core: u16, snapshots: &StatsWindow) -> Core {
             p99_us: recent.value_at_quantile(0.99),
         });
         match &mut all {
-            Some(all) => drop(all.add(&recent)),
+            Some(all) => {
+                // All classes have the same bounds, so this cannot fail.
+                let _ = all.add(&recent);
+            }
             None => all = Some(recent),
         }
     }

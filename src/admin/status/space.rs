@@ -70,31 +70,37 @@ fn usable_bytes(nodes: &[Vec<u64>], profile: Profile) -> u64 {
     let Some(k) = shards.checked_sub(profile.m.into()).filter(|k| *k > 0) else {
         return 0;
     };
-    let holds_all = |most: &usize| {
-        nodes
-            .iter()
-            .map(|rooms| rooms.len().min(*most))
-            .sum::<usize>()
-            >= shards
-    };
-    let per_node = (1..=shards).find(holds_all).unwrap_or(shards) as u128;
-    let fits = |shard_bytes: u64| {
-        let of_node = |rooms: &Vec<u64>| {
-            let room: u128 = rooms
-                .iter()
-                .map(|room| u128::from(shard_bytes.min(*room)))
-                .sum();
-            room.min(per_node * u128::from(shard_bytes))
-        };
-        nodes.iter().map(of_node).sum::<u128>() >= shards as u128 * u128::from(shard_bytes)
-    };
-    let mut shard_bytes = 0;
+    let per_node = (1..=shards)
+        .find(|most| shards_held(nodes, *most) >= shards)
+        .unwrap_or(shards);
+    // Find the largest shard size that fits, one bit at a time.
+    let mut shard_bytes: u64 = 0;
     for bit in (0..u64::BITS).rev() {
-        if fits(shard_bytes | 1 << bit) {
-            shard_bytes |= 1 << bit;
+        let larger = shard_bytes | (1 << bit);
+        if bytes_held(nodes, per_node, larger) >= shards as u128 * u128::from(larger) {
+            shard_bytes = larger;
         }
     }
     shard_bytes.saturating_mul(k as u64)
+}
+
+/// Returns how many shards of a blob the nodes can hold, with at most `per_node` on each.
+fn shards_held(nodes: &[Vec<u64>], per_node: usize) -> usize {
+    nodes.iter().map(|rooms| rooms.len().min(per_node)).sum()
+}
+
+/// Returns the bytes that the nodes can hold, with at most `shard_bytes` on a drive and `per_node` times that on a node.
+fn bytes_held(nodes: &[Vec<u64>], per_node: usize, shard_bytes: u64) -> u128 {
+    let node_limit = per_node as u128 * u128::from(shard_bytes);
+    let mut total = 0;
+    for rooms in nodes {
+        let room: u128 = rooms
+            .iter()
+            .map(|room| u128::from(shard_bytes.min(*room)))
+            .sum();
+        total += room.min(node_limit);
+    }
+    total
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use crate::health::bad_links;
 use crate::health::count_badly_linked;
 use crate::health::report::{Member, Status, Tolerates};
 
-/// The number of partitions that stand for all. They differ only if the failure domains have unequal sizes.
+/// The number of partitions that are sampled. Partitions differ in tolerance only if the failure domains have unequal sizes.
 const SAMPLED_PARTITIONS: usize = 32;
 
 /// Whether a write is attempted at all. As a last resort it uses drives behind failing links, and corrupting ones.
@@ -94,12 +94,10 @@ pub fn with_quorum(status: &Status, mut tolerates: Tolerates) -> Tolerates {
             .len()
             .saturating_sub(voters.len() / 2 + 1 + badly_linked);
         tolerates.nodes = tolerates.nodes.min(spare as u32);
-        tolerates.hosts = tolerates
-            .hosts
-            .min(domains_within(ready.iter().map(|it| &it.host), spare));
-        tolerates.zones = tolerates
-            .zones
-            .min(domains_within(ready.iter().map(|it| &it.zone), spare));
+        let spare_hosts = domains_within(ready.iter().map(|voter| &voter.host), spare);
+        let spare_zones = domains_within(ready.iter().map(|voter| &voter.zone), spare);
+        tolerates.hosts = tolerates.hosts.min(spare_hosts);
+        tolerates.zones = tolerates.zones.min(spare_zones);
     }
     tolerates
 }
@@ -107,14 +105,20 @@ pub fn with_quorum(status: &Status, mut tolerates: Tolerates) -> Tolerates {
 /// Returns how many of the largest domains together hold at most `spare` voters, given the domain of each voter.
 fn domains_within<D: Ord>(domains: impl Iterator<Item = D>, mut spare: usize) -> u32 {
     let mut sizes = BTreeMap::new();
-    domains.for_each(|domain| *sizes.entry(domain).or_insert(0) += 1);
+    for domain in domains {
+        *sizes.entry(domain).or_insert(0) += 1;
+    }
     let mut sizes: Vec<usize> = sizes.into_values().collect();
     sizes.sort_unstable();
-    sizes
-        .iter()
-        .rev()
-        .map_while(|size| spare.checked_sub(*size).map(|rest| spare = rest))
-        .count() as u32
+    let mut count = 0;
+    for size in sizes.into_iter().rev() {
+        if size > spare {
+            break;
+        }
+        spare -= size;
+        count += 1;
+    }
+    count
 }
 
 #[cfg(test)]

@@ -11,10 +11,10 @@ use std::path::Path;
 use std::rc::Rc;
 
 use engine::placement::DriveId;
-use engine::placement::group::BlobCount;
+use engine::placement::group::{BlobCount, Group};
 use engine::placement::layout::{Layout, Role};
 use engine::placement::plan::Topology;
-pub(super) use preview::{ToleranceChange, profile_change};
+pub(super) use preview::{ToleranceChange, profile_change, storage_overhead};
 use raft::state::apply::lowers_profile;
 use raft::state::command::{
     ChangeTopology, CommandKind, Outcome, StatedProfile, TopologyChange, TopologyRefusal,
@@ -31,7 +31,7 @@ use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::health::report::{Count, Status, Tolerates};
 use crate::text::{bytes, quoted};
 
-/// How often a change is worked out while other changes keep coming first.
+/// The maximum number of attempts at a change that keeps conflicting with concurrent changes.
 const ATTEMPTS_MAX: usize = 5;
 
 /// The request to drain, undrain or remove a node or a drive. Field numbers are frozen.
@@ -101,7 +101,7 @@ pub struct ChangeReport {
     /// The node or drive.
     #[prost(message, required, tag = "2")]
     pub target: Target,
-    /// Its name in sentences.
+    /// The target's name for messages, such as "drive 2 of node-1".
     #[prost(string, tag = "3")]
     pub name: String,
     /// Whether the target is the node that was asked. Its process exits when it is removed.
@@ -155,13 +155,16 @@ impl Proposal {
             drive,
         };
         let node = &member.record.name;
-        let name = drive.map_or_else(
-            || node.clone(),
-            |number| format!("drive {number} of {node}"),
-        );
+        let name = match drive {
+            Some(number) => format!("drive {number} of {node}"),
+            None => node.clone(),
+        };
         let command = target.command(change);
         let mut members = admin.metadata.members().to_vec();
-        for changed in members.iter_mut().filter(|it| it.number == member.number) {
+        for changed in members
+            .iter_mut()
+            .filter(|other| other.number == member.number)
+        {
             changed.record = command
                 .applied_to(&changed.record)
                 .ok_or(refused(TopologyRefusal::NotFound, &name))?;
@@ -173,12 +176,11 @@ impl Proposal {
             Consent::Asked,
         );
         let after = Rc::new(layout(&members, &settings));
-        if change != TopologyChange::Undrain
-            && after
-                .drives()
-                .iter()
-                .all(|drive| drive.role == Role::Draining)
-        {
+        let has_no_drive_left = after
+            .drives()
+            .iter()
+            .all(|drive| drive.role == Role::Draining);
+        if change != TopologyChange::Undrain && has_no_drive_left {
             return Err(refused(TopologyRefusal::LastDrive, &name));
         }
         let is_local = member.number == admin.peers.number() && drive.is_none();
@@ -241,11 +243,7 @@ impl Proposal {
         };
         let change = change_name(command.change());
         let force = command.force;
-        match admin
-            .metadata
-            .commit(CommandKind::ChangeTopology(command))
-            .await?
-        {
+        match admin.commit(CommandKind::ChangeTopology(command)).await? {
             Outcome::Done => {
                 tracing::info!(change, force, "an operator changed {}", self.report.name);
                 Ok(Some(ChangeReport {
@@ -291,11 +289,8 @@ async fn carry_out(
     propose: impl AsyncFn(&Admin, &ChangeRequest) -> RpcResult<Proposal>,
 ) -> RpcResult<ChangeReport> {
     for _ in 0..ATTEMPTS_MAX {
-        if let Some(report) = propose(admin, request)
-            .await?
-            .commit(admin, request)
-            .await?
-        {
+        let proposal = propose(admin, request).await?;
+        if let Some(report) = proposal.commit(admin, request).await? {
             return Ok(report);
         }
     }
@@ -369,12 +364,8 @@ async fn propose_undrain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
         report,
         ..
     } = &mut proposal;
-    if member
-        .record
-        .drives
-        .iter()
-        .any(|drive| Some(drive.number) == command.drive && drive.is_retired)
-    {
+    let mut drives = member.record.drives.iter();
+    if drives.any(|drive| Some(drive.number) == command.drive && drive.is_retired) {
         return Err(ErrorCode::FailedPrecondition.with(format!(
             "{} was replaced by another drive: to keep it, give its path to `hamster drive add` on its node",
             report.name
@@ -388,11 +379,12 @@ async fn propose_undrain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
         report.facts.push(match command.drive {
             Some(_) => "its node is still draining: undrain the node too".to_owned(),
             None => {
-                "a drive that was drained by itself stays so: undrain it with --drive".to_owned()
+                "a drive that was drained separately is still draining: undrain it with --drive"
+                    .to_owned()
             }
         });
     }
-    // A further node can raise the profile to one that the zones or the hosts cannot hold as well.
+    // An extra node can widen the profile, so that more shards share a zone or a host.
     if tolerance.is_reduction() {
         report.question = format!("Undrain {}?", report.name);
     }
@@ -415,18 +407,12 @@ async fn propose_removal(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
     let leaving =
         |drive: DriveId| concerned.concerns(drive) && topology.layout.position(drive).is_some();
     let mut held = BlobCount::default();
-    admin
-        .metadata
-        .census()
-        .for_each(
-            |_| true,
-            |group, count| {
-                if group.drives.iter().any(|drive| leaving(*drive)) {
-                    held += count;
-                }
-            },
-        )
-        .await;
+    let count_held = |group: Group, count| {
+        if group.drives.iter().any(|drive| leaving(*drive)) {
+            held += count;
+        }
+    };
+    admin.metadata.census().for_each(|_| true, count_held).await;
     if held.blobs > 0 && !request.force {
         return Err(refused(TopologyRefusal::HoldsShards(held), &report.name));
     }
@@ -480,20 +466,18 @@ fn check_quorum(status: &Status, node: u32, name: &str) -> RpcResult<()> {
 }
 
 fn check_voters(status: &Status, voters: &[u32], node: u32, name: &str) -> RpcResult<()> {
-    let staying = || {
-        status
-            .members
-            .iter()
-            .filter(|member| member.number != node && member.is_counted())
-    };
-    let mut seats: Vec<_> = staying()
-        .filter(|member| voters.contains(&member.number))
-        .collect();
-    if voters.contains(&node) {
-        // A learner takes over the vote.
-        seats.extend(
-            staying().find(|member| !voters.contains(&member.number) && status.is_ready(member)),
-        );
+    let (mut seats, learners): (Vec<_>, Vec<_>) = status
+        .members
+        .iter()
+        .filter(|member| member.number != node && member.is_counted())
+        .partition(|member| voters.contains(&member.number));
+    // A ready learner takes over the vote.
+    if voters.contains(&node)
+        && let Some(learner) = learners
+            .into_iter()
+            .find(|learner| status.is_ready(learner))
+    {
+        seats.push(learner);
     }
     let all = seats.len();
     seats.retain(|member| status.is_ready(member));
@@ -516,15 +500,18 @@ fn check_voters(status: &Status, voters: &[u32], node: u32, name: &str) -> RpcRe
 
 /// Returns the free bytes of the drives whose nodes have reported them.
 fn free_space(status: &Status) -> BTreeMap<DriveId, u64> {
-    let drives = status
-        .members
-        .iter()
-        .flat_map(|member| member.drives.iter().map(|drive| (member.number, drive)));
-    drives
-        .filter_map(|(node, it)| {
-            Some((DriveId::new(node as u16, it.number as u16), it.free_bytes?))
-        })
-        .collect()
+    let mut free = BTreeMap::new();
+    for member in &status.members {
+        for drive in &member.drives {
+            if let Some(bytes) = drive.free_bytes {
+                free.insert(
+                    DriveId::new(member.number as u16, drive.number as u16),
+                    bytes,
+                );
+            }
+        }
+    }
+    free
 }
 
 /// Returns the number of the member's drive that `text` names by number or path.

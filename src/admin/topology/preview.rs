@@ -55,14 +55,19 @@ fn without_outages(layout: &Layout) -> Rc<Layout> {
     Rc::new(Layout::new(drives, layout.policy()))
 }
 
+/// Returns the bytes that a profile stores for each byte of an object.
+pub fn storage_overhead(profile: Profile) -> f64 {
+    profile.shards() as f64 / f64::from(profile.k)
+}
+
 /// Describes how the profile and the tolerated failures of new blobs change; nothing if they do not.
 pub fn profile_change(before: &Rc<Layout>, after: &Rc<Layout>) -> Vec<String> {
     let mut facts = Vec::new();
     let old = before.profile();
     let new = after.profile();
     if old != new {
-        let [was, is] =
-            [old, new].map(|profile: Profile| profile.shards() as f64 / f64::from(profile.k));
+        let was = storage_overhead(old);
+        let is = storage_overhead(new);
         facts.push(format!(
             "profile: {old} -> {new}; storage overhead: {was:.2}x -> {is:.2}x"
         ));
@@ -72,17 +77,14 @@ pub fn profile_change(before: &Rc<Layout>, after: &Rc<Layout>) -> Vec<String> {
         after: is,
     } = ToleranceChange::between(before, after);
     if old != new || was != is {
-        let describe = |((domain, was), (_, is)): ((&str, u32), (&str, u32))| match was.cmp(&is) {
-            std::cmp::Ordering::Equal => format!("{domain}s {is}"),
-            std::cmp::Ordering::Less => format!("{domain}s {was} -> {is}"),
-            std::cmp::Ordering::Greater => format!("{domain}s {was} -> {is} (REDUCED)"),
-        };
-        let domains: Vec<String> = was
-            .by_domain()
-            .into_iter()
-            .zip(is.by_domain())
-            .map(describe)
-            .collect();
+        let mut domains = Vec::new();
+        for ((domain, was), (_, is)) in was.by_domain().into_iter().zip(is.by_domain()) {
+            domains.push(match was.cmp(&is) {
+                std::cmp::Ordering::Equal => format!("{domain}s {is}"),
+                std::cmp::Ordering::Less => format!("{domain}s {was} -> {is}"),
+                std::cmp::Ordering::Greater => format!("{domain}s {was} -> {is} (REDUCED)"),
+            });
+        }
         facts.push(format!(
             "failures that the profile tolerates: {}",
             domains.join(", ")
@@ -150,7 +152,8 @@ impl Forecast {
         let before = group.clone();
         while self.must_move(&group) {
             let Some(action) = next_action(&self.healthy, &group) else {
-                return self.without_drive += count;
+                self.without_drive += count;
+                return;
             };
             let size = match action {
                 Action::Move { .. } => group.shard_bytes(count),
@@ -166,7 +169,8 @@ impl Forecast {
                 }
             }
             let Some(action) = next_action(&self.limited, &group) else {
-                return self.without_room += count;
+                self.without_room += count;
+                return;
             };
             self.take(&mut group, count, action);
         }
@@ -213,19 +217,15 @@ impl Forecast {
         let (released, written) = match action {
             Action::Move { shard, to } => {
                 group.damaged &= !(1 << shard);
-                (
-                    vec![std::mem::replace(&mut group.drives[shard], to)],
-                    vec![to],
-                )
+                let from = std::mem::replace(&mut group.drives[shard], to);
+                (vec![from], vec![to])
             }
             Action::Reencode { profile, to } => {
                 group.profile = profile;
                 group.damaged = 0;
                 group.is_provisional = false;
-                (
-                    std::mem::replace(&mut group.drives, to.clone()).to_vec(),
-                    to.to_vec(),
-                )
+                let from = std::mem::replace(&mut group.drives, to.clone());
+                (from.to_vec(), to.to_vec())
             }
         };
         let layout = &self.healthy.layout;
