@@ -128,33 +128,35 @@ pub fn start(
     if config.format == LogFormat::Off {
         return Ok(None);
     }
-    let mut sink = Sink::open(config.file.clone())?;
+    let sink = Sink::open(config.file.clone())?;
     let (lines, queue) = flume::bounded(LINES_MAX);
-    let body = move || {
-        while let Ok(Message::Line(line)) = queue.recv() {
-            sink.write(&line);
-            let stop = queue.try_iter().any(|message| match message {
-                Message::Line(line) => {
-                    sink.write(&line);
-                    false
-                }
-                Message::Stop => true,
-            });
-            sink.flush();
-            if stop {
-                break;
-            }
-        }
-    };
-    let thread = engine::io::spawn_thread("access-log", body).map_err(|error| {
-        Error::refused(format!("cannot start a thread: {error}; raise `ulimit -u`"))
-    })?;
+    let thread = engine::io::spawn_thread("access-log", move || write_lines(&queue, sink))
+        .map_err(|error| {
+            Error::refused(format!("cannot start a thread: {error}; raise `ulimit -u`"))
+        })?;
     let logger = Logger {
         format: config.format,
         lines: lines.clone(),
         registry: Arc::clone(registry),
     };
     Ok(Some((logger, Writer { lines, thread })))
+}
+
+/// Writes lines until told to stop. Flushes whenever the queue is empty.
+fn write_lines(queue: &flume::Receiver<Message>, mut sink: Sink) {
+    while let Ok(Message::Line(line)) = queue.recv() {
+        sink.write(&line);
+        for message in queue.try_iter() {
+            match message {
+                Message::Line(line) => sink.write(&line),
+                Message::Stop => {
+                    sink.flush();
+                    return;
+                }
+            }
+        }
+        sink.flush();
+    }
 }
 
 impl Logger {
@@ -355,16 +357,16 @@ fn truncate_id(id: &str) -> &str {
 /// Appends a field, quoted only if it is not a plain word: bucket names are logged before they are validated.
 fn push_word(line: &mut String, word: Option<&str>) {
     match word {
-        Some(word)
-            if !word.is_empty()
-                && word
-                    .bytes()
-                    .all(|byte| byte.is_ascii_graphic() && byte != b'"') =>
-        {
-            line.push_str(word);
-        }
+        Some(word) if is_plain_word(word) => line.push_str(word),
         word => push_quoted(line, word),
     }
+}
+
+fn is_plain_word(text: &str) -> bool {
+    !text.is_empty()
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_graphic() && byte != b'"')
 }
 
 /// Appends a quoted field, escaped so that it cannot end the quotes or the line, or change the direction of text.
@@ -407,14 +409,17 @@ fn is_secret(name: &str) -> bool {
     let mut decoded = Vec::with_capacity(name.len());
     let mut rest = name.as_bytes();
     while let Some((&first, tail)) = rest.split_first() {
-        let hexadecimal = tail
-            .get(..2)
-            .and_then(|digits| std::str::from_utf8(digits).ok());
-        let byte = hexadecimal
-            .filter(|_| first == b'%')
-            .and_then(|digits| u8::from_str_radix(digits, 16).ok());
-        decoded.push(byte.unwrap_or(first).to_ascii_lowercase());
-        rest = if byte.is_some() { &tail[2..] } else { tail };
+        if first == b'%'
+            && let Some(digits) = tail.get(..2)
+            && let Ok(digits) = std::str::from_utf8(digits)
+            && let Ok(byte) = u8::from_str_radix(digits, 16)
+        {
+            decoded.push(byte.to_ascii_lowercase());
+            rest = &tail[2..];
+        } else {
+            decoded.push(first.to_ascii_lowercase());
+            rest = tail;
+        }
     }
     matches!(
         decoded.as_slice(),

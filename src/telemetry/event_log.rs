@@ -29,12 +29,21 @@ const FIELD_BYTES: usize = 2048;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The crates of this project. Other crates log only warnings and errors, unless the filter names them.
 const OWN_CRATES: [&str; 4] = ["hamster", "s3", "raft", "engine"];
-/// The rate limit of each log statement: lines per period.
-const LIMIT: (u32, Duration) = (20, Duration::from_secs(60));
+/// The rate limit of each log statement.
+const LIMIT: RateLimit = RateLimit {
+    lines: 20,
+    period: Duration::from_secs(60),
+};
 /// The rate limit of warnings from libraries: openraft warns of every heartbeat to a member that is down.
-const LIBRARY_LIMIT: (u32, Duration) = (1, Duration::from_secs(600));
+const LIBRARY_LIMIT: RateLimit = RateLimit {
+    lines: 1,
+    period: Duration::from_secs(600),
+};
 /// The rate limit of levels below `info`.
-const DEBUG_LIMIT: (u32, Duration) = (100, Duration::from_secs(1));
+const DEBUG_LIMIT: RateLimit = RateLimit {
+    lines: 100,
+    period: Duration::from_secs(1),
+};
 /// The target of the lines that record admin operations. At the level `info` they have no rate limit.
 pub const AUDIT: &str = "hamster::audit";
 
@@ -68,13 +77,14 @@ pub struct Settings {
 ///
 /// # Errors
 /// An item is neither a level nor such a pair.
-pub fn parse_filter(text: &str) -> std::result::Result<Filter, String> {
+pub fn parse_filter(text: &str) -> std::result::Result<Filter, &'static str> {
     let is_valid = text
         .split(',')
         .all(|item| item.contains('=') || item.parse::<LevelFilter>().is_ok());
-    let given = text.parse::<Targets>().ok().filter(|_| is_valid);
-    let given =
-        given.ok_or("a filter is a level and MODULE=LEVEL pairs, such as warn,raft=debug")?;
+    let given = match text.parse::<Targets>() {
+        Ok(given) if is_valid => given,
+        _ => return Err("a filter is a level and MODULE=LEVEL pairs, such as warn,raft=debug"),
+    };
     let level = given.default_level().unwrap_or(LevelFilter::INFO);
     let filter = Targets::new().with_default(level.min(LevelFilter::WARN));
     Ok(filter
@@ -88,17 +98,13 @@ pub fn parse_filter(text: &str) -> std::result::Result<Filter, String> {
 /// # Errors
 /// No thread can be started.
 pub fn start(settings: &Settings) -> Result<()> {
-    let failed =
-        |error: &dyn fmt::Display| Error::refused(format!("cannot start the event log: {error}"));
     let (queue, lines) = flume::bounded(QUEUE_LINES);
-    if LOG
-        .set(EventLog {
-            format: settings.format,
-            queue,
-            state: Mutex::default(),
-        })
-        .is_err()
-    {
+    let log = EventLog {
+        format: settings.format,
+        queue,
+        state: Mutex::default(),
+    };
+    if LOG.set(log).is_err() {
         return Ok(());
     }
     let write = move || {
@@ -108,12 +114,16 @@ pub fn start(settings: &Settings) -> Result<()> {
             }
         }
     };
-    spawn_thread("event-log", write).map_err(|error| failed(&error))?;
+    spawn_thread("event-log", write).map_err(cannot_start)?;
     let subscriber = tracing_subscriber::registry()
         .with(LOG.wait())
         .with(settings.filter.clone());
-    tracing::subscriber::set_global_default(subscriber).map_err(|error| failed(&error))?;
-    LogTracer::init_with_filter(LevelFilter::current().as_log()).map_err(|error| failed(&error))
+    tracing::subscriber::set_global_default(subscriber).map_err(cannot_start)?;
+    LogTracer::init_with_filter(LevelFilter::current().as_log()).map_err(cannot_start)
+}
+
+fn cannot_start(error: impl fmt::Display) -> Error {
+    Error::refused(format!("cannot start the event log: {error}"))
 }
 
 /// Writes the queued lines, and then the error with which the process ends. Waits for at most two seconds. Returns false, and
@@ -123,22 +133,19 @@ pub fn finish(error: Option<&Error>) -> bool {
         return false;
     };
     IS_FINISHED.store(true, Ordering::Relaxed);
-    let text = error.map_or_else(String::new, |error| match log.format {
-        Format::Text => format!("hamster: {error}\n"),
-        Format::Json => log.render(Level::ERROR, "hamster", &error.to_string(), Map::new()),
-    });
+    let text = match (error, log.format) {
+        (None, _) => String::new(),
+        (Some(error), Format::Text) => format!("hamster: {error}\n"),
+        (Some(error), Format::Json) => {
+            log.render(Level::ERROR, "hamster", &error.to_string(), Map::new())
+        }
+    };
     let (written, flushed) = flume::bounded(1);
-    if log
-        .queue
-        .send_timeout(
-            Line {
-                text,
-                _written: Some(written),
-            },
-            FLUSH_TIMEOUT,
-        )
-        .is_ok()
-    {
+    let line = Line {
+        text,
+        _written: Some(written),
+    };
+    if log.queue.send_timeout(line, FLUSH_TIMEOUT).is_ok() {
         // If standard error is blocked, there is no other place to report that.
         let _ = flushed.recv_timeout(FLUSH_TIMEOUT);
     }
@@ -170,14 +177,22 @@ struct Line {
 struct EventLog {
     format: Format,
     queue: flume::Sender<Line>,
-    state: Mutex<State>,
+    state: Mutex<Accounting>,
 }
 
+/// What has been logged and suppressed so far.
 #[derive(Default)]
-struct State {
+struct Accounting {
     counts: Counts,
     /// By module and line of the log statement.
     limiters: BTreeMap<(String, Option<u32>), RateLimiter>,
+}
+
+/// The maximum number of lines in each period.
+#[derive(Clone, Copy)]
+struct RateLimit {
+    lines: u32,
+    period: Duration,
 }
 
 #[derive(Default)]
@@ -189,7 +204,7 @@ struct RateLimiter {
 
 impl RateLimiter {
     /// Returns the number of lines suppressed since the last written line, or `None` to suppress this line too.
-    fn admit(&mut self, (lines, period): (u32, Duration), now: Instant) -> Option<u64> {
+    fn admit(&mut self, RateLimit { lines, period }: RateLimit, now: Instant) -> Option<u64> {
         if now >= self.period_ends {
             self.period_ends = now + period;
             self.written = 0;
@@ -204,7 +219,7 @@ impl RateLimiter {
 }
 
 impl EventLog {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, Accounting> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -254,7 +269,10 @@ impl<S: Subscriber> Layer<S> for &'static EventLog {
         let limit = match level {
             Level::DEBUG | Level::TRACE => DEBUG_LIMIT,
             Level::WARN if !OWN_CRATES.iter().any(|name| target.starts_with(name)) => LIBRARY_LIMIT,
-            _ if target == AUDIT => (u32::MAX, LIMIT.1),
+            _ if target == AUDIT => RateLimit {
+                lines: u32::MAX,
+                ..LIMIT
+            },
             _ => LIMIT,
         };
         let admitted = {
@@ -280,23 +298,20 @@ impl<S: Subscriber> Layer<S> for &'static EventLog {
                 "message" => message = value,
                 name if name.starts_with("log.") => {}
                 // Numbers, booleans and quoted strings keep their types.
-                name => drop(fields.insert(
-                    name.to_owned(),
-                    serde_json::from_str(&value).unwrap_or(Value::String(value)),
-                )),
+                name => {
+                    let value = serde_json::from_str(&value).unwrap_or(Value::String(value));
+                    fields.insert(name.to_owned(), value);
+                }
             }
         });
         if suppressed > 0 {
             fields.insert("suppressed".to_owned(), suppressed.into());
         }
-        if self
-            .queue
-            .try_send(Line {
-                text: self.render(level, target, &message, fields),
-                _written: None,
-            })
-            .is_err()
-        {
+        let line = Line {
+            text: self.render(level, target, &message, fields),
+            _written: None,
+        };
+        if self.queue.try_send(line).is_err() {
             self.state().counts.dropped += 1;
         }
     }

@@ -34,13 +34,12 @@ pub struct Filter {
 
 impl Filter {
     fn matches(&self, bucket: Option<&String>, status: u32, duration: Duration) -> bool {
-        (self.buckets.is_empty() || bucket.is_some_and(|bucket| self.buckets.contains(bucket)))
-            && (self.statuses.is_empty()
-                || self
-                    .statuses
-                    .iter()
-                    .any(|it| [status, status / 100].contains(it)))
-            && duration >= Duration::from_micros(self.min_duration_us)
+        let bucket_matches =
+            self.buckets.is_empty() || bucket.is_some_and(|bucket| self.buckets.contains(bucket));
+        let status_matches = self.statuses.is_empty()
+            || self.statuses.contains(&status)
+            || self.statuses.contains(&(status / 100));
+        bucket_matches && status_matches && duration >= Duration::from_micros(self.min_duration_us)
     }
 }
 
@@ -182,16 +181,17 @@ impl Tracer {
     #[cold]
     fn add(&self, request: &RequestRecord<'_>) {
         for trace in self.traces().values_mut() {
-            match trace.filter.matches(
+            if !trace.filter.matches(
                 request.bucket.as_ref(),
                 request.status.into(),
                 request.duration,
             ) {
-                true if trace.requests.len() < QUEUE_REQUESTS_MAX => {
-                    trace.requests.push(describe(request))
-                }
-                true => trace.dropped += 1,
-                false => {}
+                continue;
+            }
+            if trace.requests.len() < QUEUE_REQUESTS_MAX {
+                trace.requests.push(describe(request));
+            } else {
+                trace.dropped += 1;
             }
         }
     }

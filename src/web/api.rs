@@ -20,12 +20,12 @@ use crate::telemetry::event_log::AUDIT;
 const JSON: &str = "application/json";
 
 pub(super) fn routes() -> Router<Arc<App>> {
-    TABLE.iter().fold(Router::new(), |router, row| {
-        router.route(
-            &api::path(row.name),
-            post(move |State(app), request| run(app, row, request)),
-        )
-    })
+    let mut router = Router::new();
+    for row in TABLE {
+        let handler = post(move |State(app), request| run(app, row, request));
+        router = router.route(&api::path(row.name), handler);
+    }
+    router
 }
 
 /// Returns a JSON response.
@@ -54,9 +54,11 @@ async fn run(app: Arc<App>, row: &'static Row, request: Request) -> ApiResult<Re
         .headers
         .get(header::CONTENT_TYPE)
         .is_some_and(|kind| kind == PROTOBUF);
-    let arguments = match is_protobuf || body.is_empty() {
-        true => body.to_vec(),
-        false => (row.request_from_json)(&body).map_err(ApiError::invalid)?,
+    // An empty body is the default request in protobuf, and so stands for `{}` too.
+    let arguments = if is_protobuf || body.is_empty() {
+        body.to_vec()
+    } else {
+        (row.request_from_json)(&body).map_err(ApiError::invalid)?
     };
     let called = app
         .port

@@ -56,10 +56,13 @@ pub(super) fn new_throttle() -> Throttle {
 /// Receives a small body.
 pub(super) async fn read_body(body: Body) -> ApiResult<Bytes> {
     let read = tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, CALL_BYTES_MAX)).await;
-    read.map_err(|_| ApiError::invalid("its body did not arrive in time"))?
-        .map_err(|error| {
-            ApiError::invalid(format!("cannot read a body of at most 64 KiB: {error}"))
-        })
+    match read {
+        Ok(Ok(body)) => Ok(body),
+        Ok(Err(error)) => Err(ApiError::invalid(format!(
+            "cannot read a body of at most 64 KiB: {error}"
+        ))),
+        Err(_) => Err(ApiError::invalid("its body did not arrive in time")),
+    }
 }
 
 /// Returns the token in a request's `Authorization: Bearer` header.
@@ -88,9 +91,11 @@ impl App {
             .get_all("x-forwarded-for")
             .iter()
             .map(|value| value.as_bytes());
-        let client = Client::of(&request.extensions)
-            .map(|it| self.port.settings.proxies.client(it.address, forwarded));
-        client.map_or(IpAddr::from([0; 4]), |client| client.ip().to_canonical())
+        let Some(client) = Client::of(&request.extensions) else {
+            return IpAddr::from([0; 4]);
+        };
+        let address = self.port.settings.proxies.client(client.address, forwarded);
+        address.ip().to_canonical()
     }
 
     /// Verifies a request's session, and returns its credential and its holder.
@@ -114,7 +119,8 @@ impl App {
     /// Verifies a request's session or signature.
     pub(super) async fn authenticate(&self, request: &Parts, body: Bytes) -> ApiResult<Caller> {
         if bearer(request).is_some() {
-            return Ok(self.session(request).await?.1);
+            let (_, caller) = self.session(request).await?;
+            return Ok(caller);
         }
         if !request.headers.contains_key(header::AUTHORIZATION) {
             return Err(ApiError::unauthenticated(format!(
@@ -136,7 +142,7 @@ impl App {
     ) -> ApiResult<Caller> {
         let address = self.address_of(request);
         let source = Source::of(address);
-        // A right secret takes longer than a wrong one, so an attempt that must not reveal its result must not be made.
+        // A correct secret takes longer to verify than a wrong one, so timing would reveal the result of a throttled attempt. Attempts from one address therefore take turns, and the throttle is checked before each.
         let turn = self
             .attempts
             .acquire_within(source, TURN_TIMEOUT)
@@ -163,21 +169,21 @@ impl App {
         let result = self
             .verify(request, move |verifier| {
                 let verified = verify(verifier);
-                // These wait for the read barrier, which takes seconds without a quorum. A wrong secret keeps the turn until it
-                // is counted.
-                let waits = verified.as_ref().err().is_none_or(|error| {
-                    matches!(error.code(), Code::InvalidAccessKeyId | Code::ExpiredToken)
-                });
-                if waits {
+                // These results go on to wait for the read barrier, which takes seconds without a quorum, so they release the turn. A wrong secret keeps the turn until its failure is counted.
+                let waits_for_barrier = match &verified {
+                    Ok(_) => true,
+                    Err(error) => {
+                        matches!(error.code(), Code::InvalidAccessKeyId | Code::ExpiredToken)
+                    }
+                };
+                if waits_for_barrier {
                     lock(&held).take();
                 }
                 verified
             })
             .await;
-        if let Some(error) = result
-            .as_ref()
-            .err()
-            .filter(|error| error.status == StatusCode::UNAUTHORIZED)
+        if let Err(error) = &result
+            && error.status == StatusCode::UNAUTHORIZED
         {
             lock(&self.throttle).fail(source, now());
             tracing::warn!(target: AUDIT, %address, reason = error.body.message, "the admin port refused a credential");
@@ -211,7 +217,9 @@ impl App {
             .gateway
             .call(move |backend| Box::pin(identify(backend)))
             .await?;
-        Client::of(&request.extensions).inspect(|client| client.set_authenticated(&caller.name));
+        if let Some(client) = Client::of(&request.extensions) {
+            client.set_authenticated(&caller.name);
+        }
         Ok(caller)
     }
 }

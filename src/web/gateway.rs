@@ -71,14 +71,13 @@ impl Gateway {
         region: &str,
         has_wrong_credential: Arc<AtomicBool>,
     ) {
-        let verifier = |roots| {
+        let verifier = admin.secrets.roots.credentials.clone().map(|roots| {
             RefCell::new(Verifier::with_keys(
                 region,
                 roots,
                 admin.metadata.keys().clone(),
             ))
-        };
-        let verifier = admin.secrets.roots.credentials.clone().map(verifier);
+        });
         let backend = Rc::new(Backend {
             admin,
             verifier,
@@ -140,8 +139,11 @@ impl Gateway {
             return Err(ApiError::unavailable("the node is starting: try again"));
         }
         let (sender, result) = flume::bounded(1);
-        let call: Call =
-            Box::new(move |backend| Box::pin(async move { drop(sender.send(run(backend).await)) }));
+        let call: Call = Box::new(move |backend| {
+            Box::pin(async move {
+                let _ = sender.send(run(backend).await);
+            })
+        });
         self.calls.0.try_send(call).map_err(|_| busy())?;
         match tokio::time::timeout(CALL_TIMEOUT, result.recv_async()).await {
             Ok(Ok(result)) => result,
@@ -167,13 +169,15 @@ impl Backend {
         &self,
         verify: impl Fn(&mut Verifier) -> S3Result<Verified>,
     ) -> ApiResult<Principal> {
-        let verifier = self
-            .verifier
-            .as_ref()
-            .filter(|_| !self.has_wrong_credential.load(Ordering::Relaxed));
-        let verifier = verifier.ok_or_else(|| {
-            ApiError::unavailable("this node lacks the cluster's root credential, and cannot verify keys: use a node that serves S3")
-        })?;
+        let has_wrong_credential = self.has_wrong_credential.load(Ordering::Relaxed);
+        let verifier = match &self.verifier {
+            Some(verifier) if !has_wrong_credential => verifier,
+            _ => {
+                return Err(ApiError::unavailable(
+                    "this node lacks the cluster's root credential, and cannot verify keys: use a node that serves S3",
+                ));
+            }
+        };
         match authenticate(&self.admin.metadata, verifier, verify).await {
             Ok(verified) => Ok(verified.principal),
             Err(error) if error.status() >= 500 && error.status() != 501 => {
@@ -182,7 +186,7 @@ impl Backend {
                     error.message()
                 )))
             }
-            // The reply does not tell which access key ids exist.
+            // The reply must not reveal which access key ids exist. An error about the clock, which has a `ServerTime`, is passed on.
             Err(error)
                 if error.code().fault() == Fault::Identity
                     && error.field_value("ServerTime").is_none() =>

@@ -24,8 +24,8 @@ use crate::net::tls::FileTls;
 
 /// The maximum number of connections without a valid credential. At the limit the oldest is closed, so that idle connections cannot
 /// lock a client out.
-const STRANGERS_MAX: usize = 64;
-/// The maximum number of the other connections. At the limit the key with the most connections loses its oldest.
+const UNAUTHENTICATED_MAX: usize = 64;
+/// The maximum number of authenticated connections. At the limit the key with the most connections loses its oldest.
 const AUTHENTICATED_MAX: usize = 128;
 /// The least time between two warnings about these limits.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -55,7 +55,7 @@ impl Client {
         extensions.get()
     }
 
-    /// Records that the connection has shown a valid credential, so that strangers can no longer displace it.
+    /// Records that the connection has shown a valid credential, so that unauthenticated connections can no longer displace it.
     pub(super) fn set_authenticated(&self, key: &str) {
         self.key.get_or_init(|| key.to_owned());
     }
@@ -74,8 +74,8 @@ pub(super) fn start(
     let listener = runtime.block_on(TcpListener::bind(address))?;
     engine::io::spawn_thread(&format!("{name}-port"), move || {
         runtime.block_on(accept(name, listener, tls, router))
-    })
-    .map(drop)
+    })?;
+    Ok(())
 }
 
 async fn accept(
@@ -113,7 +113,8 @@ async fn accept(
         connections.push((task, known));
         connections.retain(|(task, _)| !task.is_finished());
         while let Some(index) = surplus(connections.iter().map(|(_, client)| client.key.get())) {
-            connections.remove(index).0.abort();
+            let (task, _) = connections.remove(index);
+            task.abort();
             if warned.is_none_or(|at| at.elapsed() > WARNING_INTERVAL) {
                 tracing::warn!("the {name} port has too many connections, and closes the oldest");
                 warned = Some(now());
@@ -127,21 +128,19 @@ async fn accept(
 /// Returns the index of a connection to close, given the key of each, oldest first.
 fn surplus<'a>(keys: impl Iterator<Item = Option<&'a String>>) -> Option<usize> {
     let mut by_key: BTreeMap<_, Vec<usize>> = BTreeMap::new();
-    keys.enumerate()
-        .for_each(|(index, key)| by_key.entry(key).or_default().push(index));
-    if let Some(strangers) = by_key
-        .remove(&None)
-        .filter(|strangers| strangers.len() > STRANGERS_MAX)
-    {
-        return strangers.first().copied();
+    for (index, key) in keys.enumerate() {
+        by_key.entry(key).or_default().push(index);
     }
-    let is_full = by_key.values().map(Vec::len).sum::<usize>() > AUTHENTICATED_MAX;
-    by_key
-        .values()
-        .filter(|_| is_full)
-        .max_by_key(|own| own.len())?
-        .first()
-        .copied()
+    let unauthenticated = by_key.remove(&None).unwrap_or_default();
+    if unauthenticated.len() > UNAUTHENTICATED_MAX {
+        return unauthenticated.first().copied();
+    }
+    let authenticated: usize = by_key.values().map(Vec::len).sum();
+    if authenticated <= AUTHENTICATED_MAX {
+        return None;
+    }
+    let busiest_key = by_key.values().max_by_key(|indexes| indexes.len())?;
+    busiest_key.first().copied()
 }
 
 async fn handshake(
@@ -153,26 +152,23 @@ async fn handshake(
     socket.set_nodelay(true)?;
     sockopt::set_tcp_user_timeout(&socket, WRITE_TIMEOUT_MS)?;
     let mut first = [0];
-    timeout(HEAD_TIMEOUT, socket.peek(&mut first)).await??;
-    match tls.filter(|_| first == [TLS_HANDSHAKE]) {
-        Some(tls) => {
-            let stream = timeout(
-                HEAD_TIMEOUT,
-                TlsAcceptor::from(tls.current()).accept(socket),
-            )
-            .await??;
-            serve(
-                stream,
-                Client {
-                    is_tls: true,
-                    ..client
-                },
-                router,
-            )
-            .await
+    within_head_timeout(socket.peek(&mut first)).await?;
+    match tls {
+        Some(tls) if first == [TLS_HANDSHAKE] => {
+            let acceptor = TlsAcceptor::from(tls.current());
+            let stream = within_head_timeout(acceptor.accept(socket)).await?;
+            let client = Client {
+                is_tls: true,
+                ..client
+            };
+            serve(stream, client, router).await
         }
-        None => serve(socket, client, router).await,
+        _ => serve(socket, client, router).await,
     }
+}
+
+async fn within_head_timeout<T>(step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    timeout(HEAD_TIMEOUT, step).await?
 }
 
 async fn serve(
@@ -218,7 +214,7 @@ mod tests {
             [None, Some(2)]
         );
         assert_eq!(
-            surplus(keys(0).chain(repeat_n(None, STRANGERS_MAX))),
+            surplus(keys(0).chain(repeat_n(None, UNAUTHENTICATED_MAX))),
             Some(1)
         );
     }

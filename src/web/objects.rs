@@ -73,11 +73,13 @@ pub(super) struct Link {
 
 impl ObjectName {
     fn target(&self) -> ApiResult<String> {
-        let is_name = |text: &String, longest| (1..=longest).contains(&text.len());
-        if !is_name(&self.bucket, 63)
-            || !is_name(&self.key, 1024)
-            || self.version_id.as_ref().is_some_and(|id| !is_name(id, 32))
-        {
+        let has_valid_lengths = (1..=63).contains(&self.bucket.len())
+            && (1..=1024).contains(&self.key.len())
+            && self
+                .version_id
+                .as_ref()
+                .is_none_or(|id| (1..=32).contains(&id.len()));
+        if !has_valid_lengths {
             return Err(ApiError::invalid(
                 "the bucket, the key or the version id is empty or too long",
             ));
@@ -98,14 +100,18 @@ pub(super) async fn forward(State(app): State<Arc<App>>, request: Request) -> Ap
     let (request, body) = request.into_parts();
     let (pair, _) = app.session(&request).await?;
     let parameters = parameters(&request)?;
-    let pairs = parameters
-        .iter()
-        .map(|(name, value)| (name.as_str(), value.as_str()));
-    let (names, query): (Vec<_>, Vec<_>) =
-        pairs.partition(|(name, _)| matches!(*name, "bucket" | "key"));
-    let [bucket, key] =
-        ["bucket", "key"].map(|name| names.iter().find(|it| it.0 == name).map_or("", |it| it.1));
-    send(&app, &pair, &request, &s3_target(bucket, key, &query), body).await
+    let mut bucket = None;
+    let mut key = None;
+    let mut query = Vec::new();
+    for (name, value) in &parameters {
+        match name.as_str() {
+            "bucket" => bucket = bucket.or(Some(value.as_str())),
+            "key" => key = key.or(Some(value.as_str())),
+            name => query.push((name, value.as_str())),
+        }
+    }
+    let target = s3_target(bucket.unwrap_or_default(), key.unwrap_or_default(), &query);
+    send(&app, &pair, &request, &target, body).await
 }
 
 pub(super) async fn issue_ticket(
@@ -186,6 +192,11 @@ fn select(headers: &HeaderMap, listed: &[&str]) -> HeaderMap {
         .collect()
 }
 
+fn s3_failed(error: impl std::fmt::Display) -> ApiError {
+    ApiError::unavailable(format!("the S3 request failed ({error}): try again"))
+}
+
+/// Signs a request with the session's key, and has a core serve it over a socket pair.
 async fn send(
     app: &App,
     pair: &Credentials,
@@ -205,17 +216,14 @@ async fn send(
         .sign(&mut request, Signing::S3)
         .map_err(ApiError::invalid)?;
 
-    let failed = |error: &dyn std::fmt::Display| {
-        ApiError::unavailable(format!("the S3 request failed ({error}): try again"))
-    };
-    let (near, far) = UnixStream::pair().map_err(|error| failed(&error))?;
+    let (near, far) = UnixStream::pair().map_err(s3_failed)?;
     let client = Client::of(&original.extensions);
     let peer = Peer {
-        address: client.map(|it| it.address),
-        is_tls: client.is_some_and(|it| it.is_tls),
+        address: client.map(|client| client.address),
+        is_tls: client.is_some_and(|client| client.is_tls),
     };
     app.port.gateway.forward(Forwarded {
-        socket: far.into_std().map_err(|error| failed(&error))?.into(),
+        socket: far.into_std().map_err(s3_failed)?.into(),
         peer,
     })?;
     let exchange = async {
@@ -227,17 +235,15 @@ async fn send(
     };
     let response = tokio::time::timeout(RESPONSE_TIMEOUT, exchange)
         .await
-        .map_err(|error| failed(&error))?;
-    let (head, body) = response.map_err(|error| failed(&error))?.into_parts();
+        .map_err(s3_failed)?;
+    let (head, body) = response.map_err(s3_failed)?.into_parts();
 
     let mut response = Response::new(Body::new(body));
     let mut headers = select(&head.headers, &RESPONSE_HEADERS);
-    headers.extend(head.headers.get(header::CONTENT_TYPE).map(|kind| {
-        (
-            header::HeaderName::from_static("x-content-type"),
-            kind.clone(),
-        )
-    }));
+    // The real type goes in a header that browsers ignore, so that they never render the object.
+    if let Some(content_type) = head.headers.get(header::CONTENT_TYPE) {
+        headers.insert("x-content-type", content_type.clone());
+    }
     headers.insert(
         header::CONTENT_TYPE,
         HeaderValue::from_static("application/octet-stream"),

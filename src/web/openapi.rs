@@ -48,7 +48,7 @@ fn add_levels(route: &mut Value, row: &Row) {
 /// Returns the document.
 pub(super) fn document() -> Value {
     let settings = SchemaSettings::draft2020_12()
-        .with(|it| it.definitions_path = "/components/schemas".into());
+        .with(|settings| settings.definitions_path = "/components/schemas".into());
     let mut types = settings.into_generator();
     let error = json!({ "description": "The request was refused or has failed.", "content": content(types.subschema_for::<ErrorBody>()) });
     let route = |summary: &str, request: Option<Schema>, response: Option<Schema>| {
@@ -68,7 +68,8 @@ pub(super) fn document() -> Value {
             Some((row.request_schema)(&mut types)),
             Some((row.response_schema)(&mut types)),
         );
-        (route["operationId"], route["tags"]) = (json!(row.name), json!(["admin"]));
+        route["operationId"] = json!(row.name);
+        route["tags"] = json!(["admin"]);
         route["security"] = json!([{ "signature": [] }, { "session": [] }]);
         add_levels(&mut route, row);
         paths[api::path(row.name)] = json!({ "post": route });

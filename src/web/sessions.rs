@@ -26,8 +26,10 @@ pub(super) const SIGN_OUT: &str = "/api/console/sign-out";
 pub(super) const SESSION: &str = "/api/console/session";
 
 const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
-/// The maximum number of sessions of one access key, and of all. At either limit the oldest ends.
-const SESSIONS_MAX: (usize, usize) = (32, 4096);
+/// The maximum number of sessions of one access key. At the limit, its oldest session ends.
+const KEY_SESSIONS_MAX: usize = 32;
+/// The maximum number of sessions of all keys. At the limit, the oldest session ends.
+const SESSIONS_MAX: usize = 4096;
 const TICKET_LIFETIME: Duration = Duration::from_secs(30);
 /// The maximum number of unused tickets of one session.
 const TICKETS_MAX: usize = 8;
@@ -67,15 +69,13 @@ fn new_token() -> String {
 impl Sessions {
     fn open(&mut self, pair: Credentials) -> String {
         let is_own = |session: &Session| session.pair.access_key_id == pair.access_key_id;
-        let has_many = self.0.iter().filter(|session| is_own(session)).count() >= SESSIONS_MAX.0;
-        if let Some(oldest) = self.0.iter().position(|it| {
-            if has_many {
-                is_own(it)
-            } else {
-                self.0.len() >= SESSIONS_MAX.1
-            }
-        }) {
+        let own_count = self.0.iter().filter(|session| is_own(session)).count();
+        if own_count >= KEY_SESSIONS_MAX
+            && let Some(oldest) = self.0.iter().position(is_own)
+        {
             self.0.remove(oldest);
+        } else if self.0.len() >= SESSIONS_MAX {
+            self.0.remove(0);
         }
         let token = new_token();
         self.0.push(Session {
@@ -123,13 +123,20 @@ impl Sessions {
     /// Uses a ticket up. Returns the credential of its session, and its target.
     pub(super) fn redeem(&mut self, ticket: &str) -> Option<(Credentials, String)> {
         let token = hash(ticket);
-        self.current().find_map(|session| {
-            let ticket = session
+        for session in self.current() {
+            let Some(index) = session
                 .tickets
-                .remove(session.tickets.iter().position(|it| it.token == token)?);
-            (ticket.issued.elapsed() < TICKET_LIFETIME)
-                .then(|| (session.pair.clone(), ticket.target))
-        })
+                .iter()
+                .position(|ticket| ticket.token == token)
+            else {
+                continue;
+            };
+            let ticket = session.tickets.remove(index);
+            if ticket.issued.elapsed() < TICKET_LIFETIME {
+                return Some((session.pair.clone(), ticket.target));
+            }
+        }
+        None
     }
 }
 
@@ -160,15 +167,12 @@ pub(super) struct SessionReport {
     version: &'static str,
 }
 
-fn report(
-    app: &App,
-    Caller {
+fn report(app: &App, caller: Caller, token: Option<String>) -> Response {
+    let Caller {
         name,
         level,
         buckets,
-    }: Caller,
-    token: Option<String>,
-) -> Response {
+    } = caller;
     let s3_port = app.port.addresses.s3.first().map(|address| address.port());
     let s3_tls = app.port.s3_has_tls;
     json(&SessionReport {
@@ -212,19 +216,18 @@ pub(super) async fn sign_in(State(app): State<Arc<App>>, request: Request) -> Ap
 }
 
 pub(super) async fn describe(State(app): State<Arc<App>>, request: Parts) -> ApiResult<Response> {
-    Ok(report(&app, app.session(&request).await?.1, None))
+    let (_, caller) = app.session(&request).await?;
+    Ok(report(&app, caller, None))
 }
 
 pub(super) async fn sign_out(State(app): State<Arc<App>>, request: Parts) -> ApiResult<StatusCode> {
     // The key is not verified, so that a session can end without a quorum.
     let token = bearer(&request).map(hash);
     let sessions = &mut lock(&app.sessions).0;
-    sessions.remove(
-        sessions
-            .iter()
-            .position(|it| Some(it.token) == token)
-            .ok_or_else(ApiError::session_ended)?,
-    );
+    let index = sessions
+        .iter()
+        .position(|session| Some(session.token) == token);
+    sessions.remove(index.ok_or_else(ApiError::session_ended)?);
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -238,7 +241,7 @@ mod tests {
         let mut sessions = Sessions::default();
         let greedy = random();
         let other = sessions.open(random());
-        let own: Vec<String> = (0..=SESSIONS_MAX.0)
+        let own: Vec<String> = (0..=KEY_SESSIONS_MAX)
             .map(|_| sessions.open(greedy.clone()))
             .collect();
         assert_eq!(

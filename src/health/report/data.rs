@@ -120,7 +120,7 @@ impl fmt::Display for Tolerates {
     }
 }
 
-/// The blobs whose next step can be taken now, by its reason.
+/// The blobs that can be repaired, moved or re-encoded now, by reason.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct Pending {
     /// A shard is missing, or the profile has less parity than the cluster's.
@@ -312,10 +312,10 @@ pub struct Drive {
     /// The room for the shards of new objects, bytes; absent unless its node has reported it.
     #[prost(uint64, optional, tag = "15")]
     pub room_bytes: Option<u64>,
-    /// The name of its block device, if the system tells it.
+    /// The name of its block device, if the system reports it.
     #[prost(string, optional, tag = "16")]
     pub device: Option<String>,
-    /// The serial number of its disk, if the system tells it.
+    /// The serial number of its disk, if the system reports it.
     #[prost(string, optional, tag = "17")]
     pub serial: Option<String>,
     /// Equal for all drives on one file system; 0 if it is unknown.
@@ -357,7 +357,7 @@ pub struct DriveCounts {
 }
 
 impl DriveCounts {
-    /// Whether any fault was counted. Slow operations are none.
+    /// Whether any fault was counted. Slow operations do not count as faults.
     pub fn has_faults(&self) -> bool {
         self.read_errors > 0 || self.write_errors > 0 || self.corrupt_shards > 0 || self.hangs > 0
     }
@@ -419,9 +419,8 @@ impl Job {
             .chain(other.fraction)
             .reduce(f64::min);
         self.errors += other.errors;
-        if other
-            .last_error_age_ms
-            .is_some_and(|age| self.last_error_age_ms.is_none_or(|own| age < own))
+        if let Some(age) = other.last_error_age_ms
+            && self.last_error_age_ms.is_none_or(|own| age < own)
         {
             self.last_error = other.last_error.clone();
             self.last_error_age_ms = other.last_error_age_ms;
@@ -433,7 +432,11 @@ impl Job {
         let is_recent = self
             .last_error_age_ms
             .is_some_and(|age| u128::from(age) <= time.as_millis());
-        self.last_error.as_deref().filter(|_| is_recent)
+        if is_recent {
+            self.last_error.as_deref()
+        } else {
+            None
+        }
     }
 }
 

@@ -77,7 +77,7 @@ fn is_partly_down(member: &Member) -> bool {
 fn check_unavailable(findings: &mut Findings, status: &Status) {
     let count = status.data.unavailable;
     if status.data.skips_drives {
-        return findings.add(
+        findings.add(
             CheckKind::Unavailable,
             format!(
                 "unavailable: {count} that this node can read only over failing links, if at all"
@@ -85,6 +85,7 @@ fn check_unavailable(findings: &mut Findings, status: &Status) {
             "fix the network and bring back what is down; other nodes may still be able to read \
              these objects",
         );
+        return;
     }
     let mut drives = status.members.iter().flat_map(|member| &member.drives);
     let has_faulty_drive =

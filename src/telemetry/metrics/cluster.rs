@@ -41,9 +41,9 @@ pub struct DriveStats {
     pub number: u32,
     /// Its directory.
     pub path: String,
-    /// The name of its block device, if the system tells it.
+    /// The name of its block device, if the system reports it.
     pub device: Option<String>,
-    /// The serial number of its hardware, if the system tells it.
+    /// The serial number of its hardware, if the system reports it.
     pub serial: Option<String>,
     /// `active`, `out` or `draining`.
     pub state: String,
@@ -80,31 +80,28 @@ pub(super) fn gather(out: &mut Families, registry: &StatsRegistry) {
     jobs(out, &registry.jobs());
     let help = "When this node last completed a scrub pass, in seconds since 1970";
     let family = out.gauge("hamster_scrub_finished_timestamp_seconds", help, &[]);
-    cluster
-        .iter()
-        .flat_map(|it| it.scrub_finished_ms)
-        .for_each(|ms| family.sample(&[], ms as f64 / 1e3));
+    let finished_ms = cluster
+        .as_ref()
+        .and_then(|cluster| cluster.scrub_finished_ms);
+    family.sample_if_known(&[], finished_ms.map(|ms| ms as f64 / 1e3));
     let family = out.gauge(
         "hamster_scrub_interval_seconds",
         "Time that a scrub pass should take",
         &[],
     );
-    cluster
-        .iter()
-        .for_each(|it| family.sample(&[], it.scrub_interval.as_secs_f64()));
+    family.sample_if_known(
+        &[],
+        cluster.map(|cluster| cluster.scrub_interval.as_secs_f64()),
+    );
 }
 
 fn health(out: &mut Families, cluster: Option<&ClusterStats>) {
     let help = "The cluster's health as this node sees it: 0 OK, 1 WARN, 2 ERROR";
     let family = out.gauge("hamster_health_status", help, &[]);
-    cluster
-        .iter()
-        .for_each(|it| family.sample(&[], it.health.into()));
+    family.sample_if_known(&[], cluster.map(|cluster| cluster.health.into()));
     let help = "The cluster's generation, which rises when the last member is upgraded";
     let family = out.gauge("hamster_cluster_generation", help, &[]);
-    cluster
-        .iter()
-        .for_each(|it| family.sample(&[], it.generation.into()));
+    family.sample_if_known(&[], cluster.map(|cluster| cluster.generation.into()));
     let family = out.gauge(
         "hamster_members",
         "Members of the cluster: voters and learners",
@@ -117,91 +114,87 @@ fn health(out: &mut Families, cluster: Option<&ClusterStats>) {
     }
     let help = "Each health check that has a finding: 0 note, 1 WARN, 2 ERROR";
     let family = out.gauge("hamster_health_check", help, &["check"]);
-    for (name, status) in cluster.iter().flat_map(|it| &it.checks) {
+    for (name, status) in cluster.iter().flat_map(|cluster| &cluster.checks) {
         family.sample(&[name], (*status).into());
     }
     let help = "Further failures of drives, nodes, hosts or zones that leave every object readable, as this node sees it; take the minimum of all nodes";
     let family = out.gauge("hamster_tolerated_failures", help, &["domain"]);
-    for (domain, count) in cluster.iter().flat_map(|it| &it.tolerates) {
+    for (domain, count) in cluster.iter().flat_map(|cluster| &cluster.tolerates) {
         family.sample(&[domain], (*count).into());
     }
 }
 
 fn blobs(out: &mut Families, registry: &StatsRegistry) {
     let redundancy = registry.redundancy();
-    let states = || {
-        State::ALL
-            .map(State::name)
-            .into_iter()
-            .zip(redundancy.states)
-    };
+
     let family = out.gauge(
         "hamster_blobs",
         "Blobs of the whole cluster, by state",
         &["state"],
     );
-    states().for_each(|(state, count)| family.sample(&[state], count.blobs as f64));
+    for (state, count) in State::ALL.into_iter().zip(redundancy.states) {
+        family.sample(&[state.name()], count.blobs as f64);
+    }
     let family = out.gauge(
         "hamster_blob_bytes",
         "Size of those blobs as clients sent them",
         &["state"],
     );
-    states().for_each(|(state, count)| family.sample(&[state], count.bytes as f64));
-    let work = || {
-        Reason::ALL
-            .map(Reason::name)
-            .into_iter()
-            .zip(redundancy.work)
-    };
+    for (state, count) in State::ALL.into_iter().zip(redundancy.states) {
+        family.sample(&[state.name()], count.bytes as f64);
+    }
+
     let help =
         "Blobs of the whole cluster that can be repaired, moved or re-encoded now, by reason";
     let family = out.gauge("hamster_pending_blobs", help, &["reason"]);
-    work().for_each(|(reason, count)| family.sample(&[reason], count.blobs as f64));
+    for (reason, count) in Reason::ALL.into_iter().zip(redundancy.work) {
+        family.sample(&[reason.name()], count.blobs as f64);
+    }
     let family = out.gauge(
         "hamster_pending_bytes",
         "Size of the pending blobs",
         &["reason"],
     );
-    work().for_each(|(reason, count)| family.sample(&[reason], count.bytes as f64));
+    for (reason, count) in Reason::ALL.into_iter().zip(redundancy.work) {
+        family.sample(&[reason.name()], count.bytes as f64);
+    }
 }
 
 fn buckets(out: &mut Families, buckets: &[(String, UsageRecord)]) {
     let mut gauge = |name, help, value: fn(&UsageRecord) -> Option<u64>| {
         let family = out.gauge(name, help, &["bucket"]);
         for (bucket, record) in buckets {
-            value(record)
-                .into_iter()
-                .for_each(|value| family.sample(&[bucket], value as f64));
+            family.sample_if_known(&[bucket], value(record).map(|value| value as f64));
         }
     };
     gauge(
         "hamster_bucket_objects",
         "Object versions in each of the 100 fullest buckets",
-        |it| Some(it.usage.objects),
+        |record| Some(record.usage.objects),
     );
     gauge(
         "hamster_bucket_bytes",
         "Size of those versions, and of the parts of open uploads",
-        |it| Some(it.usage.bytes()),
+        |record| Some(record.usage.bytes()),
     );
     gauge(
         "hamster_bucket_quota_objects",
         "The bucket's limit in object versions",
-        |it| Some(it.quota.objects).filter(|limit| *limit > 0),
+        |record| Some(record.quota.objects).filter(|limit| *limit > 0),
     );
     gauge(
         "hamster_bucket_quota_bytes",
         "The bucket's limit in bytes",
-        |it| Some(it.quota.bytes).filter(|limit| *limit > 0),
+        |record| Some(record.quota.bytes).filter(|limit| *limit > 0),
     );
 }
 
 fn drives(out: &mut Families, drives: &[DriveStats]) {
     let help = "1 for the state of each drive of this node: active, out or draining";
     let family = out.gauge("hamster_drive_state", help, &["drive", "state"]);
-    drives
-        .iter()
-        .for_each(|drive| family.sample(&[&drive.number.to_string(), &drive.state], 1.0));
+    for drive in drives {
+        family.sample(&[&drive.number.to_string(), &drive.state], 1.0);
+    }
     let help = "1 for each drive of this node, with its directory, block device and serial number";
     let family = out.gauge(
         "hamster_drive_info",
@@ -209,8 +202,8 @@ fn drives(out: &mut Families, drives: &[DriveStats]) {
         &["drive", "path", "device", "serial"],
     );
     for drive in drives {
-        let [device, serial] =
-            [&drive.device, &drive.serial].map(|label| label.as_deref().unwrap_or_default());
+        let device = drive.device.as_deref().unwrap_or_default();
+        let serial = drive.serial.as_deref().unwrap_or_default();
         family.sample(
             &[&drive.number.to_string(), &drive.path, device, serial],
             1.0,
@@ -219,43 +212,42 @@ fn drives(out: &mut Families, drives: &[DriveStats]) {
     let mut gauge = |name, help, value: fn(&DriveStats) -> Option<u64>| {
         let family = out.gauge(name, help, &["drive"]);
         for drive in drives {
-            value(drive)
-                .into_iter()
-                .for_each(|value| family.sample(&[&drive.number.to_string()], value as f64));
+            let number = drive.number.to_string();
+            family.sample_if_known(&[&number], value(drive).map(|value| value as f64));
         }
     };
     gauge(
         "hamster_drive_fault",
         "1 when the drive is missing, hung or failing",
-        |it| Some(it.has_fault.into()),
+        |drive| Some(drive.has_fault.into()),
     );
     gauge(
         "hamster_drive_used_bytes",
         "Space that the shards take on the drive",
-        |it| Some(it.used_bytes),
+        |drive| Some(drive.used_bytes),
     );
     gauge(
         "hamster_drive_free_bytes",
         "Free bytes on the file system of the drive",
-        |it| it.free_bytes,
+        |drive| drive.free_bytes,
     );
     gauge(
         "hamster_drive_room_bytes",
         "Room for the shards of new objects on the drive",
-        |it| it.room_bytes,
+        |drive| drive.room_bytes,
     );
-    gauge("hamster_drive_slow", "1 when the drive is slow", |it| {
-        Some(it.is_slow.into())
+    gauge("hamster_drive_slow", "1 when the drive is slow", |drive| {
+        Some(drive.is_slow.into())
     });
     gauge(
         "hamster_drive_unstable",
         "1 when the drive hangs or fails again and again",
-        |it| Some(it.is_unstable.into()),
+        |drive| Some(drive.is_unstable.into()),
     );
     gauge(
         "hamster_drive_corrupting",
         "1 when the drive keeps corrupting shards",
-        |it| Some(it.is_corrupting.into()),
+        |drive| Some(drive.is_corrupting.into()),
     );
     drive_counts(out, drives);
 }
@@ -263,34 +255,34 @@ fn drives(out: &mut Families, drives: &[DriveStats]) {
 fn drive_counts(out: &mut Families, drives: &[DriveStats]) {
     let mut counter = |name, help, value: fn(&DriveHistory) -> u64| {
         let family = out.counter(name, help, &["drive"]);
-        drives.iter().for_each(|drive| {
-            family.sample(&[&drive.number.to_string()], value(&drive.history) as f64)
-        });
+        for drive in drives {
+            family.sample(&[&drive.number.to_string()], value(&drive.history) as f64);
+        }
     };
     counter(
         "hamster_drive_read_errors_total",
         "Reads of the drive that failed",
-        |it| it.read_errors,
+        |history| history.read_errors,
     );
     counter(
         "hamster_drive_write_errors_total",
         "Writes and syncs of the drive that failed",
-        |it| it.write_errors,
+        |history| history.write_errors,
     );
     counter(
         "hamster_drive_corrupt_shards_total",
         "Shards found corrupt or unreadable on the drive",
-        |it| it.corrupt_shards,
+        |history| history.corrupt_shards,
     );
     counter(
         "hamster_drive_slow_operations_total",
         "Operations of the drive that took a second or more",
-        |it| it.slow_operations,
+        |history| history.slow_operations,
     );
     counter(
         "hamster_drive_hangs_total",
         "Times that the drive has hung",
-        |it| it.hangs,
+        |history| history.hangs,
     );
     let help = "Mean duration of the drive's recent reads, and of its writes and syncs";
     let family = out.gauge("hamster_drive_latency_seconds", help, &["drive", "kind"]);
@@ -300,9 +292,7 @@ fn drive_counts(out: &mut Families, drives: &[DriveStats]) {
             ("read", drive.read_latency_us),
             ("write", drive.write_latency_us),
         ] {
-            micros
-                .into_iter()
-                .for_each(|micros| family.sample(&[&number, kind], micros as f64 / 1e6));
+            family.sample_if_known(&[&number, kind], micros.map(|micros| micros as f64 / 1e6));
         }
     }
 }
@@ -310,32 +300,33 @@ fn drive_counts(out: &mut Families, drives: &[DriveStats]) {
 fn jobs(out: &mut Families, jobs: &[JobStats]) {
     let mut counter = |name, help, value: fn(&JobStats) -> u64| {
         let family = out.counter(name, help, &["name"]);
-        jobs.iter()
-            .for_each(|job| family.sample(&[job.name], value(job) as f64));
+        for job in jobs {
+            family.sample(&[job.name], value(job) as f64);
+        }
     };
     counter(
         "hamster_job_done_blobs_total",
         "Blobs that the job has completed on this node",
-        |it| it.done.blobs,
+        |job| job.done.blobs,
     );
     counter(
         "hamster_job_done_bytes_total",
         "Size of the completed blobs",
-        |it| it.done.bytes,
+        |job| job.done.bytes,
     );
     counter(
         "hamster_job_read_bytes_total",
         "Bytes of shards that the job has read",
-        |it| it.read_bytes,
+        |job| job.read_bytes,
     );
     counter(
         "hamster_job_written_bytes_total",
         "Bytes of shards that the job has written",
-        |it| it.written_bytes,
+        |job| job.written_bytes,
     );
     counter(
         "hamster_job_errors_total",
-        "Errors of the job; it tries again",
-        |it| it.errors,
+        "Errors of the job; failed work is retried",
+        |job| job.errors,
     );
 }

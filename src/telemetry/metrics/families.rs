@@ -110,6 +110,13 @@ impl Family {
         }
     }
 
+    /// Adds a sample of a counter or gauge, unless its value is unknown.
+    pub fn sample_if_known(&mut self, labels: &[&str], value: Option<f64>) {
+        if let Some(value) = value {
+            self.sample(labels, value);
+        }
+    }
+
     /// Adds a sample of a histogram. `bounds` are the upper bounds of its buckets, in the recorded unit. `per_unit` is
     /// the number of recorded units per base unit, such as 1e6 for microseconds.
     pub fn buckets(

@@ -37,15 +37,16 @@ pub struct JobStats {
 }
 
 #[derive(Default)]
-struct State {
+struct Tally {
     stats: JobStats,
+    /// The number of [`Busy`] guards that exist.
     busy: usize,
     /// The value of `done.bytes` about once a second, oldest first.
     samples: VecDeque<(Instant, u64)>,
 }
 
 /// Where a job reports its progress. Its instances on all cores share one.
-pub struct JobProgress(Mutex<State>);
+pub struct JobProgress(Mutex<Tally>);
 
 /// Shows a job as busy until it is dropped.
 pub struct Busy(Arc<JobProgress>);
@@ -58,12 +59,12 @@ impl Drop for Busy {
 
 impl JobProgress {
     pub(super) fn new(name: &'static str) -> JobProgress {
-        JobProgress(Mutex::new(State {
+        JobProgress(Mutex::new(Tally {
             stats: JobStats {
                 name,
                 ..JobStats::default()
             },
-            ..State::default()
+            ..Tally::default()
         }))
     }
 
@@ -118,12 +119,15 @@ impl JobProgress {
             .samples
             .iter()
             .find(|(at, _)| now - *at <= RATE_WINDOW);
-        let rate = |(at, bytes): &(Instant, u64)| {
-            (state.stats.done.bytes - bytes) as f64 / (now - *at).as_secs_f64().max(1.0)
+        let bytes_per_second = match oldest {
+            Some((at, bytes)) => {
+                (state.stats.done.bytes - bytes) as f64 / (now - *at).as_secs_f64().max(1.0)
+            }
+            None => 0.0,
         };
         JobStats {
             is_busy: state.busy > 0,
-            bytes_per_second: oldest.map_or(0.0, rate),
+            bytes_per_second,
             ..state.stats.clone()
         }
     }

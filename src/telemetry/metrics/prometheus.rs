@@ -232,9 +232,7 @@ fn peers(out: &mut Families, cores: &Cores) {
     }
     let each = |family: &mut Family, value: fn(&Peer) -> Option<f64>| {
         for ((name, link), peer) in &peers {
-            value(peer)
-                .into_iter()
-                .for_each(|value| family.sample(&[name, link], value));
+            family.sample_if_known(&[name, link], value(peer));
         }
     };
     const LABELS: &[&str] = &["peer", "link"];
@@ -333,7 +331,7 @@ fn raft(out: &mut Families, registry: &StatsRegistry) {
     ] {
         family.sample(&[name], f64::from(raft.state == role));
     }
-    let known = f64::from(u8::from(raft.leader.is_some()));
+    let known = f64::from(raft.leader.is_some());
     out.gauge(
         "hamster_raft_leader_known",
         "1 when this node reaches a leader with a quorum",
@@ -451,14 +449,11 @@ fn keys(out: &mut Families, registry: &StatsRegistry) {
         pending_blobs,
     } = registry.keys();
     let missing = record.is_some_and(|record| {
-        [Some(record.master), record.retiring]
-            .into_iter()
-            .flatten()
-            .any(|key| !held.contains(&key))
+        !held.contains(&record.master) || record.retiring.is_some_and(|key| !held.contains(&key))
     });
     let help = "1 when the cluster encrypts with a master key that this node does not have";
     out.gauge("hamster_master_key_missing", help, &[])
-        .sample(&[], f64::from(u8::from(missing)));
+        .sample(&[], f64::from(missing));
     let help = "Blobs that still needed the old master key at the last rotation scan; leader only";
     out.gauge("hamster_key_rotation_pending_blobs", help, &[])
         .sample(&[], pending_blobs as f64);
