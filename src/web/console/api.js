@@ -13,23 +13,50 @@ function endSession(reason) {
   dispatchEvent(new CustomEvent("signout", { detail: reason }));
 }
 
-/** Returns the error in a failed response: JSON from the admin API, or XML from S3. */
-function errorOf(status, body) {
+/** Messages for responses without a body, such as those to HEAD. */
+const DEFAULT_MESSAGES = { 403: "Access is denied.", 404: "It does not exist." };
+
+function parseErrorBody(body) {
+  if (body.startsWith("{")) return JSON.parse(body);
   const element = (name) => decodeEntities(body.match(new RegExp(`<${name}>([^<]*)`))?.[1] ?? "");
-  const { code, message } = body.startsWith("{") ? JSON.parse(body) : { code: element("Code"), message: element("Message") };
-  if (session && (status === 401 || code === "InvalidAccessKeyId")) endSession("Your session has ended. Sign in again.");
-  return failure(status, code, message || { 403: "Access is denied.", 404: "It does not exist." }[status] || `The request failed with status ${status}.`);
+  return { code: element("Code"), message: element("Message") };
 }
 
-/** A node that hangs must not leave its last status on the screen. Only a copy can take long. */
-const timeLimitMs = (path, options) => (path.endsWith("get-status") ? 8000 : options.headers?.["x-amz-copy-source"] ? 3600000 : 60000);
+/** Returns the error in a failed response: JSON from the admin API, or XML from S3. */
+function errorOf(status, body) {
+  const { code, message } = parseErrorBody(body);
+  if (session && (status === 401 || code === "InvalidAccessKeyId")) {
+    endSession("Your session has ended. Sign in again.");
+  }
+  const fallback = DEFAULT_MESSAGES[status] ?? `The request failed with status ${status}.`;
+  return failure(status, code, message || fallback);
+}
+
+/** Resolves to the result of `request`, or to null if it fails with an error that `isExpected`. */
+export async function orNull(request, isExpected) {
+  try {
+    return await request;
+  } catch (error) {
+    if (isExpected(error)) return null;
+    throw error;
+  }
+}
+
+function timeLimitMs(path, options) {
+  // A node that hangs must not leave its last status on the screen.
+  if (path.endsWith("get-status")) return 8000;
+  // Only a copy can take long.
+  if (options.headers?.["x-amz-copy-source"]) return 3600000;
+  return 60000;
+}
 
 async function send(path, options) {
   try {
     const response = await fetch(path, { ...options, signal: AbortSignal.timeout(timeLimitMs(path, options)), headers: { ...authorization(), ...options.headers } });
     const body = await response.text();
     // A copy can fail after its status was sent.
-    if (response.ok && !/^(<\?[^>]*>)?\s*<Error>/.test(body)) return { body, headers: response.headers };
+    const hasErrorBody = /^(<\?[^>]*>)?\s*<Error>/.test(body);
+if (response.ok && !hasErrorBody) return { body, headers: response.headers };
     throw errorOf(response.ok ? 500 : response.status, body);
   } catch (error) {
     throw error.status === undefined ? unreachable() : error;
@@ -71,11 +98,18 @@ export async function download(bucket, key, versionId) {
   // The browser would save an error as the file.
   await s3("HEAD", { bucket, key, versionId });
   const { url } = await post("api/console/download", { bucket, key, version_id: versionId });
-  Object.assign(document.createElement("a"), { href: `.${url}`, download: "" }).click();
+  const link = document.createElement("a");
+link.href = `.${url}`;
+link.download = "";
+link.click();
 }
 
-const s3Path = (parameters) => `api/console/s3?${new URLSearchParams(Object.entries(parameters).filter(([, value]) => value != null))}`;
+function s3Path(parameters) {
+  const given = Object.entries(parameters).filter(([, value]) => value != null);
+  return `api/console/s3?${new URLSearchParams(given)}`;
+}
 
+/** Returns the CRC-32 in base64, as the header `x-amz-checksum-crc32` needs it. */
 function crc32(bytes) {
   let crc = -1;
   for (const byte of bytes) {
@@ -96,7 +130,7 @@ export async function s3(method, parameters, text, headers = {}) {
 
 /** Like a GET by `s3`, but returns null for a setting that is not set. */
 export const setting = (parameters) =>
-  s3("GET", parameters).catch((error) => (error.status === 404 && error.code !== "NoSuchBucket" ? null : Promise.reject(error)));
+  orNull(s3("GET", parameters), (error) => error.status === 404 && error.code !== "NoSuchBucket");
 
 /** PUTs a blob, and reports the bytes sent. Returns its ETag. */
 export function put(parameters, blob, headers, signal, onProgress) {
@@ -104,11 +138,19 @@ export function put(parameters, blob, headers, signal, onProgress) {
     signal.throwIfAborted();
     const request = new XMLHttpRequest();
     request.open("PUT", s3Path(parameters));
-    Object.entries({ ...authorization(), ...headers }).forEach(([name, value]) => request.setRequestHeader(name, value));
+    for (const [name, value] of Object.entries({ ...authorization(), ...headers })) {
+      request.setRequestHeader(name, value);
+    }
     request.upload.onprogress = (event) => onProgress(event.loaded);
-    request.onload = () => (request.status === 200 ? resolve(request.getResponseHeader("etag")) : reject(errorOf(request.status, request.responseText)));
-    request.onerror = () => reject(failure(0, "Unreachable", "The upload was cut off. The node may have refused it, or does not respond."));
-    request.onabort = () => reject(signal.reason);
+    request.onload = () => {
+      if (request.status === 200) resolve(request.getResponseHeader("etag"));
+      else reject(errorOf(request.status, request.responseText));
+    };
+    request.onerror = () => {
+      const message = "The upload was cut off. The node may have refused it, or does not respond.";
+      reject(failure(0, "Unreachable", message));
+    };
+request.onabort = () => reject(signal.reason);
     signal.addEventListener("abort", () => request.abort());
     request.send(blob);
   });
@@ -116,8 +158,13 @@ export function put(parameters, blob, headers, signal, onProgress) {
 
 const ENTITIES = { amp: "&", lt: "<", gt: ">", quot: '"', apos: "'" };
 
-const decodeEntities = (text) =>
-  text.replace(/&(#?\w+);/g, (all, name) => (name[0] === "#" ? String.fromCodePoint(Number(`0${name.slice(1)}`)) : ENTITIES[name] ?? all));
+function decodeEntities(text) {
+  return text.replace(/&(#?\w+);/g, (entity, name) => {
+    // The leading 0 turns "x41" into a hexadecimal number, and leaves "65" decimal.
+    if (name[0] === "#") return String.fromCodePoint(Number(`0${name.slice(1)}`));
+    return ENTITIES[name] ?? entity;
+  });
+}
 
 /** An XML element. The console reads only the plain XML that Hamster writes: its security policy forbids the browser's parser. */
 class Element {
@@ -151,8 +198,10 @@ class Element {
 }
 
 function parseXml(text) {
-  const open = [new Element("")];
-  for (const [, closes, name, isEmpty, content] of text.matchAll(/<\?[^>]*>|<(\/?)([\w:]+)[^>]*?(\/?)>|([^<]+)/g)) {
+  // A token is a declaration, a tag, or the text between two tags.
+const tokens = text.matchAll(/<\?[^>]*>|<(\/?)([\w:]+)[^>]*?(\/?)>|([^<]+)/g);
+const open = [new Element("")];
+for (const [, closes, name, isEmpty, content] of tokens) {
     if (content) open.at(-1).text += decodeEntities(content);
     else if (closes && open.length > 1) open.pop();
     else if (name) {
@@ -164,16 +213,22 @@ function parseXml(text) {
   return open[0].children[0] ?? open[0];
 }
 
+const escapeXml = (text) => text.replace(/[&<>\r]/g, (letter) => `&#${letter.charCodeAt(0)};`);
+
 /** Builds XML. Strings and numbers are escaped, and children that are false, null or undefined are left out. */
 export function xml(name, ...children) {
-  const write = (child) => (typeof child === "object" ? child : String(child).replace(/[&<>\r]/g, (letter) => `&#${letter.charCodeAt(0)};`));
-  const text = `<${name}>${children.flat().filter((child) => child !== false && child != null).map(write).join("")}</${name}>`;
-  return { toString: () => text };
+  const content = children.flat().filter((child) => child !== false && child != null).map((child) => (typeof child === "object" ? child : escapeXml(String(child))));
+  const text = `<${name}>${content.join("")}</${name}>`;
+return { toString: () => text };
 }
 
 /** Returns all items of a paged admin operation. `request` makes the request that follows the last item so far. */
 export async function allPages(operation, field, request) {
   const all = [];
-  for (let page; (page = (await admin(operation, request(all.at(-1))))[field]).length; ) all.push(...page);
-  return all;
+  for (;;) {
+    const response = await admin(operation, request(all.at(-1)));
+    const page = response[field];
+    if (page.length === 0) return all;
+    all.push(...page);
+  }
 }

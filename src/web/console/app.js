@@ -25,7 +25,8 @@ const app = document.getElementById("app");
 const brand = () => h(".brand", h("img", { src: "assets/logo.svg", alt: "" }), "Hamster");
 
 function toggleTheme() {
-  const isDark = (localStorage.getItem("theme") ?? (matchMedia("(prefers-color-scheme: dark)").matches && "dark")) === "dark";
+  const systemTheme = matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "light";
+const isDark = (localStorage.getItem("theme") ?? systemTheme) === "dark";
   localStorage.setItem("theme", isDark ? "light" : "dark");
   applyTheme();
 }
@@ -71,7 +72,16 @@ function render() {
   app.querySelector("h1").focus();
 }
 
-const start = () => resume().then(render, (error) => show(app, h("main.sign-in", h(".card", brand(), failure(error, start), button("Use another key", () => signInPage())))));
+async function start() {
+  try {
+    await resume();
+  } catch (error) {
+    const useAnotherKey = button("Use another key", () => signInPage());
+    show(app, h("main.sign-in", h(".card", brand(), failure(error, start), useAnotherKey)));
+    return;
+  }
+  render();
+}
 
 addEventListener("hashchange", render);
 addEventListener("signout", (event) => {

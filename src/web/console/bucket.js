@@ -1,11 +1,11 @@
 // The settings of a bucket. Each card loads and fails by itself, because a key may have the right to only some of them.
 
-import { admin, mayOperate, s3, session, setting, xml } from "./api.js";
+import { admin, mayOperate, orNull, s3, session, setting, xml } from "./api.js";
 import { bucketHeader, quotaUse } from "./buckets.js";
 import { bytes, counted, href, number } from "./format.js";
 import { badge, button, card, checkbox, dialog, editor, facts, field, h, input, lazy, name, notice, select, table, toast } from "./ui.js";
 
-export const MODES = [["", "None"], ["GOVERNANCE", "Governance: a key with the right can lift it"], ["COMPLIANCE", "Compliance: nobody can lift it"]];
+export const MODES = [["", "None"], ["GOVERNANCE", "Governance: a key with permission can lift it"], ["COMPLIANCE", "Compliance: nobody can lift it"]];
 const GIB = 1 << 30;
 
 const body = (content, ...actions) => h(".stack", content, h(".actions", actions));
@@ -22,16 +22,18 @@ export function edit(text, fields, submit, reload, { title = text, danger = fals
 }
 
 async function usage({ bucket }, reload) {
-  const it = await admin("change-quota", { bucket });
+  const report = await admin("change-quota", { bucket });
   const fields = () => [
-    field("Size limit in GiB", input("gib", { type: "number", min: 0, step: "any", value: it.quota_bytes && it.quota_bytes / GIB }), "Empty for no limit."),
-    field("Limit of objects", count("objects", it.quota_objects), "Every version counts."),
+    field("Size limit in GiB", input("gib", { type: "number", min: 0, step: "any", value: report.quota_bytes && report.quota_bytes / GIB }), "Empty for no limit."),
+    field("Limit of objects", count("objects", report.quota_objects), "Every version counts."),
   ];
   const submit = (values) => admin("change-quota", { bucket, bytes: Math.ceil(values.gib * GIB), objects: Number(values.objects) });
-  return body(
-    it.objects == null ? h("p", "The bucket is being counted.")
-      : facts([["Objects", number(it.objects)], ["Size", bytes(it.bytes)], ["Open uploads", bytes(it.upload_bytes)], ["Quota", quotaUse(it)]]),
-    mayOperate() && edit("Set quota", fields, submit, reload));
+  return body(usageFacts(report), mayOperate() && edit("Set quota", fields, submit, reload));
+}
+
+function usageFacts(report) {
+  if (report.objects == null) return h("p", "The bucket is being counted.");
+  return facts([["Objects", number(report.objects)], ["Size", bytes(report.bytes)], ["Open uploads", bytes(report.upload_bytes)], ["Quota", quotaUse(report)]]);
 }
 
 async function versioning({ bucket }, reload) {
@@ -46,7 +48,8 @@ async function versioning({ bucket }, reload) {
 async function lock({ bucket }, reload) {
   const current = await setting({ bucket, "object-lock": "" });
   const rule = current?.xml.find("Rule", "DefaultRetention");
-  const [unit, period] = rule?.find("Years") ? ["Years", rule.get("Years")] : ["Days", rule?.get("Days")];
+  const unit = rule?.find("Years") ? "Years" : "Days";
+const period = rule?.get(unit);
   const fields = () => [
     !current && notice("warn", "Object Lock needs versioning, and cannot be turned off again."),
     field("Default retention of new versions", select("mode", MODES, rule?.get("Mode"))),
@@ -65,9 +68,10 @@ async function rules({ bucket, parameter, root, columns, describe, none, fields,
   // The rules are read again for each change, so that one made meanwhile is not lost.
   const save = async (change) => {
     const next = change(await load());
-    await (next.length > 0 ? s3("PUT", { bucket, [parameter]: "" }, xml(root, next)) : s3("DELETE", { bucket, [parameter]: "" }));
+    if (next.length > 0) await s3("PUT", { bucket, [parameter]: "" }, xml(root, next));
+else await s3("DELETE", { bucket, [parameter]: "" });
   };
-  const remove = (rule) => edit("Remove", () => h("p", "The rule no longer applies."), () => save((all) => all.filter((it) => `${it}` !== `${rule}`)),
+  const remove = (rule) => edit("Remove", () => h("p", "The rule no longer applies."), () => save((all) => all.filter((other) => String(other) !== String(rule))),
     reload, { title: "Remove the rule?", danger: true });
   const all = await load();
   return body(all.length > 0 ? table([...columns, "|number"], all.map((rule) => [...describe(rule), remove(rule)])) : h("p.muted", none),
@@ -76,10 +80,11 @@ async function rules({ bucket, parameter, root, columns, describe, none, fields,
 
 function describeLifecycle(rule) {
   const filter = rule.find("Filter", "And") ?? rule.find("Filter") ?? rule;
-  const conditions = [
+  const size = (word, element) => filter.get(element) && `${word} ${bytes(Number(filter.get(element)))}`;
+const conditions = [
     filter.get("Prefix") && `prefix ${filter.get("Prefix")}`,
     ...filter.all("Tag").map((tag) => `tag ${tag.get("Key")}=${tag.get("Value")}`),
-    ...[["ObjectSizeGreaterThan", "above"], ["ObjectSizeLessThan", "below"]].map(([it, word]) => filter.get(it) && `${word} ${bytes(Number(filter.get(it)))}`),
+    size("above", "ObjectSizeGreaterThan"), size("below", "ObjectSizeLessThan"),
   ];
   const after = (text, ...path) => rule.get(...path) && `${text} after ${counted(Number(rule.get(...path)), "day")}`;
   const kept = rule.get("NoncurrentVersionExpiration", "NewerNoncurrentVersions");
@@ -126,7 +131,7 @@ const cors = ({ bucket }, reload) => rules({
   parameter: "cors",
   root: "CORSConfiguration",
   columns: ["Origins", "Methods", "Headers|wide"],
-  describe: (rule) => ["AllowedOrigin", "AllowedMethod", "AllowedHeader"].map((it) => name(rule.all(it).map((value) => value.text).join(", "))),
+  describe: (rule) => ["AllowedOrigin", "AllowedMethod", "AllowedHeader"].map((element) => name(rule.all(element).map((value) => value.text).join(", "))),
   none: "No rules: scripts on other sites cannot use this bucket.",
   fields: () => [
     field("Origins", input("origins", { required: true, placeholder: "https://app.example.com" }), "Separated by commas."),
@@ -134,22 +139,28 @@ const cors = ({ bucket }, reload) => rules({
     field("Allowed headers", input("allowed", { value: "*" })),
     field("Exposed headers", input("exposed", { value: "ETag" })),
   ],
-  build: (values) => xml("CORSRule", words(values.origins).map((it) => xml("AllowedOrigin", it)),
-    METHODS.filter((method) => values[method]).map((it) => xml("AllowedMethod", it)),
-    words(values.allowed).map((it) => xml("AllowedHeader", it)), words(values.exposed).map((it) => xml("ExposeHeader", it))),
+  build: (values) => xml("CORSRule", words(values.origins).map((origin) => xml("AllowedOrigin", origin)),
+    METHODS.filter((method) => values[method]).map((method) => xml("AllowedMethod", method)),
+    words(values.allowed).map((header) => xml("AllowedHeader", header)), words(values.exposed).map((header) => xml("ExposeHeader", header))),
 }, reload);
 
 async function policy({ bucket }, reload) {
   const current = await setting({ bucket, policy: "" });
-  const status = current && (await s3("GET", { bucket, policyStatus: "" }).catch((error) => (error.status === 403 ? null : Promise.reject(error))));
+  const status = current && (await orNull(s3("GET", { bucket, policyStatus: "" }), (error) => error.status === 403));
   const pretty = (value) => JSON.stringify(value, null, 2);
   const text = current ? pretty(JSON.parse(current.body)) : "";
   const publicRead = { Version: "2012-10-17", Statement: [{ Effect: "Allow", Principal: "*", Action: "s3:GetObject", Resource: `arn:aws:s3:::${bucket}/*` }] };
-  const fields = (area = editor("policy", text)) => [
-    field("Policy", area, "In AWS's JSON. Empty for none."),
-    h(".actions", button("Use the example: anyone may download", () => void (area.value = pretty(publicRead)), "small")),
-  ];
-  const submit = ({ policy }) => (policy.trim() ? s3("PUT", { bucket, policy: "" }, policy) : s3("DELETE", { bucket, policy: "" }));
+  const fields = () => {
+    const area = editor("policy", text);
+    const useExample = () => {
+      area.value = pretty(publicRead);
+    };
+    return [
+      field("Policy", area, "In AWS's JSON. Empty for none."),
+      h(".actions", button("Use the example: anyone may download", useExample, "small")),
+    ];
+  };
+const submit = ({ policy }) => (policy.trim() ? s3("PUT", { bucket, policy: "" }, policy) : s3("DELETE", { bucket, policy: "" }));
   return body([
     status?.xml.get("IsPublic") === "true" && notice("warn", "This policy makes the bucket public."),
     current ? h("pre", { tabindex: 0 }, text) : h("p.muted", "No policy: the permissions of each key decide."),

@@ -12,7 +12,9 @@ export function bucketHeader(bucket, current, ...actions) {
 /** Shows the part of the tighter quota that is used. */
 export function quotaUse(usage) {
   if (!usage?.quota_bytes && !usage?.quota_objects) return h("small", "No quota");
-  const used = Math.max((usage.bytes + usage.upload_bytes) / (usage.quota_bytes ?? Infinity), usage.objects / (usage.quota_objects ?? Infinity));
+  const bytesUsed = (usage.bytes + usage.upload_bytes) / (usage.quota_bytes ?? Infinity);
+const objectsUsed = usage.objects / (usage.quota_objects ?? Infinity);
+const used = Math.max(bytesUsed, objectsUsed);
   const limits = [usage.quota_bytes && bytes(usage.quota_bytes), usage.quota_objects && `${number(usage.quota_objects)} objects`].filter(Boolean);
   return [meter(used, "Used quota", used > 0.9 ? "error" : "accent"), h("small", `${Math.round(used * 100)} % of ${limits.join(" or ")}`)];
 }
@@ -30,7 +32,7 @@ function create() {
 }
 
 function openByName() {
-  const submit = ({ bucket }) => void (location.hash = href("objects", { bucket }));
+  const submit = ({ bucket }) => { location.hash = href("objects", { bucket }); };
   return dialog("Open a bucket", field("Name", input("bucket", { required: true })), { action: "Open", submit });
 }
 
@@ -41,7 +43,7 @@ async function listBuckets() {
     let token;
     do {
       const { xml } = await s3("GET", { "continuation-token": token });
-      all.push(...xml.find("Buckets").children.map((it) => ({ bucket: it.get("Name"), created: it.get("CreationDate") })));
+      for (const entry of xml.find("Buckets").children) { all.push({ bucket: entry.get("Name"), created: entry.get("CreationDate") }); }
       token = xml.get("ContinuationToken");
     } while (token);
   } catch (error) {
@@ -54,17 +56,25 @@ async function listBuckets() {
 async function list() {
   const [listed, usages] = await Promise.all([listBuckets(), session.level ? allPages("list-usage", "buckets", (last) => ({ after: last?.bucket })) : []]);
   // A read-only administrator may not list the buckets in S3, but sees the usage of each.
-  const known = session.level ? usages.filter((it) => !it.is_absent).map((it) => it.bucket) : session.buckets;
+  const known = session.level ? usages.filter((usage) => !usage.is_absent).map((usage) => usage.bucket) : session.buckets;
   const buckets = listed ?? known.map((bucket) => ({ bucket }));
-  const usageOf = new Map(usages.map((it) => [it.bucket, it]));
-  const link = (bucket) => h("a.entry", { href: href("objects", { bucket }) }, icon("buckets"), bucket);
-  const withUsage = ({ bucket, created }, usage = usageOf.get(bucket)) =>
-    [link(bucket), usage?.objects == null ? "–" : number(usage.objects), usage?.bytes == null ? "–" : bytes(usage.bytes), quotaUse(usage), created && time(created)];
+  const isPartial = !listed && !session.level;
   return h(".stack",
-    !listed && !session.level && notice("plain", "This key may not list all buckets. These are named in its permissions. ", button("Open another", openByName, "small")),
-    h(".card", buckets.length === 0 ? empty("No buckets yet", listed && "Create one to store objects in it.")
-      : session.level ? table(["Name", "Objects|number", "Size|number", "Quota|wide", "Created|wide"], buckets.map((it) => withUsage(it)))
-      : table(["Name"], buckets.map((it) => [link(it.bucket)]))));
+    isPartial && notice("plain", "This key may not list all buckets. These are named in its permissions. ", button("Open another", openByName, "small")),
+    h(".card", buckets.length === 0 ? empty("No buckets yet", listed && "Create one to store objects in it.") : bucketTable(buckets, usages)));
+}
+
+const bucketLink = (bucket) => h("a.entry", { href: href("objects", { bucket }) }, icon("buckets"), bucket);
+
+function bucketTable(buckets, usages) {
+  // Only an administrator can see the usage.
+  if (!session.level) return table(["Name"], buckets.map(({ bucket }) => [bucketLink(bucket)]));
+  const usageOf = new Map(usages.map((usage) => [usage.bucket, usage]));
+  const rows = buckets.map(({ bucket, created }) => {
+    const usage = usageOf.get(bucket);
+    return [bucketLink(bucket), usage?.objects == null ? "–" : number(usage.objects), usage?.bytes == null ? "–" : bytes(usage.bytes), quotaUse(usage), created && time(created)];
+  });
+  return table(["Name", "Objects|number", "Size|number", "Quota|wide", "Created|wide"], rows);
 }
 
 export const bucketsPage = () => [header("Buckets", button("Create bucket", create, "primary")), lazy(list)];

@@ -6,13 +6,24 @@ export const WINDOW_MS = 300000;
 /** A longer pause between two samples is drawn as a gap. */
 const GAP_MS = 15000;
 
+/** Splits the samples wherever the chart has a gap. */
+function splitAtGaps(samples) {
+  const runs = [];
+  let previous;
+  for (const sample of samples) {
+    if (previous && sample.at - previous.at < GAP_MS) runs.at(-1).push(sample);
+    else runs.push([sample]);
+    previous = sample;
+  }
+  return runs;
+}
+
 /** `samples` have a time `at`; each of `series` is a label and the name of a field. `least` is the lowest top of the axis. */
 export function chart(samples, series, format, least) {
   const now = Date.now();
   const span = Math.min(WINDOW_MS, Math.max(60000, now - (samples[0]?.at ?? now)));
   const top = Math.max(least, ...samples.flatMap((sample) => series.map(([, field]) => sample[field] * 1.15)));
-  const runs = [];
-  samples.forEach((sample, index) => (sample.at - samples[index - 1]?.at < GAP_MS ? runs.at(-1).push(sample) : runs.push([sample])));
+  const runs = splitAtGaps(samples);
   const x = (sample) => (100 - ((now - sample.at) / span) * 100).toFixed(2);
   const draw = ([, field], index) => runs.map((run) => {
     const points = run.map((sample) => `${x(sample)},${(100 - (sample[field] / top) * 100).toFixed(2)}`).join(" ");

@@ -17,8 +17,10 @@ export const blobs = (count) => `${counted(count.blobs, "blob")} (${bytes(count.
 export const micros = (us) => (us >= 1e6 ? `${number(us / 1e6)} s` : `${number(us / 1000)} ms`);
 
 export function duration(seconds) {
-  const [size, unit] = [[86400, "d"], [3600, "h"], [60, "min"]].find(([size]) => seconds >= 2 * size) ?? [1, "s"];
-  return `${Math.round(seconds / size)} ${unit}`;
+  if (seconds >= 2 * 86400) return `${Math.round(seconds / 86400)} d`;
+if (seconds >= 2 * 3600) return `${Math.round(seconds / 3600)} h`;
+if (seconds >= 2 * 60) return `${Math.round(seconds / 60)} min`;
+return `${Math.round(seconds)} s`;
 }
 
 export const time = (text) => new Date(text).toLocaleString(undefined, { dateStyle: "medium", timeStyle: "short" });
@@ -34,5 +36,5 @@ export const sum = (items, value) => items.reduce((total, item) => total + value
 /** Returns the address of a page. Empty parameters are left out. */
 export function href(page, parameters = {}) {
   const query = new URLSearchParams(Object.entries(parameters).filter(([, value]) => value)).toString();
-  return `#/${page}${query && "?"}${query}`;
+  return query ? `#/${page}?${query}` : `#/${page}`;
 }

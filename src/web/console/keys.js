@@ -39,14 +39,17 @@ async function change(key, reload) {
   // An expiry in the past cannot be sent again.
   const expiry = (values) => (key.expires && Math.abs(expiryOf(values) - new Date(key.expires)) < 1000 ? null : expiryOf(values));
   const submit = (values) => admin("update-key", { name: key.name, permissions: permissionsOf(values), expires_ms: expiry(values) });
-  if (!(await dialog(`Permissions of ${key.name}`, permissionFields(key), { action: "Save", submit }))) return;
+  const isSaved = await dialog(`Permissions of ${key.name}`, permissionFields(key), { action: "Save", submit });
+if (!isSaved) return;
   toast("Saved");
   await reload();
 }
 
 async function revoke(key, reload) {
-  const effect = "It stops working at once at every node, and so do its shared links and sessions. This cannot be undone.";
-  if (!(await dialog(`Revoke ${key.name}?`, h("p", effect), { action: "Revoke", danger: true, submit: () => admin("revoke-key", { name: key.name }) }))) return;
+  const effect = "The key stops working immediately on every node, and so do its shared links and sessions. This cannot be undone.";
+  const submit = () => admin("revoke-key", { name: key.name });
+const isRevoked = await dialog(`Revoke ${key.name}?`, h("p", effect), { action: "Revoke", danger: true, submit });
+if (!isRevoked) return;
   toast(`${key.name} was revoked`);
   await reload();
 }

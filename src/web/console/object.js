@@ -1,6 +1,6 @@
 // One object: its properties, versions, tags, lock and shards. Its content is only ever downloaded, never shown.
 
-import { admin, download, s3, session, setting, shareLink, xml } from "./api.js";
+import { admin, download, orNull, s3, session, setting, shareLink, xml } from "./api.js";
 import { MODES, edit } from "./bucket.js";
 import { bytes, href, localTime, time } from "./format.js";
 import { breadcrumbs, folderOf } from "./objects.js";
@@ -22,7 +22,7 @@ async function share({ bucket, key, versionId }) {
   const guess = `${session.s3_tls ? "https" : "http"}://${location.hostname}:${session.s3_port}`;
   const fields = [
     field("Valid for", select("seconds", LIFETIMES), "Anyone with the link can download the object, until this key is revoked."),
-    field("Address of the S3 port", input("endpoint", { required: true, type: "url", value: localStorage.getItem("endpoint") ?? guess }), "As the link's users reach it."),
+    field("Address of the S3 port", input("endpoint", { required: true, type: "url", value: localStorage.getItem("endpoint") ?? guess }), "The URL at which recipients of the link can reach it."),
   ];
   const submit = async ({ seconds, endpoint }) => {
     await s3("HEAD", { bucket, key, versionId });
@@ -36,9 +36,11 @@ async function share({ bucket, key, versionId }) {
 }
 
 async function remove(object) {
-  const effect = object.versionId ? "This version is deleted for good." : "If the bucket keeps versions, the object can be restored. Otherwise it is deleted for good.";
+  const effect = object.versionId ? "This version will be permanently deleted." : "If the bucket keeps versions, the object can be restored. Otherwise it will be permanently deleted.";
   const submit = () => s3("DELETE", object);
-  if (!(await dialog(object.versionId ? "Delete the version?" : "Delete the object?", h("p", effect), { action: "Delete", danger: true, submit }))) return;
+  const title = object.versionId ? "Delete the version?" : "Delete the object?";
+const isDeleted = await dialog(title, h("p", effect), { action: "Delete", danger: true, submit });
+if (!isDeleted) return;
   toast("Deleted");
   if (object.versionId) revisit(object);
   else location.hash = href("objects", { bucket: object.bucket, prefix: folderOf(object.key) });
@@ -47,14 +49,14 @@ async function remove(object) {
 async function restore({ bucket, key, versionId }) {
   const headers = { "x-amz-copy-source": `${bucket}/${encodeURIComponent(key)}?versionId=${versionId}` };
   const submit = () => s3("PUT", { bucket, key }, undefined, headers);
-  const effect = "A copy of it becomes the current version. While versioning is suspended, that replaces the version null.";
+  const effect = "A copy of this version becomes the current one. If versioning is suspended, the copy replaces the version with the ID null.";
   if (!(await dialog("Restore the version?", h("p", effect), { action: "Restore", submit }))) return;
   toast("Restored");
   revisit({ bucket, key });
 }
 
 function properties(headers) {
-  const metadata = [...headers].filter(([header]) => header.startsWith("x-amz-meta-")).map(([header, value]) => [name(header.slice(11)), name(value)]);
+  const metadata = [...headers].filter(([header]) => header.startsWith("x-amz-meta-")).map(([header, value]) => [name(header.slice("x-amz-meta-".length)), name(value)]);
   return facts([
     ["Size", bytes(Number(headers.get("content-length")))],
     ["Modified", time(headers.get("last-modified"))],
@@ -72,12 +74,15 @@ async function tags(object, reload) {
   const row = ([key, value], index) => h(".pair",
     input(`key${index}`, { value: key, placeholder: "Key", "aria-label": `Key of tag ${index + 1}` }),
     input(`value${index}`, { value, placeholder: "Value", "aria-label": `Value of tag ${index + 1}` }));
-  const fields = (rows = h(".stack", (all.length < TAGS_MAX ? [...all, []] : all).map(row))) => [
-    rows,
-    h(".actions", button("Add a row", () => rows.children.length < TAGS_MAX && rows.append(row([], rows.children.length)), "small")),
-    h("small", "Clear a key to remove its tag."),
-  ];
-  const submit = (values) => {
+  const fields = () => {
+    const withEmptyRow = all.length < TAGS_MAX ? [...all, []] : all;
+    const rows = h(".stack", withEmptyRow.map(row));
+    const addRow = () => {
+      if (rows.children.length < TAGS_MAX) rows.append(row([], rows.children.length));
+    };
+    return [rows, h(".actions", button("Add a row", addRow, "small")), h("small", "Clear a key to remove its tag.")];
+  };
+const submit = (values) => {
     const given = [...Array(TAGS_MAX).keys()].filter((index) => values[`key${index}`]);
     const set = given.map((index) => xml("Tag", xml("Key", values[`key${index}`]), xml("Value", values[`value${index}`])));
     return s3("PUT", { ...object, tagging: "" }, xml("Tagging", xml("TagSet", set)));
@@ -87,13 +92,16 @@ async function tags(object, reload) {
 
 async function lock(object, reload) {
   const read = (parameter) => setting({ ...object, [parameter]: "" }).then((found) => found?.xml);
-  const both = await Promise.all([read("retention"), read("legal-hold")]).catch((error) => (error.code === "InvalidRequest" ? null : Promise.reject(error)));
+  const both = await orNull(Promise.all([read("retention"), read("legal-hold")]), (error) => error.code === "InvalidRequest");
   if (!both) return h("p.muted", "The bucket has no Object Lock.");
-  const [mode, until, isHeld] = [both[0]?.get("Mode"), both[0]?.get("RetainUntilDate"), both[1]?.get("Status") === "ON"];
+  const [current, legalHold] = both;
+const mode = current?.get("Mode");
+const until = current?.get("RetainUntilDate");
+const isHeld = legalHold?.get("Status") === "ON";
   const fields = () => [
     field("Mode", select("mode", MODES, mode)),
     field("Retain until", input("until", { type: "datetime-local", step: 1, value: until && localTime(until) })),
-    mode === "GOVERNANCE" && checkbox("bypass", "Bypass the present retention, to shorten or remove it"),
+    mode === "GOVERNANCE" && checkbox("bypass", "Bypass the current retention, to shorten or remove it"),
     notice("warn", "A compliance retention can only ever be extended."),
   ];
   const retain = (values) => {
@@ -120,13 +128,16 @@ function paged(load, cursor) {
 async function versions({ bucket, key }, marker) {
   const paging = { "key-marker": marker && key, "version-id-marker": marker, "max-keys": PAGE_VERSIONS };
   const { xml: page } = await s3("GET", { bucket, versions: "", prefix: key, "encoding-type": "url", ...paging });
-  const own = page.all("Version", "DeleteMarker").filter((it) => it.decoded("Key") === key);
-  const row = (it) => {
-    const [object, isMarker, isLatest] = [{ bucket, key, versionId: it.get("VersionId") }, it.name === "DeleteMarker", it.get("IsLatest") === "true"];
+  const own = page.all("Version", "DeleteMarker").filter((entry) => entry.decoded("Key") === key);
+  const row = (entry) => {
+    const object = { bucket, key, versionId: entry.get("VersionId") };
+const isMarker = entry.name === "DeleteMarker";
+const isLatest = entry.get("IsLatest") === "true";
+const modified = time(entry.get("LastModified"));
     return [
-      [isMarker ? time(it.get("LastModified")) : h("a", { href: href("object", object) }, time(it.get("LastModified"))), " ", isLatest && badge("latest", "accent")],
+      [isMarker ? modified : h("a", { href: href("object", object) }, modified), " ", isLatest && badge("latest", "accent")],
       h("code", object.versionId),
-      isMarker ? badge("delete marker") : bytes(Number(it.get("Size"))),
+      isMarker ? badge("delete marker") : bytes(Number(entry.get("Size"))),
       h(".actions",
         !isMarker && button("Download", () => download(bucket, key, object.versionId), "small"),
         !isMarker && !isLatest && button("Restore", () => restore(object), "small"),
@@ -139,19 +150,27 @@ async function versions({ bucket, key }, marker) {
 
 async function shards({ bucket, key, versionId }, offset = 0) {
   const { blob_count: count, blobs } = await admin("locate-object", { bucket, key, version_id: versionId, offset });
-  const row = (blob) => {
-    const kind = (index) => (blob.data_shards === 1 ? "copy" : index < blob.data_shards ? "data" : "parity");
-    const shard = (it, index) => h(`.shard.${SHARD_TONES[it.state]}`, h("strong", it.node ?? "not written"), h("small", `${kind(index)} · drive ${it.drive} · ${it.state}`));
-    return [String(blob.part || 1), bytes(blob.bytes), [h(".actions", blob.shards.map(shard)), h("small", `A read needs ${blob.data_shards} of these.`)]];
-  };
-  return [count > 0 ? table(["Part", "Size|wide", "Shards"], blobs.map(row)) : h("p.muted", "An empty object has no shards."), offset + blobs.length < count && offset + blobs.length];
+  if (count === 0) return [h("p.muted", "An empty object has no shards."), false];
+  const end = offset + blobs.length;
+  return [table(["Part", "Size|wide", "Shards"], blobs.map(blobRow)), end < count && end];
+}
+
+function shardKind(blob, index) {
+  if (blob.data_shards === 1) return "copy";
+  return index < blob.data_shards ? "data" : "parity";
+}
+
+function blobRow(blob) {
+  const boxes = blob.shards.map((shard, index) => h(`.shard.${SHARD_TONES[shard.state]}`, h("strong", shard.node ?? "not written"), h("small", `${shardKind(blob, index)} · drive ${shard.drive} · ${shard.state}`)));
+  return [String(blob.part || 1), bytes(blob.bytes), [h(".actions", boxes), h("small", `A read needs ${blob.data_shards} of these.`)]];
 }
 
 export function objectPage({ bucket = "", key = "", versionId }) {
-  const [object, actions] = [{ bucket, key, versionId }, h(".actions")];
+  const object = { bucket, key, versionId };
+const actions = h(".actions");
   const details = async () => {
     if (!bucket || !key) return h(".card", empty("This address names no object"));
-    const found = await s3("HEAD", object).catch((error) => (error.status === 404 ? null : Promise.reject(error)));
+    const found = await orNull(s3("HEAD", object), (error) => error.status === 404);
     const history = card("Versions", paged((marker) => versions(object, marker)));
     if (!found) return h(".stack", notice("warn", "This object does not exist, or was deleted. An earlier version below can be restored."), history);
     show(actions, button("Download", () => download(bucket, key, versionId), "primary"), button("Share", () => share(object)), button("Delete", () => remove(object), "danger"));

@@ -25,23 +25,27 @@ async function listPage({ bucket, prefix, deleted, after, afterVersion }) {
     ? { after: xml.decoded("NextKeyMarker"), afterVersion: xml.get("NextVersionIdMarker") }
     : { after: xml.get("NextContinuationToken") };
   return {
-    folders: xml.all("CommonPrefixes").map((it) => it.decoded("Prefix")),
-    objects: xml.all("Contents", "Version", "DeleteMarker").filter((it) => it.get("IsLatest") !== "false"),
+    folders: xml.all("CommonPrefixes").map((entry) => entry.decoded("Prefix")),
+    objects: xml.all("Contents", "Version", "DeleteMarker").filter((entry) => entry.get("IsLatest") !== "false"),
     next: xml.get("IsTruncated") === "true" && next,
   };
 }
 
 async function listing(place) {
-  const [{ bucket, prefix, deleted }, { folders, objects, next }] = [place, await listPage(place)];
+  const { bucket, prefix, deleted } = place;
+const { folders, objects, next } = await listPage(place);
   const short = (key) => name(key.slice(folderOf(prefix).length) || "(this folder's own object)");
-  const folder = (it) => [h("a.entry", { href: href("objects", { bucket, prefix: it, deleted }) }, icon("folder"), short(it)), "", "", ""];
-  const object = (it, key = it.decoded("Key"), isDeleted = it.name === "DeleteMarker") => [
+  const folderRow = (folder) => [h("a.entry", { href: href("objects", { bucket, prefix: folder, deleted }) }, icon("folder"), short(folder)), "", "", ""];
+  const objectRow = (entry) => {
+const key = entry.decoded("Key");
+const isDeleted = entry.name === "DeleteMarker";
+return [
     h("a.entry", { href: href("object", { bucket, key }) }, icon("file"), short(key)),
-    isDeleted ? badge("deleted") : bytes(Number(it.get("Size"))),
-    time(it.get("LastModified")),
+    isDeleted ? badge("deleted") : bytes(Number(entry.get("Size"))),
+    time(entry.get("LastModified")),
     !isDeleted && button("Download", () => download(bucket, key), "small", { "aria-label": `Download ${key}` }),
-  ];
-  const rows = [...folders.map(folder), ...objects.map((it) => object(it))];
+  ]; };
+const rows = [...folders.map(folderRow), ...objects.map(objectRow)];
   const nothing = next || place.after ? empty("Nothing on this page")
     : empty(prefix ? "No object begins with this prefix" : "This bucket is empty", "Drop files here, or choose Upload.");
   return [
@@ -55,15 +59,16 @@ async function listing(place) {
 export function objectsPage({ bucket = "", prefix = "", deleted, after, afterVersion }) {
   const folder = folderOf(prefix);
   let reload;
-  const list = lazy((again) => ((reload = again), listing({ bucket, prefix, deleted, after, afterVersion })));
+  const list = lazy((again) => { reload = again; return listing({ bucket, prefix, deleted, after, afterVersion }); });
   const send = (files) => upload(bucket, folder, [...files], () => list.isConnected && reload());
-  const chooser = h("input", { type: "file", multiple: true, hidden: true, onchange: () => (send(chooser.files), (chooser.value = "")) });
+  const chooser = h("input", { type: "file", multiple: true, hidden: true, onchange: () => { send(chooser.files); chooser.value = ""; } });
   const filter = input("prefix", { type: "search", value: prefix.slice(folder.length), placeholder: "Filter by prefix", "aria-label": "Filter by prefix" });
-  const go = (parameters) => void (location.hash = href("objects", { bucket, prefix, deleted, ...parameters }));
+  const go = (parameters) => { location.hash = href("objects", { bucket, prefix, deleted, ...parameters }); };
+const onsubmit = (event) => { event.preventDefault(); go({ prefix: folder + filter.value }); };
   const toolbar = h(".toolbar",
     breadcrumbs(bucket, folder),
-    h("form", { role: "search", onsubmit: (event) => (event.preventDefault(), go({ prefix: folder + filter.value })) }, filter),
+    h("form", { role: "search", onsubmit }, filter),
     h("label.check", h("input", { type: "checkbox", checked: Boolean(deleted), onchange: () => go({ deleted: deleted ? "" : "1" }) }), "Show deleted"));
-  const dropping = { ondragover: (event) => event.preventDefault(), ondrop: (event) => (event.preventDefault(), send(event.dataTransfer.files)) };
+  const dropping = { ondragover: (event) => event.preventDefault(), ondrop: (event) => { event.preventDefault(); send(event.dataTransfer.files); } };
   return [bucketHeader(bucket, "objects", button("Upload", () => chooser.click(), "primary"), chooser), h(".card", dropping, toolbar, list)];
 }

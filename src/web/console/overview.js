@@ -44,11 +44,14 @@ export function live(render) {
   return element;
 }
 
+function checkItem(check) {
+  const label = check.status === "OK" ? badge("Note") : badge(check.status, TONES[check.status]);
+  return h("li", label, h("div", h("p", prose(check.message)), check.next_step && h("small", prose(check.next_step))));
+}
+
 function health({ status, checks }) {
-  const check = (it) => h("li", badge(it.status === "OK" ? "Note" : it.status, it.status === "OK" ? "plain" : TONES[it.status]),
-    h("div", h("p", prose(it.message)), it.next_step && h("small", prose(it.next_step))));
-  return h(`section.card.health.${TONES[status]}`, { "aria-label": "Health" },
-    h("header", h("h2", h("i.dot"), VERDICTS[status]), badge(status, TONES[status])), checks.length > 0 && h("ul.checks", checks.map(check)));
+return h(`section.card.health.${TONES[status]}`, { "aria-label": "Health" },
+    h("header", h("h2", h("i.dot"), VERDICTS[status]), badge(status, TONES[status])), checks.length > 0 && h("ul.checks", checks.map(checkItem)));
 }
 
 function tiles({ data, members }) {

@@ -33,9 +33,11 @@ async function withRetries(step) {
 async function send(object, file, signal, onProgress) {
   const headers = { "content-type": file.type || "application/octet-stream" };
   if (file.size <= PART_BYTES) return withRetries(() => put(object, file, headers, signal, onProgress));
-  const uploadId = (await withRetries(() => s3("POST", { ...object, uploads: "" }, undefined, headers))).xml.get("UploadId");
+  const created = await withRetries(() => s3("POST", { ...object, uploads: "" }, undefined, headers));
+const uploadId = created.xml.get("UploadId");
   try {
-    const [size, parts] = [Math.max(PART_BYTES, Math.ceil(file.size / PARTS_MAX)), []];
+    const size = Math.max(PART_BYTES, Math.ceil(file.size / PARTS_MAX));
+const parts = [];
     for (let start = 0; start < file.size; start += size) {
       const part = { ...object, uploadId, partNumber: parts.length + 1 };
       const etag = await withRetries(() => put(part, file.slice(start, start + size), {}, signal, (sent) => onProgress(start + sent)));
@@ -57,8 +59,11 @@ async function mayReplace(object) {
 /** Queues files for a folder of a bucket. Calls `onDone` after each that succeeds. */
 export function upload(bucket, folder, files, onDone) {
   for (const file of files) {
-    const [controller, state, object] = [new AbortController(), h("div", h("small", "Waiting")), { bucket, key: folder + file.name }];
-    const close = button("Cancel", () => (controller.abort(), row.remove()), "small");
+    const object = { bucket, key: folder + file.name };
+const controller = new AbortController();
+const state = h("div", h("small", "Waiting"));
+const cancel = () => { controller.abort(); row.remove(); };
+    const close = button("Cancel", cancel, "small");
     const row = h(".upload", h(".row", name(file.name), close), state);
     const onProgress = (sent) => show(state, meter(sent / file.size, `Upload of ${file.name}`), h("small", `${bytes(sent)} of ${bytes(file.size)}`));
     running.add(controller);
