@@ -1,6 +1,6 @@
-//! The table of admin operations. Each row gives an operation's number on the wire, its request and response types, its
-//! time limit, its handler and its [`Level`]. The server's dispatch, the CLI's typed calls, the HTTP routes and the OpenAPI
-//! document are all generated from it.
+//! The table of admin operations. Each row gives an operation's number on the wire, its request and
+//! response types, its time limit, its handler and its [`Level`]. The server's dispatch, the CLI's
+//! typed calls, the HTTP routes and the OpenAPI document are all generated from it.
 //!
 //! Each call is logged with its caller, its request and its result.
 
@@ -50,11 +50,11 @@ const DRIVE_TIMEOUT: Duration = Duration::from_secs(90);
 pub trait Operation {
     /// The name in error messages.
     const NAME: &str;
-    /// The message kind of the request. The response has the next number. Numbers are frozen, and shared with
-    /// [`crate::cluster::RpcKind`].
+    /// The message kind of the request. The response has the next number. Numbers are frozen, and
+    /// shared with [`crate::cluster::RpcKind`].
     const KIND: u16;
-    /// The time after which the node gives up with [`ErrorCode::Unavailable`]. If the operation changes anything, that answer
-    /// comes [`raft::limits::ABANDON_WAIT`] later.
+    /// The time after which the node gives up with [`ErrorCode::Unavailable`]. If the operation
+    /// changes anything, that answer comes [`raft::limits::ABANDON_WAIT`] later.
     const TIMEOUT: Duration;
     /// The level that every request needs.
     const LEVEL: Level;
@@ -125,8 +125,8 @@ pub fn path(name: &str) -> String {
     path
 }
 
-/// Declares the operations. A row ends with the level that every request needs, and then with each higher level that some
-/// requests need, as `LEVEL if PREDICATE => "the predicate in words"`.
+/// Declares the operations. A row ends with the level that every request needs, and then with each
+/// higher level that some requests need, as `LEVEL if PREDICATE => "the predicate in words"`.
 macro_rules! operations {
     ($(
         #[doc = $doc:literal]
@@ -160,12 +160,23 @@ macro_rules! operations {
         /// All operations.
         pub const TABLE: &[Row] = &[$(Row::of::<$name>($doc)),*];
 
-        /// Runs the operation with this message kind if the caller's level allows it, and returns the encoded response.
-        pub(crate) async fn dispatch(admin: &Admin, caller: Caller<'_>, kind: u16, body: &[u8]) -> RpcResult<Vec<u8>> {
+        /// Runs the operation with this message kind if the caller's level allows it, and returns
+        /// the encoded response.
+        pub(crate) async fn dispatch(
+            admin: &Admin,
+            caller: Caller<'_>,
+            kind: u16,
+            body: &[u8],
+        ) -> RpcResult<Vec<u8>> {
+            let is_poll = is_poll(admin, kind, body);
             match kind {
-                $($kind => run::<$name>(admin, caller, body, is_poll(admin, kind, body), async |request| $handler(admin, request).await).await,)*
-                _ => Err(ErrorCode::InvalidRequest
-                    .with(format!("this node has no operation {kind}: use the same version of hamster as the node"))),
+                $($kind => {
+                    let handler = async |request| $handler(admin, request).await;
+                    run::<$name>(admin, caller, body, is_poll, handler).await
+                })*
+                _ => Err(ErrorCode::InvalidRequest.with(format!(
+                    "this node has no operation {kind}: use the same version of hamster as the node"
+                ))),
             }
         }
     };
@@ -180,23 +191,27 @@ operations! {
     Tune = 9: TuneRequest => Settings, TIMEOUT, settings::tune,
         Observe,
         Operate if TuneRequest::is_change => "it changes a setting",
-        Local if TuneRequest::endangers_data => "it sets a zone, a host or the backup interval, or trusts the clock";
+        Local if TuneRequest::endangers_data
+            => "it sets a zone, a host or the backup interval, or trusts the clock";
     /// Turns encryption on, or starts a rotation of the master key.
     // It cannot be undone, and makes objects depend on a key that the operator may not have saved.
     ChangeEncryption = 11: EncryptionRequest => Encryption, TIMEOUT, encryption::change, Local;
     /// Decides whether a node can be stopped without loss of availability.
     CanStop = 17: CanStopRequest => StopVerdict, TIMEOUT, can_stop::ask, Observe;
     /// Starts to move all shards off a node or a drive.
-    // Enough drains would re-encode all objects to one drive. Only a confirmed request lowers the profile or the tolerance.
+    // Enough drains would re-encode all objects to one drive. Only a confirmed request lowers the
+    // profile or the tolerance.
     Drain = 19: ChangeRequest => ChangeReport, TIMEOUT, topology::drain,
         Operate,
-        Local if ChangeRequest::is_confirmed => "it confirms a lower profile, fewer tolerated failures or a shortage of space";
+        Local if ChangeRequest::is_confirmed
+            => "it confirms a lower profile, fewer tolerated failures or a shortage of space";
     /// Undoes a drain, or a node's removal that is not complete.
     Undrain = 21: ChangeRequest => ChangeReport, TIMEOUT, topology::undrain,
         Operate,
         Local if ChangeRequest::is_confirmed => "it confirms fewer tolerated failures";
     /// Removes a drive, or starts to remove a node.
-    // Even without force: a removal is final, and enough of them leave a single copy of the metadata.
+    // Even without force: a removal is final, and enough of them leave a single copy of the
+    // metadata.
     Remove = 23: ChangeRequest => ChangeReport, TIMEOUT, topology::remove, Local;
     /// Reports the blobs that still have a shard on a draining node or drive.
     GetDrainProgress = 25: Target => Progress, TIMEOUT, progress::drain, Observe;
@@ -223,7 +238,8 @@ operations! {
         Observe,
         Operate if JobRequest::is_change => "it starts a rotation";
     /// Starts a backup of the metadata, or returns its next bytes.
-    // With the root credential, a backup yields the secret of every access key. It also has the wrapped data keys.
+    // With the root credential, a backup yields the secret of every access key. It also has the
+    // wrapped data keys.
     ReadBackup = 39: BackupRequest => BackupChunk, TIMEOUT, backup::read, Local;
     /// Confirms the last recovery, which resumes orphan collection.
     // Orphan collection deletes the shards that a better copy of the metadata would still need.
@@ -258,7 +274,8 @@ operations! {
     // A member gets the CA's key and all data, and has the level local.
     CreateToken = 67: TokenRequest => TokenReport, TIMEOUT, token::create, Local;
     /// Adds a drive to the node that is asked, or replaces one.
-    // The node writes to the directory, and a wrong path would put shards where nobody expects them.
+    // The node writes to the directory, and a wrong path would put shards where nobody expects
+    // them.
     AddDrive = 69: AddDriveRequest => AddedDrive, DRIVE_TIMEOUT, drives::add, Local;
 }
 
@@ -268,7 +285,8 @@ async fn metrics(admin: &Admin, _: Empty) -> RpcResult<Metrics> {
     })
 }
 
-/// Whether a request only asks for a state, as programs do every second. It is logged only at the level `debug`.
+/// Whether a request only asks for a state, as programs do every second. It is logged only at the
+/// level `debug`.
 fn is_poll(admin: &Admin, kind: u16, body: &[u8]) -> bool {
     match kind {
         GetStatus::KIND | GetMetrics::KIND | GetDrainProgress::KIND | GetRemovalProgress::KIND => {
@@ -326,7 +344,14 @@ async fn run<O: Operation>(
     } = caller;
     let requirement = O::requirement(&request);
     if let Err(denial) = requirement.check(operation, level) {
-        tracing::warn!(target: AUDIT, operation, caller, %arguments, result = "denied", "admin operation");
+        tracing::warn!(
+            target: AUDIT,
+            operation,
+            caller,
+            %arguments,
+            result = "denied",
+            "admin operation"
+        );
         return Err(denial);
     }
     let finished = timeout(O::TIMEOUT, handler(request)).await;

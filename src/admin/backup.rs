@@ -1,6 +1,7 @@
 //! Hands out backups of the metadata, and confirms a recovery.
 //!
-//! A backup is exported to a temporary file in the background, and the caller then fetches it in chunks.
+//! A backup is exported to a temporary file in the background, and the caller then fetches it in
+//! chunks.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;

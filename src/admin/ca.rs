@@ -1,4 +1,5 @@
-//! Requests and reports the rotation of the CA, which [`crate::jobs::identity`] carries out on every node.
+//! Requests and reports the rotation of the CA, which [`crate::jobs::identity`] carries out on
+//! every node.
 
 use raft::state::command::{CaStep, ChangeCa, CommandKind, Outcome};
 use raft::state::record::{CaPhase, CaRecord};

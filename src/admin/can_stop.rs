@@ -41,7 +41,8 @@ pub(super) async fn ask(admin: &Admin, request: CanStopRequest) -> RpcResult<Sto
         let topology = admin.current_topology().await?;
         reason = data_objection(admin, &topology, &node).await?;
         if reason.is_none() {
-            // The barrier may have brought changes of the members, and a node may have failed meanwhile.
+            // The barrier may have brought changes of the members, and a node may have failed
+            // meanwhile.
             let drives = topology.layout.drives().iter().map(|drive| drive.id);
             let counted: Vec<DriveId> = drives
                 .filter(|drive| topology.is_verified(*drive))
@@ -103,8 +104,8 @@ async fn judge_members(
     Ok((node.clone(), objection(&status, node, counted)))
 }
 
-/// Returns the reason why the state of the other members does not allow stopping `node`, if there is one. The answer
-/// so far relies on the shards of the `counted` drives.
+/// Returns the reason why the state of the other members does not allow stopping `node`, if there
+/// is one. The answer so far relies on the shards of the `counted` drives.
 fn objection(status: &Status, node: &Member, counted: &[DriveId]) -> Option<String> {
     let others: Vec<&Member> = status
         .members
@@ -117,7 +118,8 @@ fn objection(status: &Status, node: &Member, counted: &[DriveId]) -> Option<Stri
     {
         return Some("it is the only node".to_owned());
     }
-    // A node that is draining or out may be down. While it is up, the caller counts on its shards, so all must reach it.
+    // A node that is draining or out may be down. While it is up, the caller counts on its shards,
+    // so all must reach it.
     let required: Vec<u32> = status
         .shard_holders()
         .map(|holder| holder.number)
@@ -320,7 +322,8 @@ mod tests {
         }
     }
 
-    /// Regression: the answer was yes, although the two voters that would be left could not reach each other.
+    /// Regression: the answer was yes, although the two voters that would be left could not reach
+    /// each other.
     #[test]
     fn a_leaving_node_must_be_reached_for_as_long_as_it_votes() {
         let mut status = cluster(3);

@@ -1,5 +1,5 @@
-//! Calls admin operations from the CLI, either with the certificate and the address in a node's data directory, or over
-//! the admin API with an admin key.
+//! Calls admin operations from the CLI, either with the certificate and the address in a node's
+//! data directory, or over the admin API with an admin key.
 
 use std::path::Path;
 use std::time::Duration;
@@ -105,7 +105,8 @@ impl HttpClient {
         let error: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
         Err(match (error["message"].as_str(), status) {
             (None, _) => Error::refused(format!(
-                "{endpoint} responded with {status}: check that --endpoint is the admin port of an up-to-date Hamster node"
+                "{endpoint} responded with {status}: check that --endpoint is the admin port of \
+                 an up-to-date Hamster node"
             )),
             (Some(message), 400 | 404) => Error::usage(message),
             (Some(message), 503) => Error::refused(message),

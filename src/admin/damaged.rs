@@ -1,5 +1,5 @@
-//! Lists the objects that are unavailable or lost. It reads only the index rows of their groups, and the damaged shards of
-//! blobs that have too few intact ones.
+//! Lists the objects that are unavailable or lost. It reads only the index rows of their groups,
+//! and the damaged shards of blobs that have too few intact ones.
 
 use std::collections::BTreeMap;
 
@@ -189,7 +189,8 @@ pub(super) async fn list(
     })
 }
 
-/// Reads a blob's damaged shards to learn how bad the damage is. Returns `None` if the blob is still readable.
+/// Reads a blob's damaged shards to learn how bad the damage is. Returns `None` if the blob is
+/// still readable.
 async fn examine(admin: &Admin, topology: &Topology, blob: &BlobRecord) -> Option<Damage> {
     let exists = |drive| topology.layout.position(drive).is_some();
     let is_available = |drive| topology.is_available(drive);

@@ -1,4 +1,5 @@
-//! Finds the blobs that cannot be read without some drives, for `can-stop`, `remove --force` and `--replaces`.
+//! Finds the blobs that cannot be read without some drives, for `can-stop`, `remove --force` and
+//! `--replaces`.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -21,7 +22,8 @@ use crate::text::quoted;
 
 /// Maximum number of example objects.
 const MAX_EXAMPLES: usize = 3;
-/// The time for which one operation reads damaged shards, to find out which of their blobs are lost.
+/// The time for which one operation reads damaged shards, to find out which of their blobs are
+/// lost.
 pub const EXAMINATION_TIME: Duration = Duration::from_secs(5);
 
 /// The blobs that need some drives.
@@ -72,8 +74,9 @@ pub fn unverified_drives(topology: &Topology) -> Vec<u32> {
         .collect()
 }
 
-/// Whether every stripe of a blob has enough intact blocks on the drives that `count`. Damaged shards are read if their drives are
-/// `readable`, and are otherwise given the benefit of the doubt. `None` if that is not known by the `deadline`.
+/// Whether every stripe of a blob has enough intact blocks on the drives that `count`. Damaged
+/// shards are read if their drives are `readable`, and are otherwise given the benefit of the
+/// doubt. `None` if that is not known by the `deadline`.
 pub async fn survives(
     admin: &Admin,
     blob: &BlobRecord,
@@ -103,7 +106,8 @@ pub async fn survives(
     }
 }
 
-/// Finds the blobs that depend on the `leaving` drives: they are readable when all drives are up, but not from the other `available` drives alone. The caller must have passed a read barrier.
+/// Finds the blobs that depend on the `leaving` drives: they are readable when all drives are up,
+/// but not from the other `available` drives alone. The caller must have passed a read barrier.
 pub async fn find(
     admin: &Admin,
     leaving: impl Fn(DriveId) -> bool,

@@ -24,8 +24,8 @@ use crate::text::{bytes, quoted};
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct AddDriveRequest {
-    /// The absolute path of a directory on the node's machine. It is empty, or holds a drive of the node that is missing, was
-    /// replaced, or keeps corrupting shards.
+    /// The absolute path of a directory on the node's machine. It is empty, or holds a drive of the
+    /// node that is missing, was replaced, or keeps corrupting shards.
     #[prost(string, tag = "1")]
     pub path: String,
     /// The number or the path of the drive that the new one replaces.
@@ -96,7 +96,8 @@ fn costlier_profile(admin: &Admin, change: impl FnOnce(&mut Vec<DriveRecord>)) -
         return None;
     }
     Some(format!(
-        "The profile changes from {old} to {new}, and the storage overhead from {was:.2}x to {is:.2}x; the smallest drive's size may then limit what can be stored. "
+        "The profile changes from {old} to {new}, and the storage overhead from {was:.2}x to \
+         {is:.2}x; the smallest drive's size may then limit what can be stored. "
     ))
 }
 
@@ -106,7 +107,8 @@ fn set_state(drives: &mut [DriveRecord], number: u32, state: DriveState) {
     }
 }
 
-/// Adds the record of a drive on a file system of its own, and drains the drive with the number `leaving`.
+/// Adds the record of a drive on a file system of its own, and drains the drive with the number
+/// `leaving`.
 fn add_record(drives: &mut Vec<DriveRecord>, leaving: Option<u16>) {
     if let Some(old) = leaving {
         set_state(drives, old.into(), DriveState::Draining);
@@ -135,7 +137,8 @@ async fn shard_bytes_on(admin: &Admin, number: u16) -> u64 {
     sum
 }
 
-/// Returns what the operator must agree to before a directory becomes a new drive; `None` if nothing.
+/// Returns what the operator must agree to before a directory becomes a new drive; `None` if
+/// nothing.
 async fn question(
     admin: &Admin,
     path: &str,
@@ -160,7 +163,8 @@ async fn question(
     let mut facts = match sharer {
         Some(sharer) => {
             format!(
-                "{path} is on the file system of {sharer}, so its disk may not be mounted; one failure would destroy both. "
+                "{path} is on the file system of {sharer}, so its disk may not be mounted; one \
+                 failure would destroy both. "
             )
         }
         None => costlier_profile(admin, |drives| add_record(drives, leaving)).unwrap_or_default(),
@@ -209,7 +213,8 @@ async fn reinstate(
     }
     if is_corrupting && !drive.disk().history().is_found_clean() {
         return Err(ErrorCode::FailedPrecondition.with(format!(
-            "drive {number} has kept corrupting shards: fix the cause, and repeat `hamster scrub` until it finds no damage"
+            "drive {number} has kept corrupting shards: fix the cause, and repeat `hamster scrub` \
+             until it finds no damage"
         )));
     }
     let mut question = String::new();
@@ -222,7 +227,8 @@ async fn reinstate(
     }
     if is_corrupting {
         question = format!(
-            "Drive {number} has kept corrupting shards. Has the cause been fixed, so that it can store shards again? {question}"
+            "Drive {number} has kept corrupting shards. Has the cause been fixed, so that it can \
+             store shards again? {question}"
         );
     }
     if !question.is_empty() && !is_confirmed {
@@ -255,7 +261,8 @@ async fn reinstate(
 
 fn removed_meanwhile(number: u32) -> RpcError {
     ErrorCode::FailedPrecondition.with(format!(
-        "drive {number} held no more shards and has been removed: repeat the command to learn how to use its disk as a new drive"
+        "drive {number} held no more shards and has been removed: repeat the command to learn how \
+         to use its disk as a new drive"
     ))
 }
 
@@ -285,8 +292,10 @@ pub(super) async fn add(admin: &Admin, request: AddDriveRequest) -> RpcResult<Ad
     admin.wait_for_start().await?;
     admin.metadata.read_barrier().await?;
     if admin.metadata.generation() < SAFEGUARD_GENERATION {
-        return Err(ErrorCode::FailedPrecondition
-            .with("a running node can add a drive once all members are upgraded; until then, restart it with --drive"));
+        return Err(ErrorCode::FailedPrecondition.with(
+            "a running node can add a drive once all members are upgraded; until then, \
+             restart it with --drive",
+        ));
     }
     let before = own_drives(admin)?;
     let replaces = request
@@ -319,7 +328,8 @@ pub(super) async fn add(admin: &Admin, request: AddDriveRequest) -> RpcResult<Ad
     let Some(record) = after.iter().find(|drive| drive.number == number) else {
         return Err(removed_meanwhile(number));
     };
-    // A drive has turned up that was replaced while it was missing, or that had kept corrupting shards.
+    // A drive has turned up that was replaced while it was missing, or that had kept corrupting
+    // shards.
     if replaces.is_none()
         && let Some(drive) = open_drive(admin, number)
         && (record.is_retired || drive.disk().is_corrupting())

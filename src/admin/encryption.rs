@@ -1,4 +1,5 @@
-//! The handler of `hamster encrypt` and `hamster rotate-key`. [`crate::jobs::key_rotation`] completes a rotation.
+//! The handler of `hamster encrypt` and `hamster rotate-key`. [`crate::jobs::key_rotation`]
+//! completes a rotation.
 
 use raft::state::command::{ChangeEncryption, CommandKind, Outcome};
 use raft::state::record::EncryptionRecord;
@@ -10,7 +11,8 @@ use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::config::master_keys::format_fingerprint;
 use crate::health::report::Encryption;
 
-/// Turns encryption on, or starts a rotation to the next master key. Repeating either changes nothing.
+/// Turns encryption on, or starts a rotation to the next master key. Repeating either changes
+/// nothing.
 pub(super) async fn change(admin: &Admin, request: EncryptionRequest) -> RpcResult<Encryption> {
     admin.wait_for_start().await?;
     admin.metadata.read_barrier().await?;

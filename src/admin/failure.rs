@@ -17,12 +17,14 @@ use crate::health::report::{Count, Status};
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct FailureRequest {
-    /// The nodes and drives that fail together. Drive 0 is the data directory, and takes its node with it.
+    /// The nodes and drives that fail together. Drive 0 is the data directory, and takes its node
+    /// with it.
     #[prost(message, repeated, tag = "1")]
     pub targets: Vec<Target>,
 }
 
-/// The state of the cluster after the failure and before any repair, with the faults that it has already. Field numbers are frozen.
+/// The state of the cluster after the failure and before any repair, with the faults that it has
+/// already. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct FailureReport {
     /// Whether a quorum of the voters is left. Without one, no request is served.
@@ -43,10 +45,12 @@ pub struct FailureReport {
     /// Some objects that become unreadable, as `bucket/key`.
     #[prost(string, repeated, tag = "6")]
     pub examples: Vec<String>,
-    /// The other drives that count as failed, because they have not verified their shards since their start.
+    /// The other drives that count as failed, because they have not verified their shards since
+    /// their start.
     #[prost(uint32, tag = "7")]
     pub unverified_drives: u32,
-    /// The links between the remaining nodes that are faulty or down. Their ends may be unable to read more blobs than `unreadable`.
+    /// The links between the remaining nodes that are faulty or down. Their ends may be unable to
+    /// read more blobs than `unreadable`.
     #[prost(uint32, tag = "8")]
     pub faulty_links: u32,
 }

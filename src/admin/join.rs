@@ -55,13 +55,15 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
                 .as_ref()
                 .map_or(Bytes16::default(), |member| member.record.node_id),
         );
-        // The errors below name members and objects, so a used or revoked token must not get that far.
+        // The errors below name members and objects, so a used or revoked token must not get that
+        // far.
         if let Some(refusal) = preview_refusal(admin, &join).await?
             && refusal != JoinRefusal::ReplacesNonMember
         {
             return Err(refused(admin, refusal, &candidate.name));
         }
-        // A retry after a lost response replaces nothing, although the name may now match the candidate itself.
+        // A retry after a lost response replaces nothing, although the name may now match the
+        // candidate itself.
         let is_retry = admin
             .metadata
             .members()
@@ -111,8 +113,8 @@ async fn preview_refusal(admin: &Admin, join: &Join) -> RpcResult<Option<JoinRef
     }
 }
 
-/// Refuses a new node at the address of a member that it does not replace. It may be that member on a bare mount point, with
-/// another host name.
+/// Refuses a new node at the address of a member that it does not replace. It may be that member on
+/// a bare mount point, with another host name.
 async fn check_address(admin: &Admin, join: &Join) -> RpcResult<()> {
     let Some(new) = &join.member else {
         return Ok(());
@@ -143,7 +145,8 @@ async fn check_address(admin: &Admin, join: &Join) -> RpcResult<()> {
     Err(identity_taken(&conflict, holder, "--advertise"))
 }
 
-/// Refuses to readmit a member that is up, or whose metadata may have writes that the recovered cluster lacks.
+/// Refuses to readmit a member that is up, or whose metadata may have writes that the recovered
+/// cluster lacks.
 async fn check_readmission(
     admin: &Admin,
     node: NodeId,
@@ -170,24 +173,28 @@ async fn check_readmission(
     let message = match lack {
         Lack::Nothing => return Ok(()),
         Lack::LaterWrites => format!(
-            "this node's metadata reaches {}, but the cluster was recovered from {kept}, and lacks the writes in between: stop the \
-             cluster and run `hamster recover` on this node, or accept the loss with --force",
+            "this node's metadata reaches {}, but the cluster was recovered from {kept}, and \
+             lacks the writes in between: stop the cluster and run `hamster recover` on this \
+             node, or accept the loss with --force",
             position.end
         ),
         Lack::BetterRecovery(own) => format!(
-            "this node holds a recovery from {own}, but the cluster was recovered from {kept}, and lacks the writes in between: stop \
-             the cluster, start this node and readmit the others through it, or accept the loss with --force"
+            "this node holds a recovery from {own}, but the cluster was recovered from {kept}, \
+             and lacks the writes in between: stop the cluster, start this node and readmit the \
+             others through it, or accept the loss with --force"
         ),
         Lack::WritesSinceRecovery(own) => format!(
-            "this node holds a recovery from {own}; the cluster was recovered from {kept}, so it has every write from before that \
-             recovery, but may lack what clients wrote to this node after it: keep the cluster, and give those writes up with --force"
+            "this node holds a recovery from {own}; the cluster was recovered from {kept}, so it \
+             has every write from before that recovery, but may lack what clients wrote to this \
+             node after it: keep the cluster, and give those writes up with --force"
         ),
     };
     Err(ErrorCode::DataLoss.with(message))
 }
 
-/// Refuses to replace a member that is up. Returns the drives that repair cannot rely on, and the blobs that it could not
-/// rebuild from the others. The state machine counts those again, and makes the decision.
+/// Refuses to replace a member that is up. Returns the drives that repair cannot rely on, and the
+/// blobs that it could not rebuild from the others. The state machine counts those again, and makes
+/// the decision.
 async fn check_replacement(admin: &Admin, member: &Member) -> RpcResult<(Vec<u32>, Dependents)> {
     if admin.peers.cluster.is_reachable(member.number) {
         return Err(ErrorCode::FailedPrecondition.with(format!(
@@ -215,11 +222,12 @@ fn name_taken(admin: &Admin, name: &str) -> RpcError {
     }
 }
 
-/// Returns the error for a node without data that might be `member`. If it really is a new node, another value of `flag` resolves the conflict.
+/// Returns the error for a node without data that might be `member`. If it really is a new node,
+/// another value of `flag` resolves the conflict.
 fn identity_taken(conflict: &str, member: &MemberRecord, flag: &str) -> RpcError {
     ErrorCode::NameTaken.with(format!(
-        "{conflict}: if this is that member, mount its volume and start it again; if its data is lost for good, add \
-         --replaces {}; otherwise give this node another {flag}",
+        "{conflict}: if this is that member, mount its volume and start it again; if its data is \
+         lost for good, add --replaces {}; otherwise give this node another {flag}",
         NodeId(member.node_id.to_bytes())
     ))
 }
@@ -227,31 +235,37 @@ fn identity_taken(conflict: &str, member: &MemberRecord, flag: &str) -> RpcError
 fn refused(admin: &Admin, refusal: JoinRefusal, name: &str) -> RpcError {
     use ErrorCode::{Denied, FailedPrecondition, NotFound};
     match refusal {
-        JoinRefusal::TokenUsed => {
-            Denied.with("another node has joined with this token: make a new token with `hamster token`")
+        JoinRefusal::TokenUsed => Denied
+            .with("another node has joined with this token: make a new token with `hamster token`"),
+        JoinRefusal::TokenExpired => {
+            Denied.with("the token has expired: make another with `hamster token`")
         }
-        JoinRefusal::TokenExpired => Denied.with("the token has expired: make another with `hamster token`"),
         JoinRefusal::IssuerRemoved => Denied.with(
-            "the node that made this token is not a member: make another with `hamster token` at a member",
+            "the node that made this token is not a member: make another with `hamster token` at \
+             a member",
         ),
-        JoinRefusal::IdTaken => {
-            Denied.with("a member with another key has this node's id: join with a new data directory")
-        }
+        JoinRefusal::IdTaken => Denied
+            .with("a member with another key has this node's id: join with a new data directory"),
         JoinRefusal::Removed => {
             Denied.with("this node was removed from the cluster: join with a new data directory")
         }
         JoinRefusal::NameTaken => name_taken(admin, name),
-        JoinRefusal::ReplacesNonMember => {
-            NotFound.with("the member that --replaces names has just been removed: see `hamster status`")
+        JoinRefusal::ReplacesNonMember => NotFound
+            .with("the member that --replaces names has just been removed: see `hamster status`"),
+        JoinRefusal::WouldLoseData(lost) => ErrorCode::DataLoss.with(format!(
+            "the replacement leaves {} blobs with too few intact shards, and may lose them",
+            lost.blobs
+        )),
+        JoinRefusal::NotAMember => NotFound.with(
+            "the cluster's metadata does not know this node, so its shards cannot be used: \
+             join with a new data directory",
+        ),
+        JoinRefusal::TooOld(generation) => FailedPrecondition.with(format!(
+            "the cluster has reached generation {generation}, which this binary does not \
+             support: use a later version"
+        )),
+        JoinRefusal::Full => {
+            FailedPrecondition.with("the cluster has used all of its 65,535 member numbers")
         }
-        JoinRefusal::WouldLoseData(lost) => {
-            ErrorCode::DataLoss.with(format!("the replacement leaves {} blobs with too few intact shards, and may lose them", lost.blobs))
-        }
-        JoinRefusal::NotAMember => {
-            NotFound.with("the cluster's metadata does not know this node, so its shards cannot be used: join with a new data directory")
-        }
-        JoinRefusal::TooOld(generation) => FailedPrecondition
-            .with(format!("the cluster has reached generation {generation}, which this binary does not support: use a later version")),
-        JoinRefusal::Full => FailedPrecondition.with("the cluster has used all of its 65,535 member numbers"),
     }
 }

@@ -1,7 +1,8 @@
 //! The levels of admin operations, and of their callers.
 //!
-//! Object Lock binds the root credential, so no S3 credential may reach an operation that can destroy stored data, by itself or
-//! together with other calls. The table in [`super::api`] assigns the levels, and its dispatch enforces them.
+//! Object Lock binds the root credential, so no S3 credential may reach an operation that can
+//! destroy stored data, by itself or together with other calls. The table in [`super::api`] assigns
+//! the levels, and its dispatch enforces them.
 
 use std::fmt;
 
@@ -18,7 +19,8 @@ pub enum Level {
     Observe,
     /// It changes the cluster, but can neither destroy data nor give up redundancy.
     Operate,
-    /// It can destroy data, give up redundancy or hand out the cluster's keys. Only a node's own key has this level.
+    /// It can destroy data, give up redundancy or hand out the cluster's keys. Only a node's own
+    /// key has this level.
     Local,
 }
 
@@ -51,7 +53,8 @@ impl Requirement {
             return Ok(());
         }
         let next_step = if self.level == Level::Local {
-            "no S3 credential has that level, so run the `hamster` command on a node's machine, with --data-dir instead of --endpoint"
+            "no S3 credential has that level, so run the `hamster` command on a node's machine, \
+             with --data-dir instead of --endpoint"
         } else {
             "this key is read-only, so use the root credential or an admin key"
         };

@@ -52,7 +52,8 @@ pub struct BlobLocation {
     /// Its size, bytes.
     #[prost(uint64, tag = "2")]
     pub bytes: u64,
-    /// The number of shards that a read needs. That many shards come first and hold the data; the rest hold parity or copies.
+    /// The number of shards that a read needs. That many shards come first and hold the data; the
+    /// rest hold parity or copies.
     #[prost(uint32, tag = "3")]
     pub data_shards: u32,
     /// Its shards.
@@ -69,7 +70,8 @@ pub struct ShardLocation {
     /// The number of its drive on that node.
     #[prost(uint32, tag = "2")]
     pub drive: u32,
-    /// `available`, `down` while its drive is, `damaged`, or `missing` if no drive of the cluster has it.
+    /// `available`, `down` while its drive is, `damaged`, or `missing` if no drive of the cluster
+    /// has it.
     #[prost(string, tag = "3")]
     pub state: String,
 }

@@ -1,7 +1,8 @@
 //! Administration of a running node.
 //!
-//! [`api`] declares the operations, `Admin` runs them on the Raft core (core 0), and the CLI calls them through `client`.
-//! Every decision is made here, so the CLI only prints, asks and polls. `crate::web` offers them over HTTP.
+//! [`api`] declares the operations, `Admin` runs them on the Raft core (core 0), and the CLI calls
+//! them through `client`. Every decision is made here, so the CLI only prints, asks and polls.
+//! `crate::web` offers them over HTTP.
 
 pub mod api;
 pub(crate) mod backup;
@@ -94,9 +95,11 @@ impl Admin {
         self.peers.cluster.local().node_drives()
     }
 
-    /// Returns the topology, and waits until the census includes everything that was acknowledged before.
+    /// Returns the topology, and waits until the census includes everything that was acknowledged
+    /// before.
     ///
-    /// The order matters. A drive commits the list of its missing shards before it reports itself as verified, so only a barrier after that report is sure to include the list.
+    /// The order matters. A drive commits the list of its missing shards before it reports itself
+    /// as verified, so only a barrier after that report is sure to include the list.
     async fn current_topology(&self) -> RpcResult<Topology> {
         loop {
             let topology = self.peers.cluster.topology();
@@ -179,7 +182,8 @@ impl Handler for Admin {
     }
 }
 
-/// Finds the member that `text` identifies by name, number or id. `describe` returns those three for a member.
+/// Finds the member that `text` identifies by name, number or id. `describe` returns those three
+/// for a member.
 ///
 /// # Errors
 /// No member matches, or the text is the name of one member and the number or id of another.

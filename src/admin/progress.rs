@@ -1,4 +1,5 @@
-//! Reports the progress of a drain and a removal, and starts, cancels and reports `optimize` and the scrub.
+//! Reports the progress of a drain and a removal, and starts, cancels and reports `optimize` and
+//! the scrub.
 
 use engine::placement::PARTITIONS;
 use engine::placement::group::{BlobCount, Group};
@@ -195,7 +196,8 @@ pub(super) async fn drain(admin: &Admin, target: Target) -> RpcResult<Progress> 
     Ok(progress)
 }
 
-/// Reports a removal. It skips the read barrier, which might never complete on a node that is being removed.
+/// Reports a removal. It skips the read barrier, which might never complete on a node that is being
+/// removed.
 pub(super) async fn removal(admin: &Admin, target: Target) -> RpcResult<Progress> {
     let members = admin.metadata.members();
     let member = members
@@ -211,7 +213,10 @@ pub(super) async fn removal(admin: &Admin, target: Target) -> RpcResult<Progress
     };
     let mut progress = Progress::new(state, BlobCount::default());
     if state == ProgressState::Running {
-        progress.obstacle = "the node has not given up its vote, which needs a quorum of the other voters: start those that are down".to_owned();
+        progress.obstacle =
+            "the node has not given up its vote, which needs a quorum of the other voters: start \
+             those that are down"
+                .to_owned();
     }
     Ok(progress)
 }
@@ -290,12 +295,15 @@ async fn planned(admin: &Admin, topology: &Topology, is_left: impl Fn(&Group) ->
         .iter()
         .find_map(|job| job.error_within(REPAIR_BACKOFF_MAX));
     let obstacle = if !is_readable {
-        "they cannot be read: bring back the nodes or drives that are down, or see `hamster damaged`".to_owned()
+        "they cannot be read: bring back the nodes or drives that are down, or see `hamster \
+         damaged`"
+            .to_owned()
     } else if !has_step {
         let obstacle = health::why_stuck(&status);
         format!("{}: {}", obstacle.cause, obstacle.next_step)
     } else if let Some(error) = error
-        // A large blob takes long without changing the counts, so failed steps count only while no other runs.
+        // A large blob takes long without changing the counts, so failed steps count only while no
+        // other runs.
         && !is_any_step_running(admin, &status)
     {
         format!("{error}; see `hamster jobs`")
@@ -315,7 +323,8 @@ fn is_planned(job: &str) -> bool {
 }
 
 fn is_any_step_running(admin: &Admin, status: &Status) -> bool {
-    // The first report is this node's. Its jobs are sums, which count as running while work is pending.
+    // The first report is this node's. Its jobs are sums, which count as running while work is
+    // pending.
     let mut peers_jobs = status.all().skip(1).flat_map(|peer| &peer.jobs);
     let own_jobs = admin.monitoring.stats.jobs();
     peers_jobs.any(|job| job.running && is_planned(&job.name))

@@ -16,7 +16,8 @@ use crate::text::quoted;
 /// The maximum number of names without a bucket on a page.
 const ABSENT_PER_PAGE: usize = 256;
 
-/// The request of [`super::api::ChangeQuota`]. An absent limit stays as it is, and 0 removes it. Field numbers are frozen.
+/// The request of [`super::api::ChangeQuota`]. An absent limit stays as it is, and 0 removes it.
+/// Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct QuotaRequest {
@@ -42,7 +43,8 @@ impl QuotaRequest {
     }
 }
 
-/// A bucket's usage and quota. The usage is absent until the bucket is counted. Field numbers are frozen.
+/// A bucket's usage and quota. The usage is absent until the bucket is counted. Field numbers are
+/// frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct UsageReport {
     /// The bucket.
@@ -128,7 +130,9 @@ pub(super) async fn change(admin: &Admin, request: QuotaRequest) -> RpcResult<Us
             Outcome::Done => {}
             Outcome::NoSuchBucket => {
                 return Err(ErrorCode::NotFound.with(format!(
-                    "the bucket {bucket} does not exist: create it first, or finish the upgrade of the cluster", bucket = quoted(&bucket)
+                    "the bucket {bucket} does not exist: create it first, or finish the upgrade \
+                     of the cluster",
+                    bucket = quoted(&bucket)
                 )));
             }
             other => return Err(unexpected(&other)),
@@ -178,7 +182,8 @@ pub(super) async fn list(
     })
 }
 
-/// Merges a page of buckets with the first `quotas` of the same range of names, of which at most `quotas_max` were read.
+/// Merges a page of buckets with the first `quotas` of the same range of names, of which at most
+/// `quotas_max` were read.
 fn merge(
     mut buckets: Vec<(String, UsageRecord)>,
     quotas: Vec<(String, UsageRecord)>,

@@ -25,7 +25,8 @@ use crate::text::quoted;
 /// The shortest out delay and scrub interval.
 const SHORTEST_TIME: Duration = Duration::from_secs(1);
 
-/// The request of [`super::api::Tune`]. An absent field stays as it is, and 0 restores the default. Field numbers are frozen.
+/// The request of [`super::api::Tune`]. An absent field stays as it is, and 0 restores the default.
+/// Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct TuneRequest {
@@ -78,8 +79,9 @@ impl TuneRequest {
         *self != query
     }
 
-    /// Whether the request can cost data. False labels let shards gather in one failure domain while `status` reports a
-    /// tolerance, a short backup interval displaces all earlier backups, and a wrong clock expires objects early.
+    /// Whether the request can cost data. False labels let shards gather in one failure domain
+    /// while `status` reports a tolerance, a short backup interval displaces all earlier backups,
+    /// and a wrong clock expires objects early.
     pub(super) fn endangers_data(&self) -> bool {
         self.zone.is_some()
             || self.host.is_some()
@@ -162,7 +164,8 @@ pub struct ProfileReport {
     /// The profile that applies after the request, as `K+M`.
     #[prost(string, tag = "2")]
     pub profile: String,
-    /// The pinned profile after the request. It differs from `profile` if the drives cannot hold it.
+    /// The pinned profile after the request. It differs from `profile` if the drives cannot hold
+    /// it.
     #[prost(string, optional, tag = "3")]
     pub pinned: Option<String>,
     /// The consequences, one sentence each.

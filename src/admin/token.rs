@@ -1,4 +1,5 @@
-//! Issues join tokens at a running node. `hamster token` also works without one: it signs with the keys in the data directory.
+//! Issues join tokens at a running node. `hamster token` also works without one: it signs with the
+//! keys in the data directory.
 
 use std::time::Duration;
 
@@ -17,7 +18,8 @@ pub struct TokenRequest {
     /// The token's lifetime, milliseconds; at most 720 hours.
     #[prost(uint64, tag = "1")]
     pub ttl_ms: u64,
-    /// The `HOST:PORT` at which the new node reaches this member; by default its advertised address.
+    /// The `HOST:PORT` at which the new node reaches this member; by default its advertised
+    /// address.
     #[prost(string, optional, tag = "2")]
     pub address: Option<String>,
 }

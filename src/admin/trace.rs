@@ -1,4 +1,5 @@
-//! The handler of `hamster trace`, which polls. The node that is asked polls the other members in turn.
+//! The handler of `hamster trace`, which polls. The node that is asked polls the other members in
+//! turn.
 
 use engine::io::spawn_urgent;
 use engine::transport::wire;
@@ -12,7 +13,8 @@ use super::api::{Operation, ReadTrace};
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::telemetry::trace::{Filter, TRACES_MAX, TracedRequest};
 
-/// The maximum number of requests in a response. Their size stays below the limit of the cluster port.
+/// The maximum number of requests in a response. Their size stays below the limit of the cluster
+/// port.
 const PAGE_REQUESTS_MAX: usize = 8000;
 
 /// The maximum number of buckets and statuses in a filter. Every S3 request is compared with each.
@@ -22,7 +24,8 @@ const FILTER_VALUES_MAX: usize = 100;
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct TraceRequest {
-    /// A random number that names the trace. The first request with it starts the trace, which ends 5 s after the last.
+    /// A random number that names the trace. The first request with it starts the trace, which ends
+    /// 5 s after the last.
     #[prost(fixed64, tag = "1")]
     pub id: u64,
     /// The requests to trace.

@@ -50,7 +50,12 @@ pub fn run(Flags { file, remote }: &Flags, out: Out<'_>) -> Result<()> {
     files::rename(&draft, file)?;
     let totals = summary.totals;
     let (_, index) = summary.end.unwrap_or_default();
-    let report = serde_json::json!({ "bytes": size, "buckets": totals.buckets, "objects": totals.objects, "log_index": index });
+    let report = serde_json::json!({
+        "bytes": size,
+        "buckets": totals.buckets,
+        "objects": totals.objects,
+        "log_index": index,
+    });
     let buckets = counted(totals.buckets, "bucket");
     let objects = counted(totals.objects, "object");
     let text = format!(

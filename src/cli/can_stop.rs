@@ -1,4 +1,5 @@
-//! `hamster can-stop`: checks whether a node can be stopped, for example for an upgrade, without loss of availability.
+//! `hamster can-stop`: checks whether a node can be stopped, for example for an upgrade, without
+//! loss of availability.
 
 use super::Out;
 use super::remote::Remote;

@@ -15,14 +15,16 @@ pub struct Flags {
     remote: Remote,
     #[command(subcommand)]
     action: Action,
-    /// Do not ask for confirmation, even if the directory is small or shares a file system, objects will take more space, or shards will move out of the data directory
+    /// Do not ask for confirmation, even if the directory is small or shares a file system, objects
+    /// will take more space, or shards will move out of the data directory
     #[arg(long, global = true)]
     yes: bool,
 }
 
 #[derive(clap::Subcommand)]
 enum Action {
-    /// Add an empty directory as a drive, or reattach a drive that has moved, was replaced or kept corrupting data
+    /// Add an empty directory as a drive, or reattach a drive that has moved, was replaced or kept
+    /// corrupting data
     Add {
         /// The directory
         path: PathBuf,
@@ -96,7 +98,8 @@ fn add(
     };
     for number in &added.retired {
         text.push_str(&format!(
-            "drive {number} is being drained, and disappears from `hamster drive list` once it is empty; then remove its --drive flag\n"
+            "drive {number} is being drained, and disappears from `hamster drive list` once it is \
+             empty; then remove its --drive flag\n"
         ));
     }
     remote.print(out, &added, &text)

@@ -12,7 +12,8 @@ pub fn run(connection: &Connection, out: Out<'_>) -> Result<()> {
     print_line(
         out,
         format_args!(
-            "the cluster encrypts new objects with the master key {}: keep a copy of that key, because they cannot be read without it",
+            "the cluster encrypts new objects with the master key {}: keep a copy of that key, \
+             because they cannot be read without it",
             state.master_key
         ),
     )

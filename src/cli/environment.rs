@@ -1,12 +1,14 @@
-//! Reads flags from environment variables: `--data-dir` is `HAMSTER_DATA_DIR`, and so on. The command line takes
-//! precedence.
+//! Reads flags from environment variables: `--data-dir` is `HAMSTER_DATA_DIR`, and so on. The
+//! command line takes precedence.
 
 use clap::builder::BoolishValueParser;
 use clap::{Arg, ArgAction, Command};
 
-/// The verbs that take all their flags from the environment. The others take only `--data-dir`: their `--node` means another node.
+/// The verbs that take all their flags from the environment. The others take only `--data-dir`:
+/// their `--node` means another node.
 const NODE_VERBS: [&str; 4] = ["init", "join", "serve", "quickstart"];
-/// Flags that hold secrets. Their variables are read like those of the root credential, not by clap.
+/// Flags that hold secrets. Their variables are read like those of the root credential, not by
+/// clap.
 const SECRET_FLAGS: [&str; 2] = ["token", "token-file"];
 /// The values that turn a switch off.
 const OFF: [&str; 4] = ["0", "false", "no", "off"];
@@ -16,7 +18,8 @@ pub fn environment(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// Binds the flags of a verb to environment variables. Commas separate the values of a repeatable flag.
+/// Binds the flags of a verb to environment variables. Commas separate the values of a repeatable
+/// flag.
 pub fn with_variables(verb: Command) -> Command {
     let takes_all = NODE_VERBS.contains(&verb.get_name());
     verb.mut_args(|flag| {

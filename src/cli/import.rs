@@ -1,4 +1,5 @@
-//! `hamster import`: copies buckets from another S3 server, and reports the progress and the result.
+//! `hamster import`: copies buckets from another S3 server, and reports the progress and the
+//! result.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -44,9 +45,15 @@ pub struct Flags {
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
     /// Number of keys that are copied at the same time
-    #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=256))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 16,
+        value_parser = clap::value_parser!(u16).range(1..=256)
+    )]
     jobs: u16,
-    /// Make the buckets mirror the source: delete versions and settings that it lacks, and weaken locks to match it, even those that clients created in Hamster
+    /// Make the buckets mirror the source: delete versions and settings that it lacks, and weaken
+    /// locks to match it, even those that clients created in Hamster
     #[arg(long)]
     delete: bool,
     /// Print each finding, and then the totals, as one line of JSON

@@ -16,7 +16,12 @@ pub struct Flags {
     #[arg(long, value_name = "DIR", default_value = config::DATA_DIR)]
     data_dir: PathBuf,
     /// Address of the cluster port, for traffic between nodes
-    #[arg(long, value_name = "IP:PORT", default_value_t = config::LISTEN_ADDRESS, value_parser = parse_address)]
+    #[arg(
+        long,
+        value_name = "IP:PORT",
+        default_value_t = config::LISTEN_ADDRESS,
+        value_parser = parse_address
+    )]
     listen: SocketAddr,
     /// Host name or address that other nodes connect to [default: --listen]
     #[arg(long, value_name = "HOST:PORT", value_parser = config::parse_host_port)]
@@ -34,13 +39,15 @@ pub struct Labels {
     /// Name of the node, unique in the cluster [default: the host name]
     #[arg(long, value_name = "NAME", help_heading = "New node")]
     node: Option<String>,
-    /// Name of the physical machine, not an address; shards are spread across machines [default: the host name]
+    /// Name of the physical machine, not an address; shards are spread across machines [default:
+    /// the host name]
     #[arg(long, value_name = "NAME", help_heading = "New node")]
     host: Option<String>,
     /// Zone of the node, such as a rack; shards are spread across zones first [default: default]
     #[arg(long, value_name = "NAME", help_heading = "New node")]
     zone: Option<String>,
-    /// Storage capacity, such as 10TiB; sets the node's share of new shards [default: the size of its drives]
+    /// Storage capacity, such as 10TiB; sets the node's share of new shards [default: the size of
+    /// its drives]
     #[arg(long, value_name = "SIZE", value_parser = parse_bytes, help_heading = "New node")]
     capacity: Option<u64>,
 }

@@ -1,4 +1,5 @@
-//! `hamster optimize` and `hamster scrub`, which start and watch a job, and `hamster jobs`, which shows all jobs.
+//! `hamster optimize` and `hamster scrub`, which start and watch a job, and `hamster jobs`, which
+//! shows all jobs.
 
 use super::Out;
 use super::remote::Remote;

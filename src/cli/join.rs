@@ -49,7 +49,8 @@ impl TokenFlags {
 pub struct JoinFlags {
     #[command(flatten)]
     pub token: TokenFlags,
-    /// Name, number or id of a permanently lost member that the new node replaces; with --peer, its id
+    /// Name, number or id of a permanently lost member that the new node replaces; with --peer, its
+    /// id
     #[arg(long, value_name = "NODE", help_heading = "Joining")]
     pub replaces: Option<String>,
     /// With --replaces or --readmit: go ahead even if objects will be lost
@@ -92,8 +93,8 @@ impl JoinFlags {
         };
         let Ok(id) = text.parse() else {
             return Err(Error::usage(format!(
-                "--replaces {text}: with --peer, give the member's id, which the waiting node logs; a name or a number could later \
-                 match a member that is intact"
+                "--replaces {text}: with --peer, give the member's id, which the waiting node \
+                 logs; a name or a number could later match a member that is intact"
             )));
         };
         Ok(Replaces::FormerSelf {
@@ -109,7 +110,8 @@ pub struct Flags {
     /// Data directory to create
     #[arg(long, value_name = "DIR", default_value = config::DATA_DIR)]
     data_dir: PathBuf,
-    /// Address of the cluster port, for traffic between nodes [default: 127.0.0.1:7946; with --readmit, the last one]
+    /// Address of the cluster port, for traffic between nodes [default: 127.0.0.1:7946; with
+    /// --readmit, the last one]
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
     listen: Option<SocketAddr>,
     /// Host name or address that other nodes connect to [default: --listen]
@@ -120,7 +122,8 @@ pub struct Flags {
     /// Rejoin as the same member and keep its shards; its old log and metadata are set aside
     #[arg(long, conflicts_with = "replaces", help_heading = "Joining")]
     readmit: bool,
-    /// With --readmit: a surviving drive of a node whose data directory is lost; repeat it for each drive
+    /// With --readmit: a surviving drive of a node whose data directory is lost; repeat it for each
+    /// drive
     #[arg(long, value_name = "DIR", help_heading = "Joining")]
     drive: Vec<PathBuf>,
     #[command(flatten)]
@@ -185,7 +188,8 @@ fn readmit(flags: &Flags, token: &str, new: NodeRecord, out: Out<'_>) -> Result<
             print_line(
                 out,
                 format_args!(
-                    "this node has no readable metadata: it will fetch the cluster's metadata, and keep its shards"
+                    "this node has no readable metadata: it will fetch the cluster's metadata, \
+                     and keep its shards"
                 ),
             )?;
         }
@@ -196,20 +200,22 @@ fn readmit(flags: &Flags, token: &str, new: NodeRecord, out: Out<'_>) -> Result<
         print_line(
             out,
             format_args!(
-                "drive {number} ({path}) was not named, and counts as missing: if it has survived, repeat this command with a new token and --drive {path}"
+                "drive {number} ({path}) was not named, and counts as missing: if it has \
+                 survived, repeat this command with a new token and --drive {path}"
             ),
         )?;
     }
     Ok(record)
 }
 
-/// Returns the record of the member that is readmitted: from its identity, or else from its drives and the record `new`.
+/// Returns the record of the member that is readmitted: from its identity, or else from its drives
+/// and the record `new`.
 fn returning(flags: &Flags, new: NodeRecord) -> Result<NodeRecord> {
     if !identity::exists(&flags.data_dir) {
         let node = drives::owner(&flags.drive)?.ok_or_else(|| {
             Error::refused(format!(
-                "{} holds no identity: name the node's surviving drives with --drive; if it ran without any, give an empty --data-dir \
-                 and --replaces instead of --readmit",
+                "{} holds no identity: name the node's surviving drives with --drive; if it ran \
+                 without any, give an empty --data-dir and --replaces instead of --readmit",
                 flags.data_dir.display()
             ))
         })?;

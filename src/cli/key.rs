@@ -56,7 +56,11 @@ enum Action {
         #[command(flatten)]
         settings: Settings,
         /// Remove all of the key's permissions
-        #[arg(long, conflicts_with_all = ["read", "write", "policy", "admin", "read_only_admin"], help_heading = "Permissions")]
+        #[arg(
+            long,
+            conflicts_with_all = ["read", "write", "policy", "admin", "read_only_admin"],
+            help_heading = "Permissions"
+        )]
         no_permissions: bool,
     },
     /// Give a key a new pair; the old pair, its presigned URLs and its sessions stop working
@@ -94,23 +98,34 @@ struct Settings {
     /// Allow getting and listing the objects of this bucket, or of all buckets with '*'; repeatable
     #[arg(long, value_name = "BUCKET", help_heading = "Permissions")]
     read: Vec<String>,
-    /// Allow creating this bucket, and putting and deleting its objects; this does not include --read
+    /// Allow creating this bucket, and putting and deleting its objects; this does not include
+    /// --read
     #[arg(long, value_name = "BUCKET", help_heading = "Permissions")]
     write: Vec<String>,
     /// File with a policy in AWS's JSON; - for standard input
     #[arg(long, value_name = "FILE", help_heading = "Permissions")]
     policy: Option<PathBuf>,
-    /// Allow everything in S3 that no policy denies; without --policy, also allow managing keys and operating the cluster
+    /// Allow everything in S3 that no policy denies; without --policy, also allow managing keys and
+    /// operating the cluster
     #[arg(long, help_heading = "Permissions")]
     admin: bool,
     /// Allow read-only admin commands and viewing the console; this gives no access to objects
-    #[arg(long, conflicts_with_all = ["admin", "policy", "oidc_issuer"], help_heading = "Permissions")]
+    #[arg(
+        long,
+        conflicts_with_all = ["admin", "policy", "oidc_issuer"],
+        help_heading = "Permissions"
+    )]
     read_only_admin: bool,
     /// When the key expires: after a time such as 90d, on a date such as 2030-01-31 (UTC), or never
     #[arg(long, value_name = "WHEN", value_parser = parse_expiry)]
     expires: Option<u64>,
     /// URL of the OpenID Connect issuer whose tokens may assume this role
-    #[arg(long, value_name = "URL", requires_all = ["oidc_audience", "oidc_subject"], help_heading = "Web identity")]
+    #[arg(
+        long,
+        value_name = "URL",
+        requires_all = ["oidc_audience", "oidc_subject"],
+        help_heading = "Web identity"
+    )]
     oidc_issuer: Option<String>,
     /// Audience that a token must have
     #[arg(
@@ -303,7 +318,8 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
     // An earlier version ignores the field in the request.
     if wants_read_only_admin && !key.read_only_admin {
         return Err(Error::failed(format!(
-            "the key {} was stored without --read-only-admin, which the node does not support: upgrade all nodes, and run `hamster key update`",
+            "the key {} was stored without --read-only-admin, which the node does not support: \
+             upgrade all nodes, and run `hamster key update`",
             key.name
         )));
     }

@@ -1,4 +1,5 @@
-//! `hamster completions` and `hamster help --man`: shell completions and manual pages, generated from the table of verbs.
+//! `hamster completions` and `hamster help --man`: shell completions and manual pages, generated
+//! from the table of verbs.
 
 use std::path::Path;
 
@@ -16,7 +17,8 @@ pub struct Flags {
     shell: Shell,
 }
 
-/// Returns the command line for completions and manual pages, which list each verb by its summary alone.
+/// Returns the command line for completions and manual pages, which list each verb by its summary
+/// alone.
 fn command() -> Command {
     let verbs = verbs::all().map(|verb| {
         verb.command()

@@ -1,8 +1,8 @@
 //! The command line. One table of verbs (subcommands) drives both dispatch and help.
 //!
-//! A flag may be spelled `--data-dir` or `-data-dir`. Exit codes: 0 success, 1 failed while running, 2 wrong command
-//! line, 3 refused to start or could not ask the node (`Error::exit_code`); 128 + signal if a second signal ended
-//! `serve`.
+//! A flag may be spelled `--data-dir` or `-data-dir`. Exit codes: 0 success, 1 failed while
+//! running, 2 wrong command line, 3 refused to start or could not ask the node
+//! (`Error::exit_code`); 128 + signal if a second signal ended `serve`.
 
 mod backup;
 mod can_stop;
@@ -103,7 +103,8 @@ pub fn print_line(out: Out<'_>, text: std::fmt::Arguments<'_>) -> Result<()> {
     }
 }
 
-/// Writes and flushes the output of a verb that runs until it is stopped. Returns false once the reader has closed the pipe.
+/// Writes and flushes the output of a verb that runs until it is stopped. Returns false once the
+/// reader has closed the pipe.
 fn write_unless_closed(out: Out<'_>, text: &str) -> Result<bool> {
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(false),
@@ -135,7 +136,10 @@ fn overview() -> String {
             text.push_str(&format!("  {:<12}{}\n", verb.name, verb.summary));
         }
     }
-    text.push_str("\nRun `hamster help VERB` for a verb's flags and examples. To try Hamster, run `hamster quickstart`.\n");
+    text.push_str(
+        "\nRun `hamster help VERB` for a verb's flags and examples. To try Hamster, run `hamster \
+         quickstart`.\n",
+    );
     text
 }
 

@@ -48,7 +48,8 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         Some(pinned) if pinned == profile => "pinned".to_owned(),
         Some(pinned) => {
             format!(
-                "the pinned profile {pinned} no longer fits: add drives, or run `hamster profile auto`"
+                "the pinned profile {pinned} no longer fits: add drives, or run `hamster profile \
+                 auto`"
             )
         }
     };

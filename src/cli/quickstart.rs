@@ -1,4 +1,5 @@
-//! `hamster quickstart`: creates and serves a one-node cluster, and prints shell lines that configure a client.
+//! `hamster quickstart`: creates and serves a one-node cluster, and prints shell lines that
+//! configure a client.
 //!
 //! A second run keeps the credential and the data.
 
@@ -44,8 +45,8 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
     }
     if environment("HAMSTER_TOKEN").is_some() || environment("HAMSTER_TOKEN_FILE").is_some() {
         return Err(Error::usage(
-            "quickstart creates a cluster of its own, but a join token is set: run `hamster serve` to join, or unset \
-             HAMSTER_TOKEN and HAMSTER_TOKEN_FILE",
+            "quickstart creates a cluster of its own, but a join token is set: run `hamster \
+             serve` to join, or unset HAMSTER_TOKEN and HAMSTER_TOKEN_FILE",
         ));
     }
     startup::begin(&config)?;
@@ -68,7 +69,8 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
         Some(credentials) => credentials,
         None => credentials::quickstart(data.path())?,
     };
-    // The output of a container often goes to a log, so a secret that the operator knows already is not printed.
+    // The output of a container often goes to a log, so a secret that the operator knows already is
+    // not printed.
     let shown = if is_given {
         None
     } else {
@@ -106,12 +108,16 @@ fn instructions(
     generated: Option<&Credentials>,
 ) -> String {
     let credential = match generated {
-        Some(Credentials { access_key_id, secret_access_key }) => format!(
+        Some(Credentials {
+            access_key_id,
+            secret_access_key,
+        }) => format!(
             "export AWS_ACCESS_KEY_ID={access_key_id}\nexport AWS_SECRET_ACCESS_KEY={}",
             secret_access_key.as_str()
         ),
         None => {
-            "# Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY to the root credential that you gave Hamster."
+            "# Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY to the root credential that you \
+             gave Hamster."
                 .to_owned()
         }
     };

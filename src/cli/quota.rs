@@ -109,12 +109,14 @@ fn table(reports: &[UsageReport]) -> String {
         .any(|report| report.objects.is_none() && !report.is_absent)
     {
         notes.push(
-            "? marks a bucket whose usage is counted once the upgrade is complete. Its quota applies from then on.",
+            "? marks a bucket whose usage is counted once the upgrade is complete. Its quota \
+             applies from then on.",
         );
     }
     if reports.iter().any(|report| report.is_absent) {
         notes.push(
-            "- marks a name that has no bucket now. Its quota applies to the next bucket of that name.",
+            "- marks a name that has no bucket now. Its quota applies to the next bucket of that \
+             name.",
         );
     }
     format!("{}{}", page.0.trim_start(), notes.join("\n"))

@@ -1,4 +1,5 @@
-//! Shared by the verbs that call a running node: connection flags, output, confirmation prompts and progress reports.
+//! Shared by the verbs that call a running node: connection flags, output, confirmation prompts and
+//! progress reports.
 
 use std::cell::OnceCell;
 use std::io::{IsTerminal, Write};
@@ -35,8 +36,9 @@ pub struct Connection {
     /// Data directory of a running node
     #[arg(long, value_name = "DIR", default_value = config::DATA_DIR)]
     pub data_dir: PathBuf,
-    /// URL of a node's admin port, instead of --data-dir; needs an admin key in HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY,
-    /// and does not allow operations that can destroy data or reveal the cluster's keys
+    /// URL of a node's admin port, instead of --data-dir; needs an admin key in
+    /// HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY, and does not allow operations that can
+    /// destroy data or reveal the cluster's keys
     #[arg(long, value_name = "URL")]
     pub endpoint: Option<Endpoint>,
     /// CA certificates (PEM) for an https --endpoint [default: those of the system]
@@ -80,7 +82,8 @@ impl Connection {
 pub fn admin_key(needed_by: &str) -> Result<Credentials> {
     credentials::from_environment(environment)?.ok_or_else(|| {
         Error::usage(format!(
-            "{needed_by} needs an admin key: set HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY"
+            "{needed_by} needs an admin key: set HAMSTER_ACCESS_KEY_ID and \
+             HAMSTER_SECRET_ACCESS_KEY"
         ))
     })
 }
@@ -105,7 +108,8 @@ pub struct Remote {
 }
 
 impl Remote {
-    /// Runs an operation at the node. If the node rejects an argument, such as a name, the exit code is that of a failure, not of a wrong command line.
+    /// Runs an operation at the node. If the node rejects an argument, such as a name, the exit
+    /// code is that of a failure, not of a wrong command line.
     pub fn call<O: Operation>(&self, request: &O::Request) -> Result<O::Response> {
         self.connection
             .call::<O>(request)
@@ -115,7 +119,8 @@ impl Remote {
             })
     }
 
-    /// Prints a line for people. With `--json` it goes to standard error, so that standard output holds only the result.
+    /// Prints a line for people. With `--json` it goes to standard error, so that standard output
+    /// holds only the result.
     pub fn say(&self, out: Out<'_>, line: &str) -> Result<()> {
         let out = if self.json {
             &mut std::io::stderr()
@@ -135,7 +140,8 @@ impl Remote {
         print_line(out, format_args!("{json}"))
     }
 
-    /// Polls an operation and shows its progress, until it no longer runs or is stuck. Returns the last response.
+    /// Polls an operation and shows its progress, until it no longer runs or is stuck. Returns the
+    /// last response.
     pub fn watch<R: AsRef<Progress>>(
         &self,
         out: Out<'_>,
@@ -177,7 +183,8 @@ impl Remote {
         }
     }
 
-    /// Prints the result of a watched operation, which `what` names. Fails unless the operation is done.
+    /// Prints the result of a watched operation, which `what` names. Fails unless the operation is
+    /// done.
     pub fn conclude(
         &self,
         out: Out<'_>,
@@ -206,7 +213,8 @@ impl Remote {
         }
     }
 
-    /// Asks the operator, unless `yes` is set. If the answer is no, prints `report` as the JSON result and fails.
+    /// Asks the operator, unless `yes` is set. If the answer is no, prints `report` as the JSON
+    /// result and fails.
     pub fn confirm(
         &self,
         out: Out<'_>,

@@ -32,7 +32,7 @@ pub fn run(Flags { remote, no_wait }: &Flags, out: Out<'_>) -> Result<()> {
         );
     }
     let progress = remote.watch(out, || call(JobAction::Show))?;
-    let done = "the CA was replaced: every member has a new certificate, and earlier join tokens are invalid.\n\
-                Anyone who knows a member's HAMSTER_CLUSTER_SECRET can still join.";
+    let done = "the CA was replaced: every member has a new certificate, and earlier join tokens are \
+         invalid.\nAnyone who knows a member's HAMSTER_CLUSTER_SECRET can still join.";
     remote.conclude(out, &progress, &progress, "the rotation", done)
 }

@@ -11,8 +11,8 @@ use crate::error::Result;
 /// The interval at which the rotation's progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Starts the rotation and waits for it to finish. The rotation continues without this command; run it again to resume
-/// waiting.
+/// Starts the rotation and waits for it to finish. The rotation continues without this command; run
+/// it again to resume waiting.
 pub fn run(connection: &Connection, out: Out<'_>) -> Result<()> {
     let call = api::EncryptionRequest { rotate: true };
     let mut state = connection.call::<api::ChangeEncryption>(&call)?;

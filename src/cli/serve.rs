@@ -33,8 +33,14 @@ pub struct ServeFlags {
     serve: Flags,
     #[command(flatten)]
     join: JoinFlags,
-    /// Form a cluster automatically with the node at this cluster port; repeat it for every node, including this one
-    #[arg(long, value_name = "HOST:PORT", value_parser = config::parse_host_port, help_heading = "Joining")]
+    /// Form a cluster automatically with the node at this cluster port; repeat it for every node,
+    /// including this one
+    #[arg(
+        long,
+        value_name = "HOST:PORT",
+        value_parser = config::parse_host_port,
+        help_heading = "Joining"
+    )]
     peer: Vec<String>,
     #[command(flatten)]
     labels: Labels,
@@ -46,7 +52,8 @@ pub struct Flags {
     /// Data directory of the node
     #[arg(long, value_name = "DIR", default_value = config::DATA_DIR)]
     pub data_dir: PathBuf,
-    /// Directory on a file system of its own that holds object data; repeat it for each drive [default: --data-dir]
+    /// Directory on a file system of its own that holds object data; repeat it for each drive
+    /// [default: --data-dir]
     #[arg(long, value_name = "DIR", help_heading = "Drives")]
     drive: Vec<PathBuf>,
     /// Replace the drive with this number by a new, empty --drive, which may be at the same path
@@ -58,30 +65,55 @@ pub struct Flags {
     )]
     replaces_drive: Vec<u16>,
     /// Address of the S3 port; repeat it for several, such as IPv4 and IPv6
-    #[arg(long, value_name = "IP:PORT", default_values_t = [config::S3_ADDRESS], value_parser = parse_address, help_heading = "S3")]
+    #[arg(
+        long,
+        value_name = "IP:PORT",
+        default_values_t = [config::S3_ADDRESS],
+        value_parser = parse_address,
+        help_heading = "S3"
+    )]
     s3: Vec<SocketAddr>,
     /// Do not serve S3; the node still stores data for the cluster
-    #[arg(long, conflicts_with_all = ["s3", "s3_health", "trust_proxy", "tls_cert", "tls_key"], help_heading = "S3")]
+    #[arg(
+        long,
+        conflicts_with_all = ["s3", "s3_health", "trust_proxy", "tls_cert", "tls_key"],
+        help_heading = "S3"
+    )]
     no_s3: bool,
     /// Serve unsigned health checks at PATH/live and PATH/ready on the S3 port
     #[arg(long, value_name = "PATH", help_heading = "S3")]
     s3_health: Option<String>,
-    /// Allow an --s3-health PATH that is a valid bucket name; signed requests still reach the bucket
+    /// Allow an --s3-health PATH that is a valid bucket name; signed requests still reach the
+    /// bucket
     #[arg(long, requires = "s3_health", help_heading = "S3")]
     s3_health_over_bucket: bool,
     /// Trust X-Forwarded-For and PROXY headers from this network; repeatable
     #[arg(long, value_name = "CIDR", value_parser = str::parse::<Cidr>, help_heading = "S3")]
     trust_proxy: Vec<Cidr>,
-    /// Address of the cluster port, for traffic between nodes [default: the address given to init or join]
+    /// Address of the cluster port, for traffic between nodes [default: the address given to init
+    /// or join]
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address, help_heading = "Cluster")]
     pub listen: Option<SocketAddr>,
     /// Host name or address that other nodes connect to [default: the last one given, or --listen]
-    #[arg(long, value_name = "HOST:PORT", value_parser = config::parse_host_port, help_heading = "Cluster")]
+    #[arg(
+        long,
+        value_name = "HOST:PORT",
+        value_parser = config::parse_host_port,
+        help_heading = "Cluster"
+    )]
     advertise: Option<String>,
-    /// Address of the admin port, which serves the console, the admin API, metrics and health checks
-    #[arg(long, value_name = "IP:PORT", default_value_t = config::ADMIN_ADDRESS, value_parser = parse_address, help_heading = "Admin port")]
+    /// Address of the admin port, which serves the console, the admin API, metrics and health
+    /// checks
+    #[arg(
+        long,
+        value_name = "IP:PORT",
+        default_value_t = config::ADMIN_ADDRESS,
+        value_parser = parse_address,
+        help_heading = "Admin port"
+    )]
     admin: SocketAddr,
-    /// Require HTTPS for the console and the admin API, with this certificate chain (PEM); reloaded when the file changes
+    /// Require HTTPS for the console and the admin API, with this certificate chain (PEM); reloaded
+    /// when the file changes
     #[arg(
         long,
         value_name = "FILE",
@@ -109,8 +141,14 @@ pub struct Flags {
     /// CPUs to pin the worker threads to, such as 0-3,8 [default: all available CPUs]
     #[arg(long, value_name = "LIST", value_parser = cpus::parse, help_heading = "Performance")]
     cpus: Option<CpuList>,
-    /// Memory for buffers and caches; the index adds up to 48 bytes per stored shard [default: 256MiB, plus 256MiB per core, at most half of the machine]
-    #[arg(long, value_name = "SIZE", value_parser = config::parse_bytes, help_heading = "Performance")]
+    /// Memory for buffers and caches; the index adds up to 48 bytes per stored shard [default:
+    /// 256MiB, plus 256MiB per core, at most half of the machine]
+    #[arg(
+        long,
+        value_name = "SIZE",
+        value_parser = config::parse_bytes,
+        help_heading = "Performance"
+    )]
     memory: Option<u64>,
     /// I/O backend; auto uses io_uring if the system allows it, and epoll otherwise
     #[arg(
@@ -120,8 +158,14 @@ pub struct Flags {
         help_heading = "Performance"
     )]
     io: IoMode,
-    /// Repair bandwidth limit per second, unless `hamster tune` sets one [default: 10MiB per core, at most 100MiB]
-    #[arg(long, value_name = "SIZE", value_parser = config::parse_bytes, help_heading = "Performance")]
+    /// Repair bandwidth limit per second, unless `hamster tune` sets one [default: 10MiB per core,
+    /// at most 100MiB]
+    #[arg(
+        long,
+        value_name = "SIZE",
+        value_parser = config::parse_bytes,
+        help_heading = "Performance"
+    )]
     repair_rate: Option<u64>,
     /// Serve HTTPS with this certificate chain (PEM); reloaded when the file changes
     #[arg(long, value_name = "FILE", requires = "tls_key", help_heading = "S3")]
@@ -134,8 +178,14 @@ pub struct Flags {
     /// Accept customer-provided keys (SSE-C) over plain HTTP, for use behind a TLS proxy
     #[arg(long, help_heading = "Encryption")]
     sse_c_without_tls: bool,
-    /// Address of an extra port that serves only metrics and health checks, so that --admin can stay private
-    #[arg(long, value_name = "IP:PORT", value_parser = parse_address, help_heading = "Logs and metrics")]
+    /// Address of an extra port that serves only metrics and health checks, so that --admin can
+    /// stay private
+    #[arg(
+        long,
+        value_name = "IP:PORT",
+        value_parser = parse_address,
+        help_heading = "Logs and metrics"
+    )]
     metrics: Option<SocketAddr>,
     /// Format of the event log, which goes to standard error
     #[arg(
@@ -146,7 +196,13 @@ pub struct Flags {
     )]
     log_format: event_log::Format,
     /// Log level (error, warn, info, debug), optionally per module, such as warn,raft=debug
-    #[arg(long, value_name = "FILTER", default_value = "info", value_parser = event_log::parse_filter, help_heading = "Logs and metrics")]
+    #[arg(
+        long,
+        value_name = "FILTER",
+        default_value = "info",
+        value_parser = event_log::parse_filter,
+        help_heading = "Logs and metrics"
+    )]
     log_filter: event_log::Filter,
     /// Format of the access log, which has one line per request
     #[arg(
@@ -185,7 +241,8 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
                 && (join_flags.replaces.is_some() || !describes_node(&labels, &serve.data_dir)) =>
         {
             return Err(Error::usage(
-                "--node, --host, --zone, --capacity and --replaces describe a new node: add --token",
+                "--node, --host, --zone, --capacity and --replaces describe a new node: add \
+                 --token",
             ));
         }
         Ok(token) => token,
@@ -251,13 +308,15 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
     node::run(startup)
 }
 
-/// Whether the labels are absent, or repeat those of the existing node, as when `init` and `serve` share an environment.
+/// Whether the labels are absent, or repeat those of the existing node, as when `init` and `serve`
+/// share an environment.
 fn describes_node(labels: &Labels, data_dir: &Path) -> bool {
     *labels == Labels::default()
         || identity::load(data_dir).is_ok_and(|identity| labels.matches(&identity.record))
 }
 
-/// Returns the token and the record with which a new node joins; `None` if the data directory already holds a node.
+/// Returns the token and the record with which a new node joins; `None` if the data directory
+/// already holds a node.
 fn joining(
     token: Option<String>,
     labels: &Labels,
@@ -278,7 +337,8 @@ fn joining(
     let record = identity::load(data_dir)?.record;
     if Token::parse(&token).is_ok_and(|token| token.cluster != record.cluster) {
         return Err(Error::refused(format!(
-            "{} holds a node, but the token belongs to another cluster: use another --data-dir, or omit --token",
+            "{} holds a node, but the token belongs to another cluster: use another --data-dir, \
+             or omit --token",
             data_dir.display()
         )));
     }

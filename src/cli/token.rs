@@ -1,4 +1,5 @@
-//! `hamster token`: issues a token that lets one node join. It works while the local node is stopped.
+//! `hamster token`: issues a token that lets one node join. It works while the local node is
+//! stopped.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -41,8 +42,8 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
         .is_ok_and(|address: SocketAddr| address.ip().is_loopback());
     if is_loopback && flags.address.is_none() {
         note(format_args!(
-            "other machines cannot connect to {address}: to join from them, give --address HOST:PORT, or run `hamster serve` with \
-             --listen or --advertise"
+            "other machines cannot connect to {address}: to join from them, give --address \
+             HOST:PORT, or run `hamster serve` with --listen or --advertise"
         ));
     }
     print_line(out, format_args!("{token}"))

@@ -18,7 +18,8 @@ struct TargetFlags {
     /// The same as --node
     #[arg(value_name = "NODE", conflicts_with = "node")]
     operand: Option<String>,
-    /// Number or path of one of its drives, as `hamster status` shows them [default: the whole node]
+    /// Number or path of one of its drives, as `hamster status` shows them [default: the whole
+    /// node]
     #[arg(long, value_name = "DRIVE")]
     drive: Option<String>,
 }
@@ -28,7 +29,8 @@ struct TargetFlags {
 pub struct DrainFlags {
     #[command(flatten)]
     target: TargetFlags,
-    /// Do not ask for confirmation, even if the profile is lowered, fewer failures are tolerated or space is short
+    /// Do not ask for confirmation, even if the profile is lowered, fewer failures are tolerated or
+    /// space is short
     #[arg(long, alias = "reencode")]
     yes: bool,
     /// Return at once, without showing the progress
@@ -54,7 +56,8 @@ pub struct RemoveFlags {
     /// Remove the node or drive even if it still holds shards
     #[arg(long)]
     force: bool,
-    /// Do not ask for confirmation, even if objects are lost, the profile is lowered or fewer failures are tolerated
+    /// Do not ask for confirmation, even if objects are lost, the profile is lowered or fewer
+    /// failures are tolerated
     #[arg(long)]
     yes: bool,
 }
@@ -164,7 +167,8 @@ impl TargetFlags {
         }
     }
 
-    /// Prints the consequences of a change and makes it, after a confirmation if the node needs one.
+    /// Prints the consequences of a change and makes it, after a confirmation if the node needs
+    /// one.
     fn change<O>(&self, out: Out<'_>, request: ChangeRequest, yes: bool) -> Result<ChangeReport>
     where
         O: Operation<Request = ChangeRequest, Response = ChangeReport>,

@@ -55,7 +55,8 @@ fn parse_duration(text: &str) -> std::result::Result<u64, &'static str> {
     micros.ok_or("expected a duration such as 100ms or 2s")
 }
 
-/// Prints requests until Ctrl-C. Everything that is missing from the output is noted on standard error.
+/// Prints requests until Ctrl-C. Everything that is missing from the output is noted on standard
+/// error.
 pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     let remote = &flags.remote;
     let filter = Filter {

@@ -45,7 +45,13 @@ pub struct Flags {
     #[arg(long, value_name = "NAME", requires = "node", help_heading = "Labels")]
     host: Option<String>,
     /// Capacity of that node, which sets its share of new shards [default: the size of its drives]
-    #[arg(long, value_name = "SIZE", requires = "node", value_parser = parse_size, help_heading = "Labels")]
+    #[arg(
+        long,
+        value_name = "SIZE",
+        requires = "node",
+        value_parser = parse_size,
+        help_heading = "Labels"
+    )]
     capacity: Option<u64>,
     /// Change the labels even if the cluster then tolerates fewer failures
     #[arg(long, requires = "node", help_heading = "Labels")]
@@ -73,7 +79,8 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         .is_some_and(|wanted| wanted != settings.default_acls)
     {
         return Err(Error::failed(
-            "the node has not changed --default-acls, because it runs an older version: finish the upgrade",
+            "the node has not changed --default-acls, because it runs an older version: finish \
+             the upgrade",
         ));
     }
     let mut lines = vec![

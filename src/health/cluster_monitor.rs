@@ -18,7 +18,8 @@ use crate::cluster::peer_pool::PeerPool;
 use crate::limits::REPORT_INTERVAL;
 use crate::telemetry::metrics::{ClusterStats, DriveStats, StatsRegistry};
 
-/// For this long after the start, the verdict is not logged: the links and the drives' checks are not complete yet.
+/// For this long after the start, the verdict is not logged: the links and the drives' checks are
+/// not complete yet.
 const START_GRACE: Duration = Duration::from_secs(5);
 /// The timeout of reading the scrub's progress.
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
@@ -28,7 +29,8 @@ const READ_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct LastContacts(RefCell<BTreeMap<u16, Instant>>);
 
 impl LastContacts {
-    /// Returns the time since a member was last reachable; `None` if it has not been since the start.
+    /// Returns the time since a member was last reachable; `None` if it has not been since the
+    /// start.
     pub fn elapsed(&self, member: u16) -> Option<Duration> {
         self.0.borrow().get(&member).map(|at| at.elapsed())
     }

@@ -100,8 +100,8 @@ impl fmt::Display for Need {
             Need::WorkingDisk(fault) => write!(out, "{subject} ({fault})"),
             Need::RootCredential => write!(
                 out,
-                "{subject} (restart this node with the pair that all members last shared, either as \
-                 its root credential or in HAMSTER_OLD_ACCESS_KEY_ID and \
+                "{subject} (restart this node with the pair that all members last shared, either \
+                 as its root credential or in HAMSTER_OLD_ACCESS_KEY_ID and \
                  HAMSTER_OLD_SECRET_ACCESS_KEY; after a recovery, use the pair of the recovered \
                  metadata)"
             ),

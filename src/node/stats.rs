@@ -1,4 +1,5 @@
-//! Collects a core's telemetry: a snapshot for the stats registry every second, and an access log line per request.
+//! Collects a core's telemetry: a snapshot for the stats registry every second, and an access log
+//! line per request.
 
 use std::path::Path;
 use std::rc::Rc;
@@ -30,7 +31,8 @@ pub struct Sources {
 /// Maximum length of `/proc/self/status`.
 const STATUS_BYTES_MAX: u64 = 16 << 10;
 
-/// Publishes a core's statistics at every interval, forever. Core 0 also publishes those of the process.
+/// Publishes a core's statistics at every interval, forever. Core 0 also publishes those of the
+/// process.
 pub async fn publish_every(
     interval: Duration,
     core: usize,
@@ -152,7 +154,8 @@ fn resident_bytes() -> Option<u64> {
     Some(kib << 10)
 }
 
-/// Builds the histogram of records per group commit from the store's counts, which are bucketed by powers of two.
+/// Builds the histogram of records per group commit from the store's counts, which are bucketed by
+/// powers of two.
 fn batch_records(sizes: &[u64]) -> Option<Histogram<u64>> {
     let mut histogram = Histogram::new_with_max(1 << sizes.len(), 1).ok()?;
     for (power, count) in sizes.iter().enumerate() {
@@ -161,8 +164,8 @@ fn batch_records(sizes: &[u64]) -> Option<Histogram<u64>> {
     Some(histogram)
 }
 
-/// Logs the damage that recovery found in a core's segments. Damaged data stays on disk for repair, and is never
-/// dropped silently.
+/// Logs the damage that recovery found in a core's segments. Damaged data stays on disk for repair,
+/// and is never dropped silently.
 pub fn log_damage(store: &Store) {
     for damage in store.report().damage {
         tracing::error!(
@@ -176,7 +179,8 @@ pub fn log_damage(store: &Store) {
     }
 }
 
-/// Writes the access log line for a finished request, and one for each object that a DeleteObjects lists.
+/// Writes the access log line for a finished request, and one for each object that a DeleteObjects
+/// lists.
 pub fn log_request(logger: Option<&Logger>, request: &RequestRecord<'_>) {
     let Some(logger) = logger else { return };
     let head = request.head;

@@ -1,11 +1,13 @@
 //! The access log: one line per request, as text or JSON, written by one thread.
 //!
-//! A core formats its line and queues it for that thread. If the disk cannot keep up, lines are dropped and counted, so
-//! requests are never delayed. Client input is escaped, so that it cannot forge a line, and truncated to stated
-//! lengths. Signatures, session tokens and SSE-C keys in queries are masked. Of the headers, only the user agent, the
-//! source of a copy and the access key id are logged.
+//! A core formats its line and queues it for that thread. If the disk cannot keep up, lines are
+//! dropped and counted, so requests are never delayed. Client input is escaped, so that it cannot
+//! forge a line, and truncated to stated lengths. Signatures, session tokens and SSE-C keys in
+//! queries are masked. Of the headers, only the user agent, the source of a copy and the access key
+//! id are logged.
 //!
-//! The file may be renamed at any time, as by log rotation: a new file is then created at the original path.
+//! The file may be renamed at any time, as by log rotation: a new file is then created at the
+//! original path.
 
 use std::fmt::Write as _;
 use std::fs::{File, OpenOptions};
@@ -44,7 +46,8 @@ pub struct AccessLog {
 
 /// Maximum number of lines queued for the writer.
 const LINES_MAX: usize = 8192;
-/// Maximum length of the user agent, and of the path and the query, in a line: bytes before escaping.
+/// Maximum length of the user agent, and of the path and the query, in a line: bytes before
+/// escaping.
 const USER_AGENT_BYTES_MAX: usize = 256;
 const TARGET_BYTES_MAX: usize = 2048;
 /// Maximum length of a version id or a claimed access key id in a line: bytes before escaping.
@@ -182,9 +185,9 @@ impl Writer {
     }
 }
 
-/// Formats a text line, with `-` for missing values:
-/// `time request-id remote method operation bucket "key" status error in out µs access-key "user agent" "target" key-name "denial"
-/// version "copy source" source-version bypass claimed-access-key`.
+/// Formats a text line, with `-` for missing values: `time request-id remote method operation
+/// bucket "key" status error in out µs access-key "user agent" "target" key-name "denial" version
+/// "copy source" source-version bypass claimed-access-key`.
 fn text(entry: &Entry<'_>) -> String {
     let mut line = String::with_capacity(320);
     // Writing to a String can't fail.
@@ -304,7 +307,8 @@ fn json(entry: &Entry<'_>) -> String {
     };
     let json = serde_json::to_string(&line).unwrap_or_default();
     let mut text = String::with_capacity(json.len() + 1);
-    // Characters beyond ASCII appear only inside strings, where JSON allows any character to be escaped.
+    // Characters beyond ASCII appear only inside strings, where JSON allows any character to be
+    // escaped.
     for character in json.chars() {
         if needs_escape(character) {
             let _ = write!(text, "\\u{:04x}", u32::from(character));
@@ -316,11 +320,12 @@ fn json(entry: &Entry<'_>) -> String {
     text
 }
 
-/// Whether a character can end a line, control a terminal, or change the direction of text. All such code points have
-/// at most four hexadecimal digits.
+/// Whether a character can end a line, control a terminal, or change the direction of text. All
+/// such code points have at most four hexadecimal digits.
 fn needs_escape(character: char) -> bool {
     character.is_control()
-        || matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+        || matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}')
+        || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// Returns the request target, truncated and masked for the log.
@@ -354,7 +359,8 @@ fn truncate_id(id: &str) -> &str {
     truncate(id, ID_BYTES_MAX)
 }
 
-/// Appends a field, quoted only if it is not a plain word: bucket names are logged before they are validated.
+/// Appends a field, quoted only if it is not a plain word: bucket names are logged before they are
+/// validated.
 fn push_word(line: &mut String, word: Option<&str>) {
     match word {
         Some(word) if is_plain_word(word) => line.push_str(word),
@@ -369,7 +375,8 @@ fn is_plain_word(text: &str) -> bool {
             .all(|byte| byte.is_ascii_graphic() && byte != b'"')
 }
 
-/// Appends a quoted field, escaped so that it cannot end the quotes or the line, or change the direction of text.
+/// Appends a quoted field, escaped so that it cannot end the quotes or the line, or change the
+/// direction of text.
 fn push_quoted(line: &mut String, text: Option<&str>) {
     let Some(text) = text else {
         line.push('-');
@@ -391,7 +398,8 @@ fn push_quoted(line: &mut String, text: Option<&str>) {
     line.push('"');
 }
 
-/// Appends a query with its signature, session token and keys masked, however their names are encoded.
+/// Appends a query with its signature, session token and keys masked, however their names are
+/// encoded.
 fn push_masked_query(query: &str, out: &mut String) {
     for (at, pair) in query.split('&').enumerate() {
         out.push(if at == 0 { '?' } else { '&' });
@@ -540,8 +548,8 @@ mod tests {
     fn a_text_line_has_its_words_in_order_and_no_line_can_be_forged() {
         assert_eq!(
             text(&entry("/b/k")),
-            "2023-11-14T22:13:20.123Z RID 127.0.0.1:5 GET GetObject b \"a \\\"key\\\"\\u{a}\\u{202e}é\" 200 - 0 5 120 - \
-             \"curl\" \"/b/k\" - - - - - - -\n"
+            "2023-11-14T22:13:20.123Z RID 127.0.0.1:5 GET GetObject b \"a \
+             \\\"key\\\"\\u{a}\\u{202e}é\" 200 - 0 5 120 - \"curl\" \"/b/k\" - - - - - - -\n"
         );
     }
 
@@ -587,7 +595,8 @@ mod tests {
 
     #[test]
     fn client_input_cannot_end_a_line_or_a_field_or_control_a_terminal() {
-        let bad = "a\" 200 - 0\r\n2026 \u{1b}[2K\u{7f}\u{85}\u{9b}\u{2028}\u{2029}\u{202e}\u{200f}\u{61c}\\";
+        let bad = "a\" 200 - 0\r\n2026 \
+             \u{1b}[2K\u{7f}\u{85}\u{9b}\u{2028}\u{2029}\u{202e}\u{200f}\u{61c}\\";
         let target = format!("/{bad}?{bad}");
         let entry = Entry {
             bucket: Some(bad),

@@ -1,8 +1,10 @@
-//! The event log: a `tracing` subscriber that writes one line per event to standard error, as text or JSON.
+//! The event log: a `tracing` subscriber that writes one line per event to standard error, as text
+//! or JSON.
 //!
-//! Guarantees: a thread that logs never waits for I/O; a writer thread does the I/O, and lines that do not fit its queue are
-//! dropped and counted. Each log statement has a rate limit, and its next line says how many were suppressed. Every event that
-//! passes the filter is counted, whether or not it is written.
+//! Guarantees: a thread that logs never waits for I/O; a writer thread does the I/O, and lines that
+//! do not fit its queue are dropped and counted. Each log statement has a rate limit, and its next
+//! line says how many were suppressed. Every event that passes the filter is counted, whether or
+//! not it is written.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
@@ -27,14 +29,16 @@ const QUEUE_LINES: usize = 1024;
 const FIELD_BYTES: usize = 2048;
 /// How long process exit waits for the writer.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
-/// The crates of this project. Other crates log only warnings and errors, unless the filter names them.
+/// The crates of this project. Other crates log only warnings and errors, unless the filter names
+/// them.
 const OWN_CRATES: [&str; 4] = ["hamster", "s3", "raft", "engine"];
 /// The rate limit of each log statement.
 const LIMIT: RateLimit = RateLimit {
     lines: 20,
     period: Duration::from_secs(60),
 };
-/// The rate limit of warnings from libraries: openraft warns of every heartbeat to a member that is down.
+/// The rate limit of warnings from libraries: openraft warns of every heartbeat to a member that is
+/// down.
 const LIBRARY_LIMIT: RateLimit = RateLimit {
     lines: 1,
     period: Duration::from_secs(600),
@@ -44,11 +48,13 @@ const DEBUG_LIMIT: RateLimit = RateLimit {
     lines: 100,
     period: Duration::from_secs(1),
 };
-/// The target of the lines that record admin operations. At the level `info` they have no rate limit.
+/// The target of the lines that record admin operations. At the level `info` they have no rate
+/// limit.
 pub const AUDIT: &str = "hamster::audit";
 
 static LOG: OnceLock<EventLog> = OnceLock::new();
-/// Whether the last line is written. The threads that still run fail as the process ends, and their errors would hide the cause.
+/// Whether the last line is written. The threads that still run fail as the process ends, and their
+/// errors would hide the cause.
 static IS_FINISHED: AtomicBool = AtomicBool::new(false);
 
 /// The format of a line.
@@ -126,8 +132,8 @@ fn cannot_start(error: impl fmt::Display) -> Error {
     Error::refused(format!("cannot start the event log: {error}"))
 }
 
-/// Writes the queued lines, and then the error with which the process ends. Waits for at most two seconds. Returns false, and
-/// writes nothing, if the log was not started.
+/// Writes the queued lines, and then the error with which the process ends. Waits for at most two
+/// seconds. Returns false, and writes nothing, if the log was not started.
 pub fn finish(error: Option<&Error>) -> bool {
     let Some(log) = LOG.get().filter(|log| !log.queue.is_disconnected()) else {
         return false;
@@ -203,7 +209,8 @@ struct RateLimiter {
 }
 
 impl RateLimiter {
-    /// Returns the number of lines suppressed since the last written line, or `None` to suppress this line too.
+    /// Returns the number of lines suppressed since the last written line, or `None` to suppress
+    /// this line too.
     fn admit(&mut self, RateLimit { lines, period }: RateLimit, now: Instant) -> Option<u64> {
         if now >= self.period_ends {
             self.period_ends = now + period;
@@ -321,7 +328,8 @@ impl<S: Subscriber> Layer<S> for &'static EventLog {
 mod tests {
     use super::*;
 
-    /// Runs `events` with a writer that never reads the queue; returns the queued lines and the counts.
+    /// Runs `events` with a writer that never reads the queue; returns the queued lines and the
+    /// counts.
     fn logged(
         format: Format,
         filter: &str,

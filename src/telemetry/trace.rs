@@ -1,4 +1,5 @@
-//! Collects a node's finished S3 requests for the traces that are running. Without a trace, a request only reads one flag.
+//! Collects a node's finished S3 requests for the traces that are running. Without a trace, a
+//! request only reads one flag.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,7 +25,8 @@ pub struct Filter {
     /// The request names one of these buckets.
     #[prost(string, repeated, tag = "1")]
     pub buckets: Vec<String>,
-    /// The response has one of these statuses. A number below 10 stands for its class: 5 for 500 to 599.
+    /// The response has one of these statuses. A number below 10 stands for its class: 5 for 500 to
+    /// 599.
     #[prost(uint32, repeated, tag = "2")]
     pub statuses: Vec<u32>,
     /// The request took at least this long, microseconds.
@@ -43,7 +45,8 @@ impl Filter {
     }
 }
 
-/// A finished request. It has neither headers nor the query, which may hold secrets. Field numbers are frozen.
+/// A finished request. It has neither headers nor the query, which may hold secrets. Field numbers
+/// are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct TracedRequest {
     /// When it ended, milliseconds since 1970.
@@ -126,7 +129,8 @@ struct Trace {
 /// The traces of one node.
 #[derive(Default)]
 pub struct Tracer {
-    /// Set while a trace may be running. The first request after the last trace has ended clears it.
+    /// Set while a trace may be running. The first request after the last trace has ended clears
+    /// it.
     pub is_active: Arc<AtomicBool>,
     traces: Mutex<BTreeMap<u64, Trace>>,
 }
@@ -147,8 +151,8 @@ impl Tracer {
         self.traces().contains_key(&id)
     }
 
-    /// Starts or continues a trace. Returns its new requests and the number of those that were dropped; `None` if there are
-    /// too many traces.
+    /// Starts or continues a trace. Returns its new requests and the number of those that were
+    /// dropped; `None` if there are too many traces.
     pub fn poll(&self, id: u64, filter: &Filter) -> Option<(Vec<TracedRequest>, u64)> {
         let mut traces = self.traces();
         if traces.len() == TRACES_MAX && !traces.contains_key(&id) {

@@ -1,4 +1,5 @@
-//! The routes of the admin operations, one for each row of the table. Bodies are JSON, or protobuf for the CLI.
+//! The routes of the admin operations, one for each row of the table. Bodies are JSON, or protobuf
+//! for the CLI.
 
 use std::sync::Arc;
 
@@ -43,10 +44,17 @@ async fn run(app: Arc<App>, row: &'static Row, request: Request) -> ApiResult<Re
     let caller = app.authenticate(&request, body.clone()).await?;
     let described = format!("the key {} from {}", caller.name, app.address_of(&request));
     let Some(level) = caller.level else {
-        tracing::warn!(target: AUDIT, operation = row.name, caller = described, result = "denied", "admin operation");
+        tracing::warn!(
+            target: AUDIT,
+            operation = row.name,
+            caller = described,
+            result = "denied",
+            "admin operation"
+        );
         return Err(ApiError::denied(format!(
-            "{} needs the level {}, and this key has none: admin operations need the root credential, or an admin key or read-only \
-             admin key that has no policy and is not temporary",
+            "{} needs the level {}, and this key has none: admin operations need the root \
+             credential, or an admin key or read-only admin key that has no policy and is not \
+             temporary",
             row.name, row.level
         )));
     };

@@ -1,7 +1,8 @@
-//! Authenticates a request by its signature (AWS Signature Version 4, service `hamster`) or by the token of a console session.
+//! Authenticates a request by its signature (AWS Signature Version 4, service `hamster`) or by the
+//! token of a console session.
 //!
-//! No credential travels in a cookie, so another site cannot make a browser send one. Each request checks its key anew: a
-//! revocation holds at once.
+//! No credential travels in a cookie, so another site cannot make a browser send one. Each request
+//! checks its key anew: a revocation holds at once.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -48,7 +49,8 @@ pub(super) struct Caller {
     pub(super) buckets: BTreeSet<String>,
 }
 
-/// Returns the admin port's throttle: an address may fail 10 times at once, and then 10 times a minute.
+/// Returns the admin port's throttle: an address may fail 10 times at once, and then 10 times a
+/// minute.
 pub(super) fn new_throttle() -> Throttle {
     Throttle::new(10, Duration::from_secs(6))
 }
@@ -124,7 +126,8 @@ impl App {
         }
         if !request.headers.contains_key(header::AUTHORIZATION) {
             return Err(ApiError::unauthenticated(format!(
-                "sign the request with an admin key, by AWS Signature Version 4 for the service `{SERVICE}`"
+                "sign the request with an admin key, by AWS Signature Version 4 for the service \
+                 `{SERVICE}`"
             )));
         }
         let head = to_head(request)?;
@@ -142,7 +145,9 @@ impl App {
     ) -> ApiResult<Caller> {
         let address = self.address_of(request);
         let source = Source::of(address);
-        // A correct secret takes longer to verify than a wrong one, so timing would reveal the result of a throttled attempt. Attempts from one address therefore take turns, and the throttle is checked before each.
+        // A correct secret takes longer to verify than a wrong one, so timing would reveal the
+        // result of a throttled attempt. Attempts from one address therefore take turns, and the
+        // throttle is checked before each.
         let turn = self
             .attempts
             .acquire_within(source, TURN_TIMEOUT)
@@ -169,7 +174,9 @@ impl App {
         let result = self
             .verify(request, move |verifier| {
                 let verified = verify(verifier);
-                // These results go on to wait for the read barrier, which takes seconds without a quorum, so they release the turn. A wrong secret keeps the turn until its failure is counted.
+                // These results go on to wait for the read barrier, which takes seconds without a
+                // quorum, so they release the turn. A wrong secret keeps the turn until its failure
+                // is counted.
                 let waits_for_barrier = match &verified {
                     Ok(_) => true,
                     Err(error) => {
@@ -186,7 +193,12 @@ impl App {
             && error.status == StatusCode::UNAUTHORIZED
         {
             lock(&self.throttle).fail(source, now());
-            tracing::warn!(target: AUDIT, %address, reason = error.body.message, "the admin port refused a credential");
+            tracing::warn!(
+                target: AUDIT,
+                %address,
+                reason = error.body.message,
+                "the admin port refused a credential"
+            );
         }
         drop(turn);
         result
@@ -250,7 +262,8 @@ fn to_head(request: &Parts) -> ApiResult<RequestHead> {
     }
 }
 
-/// Returns the buckets in a key's `--read` and `--write`, and in the statements of its policy that allow something.
+/// Returns the buckets in a key's `--read` and `--write`, and in the statements of its policy that
+/// allow something.
 fn named_buckets(key: &KeyRecord) -> BTreeSet<String> {
     fn each(value: &Value) -> &[Value] {
         value

@@ -1,6 +1,7 @@
 //! Carries the requests of the admin port's thread to the cores.
 //!
-//! Core 0 also runs Raft. So admin operations are ordinary tasks there, and each key may run only a few at a time.
+//! Core 0 also runs Raft. So admin operations are ordinary tasks there, and each key may run only a
+//! few at a time.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -102,8 +103,8 @@ impl Gateway {
         });
     }
 
-    /// Like [`Gateway::call`], for an operation of the key with this name. It waits for its turn among the key's operations, and
-    /// then among the tasks of the core.
+    /// Like [`Gateway::call`], for an operation of the key with this name. It waits for its turn
+    /// among the key's operations, and then among the tasks of the core.
     pub(super) async fn run_operation<T: Send + 'static>(
         &self,
         key: &str,
@@ -125,12 +126,14 @@ impl Gateway {
     async fn admit(&self, key: &str) -> ApiResult<OwnedSemaphorePermit> {
         self.permits.acquire_within(key.to_owned(), ADMISSION_TIMEOUT).await.ok_or_else(|| {
             ApiError::unavailable(format!(
-                "the key {key} is already running {OPERATIONS_PER_KEY} operations at this node, so nothing was done: try again"
+                "the key {key} is already running {OPERATIONS_PER_KEY} operations at this node, \
+                 so nothing was done: try again"
             ))
         })
     }
 
-    /// Runs a function on core 0, as an urgent task. It runs to its end even if the caller stops waiting.
+    /// Runs a function on core 0, as an urgent task. It runs to its end even if the caller stops
+    /// waiting.
     pub(super) async fn call<T: Send + 'static>(
         &self,
         run: impl FnOnce(Rc<Backend>) -> BoxedLocal<ApiResult<T>> + Send + 'static,
@@ -174,7 +177,8 @@ impl Backend {
             Some(verifier) if !has_wrong_credential => verifier,
             _ => {
                 return Err(ApiError::unavailable(
-                    "this node lacks the cluster's root credential, and cannot verify keys: use a node that serves S3",
+                    "this node lacks the cluster's root credential, and cannot verify keys: use a \
+                     node that serves S3",
                 ));
             }
         };
@@ -186,7 +190,8 @@ impl Backend {
                     error.message()
                 )))
             }
-            // The reply must not reveal which access key ids exist. An error about the clock, which has a `ServerTime`, is passed on.
+            // The reply must not reveal which access key ids exist. An error about the clock, which
+            // has a `ServerTime`, is passed on.
             Err(error)
                 if error.code().fault() == Fault::Identity
                     && error.field_value("ServerTime").is_none() =>

@@ -1,4 +1,5 @@
-//! Accepts the connections of the admin port or the metrics port, limits their number, and performs their TLS handshakes.
+//! Accepts the connections of the admin port or the metrics port, limits their number, and performs
+//! their TLS handshakes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,10 +23,11 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::net::tls::FileTls;
 
-/// The maximum number of connections without a valid credential. At the limit the oldest is closed, so that idle connections cannot
-/// lock a client out.
+/// The maximum number of connections without a valid credential. At the limit the oldest is closed,
+/// so that idle connections cannot lock a client out.
 const UNAUTHENTICATED_MAX: usize = 64;
-/// The maximum number of authenticated connections. At the limit the key with the most connections loses its oldest.
+/// The maximum number of authenticated connections. At the limit the key with the most connections
+/// loses its oldest.
 const AUTHENTICATED_MAX: usize = 128;
 /// The least time between two warnings about these limits.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -35,7 +37,8 @@ const BUFFER_BYTES: usize = 32 << 10;
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// A client that takes no byte of a response for this long is disconnected, milliseconds.
 const WRITE_TIMEOUT_MS: u32 = 60_000;
-/// The delay after a failed accept, which usually means that the process is out of file descriptors.
+/// The delay after a failed accept, which usually means that the process is out of file
+/// descriptors.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 0x16;
@@ -55,7 +58,8 @@ impl Client {
         extensions.get()
     }
 
-    /// Records that the connection has shown a valid credential, so that unauthenticated connections can no longer displace it.
+    /// Records that the connection has shown a valid credential, so that unauthenticated
+    /// connections can no longer displace it.
     pub(super) fn set_authenticated(&self, key: &str) {
         self.key.get_or_init(|| key.to_owned());
     }
@@ -199,7 +203,8 @@ mod tests {
 
     use super::*;
 
-    /// Regression: a restricted key could open connections until the administrator's uploads were cut off.
+    /// Regression: a restricted key could open connections until the administrator's uploads were
+    /// cut off.
     #[test]
     fn a_key_with_many_connections_displaces_only_its_own() {
         let root = "root".to_owned();

@@ -10,10 +10,12 @@
 //! | `/api/v1/` | the admin operations | an administrator's signature or session |
 //! | `/api/console/` | sessions, and the console's S3 requests | a session |
 //!
-//! This thread decides nothing about the cluster: core 0 verifies credentials and runs operations, and the cores serve the S3
-//! requests. With TLS, plain HTTP still reaches metrics and health, and nothing else.
+//! This thread decides nothing about the cluster: core 0 verifies credentials and runs operations,
+//! and the cores serve the S3 requests. With TLS, plain HTTP still reaches metrics and health, and
+//! nothing else.
 //!
-//! The optional metrics port serves only the first three paths, in plain HTTP. It has a thread and connection limits of its own.
+//! The optional metrics port serves only the first three paths, in plain HTTP. It has a thread and
+//! connection limits of its own.
 
 mod api;
 mod assets;
@@ -49,8 +51,10 @@ use crate::net::tls::FileTls;
 use crate::telemetry::metrics::{self, StatsRegistry};
 
 /// No script, style or connection from elsewhere, no markup from strings, and no framing.
-const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
-    connect-src 'self'; form-action 'none'; base-uri 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
+const CONTENT_SECURITY_POLICY: &str = "\
+    default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+     form-action 'none'; base-uri 'none'; frame-ancestors 'none'; require-trusted-types-for \
+     'script'";
 
 /// The inputs of [`start`].
 pub(crate) struct Port {

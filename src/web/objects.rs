@@ -1,7 +1,9 @@
-//! The console's S3 requests. Each is signed with the session's key, and served by a core like any other, with the browser's
-//! address and transport. So policies decide it, and the access log shows it.
+//! The console's S3 requests. Each is signed with the session's key, and served by a core like any
+//! other, with the browser's address and transport. So policies decide it, and the access log shows
+//! it.
 //!
-//! Every response is an attachment of an inert type in a sandbox: no object can run in the console's origin.
+//! Every response is an attachment of an inert type in a sandbox: no object can run in the
+//! console's origin.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +32,8 @@ pub(super) const FORWARD: &str = "/api/console/s3";
 pub(super) const SHARE: &str = "/api/console/share";
 pub(super) const DOWNLOAD: &str = "/api/console/download";
 
-/// The time limit of a request until its response begins. It includes an upload of one part, or a copy.
+/// The time limit of a request until its response begins. It includes an upload of one part, or a
+/// copy.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The headers of a request that are passed on, beside those of S3.
 const REQUEST_HEADERS: [&str; 7] = [
@@ -95,7 +98,8 @@ fn parameters(request: &Parts) -> ApiResult<Vec<(String, String)>> {
         .map_err(ApiError::invalid)
 }
 
-/// Forwards a request. The bucket and the key are parameters, because browsers remove `..` from paths.
+/// Forwards a request. The bucket and the key are parameters, because browsers remove `..` from
+/// paths.
 pub(super) async fn forward(State(app): State<Arc<App>>, request: Request) -> ApiResult<Response> {
     let (request, body) = request.into_parts();
     let (pair, _) = app.session(&request).await?;

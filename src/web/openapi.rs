@@ -1,4 +1,5 @@
-//! Generates the OpenAPI 3.1 document from the table of admin operations, and from the types of the console's routes.
+//! Generates the OpenAPI 3.1 document from the table of admin operations, and from the types of the
+//! console's routes.
 
 use schemars::Schema;
 use schemars::generate::SchemaSettings;
@@ -9,11 +10,14 @@ use super::objects::{DOWNLOAD, FORWARD, Link, ObjectName, SHARE, ShareRequest};
 use super::sessions::{SESSION, SIGN_IN, SIGN_OUT, SessionReport, SignIn};
 use crate::admin::api::{self, Level, Row, TABLE};
 
-const DESCRIPTION: &str = "Administers a Hamster cluster through any of its nodes. Each operation states the level that it needs \
-    in `x-level`, and in `x-higher-levels` the levels that some of its requests need. The root credential, and an admin key without \
-    a policy, have the levels observe and operate. A read-only admin key has only observe. No caller of this API has the level local. \
-    Sign requests by AWS Signature Version 4 for the service `hamster` and any region, as \
-    `curl --aws-sigv4 aws:amz:any:hamster --user ID:SECRET` does. A field that a request omits is zero, empty or absent.";
+const DESCRIPTION: &str = "\
+    Administers a Hamster cluster through any of its nodes. Each operation states the level that \
+     it needs in `x-level`, and in `x-higher-levels` the levels that some of its requests need. \
+     The root credential, and an admin key without a policy, have the levels observe and operate. \
+     A read-only admin key has only observe. No caller of this API has the level local. Sign \
+     requests by AWS Signature Version 4 for the service `hamster` and any region, as `curl \
+     --aws-sigv4 aws:amz:any:hamster --user ID:SECRET` does. A field that a request omits is \
+     zero, empty or absent.";
 const LOCAL_NOTE: &str =
     "This API refuses the level local with 403: run the `hamster` command on a node's machine.";
 
@@ -50,9 +54,15 @@ pub(super) fn document() -> Value {
     let settings = SchemaSettings::draft2020_12()
         .with(|settings| settings.definitions_path = "/components/schemas".into());
     let mut types = settings.into_generator();
-    let error = json!({ "description": "The request was refused or has failed.", "content": content(types.subschema_for::<ErrorBody>()) });
+    let error = json!({
+        "description": "The request was refused or has failed.",
+        "content": content(types.subschema_for::<ErrorBody>()),
+    });
     let route = |summary: &str, request: Option<Schema>, response: Option<Schema>| {
-        let mut route = json!({ "summary": summary, "responses": { "2XX": { "description": "Success." }, "default": error } });
+        let mut route = json!({
+            "summary": summary,
+            "responses": { "2XX": { "description": "Success." }, "default": error },
+        });
         if let Some(request) = request {
             route["requestBody"] = json!({ "content": content(request) });
         }
@@ -133,13 +143,22 @@ pub(super) fn document() -> Value {
         paths[path][method] = route;
     }
     let schemes = json!({
-        "signature": { "type": "apiKey", "in": "header", "name": "Authorization", "description": "AWS Signature Version 4." },
+        "signature": {
+            "type": "apiKey",
+            "in": "header",
+            "name": "Authorization",
+            "description": "AWS Signature Version 4.",
+        },
         "session": { "type": "http", "scheme": "bearer" },
         "ticket": { "type": "apiKey", "in": "query", "name": "ticket" },
     });
     json!({
         "openapi": "3.1.0",
-        "info": { "title": "Hamster admin API", "version": env!("CARGO_PKG_VERSION"), "description": DESCRIPTION },
+        "info": {
+            "title": "Hamster admin API",
+            "version": env!("CARGO_PKG_VERSION"),
+            "description": DESCRIPTION,
+        },
         "paths": paths,
         "components": { "schemas": types.take_definitions(true), "securitySchemes": schemes },
     })

@@ -1,4 +1,5 @@
-//! The console's sessions. A session is a random token that stands for an access key, in the memory of one node.
+//! The console's sessions. A session is a random token that stands for an access key, in the memory
+//! of one node.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -150,7 +151,8 @@ pub(super) struct SignIn {
 /// The description of a session.
 #[derive(Serialize, JsonSchema)]
 pub(super) struct SessionReport {
-    /// The value for `Authorization: Bearer`, only in the response to the sign-in. It lasts 12 hours, at this node.
+    /// The value for `Authorization: Bearer`, only in the response to the sign-in. It lasts 12
+    /// hours, at this node.
     #[serde(skip_serializing_if = "Option::is_none")]
     token: Option<String>,
     /// The name of the key.
@@ -188,7 +190,8 @@ fn report(app: &App, caller: Caller, token: Option<String>) -> Response {
 
 pub(super) async fn sign_in(State(app): State<Arc<App>>, request: Request) -> ApiResult<Response> {
     let (request, body) = request.into_parts();
-    // Another site can send this type only after a preflight, which fails. It could otherwise get the browser's address blocked.
+    // Another site can send this type only after a preflight, which fails. It could otherwise get
+    // the browser's address blocked.
     if request
         .headers
         .get("content-type")
@@ -210,7 +213,12 @@ pub(super) async fn sign_in(State(app): State<Arc<App>>, request: Request) -> Ap
     let caller = app
         .throttled(&request, super::auth::check_secret(pair.clone()))
         .await?;
-    tracing::info!(target: AUDIT, key = caller.name, address = %app.address_of(&request), "console sign-in");
+    tracing::info!(
+        target: AUDIT,
+        key = caller.name,
+        address = %app.address_of(&request),
+        "console sign-in"
+    );
     let token = lock(&app.sessions).open(pair);
     Ok(report(&app, caller, Some(token)))
 }

@@ -18,8 +18,8 @@ use crate::admin::Admin;
 use crate::cluster::RpcResult;
 use crate::text::quoted;
 
-/// The longest resource: the ARN of an object with the longest bucket name and key. Wildcards make a decision's cost a multiple
-/// of this, and of the size of the context.
+/// The longest resource: the ARN of an object with the longest bucket name and key. Wildcards make
+/// a decision's cost a multiple of this, and of the size of the context.
 const RESOURCE_BYTES_MAX: usize = S3_ARN.len() + 63 + 1 + KEY_BYTES_MAX;
 /// The maximum number of condition keys.
 const CONTEXT_KEYS_MAX: usize = 32;
@@ -53,7 +53,8 @@ fn check_size(request: &CheckRequest) -> RpcResult<()> {
     let bytes: usize = request.context.iter().map(String::len).sum();
     if request.context.len() > CONTEXT_KEYS_MAX || bytes > CONTEXT_BYTES_MAX {
         return Err(invalid(format!(
-            "--context has {} values in {bytes} bytes: give at most {CONTEXT_KEYS_MAX}, in {CONTEXT_BYTES_MAX} bytes",
+            "--context has {} values in {bytes} bytes: give at most {CONTEXT_KEYS_MAX}, in \
+             {CONTEXT_BYTES_MAX} bytes",
             request.context.len()
         )));
     }

@@ -81,7 +81,8 @@ fn trusted_time(admin: &Admin) -> RpcResult<u64> {
     match admin.group.stats().clock_skew_ms.unsigned_abs() {
         ..=SKEW_MAX_MS => Ok(unix_ms()),
         ms => Err(ErrorCode::FailedPrecondition.with(format!(
-            "this node's clock is {} s off the cluster's: correct it, or run the command at another node",
+            "this node's clock is {} s off the cluster's: correct it, or run the command at \
+             another node",
             ms / 1000
         ))),
     }
@@ -170,7 +171,8 @@ async fn commit(
         Outcome::KeyRefused(KeyRefusal::NotFound) => return Err(not_found(name)),
         Outcome::KeyRefused(KeyRefusal::Changed) if old.is_none() => {
             format!(
-                "the key {name} exists: choose another name, or get a new secret with `hamster key rotate`"
+                "the key {name} exists: choose another name, or get a new secret with `hamster \
+                 key rotate`"
             )
         }
         Outcome::KeyRefused(KeyRefusal::Changed) => {
@@ -189,8 +191,10 @@ async fn commit(
 
 async fn encrypt(admin: &Admin, pair: &Credentials) -> RpcResult<KeyPair> {
     let root = admin.secrets.roots.agreed().await?.ok_or_else(|| {
-        ErrorCode::FailedPrecondition
-            .with("this node lacks the cluster's root credential, which encrypts the secret: run the command at a node that serves S3")
+        ErrorCode::FailedPrecondition.with(
+            "this node lacks the cluster's root credential, which encrypts the secret: run \
+             the command at a node that serves S3",
+        )
     })?;
     let roots = admin.secrets.roots.table();
     if roots.get(&pair.access_key_id).is_some() {
@@ -253,12 +257,14 @@ async fn apply(admin: &Admin, request: KeyRequest, key: &mut KeyRecord) -> RpcRe
     if let Some(trust) = request.web_identity {
         key.web_identity = Some(complete(trust).await?);
     }
-    // Policies do not apply to admin operations, and roles cannot run any, so each of these would mislead.
+    // Policies do not apply to admin operations, and roles cannot run any, so each of these would
+    // mislead.
     if key.is_read_only_admin
         && (key.is_admin || !key.policy.is_empty() || key.web_identity.is_some())
     {
         return Err(invalid(
-            "a read-only administrator cannot also be an admin key, have a policy or be a role: use a second key for that",
+            "a read-only administrator cannot also be an admin key, have a policy or be a role: \
+             use a second key for that",
         ));
     }
     Ok(())
@@ -283,7 +289,10 @@ async fn complete(trust: WebIdentity) -> RpcResult<WebIdentity> {
         })
         .await;
         fetched.and_then(|keys| Ok(keys?)).map_err(|why| {
-            ErrorCode::FailedPrecondition.with(format!("cannot fetch the issuer's keys ({why}): check --oidc-issuer and --oidc-ca, or give --oidc-keys"))
+            ErrorCode::FailedPrecondition.with(format!(
+                "cannot fetch the issuer's keys ({why}): check --oidc-issuer and --oidc-ca, or \
+                 give --oidc-keys"
+            ))
         })?
     };
     Ok(WebIdentity {
@@ -302,15 +311,20 @@ fn is_valid_name(name: &str) -> bool {
 }
 
 fn import_pair(pair: Pair) -> RpcResult<Credentials> {
-    Credentials::new(&pair.access_key_id, pair.secret_access_key.into())
-        .map_err(|_| invalid("an access key id has 3 to 128 letters, digits and _-. and a secret has 8 to 128 visible ASCII characters"))
+    Credentials::new(&pair.access_key_id, pair.secret_access_key.into()).map_err(|_| {
+        invalid(
+            "an access key id has 3 to 128 letters, digits and _-. and a secret has 8 to 128 \
+             visible ASCII characters",
+        )
+    })
 }
 
 pub(super) async fn create(admin: &Admin, mut request: KeyRequest) -> RpcResult<KeyReport> {
     let name = request.name.clone();
     if !is_valid_name(&name) {
         return Err(invalid(format!(
-            "{name} is not a valid key name: use 1 to 64 letters, digits and _+=,.@-, but not root or anonymous",
+            "{name} is not a valid key name: use 1 to 64 letters, digits and _+=,.@-, but not \
+             root or anonymous",
             name = quoted(&name)
         )));
     }
@@ -341,7 +355,8 @@ pub(super) async fn update(admin: &Admin, request: KeyRequest) -> RpcResult<KeyR
     let becomes_role = request.web_identity.is_some() && old.web_identity.is_none();
     if request.pair.is_some() || becomes_role {
         return Err(invalid(
-            "an update cannot change a pair or turn a key into a role: use `hamster key rotate` or `create`",
+            "an update cannot change a pair or turn a key into a role: use `hamster key rotate` \
+             or `create`",
         ));
     }
     let mut key = KeyRecord::clone(&old);
@@ -365,7 +380,8 @@ pub(super) async fn rotate(admin: &Admin, request: RotateRequest) -> RpcResult<K
         ..KeyRecord::clone(&old)
     };
     if request.grace_ms > 0 {
-        // Earlier pairs keep their grace too, so that a rotation whose reply was lost can be repeated.
+        // Earlier pairs keep their grace too, so that a rotation whose reply was lost can be
+        // repeated.
         let now_ms = trusted_time(admin)?;
         let end_ms = now_ms
             .saturating_add(request.grace_ms)
@@ -382,7 +398,8 @@ pub(super) async fn rotate(admin: &Admin, request: RotateRequest) -> RpcResult<K
     }
     if key.pairs.len() > KEY_PAIRS_MAX {
         return Err(invalid(format!(
-            "the key has {KEY_PAIRS_MAX} working pairs: wait until a grace period ends, or omit --grace"
+            "the key has {KEY_PAIRS_MAX} working pairs: wait until a grace period ends, or omit \
+             --grace"
         )));
     }
     commit(admin, &key.name, Some(&old), Some(&key)).await?;
@@ -393,7 +410,8 @@ pub(super) async fn rotate(admin: &Admin, request: RotateRequest) -> RpcResult<K
     ))
 }
 
-/// Deletes a key. Every node passes a read barrier before it accepts a key, so the commit is all that is needed.
+/// Deletes a key. Every node passes a read barrier before it accepts a key, so the commit is all
+/// that is needed.
 pub(super) async fn revoke(admin: &Admin, KeyName { name }: KeyName) -> RpcResult<KeyName> {
     catch_up(admin).await?;
     find(admin, &name)?;

@@ -6,8 +6,8 @@ use raft::state::record::WebIdentity;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, Serializer};
 
-/// The request of [`CreateKey`](crate::admin::api::CreateKey) and [`UpdateKey`](crate::admin::api::UpdateKey). An update keeps
-/// the parts that are absent.
+/// The request of [`CreateKey`](crate::admin::api::CreateKey) and
+/// [`UpdateKey`](crate::admin::api::UpdateKey). An update keeps the parts that are absent.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct KeyRequest {
@@ -29,8 +29,8 @@ pub struct KeyRequest {
     pub pair: Option<Pair>,
 }
 
-/// Writes a role's trust for the audit log. Keys and certificates would not fit in a line, so it only
-/// says whether they were given.
+/// Writes a role's trust for the audit log. Keys and certificates would not fit in a line, so it
+/// only says whether they were given.
 fn serialize_trust<S: Serializer>(trust: &Option<WebIdentity>, out: S) -> Result<S::Ok, S::Error> {
     let Some(trust) = trust else {
         return out.serialize_none();
@@ -61,7 +61,8 @@ pub struct Permissions {
     /// It may do everything that no policy denies.
     #[prost(bool, tag = "4")]
     pub is_admin: bool,
-    /// It may run the admin operations of the level observe. It excludes `is_admin` and `policy`, and gives no right in S3.
+    /// It may run the admin operations of the level observe. It excludes `is_admin` and `policy`,
+    /// and gives no right in S3.
     #[prost(bool, tag = "5")]
     pub is_read_only_admin: bool,
 }

@@ -1,4 +1,5 @@
-//! Builds the status report from the census, this node's counters and the reports of its peers. Reads no rows.
+//! Builds the status report from the census, this node's counters and the reports of its peers.
+//! Reads no rows.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -46,7 +47,8 @@ pub async fn get(admin: &Admin, request: StatusRequest) -> RpcResult<Status> {
     })
 }
 
-/// Returns the report without asking anyone. Its counts are about a second old, and it lists no cores.
+/// Returns the report without asking anyone. Its counts are about a second old, and it lists no
+/// cores.
 pub fn local(admin: &Admin) -> Status {
     build(
         admin,
@@ -69,7 +71,8 @@ pub async fn with_peers(admin: &Admin) -> Status {
     )
 }
 
-/// Like [`with_peers`], with counts that include every acknowledged change if a quorum responds in time.
+/// Like [`with_peers`], with counts that include every acknowledged change if a quorum responds in
+/// time.
 async fn exact(admin: &Admin) -> Status {
     let current = async {
         if !admin.start.is_open() {
@@ -129,7 +132,8 @@ fn reported(reports: &Reports, id: DriveId) -> Option<&Drive> {
         .find(|drive| drive.number == u32::from(id.number()))
 }
 
-/// Adds the faults that peers have reported of their drives, and that their links have not carried here yet.
+/// Adds the faults that peers have reported of their drives, and that their links have not carried
+/// here yet.
 fn apply_reports(topology: &mut Topology, reports: &Reports) {
     for (drive, condition) in topology
         .layout
@@ -500,7 +504,8 @@ fn job(node: &str, stats: JobStats) -> Job {
     }
 }
 
-/// Sums the jobs of all nodes, and estimates when they end. The planner's work comes first, most urgent first.
+/// Sums the jobs of all nodes, and estimates when they end. The planner's work comes first, most
+/// urgent first.
 fn all_jobs(status: &Status) -> Vec<Job> {
     let named = |name: &str| Job {
         name: name.to_owned(),

@@ -62,8 +62,8 @@ pub fn of(members: &[Member], profile: Profile) -> Space {
     }
 }
 
-/// Returns the bytes that fit if each drive takes at most one shard of a blob, and the shards are spread evenly over the nodes.
-/// If too few drives are known, blobs have fewer data shards.
+/// Returns the bytes that fit if each drive takes at most one shard of a blob, and the shards are
+/// spread evenly over the nodes. If too few drives are known, blobs have fewer data shards.
 fn usable_bytes(nodes: &[Vec<u64>], profile: Profile) -> u64 {
     let drives: usize = nodes.iter().map(Vec::len).sum();
     let shards = profile.shards().min(drives);
@@ -89,7 +89,8 @@ fn shards_held(nodes: &[Vec<u64>], per_node: usize) -> usize {
     nodes.iter().map(|rooms| rooms.len().min(per_node)).sum()
 }
 
-/// Returns the bytes that the nodes can hold, with at most `shard_bytes` on a drive and `per_node` times that on a node.
+/// Returns the bytes that the nodes can hold, with at most `shard_bytes` on a drive and `per_node`
+/// times that on a node.
 fn bytes_held(nodes: &[Vec<u64>], per_node: usize, shard_bytes: u64) -> u128 {
     let node_limit = per_node as u128 * u128::from(shard_bytes);
     let mut total = 0;

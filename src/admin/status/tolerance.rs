@@ -11,10 +11,12 @@ use crate::health::bad_links;
 use crate::health::count_badly_linked;
 use crate::health::report::{Member, Status, Tolerates};
 
-/// The number of partitions that are sampled. Partitions differ in tolerance only if the failure domains have unequal sizes.
+/// The number of partitions that are sampled. Partitions differ in tolerance only if the failure
+/// domains have unequal sizes.
 const SAMPLED_PARTITIONS: usize = 32;
 
-/// Whether a write is attempted at all. As a last resort it uses drives behind failing links, and corrupting ones.
+/// Whether a write is attempted at all. As a last resort it uses drives behind failing links, and
+/// corrupting ones.
 pub fn attempts_writes(topology: &Topology) -> bool {
     let has_room = |drive| {
         matches!(
@@ -28,7 +30,8 @@ pub fn attempts_writes(topology: &Topology) -> bool {
         .is_some()
 }
 
-/// Whether a new blob can be written without the `excluded` drives, and without drives behind failing links.
+/// Whether a new blob can be written without the `excluded` drives, and without drives behind
+/// failing links.
 pub fn accepts_writes(topology: &Topology, excluded: impl Fn(DriveId) -> bool) -> bool {
     topology
         .layout
@@ -59,8 +62,9 @@ pub fn of_new_blobs(topology: &Topology) -> Tolerates {
     redundancy.tolerance.unwrap_or_default().into()
 }
 
-/// Lowers the tolerated failures of nodes, hosts and zones to those that also leave a quorum of ready voters. No node can rely
-/// on the vote or the shards of a peer behind a bad link, so the figures are those of the node that has the most such links.
+/// Lowers the tolerated failures of nodes, hosts and zones to those that also leave a quorum of
+/// ready voters. No node can rely on the vote or the shards of a peer behind a bad link, so the
+/// figures are those of the node that has the most such links.
 pub fn with_quorum(status: &Status, mut tolerates: Tolerates) -> Tolerates {
     if !status.data.is_current {
         return Tolerates {
@@ -68,7 +72,8 @@ pub fn with_quorum(status: &Status, mut tolerates: Tolerates) -> Tolerates {
             ..Tolerates::default()
         };
     }
-    // The nodes that remain must also reach each other. That includes the learners, since they hold shards.
+    // The nodes that remain must also reach each other. That includes the learners, since they hold
+    // shards.
     let serving: Vec<&Member> = status
         .members
         .iter()
@@ -102,7 +107,8 @@ pub fn with_quorum(status: &Status, mut tolerates: Tolerates) -> Tolerates {
     tolerates
 }
 
-/// Returns how many of the largest domains together hold at most `spare` voters, given the domain of each voter.
+/// Returns how many of the largest domains together hold at most `spare` voters, given the domain
+/// of each voter.
 fn domains_within<D: Ord>(domains: impl Iterator<Item = D>, mut spare: usize) -> u32 {
     let mut sizes = BTreeMap::new();
     for domain in domains {
@@ -130,7 +136,8 @@ mod tests {
     use super::*;
     use crate::health::report::examples::{cluster, report};
 
-    /// Regression: `status` called writes impossible while they succeeded over a link that had just broken once.
+    /// Regression: `status` called writes impossible while they succeeded over a link that had just
+    /// broken once.
     #[test]
     fn writes_are_attempted_over_failing_links_but_not_promised() {
         let drives = [1, 2].map(|node| LayoutDrive {
@@ -148,7 +155,8 @@ mod tests {
         assert!(!attempts_writes(&topology));
     }
 
-    /// Regression: after one more failure, the voter at that link could not read the objects that needed the learner.
+    /// Regression: after one more failure, the voter at that link could not read the objects that
+    /// needed the learner.
     #[test]
     fn a_faulty_link_to_a_learner_lowers_the_tolerated_failures_too() {
         let data = Tolerates {
@@ -164,7 +172,8 @@ mod tests {
         assert_eq!(with_quorum(&status, data).nodes, 0);
     }
 
-    /// Regression: five voters had one to spare, so a failure was promised after which an end of the link lacked shards.
+    /// Regression: five voters had one to spare, so a failure was promised after which an end of
+    /// the link lacked shards.
     #[test]
     fn a_faulty_link_costs_the_shards_of_one_node() {
         let mut status = cluster(5);

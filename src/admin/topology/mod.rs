@@ -1,8 +1,9 @@
 //! The handlers of `drain`, `undrain` and `remove`.
 //!
-//! Each states the consequences of its change. If they need the operator's consent, and the request is not confirmed, it
-//! changes nothing and returns a question. Apply repeats the checks that protect data, in log order. It does not predict the
-//! tolerated failures, but refuses a change if the drives are no longer those for which they were predicted.
+//! Each states the consequences of its change. If they need the operator's consent, and the request
+//! is not confirmed, it changes nothing and returns a question. Apply repeats the checks that
+//! protect data, in log order. It does not predict the tolerated failures, but refuses a change if
+//! the drives are no longer those for which they were predicted.
 
 mod preview;
 
@@ -119,7 +120,8 @@ pub struct ChangeReport {
     /// The profile after the change, which a confirmed request repeats as `accepted_profile`.
     #[prost(message, required, tag = "8")]
     pub profile: StatedProfile,
-    /// The failures that the profile then tolerates, which a confirmed request repeats as `accepted_tolerance`.
+    /// The failures that the profile then tolerates, which a confirmed request repeats as
+    /// `accepted_tolerance`.
     #[prost(message, optional, tag = "9")]
     pub tolerance: Option<Tolerates>,
 }
@@ -217,8 +219,8 @@ impl Proposal {
         lowers_profile(&self.topology.layout, &self.after) || self.tolerance.is_reduction()
     }
 
-    /// Commits the change, unless it has a question and the request is not confirmed. Returns `None` if another change of the
-    /// drives has come first.
+    /// Commits the change, unless it has a question and the request is not confirmed. Returns
+    /// `None` if another change of the drives has come first.
     async fn commit(
         self,
         admin: &Admin,
@@ -232,8 +234,8 @@ impl Proposal {
             .is_some_and(|stated| self.tolerance.after.falls_short_of(stated));
         if is_worse && self.tolerance.is_reduction() {
             return Err(ErrorCode::FailedPrecondition.with(format!(
-                "after this change of {}, fewer failures would now be tolerated than was stated, so nothing was changed: run \
-                 the command again",
+                "after this change of {}, fewer failures would now be tolerated than was stated, \
+                 so nothing was changed: run the command again",
                 self.report.name
             )));
         }
@@ -282,7 +284,8 @@ pub(super) async fn remove(admin: &Admin, request: ChangeRequest) -> RpcResult<C
     carry_out(admin, &request, propose_removal).await
 }
 
-/// Works out the consequences of a change and commits it. Starts over if another change has made them obsolete.
+/// Works out the consequences of a change and commits it. Starts over if another change has made
+/// them obsolete.
 async fn carry_out(
     admin: &Admin,
     request: &ChangeRequest,
@@ -343,8 +346,8 @@ async fn propose_drain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Prop
     }
     if forecast.weakened.blobs > 0 {
         report.facts.push(format!(
-            "stored objects that will tolerate fewer failures once they have moved: {} (REDUCED); `hamster optimize` \
-             re-encodes those that keep an earlier profile",
+            "stored objects that will tolerate fewer failures once they have moved: {} (REDUCED); \
+             `hamster optimize` re-encodes those that keep an earlier profile",
             Count::from(forecast.weakened)
         ));
     }
@@ -367,7 +370,8 @@ async fn propose_undrain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
     let mut drives = member.record.drives.iter();
     if drives.any(|drive| Some(drive.number) == command.drive && drive.is_retired) {
         return Err(ErrorCode::FailedPrecondition.with(format!(
-            "{} was replaced by another drive: to keep it, give its path to `hamster drive add` on its node",
+            "{} was replaced by another drive: to keep it, give its path to `hamster drive add` \
+             on its node",
             report.name
         )));
     }
@@ -439,10 +443,14 @@ async fn propose_removal(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
         }
         report.facts.push(match lost.count.blobs {
             0 => format!(
-                "no object is lost; {} lose a shard, and tolerate fewer failures, or none, until repair has rebuilt it",
+                "no object is lost; {} lose a shard, and tolerate fewer failures, or none, until \
+                 repair has rebuilt it",
                 Count::from(held)
             ),
-            _ => format!("removing {} loses {lost}, unless drives that are down now return", report.name),
+            _ => format!(
+                "removing {} loses {lost}, unless drives that are down now return",
+                report.name
+            ),
         });
     }
     if report.lost.blobs > 0 {
@@ -484,15 +492,15 @@ fn check_voters(status: &Status, voters: &[u32], node: u32, name: &str) -> RpcRe
     let ready = seats.len();
     if 2 * ready <= all {
         return Err(ErrorCode::FailedPrecondition.with(format!(
-            "without {name}, {ready} of {all} voters would be ready, which is not a quorum: first start or remove the nodes \
-             that are down"
+            "without {name}, {ready} of {all} voters would be ready, which is not a quorum: first \
+             start or remove the nodes that are down"
         )));
     }
     // This holds for a node that is down too: it may only be paused, and a removal is final.
     if 2 * status.count_linked(&seats) <= all {
         return Err(ErrorCode::FailedPrecondition.with(format!(
-            "without {name}, the voters could form a quorum only over a faulty link: first mend the link that `hamster status` \
-             names"
+            "without {name}, the voters could form a quorum only over a faulty link: first mend \
+             the link that `hamster status` names"
         )));
     }
     Ok(())
@@ -547,26 +555,38 @@ pub(super) fn refused(refusal: TopologyRefusal, name: &str) -> RpcError {
     };
     code.with(match refusal {
         TopologyRefusal::DrivesChanged => {
-            format!("{name} was not changed, because other nodes or drives keep changing: run the command again")
+            format!(
+                "{name} was not changed, because other nodes or drives keep changing: run the \
+                 command again"
+            )
         }
         TopologyRefusal::NotFound => format!("{name} was removed meanwhile: see `hamster status`"),
         TopologyRefusal::LastDrive => {
-            format!("without {name}, no drive would be left for the shards: add a drive or a node first")
+            format!(
+                "without {name}, no drive would be left for the shards: add a drive or a node \
+                 first"
+            )
         }
         TopologyRefusal::HoldsShards(held) => format!(
-            "{name} still holds shards of {}: run `hamster drain` first, or give them up with --force",
+            "{name} still holds shards of {}: run `hamster drain` first, or give them up with \
+             --force",
             Count::from(held)
         ),
         TopologyRefusal::WouldLoseData(lost) => format!(
-            "removing {name} would now lose {}, which is more than was stated, so nothing was changed: run the command again",
+            "removing {name} would now lose {}, which is more than was stated, so nothing was \
+             changed: run the command again",
             Count::from(lost)
         ),
         TopologyRefusal::LowersProfile { from, to } => {
-            format!("without {name}, the profile would now drop from {from} to {to}: run the command again")
+            format!(
+                "without {name}, the profile would now drop from {from} to {to}: run the command \
+                 again"
+            )
         }
         TopologyRefusal::ProfileDoesNotFit => format!(
-            "the profile {name} does not fit: it needs K+M drives that are not draining and, with several nodes, M of at \
-             least 1 and at most M shards on each node; on one node, at most M on each of several file systems"
+            "the profile {name} does not fit: it needs K+M drives that are not draining and, with \
+             several nodes, M of at least 1 and at most M shards on each node; on one node, at \
+             most M on each of several file systems"
         ),
     })
 }

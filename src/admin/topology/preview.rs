@@ -21,8 +21,9 @@ pub struct ToleranceChange {
 }
 
 impl ToleranceChange {
-    /// Compares two layouts as they are. If that shows no reduction, but there is one once the drives that are out have returned,
-    /// returns that one: an outage must not hide that a failure domain is given up for good.
+    /// Compares two layouts as they are. If that shows no reduction, but there is one once the
+    /// drives that are out have returned, returns that one: an outage must not hide that a failure
+    /// domain is given up for good.
     pub fn between(before: &Rc<Layout>, after: &Rc<Layout>) -> ToleranceChange {
         let now = ToleranceChange::of(before.clone(), after.clone());
         let later = ToleranceChange::of(without_outages(before), without_outages(after));
@@ -40,7 +41,8 @@ impl ToleranceChange {
         }
     }
 
-    /// Whether fewer drives, nodes, hosts or zones may fail afterwards. That needs the operator's consent.
+    /// Whether fewer drives, nodes, hosts or zones may fail afterwards. That needs the operator's
+    /// consent.
     pub fn is_reduction(self) -> bool {
         self.after.falls_short_of(self.before)
     }
@@ -60,7 +62,8 @@ pub fn storage_overhead(profile: Profile) -> f64 {
     profile.shards() as f64 / f64::from(profile.k)
 }
 
-/// Describes how the profile and the tolerated failures of new blobs change; nothing if they do not.
+/// Describes how the profile and the tolerated failures of new blobs change; nothing if they do
+/// not.
 pub fn profile_change(before: &Rc<Layout>, after: &Rc<Layout>) -> Vec<String> {
     let mut facts = Vec::new();
     let old = before.profile();
@@ -93,7 +96,8 @@ pub fn profile_change(before: &Rc<Layout>, after: &Rc<Layout>) -> Vec<String> {
     facts
 }
 
-/// Runs the planner on the groups, without moving anything, to learn what a drain writes and whether that fits.
+/// Runs the planner on the groups, without moving anything, to learn what a drain writes and
+/// whether that fits.
 pub struct Forecast {
     /// The new layout, in which every drive works that is not out.
     healthy: Topology,
@@ -111,8 +115,8 @@ pub struct Forecast {
     pub without_room: BlobCount,
     /// The blobs that cannot move whatever the free space.
     pub without_drive: BlobCount,
-    /// The blobs that tolerate fewer failures once they have moved. They may have another profile than the cluster, whose
-    /// tolerance then says nothing about them.
+    /// The blobs that tolerate fewer failures once they have moved. They may have another profile
+    /// than the cluster, whose tolerance then says nothing about them.
     pub weakened: BlobCount,
 }
 
@@ -179,7 +183,8 @@ impl Forecast {
         }
     }
 
-    /// Whether a group tolerates fewer failures than it did `before`, now or once the drives that are out have returned.
+    /// Whether a group tolerates fewer failures than it did `before`, now or once the drives that
+    /// are out have returned.
     fn is_weaker(&self, group: &Group, before: &Group) -> bool {
         [&self.healthy, &self.restored].into_iter().any(|topology| {
             let tolerance = |group| Tolerates::from(topology.assess(topology, group).tolerance);
@@ -384,8 +389,8 @@ mod tests {
         assert_eq!(weakened(3), BlobCount::default());
     }
 
-    /// Forecasts a 4+2 group on three nodes with two drives each and the profile 2+1. The last drive drains, and the first has
-    /// this role. Returns the blobs that are weakened.
+    /// Forecasts a 4+2 group on three nodes with two drives each and the profile 2+1. The last
+    /// drive drains, and the first has this role. Returns the blobs that are weakened.
     fn weakened_by_less_parity(first_role: Role) -> BlobCount {
         let ids: Vec<DriveId> = (1..=3)
             .flat_map(|node| [1, 2].map(|number| DriveId::new(node, number)))
@@ -430,7 +435,8 @@ mod tests {
         assert_eq!(weakened_by_less_parity(Role::Out), BLOBS);
     }
 
-    /// Returns a layout with one node for each letter, in the zone of that name. The last nodes have these roles.
+    /// Returns a layout with one node for each letter, in the zone of that name. The last nodes
+    /// have these roles.
     fn zoned(zones: &str, last_roles: &[Role]) -> Rc<Layout> {
         let roles =
             std::iter::repeat_n(&Role::Active, zones.len() - last_roles.len()).chain(last_roles);
@@ -448,7 +454,8 @@ mod tests {
         Rc::new(Layout::new(drives.collect(), Policy::default()))
     }
 
-    /// Regression: only a lower profile needed consent, although the same one may no longer survive the loss of a zone.
+    /// Regression: only a lower profile needed consent, although the same one may no longer survive
+    /// the loss of a zone.
     #[test]
     fn giving_up_a_zone_is_a_reduction_even_while_that_zone_is_out() {
         use Role::{Active, Draining, Out};

@@ -55,7 +55,8 @@ pub fn run(Flags { remote, watch }: &Flags, out: Out<'_>) -> Result<()> {
     }
 }
 
-/// Adds the time to a text. For a terminal, cuts it to the window and makes it overwrite the previous one.
+/// Adds the time to a text. For a terminal, cuts it to the window and makes it overwrite the
+/// previous one.
 fn frame(text: &str) -> String {
     let text = format!("{}\n{}", iso8601_string(unix_ms()), text.trim_end());
     let terminal = std::io::stdout();

@@ -19,7 +19,8 @@ impl Page {
         }
     }
 
-    /// Writes an empty line, then left-aligned columns two spaces apart. The widest columns are shortened to fit.
+    /// Writes an empty line, then left-aligned columns two spaces apart. The widest columns are
+    /// shortened to fit.
     pub fn table<const N: usize>(
         &mut self,
         heads: [&str; N],
@@ -73,7 +74,8 @@ fn wrap(text: &str, width: usize) -> Vec<String> {
     lines
 }
 
-/// Replaces the middle of a text that is too long by `~`. Names and paths tend to differ at their ends.
+/// Replaces the middle of a text that is too long by `~`. Names and paths tend to differ at their
+/// ends.
 fn shorten(text: &str, width: usize) -> String {
     let all: Vec<char> = text.chars().collect();
     if all.len() <= width {

@@ -32,7 +32,8 @@ const DRIVE_HEADS: [&str; 8] = [
     "node", "drive", "path", "state", "shards", "used", "free", "capacity",
 ];
 
-/// Formats the status: the verdict, the data, the members and their drives, the jobs, and this node's cores.
+/// Formats the status: the verdict, the data, the members and their drives, the jobs, and this
+/// node's cores.
 pub fn table(status: &Status) -> String {
     let mut page = Page::default();
     health(&mut page, status);

@@ -15,9 +15,9 @@ pub const VERBS: [Verb; 15] = [
         group: "observe",
         summary: "Show the health of the cluster and the load of this node",
         description: "\
-Prints the verdict (OK, WARN or ERROR) with its reasons and next steps, the failures that the stored
-data tolerates now, the space, the members and their drives, the running jobs, and this node's cores.
-It also works without a quorum. Rates and latencies cover the last 5 to 10 seconds.
+Prints the verdict (OK, WARN or ERROR) with its reasons and next steps, the failures that the
+stored data tolerates now, the space, the members and their drives, the running jobs, and this
+node's cores. It also works without a quorum. Rates and latencies cover the last 5 to 10 seconds.
 
   tolerates  how many more failures of one kind leave every object readable; for nodes, hosts and
              zones, the cluster must also keep its quorum
@@ -84,9 +84,13 @@ for the scrub. The planner chooses the work of repair, drain, spread, optimize a
         group: "observe",
         summary: "List the objects that cannot be read",
         description: "\
-Prints the state, bucket, key and version of each object, or the id of an open upload. An unavailable
-object can be read again when its nodes and drives return. A lost object has too few intact shards.",
-        examples: &["hamster damaged --data-dir /var/lib/hamster", "hamster damaged --limit 100000 --json"],
+Prints the state, bucket, key and version of each object, or the id of an open upload. An
+unavailable object can be read again when its nodes and drives return. A lost object has too few
+intact shards.",
+        examples: &[
+            "hamster damaged --data-dir /var/lib/hamster",
+            "hamster damaged --limit 100000 --json",
+        ],
         flags: damaged::Flags::augment_args,
         run: |matches, out| damaged::run(flags(matches)?, out),
     },
@@ -147,7 +151,10 @@ continues in the background; `hamster undrain` cancels it.",
         description: "\
 Rebalancing moves shards back to it. This also cancels a node's removal that is not complete yet.
 It asks for confirmation if the resulting profile tolerates fewer failures of any kind.",
-        examples: &["hamster undrain --node node-3", "hamster undrain --node node-3 --drive 2"],
+        examples: &[
+            "hamster undrain --node node-3",
+            "hamster undrain --node node-3 --drive 2",
+        ],
         flags: topology::UndrainFlags::augment_args,
         run: |matches, out| topology::undrain(flags(matches)?, out),
     },
@@ -159,7 +166,10 @@ It asks for confirmation if the resulting profile tolerates fewer failures of an
 Refuses if the node or drive still holds shards, or if the remaining voters would have no quorum.
 With --force it abandons the shards, after showing which objects would be lost. A removal cannot be
 undone: the node's process exits, and the machine can return only with a new data directory.",
-        examples: &["hamster remove --node node-3", "hamster remove --node node-3 --drive 2 --force"],
+        examples: &[
+            "hamster remove --node node-3",
+            "hamster remove --node node-3 --drive 2 --force",
+        ],
         flags: topology::RemoveFlags::augment_args,
         run: |matches, out| topology::remove(flags(matches)?, out),
     },
@@ -172,7 +182,10 @@ After you add nodes or drives, repair re-encodes only the objects that need more
 the number of nodes or a pinned profile. This command re-encodes the rest, which saves space or adds
 parity. It needs --yes if some objects would then tolerate fewer failures. It runs at the repair
 rate, and waits until it is done. After Ctrl-C the job continues in the background.",
-        examples: &["hamster optimize --data-dir /var/lib/hamster", "hamster optimize --cancel"],
+        examples: &[
+            "hamster optimize --data-dir /var/lib/hamster",
+            "hamster optimize --cancel",
+        ],
         flags: jobs::OptimizeFlags::augment_args,
         run: |matches, out| jobs::optimize(&flags(matches)?, out),
     },
@@ -186,7 +199,10 @@ command, a pass is spread over the scrub interval. After Ctrl-C the scrub contin
 background.
 
 Exit code: 0 all shards are intact, 1 some are damaged or were not read.",
-        examples: &["hamster scrub --data-dir /var/lib/hamster", "hamster scrub --cancel"],
+        examples: &[
+            "hamster scrub --data-dir /var/lib/hamster",
+            "hamster scrub --cancel",
+        ],
         flags: jobs::Flags::augment_args,
         run: |matches, out| jobs::scrub(&flags(matches)?, out),
     },
@@ -198,7 +214,11 @@ Exit code: 0 all shards are intact, 1 some are damaged or were not read.",
 An object is stored as K data and M parity shards, and survives the loss of any M. By default the
 profile depends on the number of nodes and drives. If the new profile has more parity, existing
 objects are re-encoded automatically. Otherwise, run `hamster optimize` to re-encode them.",
-        examples: &["hamster profile", "hamster profile 8+3", "hamster profile auto --yes"],
+        examples: &[
+            "hamster profile",
+            "hamster profile 8+3",
+            "hamster profile auto --yes",
+        ],
         flags: profile::Flags::augment_args,
         run: |matches, out| profile::run(flags(matches)?, out),
     },

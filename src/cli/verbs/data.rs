@@ -11,16 +11,19 @@ pub const VERBS: [Verb; 3] = [
         group: "data",
         summary: "Copy buckets from another S3 server, with their history",
         description: "\
-Copies all versions and delete markers with their times, ETags, tags, retention and legal holds, and
-the settings of the buckets. It verifies each copy, and never changes the source. Run it again to resume,
-or to catch up. It lists everything that it could not carry over, and exits with 1 if a version or a
-bucket is missing.
+Copies all versions and delete markers with their times, ETags, tags, retention and legal holds,
+and the settings of the buckets. It verifies each copy, and never changes the source. Run it again
+to resume, or to catch up. It lists everything that it could not carry over, and exits with 1 if a
+version or a bucket is missing.
 
 Set the source's key in HAMSTER_SOURCE_ACCESS_KEY_ID and HAMSTER_SOURCE_SECRET_ACCESS_KEY (and
-HAMSTER_SOURCE_SESSION_TOKEN), and an admin key in HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY.",
+HAMSTER_SOURCE_SESSION_TOKEN), and an admin key in HAMSTER_ACCESS_KEY_ID and
+HAMSTER_SECRET_ACCESS_KEY.",
         examples: &[
-            "hamster import --from https://minio.example.com:9000 --to https://hamster.example.com:9000",
-            "hamster import --from http://192.0.2.9:9000 --to http://127.0.0.1:9000 --delete photos backups",
+            "hamster import --from https://minio.example.com:9000 --to \
+             https://hamster.example.com:9000",
+            "hamster import --from http://192.0.2.9:9000 --to http://127.0.0.1:9000 --delete \
+             photos backups",
         ],
         flags: import::Flags::augment_args,
         run: |matches, out| import::run(flags(matches)?, out),
@@ -30,9 +33,10 @@ HAMSTER_SOURCE_SESSION_TOKEN), and an admin key in HAMSTER_ACCESS_KEY_ID and HAM
         group: "data",
         summary: "Write a backup of the metadata while the cluster runs",
         description: "\
-The file is a snapshot of all buckets, object names, versions, locks, settings and shard locations.
-It contains no object data and no private keys. `hamster recover --from` restores it for use with the
-surviving drives. Each node also keeps its four latest backups in `backups/` on its drives.",
+The file is a snapshot of all buckets, object names, versions, locks, settings and shard
+locations. It contains no object data and no private keys. `hamster recover --from` restores it
+for use with the surviving drives. Each node also keeps its four latest backups in `backups/` on
+its drives.",
         examples: &["hamster backup /mnt/safe/hamster.backup --data-dir /var/lib/hamster"],
         flags: backup::Flags::augment_args,
         run: |matches, out| backup::run(&flags(matches)?, out),
@@ -42,16 +46,18 @@ surviving drives. Each node also keeps its four latest backups in `backups/` on 
         group: "data",
         summary: "Restart a cluster that has permanently lost its quorum or its metadata",
         description: "\
-Stop all surviving nodes, and run it on one of them. It explains what would be lost and exits with 2;
-with --force it makes that node the only voter. The other survivors return with `hamster join --readmit`.
-Do not use it while the missing nodes may come back: a cluster with a quorum needs no recovery.
+Stop all surviving nodes, and run it on one of them. It explains what would be lost and exits with
+2; with --force it makes that node the only voter. The other survivors return with
+`hamster join --readmit`. Do not use it while the missing nodes may come back: a cluster with a
+quorum needs no recovery.
 
 With an empty data directory, it uses only the drives given with --drive. To test a backup, omit
 --drive.",
         examples: &[
             "hamster recover --data-dir /var/lib/hamster",
             "hamster recover --data-dir /var/lib/hamster --force",
-            "hamster recover --data-dir /var/lib/hamster --from hamster.backup --drive /mnt/d1 --drive /mnt/d2 --force",
+            "hamster recover --data-dir /var/lib/hamster --from hamster.backup --drive /mnt/d1 \
+             --drive /mnt/d2 --force",
             "hamster recover --data-dir /var/lib/hamster --confirm",
         ],
         flags: |command| {

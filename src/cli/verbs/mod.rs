@@ -32,9 +32,12 @@ lines that configure the aws CLI. Running it again keeps the data and the creden
 If HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY are set, they are the root credential.",
         examples: &[
             "hamster quickstart",
-            "hamster quickstart --data-dir /data --s3 0.0.0.0:9000 --bucket photos --bucket backups",
+            "hamster quickstart --data-dir /data --s3 0.0.0.0:9000 --bucket photos --bucket \
+             backups",
         ],
-        flags: |command| quickstart::Flags::augment_args(command).mut_arg("no_s3", |flag| flag.hide(true)),
+        flags: |command| {
+            quickstart::Flags::augment_args(command).mut_arg("no_s3", |flag| flag.hide(true))
+        },
         run: |matches, out| quickstart::run(flags(matches)?, out),
     },
     Verb {
@@ -44,7 +47,9 @@ If HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY are set, they are the roo
         description: "\
 Writes the node's identity and the cluster's certificate authority to the data directory. Run it
 once per cluster, then start the node with `hamster serve`. Other nodes use `hamster join`.",
-        examples: &["hamster init --data-dir /var/lib/hamster --listen 192.0.2.1:7946 --zone rack-1"],
+        examples: &[
+            "hamster init --data-dir /var/lib/hamster --listen 192.0.2.1:7946 --zone rack-1",
+        ],
         flags: init::Flags::augment_args,
         run: |matches, out| init::run(&flags(matches)?, out),
     },
@@ -74,8 +79,10 @@ With --readmit, a stopped member rejoins: it keeps its shards and fetches the me
 cluster. Use it after `hamster recover` on another node, if the data directory is stale, or if the
 data directory is lost but the drives have survived.",
         examples: &[
-            "hamster join --data-dir /var/lib/hamster --listen 192.0.2.2:7946 --token-file token.txt",
-            "hamster join --data-dir /var/lib/hamster --listen 192.0.2.4:7946 --token-file token.txt --replaces node-3",
+            "hamster join --data-dir /var/lib/hamster --listen 192.0.2.2:7946 --token-file \
+             token.txt",
+            "hamster join --data-dir /var/lib/hamster --listen 192.0.2.4:7946 --token-file \
+             token.txt --replaces node-3",
             "hamster join --data-dir /var/lib/hamster --token-file token.txt --readmit",
         ],
         flags: join::Flags::augment_args,
@@ -90,16 +97,18 @@ Serves S3, the cluster port and the admin port from a data directory that `init`
 With a token, it first joins the cluster if the directory holds no node. SIGTERM or Ctrl-C lets
 requests finish and stops the node.
 
-With --peer and HAMSTER_CLUSTER_SECRET (or HAMSTER_CLUSTER_SECRET_FILE), nodes form a cluster without
-`init` and tokens. Give every node the same list. The first node in it creates the cluster once all
-the others have confirmed that they are empty. A member that restarts with an empty directory waits,
-because its volume may just be unmounted. It logs what to do if the volume is permanently lost.
+With --peer and HAMSTER_CLUSTER_SECRET (or HAMSTER_CLUSTER_SECRET_FILE), nodes form a cluster
+without `init` and tokens. Give every node the same list. The first node in it creates the cluster
+once all the others have confirmed that they are empty. A member that restarts with an empty
+directory waits, because its volume may just be unmounted. It logs what to do if the volume is
+permanently lost.
 
 Set the root credential in HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY, or name files in the
 same variables with the suffix _FILE. All nodes need the same credential.",
         examples: &[
             "hamster serve --data-dir /var/lib/hamster --s3 0.0.0.0:9000",
-            "hamster serve --data-dir /var/lib/hamster --s3 0.0.0.0:443 --tls-cert chain.pem --tls-key key.pem",
+            "hamster serve --data-dir /var/lib/hamster --s3 0.0.0.0:443 --tls-cert chain.pem \
+             --tls-key key.pem",
         ],
         flags: serve::ServeFlags::augment_args,
         run: |matches, out| serve::run(flags(matches)?, out),
@@ -109,9 +118,9 @@ same variables with the suffix _FILE. All nodes need the same credential.",
         group: "security",
         summary: "Manage the access keys of applications and people",
         description: "\
-A key can do only what its permissions or a bucket's policy allow. Its secret is shown once. A change
-is in effect on all nodes when the command returns. `hamster key ACTION --help` shows the flags of
-an action.",
+A key can do only what its permissions or a bucket's policy allow. Its secret is shown once. A
+change is in effect on all nodes when the command returns. `hamster key ACTION --help` shows the
+flags of an action.",
         examples: &[
             "hamster key create gallery --read photos --write photos --data-dir /var/lib/hamster",
             "hamster key create backup --policy append-only.json --expires 365d --json",
@@ -121,7 +130,9 @@ an action.",
             "hamster key revoke gallery",
         ],
         flags: |command| {
-            key::Flags::augment_args(command).mut_args(|flag| flag.global(true)).arg_required_else_help(false)
+            key::Flags::augment_args(command)
+                .mut_args(|flag| flag.global(true))
+                .arg_required_else_help(false)
         },
         run: |matches, out| key::run(flags(matches)?, out),
     },
@@ -141,9 +152,9 @@ unencrypted. Encryption cannot be turned off, and encrypted objects are lost wit
         group: "security",
         summary: "Replace the master key",
         description: "\
-First restart every node with both keys: --master-key-file OLD --new-master-key-file NEW. The cluster
-rewraps the objects' data keys; it does not rewrite their bytes. The command waits until no object
-needs the old key. After Ctrl-C the rotation continues in the background.",
+First restart every node with both keys: --master-key-file OLD --new-master-key-file NEW. The
+cluster rewraps the objects' data keys; it does not rewrite their bytes. The command waits until
+no object needs the old key. After Ctrl-C the rotation continues in the background.",
         examples: &["hamster rotate-key --data-dir /var/lib/hamster"],
         flags: Connection::augment_args,
         run: |matches, out| rotate_key::run(&flags(matches)?, out),
@@ -153,10 +164,10 @@ needs the old key. After Ctrl-C the rotation continues in the background.",
         group: "security",
         summary: "Replace the certificate authority of the cluster port",
         description: "\
-Run it after removing a machine that is no longer trusted, or if ca.key is lost or leaked. All members
-first trust the new CA too, then get new certificates, and then drop the old CA. No node restarts.
-Each step waits for every member. After Ctrl-C the rotation continues in the background; run the
-command again to watch it.",
+Run it after removing a machine that is no longer trusted, or if ca.key is lost or leaked. All
+members first trust the new CA too, then get new certificates, and then drop the old CA. No node
+restarts. Each step waits for every member. After Ctrl-C the rotation continues in the background;
+run the command again to watch it.",
         examples: &["hamster rotate-ca --data-dir /var/lib/hamster"],
         flags: rotate_ca::Flags::augment_args,
         run: |matches, out| rotate_ca::run(&flags(matches)?, out),
@@ -165,7 +176,8 @@ command again to watch it.",
         name: "completions",
         group: "other",
         summary: "Print a completion script for a shell",
-        description: "Save it where the shell looks for completions. The Debian package installs it.",
+        description: "\
+Save it where the shell looks for completions. The Debian package installs it.",
         examples: &["hamster completions bash"],
         flags: manual::Flags::augment_args,
         run: |matches, out| manual::completions(&flags(matches)?, out),
@@ -174,7 +186,8 @@ command again to watch it.",
         name: "version",
         group: "other",
         summary: "Print the version",
-        description: "Prints the version of this binary. `hamster status` shows the versions of the nodes.",
+        description: "\
+Prints the version of this binary. `hamster status` shows the versions of the nodes.",
         examples: &["hamster version"],
         flags: |command| command,
         run: version,

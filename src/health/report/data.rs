@@ -1,4 +1,5 @@
-//! The parts of the status report that describe the stored data, the drives and the jobs. Field numbers are frozen.
+//! The parts of the status report that describe the stored data, the drives and the jobs. Field
+//! numbers are frozen.
 
 use std::fmt;
 
@@ -42,8 +43,8 @@ impl fmt::Display for Count {
 /// How many further failures of one kind leave every object readable, whichever they hit.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, serde::Deserialize, JsonSchema)]
 pub struct Tolerates {
-    /// Drives; those that share a file system are one. This counts object data only: a node also needs the disk of its data
-    /// directory.
+    /// Drives; those that share a file system are one. This counts object data only: a node also
+    /// needs the disk of its data directory.
     #[prost(uint32, tag = "1")]
     pub drives: u32,
     /// Nodes. Like hosts and zones, they must also leave a quorum.
@@ -86,7 +87,8 @@ impl Tolerates {
         ]
     }
 
-    /// Returns the failures that are certainly still tolerated once this many nodes have failed, whichever they are.
+    /// Returns the failures that are certainly still tolerated once this many nodes have failed,
+    /// whichever they are.
     pub fn after_losing(self, count: u32) -> Tolerates {
         let nodes = self.nodes.saturating_sub(count);
         Tolerates {
@@ -126,7 +128,8 @@ pub struct Pending {
     /// A shard is missing, or the profile has less parity than the cluster's.
     #[prost(message, required, tag = "1")]
     pub repair: Count,
-    /// A shard is on a draining drive, or the remaining drives cannot hold the profile as safely as the cluster's.
+    /// A shard is on a draining drive, or the remaining drives cannot hold the profile as safely as
+    /// the cluster's.
     #[prost(message, required, tag = "2")]
     pub drain: Count,
     /// The shards share more failure domains than necessary.
@@ -166,7 +169,8 @@ pub struct Data {
     /// The profile of new large blobs while all drives work, as `K+M`.
     #[prost(string, tag = "3")]
     pub profile: String,
-    /// The profile that an operator has pinned. It differs from `profile` if the drives cannot hold it.
+    /// The profile that an operator has pinned. It differs from `profile` if the drives cannot hold
+    /// it.
     #[prost(string, optional, tag = "4")]
     pub pinned_profile: Option<String>,
     /// Buckets.
@@ -181,7 +185,8 @@ pub struct Data {
     /// The space that all shards take, bytes.
     #[prost(uint64, tag = "8")]
     pub used_bytes: u64,
-    /// The free space of the active drives whose nodes have reported it, bytes. A file system counts once.
+    /// The free space of the active drives whose nodes have reported it, bytes. A file system
+    /// counts once.
     #[prost(uint64, tag = "9")]
     pub free_bytes: u64,
     /// All shards are available, and spread as well as the drives allow.
@@ -217,17 +222,19 @@ pub struct Data {
     /// How long a node or drive is down before its shards are rebuilt elsewhere, milliseconds.
     #[prost(uint64, tag = "20")]
     pub out_delay_ms: u64,
-    /// Whether the links from this node to some drives keep failing. Their shards count as unavailable, although reads and
-    /// writes try them as a last resort.
+    /// Whether the links from this node to some drives keep failing. Their shards count as
+    /// unavailable, although reads and writes try them as a last resort.
     #[prost(bool, tag = "21")]
     pub skips_drives: bool,
     /// Those of the stuck blobs for which a step can be taken once the out delay has passed.
     #[prost(message, required, tag = "22")]
     pub awaiting_out_delay: Count,
-    /// The default profile, if an earlier one applies in its place because that tolerates more failures.
+    /// The default profile, if an earlier one applies in its place because that tolerates more
+    /// failures.
     #[prost(string, optional, tag = "23")]
     pub weaker_default: Option<String>,
-    /// An estimate of the large objects that still fit on those drives, after parity and reserves, bytes.
+    /// An estimate of the large objects that still fit on those drives, after parity and reserves,
+    /// bytes.
     #[prost(uint64, tag = "24")]
     pub usable_bytes: u64,
 }
@@ -282,7 +289,8 @@ pub struct Drive {
     /// What its node knows about the fault.
     #[prost(string, optional, tag = "5")]
     pub cause: Option<String>,
-    /// Whether it works, and has compared its contents with the placement index since its node started.
+    /// Whether it works, and has compared its contents with the placement index since its node
+    /// started.
     #[prost(bool, tag = "6")]
     pub verified: bool,
     /// Whether it has no room for new objects.
@@ -291,7 +299,8 @@ pub struct Drive {
     /// The size of its file system, bytes.
     #[prost(uint64, tag = "8")]
     pub capacity_bytes: u64,
-    /// The space that its shards take, with checksums and padding, bytes; a lower bound unless its node has reported it.
+    /// The space that its shards take, with checksums and padding, bytes; a lower bound unless its
+    /// node has reported it.
     #[prost(uint64, tag = "9")]
     pub used_bytes: u64,
     /// The free space of its file system, bytes; absent unless its node has reported it.
@@ -363,7 +372,8 @@ impl DriveCounts {
     }
 }
 
-/// A background job, summed over the nodes that responded. Counters start at zero with each process.
+/// A background job, summed over the nodes that responded. Counters start at zero with each
+/// process.
 #[derive(Clone, PartialEq, prost::Message, Serialize, JsonSchema)]
 pub struct Job {
     /// Its name.
@@ -390,7 +400,8 @@ pub struct Job {
     /// The time that its pending work takes at that rate, if known.
     #[prost(uint64, optional, tag = "8")]
     pub eta_seconds: Option<u64>,
-    /// The completed part of the current pass on the slowest node, from 0 to 1, for a job that works in passes.
+    /// The completed part of the current pass on the slowest node, from 0 to 1, for a job that
+    /// works in passes.
     #[prost(double, optional, tag = "9")]
     pub fraction: Option<f64>,
     /// The number of errors.

@@ -2,7 +2,8 @@
 
 use super::{Data, Drive, Member, MemberRole, MemberState, Raft, Status, Tolerates};
 
-/// The report of node 1 of a healthy cluster. Each node votes, and has a host, a zone and one drive of its own.
+/// The report of node 1 of a healthy cluster. Each node votes, and has a host, a zone and one drive
+/// of its own.
 pub fn cluster(count: u32) -> Status {
     let member = |number| Member {
         number,

@@ -1,4 +1,5 @@
-//! The status report that `hamster status` prints. The same types are the wire format (protobuf) and the JSON output.
+//! The status report that `hamster status` prints. The same types are the wire format (protobuf)
+//! and the JSON output.
 
 mod data;
 #[cfg(test)]
@@ -70,7 +71,8 @@ pub enum IoBackend {
     Epoll = 1,
 }
 
-/// Serialises a protobuf enum field by name; a number that this version does not know becomes `null`.
+/// Serialises a protobuf enum field by name; a number that this version does not know becomes
+/// `null`.
 pub(crate) fn by_name<E: TryFrom<i32> + Serialize, N: Copy + Into<Option<i32>>, S: Serializer>(
     number: &N,
     out: S,
@@ -146,7 +148,8 @@ pub struct Status {
     #[prost(message, repeated, tag = "29")]
     #[serde(skip)]
     pub warning_checks: Vec<Check>,
-    /// Whether the disk of its data directory has used up most of its reserve, so that the node may soon have to stop.
+    /// Whether the disk of its data directory has used up most of its reserve, so that the node may
+    /// soon have to stop.
     #[prost(bool, tag = "28")]
     pub lacks_metadata_space: bool,
     /// The warnings that only name a slower way of doing I/O. Earlier versions need this list.
@@ -164,7 +167,8 @@ pub struct Status {
     #[prost(bool, tag = "23")]
     #[serde(skip)]
     pub asked_peers: bool,
-    /// The cluster's generation: the version of commands, records and peer messages that all members support.
+    /// The cluster's generation: the version of commands, records and peer messages that all
+    /// members support.
     #[prost(uint32, tag = "25")]
     pub generation: u32,
     /// The cluster was recovered, and the operator has not confirmed that yet.
@@ -178,7 +182,8 @@ pub struct Status {
 /// The CA in a status report. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct CaStatus {
-    /// The SHA-256 fingerprints of the CAs that this node trusts. The first has issued its certificate.
+    /// The SHA-256 fingerprints of the CAs that this node trusts. The first has issued its
+    /// certificate.
     #[prost(string, repeated, tag = "1")]
     pub trusted: Vec<String>,
     /// What the running rotation waits for; absent if none runs.
@@ -198,13 +203,15 @@ pub struct Encryption {
     /// The previous master key, while blobs may still need it.
     #[prost(string, tag = "2")]
     pub retiring_key: String,
-    /// The number of blobs that still needed the previous key at the last scan. Only the leader reports it.
+    /// The number of blobs that still needed the previous key at the last scan. Only the leader
+    /// reports it.
     #[prost(uint64, tag = "3")]
     pub pending_blobs: u64,
 }
 
 impl Encryption {
-    /// Builds the report from the stored record and the number of blobs that still need the previous key.
+    /// Builds the report from the stored record and the number of blobs that still need the
+    /// previous key.
     pub fn new(record: EncryptionRecord, left: u64) -> Encryption {
         let retiring = record.retiring.map(format_fingerprint).unwrap_or_default();
         Encryption {
@@ -267,7 +274,8 @@ pub struct Member {
     /// Its pinned public key, in hex.
     #[prost(string, tag = "20")]
     pub public_key: String,
-    /// Milliseconds since the reporting node could last reach it; absent if it has not since its start.
+    /// Milliseconds since the reporting node could last reach it; absent if it has not since its
+    /// start.
     #[prost(uint64, optional, tag = "21")]
     pub last_contact_ms: Option<u64>,
     /// Its drives.
@@ -309,8 +317,8 @@ impl Member {
     }
 }
 
-/// One core. Rates and latencies cover the last 5 to 10 seconds, unless a field says otherwise. Tags 15 to 21
-/// are reserved.
+/// One core. Rates and latencies cover the last 5 to 10 seconds, unless a field says otherwise.
+/// Tags 15 to 21 are reserved.
 #[derive(Clone, PartialEq, prost::Message, Serialize, JsonSchema)]
 pub struct Core {
     /// Its number.
@@ -411,13 +419,15 @@ pub struct Raft {
     /// The numbers of the members that vote.
     #[prost(uint32, repeated, tag = "8")]
     pub voters: Vec<u32>,
-    /// The numbers of the next voters while the voters change; otherwise empty. Both sets then need a quorum.
+    /// The numbers of the next voters while the voters change; otherwise empty. Both sets then need
+    /// a quorum.
     #[prost(uint32, repeated, tag = "9")]
     pub incoming_voters: Vec<u32>,
 }
 
 impl Status {
-    /// Returns the number of blobs that still needed the old master key at the last scan of a key rotation.
+    /// Returns the number of blobs that still needed the old master key at the last scan of a key
+    /// rotation.
     pub fn keys_left(&self) -> u64 {
         self.all()
             .filter_map(|status| status.encryption.as_ref())
@@ -426,7 +436,8 @@ impl Status {
             .unwrap_or(0)
     }
 
-    /// Sets the reporting node's warnings: as checks, and as text for JSON and for earlier versions.
+    /// Sets the reporting node's warnings: as checks, and as text for JSON and for earlier
+    /// versions.
     pub fn set_warnings(&mut self, warnings: &[Warning]) {
         self.warning_checks = warnings.iter().map(Warning::check).collect();
         self.warnings = warnings.iter().map(Warning::to_string).collect();
@@ -470,7 +481,8 @@ impl Status {
         member.reachable && member.disk_fault.is_none() && reports_ready
     }
 
-    /// Returns the members on whose shards the reporting node counts. They need not be ready or active.
+    /// Returns the members on whose shards the reporting node counts. They need not be ready or
+    /// active.
     pub fn shard_holders(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| {
             member.reachable
@@ -478,7 +490,8 @@ impl Status {
         })
     }
 
-    /// Returns the voters as each ready node knows them. The sets differ only while the voters change.
+    /// Returns the voters as each ready node knows them. The sets differ only while the voters
+    /// change.
     pub fn voter_sets(&self) -> impl Iterator<Item = &[u32]> {
         let informed = self
             .all()
@@ -496,7 +509,8 @@ impl Status {
             .filter(|member| numbers.contains(&member.number) && self.is_ready(member))
     }
 
-    /// Returns how many of these members can work together: they reach each other, and no link between them is faulty.
+    /// Returns how many of these members can work together: they reach each other, and no link
+    /// between them is faulty.
     pub fn count_linked(&self, members: &[&Member]) -> usize {
         members.len() - count_badly_linked(self, members)
     }

@@ -1,4 +1,5 @@
-//! Checks the cluster as a whole: whether it serves, its jobs, unfinished maintenance and its shape.
+//! Checks the cluster as a whole: whether it serves, its jobs, unfinished maintenance and its
+//! shape.
 
 use std::collections::BTreeSet;
 
@@ -55,7 +56,8 @@ pub(super) fn check_recovery(findings: &mut Findings, status: &Status) {
     findings.add(
         CheckKind::RecoveryUnconfirmed,
         format!("the cluster was recovered: {paused} are off"),
-        "readmit the surviving nodes, check `hamster damaged`, then run `hamster recover --confirm`",
+        "readmit the surviving nodes, check `hamster damaged`, then run `hamster recover \
+         --confirm`",
     );
 }
 
@@ -155,7 +157,8 @@ pub(super) fn check_profile(findings: &mut Findings, data: &Data) {
                 "the profile stays {profile}, because the default {default} would tolerate fewer \
                  failures"
             ),
-            "even out the drives, hosts and zones, or accept the default with `hamster profile auto`",
+            "even out the drives, hosts and zones, or accept the default with `hamster profile \
+             auto`",
         );
     }
     if data.other_profile.blobs > 0 {

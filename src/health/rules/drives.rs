@@ -17,7 +17,8 @@ pub(super) fn check(findings: &mut Findings, status: &Status, member: &Member, d
     let name = drive_name(member, drive);
     let flags = format!("--node {} --drive {}", member.name, drive.number);
     let inspect = format!(
-        "check dmesg and its SMART data; if it is failing, run `hamster drain {flags}` and replace it"
+        "check dmesg and its SMART data; if it is failing, run `hamster drain {flags}` and \
+         replace it"
     );
     let make_room = "add a drive or a node, enlarge it, or delete objects";
 

@@ -2,8 +2,8 @@
 //! all show its result.
 //!
 //! ERROR means that requests fail, or that one more failure loses data which should be redundant.
-//! WARN means that something is down, faulty or not fully redundant. A check with the status OK is a
-//! note, and needs no action.
+//! WARN means that something is down, faulty or not fully redundant. A check with the status OK is
+//! a note, and needs no action.
 
 mod blobs;
 mod cluster;

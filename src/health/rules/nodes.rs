@@ -98,8 +98,8 @@ pub(super) fn check_contact(findings: &mut Findings, status: &Status, member: &M
     }
 }
 
-/// Reports the faulty links. Those of one node are reported together, since its own network is their
-/// likely cause.
+/// Reports the faulty links. Those of one node are reported together, since its own network is
+/// their likely cause.
 pub(super) fn check_links(findings: &mut Findings, status: &Status) {
     let mut links = faulty_links(status);
     while let Some(node) = most_frequent_end(&links) {

@@ -117,7 +117,8 @@ fn health(out: &mut Families, cluster: Option<&ClusterStats>) {
     for (name, status) in cluster.iter().flat_map(|cluster| &cluster.checks) {
         family.sample(&[name], (*status).into());
     }
-    let help = "Further failures of drives, nodes, hosts or zones that leave every object readable, as this node sees it; take the minimum of all nodes";
+    let help = "Further failures of drives, nodes, hosts or zones that leave every object readable, as \
+         this node sees it; take the minimum of all nodes";
     let family = out.gauge("hamster_tolerated_failures", help, &["domain"]);
     for (domain, count) in cluster.iter().flat_map(|cluster| &cluster.tolerates) {
         family.sample(&[domain], (*count).into());

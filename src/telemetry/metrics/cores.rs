@@ -46,7 +46,8 @@ pub struct CoreStats {
     pub auth_throttled: u64,
     /// How often requests ran short of memory or disk space.
     pub shortages: Shortages,
-    /// Bytes of incomplete request heads and pipelined requests that are charged to the memory budget.
+    /// Bytes of incomplete request heads and pipelined requests that are charged to the memory
+    /// budget.
     pub input_used_bytes: u64,
     /// Bytes of disk space that are reserved for bodies in progress and not yet written.
     pub reserved_bytes: u64,

@@ -117,8 +117,9 @@ impl Family {
         }
     }
 
-    /// Adds a sample of a histogram. `bounds` are the upper bounds of its buckets, in the recorded unit. `per_unit` is
-    /// the number of recorded units per base unit, such as 1e6 for microseconds.
+    /// Adds a sample of a histogram. `bounds` are the upper bounds of its buckets, in the recorded
+    /// unit. `per_unit` is the number of recorded units per base unit, such as 1e6 for
+    /// microseconds.
     pub fn buckets(
         &mut self,
         labels: &[&str],
@@ -130,7 +131,8 @@ impl Family {
         let mut sum = 0.0;
         for value in recorded.iter_recorded() {
             sum += value.value_iterated_to() as f64 * value.count_at_value() as f64 / per_unit;
-            // A recorded value stands for a range, by the histogram's precision. Its lower end selects the bucket.
+            // A recorded value stands for a range, by the histogram's precision. Its lower end
+            // selects the bucket.
             let low = recorded.lowest_equivalent(value.value_iterated_to());
             if let Some(bucket) = bounds.iter().position(|bound| low <= *bound) {
                 counts[bucket] += value.count_at_value();

@@ -20,7 +20,8 @@ pub struct JobStats {
     pub name: &'static str,
     /// Whether it has work on any core.
     pub is_busy: bool,
-    /// The blobs that it has completed, and their size as clients sent them. The scrub counts shards and their size.
+    /// The blobs that it has completed, and their size as clients sent them. The scrub counts
+    /// shards and their size.
     pub done: BlobCount,
     /// The recent growth of `done.bytes` per second.
     pub bytes_per_second: f64,

@@ -1,10 +1,12 @@
-//! A node's statistics: the snapshots that each core publishes, and the [`StatsRegistry`] that holds them.
+//! A node's statistics: the snapshots that each core publishes, and the [`StatsRegistry`] that
+//! holds them.
 //!
 //! Each core updates its own counters, and publishes a [`CoreStats`] about once a second. The admin
 //! port and the cluster port read the latest snapshot and never touch a core. All counters start at
 //! zero with the process. Whether the node is ready is decided in [`crate::health`], not here.
 //!
-//! Metrics, dashboard, alert rules and `docs/MONITORING.md` must agree: `monitoring_tests.rs` compares them.
+//! Metrics, dashboard, alert rules and `docs/MONITORING.md` must agree: `monitoring_tests.rs`
+//! compares them.
 
 mod cluster;
 mod cores;
@@ -51,7 +53,8 @@ pub struct KeyStats {
     pub pending_blobs: u64,
 }
 
-/// Holds a node's latest statistics. Cores and jobs publish to it; the metrics and `status` read it.
+/// Holds a node's latest statistics. Cores and jobs publish to it; the metrics and `status` read
+/// it.
 pub struct StatsRegistry {
     /// The recent snapshots of each core.
     pub cores: CoreSnapshots,

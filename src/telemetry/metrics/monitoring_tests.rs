@@ -1,5 +1,5 @@
-//! Checks that the Grafana dashboard, the alert rules and `docs/MONITORING.md` agree with the metrics that a node
-//! exports.
+//! Checks that the Grafana dashboard, the alert rules and `docs/MONITORING.md` agree with the
+//! metrics that a node exports.
 
 use std::collections::BTreeSet;
 
@@ -176,7 +176,8 @@ fn metric<'a>(all: &'a [Family], name: &str) -> Option<&'a Family> {
     })
 }
 
-/// A metric's name in a query, the labels that its selector names, and whether a range `[…]` follows.
+/// A metric's name in a query, the labels that its selector names, and whether a range `[…]`
+/// follows.
 struct Selector {
     name: String,
     labels: Vec<String>,

@@ -1,5 +1,6 @@
-//! Defines the Prometheus metrics, and renders them from the stats registry. Names start with `hamster_`, values are in
-//! base units (seconds, bytes), and per-core metrics have the label `core`.
+//! Defines the Prometheus metrics, and renders them from the stats registry. Names start with
+//! `hamster_`, values are in base units (seconds, bytes), and per-core metrics have the label
+//! `core`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -135,7 +136,8 @@ fn requests(out: &mut Families, cores: &Cores) {
         "S3 requests with a wrong signature, access key id or token, other than the throttled ones";
     let family = out.counter("hamster_auth_failures_total", help, &["core"]);
     each(family, cores, |stats| stats.auth_failures as f64);
-    let help = "S3 requests refused with SlowDown because their address had sent too many wrong credentials";
+    let help = "S3 requests refused with SlowDown because their address had sent too many wrong \
+         credentials";
     let family = out.counter("hamster_auth_throttled_total", help, &["core"]);
     each(family, cores, |stats| stats.auth_throttled as f64);
     let help = "Requests refused for lack of memory, or of disk space to reserve";
@@ -173,7 +175,8 @@ fn commits(out: &mut Families, cores: &Cores) {
             family.buckets(&[core], times, &LATENCY_BOUNDS_US, 1e6);
         }
     }
-    let help = "Group commits whose write or data sync failed; the affected segment accepts no more writes";
+    let help = "Group commits whose write or data sync failed; the affected segment accepts no more \
+         writes";
     let family = out.counter("hamster_failed_commits_total", help, &["core"]);
     each(family, cores, |stats| stats.failed_commits as f64);
 }
@@ -209,7 +212,8 @@ fn storage(out: &mut Families, cores: &Cores) {
     each(family, cores, |stats| stats.index_entries as f64);
     let family = out.gauge("hamster_index_bytes", "Memory used by the index", &["core"]);
     each(family, cores, |stats| stats.index_bytes as f64);
-    let help = "Blocks read with a checksum mismatch; the download is aborted unless other nodes have the data";
+    let help = "Blocks read with a checksum mismatch; the download is aborted unless other nodes have \
+         the data";
     let family = out.counter("hamster_corrupt_reads_total", help, &["core"]);
     each(family, cores, |stats| stats.corrupt_reads as f64);
     let help = "Damaged regions found in segments, at start-up or later";
@@ -217,7 +221,8 @@ fn storage(out: &mut Families, cores: &Cores) {
     each(family, cores, |stats| stats.damaged as f64);
 }
 
-/// Adds the peer metrics, aggregated over the cores to limit the number of series in large clusters.
+/// Adds the peer metrics, aggregated over the cores to limit the number of series in large
+/// clusters.
 fn peers(out: &mut Families, cores: &Cores) {
     let mut peers: BTreeMap<(&str, &str), Peer> = BTreeMap::new();
     for PeerStats { name, link, peer } in cores.iter().flat_map(|(_, stats)| &stats.peers) {
@@ -482,7 +487,8 @@ fn node(out: &mut Families, registry: &StatsRegistry, readiness: Readiness) {
     if let Some(bytes) = system.disk_available_bytes {
         family.sample(&[], bytes as f64);
     }
-    let help = "Bytes reserved for deletes and metadata: with less free space, writes are refused with 507";
+    let help = "Bytes reserved for deletes and metadata: with less free space, writes are refused with \
+         507";
     out.gauge("hamster_disk_reserve_bytes", help, &[])
         .sample(&[], engine::limits::RESERVE_BYTES as f64);
     let family = out.gauge(

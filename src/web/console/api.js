@@ -1,11 +1,17 @@
-// Calls the admin API, and sends S3 requests through it. The session's token is kept per tab, and never in a cookie.
+// Calls the admin API, and sends S3 requests through it. The session's token is kept per tab, and
+// never in a cookie.
 
 /** The description of the current session; null while nobody is signed in. */
 export let session = null;
 
 const authorization = () => ({ authorization: `Bearer ${sessionStorage.getItem("token")}` });
 const failure = (status, code, message) => Object.assign(new Error(message), { status, code });
-const unreachable = () => failure(0, "Unreachable", "The node does not respond. It may be stopped or frozen, or the network is down.");
+const unreachable = () =>
+  failure(
+    0,
+    "Unreachable",
+    "The node does not respond. It may be stopped or frozen, or the network is down.",
+  );
 
 function endSession(reason) {
   sessionStorage.removeItem("token");
@@ -52,11 +58,15 @@ function timeLimitMs(path, options) {
 
 async function send(path, options) {
   try {
-    const response = await fetch(path, { ...options, signal: AbortSignal.timeout(timeLimitMs(path, options)), headers: { ...authorization(), ...options.headers } });
+    const response = await fetch(path, {
+      ...options,
+      signal: AbortSignal.timeout(timeLimitMs(path, options)),
+      headers: { ...authorization(), ...options.headers },
+    });
     const body = await response.text();
     // A copy can fail after its status was sent.
     const hasErrorBody = /^(<\?[^>]*>)?\s*<Error>/.test(body);
-if (response.ok && !hasErrorBody) return { body, headers: response.headers };
+    if (response.ok && !hasErrorBody) return { body, headers: response.headers };
     throw errorOf(response.ok ? 500 : response.status, body);
   } catch (error) {
     throw error.status === undefined ? unreachable() : error;
@@ -64,7 +74,11 @@ if (response.ok && !hasErrorBody) return { body, headers: response.headers };
 }
 
 async function post(path, request) {
-  const { body } = await send(path, { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(request) });
+  const { body } = await send(path, {
+    method: "POST",
+    headers: { "content-type": "application/json" },
+    body: JSON.stringify(request),
+  });
   return body && JSON.parse(body);
 }
 
@@ -99,9 +113,9 @@ export async function download(bucket, key, versionId) {
   await s3("HEAD", { bucket, key, versionId });
   const { url } = await post("api/console/download", { bucket, key, version_id: versionId });
   const link = document.createElement("a");
-link.href = `.${url}`;
-link.download = "";
-link.click();
+  link.href = `.${url}`;
+  link.download = "";
+  link.click();
 }
 
 function s3Path(parameters) {
@@ -119,12 +133,19 @@ function crc32(bytes) {
   return btoa(String.fromCharCode(...[24, 16, 8, 0].map((shift) => (~crc >>> shift) & 255)));
 }
 
-/** Sends an S3 request. `parameters` has the bucket, the key and the query. Returns the body, its XML and the headers. */
+/**
+ * Sends an S3 request. `parameters` has the bucket, the key and the query. Returns the body, its
+ * XML and the headers.
+ */
 export async function s3(method, parameters, text, headers = {}) {
   const body = text && new TextEncoder().encode(text);
   // In CompleteMultipartUpload the header would describe the object.
   const checksum = body && !parameters.uploadId ? { "x-amz-checksum-crc32": crc32(body) } : {};
-  const response = await send(s3Path(parameters), { method, body, headers: { ...checksum, ...headers } });
+  const response = await send(s3Path(parameters), {
+    method,
+    body,
+    headers: { ...checksum, ...headers },
+  });
   return { ...response, xml: parseXml(response.body) };
 }
 
@@ -150,7 +171,7 @@ export function put(parameters, blob, headers, signal, onProgress) {
       const message = "The upload was cut off. The node may have refused it, or does not respond.";
       reject(failure(0, "Unreachable", message));
     };
-request.onabort = () => reject(signal.reason);
+    request.onabort = () => reject(signal.reason);
     signal.addEventListener("abort", () => request.abort());
     request.send(blob);
   });
@@ -166,7 +187,10 @@ function decodeEntities(text) {
   });
 }
 
-/** An XML element. The console reads only the plain XML that Hamster writes: its security policy forbids the browser's parser. */
+/**
+ * An XML element. The console reads only the plain XML that Hamster writes: its security policy
+ * forbids the browser's parser.
+ */
 class Element {
   children = [];
   text = "";
@@ -199,9 +223,9 @@ class Element {
 
 function parseXml(text) {
   // A token is a declaration, a tag, or the text between two tags.
-const tokens = text.matchAll(/<\?[^>]*>|<(\/?)([\w:]+)[^>]*?(\/?)>|([^<]+)/g);
-const open = [new Element("")];
-for (const [, closes, name, isEmpty, content] of tokens) {
+  const tokens = text.matchAll(/<\?[^>]*>|<(\/?)([\w:]+)[^>]*?(\/?)>|([^<]+)/g);
+  const open = [new Element("")];
+  for (const [, closes, name, isEmpty, content] of tokens) {
     if (content) open.at(-1).text += decodeEntities(content);
     else if (closes && open.length > 1) open.pop();
     else if (name) {
@@ -215,14 +239,23 @@ for (const [, closes, name, isEmpty, content] of tokens) {
 
 const escapeXml = (text) => text.replace(/[&<>\r]/g, (letter) => `&#${letter.charCodeAt(0)};`);
 
-/** Builds XML. Strings and numbers are escaped, and children that are false, null or undefined are left out. */
+/**
+ * Builds XML. Strings and numbers are escaped, and children that are false, null or undefined are
+ * left out.
+ */
 export function xml(name, ...children) {
-  const content = children.flat().filter((child) => child !== false && child != null).map((child) => (typeof child === "object" ? child : escapeXml(String(child))));
+  const content = children
+    .flat()
+    .filter((child) => child !== false && child != null)
+    .map((child) => (typeof child === "object" ? child : escapeXml(String(child))));
   const text = `<${name}>${content.join("")}</${name}>`;
-return { toString: () => text };
+  return { toString: () => text };
 }
 
-/** Returns all items of a paged admin operation. `request` makes the request that follows the last item so far. */
+/**
+ * Returns all items of a paged admin operation. `request` makes the request that follows the last
+ * item so far.
+ */
 export async function allPages(operation, field, request) {
   const all = [];
   for (;;) {

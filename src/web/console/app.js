@@ -1,4 +1,5 @@
-// The console's frame: sign-in, navigation, the colour theme, and the choice of a page by the address.
+// The console's frame: sign-in, navigation, the colour theme, and the choice of a page by the
+// address.
 
 import { resume, session, signIn, signOut } from "./api.js";
 import { bucketPage } from "./bucket.js";
@@ -15,7 +16,11 @@ import { cancelUploads, uploads } from "./upload.js";
 const SECTIONS = [
   { name: "overview", title: "Overview", needsAdmin: true, pages: { overview: overviewPage } },
   { name: "cluster", title: "Cluster", needsAdmin: true, pages: { cluster: clusterPage } },
-  { name: "buckets", title: "Buckets", pages: { buckets: bucketsPage, bucket: bucketPage, objects: objectsPage, object: objectPage } },
+  {
+    name: "buckets",
+    title: "Buckets",
+    pages: { buckets: bucketsPage, bucket: bucketPage, objects: objectsPage, object: objectPage },
+  },
   { name: "keys", title: "Keys", needsAdmin: true, pages: { keys: keysPage } },
 ];
 
@@ -26,7 +31,7 @@ const brand = () => h(".brand", h("img", { src: "assets/logo.svg", alt: "" }), "
 
 function toggleTheme() {
   const systemTheme = matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "light";
-const isDark = (localStorage.getItem("theme") ?? systemTheme) === "dark";
+  const isDark = (localStorage.getItem("theme") ?? systemTheme) === "dark";
   localStorage.setItem("theme", isDark ? "light" : "dark");
   applyTheme();
 }
@@ -39,15 +44,35 @@ function signInPage(reason) {
   const fields = [
     reason && notice("warn", reason),
     field("Access key ID", input("access_key_id", { required: true, autocomplete: "username" })),
-    field("Secret key", input("secret_access_key", { required: true, type: "password", autocomplete: "current-password" })),
-    !isSecureContext && notice("warn", "This connection is not encrypted: anyone on its network can read the secret."),
+    field(
+      "Secret key",
+      input("secret_access_key", {
+        required: true,
+        type: "password",
+        autocomplete: "current-password",
+      }),
+    ),
+    !isSecureContext &&
+      notice(
+        "warn",
+        "This connection is not encrypted: anyone on its network can read the secret.",
+      ),
   ];
   const submit = async (values) => {
-    await signIn({ access_key_id: values.access_key_id.trim(), secret_access_key: values.secret_access_key.trim() });
+    await signIn({
+      access_key_id: values.access_key_id.trim(),
+      secret_access_key: values.secret_access_key.trim(),
+    });
     render();
   };
   document.title = "Sign in · Hamster";
-  show(app, h("main.sign-in", h(".card", brand(), h("h1", "Sign in"), form(fields, h("button.primary", "Sign in"), submit))));
+  show(
+    app,
+    h(
+      "main.sign-in",
+      h(".card", brand(), h("h1", "Sign in"), form(fields, h("button.primary", "Sign in"), submit)),
+    ),
+  );
   app.querySelector("input").focus();
 }
 
@@ -59,15 +84,41 @@ function render() {
   const page = path || sections[0].name;
   const current = sections.find((section) => Object.hasOwn(section.pages, page));
   const link = (section) =>
-    h("a", { href: href(section.name), "aria-current": section === current ? "page" : null }, icon(section.name), section.title);
+    h(
+      "a",
+      { href: href(section.name), "aria-current": section === current ? "page" : null },
+      icon(section.name),
+      section.title,
+    );
   const content = current?.pages[page](Object.fromEntries(new URLSearchParams(query))) ?? [
     header("Not available"),
-    h(".card", empty("This page does not exist, or needs an admin key", h("a", { href: href("") }, "Go to the start page"))),
+    h(
+      ".card",
+      empty(
+        "This page does not exist, or needs an admin key",
+        h("a", { href: href("") }, "Go to the start page"),
+      ),
+    ),
   ];
-  const account = h(".account",
-    h(".who", h("strong", session.name), h("small", `${ROLES[session.level] ?? "Restricted key"} · v${session.version}`)),
-    h(".actions", button("Theme", toggleTheme, "plain", { title: "Switch between light and dark" }), button("Sign out", signOut)));
-  show(app, h("aside", brand(), h("nav", { "aria-label": "Sections" }, sections.map(link)), account), h("main", content), uploads);
+  const account = h(
+    ".account",
+    h(
+      ".who",
+      h("strong", session.name),
+      h("small", `${ROLES[session.level] ?? "Restricted key"} · v${session.version}`),
+    ),
+    h(
+      ".actions",
+      button("Theme", toggleTheme, "plain", { title: "Switch between light and dark" }),
+      button("Sign out", signOut),
+    ),
+  );
+  show(
+    app,
+    h("aside", brand(), h("nav", { "aria-label": "Sections" }, sections.map(link)), account),
+    h("main", content),
+    uploads,
+  );
   document.title = `${app.querySelector("h1").textContent} · Hamster`;
   app.querySelector("h1").focus();
 }

@@ -18,20 +18,49 @@ function splitAtGaps(samples) {
   return runs;
 }
 
-/** `samples` have a time `at`; each of `series` is a label and the name of a field. `least` is the lowest top of the axis. */
+/**
+ * `samples` have a time `at`; each of `series` is a label and the name of a field. `least` is the
+ * lowest top of the axis.
+ */
 export function chart(samples, series, format, least) {
   const now = Date.now();
   const span = Math.min(WINDOW_MS, Math.max(60000, now - (samples[0]?.at ?? now)));
-  const top = Math.max(least, ...samples.flatMap((sample) => series.map(([, field]) => sample[field] * 1.15)));
+  const top = Math.max(
+    least,
+    ...samples.flatMap((sample) => series.map(([, field]) => sample[field] * 1.15)),
+  );
   const runs = splitAtGaps(samples);
   const x = (sample) => (100 - ((now - sample.at) / span) * 100).toFixed(2);
-  const draw = ([, field], index) => runs.map((run) => {
-    const points = run.map((sample) => `${x(sample)},${(100 - (sample[field] / top) * 100).toFixed(2)}`).join(" ");
-    return svg("g", { class: `series${index}` }, svg("polygon", { points: `${x(run[0])},100 ${points} ${x(run.at(-1))},100` }), svg("polyline", { points }));
-  });
-  const latest = ([label, field], index) => h(`span.series${index}`, h("i"), `${label} `, h("strong", format(samples.at(-1)?.[field] ?? 0)));
-  const plot = svg("svg", { viewBox: "0 0 100 100", preserveAspectRatio: "none", "aria-hidden": "true" },
-    svg("path", { class: "rules", d: "M0 0H100M0 50H100M0 100H100" }), series.map(draw));
-  return h("figure.chart", h("figcaption", series.map(latest)), h("small", format(top)), plot,
-    h(".axis", h("small", `${Math.round(span / 60000)} min ago`), h("small", "now")));
+  const draw = ([, field], index) =>
+    runs.map((run) => {
+      const points = run
+        .map((sample) => `${x(sample)},${(100 - (sample[field] / top) * 100).toFixed(2)}`)
+        .join(" ");
+      return svg(
+        "g",
+        { class: `series${index}` },
+        svg("polygon", { points: `${x(run[0])},100 ${points} ${x(run.at(-1))},100` }),
+        svg("polyline", { points }),
+      );
+    });
+  const latest = ([label, field], index) =>
+    h(
+      `span.series${index}`,
+      h("i"),
+      `${label} `,
+      h("strong", format(samples.at(-1)?.[field] ?? 0)),
+    );
+  const plot = svg(
+    "svg",
+    { viewBox: "0 0 100 100", preserveAspectRatio: "none", "aria-hidden": "true" },
+    svg("path", { class: "rules", d: "M0 0H100M0 50H100M0 100H100" }),
+    series.map(draw),
+  );
+  return h(
+    "figure.chart",
+    h("figcaption", series.map(latest)),
+    h("small", format(top)),
+    plot,
+    h(".axis", h("small", `${Math.round(span / 60000)} min ago`), h("small", "now")),
+  );
 }

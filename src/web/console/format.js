@@ -8,7 +8,8 @@ export function bytes(count) {
   return `${power === 0 || value >= 100 ? Math.round(value) : value.toFixed(1)} ${UNITS[power]}`;
 }
 
-export const number = (value) => value.toLocaleString("en", { maximumFractionDigits: value < 10 ? 1 : 0 });
+export const number = (value) =>
+  value.toLocaleString("en", { maximumFractionDigits: value < 10 ? 1 : 0 });
 
 export const counted = (count, noun) => `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
 
@@ -18,12 +19,13 @@ export const micros = (us) => (us >= 1e6 ? `${number(us / 1e6)} s` : `${number(u
 
 export function duration(seconds) {
   if (seconds >= 2 * 86400) return `${Math.round(seconds / 86400)} d`;
-if (seconds >= 2 * 3600) return `${Math.round(seconds / 3600)} h`;
-if (seconds >= 2 * 60) return `${Math.round(seconds / 60)} min`;
-return `${Math.round(seconds)} s`;
+  if (seconds >= 2 * 3600) return `${Math.round(seconds / 3600)} h`;
+  if (seconds >= 2 * 60) return `${Math.round(seconds / 60)} min`;
+  return `${Math.round(seconds)} s`;
 }
 
-export const time = (text) => new Date(text).toLocaleString(undefined, { dateStyle: "medium", timeStyle: "short" });
+export const time = (text) =>
+  new Date(text).toLocaleString(undefined, { dateStyle: "medium", timeStyle: "short" });
 
 /** Converts a time to the value of an input of the type datetime-local. */
 export function localTime(text) {
@@ -35,6 +37,8 @@ export const sum = (items, value) => items.reduce((total, item) => total + value
 
 /** Returns the address of a page. Empty parameters are left out. */
 export function href(page, parameters = {}) {
-  const query = new URLSearchParams(Object.entries(parameters).filter(([, value]) => value)).toString();
+  const query = new URLSearchParams(
+    Object.entries(parameters).filter(([, value]) => value),
+  ).toString();
   return query ? `#/${page}?${query}` : `#/${page}`;
 }

@@ -3,15 +3,60 @@
 import { admin, allPages, mayOperate } from "./api.js";
 import { words } from "./bucket.js";
 import { localTime, time } from "./format.js";
-import { badge, button, checkbox, copyable, dialog, editor, empty, field, h, header, input, lazy, notice, table, toast } from "./ui.js";
+import {
+  badge,
+  button,
+  checkbox,
+  copyable,
+  dialog,
+  editor,
+  empty,
+  field,
+  h,
+  header,
+  input,
+  lazy,
+  notice,
+  table,
+  toast,
+} from "./ui.js";
 
 const permissionFields = (key = { read: [], write: [] }) => [
-  field("Buckets that it may read", input("read", { value: key.read.join(", ") }), "Separated by commas; * stands for all."),
+  field(
+    "Buckets that it may read",
+    input("read", { value: key.read.join(", ") }),
+    "Separated by commas; * stands for all.",
+  ),
   field("Buckets that it may write", input("write", { value: key.write.join(", ") })),
-  field("Expires", input("expires", { type: "datetime-local", step: 1, value: key.expires && localTime(key.expires) }), "Empty for never."),
-  checkbox("admin", "Admin: it may use every bucket and, without a policy, manage keys and operate the cluster", key.admin),
-  checkbox("read_only_admin", "Read-only admin: it may see the cluster and the keys, and change nothing", key.read_only_admin),
-  h("details", { open: Boolean(key.policy) }, h("summary", "Policy"), field("Policy in AWS's JSON", editor("policy", key.policy ?? ""), "It adds to the permissions above, or denies some.")),
+  field(
+    "Expires",
+    input("expires", {
+      type: "datetime-local",
+      step: 1,
+      value: key.expires && localTime(key.expires),
+    }),
+    "Empty for never.",
+  ),
+  checkbox(
+    "admin",
+    "Admin: it may use every bucket and, without a policy, manage keys and operate the cluster",
+    key.admin,
+  ),
+  checkbox(
+    "read_only_admin",
+    "Read-only admin: it may see the cluster and the keys, and change nothing",
+    key.read_only_admin,
+  ),
+  h(
+    "details",
+    { open: Boolean(key.policy) },
+    h("summary", "Policy"),
+    field(
+      "Policy in AWS's JSON",
+      editor("policy", key.policy ?? ""),
+      "It adds to the permissions above, or denies some.",
+    ),
+  ),
 ];
 
 const permissionsOf = (values) => ({
@@ -24,8 +69,17 @@ const permissionsOf = (values) => ({
 const expiryOf = (values) => (values.expires ? new Date(values.expires).getTime() : 0);
 
 async function create(reload) {
-  const submit = (values) => admin("create-key", { name: values.name, permissions: permissionsOf(values), expires_ms: expiryOf(values) });
-  const key = await dialog("Create a key", [field("Name", input("name", { required: true, maxlength: 64 })), permissionFields()], { action: "Create", submit });
+  const submit = (values) =>
+    admin("create-key", {
+      name: values.name,
+      permissions: permissionsOf(values),
+      expires_ms: expiryOf(values),
+    });
+  const key = await dialog(
+    "Create a key",
+    [field("Name", input("name", { required: true, maxlength: 64 })), permissionFields()],
+    { action: "Create", submit },
+  );
   if (!key) return;
   reload();
   await dialog(`The key ${key.name} is ready`, [
@@ -37,19 +91,35 @@ async function create(reload) {
 
 async function change(key, reload) {
   // An expiry in the past cannot be sent again.
-  const expiry = (values) => (key.expires && Math.abs(expiryOf(values) - new Date(key.expires)) < 1000 ? null : expiryOf(values));
-  const submit = (values) => admin("update-key", { name: key.name, permissions: permissionsOf(values), expires_ms: expiry(values) });
-  const isSaved = await dialog(`Permissions of ${key.name}`, permissionFields(key), { action: "Save", submit });
-if (!isSaved) return;
+  const expiry = (values) =>
+    key.expires && Math.abs(expiryOf(values) - new Date(key.expires)) < 1000
+      ? null
+      : expiryOf(values);
+  const submit = (values) =>
+    admin("update-key", {
+      name: key.name,
+      permissions: permissionsOf(values),
+      expires_ms: expiry(values),
+    });
+  const isSaved = await dialog(`Permissions of ${key.name}`, permissionFields(key), {
+    action: "Save",
+    submit,
+  });
+  if (!isSaved) return;
   toast("Saved");
   await reload();
 }
 
 async function revoke(key, reload) {
-  const effect = "The key stops working immediately on every node, and so do its shared links and sessions. This cannot be undone.";
+  const effect =
+    "The key stops working immediately on every node, and so do its shared links and sessions. This cannot be undone.";
   const submit = () => admin("revoke-key", { name: key.name });
-const isRevoked = await dialog(`Revoke ${key.name}?`, h("p", effect), { action: "Revoke", danger: true, submit });
-if (!isRevoked) return;
+  const isRevoked = await dialog(`Revoke ${key.name}?`, h("p", effect), {
+    action: "Revoke",
+    danger: true,
+    submit,
+  });
+  if (!isRevoked) return;
   toast(`${key.name} was revoked`);
   await reload();
 }
@@ -67,9 +137,14 @@ function row(key, reload) {
     key.access_key_id ? h("code", key.access_key_id) : `Role for ${key.oidc_issuer}`,
     permissions.length > 0 ? h(".actions", permissions) : h("small", "None of its own"),
     key.expires ? time(key.expires) : "never",
-    mayOperate() && h(".actions",
-      button("Edit", () => change(key, reload), "small", { "aria-label": `Edit ${key.name}` }),
-      button("Revoke", () => revoke(key, reload), "small.danger", { "aria-label": `Revoke ${key.name}` })),
+    mayOperate() &&
+      h(
+        ".actions",
+        button("Edit", () => change(key, reload), "small", { "aria-label": `Edit ${key.name}` }),
+        button("Revoke", () => revoke(key, reload), "small.danger", {
+          "aria-label": `Revoke ${key.name}`,
+        }),
+      ),
   ];
 }
 
@@ -78,8 +153,18 @@ export function keysPage() {
   const list = lazy(async (again) => {
     reload = again;
     const keys = await allPages("list-keys", "keys", (last) => ({ name: last?.name }));
-    if (keys.length === 0) return empty("No access keys yet", "Give each application a key of its own, instead of the root credential.");
-    return table(["Name", "Access key ID|wide", "Permissions", "Expires|wide", "|number"], keys.map((key) => row(key, reload)));
+    if (keys.length === 0)
+      return empty(
+        "No access keys yet",
+        "Give each application a key of its own, instead of the root credential.",
+      );
+    return table(
+      ["Name", "Access key ID|wide", "Permissions", "Expires|wide", "|number"],
+      keys.map((key) => row(key, reload)),
+    );
   });
-  return [header("Keys", mayOperate() && button("Create key", () => create(reload), "primary")), h(".card", list)];
+  return [
+    header("Keys", mayOperate() && button("Create key", () => create(reload), "primary")),
+    h(".card", list),
+  ];
 }

@@ -3,17 +3,43 @@
 import { admin } from "./api.js";
 import { WINDOW_MS, chart } from "./chart.js";
 import { blobs, bytes, counted, micros, number, sum } from "./format.js";
-import { badge, card, facts, failure, h, header, loading, meter, notice, poll, prose, refresh, table } from "./ui.js";
+import {
+  badge,
+  card,
+  facts,
+  failure,
+  h,
+  header,
+  loading,
+  meter,
+  notice,
+  poll,
+  prose,
+  refresh,
+  table,
+} from "./ui.js";
 
 export const TONES = { OK: "ok", WARN: "warn", ERROR: "error" };
-const VERDICTS = { OK: "The cluster is healthy", WARN: "The cluster needs attention", ERROR: "Requests fail, or data is at risk" };
-const STATES = { healthy: "ok", misplaced: "plain", degraded: "warn", critical: "error", unavailable: "error", lost: "error" };
+const VERDICTS = {
+  OK: "The cluster is healthy",
+  WARN: "The cluster needs attention",
+  ERROR: "Requests fail, or data is at risk",
+};
+const STATES = {
+  healthy: "ok",
+  misplaced: "plain",
+  degraded: "warn",
+  critical: "error",
+  unavailable: "error",
+  lost: "error",
+};
 
 /** The load of the cluster, for as long as this tab has watched it. */
 const samples = [];
 
 /** Returns a member's own report; undefined if it did not respond. */
-export const reportOf = (status, member) => (member.number === status.number ? status : member.status);
+export const reportOf = (status, member) =>
+  member.number === status.number ? status : member.status;
 
 function record(status) {
   const cores = status.members.flatMap((member) => reportOf(status, member)?.cores ?? []);
@@ -29,7 +55,10 @@ function record(status) {
   while (samples[0].at < Date.now() - WINDOW_MS) samples.shift();
 }
 
-/** An element that shows `render(status)`, and follows the status. It never shows a status that it could not refresh. */
+/**
+ * An element that shows `render(status)`, and follows the status. It never shows a status that it
+ * could not refresh.
+ */
 export function live(render) {
   const element = h(".stack", loading());
   poll(element, async () => {
@@ -46,49 +75,121 @@ export function live(render) {
 
 function checkItem(check) {
   const label = check.status === "OK" ? badge("Note") : badge(check.status, TONES[check.status]);
-  return h("li", label, h("div", h("p", prose(check.message)), check.next_step && h("small", prose(check.next_step))));
+  return h(
+    "li",
+    label,
+    h("div", h("p", prose(check.message)), check.next_step && h("small", prose(check.next_step))),
+  );
 }
 
 function health({ status, checks }) {
-return h(`section.card.health.${TONES[status]}`, { "aria-label": "Health" },
-    h("header", h("h2", h("i.dot"), VERDICTS[status]), badge(status, TONES[status])), checks.length > 0 && h("ul.checks", checks.map(checkItem)));
+  return h(
+    `section.card.health.${TONES[status]}`,
+    { "aria-label": "Health" },
+    h("header", h("h2", h("i.dot"), VERDICTS[status]), badge(status, TONES[status])),
+    checks.length > 0 && h("ul.checks", checks.map(checkItem)),
+  );
 }
 
 function tiles({ data, members }) {
-  const tile = (label, value, detail) => h("section.card.tile", { "aria-label": label }, h("h2", label), h("strong", value), detail);
+  const tile = (label, value, detail) =>
+    h("section.card.tile", { "aria-label": label }, h("h2", label), h("strong", value), detail);
   const used = data.used_bytes / (data.used_bytes + data.free_bytes);
   const drives = members.flatMap((member) => member.drives);
-  return h(".grid.tiles",
-    tile("Capacity", `${bytes(data.used_bytes)} used`, [meter(used, "Used capacity", used > 0.9 ? "error" : "accent"), h("small", `${bytes(data.free_bytes)} free, room for ${bytes(data.usable_bytes)} of objects`)]),
-    tile("Objects", number(data.objects), h("small", `${bytes(data.object_bytes)} in ${counted(data.buckets, "bucket")}`)),
-    tile("Nodes", `${members.filter((member) => member.reachable).length} of ${members.length} up`, h("small", counted(drives.length, "drive"))),
-    tile("Tolerates the loss of", counted(data.tolerates.nodes, "node"),
-      h("small", `or ${counted(data.tolerates.drives, "drive")}, or ${counted(data.tolerates.zones, "zone")}`)));
+  return h(
+    ".grid.tiles",
+    tile("Capacity", `${bytes(data.used_bytes)} used`, [
+      meter(used, "Used capacity", used > 0.9 ? "error" : "accent"),
+      h("small", `${bytes(data.free_bytes)} free, room for ${bytes(data.usable_bytes)} of objects`),
+    ]),
+    tile(
+      "Objects",
+      number(data.objects),
+      h("small", `${bytes(data.object_bytes)} in ${counted(data.buckets, "bucket")}`),
+    ),
+    tile(
+      "Nodes",
+      `${members.filter((member) => member.reachable).length} of ${members.length} up`,
+      h("small", counted(drives.length, "drive")),
+    ),
+    tile(
+      "Tolerates the loss of",
+      counted(data.tolerates.nodes, "node"),
+      h(
+        "small",
+        `or ${counted(data.tolerates.drives, "drive")}, or ${counted(data.tolerates.zones, "zone")}`,
+      ),
+    ),
+  );
 }
 
 function redundancy(data) {
-  const rows = Object.entries(STATES).filter(([state]) => state === "healthy" || data[state].blobs > 0);
-  return table(["State", "Blobs|number", "Size|number"], rows.map(([state, tone]) => [badge(state, tone), number(data[state].blobs), bytes(data[state].bytes)]));
+  const rows = Object.entries(STATES).filter(
+    ([state]) => state === "healthy" || data[state].blobs > 0,
+  );
+  return table(
+    ["State", "Blobs|number", "Size|number"],
+    rows.map(([state, tone]) => [
+      badge(state, tone),
+      number(data[state].blobs),
+      bytes(data[state].bytes),
+    ]),
+  );
 }
 
-const identity = (status) => facts([
-  ["Name", status.cluster_name],
-  ["Profile", `${status.data.profile} (data + parity shards)`],
-  ["Leader", status.members.find((member) => member.role === "leader")?.name ?? "none"],
-  ["Encryption at rest", status.encryption ? "on" : "off"],
-  ...Object.entries(status.data.pending).filter(([, count]) => count.blobs > 0).map(([job, count]) => [`Waiting for ${job}`, blobs(count)]),
-]);
+const identity = (status) =>
+  facts([
+    ["Name", status.cluster_name],
+    ["Profile", `${status.data.profile} (data + parity shards)`],
+    ["Leader", status.members.find((member) => member.role === "leader")?.name ?? "none"],
+    ["Encryption at rest", status.encryption ? "on" : "off"],
+    ...Object.entries(status.data.pending)
+      .filter(([, count]) => count.blobs > 0)
+      .map(([job, count]) => [`Waiting for ${job}`, blobs(count)]),
+  ]);
 
 export const overviewPage = () => [
   header("Overview"),
   live((status) => [
     health(status.health),
-    !status.data.is_current && notice("warn", "This node has no quorum, so the counts below may be out of date."),
+    !status.data.is_current &&
+      notice("warn", "This node has no quorum, so the counts below may be out of date."),
     tiles(status),
-    h(".grid.charts",
-      card("Requests", chart(samples, [["All nodes", "requests"]], (rate) => `${number(rate)}/s`, 10)),
-      card("Throughput", chart(samples, [["In", "received"], ["Out", "sent"]], (rate) => `${bytes(rate)}/s`, 1 << 20)),
-      card("Latency", chart(samples, [["Median", "median"], ["Worst p99", "slowest"]], micros, 10000))),
-    h(".grid.halves", card("Redundancy", redundancy(status.data)), card("Cluster", identity(status))),
+    h(
+      ".grid.charts",
+      card(
+        "Requests",
+        chart(samples, [["All nodes", "requests"]], (rate) => `${number(rate)}/s`, 10),
+      ),
+      card(
+        "Throughput",
+        chart(
+          samples,
+          [
+            ["In", "received"],
+            ["Out", "sent"],
+          ],
+          (rate) => `${bytes(rate)}/s`,
+          1 << 20,
+        ),
+      ),
+      card(
+        "Latency",
+        chart(
+          samples,
+          [
+            ["Median", "median"],
+            ["Worst p99", "slowest"],
+          ],
+          micros,
+          10000,
+        ),
+      ),
+    ),
+    h(
+      ".grid.halves",
+      card("Redundancy", redundancy(status.data)),
+      card("Cluster", identity(status)),
+    ),
   ]),
 ];

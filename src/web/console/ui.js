@@ -4,14 +4,20 @@ function fill(element, attributes, children) {
   for (const [name, value] of Object.entries(attributes)) {
     if (name.startsWith("on")) element.addEventListener(name.slice(2), value);
     else if (name === "style") Object.assign(element.style, value);
-    else if (value !== false && value != null) element.setAttribute(name, value === true ? "" : value);
+    else if (value !== false && value != null)
+      element.setAttribute(name, value === true ? "" : value);
   }
   return show(element, children);
 }
 
-/** Replaces the children of an element. Arrays are flattened; false, null and undefined are left out. */
+/**
+ * Replaces the children of an element. Arrays are flattened; false, null and undefined are left
+ * out.
+ */
 export function show(element, ...children) {
-  element.replaceChildren(...children.flat(Infinity).filter((child) => child !== false && child != null));
+  element.replaceChildren(
+    ...children.flat(Infinity).filter((child) => child !== false && child != null),
+  );
   return element;
 }
 
@@ -19,7 +25,11 @@ export function show(element, ...children) {
 export function h(selector, ...children) {
   const [tag, ...classes] = selector.split(".");
   const attributes = children[0]?.constructor === Object ? children.shift() : {};
-  return fill(document.createElement(tag || "div"), { class: classes.join(" ") || null, ...attributes }, children);
+  return fill(
+    document.createElement(tag || "div"),
+    { class: classes.join(" ") || null, ...attributes },
+    children,
+  );
 }
 
 export const svg = (tag, attributes, ...children) =>
@@ -34,47 +44,102 @@ const ICONS = {
   file: "M6 3h8l4 4v14H6zm8 0v4h4",
 };
 
-export const icon = (name) => svg("svg", { class: "icon", viewBox: "0 0 24 24", "aria-hidden": "true" }, svg("path", { d: ICONS[name] }));
+export const icon = (name) =>
+  svg(
+    "svg",
+    { class: "icon", viewBox: "0 0 24 24", "aria-hidden": "true" },
+    svg("path", { d: ICONS[name] }),
+  );
 
-/** Shows a name that a stranger may have chosen. Characters that are invisible or reorder text appear as escapes. */
+/**
+ * Shows a name that a stranger may have chosen. Characters that are invisible or reorder text
+ * appear as escapes.
+ */
 export const name = (text) =>
-  h("bdi.name", text.replace(/[\p{Cc}\u200b\u200e\u200f\u202a-\u202e\u2066-\u2069]/gu, (letter) => `\\u{${letter.codePointAt(0).toString(16)}}`));
+  h(
+    "bdi.name",
+    text.replace(
+      /[\p{Cc}\u200b\u200e\u200f\u202a-\u202e\u2066-\u2069]/gu,
+      (letter) => `\\u{${letter.codePointAt(0).toString(16)}}`,
+    ),
+  );
 
 /** `tone` is ok, warn, error or plain. */
 export const badge = (text, tone = "plain") => h(`span.badge.${tone}`, text);
 
-export const notice = (tone, ...children) => h(`.notice.${tone}`, { role: tone === "error" ? "alert" : null }, children);
+export const notice = (tone, ...children) =>
+  h(`.notice.${tone}`, { role: tone === "error" ? "alert" : null }, children);
 
 /** Shows a message of the server, in which `this` marks a command. */
-export const prose = (text) => text.split("`").map((part, index) => (index % 2 ? h("code", part) : part));
+export const prose = (text) =>
+  text.split("`").map((part, index) => (index % 2 ? h("code", part) : part));
 
 export const empty = (title, hint) => h(".empty", h("strong", title), hint && h("p", hint));
 
-export const loading = () => h(".empty", { "aria-busy": "true" }, h(".spinner"), h("p", "Loading…"));
+export const loading = () =>
+  h(".empty", { "aria-busy": "true" }, h(".spinner"), h("p", "Loading…"));
 
 export function failure(error, retry) {
   if (error.status === 403) return empty("This key has no permission for this", error.message);
-  return h(".failure", notice("error", prose(error.message)),
-    error.status === 503 && h("small", "The cluster cannot serve this now. An administrator can see why in the overview."), retry && button("Try again", retry));
+  return h(
+    ".failure",
+    notice("error", prose(error.message)),
+    error.status === 503 &&
+      h(
+        "small",
+        "The cluster cannot serve this now. An administrator can see why in the overview.",
+      ),
+    retry && button("Try again", retry),
+  );
 }
 
-export const header = (title, ...actions) => h("header.page", h("h1", { tabindex: -1 }, title), h(".actions", actions));
+export const header = (title, ...actions) =>
+  h("header.page", h("h1", { tabindex: -1 }, title), h(".actions", actions));
 
 export const card = (title, body, ...actions) =>
-  h("section.card", { "aria-label": title }, h("header", h("h2", title), h(".actions", actions)), body);
+  h(
+    "section.card",
+    { "aria-label": title },
+    h("header", h("h2", title), h(".actions", actions)),
+    body,
+  );
 
-export const facts = (rows) => h("dl", rows.filter(Boolean).map(([term, value]) => [h("dt", term), h("dd", value)]));
+export const facts = (rows) =>
+  h(
+    "dl",
+    rows.filter(Boolean).map(([term, value]) => [h("dt", term), h("dd", value)]),
+  );
 
 export function meter(fraction, label, tone = "accent") {
   const percent = Math.round(100 * Math.min(1, fraction || 0));
-  return h(`.meter.${tone}`, { role: "progressbar", "aria-label": label, "aria-valuenow": percent }, h("span", { style: { width: `${percent}%` } }));
+  return h(
+    `.meter.${tone}`,
+    { role: "progressbar", "aria-label": label, "aria-valuenow": percent },
+    h("span", { style: { width: `${percent}%` } }),
+  );
 }
 
-/** A column is its title, followed by `|number` or `|wide` for one that is right-aligned or hidden on narrow screens. */
+/**
+ * A column is its title, followed by `|number` or `|wide` for one that is right-aligned or hidden
+ * on narrow screens.
+ */
 export function table(columns, rows) {
-  const classes = columns.map((column) => column.split("|").slice(1).map((kind) => `.${kind}`).join(""));
-  const head = columns.map((column, index) => h(`th${classes[index]}`, { scope: "col" }, column.split("|")[0]));
-  const body = rows.map((cells) => h("tr", cells.map((cell, index) => h(`td${classes[index]}`, cell))));
+  const classes = columns.map((column) =>
+    column
+      .split("|")
+      .slice(1)
+      .map((kind) => `.${kind}`)
+      .join(""),
+  );
+  const head = columns.map((column, index) =>
+    h(`th${classes[index]}`, { scope: "col" }, column.split("|")[0]),
+  );
+  const body = rows.map((cells) =>
+    h(
+      "tr",
+      cells.map((cell, index) => h(`td${classes[index]}`, cell)),
+    ),
+  );
   return h(".scroll", h("table", h("thead", h("tr", head)), h("tbody", body)));
 }
 
@@ -101,10 +166,17 @@ export function button(text, action, kind = "plain", attributes = {}) {
   return element;
 }
 
-/** An element that shows the result of `render(reload)`, and meanwhile the loading or the error state. */
+/**
+ * An element that shows the result of `render(reload)`, and meanwhile the loading or the error
+ * state.
+ */
 export function lazy(render) {
   const element = h("div", loading());
-  const reload = () => render(reload).then((content) => show(element, content), (error) => show(element, failure(error, reload)));
+  const reload = () =>
+    render(reload).then(
+      (content) => show(element, content),
+      (error) => show(element, failure(error, reload)),
+    );
   reload();
   return element;
 }
@@ -121,7 +193,8 @@ export async function poll(element, step) {
 export function refresh(element, ...children) {
   const focused = element.contains(document.activeElement) && document.activeElement.dataset.focus;
   show(element, children);
-  if (focused) element.querySelector(`[data-focus="${CSS.escape(focused)}"]`)?.focus({ preventScroll: true });
+  if (focused)
+    element.querySelector(`[data-focus="${CSS.escape(focused)}"]`)?.focus({ preventScroll: true });
 }
 
 let fields = 0;
@@ -129,17 +202,29 @@ let fields = 0;
 export function field(label, control, hint) {
   control.id = `field-${fields++}`;
   if (hint) control.setAttribute("aria-describedby", `${control.id}-hint`);
-  return h(".field", h("label", { for: control.id }, label), control, hint && h("small", { id: `${control.id}-hint` }, hint));
+  return h(
+    ".field",
+    h("label", { for: control.id }, label),
+    control,
+    hint && h("small", { id: `${control.id}-hint` }, hint),
+  );
 }
 
-export const input = (name, attributes = {}) => h("input", { name, autocomplete: "off", spellcheck: "false", ...attributes });
+export const input = (name, attributes = {}) =>
+  h("input", { name, autocomplete: "off", spellcheck: "false", ...attributes });
 
-export const editor = (name, text, placeholder) => h("textarea", { name, rows: 12, spellcheck: "false", placeholder }, text);
+export const editor = (name, text, placeholder) =>
+  h("textarea", { name, rows: 12, spellcheck: "false", placeholder }, text);
 
-export const checkbox = (name, label, checked = false) => h("label.check", h("input", { type: "checkbox", name, checked }), label);
+export const checkbox = (name, label, checked = false) =>
+  h("label.check", h("input", { type: "checkbox", name, checked }), label);
 
 export const select = (name, options, chosen) =>
-  h("select", { name }, options.map(([value, text]) => h("option", { value, selected: value === chosen }, text)));
+  h(
+    "select",
+    { name },
+    options.map(([value, text]) => h("option", { value, selected: value === chosen }, text)),
+  );
 
 /** A form that passes its values to `submit`, and shows the error of that above its buttons. */
 export function form(content, buttons, submit) {
@@ -160,15 +245,26 @@ export function form(content, buttons, submit) {
   return element;
 }
 
-/** Opens a modal dialog. Resolves when it closes: to the result of `submit`, or true, or to false if it was cancelled. */
+/**
+ * Opens a modal dialog. Resolves when it closes: to the result of `submit`, or true, or to false if
+ * it was cancelled.
+ */
 export function dialog(title, content, { action, submit, danger } = {}) {
   return new Promise((resolve) => {
     let result = false;
-    const cancel = h("button.plain", { type: "button", onclick: () => element.close() }, action ? "Cancel" : "Close");
-    const body = form(content, [cancel, action && h(danger ? "button.danger.solid" : "button.primary", action)], async (values) => {
-      result = (await submit?.(values)) ?? true;
-      element.close();
-    });
+    const cancel = h(
+      "button.plain",
+      { type: "button", onclick: () => element.close() },
+      action ? "Cancel" : "Close",
+    );
+    const body = form(
+      content,
+      [cancel, action && h(danger ? "button.danger.solid" : "button.primary", action)],
+      async (values) => {
+        result = (await submit?.(values)) ?? true;
+        element.close();
+      },
+    );
     const onclose = () => {
       element.remove();
       resolve(result);
@@ -189,5 +285,9 @@ export function copyable(label, value) {
     else document.execCommand("copy");
     toast("Copied");
   };
-  return h(".copyable", field(label, control), button("Copy", copy, "plain", { "aria-label": `Copy the ${label.toLowerCase()}` }));
+  return h(
+    ".copyable",
+    field(label, control),
+    button("Copy", copy, "plain", { "aria-label": `Copy the ${label.toLowerCase()}` }),
+  );
 }
