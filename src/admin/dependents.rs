@@ -1,4 +1,5 @@
-//! Finds the blobs that cannot be read without some drives, for `can-stop`, `remove --force` and `--replaces`.
+//! Finds the blobs that cannot be read without some drives, for `can-stop`, `remove --force` and
+//! `--replaces`.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -21,7 +22,8 @@ use crate::text::quoted;
 
 /// Maximum number of example objects.
 const MAX_EXAMPLES: usize = 3;
-/// The time for which one operation reads damaged shards, to find out which of their blobs are lost.
+/// The time for which one operation reads damaged shards, to find out which of their blobs are
+/// lost.
 pub const EXAMINATION_TIME: Duration = Duration::from_secs(5);
 
 /// The blobs that need some drives.
@@ -72,8 +74,9 @@ pub fn unverified_drives(topology: &Topology) -> Vec<u32> {
         .collect()
 }
 
-/// Whether every stripe of a blob has enough intact blocks on the drives that `count`. Damaged shards are read if their drives are
-/// `readable`, and are otherwise given the benefit of the doubt. `None` if that is not known by the `deadline`.
+/// Whether every stripe of a blob has enough intact blocks on the drives that `count`. Damaged
+/// shards are read if their drives are `readable`, and are otherwise given the benefit of the
+/// doubt. `None` if that is not known by the `deadline`.
 pub async fn survives(
     admin: &Admin,
     blob: &BlobRecord,
@@ -95,17 +98,16 @@ pub async fn survives(
             Source::Trusted
         });
     }
-    timeout(
-        deadline - now(),
-        is_recoverable(cluster.local(), blob.to_ref()?, &sources),
-    )
-    .await
-    .ok()?
-    .ok()
+    let time_left = deadline - now();
+    let check = is_recoverable(cluster.local(), blob.to_ref()?, &sources);
+    match timeout(time_left, check).await {
+        Ok(Ok(is_recoverable)) => Some(is_recoverable),
+        Ok(Err(_)) | Err(_) => None,
+    }
 }
 
-/// Finds the blobs that can be read with the `leaving` drives, at the latest once all drives are back, but not from the other
-/// `available` ones. The caller has passed a read barrier.
+/// Finds the blobs that depend on the `leaving` drives: they are readable when all drives are up,
+/// but not from the other `available` drives alone. The caller must have passed a read barrier.
 pub async fn find(
     admin: &Admin,
     leaving: impl Fn(DriveId) -> bool,
@@ -135,10 +137,9 @@ pub async fn find(
             }
             if found.examples.len() < MAX_EXAMPLES {
                 let (blobs, _) = admin.metadata.blobs_of(group, None).await?;
-                blobs
-                    .iter()
-                    .take(1)
-                    .for_each(|(_, (row, _))| found.add_example(row));
+                if let Some((_, (row, _))) = blobs.first() {
+                    found.add_example(row);
+                }
             }
             continue;
         }
@@ -176,9 +177,11 @@ pub async fn find(
 
 impl Dependents {
     fn add_example(&mut self, row: &[u8]) {
-        if self.examples.len() < MAX_EXAMPLES {
+        if self.examples.len() < MAX_EXAMPLES
+            && let Some(name) = object_name(row)
+        {
             self.examples
-                .extend(object_name(row).map(|name| format!("{}/{}", name.bucket(), name.key())));
+                .insert(format!("{}/{}", name.bucket(), name.key()));
         }
     }
 }

@@ -16,7 +16,8 @@ use crate::text::quoted;
 /// The maximum number of names without a bucket on a page.
 const ABSENT_PER_PAGE: usize = 256;
 
-/// The request of [`super::api::ChangeQuota`]. An absent limit stays as it is, and 0 removes it. Field numbers are frozen.
+/// The request of [`super::api::ChangeQuota`]. An absent limit stays as it is, and 0 removes it.
+/// Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct QuotaRequest {
@@ -34,15 +35,16 @@ pub struct QuotaRequest {
 impl QuotaRequest {
     /// Whether the request does more than ask for the usage.
     pub(super) fn is_change(&self) -> bool {
-        *self
-            != QuotaRequest {
-                bucket: self.bucket.clone(),
-                ..QuotaRequest::default()
-            }
+        let query = QuotaRequest {
+            bucket: self.bucket.clone(),
+            ..QuotaRequest::default()
+        };
+        *self != query
     }
 }
 
-/// A bucket's usage and quota. The usage is absent until the bucket is counted. Field numbers are frozen.
+/// A bucket's usage and quota. The usage is absent until the bucket is counted. Field numbers are
+/// frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct UsageReport {
     /// The bucket.
@@ -85,14 +87,12 @@ pub struct UsagePage {
     pub buckets: Vec<UsageReport>,
 }
 
-fn report(
-    bucket: String,
-    UsageRecord {
+fn report(bucket: String, record: UsageRecord) -> UsageReport {
+    let UsageRecord {
         usage,
         is_counted,
         quota,
-    }: UsageRecord,
-) -> UsageReport {
+    } = record;
     UsageReport {
         bucket,
         objects: is_counted.then_some(usage.objects),
@@ -104,17 +104,15 @@ fn report(
     }
 }
 
-pub(super) async fn change(
-    admin: &Admin,
-    QuotaRequest {
+pub(super) async fn change(admin: &Admin, request: QuotaRequest) -> RpcResult<UsageReport> {
+    let QuotaRequest {
         bucket,
         bytes,
         objects,
-    }: QuotaRequest,
-) -> RpcResult<UsageReport> {
+    } = request;
     admin.wait_for_start().await?;
     let exists = admin.metadata.bucket(&bucket).await?.is_some();
-    let is_change = bytes.or(objects).is_some();
+    let is_change = bytes.is_some() || objects.is_some();
     if is_change {
         if !exists && BucketName::parse(&bucket).is_err() {
             return Err(ErrorCode::InvalidRequest.with(format!(
@@ -128,21 +126,19 @@ pub(super) async fn change(
             quota_objects: objects,
             initial: None,
         };
-        match admin
-            .metadata
-            .commit(CommandKind::ChangeUsage(change))
-            .await?
-        {
+        match admin.commit(CommandKind::ChangeUsage(change)).await? {
             Outcome::Done => {}
             Outcome::NoSuchBucket => {
                 return Err(ErrorCode::NotFound.with(format!(
-                    "the bucket {bucket} does not exist: create it first, or finish the upgrade of the cluster", bucket = quoted(&bucket)
+                    "the bucket {bucket} does not exist: create it first, or finish the upgrade \
+                     of the cluster",
+                    bucket = quoted(&bucket)
                 )));
             }
             other => return Err(unexpected(&other)),
         }
     }
-    // The store cannot hold a name of any length.
+    // An overlong name cannot be looked up in the store.
     let is_name = key::check_bucket(&bucket).is_ok();
     let usage = if is_name {
         admin.metadata.usage(&bucket).await?
@@ -186,7 +182,8 @@ pub(super) async fn list(
     })
 }
 
-/// Merges a page of buckets with the first `quotas` of the same range of names, of which at most `quotas_max` were read.
+/// Merges a page of buckets with the first `quotas` of the same range of names, of which at most
+/// `quotas_max` were read.
 fn merge(
     mut buckets: Vec<(String, UsageRecord)>,
     quotas: Vec<(String, UsageRecord)>,

@@ -1,4 +1,5 @@
-//! Issues join tokens at a running node. `hamster token` needs none: it signs with the keys in the data directory.
+//! Issues join tokens at a running node. `hamster token` also works without one: it signs with the
+//! keys in the data directory.
 
 use std::time::Duration;
 
@@ -17,7 +18,8 @@ pub struct TokenRequest {
     /// The token's lifetime, milliseconds; at most 720 hours.
     #[prost(uint64, tag = "1")]
     pub ttl_ms: u64,
-    /// The `HOST:PORT` at which the new node reaches this member; by default its advertised address.
+    /// The `HOST:PORT` at which the new node reaches this member; by default its advertised
+    /// address.
     #[prost(string, optional, tag = "2")]
     pub address: Option<String>,
 }
@@ -46,12 +48,7 @@ pub(super) async fn create(
     admin.wait_for_start().await?;
     let address = match address {
         Some(text) => parse_host_port(&text).map_err(|why| ErrorCode::InvalidRequest.with(why))?,
-        None => {
-            admin
-                .member(&admin.record.node_id().to_string())?
-                .record
-                .address
-        }
+        None => admin.own_member()?.record.address,
     };
     let token = Token::issue(&admin.secrets.cluster_keys.identity(), address.clone(), ttl);
     Ok(TokenReport {

@@ -16,7 +16,12 @@ pub struct Flags {
     #[arg(long, value_name = "DIR", default_value = config::DATA_DIR)]
     data_dir: PathBuf,
     /// Address of the cluster port, for traffic between nodes
-    #[arg(long, value_name = "IP:PORT", default_value_t = config::LISTEN_ADDRESS, value_parser = parse_address)]
+    #[arg(
+        long,
+        value_name = "IP:PORT",
+        default_value_t = config::LISTEN_ADDRESS,
+        value_parser = parse_address
+    )]
     listen: SocketAddr,
     /// Host name or address that other nodes connect to [default: --listen]
     #[arg(long, value_name = "HOST:PORT", value_parser = config::parse_host_port)]
@@ -34,13 +39,15 @@ pub struct Labels {
     /// Name of the node, unique in the cluster [default: the host name]
     #[arg(long, value_name = "NAME", help_heading = "New node")]
     node: Option<String>,
-    /// Name of the physical machine, not an address; shards are spread across machines [default: the host name]
+    /// Name of the physical machine, not an address; shards are spread across machines [default:
+    /// the host name]
     #[arg(long, value_name = "NAME", help_heading = "New node")]
     host: Option<String>,
     /// Zone of the node, such as a rack; shards are spread across zones first [default: default]
     #[arg(long, value_name = "NAME", help_heading = "New node")]
     zone: Option<String>,
-    /// Storage capacity, such as 10TiB; sets the node's share of new shards [default: the size of its drives]
+    /// Storage capacity, such as 10TiB; sets the node's share of new shards [default: the size of
+    /// its drives]
     #[arg(long, value_name = "SIZE", value_parser = parse_bytes, help_heading = "New node")]
     capacity: Option<u64>,
 }
@@ -53,22 +60,22 @@ impl Labels {
             (&self.host, &record.host),
             (&self.zone, &record.zone),
         ];
-        names
+        let names_match = names
             .iter()
-            .all(|(given, own)| given.as_ref().is_none_or(|given| given == *own))
-            && self
-                .capacity
-                .is_none_or(|capacity| capacity == record.capacity_bytes)
+            .all(|(given, own)| given.as_ref().is_none_or(|given| given == *own));
+        let capacity_matches = self
+            .capacity
+            .is_none_or(|capacity| capacity == record.capacity_bytes);
+        names_match && capacity_matches
     }
 
     /// Builds the record of a new node from these flags.
     pub fn record(&self, listen: SocketAddr, advertise: Option<&str>) -> Result<NodeRecord> {
-        let or_host = |name: &Option<String>| name.clone().unwrap_or_else(identity::host_name);
         let record = NodeRecord {
             listen: listen.to_string(),
             advertise: advertise.unwrap_or_default().to_owned(),
-            node_name: or_host(&self.node),
-            host: or_host(&self.host),
+            node_name: self.node.clone().unwrap_or_else(identity::host_name),
+            host: self.host.clone().unwrap_or_else(identity::host_name),
             zone: self.zone.clone().unwrap_or_else(|| "default".to_owned()),
             capacity_bytes: self.capacity.unwrap_or_default(),
             ..NodeRecord::default()

@@ -1,4 +1,5 @@
-//! `hamster quickstart`: creates and serves a one-node cluster, and prints shell lines that configure a client.
+//! `hamster quickstart`: creates and serves a one-node cluster, and prints shell lines that
+//! configure a client.
 //!
 //! A second run keeps the credential and the data.
 
@@ -42,13 +43,10 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
             "quickstart needs the S3 port: omit --no-s3, or run `hamster serve`",
         ));
     }
-    if ["HAMSTER_TOKEN", "HAMSTER_TOKEN_FILE"]
-        .into_iter()
-        .any(|name| environment(name).is_some())
-    {
+    if environment("HAMSTER_TOKEN").is_some() || environment("HAMSTER_TOKEN_FILE").is_some() {
         return Err(Error::usage(
-            "quickstart creates a cluster of its own, but a join token is set: run `hamster serve` to join, or unset \
-             HAMSTER_TOKEN and HAMSTER_TOKEN_FILE",
+            "quickstart creates a cluster of its own, but a join token is set: run `hamster \
+             serve` to join, or unset HAMSTER_TOKEN and HAMSTER_TOKEN_FILE",
         ));
     }
     startup::begin(&config)?;
@@ -71,16 +69,17 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
         Some(credentials) => credentials,
         None => credentials::quickstart(data.path())?,
     };
-    // The output of a container often goes to a log, so a secret that the operator knows already is not printed.
-    let shown = (!is_given).then(|| credentials.clone());
-    let region = config.settings.region.clone();
-    let encrypted = config.tls.is_some();
-    let bucket = buckets.first().cloned().unwrap_or_default();
-    let console_scheme = if config.admin_tls.is_some() {
-        "https"
+    // The output of a container often goes to a log, so a secret that the operator knows already is
+    // not printed.
+    let shown = if is_given {
+        None
     } else {
-        "http"
+        Some(credentials.clone())
     };
+    let region = config.settings.region.clone();
+    let s3_scheme = scheme(config.tls.as_ref());
+    let bucket = buckets.first().cloned().unwrap_or_default();
+    let console_scheme = scheme(config.admin_tls.as_ref());
     let ready = Box::new(move |addresses: &Addresses| {
         if let Some(address) = addresses.s3.first() {
             // This is the only place that prints the secret.
@@ -88,7 +87,7 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
                 std::io::stdout(),
                 "# The console is at {console_scheme}://{}; sign in with the credential below.\n{}",
                 dial_address(addresses.admin),
-                instructions(*address, encrypted, &region, &bucket, shown.as_ref())
+                instructions(*address, s3_scheme, &region, &bucket, shown.as_ref())
             );
         }
     });
@@ -98,25 +97,32 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
     node::run(startup::prepare(config, data, credentials, launch)?)
 }
 
+fn scheme(tls: Option<&config::TlsFiles>) -> &'static str {
+    if tls.is_some() { "https" } else { "http" }
+}
+
 /// Returns shell export lines and example commands. The whole text can be pasted into a shell.
 fn instructions(
     address: SocketAddr,
-    encrypted: bool,
+    scheme: &str,
     region: &str,
     bucket: &str,
     generated: Option<&Credentials>,
 ) -> String {
     let credential = match generated {
-        Some(Credentials { access_key_id, secret_access_key }) => format!(
+        Some(Credentials {
+            access_key_id,
+            secret_access_key,
+        }) => format!(
             "export AWS_ACCESS_KEY_ID={access_key_id}\nexport AWS_SECRET_ACCESS_KEY={}",
             secret_access_key.as_str()
         ),
         None => {
-            "# Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY to the root credential that you gave Hamster."
+            "# Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY to the root credential that you \
+             gave Hamster."
                 .to_owned()
         }
     };
-    let scheme = if encrypted { "https" } else { "http" };
     let endpoint = dial_address(address);
     format!(
         "\
@@ -149,7 +155,7 @@ mod tests {
         let credentials = Credentials::new("AKEY", Zeroizing::new("secret-secret".into())).unwrap();
         let text = instructions(
             "0.0.0.0:9000".parse().unwrap(),
-            false,
+            "http",
             "us-east-1",
             "things",
             Some(&credentials),

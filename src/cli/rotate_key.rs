@@ -11,8 +11,8 @@ use crate::error::Result;
 /// The interval at which the rotation's progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Starts the rotation and waits for it to finish. The rotation continues without this command; run it again to resume
-/// waiting.
+/// Starts the rotation and waits for it to finish. The rotation continues without this command; run
+/// it again to resume waiting.
 pub fn run(connection: &Connection, out: Out<'_>) -> Result<()> {
     let call = api::EncryptionRequest { rotate: true };
     let mut state = connection.call::<api::ChangeEncryption>(&call)?;
@@ -38,11 +38,12 @@ pub fn run(connection: &Connection, out: Out<'_>) -> Result<()> {
             )?;
             shown = left;
         }
-        // The status can be older than the reply.
-        state = status
-            .encryption
-            .filter(|polled| polled.master_key == state.master_key)
-            .unwrap_or(state);
+        // Ignore a status from before the rotation began.
+        if let Some(polled) = status.encryption
+            && polled.master_key == state.master_key
+        {
+            state = polled;
+        }
     }
     print_line(
         out,

@@ -1,4 +1,5 @@
-//! `hamster token`: issues a token that lets one node join. It works while the local node is stopped.
+//! `hamster token`: issues a token that lets one node join. It works while the local node is
+//! stopped.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -36,14 +37,13 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
         }
         None => issue(flags)?,
     };
-    if flags.address.is_none()
-        && address
-            .parse()
-            .is_ok_and(|address: SocketAddr| address.ip().is_loopback())
-    {
+    let is_loopback = address
+        .parse()
+        .is_ok_and(|address: SocketAddr| address.ip().is_loopback());
+    if is_loopback && flags.address.is_none() {
         note(format_args!(
-            "other machines cannot connect to {address}: to join from them, give --address HOST:PORT, or run `hamster serve` with \
-             --listen or --advertise"
+            "other machines cannot connect to {address}: to join from them, give --address \
+             HOST:PORT, or run `hamster serve` with --listen or --advertise"
         ));
     }
     print_line(out, format_args!("{token}"))
@@ -60,9 +60,10 @@ fn issue(flags: &Flags) -> Result<TokenReport> {
             let address = identity
                 .record
                 .advertised(listen.unwrap_or(identity.record.listen_address()));
-            address
-                .parse()
-                .map_or(address, |numeric| dial_address(numeric).to_string())
+            match address.parse() {
+                Ok(numeric) => dial_address(numeric).to_string(),
+                Err(_) => address,
+            }
         }
     };
     Ok(TokenReport {

@@ -1,4 +1,5 @@
-//! Collects a core's telemetry: a snapshot for the stats registry every second, and an access log line per request.
+//! Collects a core's telemetry: a snapshot for the stats registry every second, and an access log
+//! line per request.
 
 use std::path::Path;
 use std::rc::Rc;
@@ -30,7 +31,8 @@ pub struct Sources {
 /// Maximum length of `/proc/self/status`.
 const STATUS_BYTES_MAX: u64 = 16 << 10;
 
-/// Publishes a core's statistics at every interval, forever. Core 0 also publishes those of the process.
+/// Publishes a core's statistics at every interval, forever. Core 0 also publishes those of the
+/// process.
 pub async fn publish_every(
     interval: Duration,
     core: usize,
@@ -61,6 +63,7 @@ fn core_stats(sources: &Sources) -> CoreStats {
         .fold(Stats::default(), Stats::plus);
     let metadata = sources.metadata.stats();
     let (busy, total) = io::busy_share();
+    let budget = sources.bytes.budget();
     let mut stats = CoreStats {
         at: io::now(),
         queues: vec![
@@ -86,12 +89,11 @@ fn core_stats(sources: &Sources) -> CoreStats {
         orphans_deleted: store.orphans_deleted,
         index_entries: store.index_entries as u64,
         index_bytes: store.index_bytes as u64,
-        buffers_used_bytes: (sources.bytes.budget().memory().bodies - sources.bytes.budget_free())
-            as u64,
-        buffers_limit_bytes: sources.bytes.budget().memory().bodies as u64,
-        shortages: sources.bytes.budget().shortages(),
-        input_used_bytes: sources.bytes.budget().held(MemoryClass::Input) as u64,
-        reserved_bytes: sources.bytes.budget().held(MemoryClass::Space) as u64,
+        buffers_used_bytes: (budget.memory().bodies - sources.bytes.budget_free()) as u64,
+        buffers_limit_bytes: budget.memory().bodies as u64,
+        shortages: budget.shortages(),
+        input_used_bytes: budget.held(MemoryClass::Input) as u64,
+        reserved_bytes: budget.held(MemoryClass::Space) as u64,
         corrupt_reads: sources.bytes.corrupt_reads(),
         damaged: store.damaged,
         busy,
@@ -153,7 +155,8 @@ fn resident_bytes() -> Option<u64> {
     Some(kib << 10)
 }
 
-/// Builds the histogram of records per group commit from the store's counts, which are bucketed by powers of two.
+/// Builds the histogram of records per group commit from the store's counts, which are bucketed by
+/// powers of two.
 fn batch_records(sizes: &[u64]) -> Option<Histogram<u64>> {
     let mut histogram = Histogram::new_with_max(1 << sizes.len(), 1).ok()?;
     for (power, count) in sizes.iter().enumerate() {
@@ -162,8 +165,8 @@ fn batch_records(sizes: &[u64]) -> Option<Histogram<u64>> {
     Some(histogram)
 }
 
-/// Logs the damage that recovery found in a core's segments. Damaged data stays on disk for repair, and is never
-/// dropped silently.
+/// Logs the damage that recovery found in a core's segments. Damaged data stays on disk for repair,
+/// and is never dropped silently.
 pub fn log_damage(store: &Store) {
     for damage in store.report().damage {
         tracing::error!(
@@ -177,14 +180,15 @@ pub fn log_damage(store: &Store) {
     }
 }
 
-/// Writes the access log line for a finished request, and one for each object that a DeleteObjects lists.
+/// Writes the access log line for a finished request, and one for each object that a DeleteObjects
+/// lists.
 pub fn log_request(logger: Option<&Logger>, request: &RequestRecord<'_>) {
     let Some(logger) = logger else { return };
     let head = request.head;
     let name = request.principal.name();
     let session = name
         .zip(request.principal.session())
-        .map(|(name, it)| format!("{name}/{}/{}", it.name, it.caller));
+        .map(|(name, session)| format!("{name}/{}/{}", session.name, session.caller));
     let version_id = request.version_id();
     let source = request.copy_source();
     let claimed_access_key = request.claimed_access_key();

@@ -1,4 +1,5 @@
-//! The routes of the admin operations, one for each row of the table. Bodies are JSON, or protobuf for the CLI.
+//! The routes of the admin operations, one for each row of the table. Bodies are JSON, or protobuf
+//! for the CLI.
 
 use std::sync::Arc;
 
@@ -20,12 +21,12 @@ use crate::telemetry::event_log::AUDIT;
 const JSON: &str = "application/json";
 
 pub(super) fn routes() -> Router<Arc<App>> {
-    TABLE.iter().fold(Router::new(), |router, row| {
-        router.route(
-            &api::path(row.name),
-            post(move |State(app), request| run(app, row, request)),
-        )
-    })
+    let mut router = Router::new();
+    for row in TABLE {
+        let handler = post(move |State(app), request| run(app, row, request));
+        router = router.route(&api::path(row.name), handler);
+    }
+    router
 }
 
 /// Returns a JSON response.
@@ -43,10 +44,17 @@ async fn run(app: Arc<App>, row: &'static Row, request: Request) -> ApiResult<Re
     let caller = app.authenticate(&request, body.clone()).await?;
     let described = format!("the key {} from {}", caller.name, app.address_of(&request));
     let Some(level) = caller.level else {
-        tracing::warn!(target: AUDIT, operation = row.name, caller = described, result = "denied", "admin operation");
+        tracing::warn!(
+            target: AUDIT,
+            operation = row.name,
+            caller = described,
+            result = "denied",
+            "admin operation"
+        );
         return Err(ApiError::denied(format!(
-            "{} needs the level {}, and this key has none: admin operations need the root credential, or an admin key or read-only \
-             admin key that has no policy and is not temporary",
+            "{} needs the level {}, and this key has none: admin operations need the root \
+             credential, or an admin key or read-only admin key that has no policy and is not \
+             temporary",
             row.name, row.level
         )));
     };
@@ -54,9 +62,11 @@ async fn run(app: Arc<App>, row: &'static Row, request: Request) -> ApiResult<Re
         .headers
         .get(header::CONTENT_TYPE)
         .is_some_and(|kind| kind == PROTOBUF);
-    let arguments = match is_protobuf || body.is_empty() {
-        true => body.to_vec(),
-        false => (row.request_from_json)(&body).map_err(ApiError::invalid)?,
+    // An empty body is the default request in protobuf, and so stands for `{}` too.
+    let arguments = if is_protobuf || body.is_empty() {
+        body.to_vec()
+    } else {
+        (row.request_from_json)(&body).map_err(ApiError::invalid)?
     };
     let called = app
         .port

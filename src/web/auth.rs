@@ -1,7 +1,8 @@
-//! Authenticates a request by its signature (AWS Signature Version 4, service `hamster`) or by the token of a console session.
+//! Authenticates a request by its signature (AWS Signature Version 4, service `hamster`) or by the
+//! token of a console session.
 //!
-//! No credential travels in a cookie, so another site cannot make a browser send one. Each request checks its key anew: a
-//! revocation holds at once.
+//! No credential travels in a cookie, so another site cannot make a browser send one. Each request
+//! checks its key anew: a revocation holds at once.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -48,7 +49,8 @@ pub(super) struct Caller {
     pub(super) buckets: BTreeSet<String>,
 }
 
-/// Returns the admin port's throttle: an address may fail 10 times at once, and then 10 times a minute.
+/// Returns the admin port's throttle: an address may fail 10 times at once, and then 10 times a
+/// minute.
 pub(super) fn new_throttle() -> Throttle {
     Throttle::new(10, Duration::from_secs(6))
 }
@@ -56,10 +58,13 @@ pub(super) fn new_throttle() -> Throttle {
 /// Receives a small body.
 pub(super) async fn read_body(body: Body) -> ApiResult<Bytes> {
     let read = tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, CALL_BYTES_MAX)).await;
-    read.map_err(|_| ApiError::invalid("its body did not arrive in time"))?
-        .map_err(|error| {
-            ApiError::invalid(format!("cannot read a body of at most 64 KiB: {error}"))
-        })
+    match read {
+        Ok(Ok(body)) => Ok(body),
+        Ok(Err(error)) => Err(ApiError::invalid(format!(
+            "cannot read a body of at most 64 KiB: {error}"
+        ))),
+        Err(_) => Err(ApiError::invalid("its body did not arrive in time")),
+    }
 }
 
 /// Returns the token in a request's `Authorization: Bearer` header.
@@ -88,9 +93,11 @@ impl App {
             .get_all("x-forwarded-for")
             .iter()
             .map(|value| value.as_bytes());
-        let client = Client::of(&request.extensions)
-            .map(|it| self.port.settings.proxies.client(it.address, forwarded));
-        client.map_or(IpAddr::from([0; 4]), |client| client.ip().to_canonical())
+        let Some(client) = Client::of(&request.extensions) else {
+            return IpAddr::from([0; 4]);
+        };
+        let address = self.port.settings.proxies.client(client.address, forwarded);
+        address.ip().to_canonical()
     }
 
     /// Verifies a request's session, and returns its credential and its holder.
@@ -114,11 +121,13 @@ impl App {
     /// Verifies a request's session or signature.
     pub(super) async fn authenticate(&self, request: &Parts, body: Bytes) -> ApiResult<Caller> {
         if bearer(request).is_some() {
-            return Ok(self.session(request).await?.1);
+            let (_, caller) = self.session(request).await?;
+            return Ok(caller);
         }
         if !request.headers.contains_key(header::AUTHORIZATION) {
             return Err(ApiError::unauthenticated(format!(
-                "sign the request with an admin key, by AWS Signature Version 4 for the service `{SERVICE}`"
+                "sign the request with an admin key, by AWS Signature Version 4 for the service \
+                 `{SERVICE}`"
             )));
         }
         let head = to_head(request)?;
@@ -136,7 +145,9 @@ impl App {
     ) -> ApiResult<Caller> {
         let address = self.address_of(request);
         let source = Source::of(address);
-        // A right secret takes longer than a wrong one, so an attempt that must not reveal its result must not be made.
+        // A correct secret takes longer to verify than a wrong one, so timing would reveal the
+        // result of a throttled attempt. Attempts from one address therefore take turns, and the
+        // throttle is checked before each.
         let turn = self
             .attempts
             .acquire_within(source, TURN_TIMEOUT)
@@ -163,24 +174,31 @@ impl App {
         let result = self
             .verify(request, move |verifier| {
                 let verified = verify(verifier);
-                // These wait for the read barrier, which takes seconds without a quorum. A wrong secret keeps the turn until it
+                // These results go on to wait for the read barrier, which takes seconds without a
+                // quorum, so they release the turn. A wrong secret keeps the turn until its failure
                 // is counted.
-                let waits = verified.as_ref().err().is_none_or(|error| {
-                    matches!(error.code(), Code::InvalidAccessKeyId | Code::ExpiredToken)
-                });
-                if waits {
+                let waits_for_barrier = match &verified {
+                    Ok(_) => true,
+                    Err(error) => {
+                        matches!(error.code(), Code::InvalidAccessKeyId | Code::ExpiredToken)
+                    }
+                };
+                if waits_for_barrier {
                     lock(&held).take();
                 }
                 verified
             })
             .await;
-        if let Some(error) = result
-            .as_ref()
-            .err()
-            .filter(|error| error.status == StatusCode::UNAUTHORIZED)
+        if let Err(error) = &result
+            && error.status == StatusCode::UNAUTHORIZED
         {
             lock(&self.throttle).fail(source, now());
-            tracing::warn!(target: AUDIT, %address, reason = error.body.message, "the admin port refused a credential");
+            tracing::warn!(
+                target: AUDIT,
+                %address,
+                reason = error.body.message,
+                "the admin port refused a credential"
+            );
         }
         drop(turn);
         result
@@ -211,7 +229,9 @@ impl App {
             .gateway
             .call(move |backend| Box::pin(identify(backend)))
             .await?;
-        Client::of(&request.extensions).inspect(|client| client.set_authenticated(&caller.name));
+        if let Some(client) = Client::of(&request.extensions) {
+            client.set_authenticated(&caller.name);
+        }
         Ok(caller)
     }
 }
@@ -242,7 +262,8 @@ fn to_head(request: &Parts) -> ApiResult<RequestHead> {
     }
 }
 
-/// Returns the buckets in a key's `--read` and `--write`, and in the statements of its policy that allow something.
+/// Returns the buckets in a key's `--read` and `--write`, and in the statements of its policy that
+/// allow something.
 fn named_buckets(key: &KeyRecord) -> BTreeSet<String> {
     fn each(value: &Value) -> &[Value] {
         value

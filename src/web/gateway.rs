@@ -1,6 +1,7 @@
 //! Carries the requests of the admin port's thread to the cores.
 //!
-//! Core 0 also runs Raft. So admin operations are ordinary tasks there, and each key may run only a few at a time.
+//! Core 0 also runs Raft. So admin operations are ordinary tasks there, and each key may run only a
+//! few at a time.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -71,14 +72,13 @@ impl Gateway {
         region: &str,
         has_wrong_credential: Arc<AtomicBool>,
     ) {
-        let verifier = |roots| {
+        let verifier = admin.secrets.roots.credentials.clone().map(|roots| {
             RefCell::new(Verifier::with_keys(
                 region,
                 roots,
                 admin.metadata.keys().clone(),
             ))
-        };
-        let verifier = admin.secrets.roots.credentials.clone().map(verifier);
+        });
         let backend = Rc::new(Backend {
             admin,
             verifier,
@@ -103,8 +103,8 @@ impl Gateway {
         });
     }
 
-    /// Like [`Gateway::call`], for an operation of the key with this name. It waits for its turn among the key's operations, and
-    /// then among the tasks of the core.
+    /// Like [`Gateway::call`], for an operation of the key with this name. It waits for its turn
+    /// among the key's operations, and then among the tasks of the core.
     pub(super) async fn run_operation<T: Send + 'static>(
         &self,
         key: &str,
@@ -126,12 +126,14 @@ impl Gateway {
     async fn admit(&self, key: &str) -> ApiResult<OwnedSemaphorePermit> {
         self.permits.acquire_within(key.to_owned(), ADMISSION_TIMEOUT).await.ok_or_else(|| {
             ApiError::unavailable(format!(
-                "the key {key} is already running {OPERATIONS_PER_KEY} operations at this node, so nothing was done: try again"
+                "the key {key} is already running {OPERATIONS_PER_KEY} operations at this node, \
+                 so nothing was done: try again"
             ))
         })
     }
 
-    /// Runs a function on core 0, as an urgent task. It runs to its end even if the caller stops waiting.
+    /// Runs a function on core 0, as an urgent task. It runs to its end even if the caller stops
+    /// waiting.
     pub(super) async fn call<T: Send + 'static>(
         &self,
         run: impl FnOnce(Rc<Backend>) -> BoxedLocal<ApiResult<T>> + Send + 'static,
@@ -140,8 +142,11 @@ impl Gateway {
             return Err(ApiError::unavailable("the node is starting: try again"));
         }
         let (sender, result) = flume::bounded(1);
-        let call: Call =
-            Box::new(move |backend| Box::pin(async move { drop(sender.send(run(backend).await)) }));
+        let call: Call = Box::new(move |backend| {
+            Box::pin(async move {
+                let _ = sender.send(run(backend).await);
+            })
+        });
         self.calls.0.try_send(call).map_err(|_| busy())?;
         match tokio::time::timeout(CALL_TIMEOUT, result.recv_async()).await {
             Ok(Ok(result)) => result,
@@ -167,13 +172,16 @@ impl Backend {
         &self,
         verify: impl Fn(&mut Verifier) -> S3Result<Verified>,
     ) -> ApiResult<Principal> {
-        let verifier = self
-            .verifier
-            .as_ref()
-            .filter(|_| !self.has_wrong_credential.load(Ordering::Relaxed));
-        let verifier = verifier.ok_or_else(|| {
-            ApiError::unavailable("this node lacks the cluster's root credential, and cannot verify keys: use a node that serves S3")
-        })?;
+        let has_wrong_credential = self.has_wrong_credential.load(Ordering::Relaxed);
+        let verifier = match &self.verifier {
+            Some(verifier) if !has_wrong_credential => verifier,
+            _ => {
+                return Err(ApiError::unavailable(
+                    "this node lacks the cluster's root credential, and cannot verify keys: use a \
+                     node that serves S3",
+                ));
+            }
+        };
         match authenticate(&self.admin.metadata, verifier, verify).await {
             Ok(verified) => Ok(verified.principal),
             Err(error) if error.status() >= 500 && error.status() != 501 => {
@@ -182,7 +190,8 @@ impl Backend {
                     error.message()
                 )))
             }
-            // The reply does not tell which access key ids exist.
+            // The reply must not reveal which access key ids exist. An error about the clock, which
+            // has a `ServerTime`, is passed on.
             Err(error)
                 if error.code().fault() == Fault::Identity
                     && error.field_value("ServerTime").is_none() =>

@@ -1,8 +1,9 @@
 //! The handlers of `drain`, `undrain` and `remove`.
 //!
-//! Each states the consequences of its change. If they need the operator's consent, and the request is not confirmed, it
-//! changes nothing and returns a question. Apply repeats the checks that protect data, in log order. It does not predict the
-//! tolerated failures, but refuses a change if the drives are no longer those for which they were predicted.
+//! Each states the consequences of its change. If they need the operator's consent, and the request
+//! is not confirmed, it changes nothing and returns a question. Apply repeats the checks that
+//! protect data, in log order. It does not predict the tolerated failures, but refuses a change if
+//! the drives are no longer those for which they were predicted.
 
 mod preview;
 
@@ -11,12 +12,13 @@ use std::path::Path;
 use std::rc::Rc;
 
 use engine::placement::DriveId;
-use engine::placement::group::BlobCount;
+use engine::placement::group::{BlobCount, Group};
 use engine::placement::layout::{Layout, Role};
 use engine::placement::plan::Topology;
-pub(super) use preview::{ToleranceChange, profile_change};
-use raft::state::cluster::topology::lowers_profile;
-use raft::state::cluster::topology::{Consent, layout, settings_after, staying_drives};
+pub(super) use preview::{ToleranceChange, profile_change, storage_overhead};
+use raft::state::cluster::topology::{
+    Consent, layout, lowers_profile, settings_after, staying_drives,
+};
 use raft::state::command::{
     ChangeTopology, CommandKind, Outcome, StatedProfile, TopologyChange, TopologyRefusal,
 };
@@ -31,7 +33,7 @@ use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::health::report::{Count, Status, Tolerates};
 use crate::text::{bytes, quoted};
 
-/// How often a change is worked out while other changes keep coming first.
+/// The maximum number of attempts at a change that keeps conflicting with concurrent changes.
 const ATTEMPTS_MAX: usize = 5;
 
 /// The request to drain, undrain or remove a node or a drive. Field numbers are frozen.
@@ -101,7 +103,7 @@ pub struct ChangeReport {
     /// The node or drive.
     #[prost(message, required, tag = "2")]
     pub target: Target,
-    /// Its name in sentences.
+    /// The target's name for messages, such as "drive 2 of node-1".
     #[prost(string, tag = "3")]
     pub name: String,
     /// Whether the target is the node that was asked. Its process exits when it is removed.
@@ -119,7 +121,8 @@ pub struct ChangeReport {
     /// The profile after the change, which a confirmed request repeats as `accepted_profile`.
     #[prost(message, required, tag = "8")]
     pub profile: StatedProfile,
-    /// The failures that the profile then tolerates, which a confirmed request repeats as `accepted_tolerance`.
+    /// The failures that the profile then tolerates, which a confirmed request repeats as
+    /// `accepted_tolerance`.
     #[prost(message, optional, tag = "9")]
     pub tolerance: Option<Tolerates>,
 }
@@ -155,13 +158,16 @@ impl Proposal {
             drive,
         };
         let node = &member.record.name;
-        let name = drive.map_or_else(
-            || node.clone(),
-            |number| format!("drive {number} of {node}"),
-        );
+        let name = match drive {
+            Some(number) => format!("drive {number} of {node}"),
+            None => node.clone(),
+        };
         let command = target.command(change);
         let mut members = admin.metadata.members().to_vec();
-        for changed in members.iter_mut().filter(|it| it.number == member.number) {
+        for changed in members
+            .iter_mut()
+            .filter(|other| other.number == member.number)
+        {
             changed.record = command
                 .applied_to(&changed.record)
                 .ok_or(refused(TopologyRefusal::NotFound, &name))?;
@@ -173,12 +179,11 @@ impl Proposal {
             Consent::Asked,
         );
         let after = Rc::new(layout(&members, &settings));
-        if change != TopologyChange::Undrain
-            && after
-                .drives()
-                .iter()
-                .all(|drive| drive.role == Role::Draining)
-        {
+        let has_no_drive_left = after
+            .drives()
+            .iter()
+            .all(|drive| drive.role == Role::Draining);
+        if change != TopologyChange::Undrain && has_no_drive_left {
             return Err(refused(TopologyRefusal::LastDrive, &name));
         }
         let is_local = member.number == admin.peers.number() && drive.is_none();
@@ -215,8 +220,8 @@ impl Proposal {
         lowers_profile(&self.topology.layout, &self.after) || self.tolerance.is_reduction()
     }
 
-    /// Commits the change, unless it has a question and the request is not confirmed. Returns `None` if another change of the
-    /// drives has come first.
+    /// Commits the change, unless it has a question and the request is not confirmed. Returns
+    /// `None` if another change of the drives has come first.
     async fn commit(
         self,
         admin: &Admin,
@@ -230,8 +235,8 @@ impl Proposal {
             .is_some_and(|stated| self.tolerance.after.falls_short_of(stated));
         if is_worse && self.tolerance.is_reduction() {
             return Err(ErrorCode::FailedPrecondition.with(format!(
-                "after this change of {}, fewer failures would now be tolerated than was stated, so nothing was changed: run \
-                 the command again",
+                "after this change of {}, fewer failures would now be tolerated than was stated, \
+                 so nothing was changed: run the command again",
                 self.report.name
             )));
         }
@@ -241,11 +246,7 @@ impl Proposal {
         };
         let change = change_name(command.change());
         let force = command.force;
-        match admin
-            .metadata
-            .commit(CommandKind::ChangeTopology(command))
-            .await?
-        {
+        match admin.commit(CommandKind::ChangeTopology(command)).await? {
             Outcome::Done => {
                 tracing::info!(change, force, "an operator changed {}", self.report.name);
                 Ok(Some(ChangeReport {
@@ -284,18 +285,16 @@ pub(super) async fn remove(admin: &Admin, request: ChangeRequest) -> RpcResult<C
     carry_out(admin, &request, propose_removal).await
 }
 
-/// Works out the consequences of a change and commits it. Starts over if another change has made them obsolete.
+/// Works out the consequences of a change and commits it. Starts over if another change has made
+/// them obsolete.
 async fn carry_out(
     admin: &Admin,
     request: &ChangeRequest,
     propose: impl AsyncFn(&Admin, &ChangeRequest) -> RpcResult<Proposal>,
 ) -> RpcResult<ChangeReport> {
     for _ in 0..ATTEMPTS_MAX {
-        if let Some(report) = propose(admin, request)
-            .await?
-            .commit(admin, request)
-            .await?
-        {
+        let proposal = propose(admin, request).await?;
+        if let Some(report) = proposal.commit(admin, request).await? {
             return Ok(report);
         }
     }
@@ -348,8 +347,8 @@ async fn propose_drain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Prop
     }
     if forecast.weakened.blobs > 0 {
         report.facts.push(format!(
-            "stored objects that will tolerate fewer failures once they have moved: {} (REDUCED); `hamster optimize` \
-             re-encodes those that keep an earlier profile",
+            "stored objects that will tolerate fewer failures once they have moved: {} (REDUCED); \
+             `hamster optimize` re-encodes those that keep an earlier profile",
             Count::from(forecast.weakened)
         ));
     }
@@ -369,14 +368,11 @@ async fn propose_undrain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
         report,
         ..
     } = &mut proposal;
-    if member
-        .record
-        .drives
-        .iter()
-        .any(|drive| Some(drive.number) == command.drive && drive.is_retired)
-    {
+    let mut drives = member.record.drives.iter();
+    if drives.any(|drive| Some(drive.number) == command.drive && drive.is_retired) {
         return Err(ErrorCode::FailedPrecondition.with(format!(
-            "{} was replaced by another drive: to keep it, give its path to `hamster drive add` on its node",
+            "{} was replaced by another drive: to keep it, give its path to `hamster drive add` \
+             on its node",
             report.name
         )));
     }
@@ -388,11 +384,12 @@ async fn propose_undrain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
         report.facts.push(match command.drive {
             Some(_) => "its node is still draining: undrain the node too".to_owned(),
             None => {
-                "a drive that was drained by itself stays so: undrain it with --drive".to_owned()
+                "a drive that was drained separately is still draining: undrain it with --drive"
+                    .to_owned()
             }
         });
     }
-    // A further node can raise the profile to one that the zones or the hosts cannot hold as well.
+    // An extra node can widen the profile, so that more shards share a zone or a host.
     if tolerance.is_reduction() {
         report.question = format!("Undrain {}?", report.name);
     }
@@ -415,18 +412,12 @@ async fn propose_removal(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
     let leaving =
         |drive: DriveId| concerned.concerns(drive) && topology.layout.position(drive).is_some();
     let mut held = BlobCount::default();
-    admin
-        .metadata
-        .census()
-        .for_each(
-            |_| true,
-            |group, count| {
-                if group.drives.iter().any(|drive| leaving(*drive)) {
-                    held += count;
-                }
-            },
-        )
-        .await;
+    let count_held = |group: Group, count| {
+        if group.drives.iter().any(|drive| leaving(*drive)) {
+            held += count;
+        }
+    };
+    admin.metadata.census().for_each(|_| true, count_held).await;
     if held.blobs > 0 && !request.force {
         return Err(refused(TopologyRefusal::HoldsShards(held), &report.name));
     }
@@ -453,10 +444,14 @@ async fn propose_removal(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
         }
         report.facts.push(match lost.count.blobs {
             0 => format!(
-                "no object is lost; {} lose a shard, and tolerate fewer failures, or none, until repair has rebuilt it",
+                "no object is lost; {} lose a shard, and tolerate fewer failures, or none, until \
+                 repair has rebuilt it",
                 Count::from(held)
             ),
-            _ => format!("removing {} loses {lost}, unless drives that are down now return", report.name),
+            _ => format!(
+                "removing {} loses {lost}, unless drives that are down now return",
+                report.name
+            ),
         });
     }
     if report.lost.blobs > 0 {
@@ -480,35 +475,33 @@ fn check_quorum(status: &Status, node: u32, name: &str) -> RpcResult<()> {
 }
 
 fn check_voters(status: &Status, voters: &[u32], node: u32, name: &str) -> RpcResult<()> {
-    let staying = || {
-        status
-            .members
-            .iter()
-            .filter(|member| member.number != node && member.is_counted())
-    };
-    let mut seats: Vec<_> = staying()
-        .filter(|member| voters.contains(&member.number))
-        .collect();
-    if voters.contains(&node) {
-        // A learner takes over the vote.
-        seats.extend(
-            staying().find(|member| !voters.contains(&member.number) && status.is_ready(member)),
-        );
+    let (mut seats, learners): (Vec<_>, Vec<_>) = status
+        .members
+        .iter()
+        .filter(|member| member.number != node && member.is_counted())
+        .partition(|member| voters.contains(&member.number));
+    // A ready learner takes over the vote.
+    if voters.contains(&node)
+        && let Some(learner) = learners
+            .into_iter()
+            .find(|learner| status.is_ready(learner))
+    {
+        seats.push(learner);
     }
     let all = seats.len();
     seats.retain(|member| status.is_ready(member));
     let ready = seats.len();
     if 2 * ready <= all {
         return Err(ErrorCode::FailedPrecondition.with(format!(
-            "without {name}, {ready} of {all} voters would be ready, which is not a quorum: first start or remove the nodes \
-             that are down"
+            "without {name}, {ready} of {all} voters would be ready, which is not a quorum: first \
+             start or remove the nodes that are down"
         )));
     }
     // This holds for a node that is down too: it may only be paused, and a removal is final.
     if 2 * status.count_linked(&seats) <= all {
         return Err(ErrorCode::FailedPrecondition.with(format!(
-            "without {name}, the voters could form a quorum only over a faulty link: first mend the link that `hamster status` \
-             names"
+            "without {name}, the voters could form a quorum only over a faulty link: first mend \
+             the link that `hamster status` names"
         )));
     }
     Ok(())
@@ -516,15 +509,18 @@ fn check_voters(status: &Status, voters: &[u32], node: u32, name: &str) -> RpcRe
 
 /// Returns the free bytes of the drives whose nodes have reported them.
 fn free_space(status: &Status) -> BTreeMap<DriveId, u64> {
-    let drives = status
-        .members
-        .iter()
-        .flat_map(|member| member.drives.iter().map(|drive| (member.number, drive)));
-    drives
-        .filter_map(|(node, it)| {
-            Some((DriveId::new(node as u16, it.number as u16), it.free_bytes?))
-        })
-        .collect()
+    let mut free = BTreeMap::new();
+    for member in &status.members {
+        for drive in &member.drives {
+            if let Some(bytes) = drive.free_bytes {
+                free.insert(
+                    DriveId::new(member.number as u16, drive.number as u16),
+                    bytes,
+                );
+            }
+        }
+    }
+    free
 }
 
 /// Returns the number of the member's drive that `text` names by number or path.
@@ -560,26 +556,38 @@ pub(super) fn refused(refusal: TopologyRefusal, name: &str) -> RpcError {
     };
     code.with(match refusal {
         TopologyRefusal::DrivesChanged => {
-            format!("{name} was not changed, because other nodes or drives keep changing: run the command again")
+            format!(
+                "{name} was not changed, because other nodes or drives keep changing: run the \
+                 command again"
+            )
         }
         TopologyRefusal::NotFound => format!("{name} was removed meanwhile: see `hamster status`"),
         TopologyRefusal::LastDrive => {
-            format!("without {name}, no drive would be left for the shards: add a drive or a node first")
+            format!(
+                "without {name}, no drive would be left for the shards: add a drive or a node \
+                 first"
+            )
         }
         TopologyRefusal::HoldsShards(held) => format!(
-            "{name} still holds shards of {}: run `hamster drain` first, or give them up with --force",
+            "{name} still holds shards of {}: run `hamster drain` first, or give them up with \
+             --force",
             Count::from(held)
         ),
         TopologyRefusal::WouldLoseData(lost) => format!(
-            "removing {name} would now lose {}, which is more than was stated, so nothing was changed: run the command again",
+            "removing {name} would now lose {}, which is more than was stated, so nothing was \
+             changed: run the command again",
             Count::from(lost)
         ),
         TopologyRefusal::LowersProfile { from, to } => {
-            format!("without {name}, the profile would now drop from {from} to {to}: run the command again")
+            format!(
+                "without {name}, the profile would now drop from {from} to {to}: run the command \
+                 again"
+            )
         }
         TopologyRefusal::ProfileDoesNotFit => format!(
-            "the profile {name} does not fit: it needs K+M drives that are not draining and, with several nodes, M of at \
-             least 1 and at most M shards on each node; on one node, at most M on each of several file systems"
+            "the profile {name} does not fit: it needs K+M drives that are not draining and, with \
+             several nodes, M of at least 1 and at most M shards on each node; on one node, at \
+             most M on each of several file systems"
         ),
     })
 }

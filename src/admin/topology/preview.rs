@@ -21,8 +21,9 @@ pub struct ToleranceChange {
 }
 
 impl ToleranceChange {
-    /// Compares two layouts as they are. If that shows no reduction, but there is one once the drives that are out have returned,
-    /// returns that one: an outage must not hide that a failure domain is given up for good.
+    /// Compares two layouts as they are. If that shows no reduction, but there is one once the
+    /// drives that are out have returned, returns that one: an outage must not hide that a failure
+    /// domain is given up for good.
     pub fn between(before: &Rc<Layout>, after: &Rc<Layout>) -> ToleranceChange {
         let now = ToleranceChange::of(before.clone(), after.clone());
         let later = ToleranceChange::of(without_outages(before), without_outages(after));
@@ -40,7 +41,8 @@ impl ToleranceChange {
         }
     }
 
-    /// Whether fewer drives, nodes, hosts or zones may fail afterwards. That needs the operator's consent.
+    /// Whether fewer drives, nodes, hosts or zones may fail afterwards. That needs the operator's
+    /// consent.
     pub fn is_reduction(self) -> bool {
         self.after.falls_short_of(self.before)
     }
@@ -55,14 +57,20 @@ fn without_outages(layout: &Layout) -> Rc<Layout> {
     Rc::new(Layout::new(drives, layout.policy()))
 }
 
-/// Describes how the profile and the tolerated failures of new blobs change; nothing if they do not.
+/// Returns the bytes that a profile stores for each byte of an object.
+pub fn storage_overhead(profile: Profile) -> f64 {
+    profile.shards() as f64 / f64::from(profile.k)
+}
+
+/// Describes how the profile and the tolerated failures of new blobs change; nothing if they do
+/// not.
 pub fn profile_change(before: &Rc<Layout>, after: &Rc<Layout>) -> Vec<String> {
     let mut facts = Vec::new();
     let old = before.profile();
     let new = after.profile();
     if old != new {
-        let [was, is] =
-            [old, new].map(|profile: Profile| profile.shards() as f64 / f64::from(profile.k));
+        let was = storage_overhead(old);
+        let is = storage_overhead(new);
         facts.push(format!(
             "profile: {old} -> {new}; storage overhead: {was:.2}x -> {is:.2}x"
         ));
@@ -72,17 +80,14 @@ pub fn profile_change(before: &Rc<Layout>, after: &Rc<Layout>) -> Vec<String> {
         after: is,
     } = ToleranceChange::between(before, after);
     if old != new || was != is {
-        let describe = |((domain, was), (_, is)): ((&str, u32), (&str, u32))| match was.cmp(&is) {
-            std::cmp::Ordering::Equal => format!("{domain}s {is}"),
-            std::cmp::Ordering::Less => format!("{domain}s {was} -> {is}"),
-            std::cmp::Ordering::Greater => format!("{domain}s {was} -> {is} (REDUCED)"),
-        };
-        let domains: Vec<String> = was
-            .by_domain()
-            .into_iter()
-            .zip(is.by_domain())
-            .map(describe)
-            .collect();
+        let mut domains = Vec::new();
+        for ((domain, was), (_, is)) in was.by_domain().into_iter().zip(is.by_domain()) {
+            domains.push(match was.cmp(&is) {
+                std::cmp::Ordering::Equal => format!("{domain}s {is}"),
+                std::cmp::Ordering::Less => format!("{domain}s {was} -> {is}"),
+                std::cmp::Ordering::Greater => format!("{domain}s {was} -> {is} (REDUCED)"),
+            });
+        }
         facts.push(format!(
             "failures that the profile tolerates: {}",
             domains.join(", ")
@@ -91,7 +96,8 @@ pub fn profile_change(before: &Rc<Layout>, after: &Rc<Layout>) -> Vec<String> {
     facts
 }
 
-/// Runs the planner on the groups, without moving anything, to learn what a drain writes and whether that fits.
+/// Runs the planner on the groups, without moving anything, to learn what a drain writes and
+/// whether that fits.
 pub struct Forecast {
     /// The new layout, in which every drive works that is not out.
     healthy: Topology,
@@ -109,8 +115,8 @@ pub struct Forecast {
     pub without_room: BlobCount,
     /// The blobs that cannot move whatever the free space.
     pub without_drive: BlobCount,
-    /// The blobs that tolerate fewer failures once they have moved. They may have another profile than the cluster, whose
-    /// tolerance then says nothing about them.
+    /// The blobs that tolerate fewer failures once they have moved. They may have another profile
+    /// than the cluster, whose tolerance then says nothing about them.
     pub weakened: BlobCount,
 }
 
@@ -150,7 +156,8 @@ impl Forecast {
         let before = group.clone();
         while self.must_move(&group) {
             let Some(action) = next_action(&self.healthy, &group) else {
-                return self.without_drive += count;
+                self.without_drive += count;
+                return;
             };
             let size = match action {
                 Action::Move { .. } => group.shard_bytes(count),
@@ -166,7 +173,8 @@ impl Forecast {
                 }
             }
             let Some(action) = next_action(&self.limited, &group) else {
-                return self.without_room += count;
+                self.without_room += count;
+                return;
             };
             self.take(&mut group, count, action);
         }
@@ -175,7 +183,8 @@ impl Forecast {
         }
     }
 
-    /// Whether a group tolerates fewer failures than it did `before`, now or once the drives that are out have returned.
+    /// Whether a group tolerates fewer failures than it did `before`, now or once the drives that
+    /// are out have returned.
     fn is_weaker(&self, group: &Group, before: &Group) -> bool {
         [&self.healthy, &self.restored].into_iter().any(|topology| {
             let tolerance = |group| Tolerates::from(topology.assess(topology, group).tolerance);
@@ -213,19 +222,15 @@ impl Forecast {
         let (released, written) = match action {
             Action::Move { shard, to } => {
                 group.damaged &= !(1 << shard);
-                (
-                    vec![std::mem::replace(&mut group.drives[shard], to)],
-                    vec![to],
-                )
+                let from = std::mem::replace(&mut group.drives[shard], to);
+                (vec![from], vec![to])
             }
             Action::Reencode { profile, to } => {
                 group.profile = profile;
                 group.damaged = 0;
                 group.is_provisional = false;
-                (
-                    std::mem::replace(&mut group.drives, to.clone()).to_vec(),
-                    to.to_vec(),
-                )
+                let from = std::mem::replace(&mut group.drives, to.clone());
+                (from.to_vec(), to.to_vec())
             }
         };
         let layout = &self.healthy.layout;
@@ -384,8 +389,8 @@ mod tests {
         assert_eq!(weakened(3), BlobCount::default());
     }
 
-    /// Forecasts a 4+2 group on three nodes with two drives each and the profile 2+1. The last drive drains, and the first has
-    /// this role. Returns the blobs that are weakened.
+    /// Forecasts a 4+2 group on three nodes with two drives each and the profile 2+1. The last
+    /// drive drains, and the first has this role. Returns the blobs that are weakened.
     fn weakened_by_less_parity(first_role: Role) -> BlobCount {
         let ids: Vec<DriveId> = (1..=3)
             .flat_map(|node| [1, 2].map(|number| DriveId::new(node, number)))
@@ -430,7 +435,8 @@ mod tests {
         assert_eq!(weakened_by_less_parity(Role::Out), BLOBS);
     }
 
-    /// Returns a layout with one node for each letter, in the zone of that name. The last nodes have these roles.
+    /// Returns a layout with one node for each letter, in the zone of that name. The last nodes
+    /// have these roles.
     fn zoned(zones: &str, last_roles: &[Role]) -> Rc<Layout> {
         let roles =
             std::iter::repeat_n(&Role::Active, zones.len() - last_roles.len()).chain(last_roles);
@@ -448,7 +454,8 @@ mod tests {
         Rc::new(Layout::new(drives.collect(), Policy::default()))
     }
 
-    /// Regression: only a lower profile needed consent, although the same one may no longer survive the loss of a zone.
+    /// Regression: only a lower profile needed consent, although the same one may no longer survive
+    /// the loss of a zone.
     #[test]
     fn giving_up_a_zone_is_a_reduction_even_while_that_zone_is_out() {
         use Role::{Active, Draining, Out};
