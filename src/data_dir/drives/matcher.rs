@@ -163,7 +163,9 @@ pub fn match_drives(
     matcher.new_paths = matcher.count_new_paths(&others);
     matcher.check_flags(&others)?;
     for (path, finding) in others {
-        if let Some(number) = matcher.explain(path, finding) {
+        if let Some(number) = matcher.explain(path, finding.clone()) {
+            // Among drives that have traded places, a path may have become vacant only now.
+            matcher.check_exists(path, &finding)?;
             return Ok(Decision::Format {
                 path: path.clone(),
                 number,
@@ -326,21 +328,29 @@ impl Matcher<'_> {
             )));
         }
         self.check_replacements(others)?;
-        let may_create = |path: &str| {
-            self.wishes
-                .creates_in
-                .iter()
-                .any(|place| Path::new(path).parent() == Some(place))
-        };
-        let is_mistyped = |(path, finding): &&(&String, Finding)| {
-            *finding == Finding::Absent && self.is_vacant(path) && !may_create(path)
-        };
-        match others.iter().find(is_mistyped) {
-            Some((path, _)) => Err(Error::usage(format!(
-                "the drive {path} does not exist: check the path, and that its disk is mounted; then create the directory"
-            ))),
-            None => Ok(()),
+        for (path, finding) in others {
+            if self.is_vacant(path) {
+                self.check_exists(path, finding)?;
+            }
         }
+        Ok(())
+    }
+
+    /// Refuses a new drive whose directory does not exist, unless it may be created there.
+    fn check_exists(&self, path: &str, finding: &Finding) -> Result<()> {
+        let parent = Path::new(path).parent();
+        let may_create = self
+            .wishes
+            .creates_in
+            .iter()
+            .any(|place| parent == Some(place));
+        if *finding == Finding::Absent && !may_create {
+            return Err(Error::usage(format!(
+                "the drive {path} does not exist: check the path, and that its disk is mounted; \
+         then create the directory"
+            )));
+        }
+        Ok(())
     }
 
     /// Refuses to replace some drives in place and others at new paths. Nothing would show which of

@@ -163,36 +163,91 @@ impl Machine {
     }
 }
 
+fn run(steps: Vec<Step>) {
+    let disks = (0..PATHS + 2)
+        .map(|place| (path(place), Finding::Empty))
+        .collect();
+    let mut machine = Machine {
+        disks,
+        record: DrivesRecord::default(),
+        nonces: 0,
+    };
+    let mut removed = Vec::new();
+    for step in steps {
+        let disks = &mut machine.disks;
+        match step {
+            Step::Swap(one, other) => {
+                let first = disks
+                    .insert(path(one), disks[&path(other)].clone())
+                    .unwrap();
+                disks.insert(path(other), first);
+            }
+            Step::Copy(from, to) => drop(disks.insert(path(to), disks[&path(from)].clone())),
+            Step::Wipe(place) => drop(disks.insert(path(place), Finding::Empty)),
+            Step::Delete(place) => drop(disks.insert(path(place), Finding::Absent)),
+            Step::Spoil(place) => {
+                drop(disks.insert(path(place), Finding::Unusable("spoilt".to_owned())))
+            }
+            Step::Remove(number) => removed.extend(
+                machine
+                    .record
+                    .drives
+                    .iter()
+                    .map(|it| it.number)
+                    .find(|it| *it == number),
+            ),
+            Step::Start {
+                given,
+                replaces,
+                names_data_dir,
+                crashes,
+            } => {
+                let given: Vec<String> = given.into_iter().map(path).collect();
+                let wishes = Wishes {
+                    given: &given,
+                    names_data_dir,
+                    replaces: replaces.as_slice(),
+                    removed: &removed,
+                    origin: Origin::Flag,
+                    creates_in: &[],
+                };
+                let Some(matching) = machine.start(wishes) else {
+                    continue;
+                };
+                machine.check(wishes, &matching);
+                if !crashes {
+                    machine.record = matching.record;
+                }
+            }
+        }
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
     fn no_drive_is_overwritten_confused_or_forgotten(steps in prop::collection::vec(step(), 1..24)) {
-        let disks = (0..PATHS + 2).map(|place| (path(place), Finding::Empty)).collect();
-        let mut machine = Machine { disks, record: DrivesRecord::default(), nonces: 0 };
-        let mut removed = Vec::new();
-        for step in steps {
-            let disks = &mut machine.disks;
-            match step {
-                Step::Swap(one, other) => {
-                    let first = disks.insert(path(one), disks[&path(other)].clone()).unwrap();
-                    disks.insert(path(other), first);
-                }
-                Step::Copy(from, to) => drop(disks.insert(path(to), disks[&path(from)].clone())),
-                Step::Wipe(place) => drop(disks.insert(path(place), Finding::Empty)),
-                Step::Delete(place) => drop(disks.insert(path(place), Finding::Absent)),
-                Step::Spoil(place) => drop(disks.insert(path(place), Finding::Unusable("spoilt".to_owned()))),
-                Step::Remove(number) => removed.extend(machine.record.drives.iter().map(|it| it.number).find(|it| *it == number)),
-                Step::Start { given, replaces, names_data_dir, crashes } => {
-                    let given: Vec<String> = given.into_iter().map(path).collect();
-                    let wishes = Wishes { given: &given, names_data_dir, replaces: replaces.as_slice(), removed: &removed, origin: Origin::Flag, creates_in: &[] };
-                    let Some(matching) = machine.start(wishes) else { continue };
-                    machine.check(wishes, &matching);
-                    if !crashes {
-                        machine.record = matching.record;
-                    }
-                }
-            }
-        }
+        run(steps);
     }
+}
+
+/// Regression: a path became vacant after the flags had been checked, and was created.
+#[test]
+fn an_absent_directory_is_not_created_for_a_drive_that_has_traded_places() {
+    let start = |given: &[usize], replaces| Step::Start {
+        given: given.to_vec(),
+        replaces,
+        names_data_dir: false,
+        crashes: false,
+    };
+    run(vec![
+        start(&[0, 1, 2], None),
+        Step::Delete(5),
+        Step::Swap(1, 5),
+        Step::Copy(2, 0),
+        start(&[3, 4], None),
+        Step::Swap(3, 1),
+        start(&[3], Some(2)),
+    ]);
 }
