@@ -12,16 +12,28 @@ from .server import ROOT, target_dir
 
 SOURCES = ["Cargo.toml", "Cargo.lock", "benches", "engine", "raft", "s3", "src", "tests/sim"]
 EXECUTED = "the command of the next generation was executed"
+COMMAND = """
+/// New.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct Next {}
+
+impl CommandSpec for Next {
+    fn generation(&self) -> u32 { crate::limits::GENERATION }
+    fn scope(&self) -> Scope<'_> { Scope::Cluster }
+    fn describe(&self) -> Option<String> { None }
+    fn apply<R: Reader>(self, _: &mut Session<'_, R>, _: &mut Vec<Change>) -> Result<Outcome> { Ok(Outcome::Done) }
+}
+"""
 # Each edit has a file, a pattern that must match once, and its replacement.
 EDITS = [
     ("raft/limits.rs", r"(pub const GENERATION: u32 = )", r"\g<1>1 + "),
     ("raft/state/command.rs", r'(oneof = "CommandKind",\s+tags = ")', r"\g<1>999, "),
-    ("raft/state/command.rs", r"(pub enum CommandKind \{)", r'\1\n/// New.\n#[prost(bool, tag = "999")] Next(bool),'),
-    ("raft/state/generation.rs", r"(match self \{)", r"\1 Self::Next(_) => GENERATION,"),
-    ("raft/metadata/feed.rs", r"(CommandKind::CreateBucket\(command\) => of)", r"CommandKind::Next(_) => None, \1"),
-    ("raft/state/apply/mod.rs", r"(CommandKind::Noop\(_\) => Ok)", r"CommandKind::Next(_) => Ok(Outcome::Done), \1"),
+    ("raft/state/command.rs", r"(pub enum CommandKind \{)", r'\1\n/// New.\n#[prost(message, tag = "999")] Next(Next),'),
+    ("raft/state/command.rs", r"(match \$kind \{)", r"\1 CommandKind::Next($command) => $body,"),
+    ("raft/state/command.rs", r"\Z", COMMAND),
+    ("s3/pipeline/write_checks.rs", r"(\| CommandKind::Noop\(_\))", r"\1 | CommandKind::Next(_)"),
     ("src/jobs/topology.rs", r"(let members = metadata.members\(\);)",
-     rf'if metadata.commit(CommandKind::Next(true)).await.is_ok() {{ tracing::info!("{EXECUTED}"); }} \1'),
+     rf'if metadata.commit(CommandKind::Next(Default::default())).await.is_ok() {{ tracing::info!("{EXECUTED}"); }} \1'),
 ]
 
 
