@@ -471,6 +471,11 @@ async fn applications(app: &App) {
         same(&fetch(&get, b"")?, &body)
     })
     .await;
+}
+
+async fn retries(app: &App) {
+    let bucket = &app.bucket;
+    let body = value(100_000);
     step("SlowDown is tried again", async {
         let slow = settings(&setting("SDK_SLOW_ENDPOINT"), 5, &secret());
         let slow = App::new(slow);
@@ -564,6 +569,7 @@ async fn run() -> std::result::Result<(), Error> {
     multipart(&app).await;
     keys(&app).await;
     applications(&app).await;
+    retries(&app).await;
     step("errors", errors(&app)).await;
     step("the bucket's end", async {
         let mut pages = client
