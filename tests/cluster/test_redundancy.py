@@ -14,7 +14,7 @@ from support.traffic import Load
 
 BLOCK = 64 * KIB
 SLOW = {"serve_args": ["--repair-rate", "1MiB"]}
-# The name of a thread; see raft/metadata/reader_pool.rs.
+# The name of a thread; see raft/consensus/reader_pool.rs.
 JOB_READER = "job-scan-0"
 
 
