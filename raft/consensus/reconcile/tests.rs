@@ -56,8 +56,11 @@ fn one_of_three(index: u64) -> StoreContents {
 /// The expected result of [`decide`]: an action, or substrings of the error message.
 type Decision = std::result::Result<StartAction, &'static [&'static str]>;
 
+/// A row of the table: its name, what is found at start-up, and the expected decision.
+type Case = (&'static str, LogContents, StoreContents, Decision);
+
 #[test]
-fn each_row_is_decided_as_the_table_says() {
+fn each_row_with_a_missing_log_or_an_empty_store_is_decided_as_the_table_says() {
     let missing = LogContents::default();
     let empty = StoreContents::default();
     let stray_rows = StoreContents {
@@ -68,8 +71,7 @@ fn each_row_is_decided_as_the_table_says() {
         last: Some(log_id(0, 1, 0)),
         ..LogContents::default()
     };
-    let nine = Some(log_id(1, 1, 9));
-    let cases: Vec<(&str, LogContents, StoreContents, Decision)> = vec![
+    let cases: Vec<Case> = vec![
         (
             "T1: empty, empty",
             missing.clone(),
@@ -124,6 +126,14 @@ fn each_row_is_decided_as_the_table_says() {
             stray_rows,
             Err(&["half", "after entry 5"]),
         ),
+    ];
+    check_decisions(cases);
+}
+
+#[test]
+fn each_row_with_a_log_and_an_applied_state_is_decided_as_the_table_says() {
+    let nine = Some(log_id(1, 1, 9));
+    let cases: Vec<Case> = vec![
         (
             "T10: purged beyond applied",
             log(Some(12), Some(20), None),
@@ -167,6 +177,10 @@ fn each_row_is_decided_as_the_table_says() {
             Ok(StartAction::Apply),
         ),
     ];
+    check_decisions(cases);
+}
+
+fn check_decisions(cases: Vec<Case>) {
     for (row, log, store, wanted) in cases {
         match (decide(&log, &store, 1), wanted) {
             (Ok(start), Ok(wanted)) => assert_eq!(start, wanted, "{row}"),

@@ -157,17 +157,7 @@ pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
         found.position = end;
         found.segments.push(used);
     }
-    match Marker::read(directory).await? {
-        Some(marker) if found.salt.is_none_or(|salt| salt == marker.log_salt) => {
-            found.marked_sequence = marker.next_sequence;
-        }
-        _ if found.sequence > 1 => tracing::warn!(
-            directory = %directory.display(),
-            "the Raft log has no intact sync marker, so damage to its last write cannot be detected at this start; \
-             this is expected once after an upgrade to generation 8"
-        ),
-        _ => {}
-    }
+    read_sync_marker(directory, &mut found).await?;
     if found.sequence < found.marked_sequence && !config.accepts_lost_end {
         engine::reach!("wal-end-lost");
         let lost = found.marked_sequence - found.sequence;
@@ -178,6 +168,22 @@ pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
     }
     finish(directory, segment_bytes, is_dirty, &mut found).await?;
     Ok(found)
+}
+
+/// Sets `found.marked_sequence` from the sync marker, if the marker is intact and belongs to this log.
+async fn read_sync_marker(directory: &Path, found: &mut Recovered) -> io::Result<()> {
+    match Marker::read(directory).await? {
+        Some(marker) if found.salt.is_none_or(|salt| salt == marker.log_salt) => {
+            found.marked_sequence = marker.next_sequence;
+        }
+        _ if found.sequence > 1 => tracing::warn!(
+            directory = %directory.display(),
+            "the Raft log has no intact sync marker, so damage to its last write cannot be \
+             detected at this start; this is expected once after an upgrade to generation 8"
+        ),
+        _ => {}
+    }
+    Ok(())
 }
 
 /// Reads a segment from front to back, and keeps only a few batches of it in memory.

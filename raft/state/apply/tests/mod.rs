@@ -360,17 +360,7 @@ fn check_invariants(reader: &impl Reader) -> Vec<Shard> {
                         assert!(!never_kept, "one version");
                         assert_eq!(version.version_id, id, "a record is in its row");
                         let newer = newer.expect("a newest version above it");
-                        assert!(
-                            newer.version_id > id
-                                && !(1..=60_000).contains(
-                                    &version.modified_ms.saturating_sub(newer.modified_ms)
-                                )
-                        );
-                        assert_eq!(
-                            (newer.older, version.newer),
-                            (Some(id), Some(newer.version_id)),
-                            "links"
-                        );
+                        check_neighbours(&newer, &version);
                         if version.null_version {
                             let record = NullRecord { version_id: id };
                             assert_eq!(
@@ -435,10 +425,27 @@ fn check_invariants(reader: &impl Reader) -> Vec<Shard> {
         apart,
         "blobs are listed where there are several"
     );
+    sorted_without_duplicates(shards)
+}
+
+/// Sorts the shards, and checks that none occurs twice.
+fn sorted_without_duplicates(mut shards: Vec<Shard>) -> Vec<Shard> {
     shards.sort();
     assert!(
         shards.windows(2).all(|pair| pair[0] != pair[1]),
         "each shard is referenced once"
     );
     shards
+}
+
+/// Checks the order of two consecutive versions of a key, and the links between them.
+fn check_neighbours(newer: &VersionRecord, older: &VersionRecord) {
+    assert!(newer.version_id > older.version_id);
+    let lead_ms = older.modified_ms.saturating_sub(newer.modified_ms);
+    assert!(!(1..=60_000).contains(&lead_ms));
+    assert_eq!(
+        (newer.older, older.newer),
+        (Some(older.version_id), Some(newer.version_id)),
+        "links"
+    );
 }

@@ -17,126 +17,115 @@ use crate::state::command::{
 use crate::state::generation::SAFEGUARD_GENERATION;
 use crate::state::kv::Reader;
 use crate::state::record::{
-    Bytes16, DriveRecord, DriveState, Member, MemberRecord, MemberState, Record, SettingsRecord,
-    TokenRecord,
+    DriveRecord, DriveState, Member, MemberRecord, MemberState, Record, SettingsRecord, TokenRecord,
 };
 use crate::state::{key, read};
 
 impl<R: Reader> Session<'_, R> {
     /// Adds a node. A node that retries with the same id and key, because the reply was lost, gets the same number.
     pub(crate) fn join(&mut self, command: Join, changes: &mut Vec<Change>) -> Result<Outcome> {
-        let Some(mut record) = command.member.clone() else {
+        let Some(record) = command.member.clone() else {
             return Ok(Outcome::InvalidRecord);
         };
-        let Join {
-            token_id,
-            expires_ms,
-            replaces,
-            issuer,
-            unavailable_drives,
-            force,
-            readmit,
-            ..
-        } = command;
         let members = read::members(&self.rows)?;
-        let is_present = |member: &&Member| member.record.state() != MemberState::Removed;
         let known = members
             .iter()
             .find(|member| member.record.node_id == record.node_id);
         let retrying = known.filter(|known| known.record.public_key == record.public_key);
-        let used = self.record::<TokenRecord>(&key::token(token_id))?;
-        if used.is_some_and(|token| {
-            retrying.is_none_or(|member| token.member != u32::from(member.number))
-        }) {
+        if let Some(token) = self.record::<TokenRecord>(&key::token(command.token_id))?
+            && retrying.is_none_or(|member| token.member != u32::from(member.number))
+        {
             return Ok(Outcome::JoinRefused(JoinRefusal::TokenUsed));
         }
         let generation = read::settings(&self.rows)?.raised_generation;
         if record.generation < generation {
             return Ok(Outcome::JoinRefused(JoinRefusal::TooOld(generation)));
         }
-        if known.is_some_and(|known| !is_present(&known)) {
+        if known.is_some_and(|known| !is_present(known)) {
             return Ok(Outcome::JoinRefused(JoinRefusal::Removed));
         }
-        if let Some(known) = known.filter(|_| !readmit) {
+        if !command.readmit
+            && let Some(known) = known
+        {
             if retrying.is_none() {
                 return Ok(Outcome::JoinRefused(JoinRefusal::IdTaken));
             }
-            self.rows.put(
-                key::token(token_id),
-                TokenRecord {
-                    member: known.number.into(),
-                    expires_ms,
-                }
-                .to_row(),
-            );
+            self.use_token(&command, known.number);
             return Ok(Outcome::Joined {
                 number: known.number,
             });
         }
-        if !issuer.is_empty()
-            && !members
-                .iter()
-                .filter(is_present)
-                .any(|member| member.record.public_key == issuer)
-        {
+        let issuer_is_present = members
+            .iter()
+            .any(|member| is_present(member) && member.record.public_key == command.issuer);
+        if !command.issuer.is_empty() && !issuer_is_present {
             return Ok(Outcome::JoinRefused(JoinRefusal::IssuerRemoved));
         }
-        if expires_ms <= self.now_ms {
+        if command.expires_ms <= self.now_ms {
             return Ok(Outcome::JoinRefused(JoinRefusal::TokenExpired));
         }
-        if readmit {
-            return self.readmit(known, record, (token_id, expires_ms), changes);
+        if command.readmit {
+            return self.readmit(&command, known, record, changes);
         }
-        let is_replaced = |member: &&Member| Some(member.record.node_id) == replaces;
-        let replaced = members.iter().filter(is_present).find(is_replaced);
-        if replaces.is_some() && replaced.is_none() {
+        self.add_member(&command, record, &members, generation, changes)
+    }
+
+    /// Gives a new node with a valid token the next number, and removes the member that it
+    /// replaces. `generation` is the cluster's.
+    fn add_member(
+        &mut self,
+        command: &Join,
+        mut record: MemberRecord,
+        members: &[Member],
+        generation: u32,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let replaced = members
+            .iter()
+            .find(|member| is_present(member) && Some(member.record.node_id) == command.replaces);
+        if command.replaces.is_some() && replaced.is_none() {
             return Ok(Outcome::JoinRefused(JoinRefusal::ReplacesNonMember));
         }
-        let others = members
+        let mut others = members
             .iter()
-            .filter(is_present)
-            .filter(|member| !is_replaced(member));
-        if others
-            .into_iter()
-            .any(|member| member.record.name == record.name)
-        {
+            .filter(|member| is_present(member) && Some(member.record.node_id) != command.replaces);
+        if others.any(|member| member.record.name == record.name) {
             return Ok(Outcome::JoinRefused(JoinRefusal::NameTaken));
         }
-        let Some(number) = members
-            .last()
-            .map_or(Some(1), |last| last.number.checked_add(1))
-        else {
+        let last_number = members.last().map_or(0, |last| last.number);
+        let Some(number) = last_number.checked_add(1) else {
             return Ok(Outcome::JoinRefused(JoinRefusal::Full));
         };
-        let lost = replaced.filter(|_| !force).map(|replaced| {
-            self.dependents(|drive| drive.node() == replaced.number, &unavailable_drives)
-        });
-        if let Some(lost) = lost.filter(|lost| lost.blobs > 0) {
-            return Ok(Outcome::JoinRefused(JoinRefusal::WouldLoseData(lost)));
+        if !command.force
+            && let Some(replaced) = replaced
+        {
+            let lost = self.dependents(
+                |drive| drive.node() == replaced.number,
+                &command.unavailable_drives,
+            );
+            if lost.blobs > 0 {
+                return Ok(Outcome::JoinRefused(JoinRefusal::WouldLoseData(lost)));
+            }
         }
-        let token = TokenRecord {
-            member: number.into(),
-            expires_ms,
-        };
-        self.rows.put(key::token(token_id), token.to_row());
+        self.use_token(command, number);
         record.joined_ms = self.now_ms;
         // A replacement counts for the profile if the member that it replaces did.
-        let counted = |old: &MemberRecord| {
-            matches!(old.state(), MemberState::Active | MemberState::Out) || old.is_replacement
-        };
-        record.is_replacement = replaced.is_some_and(|old| counted(&old.record));
+        record.is_replacement = replaced.is_some_and(|old| {
+            matches!(old.record.state(), MemberState::Active | MemberState::Out)
+                || old.record.is_replacement
+        });
         record.drives = Vec::new();
         record.state = MemberState::Joining.into();
         let before = self.applier.derived.layout.clone();
         if generation >= SAFEGUARD_GENERATION {
-            let is_replaced = |id: DriveId| replaced.is_some_and(|old| old.number == id.node());
-            let drives = before
-                .drives()
-                .iter()
-                .filter(|drive| drive.role != Role::Draining && is_replaced(drive.id));
+            let replaced_number = replaced.map(|old| old.number);
+            let drives = before.drives().iter().filter(|drive| {
+                drive.role != Role::Draining && Some(drive.id.node()) == replaced_number
+            });
             record.expected_drives = drives.count() as u32;
         }
-        // The new member comes first: without it, the removal could raise the generation above its own.
+        // Add the new member first: otherwise the removal could raise the cluster's generation
+        // above the new member's.
         self.put_member(number, &record, changes)?;
         if let Some(replaced) = replaced {
             let record = MemberRecord {
@@ -149,18 +138,28 @@ impl<R: Reader> Session<'_, R> {
         Ok(Outcome::Joined { number })
     }
 
-    /// Lets a member take part again with the key that it `reported`, and uses up the token with this id and expiry.
+    /// Records that the member with this number has used the command's join token.
+    fn use_token(&mut self, command: &Join, number: u16) {
+        let token = TokenRecord {
+            member: number.into(),
+            expires_ms: command.expires_ms,
+        };
+        self.rows.put(key::token(command.token_id), token.to_row());
+    }
+
+    /// Lets a member take part again with the key that it `reported`, and uses up the token.
     fn readmit(
         &mut self,
+        command: &Join,
         member: Option<&Member>,
         reported: MemberRecord,
-        (token_id, expires_ms): (Bytes16, u64),
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
         let Some(Member { number, mut record }) = member.cloned() else {
             return Ok(Outcome::JoinRefused(JoinRefusal::NotAMember));
         };
-        if std::mem::take(&mut record.is_detached) && record.state() == MemberState::Draining {
+        let was_detached = std::mem::take(&mut record.is_detached);
+        if was_detached && record.state() == MemberState::Draining {
             record.set_state(MemberState::Active);
         }
         let MemberRecord {
@@ -169,14 +168,7 @@ impl<R: Reader> Session<'_, R> {
             generation,
             ..
         } = reported;
-        self.rows.put(
-            key::token(token_id),
-            TokenRecord {
-                member: number.into(),
-                expires_ms,
-            }
-            .to_row(),
-        );
+        self.use_token(command, number);
         // A new key means that the data directory is lost, and the CA's key with it.
         let has_new_key = public_key != record.public_key;
         let record = MemberRecord {
@@ -189,8 +181,8 @@ impl<R: Reader> Session<'_, R> {
         if has_new_key {
             self.expose_ca()?;
         }
-        self.repeat_ca_phase(number)
-            .map(|()| Outcome::Joined { number })
+        self.repeat_ca_phase(number)?;
+        Ok(Outcome::Joined { number })
     }
 
     /// Counts the blobs that may be impossible to rebuild without the `leaving` drives, from those that are neither out nor `unavailable`.
@@ -428,6 +420,11 @@ impl<R: Reader> Session<'_, R> {
             .as_ref()
             .is_some_and(|members| members.is_empty() || members.contains(&node)))
     }
+}
+
+/// Whether the member has not been removed.
+fn is_present(member: &Member) -> bool {
+    member.record.state() != MemberState::Removed
 }
 
 /// Adds the drives that a node reports to those on record. A drive that the node does not report stays.
