@@ -44,7 +44,8 @@ const OLD_LAYOUT: &str = "the metadata store was written by an earlier version, 
 /// The callback that reports a fatal error and stops the node.
 pub type OnFatal = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// Keeps a node from storing data of a generation that it does not support, or that its data directory does not announce.
+/// Stops a node before it stores data of a generation that it does not support, and records each
+/// new generation in the data directory first.
 #[derive(Clone)]
 pub struct GenerationGuard {
     /// The latest generation that this node supports.
@@ -79,6 +80,11 @@ pub struct AppliedState {
 }
 
 impl AppliedState {
+    /// Returns the index of the last applied entry; 0 if there is none.
+    pub(crate) fn last_index(&self) -> u64 {
+        self.last.map_or(0, |last| last.index)
+    }
+
     /// Encodes the `s/applied` row: the version; two log ids, each preceded by a presence byte; the membership.
     pub fn to_row(&self) -> Vec<u8> {
         let mut row = vec![APPLIED_VERSION];
@@ -95,30 +101,34 @@ impl AppliedState {
     /// # Errors
     /// The row is corrupt or has another version.
     pub fn from_row(row: &[u8]) -> crate::Result<AppliedState> {
-        let parse = || {
-            let mut cursor = Cursor(row);
-            if cursor.byte()? != APPLIED_VERSION {
-                return None;
-            }
-            let mut ids = [None, None];
-            for id in &mut ids {
-                if cursor.byte()? != 0 {
-                    *id = Some(cursor.log_id()?);
-                }
-            }
-            let membership = take_membership(&mut cursor)?;
-            let [last, set_by] = ids;
-            cursor.0.is_empty().then(|| AppliedState {
-                last,
-                membership: StoredMembership::new(set_by, membership),
-            })
-        };
         if matches!(row.first(), Some(1 | 2)) {
             return Err(crate::Error::Refused(OLD_LAYOUT.to_owned()));
         }
-        parse().ok_or(crate::Error::Corrupt {
+        AppliedState::parse(row).ok_or(crate::Error::Corrupt {
             what: "applied state",
             why: "it does not parse",
+        })
+    }
+
+    fn parse(row: &[u8]) -> Option<AppliedState> {
+        let mut cursor = Cursor(row);
+        if cursor.byte()? != APPLIED_VERSION {
+            return None;
+        }
+        let mut ids = [None, None];
+        for id in &mut ids {
+            if cursor.byte()? != 0 {
+                *id = Some(cursor.log_id()?);
+            }
+        }
+        let membership = take_membership(&mut cursor)?;
+        if !cursor.0.is_empty() {
+            return None;
+        }
+        let [last, set_by] = ids;
+        Some(AppliedState {
+            last,
+            membership: StoredMembership::new(set_by, membership),
         })
     }
 
@@ -154,7 +164,7 @@ pub struct ApplierStats {
 
 type Reply<T> = oneshot::Sender<crate::Result<T>>;
 
-enum Job {
+enum ApplyJob {
     Apply(Vec<Entry>, Reply<()>),
     Persist(Reply<AppliedState>),
     Export(snapshot::Target, Option<BackupRecord>, Reply<AppliedState>),
@@ -165,29 +175,29 @@ enum Job {
 /// The Raft core's handle to the apply thread.
 #[derive(Clone)]
 pub struct ApplierHandle {
-    jobs: Sender<Job>,
+    jobs: Sender<ApplyJob>,
     stats: Arc<ApplierStats>,
 }
 
 impl ApplierHandle {
-    async fn call<T>(&self, job: impl FnOnce(Reply<T>) -> Job) -> io::Result<T> {
+    async fn call<T>(&self, job: impl FnOnce(Reply<T>) -> ApplyJob) -> io::Result<T> {
         let (reply, response) = oneshot::channel();
-        let ended = || io::Error::other("the apply thread has ended");
-        self.jobs.send(job(reply)).await.map_err(|_| ended())?;
-        response
+        self.jobs
+            .send(job(reply))
             .await
-            .map_err(|_| ended())?
-            .map_err(io::Error::other)
+            .map_err(|_| thread_ended())?;
+        let result = response.await.map_err(|_| thread_ended())?;
+        result.map_err(io::Error::other)
     }
 
     /// Applies entries; returns once they are in the store and in the cores' change feeds.
     pub async fn apply(&self, entries: Vec<Entry>) -> io::Result<()> {
-        self.call(|reply| Job::Apply(entries, reply)).await
+        self.call(|reply| ApplyJob::Apply(entries, reply)).await
     }
 
     /// Makes the store durable, and returns the applied state that is now durable.
     pub async fn persist(&self) -> io::Result<AppliedState> {
-        self.call(Job::Persist).await
+        self.call(ApplyJob::Persist).await
     }
 
     /// Writes a point-in-time copy of all rows to `target`, without blocking apply.
@@ -196,7 +206,8 @@ impl ApplierHandle {
         target: snapshot::Target,
         backup: Option<BackupRecord>,
     ) -> io::Result<AppliedState> {
-        self.call(|reply| Job::Export(target, backup, reply)).await
+        self.call(|reply| ApplyJob::Export(target, backup, reply))
+            .await
     }
 
     /// Replaces all rows with those of a snapshot that was taken at `state`.
@@ -205,12 +216,13 @@ impl ApplierHandle {
         source: snapshot::Source,
         state: AppliedState,
     ) -> io::Result<AppliedState> {
-        self.call(|reply| Job::Install(source, state, reply)).await
+        self.call(|reply| ApplyJob::Install(source, state, reply))
+            .await
     }
 
     /// Deletes all rows.
     pub async fn clear(&self) -> io::Result<()> {
-        self.call(Job::Clear).await
+        self.call(ApplyJob::Clear).await
     }
 
     /// Returns the thread's counters.
@@ -257,15 +269,14 @@ struct ApplyThread<K> {
     applied: AppliedState,
     applier: apply::Applier,
     stats: Arc<ApplierStats>,
-    /// This node's drives, which are told which of their new shards a command has named.
+    /// This node's drives. Apply tells them when a command references a shard that has arrived.
     drives: Arc<NodeDrives>,
     generation: GenerationGuard,
 }
 
 impl<K: Kv> ApplyThread<K> {
-    async fn run(mut self, mut queue: Receiver<Job>, on_fatal: OnFatal) {
-        self.progress
-            .set_applied(self.applied.last.map_or(0, |last| last.index));
+    async fn run(mut self, mut queue: Receiver<ApplyJob>, on_fatal: OnFatal) {
+        self.progress.set_applied(self.applied.last_index());
         if let Err(error) = self
             .publish_keys()
             .await
@@ -275,16 +286,16 @@ impl<K: Kv> ApplyThread<K> {
         }
         while let Some(job) = queue.recv().await {
             let failed = match job {
-                Job::Apply(entries, reply) => respond(self.apply(&entries).await, reply),
-                Job::Persist(reply) => self.persist(reply, &on_fatal),
-                Job::Export(target, backup, reply) => {
+                ApplyJob::Apply(entries, reply) => respond(self.apply(&entries).await, reply),
+                ApplyJob::Persist(reply) => self.persist(reply, &on_fatal),
+                ApplyJob::Export(target, backup, reply) => {
                     self.export(target, backup, reply);
                     None
                 }
-                Job::Install(source, state, reply) => {
+                ApplyJob::Install(source, state, reply) => {
                     respond(self.install(source, &state).await, reply)
                 }
-                Job::Clear(reply) => respond(self.clear(), reply),
+                ApplyJob::Clear(reply) => respond(self.clear(), reply),
             };
             if let Some(error) = failed {
                 on_fatal(&error.to_string());
@@ -329,7 +340,7 @@ impl<K: Kv> ApplyThread<K> {
         let kv = self.kv.clone();
         let state = self.applied.clone();
         let on_fatal = on_fatal.clone();
-        let persist = async move || {
+        let started = spawn_worker("persist", async move || {
             preemption_point().await;
             let persisted = kv.persist();
             preemption_point().await;
@@ -337,8 +348,7 @@ impl<K: Kv> ApplyThread<K> {
             if let Some(error) = respond(state, reply) {
                 on_fatal(&error.to_string());
             }
-        };
-        let started = spawn_worker("persist", persist);
+        });
         started
             .err()
             .map(|error| crate::Error::Store(format!("can't start the persist thread: {error}")))
@@ -352,13 +362,15 @@ impl<K: Kv> ApplyThread<K> {
         reply: Reply<AppliedState>,
     ) {
         let rows = self.kv.snapshot();
-        let export = async move || {
-            drop(reply.send(match &backup {
+        let started = spawn_worker("export", async move || {
+            let exported = match &backup {
                 Some(backup) => snapshot::export_backup(&rows, backup, target),
                 None => snapshot::export(&rows, target),
-            }));
-        };
-        if let Err(error) = spawn_worker("export", export) {
+            };
+            // A send fails only if the caller has stopped waiting.
+            let _ = reply.send(exported);
+        });
+        if let Err(error) = started {
             tracing::error!("cannot start a thread to export a snapshot: {error}");
         }
     }
@@ -447,9 +459,9 @@ impl<K: Kv> ApplyThread<K> {
                     .and_then(CommandKind::new_blob)
                     .into_iter()
                     .flat_map(BlobRecord::shards);
-                // Only the shards of other nodes' blobs are among the arrivals.
-                let is_foreign = Origin::of(id.to_bytes())
-                    .is_some_and(|(origin, _)| origin.node != self.drives.node);
+                let origin = Origin::of(id.to_bytes()).map(|(origin, _)| origin);
+                // The arrivals list only the shards that other nodes have written here.
+                let is_foreign = origin.is_some_and(|origin| origin.node != self.drives.node);
                 let arrived: SmallVec<[_; 2]> = shards
                     .filter(|shard| is_foreign && shard.drive.node() == self.drives.node)
                     .collect();
@@ -463,14 +475,18 @@ impl<K: Kv> ApplyThread<K> {
                 }
                 // The shards of a stale command are neither referenced nor released, so they may still become orphans.
                 if !matches!(outcome, Outcome::Stale(_)) {
-                    arrived.iter().for_each(|shard| {
-                        self.drives.arrivals.remove(shard.drive, shard.stored_as)
-                    });
+                    for shard in &arrived {
+                        self.drives.arrivals.remove(shard.drive, shard.stored_as);
+                    }
                 }
-                changes.retain(|change| !matches!(change, Change::Reclaim(released) if !released.blob.is_held_by(self.drives.node)));
+                // This node reclaims only the blobs of which it holds a shard.
+                changes.retain(|change| match change {
+                    Change::Reclaim(released) => released.blob.is_held_by(self.drives.node),
+                    _ => true,
+                });
                 distribute(updates, home_core(partition, updates.len()), &mut changes);
-                if let Some((origin, _)) =
-                    Origin::of(id.to_bytes()).filter(|(origin, _)| origin.node == self.drives.node)
+                if let Some(origin) = origin
+                    && origin.node == self.drives.node
                     && let Some(update) = updates.get_mut(usize::from(origin.core))
                 {
                     update.outcomes.push((id, outcome));
@@ -511,27 +527,28 @@ impl<K: Kv> ApplyThread<K> {
         source: snapshot::Source,
         expected: &AppliedState,
     ) -> crate::Result<AppliedState> {
-        let index = |state: &AppliedState| state.last.map_or(0, |id| id.index);
-        self.applied = snapshot::install(&*self.kv, source, |mark| {
-            if mark != expected {
+        self.applied = snapshot::install(&*self.kv, source, |found| {
+            if found != expected {
                 // The log would resume at a different entry from the last one applied to the rows.
                 return Err(crate::Error::Corrupt {
                     what: "snapshot",
                     why: "its rows do not match the announced applied state",
                 });
             }
-            (0..self.feeds.len()).for_each(|core| self.progress.announce(core, index(mark)));
+            for core in 0..self.feeds.len() {
+                self.progress.announce(core, found.last_index());
+            }
             Ok(())
         })?;
         self.applier.reset();
         // A read barrier ends when the cores have seen `Installed`, so revocations must reach them first.
         self.publish_keys().await?;
         for feed in self.feeds.iter().rev() {
-            let _ = feed.send(Feed::Installed(index(&self.applied))).await;
+            let _ = feed.send(Feed::Installed(self.applied.last_index())).await;
         }
         self.publish_cluster_state().await?;
 
-        self.progress.set_applied(index(&self.applied));
+        self.progress.set_applied(self.applied.last_index());
         Ok(self.applied.clone())
     }
 }
@@ -569,6 +586,10 @@ fn respond<T>(result: crate::Result<T>, reply: Reply<T>) -> Option<crate::Error>
     let failed = result.as_ref().err().cloned();
     let _ = reply.send(result);
     failed
+}
+
+fn thread_ended() -> io::Error {
+    io::Error::other("the apply thread has ended")
 }
 
 #[cfg(test)]

@@ -43,18 +43,15 @@ pub async fn compact_log(raft: RaftHandle, wal: Wal, outbox: Outbox, kept_entrie
         } else {
             snapshot.saturating_sub(kept_entries)
         };
-        let matched = |member| {
-            group
-                .metrics()
-                .borrow_watched()
-                .replication
-                .as_ref()?
-                .get(&member)
-                .copied()?
-        };
-        let needed = outbox
-            .needed_after(snapshot, matched)
-            .filter(|_| !log.disk_full);
+        let mut needed = outbox.needed_after(snapshot, |member| {
+            let metrics = group.metrics();
+            let metrics = metrics.borrow_watched();
+            *metrics.replication.as_ref()?.get(&member)?
+        });
+        if log.disk_full {
+            // Freeing space matters more than a member that is catching up.
+            needed = None;
+        }
         engine::reach!(
             "purge-waits-for-a-transfer",
             needed.is_some_and(|needed| needed < upto)

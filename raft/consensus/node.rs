@@ -27,8 +27,8 @@ use super::applier::{self, ApplierHandle, GenerationGuard, OnFatal};
 use super::compaction::compact_log;
 use super::freshness::{Evidence, Verdict, judge};
 use super::group::{
-    Fence, LEADER_RETRY_PAUSE, Monitor, Network, Outbox, Peers, ProposalResult, RaftHandle,
-    RpcHandler, Shared, Unavailable, maintain_membership,
+    Fence, LEADER_RETRY_PAUSE, Monitor, Network, Outbox, Peers, ProposalResult, ProtocolState,
+    RaftHandle, RpcHandler, Unavailable, maintain_membership,
 };
 use super::log::LogStore;
 use super::proposal::Proposal;
@@ -215,9 +215,9 @@ pub(crate) type Group = Raft<TypeConfig, StateMachine>;
 
 /// A running node of the group, on its Raft core.
 #[derive(Clone)]
-pub struct Node(Rc<Inner>);
+pub struct Node(Rc<RunningNode>);
 
-struct Inner {
+struct RunningNode {
     raft: RaftHandle,
     monitor: Rc<Monitor>,
     readers: Readers,
@@ -332,7 +332,7 @@ impl NodeInit {
             self.config.resyncs,
             self.config.on_fatal.clone(),
         )?;
-        let shared = Rc::new(Shared::new(
+        let shared = Rc::new(ProtocolState::new(
             peers,
             self.alone.clone(),
             self.progress.clone(),
@@ -382,7 +382,7 @@ impl NodeInit {
         let applier = self.applier.clone();
         let readers = self.readers.clone();
         let handler = RpcHandler::new(raft.clone(), monitor.clone(), readers.clone(), dir);
-        let node = Node(Rc::new(Inner {
+        let node = Node(Rc::new(RunningNode {
             raft,
             monitor,
             readers,
@@ -466,7 +466,9 @@ async fn exit_on_raft_failure(raft: RaftHandle, on_fatal: OnFatal) {
         sleep(FAILURE_CHECK_INTERVAL).await;
     }
     let state = raft.group.metrics().borrow_watched().running_state.clone();
-    if let Some(error) = state.err().filter(|error| !matches!(error, Fatal::Stopped)) {
+    if let Err(error) = state
+        && !matches!(error, Fatal::Stopped)
+    {
         on_fatal(&raft_error(&error).to_string());
     }
 }
@@ -564,7 +566,7 @@ impl Node {
 
     /// Waits for a leader, obtains a read index, and waits until this node has applied the log up to it.
     pub(super) async fn read_barrier(&self) -> Result<()> {
-        let Inner { raft, monitor, .. } = &*self.0;
+        let RunningNode { raft, monitor, .. } = &*self.0;
         let mut lowest = u64::MAX;
         loop {
             raft.group
@@ -626,11 +628,10 @@ impl Node {
             sleep(LEADER_RETRY_PAUSE).await;
         }
         self.read_barrier().await?;
-        let latest = readers
+        let (_, latest) = readers
             .read(move |view| read::incarnation(view, node))
-            .await?
-            .1
-            .unwrap_or_default();
+            .await?;
+        let latest = latest.unwrap_or_default();
         let evidence = Evidence::StartCommitted {
             own_nonce: nonce,
             latest_nonce: latest.nonce,
@@ -654,12 +655,11 @@ impl Node {
     /// # Errors
     /// The store can't be read.
     pub async fn signing(&self) -> Result<Option<SigningRecord>> {
-        Ok(self
-            .0
-            .readers
+        let readers = &self.0.readers;
+        let (_, signing) = readers
             .read(|view| read::record(view, key::SIGNING))
-            .await?
-            .1)
+            .await?;
+        Ok(signing)
     }
 
     pub(crate) fn raft(&self) -> &RaftHandle {
@@ -669,7 +669,6 @@ impl Node {
     /// Returns the current Raft state and counters.
     pub fn stats(&self) -> Stats {
         let metrics = self.0.raft.group.metrics().borrow_watched().clone();
-        let index = |id: Option<super::types::LogId>| id.map_or(0, |id| id.index);
         let applier = self.0.applier.stats();
         let proposals = self.0.proposals.get();
         let unavailable = self.0.monitor.unavailable();
@@ -690,14 +689,18 @@ impl Node {
                 ServerState::Leader => Role::Isolated,
                 ServerState::Shutdown => Role::Shutdown,
             },
-            leader: metrics.current_leader.filter(|_| has_quorum),
+            leader: if has_quorum {
+                metrics.current_leader
+            } else {
+                None
+            },
             voters: voter_sets.first().into_iter().flatten().copied().collect(),
             incoming_voters: voter_sets.get(1).into_iter().flatten().copied().collect(),
             last_log: metrics.last_log_index.unwrap_or(0),
-            committed: index(metrics.cluster_committed),
-            applied: index(metrics.last_applied),
-            snapshot: index(metrics.snapshot),
-            purged: index(metrics.purged),
+            committed: metrics.cluster_committed.map_or(0, |id| id.index),
+            applied: metrics.last_applied.map_or(0, |id| id.index),
+            snapshot: metrics.snapshot.map_or(0, |id| id.index),
+            purged: metrics.purged.map_or(0, |id| id.index),
             wal: self.0.wal.stats(),
             proposals: proposals.entries,
             commands: proposals.commands,
@@ -736,13 +739,8 @@ impl Node {
     /// # Errors
     /// The store can't be read, or the target can't be written.
     pub async fn export(&self, backup: BackupRecord, target: Target) -> std::io::Result<u64> {
-        Ok(self
-            .0
-            .applier
-            .export(target, Some(backup))
-            .await?
-            .last
-            .map_or(0, |last| last.index))
+        let applied = self.0.applier.export(target, Some(backup)).await?;
+        Ok(applied.last_index())
     }
 
     /// Declines leadership from now on, and hands it over if this node leads. Call it when the node begins to stop. It takes
@@ -756,18 +754,9 @@ impl Node {
     /// # Errors
     /// The log fails to close.
     pub async fn stop(&self) -> Result<()> {
-        let failed = |error: &dyn std::fmt::Display| Error::Store(error.to_string());
-        self.0
-            .raft
-            .group
-            .shutdown()
-            .await
-            .map_err(|error| failed(&error))?;
-        self.0
-            .wal
-            .clone()
-            .close()
-            .await
-            .map_err(|error| failed(&error))
+        let stopped = self.0.raft.group.shutdown().await;
+        stopped.map_err(|error| Error::Store(error.to_string()))?;
+        let closed = self.0.wal.clone().close().await;
+        closed.map_err(|error| Error::Store(error.to_string()))
     }
 }

@@ -111,15 +111,7 @@ pub async fn read_tail<K: Kv>(config: &WalConfig, kv: &K, id: u64) -> Result<Res
         }
         opened => opened.map_err(log_failed)?,
     };
-    let decide = |store: StoreContents| {
-        let action = reconcile::decide(&log_contents(&wal, &store), &store, id)?;
-        Ok(store
-            .applied
-            .last
-            .filter(|_| action == StartAction::Apply)
-            .map_or(0, |last| last.index + 1))
-    };
-    let tail = match StoreContents::of(&kv.snapshot()).and_then(decide) {
+    let tail = match first_unapplied_index(&wal, kv, id) {
         Ok(next) => {
             let entries = wal.read(next, u64::MAX).await.map_err(log_failed)?;
             Ok(Tail {
@@ -132,6 +124,16 @@ pub async fn read_tail<K: Kv>(config: &WalConfig, kv: &K, id: u64) -> Result<Res
     };
     wal.close().await.map_err(log_failed)?;
     Ok(tail)
+}
+
+/// Checks the log of node `id` against its store, and returns the first index that the store lacks.
+fn first_unapplied_index<K: Kv>(wal: &Wal, kv: &K, id: u64) -> Result<u64> {
+    let store = StoreContents::of(&kv.snapshot())?;
+    let action = reconcile::decide(&log_contents(wal, &store), &store, id)?;
+    match store.applied.last {
+        Some(last) if action == StartAction::Apply => Ok(last.index + 1),
+        _ => Ok(0),
+    }
 }
 
 /// Makes `survivor` the only voter of the cluster whose rows are in the store, and writes a new log into the empty directory of

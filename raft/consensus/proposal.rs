@@ -28,9 +28,9 @@ const VERSION_SINGLE_COMMAND: u8 = 1;
 ///
 /// The node that proposed them keeps the decoded commands beside the bytes, so that apply need not decode them.
 #[derive(Clone)]
-pub struct Proposal(Arc<Inner>);
+pub struct Proposal(Arc<EncodedEntry>);
 
-struct Inner {
+struct EncodedEntry {
     bytes: Vec<u8>,
     decoded: Mutex<Option<Commands>>,
 }
@@ -90,7 +90,7 @@ impl Proposal {
             "entry size {} exceeds the limit",
             bytes.len()
         );
-        Proposal(Arc::new(Inner {
+        Proposal(Arc::new(EncodedEntry {
             bytes,
             decoded: Mutex::new(Some(message)),
         }))
@@ -111,7 +111,7 @@ impl Proposal {
             .decoded()
             .take()
             .map(|commands| Commands { stamp, ..commands });
-        Proposal(Arc::new(Inner {
+        Proposal(Arc::new(EncodedEntry {
             bytes,
             decoded: Mutex::new(decoded),
         }))
@@ -139,7 +139,7 @@ impl Proposal {
 
     /// Wraps an encoded entry from the log or from a peer.
     pub fn from_bytes(bytes: Vec<u8>) -> Proposal {
-        Proposal(Arc::new(Inner {
+        Proposal(Arc::new(EncodedEntry {
             bytes,
             decoded: Mutex::new(None),
         }))

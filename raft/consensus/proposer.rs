@@ -197,11 +197,11 @@ impl Proposer {
     async fn acquire_permits(&self, batch: &mut Vec<Submission>) -> Option<[Permit; 2]> {
         loop {
             self.refuse_ended(batch).await;
-            let time_left = batch
+            let deadline = batch
                 .iter()
                 .map(|submission| submission.lifetime.deadline)
-                .min()?
-                - now();
+                .min()?;
+            let time_left = deadline - now();
             if let Some(commands) = self
                 .commands_in_flight
                 .acquire_within(batch.len(), time_left)
@@ -284,8 +284,10 @@ async fn gather(
     submissions: &mut Receiver<Submission>,
     pacer: &Pacer,
 ) {
-    if gathered.is_empty() {
-        gathered.extend(submissions.recv().await);
+    if gathered.is_empty()
+        && let Some(first) = submissions.recv().await
+    {
+        gathered.push(first);
     }
     let wanted = pacer.target_records().min(ENTRY_COMMANDS);
     let more = async {
@@ -306,9 +308,11 @@ async fn gather(
 /// Returns how many of the leading commands fit into one entry.
 fn count_fitting(gathered: &[Submission]) -> usize {
     let mut bytes = FRAME_BYTES;
-    let fits = |next: &&Submission| {
-        bytes += next.bytes;
-        bytes <= MAX_ENTRY_BYTES
-    };
-    gathered.iter().take_while(fits).count()
+    for (count, submission) in gathered.iter().enumerate() {
+        bytes += submission.bytes;
+        if bytes > MAX_ENTRY_BYTES {
+            return count;
+        }
+    }
+    gathered.len()
 }

@@ -33,7 +33,7 @@ impl Reader for View<'_> {
 pub type Snapshot = Box<dyn Reader + Send>;
 
 /// A read, which is given a snapshot taken when it leaves the queue.
-type Job = Box<dyn FnOnce(Snapshot) + Send>;
+type ReadJob = Box<dyn FnOnce(Snapshot) + Send>;
 
 /// A core's handle to the reader threads.
 #[derive(Clone)]
@@ -64,14 +64,13 @@ impl Readers {
         &self,
         read: impl FnOnce(&View<'_>) -> Result<T> + Send + 'static,
     ) -> Result<(u64, T)> {
-        let indexed = move |snapshot: Snapshot| {
-            let view = View(&*snapshot);
-            Ok((
-                AppliedState::read(&view)?.last.map_or(0, |id| id.index),
-                read(&view)?,
-            ))
-        };
-        self.point.run(indexed).await
+        self.point
+            .run(move |snapshot| {
+                let view = View(&*snapshot);
+                let index = AppliedState::read(&view)?.last_index();
+                Ok((index, read(&view)?))
+            })
+            .await
     }
 
     /// Runs a client's scan by calling `chunk` until it returns a value. All calls see the same view, taken after this
@@ -121,11 +120,13 @@ impl Readers {
         held: Option<Snapshot>,
         chunk: impl FnOnce(&View<'_>) -> Result<T> + Send + 'static,
     ) -> Result<(Snapshot, T)> {
-        let read = move |fresh| {
-            let snapshot: Snapshot = held.unwrap_or(fresh);
-            chunk(&View(&*snapshot)).map(|found| (snapshot, found))
-        };
-        self.background.run(read).await
+        self.background
+            .run(move |fresh| {
+                let snapshot = held.unwrap_or(fresh);
+                let found = chunk(&View(&*snapshot))?;
+                Ok((snapshot, found))
+            })
+            .await
     }
 
     /// Returns the number of queued reads.
@@ -136,21 +137,21 @@ impl Readers {
 
 /// A queue and the threads that serve it.
 #[derive(Clone)]
-struct Pool(flume::Sender<Job>);
+struct Pool(flume::Sender<ReadJob>);
 
 impl Pool {
     fn start<K: Kv>(kv: &Arc<K>, name: &str, threads: usize) -> Result<Pool> {
-        let (jobs, queue) = flume::bounded::<Job>(READ_QUEUE);
+        let (jobs, queue) = flume::bounded::<ReadJob>(READ_QUEUE);
         for number in 0..threads {
             let kv = kv.clone();
             let queue = queue.clone();
-            let run = async move || {
+            let started = spawn_worker(&format!("{name}-{number}"), async move || {
                 while let Ok(job) = queue.recv_async().await {
                     preemption_point().await;
                     job(Box::new(kv.snapshot()));
                 }
-            };
-            spawn_worker(&format!("{name}-{number}"), run).map_err(|error| {
+            });
+            started.map_err(|error| {
                 Error::Store(format!(
                     "cannot start reader thread {name}-{number}: {error}"
                 ))
@@ -164,7 +165,7 @@ impl Pool {
         read: impl FnOnce(Snapshot) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let (reply, response) = oneshot::channel();
-        let job: Job = Box::new(move |snapshot| {
+        let job: ReadJob = Box::new(move |snapshot| {
             if let Err(Err(error)) = reply.send(read(snapshot)) {
                 tracing::warn!(%error, "a metadata read failed after its request was cancelled");
             }

@@ -68,11 +68,10 @@ impl Writer {
     }
 
     fn put_len(&mut self, len: usize) -> Result<()> {
-        let len = u32::try_from(len).ok().filter(|_| len <= MAX_FIELD_BYTES);
-        self.put(
-            &len.ok_or_else(|| corrupt("a row is too long"))?
-                .to_le_bytes(),
-        )
+        if len > MAX_FIELD_BYTES {
+            return Err(corrupt("a row is too long"));
+        }
+        self.put(&(len as u32).to_le_bytes())
     }
 }
 
@@ -124,10 +123,10 @@ pub fn install<K: Kv>(
     mut source: Source,
     accept: impl FnOnce(&AppliedState) -> Result<()>,
 ) -> Result<AppliedState> {
-    let mark = verify(&mut source)?;
-    accept(&mark)?;
+    let applied = verify(&mut source)?;
+    accept(&applied)?;
     kv.replace(&mut Rows::start(&mut source)?)?;
-    Ok(mark)
+    Ok(applied)
 }
 
 /// Verifies a whole stream, and returns its applied state. Blocks.
@@ -204,18 +203,19 @@ impl<'a> Rows<'a> {
     }
 
     fn field(&mut self, len: u32) -> Result<Vec<u8>> {
-        let len = usize::try_from(len)
-            .ok()
-            .filter(|len| *len <= MAX_FIELD_BYTES);
-        let mut bytes = vec![0; len.ok_or_else(|| corrupt("a row is too long"))?];
+        let len = len as usize;
+        if len > MAX_FIELD_BYTES {
+            return Err(corrupt("a row is too long"));
+        }
+        let mut bytes = vec![0; len];
         self.fill(&mut bytes)?;
         Ok(bytes)
     }
 
     fn row(&mut self) -> Result<Option<(Vec<u8>, Vec<u8>)>> {
-        let key = u32::from_le_bytes(self.bytes()?);
-        let value = u32::from_le_bytes(self.bytes()?);
-        if key == u32::MAX && value == u32::MAX {
+        let key_len = u32::from_le_bytes(self.bytes()?);
+        let value_len = u32::from_le_bytes(self.bytes()?);
+        if key_len == u32::MAX && value_len == u32::MAX {
             let count = u64::from_le_bytes(self.bytes()?);
             let crc = self.crc.finish();
             if u32::from_le_bytes(self.bytes()?) != crc || count != self.count {
@@ -224,8 +224,8 @@ impl<'a> Rows<'a> {
             return Ok(None);
         }
         self.count += 1;
-        let key = self.field(key)?;
-        let value = self.field(value)?;
+        let key = self.field(key_len)?;
+        let value = self.field(value_len)?;
         // Export writes only ascending keys in this range. Any other row would be invisible or would hide another.
         if !(FIRST_KEY..END_OF_KEYS).contains(&&key[..]) || key <= self.last_key {
             return Err(corrupt("keys are out of order or range"));
@@ -259,9 +259,9 @@ mod tests {
     use crate::state::key::APPLIED;
 
     #[derive(Clone, Default)]
-    struct Shared(Arc<Mutex<Vec<u8>>>);
+    struct SharedBuffer(Arc<Mutex<Vec<u8>>>);
 
-    impl Write for Shared {
+    impl Write for SharedBuffer {
         fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
             self.0.lock().expect("lock").write(bytes)
         }
@@ -281,7 +281,7 @@ mod tests {
     }
 
     fn exported(kv: &MemoryKv) -> Vec<u8> {
-        let shared = Shared::default();
+        let shared = SharedBuffer::default();
         export(&kv.snapshot(), Box::new(shared.clone())).expect("exports");
         std::mem::take(&mut *shared.0.lock().expect("lock"))
     }

@@ -94,7 +94,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         while let Some(item) = Pin::new(&mut entries).next().await {
             let (entry, responder) = item?;
             batch.push(entry);
-            responders.extend(responder);
+            if let Some(responder) = responder {
+                responders.push(responder);
+            }
         }
         let Some(last) = batch.last().map(|entry| entry.log_id) else {
             return Ok(());

@@ -9,7 +9,7 @@ use engine::limits::SMALL_BLOB_BYTES;
 use engine::placement::DriveId;
 use engine::shard::{Durable, Hold, LocatedShard, Placement, SmallBlob};
 
-use super::{CancellationToken, Lifetime, Metadata, Reply, Request};
+use super::{CancellationToken, CoreReply, CoreRequest, Lifetime, Metadata};
 use crate::state::command::{CommandKind, Outcome, Selector};
 use crate::state::record::{BlobRecord, VersionRecord};
 use crate::{Error, Result};
@@ -51,9 +51,12 @@ impl Metadata {
         }
         let bytes = self.0.bytes.clone();
         spawn(async move {
-            // Apply has handed the blob back, but its writer has given up.
+            // Apply does not release the blob of a stale command, and the caller no longer waits
+            // to delete it, so its shards are orphans.
             if let Ok(Ok(Outcome::Stale(_))) = outcome.await {
-                bytes.drives().for_each(|drive| drive.disk().note_orphans());
+                for drive in bytes.drives() {
+                    drive.disk().note_orphans();
+                }
             }
         });
         Err(self.give_up())
@@ -88,11 +91,11 @@ impl Metadata {
         match self
             .call(
                 home,
-                Request::StoreAndCommit(Box::new((drive.id(), blob, kind, cancellation))),
+                CoreRequest::StoreAndCommit(Box::new((drive.id(), blob, kind, cancellation))),
             )
             .await
         {
-            Some(Reply::Outcome(outcome)) => outcome,
+            Some(CoreReply::Outcome(outcome)) => outcome,
             _ => Err(Error::OutcomeUnknown),
         }
     }
@@ -143,13 +146,13 @@ impl Metadata {
             let version = self.resolve_here(bucket, key, &selector).await?;
             return Ok(self.with_location(version));
         }
-        let request = Request::ResolveLocated {
+        let request = CoreRequest::ResolveLocated {
             bucket: bucket.to_owned(),
             key: key.to_owned(),
             selector,
         };
         match self.call(home, request).await {
-            Some(Reply::Resolved(resolved)) => resolved,
+            Some(CoreReply::Resolved(resolved)) => resolved,
             _ => Err(Error::Unavailable("the key's core has ended")),
         }
     }
@@ -171,9 +174,10 @@ impl Metadata {
             .shards()
             .filter(|shard| shard.drive.node() == self.0.incarnation.node);
         let is_whole = blob.size <= SMALL_BLOB_BYTES as u64 || blob.drives.len() <= 1;
-        let shard = local
-            .next()
-            .filter(|_| is_whole && local.next().is_none())?;
+        let shard = local.next()?;
+        if !is_whole || local.next().is_some() {
+            return None;
+        }
         let drive = self
             .0
             .bytes

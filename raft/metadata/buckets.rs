@@ -89,11 +89,10 @@ impl Metadata {
     /// No leader responds, or the store can't be read.
     pub async fn usage(&self, bucket: &str) -> Result<UsageRecord> {
         let row = key::usage(bucket);
-        Ok(self
+        let (_, usage) = self
             .read_store(move |view| read::record(view, &row))
-            .await?
-            .1
-            .unwrap_or_default())
+            .await?;
+        Ok(usage.unwrap_or_default())
     }
 
     /// Returns the names after `after`, up to and including `last`, that have a quota but no counted usage, as those without a
@@ -107,9 +106,8 @@ impl Metadata {
         last: Option<&str>,
         max: usize,
     ) -> Result<Vec<(String, UsageRecord)>> {
-        let successor = |name| [key::usage(name), vec![0]].concat();
-        let end = last.map_or_else(|| key::prefix_end(key::USAGES), successor);
-        let mut next = Some(successor(after));
+        let end = last.map_or_else(|| key::prefix_end(key::USAGES), after_usage_row);
+        let mut next = Some(after_usage_row(after));
         let mut found = Vec::new();
         while let Some(start) = next {
             let end = end.clone();
@@ -129,11 +127,10 @@ impl Metadata {
     /// # Errors
     /// The store can't be read.
     pub async fn saved_clock(&self) -> Result<ClockRecord> {
-        Ok(self
+        let (_, clock) = self
             .read_local(|view| read::record(view, key::CLOCK))
-            .await?
-            .1
-            .unwrap_or_default())
+            .await?;
+        Ok(clock.unwrap_or_default())
     }
 
     /// A number that increases whenever a bucket is created, changed or deleted.
@@ -166,20 +163,15 @@ impl Metadata {
         // Jobs poll this, and must not wait behind the scans of other jobs. A chunk costs as much as one of ListBuckets.
         loop {
             let chunk = move |view: &View<'_>| {
-                let state = |record: BucketRecord| {
-                    let usage = read::record(view, &key::usage(&record.name))?.unwrap_or_default();
-                    Ok(BucketState {
-                        usage,
-                        progress: read::record(view, &key::lifecycle(&record.name))?,
-                        record,
-                    })
-                };
                 let page = list::buckets(view, "", &paused.0, JOB_BATCH, &mut paused.1)?;
-                Ok((
-                    page.map(|(buckets, _)| buckets.into_iter().map(state).collect::<Result<_>>())
-                        .transpose()?,
-                    paused,
-                ))
+                let Some((buckets, _)) = page else {
+                    return Ok((None, paused));
+                };
+                let states: Result<Vec<BucketState>> = buckets
+                    .into_iter()
+                    .map(|record| bucket_state(view, record))
+                    .collect();
+                Ok((Some(states?), paused))
             };
             match self.read_local(chunk).await?.1 {
                 (Some(page), _) => return Ok(page),
@@ -249,7 +241,9 @@ impl Metadata {
                 }
                 Ok(ControlFlow::Continue(()))
             })?;
-            ranges.extend(resume.map(|start| (end, start)));
+            if let Some(start) = resume {
+                ranges.push((end, start));
+            }
             Ok(None)
         })
         .await
@@ -272,4 +266,20 @@ fn scan_uncounted_quotas(view: &View<'_>, start: &[u8], end: &[u8]) -> Result<Qu
         Ok(ControlFlow::Continue(()))
     })?;
     Ok((found, resume))
+}
+
+/// Returns the first row key after a bucket's usage row.
+fn after_usage_row(bucket: &str) -> Vec<u8> {
+    [key::usage(bucket), vec![0]].concat()
+}
+
+/// Reads the rows that jobs keep for a bucket.
+fn bucket_state(view: &View<'_>, record: BucketRecord) -> Result<BucketState> {
+    let usage = read::record(view, &key::usage(&record.name))?.unwrap_or_default();
+    let progress = read::record(view, &key::lifecycle(&record.name))?;
+    Ok(BucketState {
+        record,
+        usage,
+        progress,
+    })
 }

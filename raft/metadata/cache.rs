@@ -73,7 +73,7 @@ impl<V> Cache<V> {
         let bytes = value.as_ref().map_or(0, |value| (self.weigh)(value));
         self.entries
             .insert(key, (value, index), bytes, |(_, present)| {
-                let newer = *present < index || overwrite && *present == index;
+                let newer = *present < index || (overwrite && *present == index);
                 engine::reach!("stale-row-not-cached", !newer);
                 newer
             });
@@ -101,7 +101,8 @@ impl<V> Cache<V> {
         if let Some(reading) = self.in_flight.get_mut(key) {
             reading.invalid_before = index;
         }
-        // A later value includes the change, and must stay to keep out the updates in between.
+        // Keep a newer value: it includes the change, and its index rejects the older updates
+        // that are still to come.
         self.entries
             .remove_if(key, |(_, present)| *present <= index);
     }
@@ -110,14 +111,14 @@ impl<V> Cache<V> {
     pub fn begin_read(&mut self, key: &[u8]) {
         match self.in_flight.get_mut(key) {
             Some(reading) => reading.readers += 1,
-            None => drop(self.in_flight.insert(
-                key.into(),
-                InFlightRead {
+            None => {
+                let reading = InFlightRead {
                     readers: 1,
                     update: None,
                     invalid_before: 0,
-                },
-            )),
+                };
+                self.in_flight.insert(key.into(), reading);
+            }
         }
     }
 

@@ -62,9 +62,10 @@ impl Metadata {
         if !self.list_versions(query(1), None).await?.entries.is_empty() {
             return Ok(Outcome::BucketNotEmpty);
         }
-        let fence @ Some(_) = bucket.delete_fence else {
+        let fence = bucket.delete_fence;
+        if fence.is_none() {
             return Ok(Outcome::FenceCleared);
-        };
+        }
         let mut marker = String::new();
         let mut after = None;
         loop {

@@ -15,7 +15,7 @@ use crate::state::apply::Change;
 use crate::state::command::{Command, CommandKind, Outcome, Selector};
 use crate::state::key::Name;
 use crate::state::read;
-use crate::state::record::{Bytes16, VersionRecord, Versioning};
+use crate::state::record::{VersionRecord, Versioning};
 use crate::{Error, Result};
 
 const QUEUE_FULL: Error = Error::Unavailable("too many commands are pending");
@@ -123,7 +123,10 @@ impl Metadata {
             let sent = Box::pin(timeout(deadline - now(), self.0.submit.send(submission))).await;
             if !matches!(sent, Ok(Ok(()))) {
                 self.0.pending.borrow_mut().remove(&command_id);
-                return Err(sent.map_or(QUEUE_FULL, |_| Error::Unavailable("the node is stopping")));
+                return Err(match sent {
+                    Ok(_) => Error::Unavailable("the node is stopping"),
+                    Err(_) => QUEUE_FULL,
+                });
             }
         }
         let outcome = outcome.await.unwrap_or(Err(Error::OutcomeUnknown))?;
@@ -142,15 +145,16 @@ impl Metadata {
 
     /// Returns the selected version if it is cached.
     pub(super) fn cached(&self, name: Name<'_>, selector: &Selector) -> Option<Arc<VersionRecord>> {
-        let known = with_cache_key(name.bucket(), name.key(), |key| {
+        let entry = with_cache_key(name.bucket(), name.key(), |key| {
             self.0.rows.borrow_mut().get(key)
-        })??;
-        let named = match selector {
+        });
+        let known = entry.flatten()?;
+        let is_selected = match selector {
             Selector::Current(_) => true,
             Selector::Null(_) => known.null_version,
             Selector::Id(id) => known.version_id == *id && !known.null_version,
         };
-        named.then_some(known)
+        is_selected.then_some(known)
     }
 
     /// Returns the selected version of a key whose home is this core. The requesting core must have passed the read
@@ -183,10 +187,10 @@ impl Metadata {
         let bucket = bucket.to_owned();
         let key = key.to_owned();
         let selector = selector.clone();
-        let read = move |view: &crate::consensus::reader_pool::View<'_>| {
-            read::version(view, Name::new(&bucket, &key)?, &selector)
-        };
-        Ok(self.read_local(read).await?.1.map(Arc::new))
+        let (_, version) = self
+            .read_local(move |view| read::version(view, Name::new(&bucket, &key)?, &selector))
+            .await?;
+        Ok(version.map(Arc::new))
     }
 
     async fn current(&self, name: Name<'_>) -> Result<Option<Arc<VersionRecord>>> {
@@ -198,10 +202,11 @@ impl Metadata {
         with_cache_key(bucket, key, |key| self.0.rows.borrow_mut().begin_read(key));
         let owned_bucket = bucket.to_owned();
         let owned_key = key.to_owned();
-        let read = move |view: &crate::consensus::reader_pool::View<'_>| {
-            read::current(view, Name::new(&owned_bucket, &owned_key)?)
-        };
-        let found = self.0.readers.read(read).await;
+        let found = self
+            .0
+            .readers
+            .read(move |view| read::current(view, Name::new(&owned_bucket, &owned_key)?))
+            .await;
         with_cache_key(bucket, key, |key| {
             let mut rows = self.0.rows.borrow_mut();
             match found {
@@ -311,15 +316,14 @@ impl Metadata {
                 }
             }
         };
-        let is_lost = |id: &Bytes16, _: &mut PendingCommand| {
-            Origin::of(id.to_bytes())
-                .is_some_and(|(origin, number)| incarnation.has_executed(origin, number))
-        };
         let lost: Vec<PendingCommand> = self
             .0
             .pending
             .borrow_mut()
-            .extract_if(is_lost)
+            .extract_if(|id, _| {
+                Origin::of(id.to_bytes())
+                    .is_some_and(|(origin, number)| incarnation.has_executed(origin, number))
+            })
             .map(|(_, pending)| pending)
             .collect();
         for pending in lost {

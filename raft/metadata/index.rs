@@ -55,8 +55,9 @@ impl Metadata {
     /// # Errors
     /// The store can't be read. The scan cannot be continued then.
     pub async fn next_entries(&self, cursor: &mut IndexCursor) -> Result<Option<Vec<IndexEntry>>> {
-        let (Some(start), node, held) = (cursor.next.clone(), cursor.node, cursor.view.take())
-        else {
+        let node = cursor.node;
+        let held = cursor.view.take();
+        let Some(start) = cursor.next.clone() else {
             return Ok(None);
         };
         let last = key::index_of_partition(PARTITIONS);
@@ -119,11 +120,12 @@ impl Metadata {
             };
             let (entries, next) =
                 index::entries(view, (&start.unwrap_or(prefix), &end), budget, |_| true)?;
-            let resolve = |entry: IndexEntry| entry.resolve(view).map(|blob| (entry, blob));
-            Ok((
-                entries.into_iter().map(resolve).collect::<Result<_>>()?,
-                next,
-            ))
+            let mut blobs = Vec::new();
+            for entry in entries {
+                let blob = entry.resolve(view)?;
+                blobs.push((entry, blob));
+            }
+            Ok((blobs, next))
         };
         self.0.readers.background(chunk).await
     }
@@ -137,12 +139,15 @@ impl Metadata {
         partition: Partition,
         data_id: DataId,
     ) -> Result<Option<ReferencedBlob>> {
-        let find = move |view: &View<'_>| {
-            index::find(view, partition, data_id.0.into())?
-                .map(|entry| entry.resolve(view))
-                .transpose()
-        };
-        self.0.readers.background(find).await
+        self.0
+            .readers
+            .background(
+                move |view| match index::find(view, partition, data_id.0.into())? {
+                    Some(entry) => entry.resolve(view).map(Some),
+                    None => Ok(None),
+                },
+            )
+            .await
     }
 
     /// Reads the saved progress of each node's scrub, by node number.
@@ -179,19 +184,13 @@ fn referenced_blobs(
     start: &[u8],
 ) -> Result<(Vec<ReferencedBlob>, Option<Vec<u8>>)> {
     let mut blobs = Vec::new();
-    let mut add = |row: &[u8], found: Option<BlobRecord>| {
-        blobs.extend(found.map(|blob| (row.to_vec(), blob)))
-    };
     let seen_last = start.split_last().map(|(_, last)| key::decode(last));
     if let Some(Ok(RowKey::Newest(name) | RowKey::Version(name, _))) = seen_last {
         // Since the previous batch, an older version in a row not yet scanned may have become this key's newest.
-        add(
-            &name.newest(),
-            read::newest_row(reader, name)?
-                .unwrap_or_default()
-                .blobs
-                .pop(),
-        );
+        let mut newest = read::newest_row(reader, name)?.unwrap_or_default();
+        if let Some(blob) = newest.blobs.pop() {
+            blobs.push((name.newest(), blob));
+        }
     }
     let mut rows = 0;
     let mut next = None;
@@ -203,7 +202,9 @@ fn referenced_blobs(
             RowKey::VersionPart(..) => Some(BlobRecord::from_row(value)?),
             _ => None,
         };
-        add(row, found);
+        if let Some(blob) = found {
+            blobs.push((row.to_vec(), blob));
+        }
         rows += 1;
         if rows < JOB_BATCH {
             return Ok(ControlFlow::Continue(()));

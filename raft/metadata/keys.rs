@@ -62,8 +62,8 @@ impl KeyTable {
             version: self.version() + 1,
             ..Table::default()
         });
-        records
-            .iter()
-            .for_each(|record| self.set(&record.name, Some(record.clone())));
+        for record in records {
+            self.set(&record.name, Some(record.clone()));
+        }
     }
 }

@@ -72,7 +72,7 @@ const FEED_TIMEOUT: Duration = Duration::from_secs(5);
 const BUCKET_CACHE_BYTES: usize = 16 << 20;
 
 /// A request from one core to another.
-pub(crate) enum Request {
+pub(crate) enum CoreRequest {
     Commit(Box<(CommandKind, Lifetime)>),
     ProposeUntilResolved(Box<(CommandKind, Lifetime)>),
     Resolve {
@@ -89,8 +89,8 @@ pub(crate) enum Request {
     ReadIndex,
 }
 
-/// The reply to a [`Request`].
-pub(crate) enum Reply {
+/// The reply to a [`CoreRequest`].
+pub(crate) enum CoreReply {
     Outcome(Result<Outcome>),
     Version(Result<Option<Arc<VersionRecord>>>),
     Resolved(Result<Resolved>),
@@ -117,7 +117,8 @@ struct PendingCommand {
     give_up_at: Option<Instant>,
 }
 
-struct Inner {
+/// The caches, pending commands and channels of one core.
+struct CoreMetadata {
     core: usize,
     cores: usize,
     submit: Sender<Submission>,
@@ -126,7 +127,7 @@ struct Inner {
     /// The writers whose commands go to the log, on all cores.
     writers: Writers,
     bytes: ByteStore,
-    /// Current objects of this core's keys, by bucket NUL key.
+    /// Current objects of this core's keys. The cache key is the bucket, a NUL, and the object key.
     rows: RefCell<Cache<VersionRecord>>,
     buckets: RefCell<Cache<BucketRecord>>,
     buckets_version: Cell<u64>,
@@ -153,7 +154,7 @@ type MembersWatcher = Box<dyn Fn(&[Member], &SettingsRecord)>;
 
 /// One core's view of the metadata. Cloning shares it; it stays on its core.
 #[derive(Clone)]
-pub struct Metadata(Rc<Inner>);
+pub struct Metadata(Rc<CoreMetadata>);
 
 /// One core's metadata statistics.
 #[derive(Clone, Copy, Debug, Default)]
@@ -176,7 +177,7 @@ impl MetadataInit {
     /// Starts the metadata tasks on the current core, using that core's byte store.
     pub fn start(self, bytes: &ByteStore) -> Metadata {
         let MetadataInit(init) = self;
-        let inner = Inner {
+        let inner = CoreMetadata {
             core: bytes.core(),
             cores: bytes.cores(),
             submit: init.submit,
@@ -206,10 +207,10 @@ impl MetadataInit {
             read_index_queue: read_index::ReadIndexQueue::default(),
         };
         let metadata = Metadata(Rc::new(inner));
-        let part = Rc::downgrade(&metadata.0);
+        let weak = Rc::downgrade(&metadata.0);
         bytes.set_handler(move |request, responder| {
-            if let Some(part) = part.upgrade() {
-                Metadata(part).handle_request(request, responder);
+            if let Some(core) = weak.upgrade() {
+                Metadata(core).handle_request(request, responder);
             }
         });
         spawn_urgent(metadata.clone().consume_feed(init.feed));
@@ -230,50 +231,56 @@ impl Metadata {
     }
 
     /// Sends a request to another core. Returns `None` if that core has stopped, or is too busy to accept a read.
-    async fn call(&self, core: usize, request: Request) -> Option<Reply> {
+    async fn call(&self, core: usize, request: CoreRequest) -> Option<CoreReply> {
         let lane = match request {
-            Request::Resolve { .. } | Request::ResolveLocated { .. } | Request::ReadIndex => {
-                Lane::Read
-            }
-            Request::Commit(_) | Request::ProposeUntilResolved(_) | Request::StoreAndCommit(_) => {
-                Lane::Write
-            }
+            CoreRequest::Resolve { .. }
+            | CoreRequest::ResolveLocated { .. }
+            | CoreRequest::ReadIndex => Lane::Read,
+            CoreRequest::Commit(_)
+            | CoreRequest::ProposeUntilResolved(_)
+            | CoreRequest::StoreAndCommit(_) => Lane::Write,
         };
         match self.0.bytes.request(core, lane, request).await {
             Err(engine::Error::Busy(why)) if lane == Lane::Write => {
-                Some(Reply::Outcome(Err(Error::Unavailable(why))))
+                Some(CoreReply::Outcome(Err(Error::Unavailable(why))))
             }
             reply => reply.ok(),
         }
     }
 
     /// Starts handling a request from another core.
-    fn handle_request(&self, request: Request, responder: Responder) {
+    fn handle_request(&self, request: CoreRequest, responder: Responder) {
         let metadata = self.clone();
         match request {
-            Request::Commit(both) => drop(spawn(async move {
-                let (kind, lifetime) = *both;
-                responder.send(Reply::Outcome(
-                    metadata.commit_here_within(kind, lifetime).await,
-                ));
-            })),
-            Request::ProposeUntilResolved(both) => drop(spawn(async move {
-                let (kind, lifetime) = *both;
-                responder.send(Reply::Outcome(
-                    metadata.propose_until_resolved_here(kind, lifetime).await,
-                ));
-            })),
-            Request::StoreAndCommit(write) => drop(spawn(async move {
-                let (drive, blob, kind, cancellation) = *write;
-                let outcome = metadata
-                    .store_and_commit_here(drive, blob, kind, cancellation)
-                    .await;
-                responder.send(Reply::Outcome(outcome));
-            })),
-            Request::ReadIndex => drop(spawn(async move {
-                responder.send(Reply::Index(metadata.read_index().await));
-            })),
-            Request::ResolveLocated {
+            CoreRequest::Commit(command) => {
+                spawn(async move {
+                    let (kind, lifetime) = *command;
+                    let outcome = metadata.commit_here_within(kind, lifetime).await;
+                    responder.send(CoreReply::Outcome(outcome));
+                });
+            }
+            CoreRequest::ProposeUntilResolved(command) => {
+                spawn(async move {
+                    let (kind, lifetime) = *command;
+                    let outcome = metadata.propose_until_resolved_here(kind, lifetime).await;
+                    responder.send(CoreReply::Outcome(outcome));
+                });
+            }
+            CoreRequest::StoreAndCommit(write) => {
+                spawn(async move {
+                    let (drive, blob, kind, cancellation) = *write;
+                    let outcome = metadata
+                        .store_and_commit_here(drive, blob, kind, cancellation)
+                        .await;
+                    responder.send(CoreReply::Outcome(outcome));
+                });
+            }
+            CoreRequest::ReadIndex => {
+                spawn(async move {
+                    responder.send(CoreReply::Index(metadata.read_index().await));
+                });
+            }
+            CoreRequest::ResolveLocated {
                 bucket,
                 key,
                 selector,
@@ -282,16 +289,17 @@ impl Metadata {
                     .ok()
                     .and_then(|name| metadata.cached(name, &selector))
                 {
-                    return responder.send(Reply::Resolved(Ok(metadata.with_location(Some(hit)))));
+                    return responder
+                        .send(CoreReply::Resolved(Ok(metadata.with_location(Some(hit)))));
                 }
                 spawn(async move {
                     let version = metadata.resolve_here(&bucket, &key, &selector).await;
-                    responder.send(Reply::Resolved(
+                    responder.send(CoreReply::Resolved(
                         version.map(|version| metadata.with_location(version)),
                     ));
                 });
             }
-            Request::Resolve {
+            CoreRequest::Resolve {
                 bucket,
                 key,
                 selector,
@@ -300,10 +308,10 @@ impl Metadata {
                     .ok()
                     .and_then(|name| metadata.cached(name, &selector))
                 {
-                    return responder.send(Reply::Version(Ok(Some(hit))));
+                    return responder.send(CoreReply::Version(Ok(Some(hit))));
                 }
                 spawn(async move {
-                    responder.send(Reply::Version(
+                    responder.send(CoreReply::Version(
                         metadata.resolve_here(&bucket, &key, &selector).await,
                     ));
                 });
@@ -379,10 +387,10 @@ impl Metadata {
             return self.commit_here_within(kind, lifetime).await;
         }
         match self
-            .call(home, Request::Commit(Box::new((kind, lifetime))))
+            .call(home, CoreRequest::Commit(Box::new((kind, lifetime))))
             .await
         {
-            Some(Reply::Outcome(outcome)) => outcome,
+            Some(CoreReply::Outcome(outcome)) => outcome,
             _ => Err(Error::OutcomeUnknown),
         }
     }
@@ -404,11 +412,11 @@ impl Metadata {
         match self
             .call(
                 home,
-                Request::ProposeUntilResolved(Box::new((kind, lifetime))),
+                CoreRequest::ProposeUntilResolved(Box::new((kind, lifetime))),
             )
             .await
         {
-            Some(Reply::Outcome(outcome)) => outcome,
+            Some(CoreReply::Outcome(outcome)) => outcome,
             _ => Err(Error::OutcomeUnknown),
         }
     }
@@ -445,17 +453,15 @@ impl Metadata {
     /// # Errors
     /// The read barrier fails, or the store can't be read.
     pub async fn incarnations(&self) -> Result<BTreeMap<u16, u32>> {
-        let read = |view: &reader_pool::View<'_>| {
-            Ok(Some((read::incarnations(view)?, read::members(view)?)))
-        };
-        let (mut processes, members) = self.scan_store(read).await?;
-        let removed = members
-            .iter()
-            .filter(|member| member.record.state() == MemberState::Removed);
-        removed.for_each(|member| {
-            processes.remove(&member.number);
-        });
-        Ok(processes)
+        let (mut incarnations, members) = self
+            .scan_store(|view| Ok(Some((read::incarnations(view)?, read::members(view)?))))
+            .await?;
+        for member in &members {
+            if member.record.state() == MemberState::Removed {
+                incarnations.remove(&member.number);
+            }
+        }
+        Ok(incarnations)
     }
 
     /// Returns the outcome that a join would have now, without changing anything.
@@ -464,10 +470,10 @@ impl Metadata {
     /// No leader responds, or the store can't be read.
     pub async fn preview_join(&self, join: Join) -> Result<Option<Outcome>> {
         let command = Command::new([0; 16], CommandKind::Join(join));
-        let preview = move |view: &reader_pool::View<'_>| {
-            Applier::new().begin(view).apply(command, &mut Vec::new())
-        };
-        Ok(self.read_store(preview).await?.1)
+        let (_, outcome) = self
+            .read_store(move |view| Applier::new().begin(view).apply(command, &mut Vec::new()))
+            .await?;
+        Ok(outcome)
     }
 
     /// Returns the latest recoveries, oldest first, after a read barrier.
@@ -543,13 +549,13 @@ impl Metadata {
         if home == self.0.core {
             return self.resolve_here(bucket, key, &selector).await;
         }
-        let request = Request::Resolve {
+        let request = CoreRequest::Resolve {
             bucket: bucket.to_owned(),
             key: key.to_owned(),
             selector,
         };
         match self.call(home, request).await {
-            Some(Reply::Version(version)) => version,
+            Some(CoreReply::Version(version)) => version,
             _ => Err(Error::Unavailable("the key's core has ended")),
         }
     }

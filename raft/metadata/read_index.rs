@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 
 use engine::io::{OneshotSender, oneshot, sleep, spawn, timeout};
 
-use super::{FEED_TIMEOUT, Metadata, Reply, Request};
+use super::{CoreReply, CoreRequest, FEED_TIMEOUT, Metadata};
 use crate::consensus::group::RaftHandle;
 use crate::consensus::node::Node;
 use crate::limits::ABANDON_WAIT;
@@ -25,14 +25,14 @@ pub(super) struct ReadIndexQueue {
     /// The number of unknown outcomes that a completed barrier has covered.
     settled: Cell<u64>,
     /// The connection to the leader. Set only on the Raft core, once the group has started.
-    line: OnceCell<RaftHandle>,
+    raft: OnceCell<RaftHandle>,
 }
 
 impl Metadata {
     /// Makes this core request read indexes from the leader on behalf of all cores. Call it on the Raft core.
     pub fn set_read_index_source(&self, node: &Node) {
-        let line = node.raft().clone();
-        let first = self.0.read_index_queue.line.set(line).is_ok();
+        let raft = node.raft().clone();
+        let first = self.0.read_index_queue.raft.set(raft).is_ok();
         debug_assert!(first, "the read index source is already set");
     }
 
@@ -105,14 +105,16 @@ impl Metadata {
                 waiting.in_flight.set(false);
                 return;
             }
-            let index = match waiting.line.get() {
-                Some(line) => line.read_index().await,
-                None => match self.call(0, Request::ReadIndex).await {
-                    Some(Reply::Index(index)) => index,
+            let index = match waiting.raft.get() {
+                Some(raft) => raft.read_index().await,
+                None => match self.call(0, CoreRequest::ReadIndex).await {
+                    Some(CoreReply::Index(index)) => index,
                     _ => Err(Error::Unavailable("the node is stopping")),
                 },
             };
-            reads.into_iter().for_each(|read| read.send(index.clone()));
+            for read in reads {
+                read.send(index.clone());
+            }
         }
     }
 }

@@ -173,8 +173,9 @@ impl Metadata {
 
     /// Whether this core may hold shards of a released blob.
     fn is_mine(&self, blob: &ReleasedBlob) -> bool {
-        let is_home = |partition| home_core(partition, self.0.cores) == self.0.core;
-        blob.is_held_by(self.0.incarnation.node) && u16::try_from(blob.partition).is_ok_and(is_home)
+        blob.is_held_by(self.0.incarnation.node)
+            && u16::try_from(blob.partition)
+                .is_ok_and(|partition| home_core(partition, self.0.cores) == self.0.core)
     }
 
     /// Removes a removed member from the store's queue: it will never confirm that it has deleted its shards.
@@ -186,8 +187,10 @@ impl Metadata {
         loop {
             let (mut found, next) = self.queued_in_store(after).await?;
             found.retain(|released| released.blob.is_held_by(node));
-            let (mut rows, data_ids): (Vec<_>, Vec<_>) =
-                found.iter().map(|it| (it.row, it.blob.data_id)).unzip();
+            let (mut rows, data_ids): (Vec<_>, Vec<_>) = found
+                .iter()
+                .map(|released| (released.row, released.blob.data_id))
+                .unzip();
             rows.dedup();
             if !rows.is_empty() {
                 engine::reach!("reclaimed-for-a-removed-node");

@@ -277,14 +277,15 @@ pub fn index(group: &Group, data_id: Bytes16) -> Vec<u8> {
 
 /// Decodes the key of a `p/` row.
 pub fn decode_index(row: &[u8]) -> Result<(Group, Bytes16)> {
-    let parse = || {
-        let (group, rest) = Group::decode(row.strip_prefix(&[TAG_INDEX])?)?;
-        Some((group, Bytes16::from_slice(rest)?))
-    };
-    parse().ok_or(Error::Corrupt {
+    parse_index(row).ok_or(Error::Corrupt {
         what: "row key",
         why: "malformed placement group or data id",
     })
+}
+
+fn parse_index(row: &[u8]) -> Option<(Group, Bytes16)> {
+    let (group, rest) = Group::decode(row.strip_prefix(&[TAG_INDEX])?)?;
+    Some((group, Bytes16::from_slice(rest)?))
 }
 
 /// The `k/` row.

@@ -32,8 +32,9 @@ pub enum Outcome {
         /// An object or version existed, and was deleted or hidden by a delete marker.
         existed: bool,
     },
-    /// Not executed: a key or a bucket has changed since the write, which is handed back, was authorised. Unlike after a refusal,
-    /// its new blob is not released: the proposer authorises and proposes the write again, or deletes the blob.
+    /// Not executed: an access key or a bucket has changed since the write was authorised. The
+    /// write is handed back. Unlike after a refusal, its new blob is not released: the proposer
+    /// authorises and proposes the write again, or deletes the blob.
     Stale(Box<CommandKind>),
     /// Refused: the caller's credentials have expired since the write was authorised.
     CredentialsExpired,

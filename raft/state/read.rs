@@ -326,12 +326,11 @@ pub fn reclaim_queue(
                     .map(|blob| ReclaimEntry { row, blob }),
             );
         }
-        next = (out.len() + tombstones >= max).then_some(row);
-        Ok(if next.is_some() {
-            ControlFlow::Break(())
-        } else {
-            ControlFlow::Continue(())
-        })
+        if out.len() + tombstones >= max {
+            next = Some(row);
+            return Ok(ControlFlow::Break(()));
+        }
+        Ok(ControlFlow::Continue(()))
     })?;
     Ok((out, next))
 }

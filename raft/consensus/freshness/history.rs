@@ -66,13 +66,12 @@ impl History {
         if !file_exists(&path) {
             return Ok(None);
         }
-        let damaged = || {
-            io::Error::new(
+        let Some(mut history) = parse(&read_small_file(&path, ALIGNMENT as u64)?) else {
+            return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
                 format!("{} is damaged", path.display()),
-            )
+            ));
         };
-        let mut history = parse(&read_small_file(&path, ALIGNMENT as u64)?).ok_or_else(damaged)?;
         let identity = Bytes16::from(file_identity(&path)?.to_be_bytes());
         history.unconfirmed |= history.file.is_some_and(|file| file != identity);
         Ok(Some(history))
@@ -114,7 +113,8 @@ impl History {
         while self.starts.len() > MAX_STARTS {
             // The latest committed start stays, however many starts fail after it.
             let committed = self.starts.iter().rposition(|start| start.incarnation > 0);
-            self.starts.remove(usize::from(committed == Some(0)));
+            let evicted = if committed == Some(0) { 1 } else { 0 };
+            self.starts.remove(evicted);
         }
     }
 
@@ -147,26 +147,22 @@ fn encode_page(magic: &[u8; 8], length: usize, body: &[u8]) -> Vec<u8> {
 
 fn parse(page: &[u8]) -> Option<History> {
     let (magic, rest) = page.split_first_chunk()?;
-    let (_, rest) = rest
-        .split_first_chunk()
-        .filter(|(crc, rest)| u32::from_le_bytes(**crc) == crc32c(rest))?;
+    let (crc, rest) = rest.split_first_chunk()?;
+    if u32::from_le_bytes(*crc) != crc32c(rest) {
+        return None;
+    }
     let (length, body) = rest.split_first_chunk()?;
     let length = u32::from_le_bytes(*length) as usize;
     match magic {
         MAGIC => History::decode(body.get(..length)?).ok(),
         MAGIC_1 => {
-            let start = |nonce: &[u8; 8]| Start {
+            let (nonces, _) = body.as_chunks::<8>();
+            let starts = nonces.get(..length)?.iter().map(|nonce| Start {
                 nonce: u64::from_le_bytes(*nonce),
                 incarnation: 0,
-            };
+            });
             Some(History {
-                starts: body
-                    .as_chunks()
-                    .0
-                    .get(..length)?
-                    .iter()
-                    .map(start)
-                    .collect(),
+                starts: starts.collect(),
                 ..History::default()
             })
         }

@@ -106,7 +106,7 @@ pub struct OwnState<'a> {
 /// What follows from a piece of evidence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Nothing speaks against the directory.
+    /// There is no sign that the directory is stale.
     Fresh,
     /// It may be stale without proof. The node stays out of Raft until enough voters have answered.
     Unconfirmed,
@@ -203,7 +203,7 @@ fn judge_claim(claim: PeerClaim, own: OwnState<'_>) -> Verdict {
     Verdict::Stale(cause)
 }
 
-/// Returns what the peer knows and this node should, but does not.
+/// Returns the sign of staleness, if the peer remembers something that this node has forgotten.
 fn contradiction(claim: PeerClaim, own: OwnState<'_>) -> Option<Cause> {
     if let Some(history) = own.history
         && history.lacks(claim.nonce, claim.incarnation)

@@ -53,6 +53,15 @@ impl Clocks {
         clocks
     }
 
+    /// Returns the latest time that a quorum of `voters` has passed; 0 without a quorum of recent
+    /// readings.
+    fn passed_by_quorum(&self, voters: &BTreeSet<u64>, now: Instant) -> u64 {
+        self.sorted(voters, READING_TTL, now)
+            .into_iter()
+            .nth_back(voters.len() / 2)
+            .unwrap_or(0)
+    }
+
     /// Returns the cluster time at member `own`, whose clock shows `own_ms`. `voters` has two sets during joint
     /// consensus.
     pub fn time(
@@ -63,12 +72,11 @@ impl Clocks {
         now: Instant,
     ) -> ClusterTime {
         self.record(own, own_ms, now);
-        let passed = |voters: &BTreeSet<u64>| {
-            self.sorted(voters, READING_TTL, now)
-                .into_iter()
-                .nth_back(voters.len() / 2)
-                .unwrap_or(0)
-        };
+        let passed_ms = voters
+            .iter()
+            .map(|voters| self.passed_by_quorum(voters, now))
+            .min()
+            .unwrap_or(0);
         // The last reading of a voter that is down still breaks a tie between the others.
         let clocks = voters
             .last()
@@ -78,17 +86,17 @@ impl Clocks {
             0 => (own_ms, own_ms),
             count => (clocks[(count - 1) / 2], clocks[count / 2]),
         };
+        let at_ms = if own_ms.saturating_sub(late) < TRANSIT_MS {
+            late.max(own_ms)
+        } else {
+            late
+        };
+        let other_ms = if own_ms <= early { late } else { early };
         ClusterTime {
-            at_ms: if own_ms.saturating_sub(late) < TRANSIT_MS {
-                late.max(own_ms)
-            } else {
-                late
-            },
-            passed_ms: voters.iter().map(passed).min().unwrap_or(0),
+            at_ms,
+            passed_ms,
             skew_ms: own_ms.wrapping_sub(own_ms.clamp(early, late)).cast_signed(),
-            possible_skew_ms: own_ms
-                .wrapping_sub(if own_ms <= early { late } else { early })
-                .cast_signed(),
+            possible_skew_ms: own_ms.wrapping_sub(other_ms).cast_signed(),
         }
     }
 }

@@ -49,7 +49,7 @@ pub struct Fence {
     started: Cell<Option<u64>>,
     /// Whether this incarnation began without the log that the node once had.
     resyncs: bool,
-    /// It resynchronises, and its log has not reached the floor yet.
+    /// Whether the node is resynchronising, and its log has not reached the floor yet.
     is_catching_up: Cell<bool>,
     /// False if the history was lost with the log. The node then succeeds whichever incarnation was the last.
     knows_starts: bool,
@@ -108,7 +108,10 @@ impl Fence {
 
     /// Notes that the node's log ends with `last`. Returns whether it has just caught up.
     pub fn note_log(&self, last: Option<LogId>) -> bool {
-        self.allows_log(last) && self.is_catching_up.replace(false)
+        if !self.allows_log(last) {
+            return false;
+        }
+        self.is_catching_up.replace(false)
     }
 
     /// Returns the nonce of this incarnation; `None` until its start is applied.
@@ -225,7 +228,7 @@ impl Fence {
 /// Returns the floor of an unconfirmed node; `None` until either all voters, or confirmed voters that intersect every
 /// quorum, have responded.
 fn floor(states: &BTreeMap<u64, PeerState>) -> Option<Floor> {
-    // A node that resynchronises knows nothing of what it has forgotten.
+    // Ignore nodes that are resynchronising: they cannot report the votes and entries they lost.
     let states: BTreeMap<&u64, &PeerState> = states
         .iter()
         .filter(|(_, state)| !state.is_catching_up)
@@ -233,24 +236,26 @@ fn floor(states: &BTreeMap<u64, PeerState>) -> Option<Floor> {
     let latest = states
         .values()
         .max_by_key(|state| state.last.map(LogId::from))?;
-    let has_responded = |Voters { members }: &Voters| {
-        let responses = || members.iter().filter_map(|voter| states.get(voter));
-        let confirmed = responses().filter(|state| state.confirmed).count();
-        confirmed >= members.len().div_ceil(2) || responses().count() == members.len()
-    };
+    let have_enough_responded = latest.voters.iter().all(|Voters { members }| {
+        let responses = members.iter().filter_map(|voter| states.get(voter));
+        let confirmed = responses.clone().filter(|state| state.confirmed).count();
+        confirmed >= members.len().div_ceil(2) || responses.count() == members.len()
+    });
+    if latest.voters.is_empty() || !have_enough_responded {
+        return None;
+    }
     // An entry that only learners hold was never committed, and it is possible that no candidate has it.
-    let voters = || {
-        latest
-            .voters
-            .iter()
-            .flat_map(|set| &set.members)
-            .filter_map(|voter| states.get(voter))
-    };
-    (!latest.voters.is_empty() && latest.voters.iter().all(has_responded)).then(|| Floor {
-        vote: voters().map(|state| Vote::from(state.vote).leader_id).max(),
-        log: voters()
-            .filter_map(|state| state.last.map(LogId::from))
+    let voters = latest
+        .voters
+        .iter()
+        .flat_map(|set| &set.members)
+        .filter_map(|voter| states.get(voter));
+    Some(Floor {
+        vote: voters
+            .clone()
+            .map(|state| Vote::from(state.vote).leader_id)
             .max(),
+        log: voters.filter_map(|state| state.last.map(LogId::from)).max(),
     })
 }
 

@@ -48,9 +48,9 @@ const MEMBERS_WAIT: Duration = Duration::from_secs(20);
 
 /// Handles Raft requests from other members.
 #[derive(Clone)]
-pub struct RpcHandler(Rc<Inner>);
+pub struct RpcHandler(Rc<HandlerState>);
 
-struct Inner {
+struct HandlerState {
     raft: RaftHandle,
     monitor: Rc<Monitor>,
     readers: Readers,
@@ -82,7 +82,7 @@ impl RpcHandler {
         readers: Readers,
         dir: PathBuf,
     ) -> RpcHandler {
-        RpcHandler(Rc::new(Inner {
+        RpcHandler(Rc::new(HandlerState {
             raft,
             monitor,
             readers,
@@ -121,7 +121,7 @@ impl RpcHandler {
     /// The directory is stale, which also ends the process; or the peer claims that it is stale and the claim is
     /// rejected.
     pub async fn check_last_seen(&self, last_seen: &LastSeen, is_member: bool) -> io::Result<()> {
-        let Inner { raft, monitor, .. } = &*self.0;
+        let HandlerState { raft, monitor, .. } = &*self.0;
         let fence = &raft.shared.fence;
         let claim = PeerClaim {
             is_member,
@@ -204,28 +204,25 @@ impl RpcHandler {
         let body = &request.body[..];
         let bulk = &request.bulk[..];
         Ok(match kind {
-            RpcKind::Append => message(
-                RpcKind::AppendReply,
-                &self
-                    .append(from, decode::<Append>(body)?.decode_with(bulk)?)
-                    .await?,
-                &[],
-            ),
-            RpcKind::Vote | RpcKind::PreVote => message(
-                RpcKind::VoteReply,
-                &self
-                    .vote(from, kind, decode::<RequestVote>(body)?.into())
-                    .await?,
-                &[],
-            ),
+            RpcKind::Append => {
+                let append = decode::<Append>(body)?.decode_with(bulk)?;
+                let reply = self.append(from, append).await?;
+                message(RpcKind::AppendReply, &reply, &[])
+            }
+            RpcKind::Vote | RpcKind::PreVote => {
+                let vote = decode::<RequestVote>(body)?;
+                let reply = self.vote(from, kind, vote.into()).await?;
+                message(RpcKind::VoteReply, &reply, &[])
+            }
             RpcKind::Snapshot => {
                 let chunk = decode(body)?;
                 let handler = self.clone();
-                // A chunk that is written, or a snapshot that is installed, must also be recorded as such.
+                // Use a task, so that cancelling the request cannot separate writing a chunk or
+                // installing the snapshot from recording that it was done.
                 let task =
                     spawn(async move { handler.receive_chunk(from, chunk, &request.bulk).await });
-                let ack = task.await.ok_or(io::ErrorKind::WouldBlock)??;
-                message(RpcKind::SnapshotAck, &ack, &[])
+                let ack = task.await.ok_or(io::ErrorKind::WouldBlock)?;
+                message(RpcKind::SnapshotAck, &ack?, &[])
             }
             RpcKind::Propose => {
                 let proposal = Proposal::of(0, validate::forwarded(from, bulk)?);
@@ -251,13 +248,8 @@ impl RpcHandler {
                     member: from,
                     leader: vote.leader_id,
                 });
-                message(
-                    RpcKind::ReadIndex,
-                    &ReadIndex {
-                        index: raft.local_read_index(witness).await,
-                    },
-                    &[],
-                )
+                let index = raft.local_read_index(witness).await;
+                message(RpcKind::ReadIndex, &ReadIndex { index }, &[])
             }
             RpcKind::Transfer => {
                 let request: TransferLeaderRequest<TypeConfig> =
@@ -305,7 +297,8 @@ impl RpcHandler {
             return Ok(());
         }
         let monitor = &self.0.monitor;
-        // Raft may not have reached the second of these yet, or may have refused its request.
+        // The second id comes from the latest append request, which Raft may not have handled
+        // yet, or may have refused.
         let committed = [
             monitor.committed_before(vote, None),
             monitor.committed_before(vote, self.0.leader.borrow().committed),
@@ -410,11 +403,9 @@ impl RpcHandler {
         validate::sender(from, true, &vote, None)?;
         self.check_leader(&vote, []).await?;
         let _turn = self.0.spooling.acquire(1).await;
-        if let Some((.., ack)) = self
-            .0
-            .installed
-            .get()
-            .filter(|last| (last.0, last.1) == (chunk.number, vote))
+        if let Some((number, leader, ack)) = self.0.installed.get()
+            && number == chunk.number
+            && leader == vote
         {
             engine::reach!("snapshot-acknowledged-again");
             // The leader counts the response towards its lease, so Raft must still accept that leader.
@@ -424,14 +415,14 @@ impl RpcHandler {
                 entries: Vec::new(),
                 leader_commit: None,
             };
-            return match self
+            let response = self
                 .0
                 .raft
                 .group
                 .append_entries(heartbeat)
                 .await
-                .map_err(|error| raft_stopped(&error))?
-            {
+                .map_err(|error| raft_stopped(&error))?;
+            return match response {
                 AppendEntriesResponse::HigherVote(higher) => Ok(SnapshotAck {
                     vote: Some(higher.into()),
                     ..ack
@@ -496,7 +487,8 @@ impl RpcHandler {
 async fn verify(mut rows: snapshot::Source) -> io::Result<AppliedState> {
     let (reply, result) = tokio::sync::oneshot::channel();
     spawn_worker("verify", async move || {
-        drop(reply.send(snapshot::verify(&mut rows)))
+        // A send fails only if the caller has stopped waiting.
+        let _ = reply.send(snapshot::verify(&mut rows));
     })?;
     result
         .await

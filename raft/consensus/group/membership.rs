@@ -40,12 +40,11 @@ pub async fn maintain_membership(raft: RaftHandle, readers: Readers) {
         if raft.leader() != Some(raft.id) {
             continue;
         }
-        // In a new term, the saved totals apply: another leader may have reached the members in between.
-        if std::mem::replace(
-            &mut term,
-            raft.group.metrics().borrow_watched().current_term,
-        ) != term
-        {
+        // In a new term, start again from the saved outage times: another leader may have
+        // reached the members in between.
+        let current_term = raft.group.metrics().borrow_watched().current_term;
+        if current_term != term {
+            term = current_term;
             outages.clear();
         }
         let round = timeout(ROUND_TIMEOUT, reconcile(&raft, &readers, &mut outages)).await;
@@ -103,7 +102,7 @@ async fn reconcile(
             &settings,
         ));
     }
-    // A change of a state comes before the saving of a time.
+    // Propose one command per round, and prefer a change of state to saving an outage time.
     if let Some(kind) = commands
         .into_iter()
         .min_by_key(|kind| matches!(kind, CommandKind::ChangeTopology(_)))
@@ -117,15 +116,13 @@ async fn reconcile(
             Err(Error::OutcomeUnknown)
         };
     }
-    let stays = |member: &&Member| member.record.is_counted();
-    if !members
-        .iter()
-        .filter(stays)
-        .any(|member| u64::from(member.number) == raft.id)
-        && let Some(next) = members
-            .iter()
-            .filter(stays)
-            .find(|it| may_vote(it.number) && caught_up(it.number.into()))
+    let mut staying = members.iter().filter(|member| member.record.is_counted());
+    let leader_stays = staying
+        .clone()
+        .any(|member| u64::from(member.number) == raft.id);
+    if !leader_stays
+        && let Some(next) =
+            staying.find(|member| may_vote(member.number) && caught_up(member.number.into()))
     {
         engine::reach!("leaving-leader-hands-over");
         let handed_over = raft
@@ -203,17 +200,9 @@ fn next_change(
         .iter()
         .filter(|member| member.record.state() != MemberState::Removed)
         .collect();
-    let node = |member: &&Member| {
-        (
-            u64::from(member.number),
-            BasicNode {
-                addr: member.record.address.clone(),
-            },
-        )
-    };
     let joined: BTreeMap<u64, BasicNode> = remaining
         .iter()
-        .map(node)
+        .map(|member| raft_node(member))
         .filter(|(number, _)| !known.contains_key(number))
         .collect();
     if !joined.is_empty() {
@@ -221,7 +210,7 @@ fn next_change(
     }
     let moved: BTreeMap<u64, BasicNode> = remaining
         .iter()
-        .map(node)
+        .map(|member| raft_node(member))
         .filter(|(number, node)| known.get(number) != Some(&node))
         .collect();
     if !moved.is_empty() {
@@ -261,6 +250,12 @@ fn next_change(
         })
         .collect();
     (!removed.is_empty()).then_some((Change::RemoveNodes(removed), false))
+}
+
+/// Returns a member's id and address in openraft's form.
+fn raft_node(member: &Member) -> (u64, BasicNode) {
+    let addr = member.record.address.clone();
+    (u64::from(member.number), BasicNode { addr })
 }
 
 #[cfg(test)]

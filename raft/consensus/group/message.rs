@@ -152,12 +152,12 @@ impl Append {
     /// Encodes a request.
     pub fn encode(request: &AppendEntriesRequest<TypeConfig>) -> (Append, Vec<u8>) {
         let mut bytes = Vec::new();
-        let encode = |entry: &Entry| {
+        let mut lengths = Vec::with_capacity(request.entries.len());
+        for entry in &request.entries {
             let start = bytes.len();
             put_entry(&mut bytes, entry);
-            (bytes.len() - start) as u32
-        };
-        let lengths = request.entries.iter().map(encode).collect();
+            lengths.push((bytes.len() - start) as u32);
+        }
         let append = Append {
             vote: request.vote.into(),
             previous: request.prev_log_id.map(LogIdMessage::from),
@@ -172,23 +172,22 @@ impl Append {
     /// # Errors
     /// [`Fault::Body`].
     pub fn decode_with(self, mut bytes: &[u8]) -> Result<AppendEntriesRequest<TypeConfig>, Fault> {
-        let decode = |length: u32| {
-            let entry;
-            (entry, bytes) = bytes.split_at_checked(length as usize).ok_or(Fault::Body)?;
-            let mut cursor = Cursor(entry);
-            take_entry(&mut cursor)
-                .filter(|_| cursor.0.is_empty())
-                .ok_or(Fault::Body)
-        };
+        let mut entries: Vec<Entry> = Vec::new();
+        for length in self.lengths {
+            let (encoded, rest) = bytes.split_at_checked(length as usize).ok_or(Fault::Body)?;
+            bytes = rest;
+            let mut cursor = Cursor(encoded);
+            let entry = take_entry(&mut cursor).ok_or(Fault::Body)?;
+            if !cursor.0.is_empty() {
+                return Err(Fault::Body);
+            }
+            entries.push(entry);
+        }
         Ok(AppendEntriesRequest {
             vote: self.vote.into(),
             prev_log_id: self.previous.map(LogId::from),
             leader_commit: self.committed.map(LogId::from),
-            entries: self
-                .lengths
-                .into_iter()
-                .map(decode)
-                .collect::<Result<_, _>>()?,
+            entries,
         })
     }
 }

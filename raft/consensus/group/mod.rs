@@ -23,6 +23,6 @@ pub use message::LastSeen;
 pub(crate) use message::ProposalResult;
 pub(crate) use monitor::Monitor;
 pub use monitor::Unavailable;
-pub(crate) use network::{LEADER_RETRY_PAUSE, Network, RaftHandle, Shared};
+pub(crate) use network::{LEADER_RETRY_PAUSE, Network, ProtocolState, RaftHandle};
 pub use network::{Peers, PendingResponse};
 pub(crate) use snapshot_transfer::Outbox;

@@ -50,9 +50,13 @@ impl fmt::Display for Unavailable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Unconfirmed => {
-                "a quorum of the other voters to confirm this new or copied data directory, or one that has lost its log (start the other members)"
+                "a quorum of the other voters to confirm this new or copied data directory, or one \
+                 that has lost its log (start the other members)"
             }
-            Self::NoQuorum => "a quorum (no leader with a majority of the voters answers: start the members that are down)",
+            Self::NoQuorum => {
+                "a quorum (no leader with a majority of the voters answers: start the members \
+                 that are down)"
+            }
             Self::Behind => "the Raft log (this node is behind the leader)",
         })
     }
@@ -130,7 +134,8 @@ impl Monitor {
         if self.raft.shared.progress.applied() >= awaited {
             self.awaited.set((index, now()));
         } else if index < awaited {
-            // The log of a new leader may never reach the awaited index. The node is no less behind for that.
+            // A new leader's log may never reach the awaited index. Wait for the lower index, but
+            // keep the time since which the node has been behind.
             self.awaited.set((index, since));
         }
         Some(index)
@@ -199,7 +204,8 @@ impl Monitor {
             .max(metrics.last_applied)
             .max(membership)
             .max(accepted);
-        committed.filter(|_| Some(*vote) >= self.raft.wal.vote())
+        let is_current_leader = Some(*vote) >= self.raft.wal.vote();
+        if is_current_leader { committed } else { None }
     }
 
     /// Returns the last committed index that a member is known to have acknowledged.
@@ -254,9 +260,14 @@ impl Monitor {
             .membership()
             .get_joint_config()
             .iter();
-        let acknowledged = |(member, matched): (&u64, &Option<LogId>)| {
-            Some((*member, (*matched).min(metrics.local_committed)?.index))
-        };
+        let acknowledged = metrics
+            .replication
+            .iter()
+            .flatten()
+            .filter_map(|(member, matched)| {
+                let committed = (*matched).min(metrics.local_committed)?;
+                Some((*member, committed.index))
+            });
         PeerState {
             last: last.map(Into::into),
             voters: voters
@@ -268,12 +279,7 @@ impl Monitor {
             can_lead,
             faulty_links: self.raft.shared.peers.faulty_links(),
             is_catching_up: self.raft.shared.fence.is_catching_up(),
-            acknowledged: metrics
-                .replication
-                .iter()
-                .flatten()
-                .filter_map(acknowledged)
-                .collect(),
+            acknowledged: acknowledged.collect(),
             ..brief
         }
     }
@@ -287,8 +293,13 @@ impl Monitor {
             return Some(fault.to_string());
         }
         let skew_ms = self.raft.time().skew_ms.unsigned_abs();
-        (skew_ms > LEADER_SKEW_MS)
-            .then(|| format!("its clock is {} s off the cluster's time", skew_ms / 1000))
+        if skew_ms > LEADER_SKEW_MS {
+            return Some(format!(
+                "its clock is {} s off the cluster's time",
+                skew_ms / 1000
+            ));
+        }
+        None
     }
 
     async fn watch_peers(self: Rc<Self>) {
@@ -299,21 +310,21 @@ impl Monitor {
                 .borrow_mut()
                 .retain(|member, _| states.contains_key(member));
             self.transfer_leadership_if_faulty(&states).await;
-            states
-                .values()
-                .for_each(|state| self.note_acknowledged(state));
+            for state in states.values() {
+                self.note_acknowledged(state);
+            }
             fence.try_open(&states);
             // openraft takes the voters from an entry before that entry is applied.
             if fence.note_log(self.raft.group.metrics().borrow_watched().last_applied) {
                 engine::reach!("resynchronised");
                 self.raft.group.runtime_config().elect(true);
             }
-            sleep(if fence.is_open() {
+            let interval = if fence.is_open() {
                 PROBE_INTERVAL
             } else {
                 CONFIRMATION_INTERVAL
-            })
-            .await;
+            };
+            sleep(interval).await;
         }
     }
 
@@ -326,7 +337,9 @@ impl Monitor {
             .collect();
         let mut states = BTreeMap::new();
         for (member, probe) in members.into_iter().zip(probes) {
-            states.extend(probe.await.flatten().map(|state| (member, state)));
+            if let Some(state) = probe.await.flatten() {
+                states.insert(member, state);
+            }
         }
         states.insert(self.raft.id, self.state());
         states
@@ -349,11 +362,11 @@ impl Monitor {
     pub async fn resign(self: &Rc<Self>) {
         self.is_stopping.set(true);
         let id = self.raft.id;
-        if self.raft.leader() != Some(id)
-            || !self
-                .transfer_leadership_if_faulty(&self.probe_all().await)
-                .await
-        {
+        if self.raft.leader() != Some(id) {
+            return;
+        }
+        let states = self.probe_all().await;
+        if !self.transfer_leadership_if_faulty(&states).await {
             return;
         }
         let elected = async {
@@ -388,7 +401,7 @@ impl Monitor {
         if states.values().any(|state| Vote::from(state.vote) > own) {
             return false;
         }
-        // A new leader may still be behind through the fault of its predecessor.
+        // Give a new leader time: the stall may have been its predecessor's fault.
         let is_stalled = leads_since.elapsed() > APPLY_TIMEOUT && self.waits_for_a_commit();
         let Some(successor) = succession::successor(*id, is_stalled, &voters, states) else {
             return false;

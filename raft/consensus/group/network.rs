@@ -90,7 +90,7 @@ pub trait Peers {
 }
 
 /// The state that this member's senders and handlers share.
-pub struct Shared {
+pub struct ProtocolState {
     /// The other members.
     pub peers: Rc<dyn Peers>,
     /// Cleared before the first message to or from another member.
@@ -109,7 +109,7 @@ pub struct Shared {
     process: u64,
 }
 
-impl Shared {
+impl ProtocolState {
     /// Creates the state of a member that has exchanged no message yet.
     pub fn new(
         peers: Rc<dyn Peers>,
@@ -117,8 +117,8 @@ impl Shared {
         progress: Arc<Progress>,
         fence: Fence,
         process: u64,
-    ) -> Shared {
-        Shared {
+    ) -> ProtocolState {
+        ProtocolState {
             peers,
             alone,
             progress,
@@ -204,9 +204,7 @@ pub(super) async fn call<A: prost::Message + Default>(
     expected: RpcKind,
     limit: Duration,
 ) -> io::Result<A> {
-    let response = timeout(limit, peers.call(member, request))
-        .await
-        .map_err(|_| io::ErrorKind::TimedOut)??;
+    let response = within(limit, peers.call(member, request)).await?;
     decode_response(&response, expected)
 }
 
@@ -219,17 +217,21 @@ pub(super) async fn send<A: prost::Message + Default + 'static>(
     limit: Duration,
 ) -> io::Result<BoxedLocal<io::Result<A>>> {
     let deadline = now() + limit;
-    let response = timeout(limit, peers.send(member, request))
-        .await
-        .map_err(|_| io::ErrorKind::TimedOut)??;
+    let response = within(limit, peers.send(member, request)).await?;
     Ok(Box::pin(async move {
-        decode_response(
-            &timeout(deadline - now(), response)
-                .await
-                .map_err(|_| io::ErrorKind::TimedOut)??,
-            expected,
-        )
+        let response = within(deadline - now(), response).await?;
+        decode_response(&response, expected)
     }))
+}
+
+/// Awaits an operation, and fails with [`io::ErrorKind::TimedOut`] if it takes longer than `limit`.
+async fn within<T>(
+    limit: Duration,
+    operation: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
+    timeout(limit, operation)
+        .await
+        .map_err(|_| io::ErrorKind::TimedOut)?
 }
 
 fn decode_response<A: prost::Message + Default>(
@@ -248,8 +250,8 @@ pub(super) fn decode<M: prost::Message + Default>(body: &[u8]) -> Result<M, Faul
 
 /// Creates openraft's client for each member.
 pub struct Network {
-    /// See [`Shared`].
-    pub shared: Rc<Shared>,
+    /// See [`ProtocolState`].
+    pub shared: Rc<ProtocolState>,
     /// The source of snapshots for members that need one.
     pub outbox: Outbox,
 }
@@ -270,7 +272,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 /// The RPC client for one other member.
 pub struct PeerClient {
     number: u64,
-    shared: Rc<Shared>,
+    shared: Rc<ProtocolState>,
     outbox: Outbox,
 }
 
@@ -299,7 +301,7 @@ impl PeerClient {
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let fence = &self.shared.fence;
         if !fence.allows_log(request.last_log_id)
-            || kind == RpcKind::Vote && !fence.allows_campaign(&request.vote)
+            || (kind == RpcKind::Vote && !fence.allows_campaign(&request.vote))
         {
             return Err(unreachable(&io::Error::other(
                 "this node's data directory is not confirmed yet",
@@ -323,7 +325,7 @@ impl PeerClient {
         vote: Vote,
         last: Option<crate::consensus::types::LogId>,
     ) -> io::Result<Vote> {
-        // A member that is down must not cost an export, or hold the log.
+        // Do not export a snapshot, or stop purging the log, for a member that is down.
         if !self.shared.peers.connected().contains(&self.number) {
             return Err(io::ErrorKind::NotConnected.into());
         }
@@ -348,7 +350,7 @@ impl PeerClient {
             if has_advanced {
                 tracing::warn!(%error, "the transfer of a snapshot to member {} was interrupted, and will resume", self.number);
             }
-            // openraft would try again with a later snapshot, and so from the beginning.
+            // Give up only after a long stall: openraft then starts again with a later snapshot.
             if failing_since.get_or_insert_with(now).elapsed() >= TRANSFER_STALL_TIMEOUT {
                 tracing::warn!(%error, "cannot send a snapshot to member {}: see its log", self.number);
                 return Err(error);
@@ -361,6 +363,27 @@ impl PeerClient {
         }
     }
 
+    /// Sends the chunk at `offset`, or for `None` an empty chunk that asks for the member's offset.
+    /// Returns the chunk's length and the future of its acknowledgement.
+    async fn send_chunk(
+        &self,
+        vote: Vote,
+        snapshot: &Outgoing,
+        offset: Option<u64>,
+    ) -> io::Result<(u64, BoxedLocal<io::Result<SnapshotAck>>)> {
+        let (chunk, bytes) = snapshot.chunk(vote, offset).await?;
+        let chunk = message(RpcKind::Snapshot, &chunk, &bytes);
+        let ack = send::<SnapshotAck>(
+            &*self.shared.peers,
+            self.number,
+            chunk,
+            RpcKind::SnapshotAck,
+            SNAPSHOT_TIMEOUT,
+        )
+        .await?;
+        Ok((bytes.len() as u64, ack))
+    }
+
     /// Asks for the member's offset and sends the chunks from there on, as many at a time as the member accepts. Clears `failing_since`
     /// whenever a chunk is acknowledged.
     async fn send_chunks(
@@ -369,19 +392,8 @@ impl PeerClient {
         snapshot: &Outgoing,
         failing_since: &mut Option<Instant>,
     ) -> io::Result<Vote> {
-        let send_chunk = async |offset| {
-            let (chunk, bytes) = snapshot.chunk(vote, offset).await?;
-            let chunk = message(RpcKind::Snapshot, &chunk, &bytes);
-            let ack = send::<SnapshotAck>(
-                &*self.shared.peers,
-                self.number,
-                chunk,
-                RpcKind::SnapshotAck,
-                SNAPSHOT_TIMEOUT,
-            );
-            Ok::<_, io::Error>((bytes.len() as u64, ack.await?))
-        };
-        let mut ack = send_chunk(None).await?.1.await?;
+        let (_, response) = self.send_chunk(vote, snapshot, None).await?;
+        let mut ack = response.await?;
         let mut next = ack.bytes.min(snapshot.length());
         let mut in_flight = VecDeque::new();
         loop {
@@ -391,7 +403,7 @@ impl PeerClient {
             while in_flight.len() < (ack.window as usize).clamp(1, SNAPSHOT_CHUNKS_IN_FLIGHT)
                 && next < snapshot.length()
             {
-                let (length, response) = send_chunk(Some(next)).await?;
+                let (length, response) = self.send_chunk(vote, snapshot, Some(next)).await?;
                 next += length;
                 in_flight.push_back((next, response));
                 engine::reach!("snapshot-chunks-pipelined", in_flight.len() > 1);
@@ -507,8 +519,8 @@ pub struct RaftHandle {
     pub group: Group,
     /// This node's log.
     pub wal: Wal,
-    /// See [`Shared`].
-    pub shared: Rc<Shared>,
+    /// See [`ProtocolState`].
+    pub shared: Rc<ProtocolState>,
 }
 
 impl RaftHandle {
@@ -691,7 +703,7 @@ impl RaftHandle {
 
 /// Counts an entry as unresolved until it is dropped.
 struct Admitted {
-    shared: Rc<Shared>,
+    shared: Rc<ProtocolState>,
     deadline: SteadyTime,
 }
 

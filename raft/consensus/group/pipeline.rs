@@ -15,22 +15,22 @@ use openraft::errors::RPCError;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
 
 use super::message::{Append, AppendReply, RpcKind};
-use super::network::{RPC_TIMEOUT, Shared, message, send, unreachable};
+use super::network::{ProtocolState, RPC_TIMEOUT, message, send, unreachable};
 use super::validate;
-use crate::consensus::types::{Entry, LogId, TypeConfig};
+use crate::consensus::types::{LogId, TypeConfig};
 use crate::consensus::wal::record::{MAX_PAYLOAD_BYTES, entry_bytes};
 use crate::limits::{APPEND_ENTRIES_MAX, APPENDS_IN_FLIGHT, ROUND_TRIP_PER_APPEND};
 
 // Entries that do not fit one message follow in the next.
 const _: () = assert!(MAX_PAYLOAD_BYTES <= LINK_BULK_BYTES);
 
-type Request = AppendEntriesRequest<TypeConfig>;
-type Response = BoxedLocal<io::Result<AppendEntriesResponse<TypeConfig>>>;
+type AppendRequest = AppendEntriesRequest<TypeConfig>;
+type PendingAppend = BoxedLocal<io::Result<AppendEntriesResponse<TypeConfig>>>;
 /// The result of one request, in the form that openraft expects.
 pub(super) type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 /// Returns the last entry that a member has if it accepts the request.
-pub(super) fn last_of(request: &Request) -> Option<LogId> {
+pub(super) fn last_of(request: &AppendRequest) -> Option<LogId> {
     request
         .entries
         .last()
@@ -39,20 +39,21 @@ pub(super) fn last_of(request: &Request) -> Option<LogId> {
 }
 
 /// Shortens a request to the entries that fit one message, and returns a request for the others.
-pub(super) fn split_append(request: &mut Request) -> Option<Request> {
+pub(super) fn split_append(request: &mut AppendRequest) -> Option<AppendRequest> {
     let mut bytes = 0;
-    let fits = |entry: &&Entry| {
+    let mut fitting = 0;
+    for entry in request.entries.iter().take(APPEND_ENTRIES_MAX) {
         bytes += entry_bytes(entry);
-        bytes <= LINK_BULK_BYTES
-    };
-    let fitting = request
-        .entries
-        .iter()
-        .take(APPEND_ENTRIES_MAX)
-        .take_while(fits)
-        .count();
-    let entries = Some(request.entries.split_off(fitting)).filter(|rest| !rest.is_empty())?;
-    Some(Request {
+        if bytes > LINK_BULK_BYTES {
+            break;
+        }
+        fitting += 1;
+    }
+    let entries = request.entries.split_off(fitting);
+    if entries.is_empty() {
+        return None;
+    }
+    Some(AppendRequest {
         entries,
         prev_log_id: last_of(request),
         vote: request.vote,
@@ -62,10 +63,10 @@ pub(super) fn split_append(request: &mut Request) -> Option<Request> {
 
 /// Sends a request that fits one message. Returns the future of its validated response.
 pub(super) async fn send_append(
-    shared: Rc<Shared>,
+    shared: Rc<ProtocolState>,
     member: u64,
-    request: Request,
-) -> io::Result<Response> {
+    request: AppendRequest,
+) -> io::Result<PendingAppend> {
     let (append, entries) = Append::encode(&request);
     let append = message(RpcKind::Append, &append, &entries);
     let sent = shared.steady_now();
@@ -87,11 +88,12 @@ pub(super) async fn send_append(
     }))
 }
 
-/// Sends the requests of `input` to a member, and returns their results. The stream ends after the first that is no success.
+/// Sends the requests of `input` to a member, and returns their results. The stream ends after the
+/// first request that does not succeed.
 pub(super) fn pipeline(
-    shared: Rc<Shared>,
+    shared: Rc<ProtocolState>,
     member: u64,
-    input: impl Stream<Item = Request> + Unpin,
+    input: impl Stream<Item = AppendRequest> + Unpin,
 ) -> impl Stream<Item = AppendResult> {
     let mut pipeline = Pipeline {
         shared,
@@ -104,12 +106,12 @@ pub(super) fn pipeline(
 }
 
 struct Pipeline<S> {
-    shared: Rc<Shared>,
+    shared: Rc<ProtocolState>,
     member: u64,
     /// `None` once it has ended, or a request has failed.
     input: Option<S>,
     /// The part of the last request that did not fit one message.
-    rest: Option<Request>,
+    rest: Option<AppendRequest>,
     in_flight: VecDeque<InFlight>,
 }
 
@@ -121,11 +123,11 @@ struct InFlight {
 
 enum Stage {
     /// A later request could still overtake it.
-    Sending(BoxedLocal<io::Result<Response>>),
-    Sent(Response),
+    Sending(BoxedLocal<io::Result<PendingAppend>>),
+    Sent(PendingAppend),
 }
 
-impl<S: Stream<Item = Request> + Unpin> Pipeline<S> {
+impl<S: Stream<Item = AppendRequest> + Unpin> Pipeline<S> {
     fn poll_result(&mut self, cx: &mut Context<'_>) -> Poll<Option<AppendResult>> {
         while self.poll_send(cx).is_ready() {}
         let (previous, last, response) = match self.in_flight.front_mut() {

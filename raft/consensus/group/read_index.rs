@@ -120,7 +120,8 @@ impl RaftHandle {
             .group
             .with_raft_state(|state| state.log_ids.last().copied())
             .await
-            .ok()??;
+            .ok()
+            .flatten()?;
         (last.leader_id == leader).then_some(last.index)
     }
 
@@ -161,12 +162,13 @@ impl RaftHandle {
             let mut confirmed = 0;
             for &voter in voters {
                 let answer = answers.get(&voter).copied().unwrap_or_default();
-                let has_confirmed = voter == self.id
-                    || witness
-                        .is_some_and(|witness| witness.member == voter && witness.leader <= leader)
-                    || (answer.round >= round
-                        && answer.leader.is_some_and(|voted| voted <= leader));
-                confirmed += usize::from(has_confirmed);
+                let is_witness = witness
+                    .is_some_and(|witness| witness.member == voter && witness.leader <= leader);
+                let has_answered =
+                    answer.round >= round && answer.leader.is_some_and(|voted| voted <= leader);
+                if voter == self.id || is_witness || has_answered {
+                    confirmed += 1;
+                }
             }
             has_quorum &= confirmed > voters.len() / 2;
         }
@@ -188,9 +190,11 @@ impl RaftHandle {
     /// Probes a voter, unless a probe of it is in flight.
     fn start_confirmation(&self, voter: u64) {
         let mut answers = self.shared.confirmations.voters.borrow_mut();
-        if std::mem::replace(&mut answers.entry(voter).or_default().is_probed_again, true) {
+        let answer = answers.entry(voter).or_default();
+        if answer.is_probed_again {
             return;
         }
+        answer.is_probed_again = true;
         drop(answers);
         let raft = self.clone();
         spawn_urgent(async move {

@@ -88,7 +88,7 @@ struct Receiver {
     index: u64,
     /// When it last made progress.
     advanced: Instant,
-    /// Has a second owner while the transfer runs.
+    /// The running transfer holds a clone, so the reference count shows whether it still runs.
     transfer: Rc<()>,
 }
 
@@ -124,7 +124,8 @@ impl Outbox {
                 receiver.advanced = now();
             }
             is_sending
-                || receiver.index < snapshot && receiver.advanced.elapsed() < TRANSFER_STALL_TIMEOUT
+                || (receiver.index < snapshot
+                    && receiver.advanced.elapsed() < TRANSFER_STALL_TIMEOUT)
         });
         receivers.values().map(|receiver| receiver.index).min()
     }
@@ -190,7 +191,6 @@ impl Incoming {
     /// # Errors
     /// The chunk's header is invalid, or the temporary file can't be created.
     pub async fn begin(chunk: &SnapshotChunk, dir: &std::path::Path) -> io::Result<Incoming> {
-        let invalid = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why.to_owned());
         if chunk.length > LENGTH_MAX {
             return Err(invalid("the snapshot's length exceeds the limit of 1 TiB"));
         }
@@ -233,4 +233,8 @@ impl Incoming {
     pub fn complete(&self) -> Option<(AppliedState, Spool)> {
         (self.received == self.length).then(|| (self.applied.clone(), self.rows.clone()))
     }
+}
+
+fn invalid(why: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, why.to_owned())
 }

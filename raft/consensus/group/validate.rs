@@ -43,8 +43,8 @@ pub fn sender(from: u64, is_leader: bool, vote: &Vote, id: Option<LogId>) -> io:
         vote.leader_id.node_id == from && vote.committed == is_leader,
         "the vote is not the sender's",
     )?;
-    let fits = |id: LogId| id.leader_id <= vote.leader_id && id.index < COUNTER_MAX;
-    require(id.is_none_or(fits), "a log id is out of range")
+    let is_in_range = id.is_none_or(|id| id.leader_id <= vote.leader_id && id.index < COUNTER_MAX);
+    require(is_in_range, "a log id is out of range")
 }
 
 /// Checks that a membership can form a quorum.

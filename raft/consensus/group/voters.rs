@@ -37,33 +37,37 @@ const fn voter_count(members: usize) -> usize {
 /// replace it. A new voter must be caught up, since commits will soon wait for it. `members` excludes joining and
 /// removed members.
 pub fn voters(members: &[Candidate<'_>], leader: u64) -> BTreeSet<u64> {
-    let eligible =
-        |member: &&Candidate<'_>| member.is_voter || member.caught_up || member.number == leader;
-    let mut remaining: Vec<&Candidate<'_>> = members.iter().filter(eligible).collect();
+    let mut remaining: Vec<&Candidate<'_>> = members
+        .iter()
+        .filter(|member| member.is_voter || member.caught_up || member.number == leader)
+        .collect();
     let mut chosen: Vec<&Candidate<'_>> = Vec::new();
     while chosen.len() < voter_count(members.len()) {
-        let order = |member: &Candidate<'_>| {
-            let in_zone = chosen.iter().filter(|other| other.zone == member.zone);
-            let on_host = in_zone
-                .clone()
-                .filter(|other| other.host == member.host)
-                .count();
-            (
-                member.number != leader,
-                member.is_out,
-                in_zone.count(),
-                on_host,
-                !member.is_voter,
-                !member.caught_up,
-                member.number,
-            )
-        };
-        let Some(at) = (0..remaining.len()).min_by_key(|at| order(remaining[*at])) else {
+        let best = (0..remaining.len()).min_by_key(|at| rank(remaining[*at], &chosen, leader));
+        let Some(at) = best else {
             break;
         };
         chosen.push(remaining.swap_remove(at));
     }
     chosen.iter().map(|member| member.number).collect()
+}
+
+/// Ranks a member as the next voter after those already `chosen`. The lowest rank is the best.
+fn rank(member: &Candidate<'_>, chosen: &[&Candidate<'_>], leader: u64) -> impl Ord + use<> {
+    let in_zone = chosen.iter().filter(|other| other.zone == member.zone);
+    let on_host = in_zone
+        .clone()
+        .filter(|other| other.host == member.host)
+        .count();
+    (
+        member.number != leader,
+        member.is_out,
+        in_zone.count(),
+        on_host,
+        !member.is_voter,
+        !member.caught_up,
+        member.number,
+    )
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 
-struct Shared<T> {
+struct Channel<T> {
     value: RefCell<T>,
     /// How often the value was set.
     version: Cell<u64>,
@@ -16,25 +16,27 @@ struct Shared<T> {
     waiting: RefCell<Vec<Waker>>,
 }
 
-impl<T> Shared<T> {
+impl<T> Channel<T> {
     fn wake(&self) {
         let waiting = std::mem::take(&mut *self.waiting.borrow_mut());
-        waiting.into_iter().for_each(Waker::wake);
+        for waker in waiting {
+            waker.wake();
+        }
     }
 }
 
 /// Sets the value.
-pub struct Sender<T>(Rc<Shared<T>>);
+pub struct Sender<T>(Rc<Channel<T>>);
 
 /// Reads the value and waits for changes.
 pub struct Receiver<T> {
-    shared: Rc<Shared<T>>,
+    shared: Rc<Channel<T>>,
     seen: u64,
 }
 
 /// Creates a channel that holds `initial`, marked as seen.
 pub fn channel<T>(initial: T) -> (Sender<T>, Receiver<T>) {
-    let shared = Rc::new(Shared {
+    let shared = Rc::new(Channel {
         value: RefCell::new(initial),
         version: Cell::new(0),
         senders: Cell::new(1),

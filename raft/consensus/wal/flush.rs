@@ -282,7 +282,9 @@ impl Wal {
                 return;
             };
             while state.segments.len() > 1 && state.segments[0].max_index <= purged.index {
-                state.spares.extend(state.segments.pop_front());
+                if let Some(segment) = state.segments.pop_front() {
+                    state.spares.push_back(segment);
+                }
             }
         }
         self.prepare_next();

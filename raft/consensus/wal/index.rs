@@ -39,6 +39,30 @@ pub enum Lookup {
     OnDisk(LogId, RecordLocation),
 }
 
+/// The indexes of the log's entries are not consecutive.
+#[derive(Debug)]
+pub enum IndexGap {
+    /// An entry does not follow the one before it.
+    Misplaced { index: u64, expected: u64 },
+    /// The entries between the last purged one and `first` are missing.
+    LateStart { first: u64, expected: u64 },
+}
+
+impl std::fmt::Display for IndexGap {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            IndexGap::Misplaced { index, expected } => {
+                write!(f, "found entry {index} where entry {expected} belongs")
+            }
+            IndexGap::LateStart { first, expected } => {
+                write!(f, "the log starts at entry {first}, not at {expected}")
+            }
+        }
+    }
+}
+
+impl std::error::Error for IndexGap {}
+
 fn bytes_of(entry: &Entry) -> usize {
     ENTRY_OVERHEAD_BYTES
         + match &entry.payload {
@@ -68,11 +92,14 @@ impl WalIndex {
 
     /// Returns the id of the entry at `index`, which may be the last purged entry.
     pub fn id_at(&self, index: u64) -> Option<LogId> {
-        let purged = self.purged.filter(|purged| purged.index == index);
-        let at = self
-            .first_index()
-            .and_then(|first| usize::try_from(index.checked_sub(first)?).ok());
-        purged.or_else(|| Some(self.slots.get(at?)?.log_id))
+        if let Some(purged) = self.purged
+            && purged.index == index
+        {
+            return Some(purged);
+        }
+        let offset = index.checked_sub(self.first_index()?)?;
+        let slot = self.slots.get(usize::try_from(offset).ok()?)?;
+        Some(slot.log_id)
     }
 
     fn first_index(&self) -> Option<u64> {
@@ -83,14 +110,13 @@ impl WalIndex {
     ///
     /// # Errors
     /// The entry does not follow the last entry.
-    pub fn push(&mut self, entry: Entry, location: Option<RecordLocation>) -> Result<(), String> {
+    pub fn push(&mut self, entry: Entry, location: Option<RecordLocation>) -> Result<(), IndexGap> {
         let index = entry.log_id.index;
         let expected = self.last().map_or(0, |last| last.index + 1);
         // After a restart the purge marker may be older than the first entry that is still kept.
-        if index != expected && !(self.slots.is_empty() && location.is_some() && index > expected) {
-            return Err(format!(
-                "found entry {index} where entry {expected} belongs"
-            ));
+        let may_skip_ahead = self.slots.is_empty() && location.is_some() && index > expected;
+        if index != expected && !may_skip_ahead {
+            return Err(IndexGap::Misplaced { index, expected });
         }
         self.slots.push_back(Slot {
             log_id: entry.log_id,
@@ -192,7 +218,7 @@ impl WalIndex {
     ///
     /// # Errors
     /// An entry does not follow the previous entry.
-    pub fn replay(&mut self, record: LogRecord, location: RecordLocation) -> Result<(), String> {
+    pub fn replay(&mut self, record: LogRecord, location: RecordLocation) -> Result<(), IndexGap> {
         match record {
             LogRecord::Entry(entry) => {
                 // From a segment that is due to be recycled: its entries are purged already.
@@ -216,14 +242,12 @@ impl WalIndex {
     ///
     /// # Errors
     /// Entries after the last purge are missing.
-    pub fn finish_replay(&mut self) -> Result<(), String> {
+    pub fn finish_replay(&mut self) -> Result<(), IndexGap> {
         let expected = self.purged.map_or(0, |purged| purged.index + 1);
         if let Some(first) = self.first_index()
             && first != expected
         {
-            return Err(format!(
-                "the log starts at entry {first}, not at {expected}"
-            ));
+            return Err(IndexGap::LateStart { first, expected });
         }
         // The commit marker may be ahead of entries whose batch was torn.
         let last = self.last();

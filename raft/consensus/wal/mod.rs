@@ -125,7 +125,8 @@ enum Queued {
     Waiter(Waiter),
 }
 
-struct State {
+/// The log's contents, its queue of writes, and its segments.
+struct LogState {
     index: WalIndex,
     pending: VecDeque<Queued>,
     /// The commit marker has changed since it was last written.
@@ -142,15 +143,16 @@ struct State {
     stats: WalStats,
 }
 
-impl State {
+impl LogState {
     fn push(&mut self, record: LogRecord) {
         self.pending.push_back(Queued::Record(record));
     }
 }
 
-struct Inner {
+/// What the clones of a [`Wal`] and its background tasks share.
+struct OpenLog {
     config: WalConfig,
-    state: RefCell<State>,
+    state: RefCell<LogState>,
     /// Notified when records or waiters are queued.
     work: Event,
     /// Notified when the preparation of the next segment ends.
@@ -168,7 +170,7 @@ struct Inner {
 
 /// The write-ahead log. Clones share it; it is confined to one core.
 #[derive(Clone)]
-pub struct Wal(Rc<Inner>);
+pub struct Wal(Rc<OpenLog>);
 
 impl Wal {
     /// Opens or creates the log in a directory. `on_fatal` is called once if the log fails.
@@ -194,7 +196,7 @@ impl Wal {
         }
         let next = next.into_iter().next();
         let next_id = last_id + 1 + u64::from(next.is_some());
-        let state = State {
+        let state = LogState {
             index: found.index,
             pending: VecDeque::new(),
             committed_dirty: false,
@@ -208,7 +210,7 @@ impl Wal {
             failed: None,
             stats: WalStats::default(),
         };
-        let inner = Inner {
+        let inner = OpenLog {
             config,
             state: RefCell::new(state),
             work: Event::new(),
@@ -347,7 +349,9 @@ impl Wal {
         let (sender, receiver) = oneshot();
         {
             let mut state = self.usable()?;
-            record.into_iter().for_each(|record| state.push(record));
+            if let Some(record) = record {
+                state.push(record);
+            }
             state
                 .pending
                 .push_back(Queued::Waiter(Waiter::Task(sender)));
@@ -359,7 +363,7 @@ impl Wal {
         }
     }
 
-    fn usable(&self) -> io::Result<std::cell::RefMut<'_, State>> {
+    fn usable(&self) -> io::Result<std::cell::RefMut<'_, LogState>> {
         let state = self.0.state.borrow_mut();
         match &state.failed {
             Some(why) => Err(io::Error::other(why.clone())),

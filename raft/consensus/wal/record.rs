@@ -170,12 +170,11 @@ pub fn frame(salt: u64, bytes: &[u8]) -> Option<(u64, usize)> {
     }
     let whole = bytes.get(..HEADER_BYTES + payload)?;
     let crc = u32::from_le_bytes(header[12..16].try_into().ok()?);
-    (checksum(salt, whole) == crc).then(|| {
-        (
-            u64::from_le_bytes(header[16..24].try_into().unwrap_or_default()),
-            whole.len(),
-        )
-    })
+    if checksum(salt, whole) != crc {
+        return None;
+    }
+    let sequence = u64::from_le_bytes(header[16..24].try_into().ok()?);
+    Some((sequence, whole.len()))
 }
 
 fn checksum(salt: u64, record: &[u8]) -> u32 {
@@ -278,13 +277,6 @@ impl<'a> Cursor<'a> {
 
 fn decode_payload(kind: u8, payload: &[u8]) -> Option<LogRecord> {
     let mut cursor = Cursor(payload);
-    let optional = |cursor: &mut Cursor<'_>| {
-        if cursor.0.is_empty() {
-            Some(None)
-        } else {
-            cursor.log_id().map(Some)
-        }
-    };
     let record = match kind {
         1 => LogRecord::Entry(take_entry(&mut cursor)?),
         2 => {
@@ -297,8 +289,10 @@ fn decode_payload(kind: u8, payload: &[u8]) -> Option<LogRecord> {
                 committed: cursor.byte()? != 0,
             })
         }
-        3 => LogRecord::Committed(optional(&mut cursor)?),
-        4 => LogRecord::Truncate(optional(&mut cursor)?),
+        3 if payload.is_empty() => LogRecord::Committed(None),
+        3 => LogRecord::Committed(Some(cursor.log_id()?)),
+        4 if payload.is_empty() => LogRecord::Truncate(None),
+        4 => LogRecord::Truncate(Some(cursor.log_id()?)),
         5 => LogRecord::Purge(cursor.log_id()?),
         _ => return None,
     };

@@ -209,7 +209,9 @@ impl Window {
                 return Ok(self.bytes.get(offset - self.start..).unwrap_or_default());
             }
             let part = self.file.read_at(end, READ_BYTES).await?;
-            self.len = if part.is_empty() { end } else { self.len };
+            if part.is_empty() {
+                self.len = end;
+            }
             self.bytes.extend_from_slice(&part);
         }
     }
@@ -299,7 +301,8 @@ async fn check_no_later_batch(
         let is_later = match found.salt {
             Some(salt) => frame(segment::salt(salt, id), bytes)
                 .is_some_and(|(sequence, _)| sequence > found.sequence),
-            // The log's very first segment, which was never recycled: only its first batch can be torn, one page.
+            // Without a salt, this is the log's first segment. It was never recycled, and its
+            // first batch fills one page, so any record after that page is from a later batch.
             None => at as u64 > HEADER_PAGE && starts_as_record(bytes),
         };
         if is_later {

@@ -60,7 +60,10 @@ pub fn path(directory: &Path, id: u64) -> PathBuf {
 pub fn id_of(path: &Path) -> Option<u64> {
     let name = path.file_name()?.to_str()?;
     let digits = name.strip_suffix(".wal")?;
-    (digits.len() == 16).then(|| u64::from_str_radix(digits, 16).ok())?
+    if digits.len() != 16 {
+        return None;
+    }
+    u64::from_str_radix(digits, 16).ok()
 }
 
 /// Returns the checksum salt for a segment's records. The log's salt is chosen when the log is created and kept secret,
@@ -100,15 +103,14 @@ pub fn parse_header(id: u64, page: &[u8]) -> Result<Option<Header>, &'static str
     let Some(fields) = page.get(..36) else {
         return Ok(None);
     };
-    let number = |at: usize| u64::from_le_bytes(fields[at..at + 8].try_into().unwrap_or_default());
-    if fields[..4] != MAGIC || number(8) != id {
+    if fields[..4] != MAGIC || u64_at(fields, 8) != id {
         return Ok(None);
     }
     let version = u16::from_le_bytes([fields[4], fields[5]]);
     let (log_salt, checked) = if version == VERSION_UNSALTED {
         (0, 24)
     } else {
-        (number(24), 32)
+        (u64_at(fields, 24), 32)
     };
     if fields[checked..checked + 4] != crc32c(&fields[..checked]).to_le_bytes() {
         return Ok(None);
@@ -117,9 +119,13 @@ pub fn parse_header(id: u64, page: &[u8]) -> Result<Option<Header>, &'static str
         return Err("was written by a later version of this program");
     }
     Ok(Some(Header {
-        first_sequence: number(16),
+        first_sequence: u64_at(fields, 16),
         log_salt,
     }))
+}
+
+fn u64_at(bytes: &[u8], offset: usize) -> u64 {
+    u64::from_le_bytes(bytes[offset..offset + 8].try_into().unwrap_or_default())
 }
 
 /// Overwrites a range with zeros.

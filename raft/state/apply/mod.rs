@@ -223,7 +223,9 @@ impl<R: Reader> Session<'_, R> {
                 }
                 self.applier.buckets.insert(name.to_owned(), record);
             }
-            None => drop(self.applier.buckets.remove(name)),
+            None => {
+                self.applier.buckets.remove(name);
+            }
         }
     }
 

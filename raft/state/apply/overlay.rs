@@ -51,32 +51,37 @@ impl<R: Reader> Reader for Overlay<'_, R> {
         if start >= end {
             return Ok(());
         }
-        let mut over = self
+        let mut changes = self
             .changes
             .range::<[u8], _>((Bound::Included(start), Bound::Excluded(end)))
             .peekable();
-        let mut broke = false;
+        let mut has_stopped = false;
         self.base
             .scan_with_tombstones(start, end, &mut |key, value| {
-                let mut hidden = false;
-                while let Some((k, change)) = over.next_if(|(k, _)| k.as_ref() <= key) {
-                    hidden = k.as_ref() == key;
+                let mut is_hidden = false;
+                while let Some((changed_key, change)) =
+                    changes.next_if(|(changed_key, _)| changed_key.as_ref() <= key)
+                {
+                    is_hidden = changed_key.as_ref() == key;
                     if let Some(value) = change
-                        && visit(k, value)?.is_break()
+                        && visit(changed_key, value)?.is_break()
                     {
-                        broke = true;
+                        has_stopped = true;
                         return Ok(ControlFlow::Break(()));
                     }
                 }
-                if !hidden && visit(key, value)?.is_break() {
-                    broke = true;
+                if !is_hidden && visit(key, value)?.is_break() {
+                    has_stopped = true;
                     return Ok(ControlFlow::Break(()));
                 }
                 Ok(ControlFlow::Continue(()))
             })?;
-        for (k, change) in over.take_while(|_| !broke) {
+        if has_stopped {
+            return Ok(());
+        }
+        for (changed_key, change) in changes {
             if let Some(value) = change
-                && visit(k, value)?.is_break()
+                && visit(changed_key, value)?.is_break()
             {
                 break;
             }

@@ -162,7 +162,7 @@ pub fn objects(
     let Some((entries, truncated)) = page else {
         return Ok(None);
     };
-    let next = entries.last().filter(|_| truncated).map(|last| match last {
+    let next = last_if_truncated(&entries, truncated).map(|last| match last {
         Listed::Row(object) => object.key.clone(),
         Listed::CommonPrefix(common) => common.clone(),
     });
@@ -200,7 +200,7 @@ pub fn versions(
     let Some((entries, truncated)) = page else {
         return Ok(None);
     };
-    let next = entries.last().filter(|_| truncated).map(|last| match last {
+    let next = last_if_truncated(&entries, truncated).map(|last| match last {
         Listed::Row(ListedVersion {
             key,
             version,
@@ -209,18 +209,21 @@ pub fn versions(
             // If the key has other versions, a `null` marker loses its position when that version is deleted or
             // replaced. An id does not.
             let is_lone_null = version.null_version && *is_latest && !ends_inside_key;
-            (
-                key.clone(),
-                Some(if is_lone_null {
-                    VersionMarker::Null
-                } else {
-                    VersionMarker::Id(version.version_id)
-                }),
-            )
+            let marker = if is_lone_null {
+                VersionMarker::Null
+            } else {
+                VersionMarker::Id(version.version_id)
+            };
+            (key.clone(), Some(marker))
         }
         Listed::CommonPrefix(common) => (common.clone(), None),
     });
     Ok(Some(Page { entries, next }))
+}
+
+/// Returns the entry after which the next page starts; `None` if this page is the last.
+fn last_if_truncated<T>(entries: &[T], truncated: bool) -> Option<&T> {
+    if truncated { entries.last() } else { None }
 }
 
 /// Returns the row key at which to resume after a version marker.
@@ -269,7 +272,7 @@ pub fn uploads(
     let Some((entries, truncated)) = page else {
         return Ok(None);
     };
-    let next = entries.last().filter(|_| truncated).map(|last| match last {
+    let next = last_if_truncated(&entries, truncated).map(|last| match last {
         Listed::Row(upload) => (upload.key.clone(), Some(upload.upload_id)),
         Listed::CommonPrefix(common) => (common.clone(), None),
     });
@@ -346,10 +349,10 @@ pub fn buckets(
                 Ok(ControlFlow::Continue(()))
             })?;
     }
-    Ok(cursor
-        .resume
-        .is_none()
-        .then(|| (std::mem::take(found), truncated)))
+    if cursor.resume.is_some() {
+        return Ok(None);
+    }
+    Ok(Some((std::mem::take(found), truncated)))
 }
 
 /// What to do with a row.
@@ -455,10 +458,10 @@ impl BucketScan<'_> {
                 Ok(ControlFlow::Continue(()))
             })?;
         }
-        Ok(cursor
-            .resume
-            .is_none()
-            .then(|| (std::mem::take(entries), truncated)))
+        if cursor.resume.is_some() {
+            return Ok(None);
+        }
+        Ok(Some((std::mem::take(entries), truncated)))
     }
 }
 

@@ -128,10 +128,11 @@ impl Census {
     /// Counts the blobs of the groups that match.
     pub fn count(&self, matches: impl Fn(&Group) -> bool) -> BlobCount {
         let mut sum = BlobCount::default();
-        self.groups
-            .iter()
-            .filter(|(group, _)| matches(group))
-            .for_each(|(_, count)| sum += *count);
+        for (group, count) in &self.groups {
+            if matches(group) {
+                sum += *count;
+            }
+        }
         sum
     }
 }
@@ -147,9 +148,9 @@ pub fn depends_on(
     exists: impl Fn(DriveId) -> bool,
     available: impl Fn(DriveId) -> bool,
 ) -> bool {
-    let holders = || group.drives.iter().copied().filter(|drive| exists(*drive));
-    holders().count() >= group.profile.k.into()
-        && holders().any(&leaving)
+    let mut holders = group.drives.iter().copied().filter(|drive| exists(*drive));
+    holders.clone().count() >= group.profile.k.into()
+        && holders.any(&leaving)
         && group.margin(|drive| !leaving(drive) && exists(drive) && available(drive)) < 0
 }
 
@@ -161,10 +162,10 @@ pub(crate) fn depends_on_legacy(
     available: impl Fn(DriveId) -> bool,
 ) -> bool {
     if group.margin(&exists) < 0 {
-        let drives = || group.drives.iter().copied().filter(|drive| exists(*drive));
-        return drives().count() >= group.profile.k.into()
-            && drives().any(&leaving)
-            && !drives().all(&available);
+        let mut holders = group.drives.iter().copied().filter(|drive| exists(*drive));
+        return holders.clone().count() >= group.profile.k.into()
+            && holders.clone().any(&leaving)
+            && !holders.all(&available);
     }
     group.intact().any(&leaving)
         && group.margin(|drive| !leaving(drive) && exists(drive) && available(drive)) < 0
@@ -281,13 +282,15 @@ impl SharedCensus {
                 .range(Group::first_of(partition)..)
                 .enumerate()
             {
-                if std::mem::replace(&mut last, group.partition) != group.partition
-                    && seen >= GROUPS_PER_TURN
-                {
+                let starts_partition = group.partition != last;
+                last = group.partition;
+                if starts_partition && seen >= GROUPS_PER_TURN {
                     next = Some(group.partition);
                     break;
                 }
-                groups.extend(wanted(group.partition).then(|| (group.clone(), *count)));
+                if wanted(group.partition) {
+                    groups.push((group.clone(), *count));
+                }
             }
             for (group, count) in groups {
                 visit(group, count);

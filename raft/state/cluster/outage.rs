@@ -1,19 +1,21 @@
 //! Adds up the time for which a node or a drive has been down, to decide when it is marked out. Pure.
 //!
-//! Time up works the total off at half the pace, so a part that flaps is marked out if it is down for more than a third of the
-//! time. The leader saves the total in the member's record, from which its successor goes on.
+//! Downtime adds to the total, and uptime subtracts from it at half that rate. A node or drive that
+//! flaps is therefore marked out if it is down for more than a third of the time. The leader saves
+//! the total in the member's record, and the next leader resumes from there.
 
 use std::time::Duration;
 
 use engine::io::Instant;
 
-/// Time up takes this many times as long to work off as time down takes to add up.
+/// Seconds of uptime that cancel one second of downtime.
 const RECOVERY_FACTOR: u32 = 2;
-/// The total is saved when it has changed by one part in this many of the out delay.
+/// The total is saved when it has changed by the out delay divided by this number.
 const SAVES_PER_DELAY: u32 = 20;
-/// It is not saved more precisely than this, because each save makes all nodes plan again.
+/// Smaller changes are not saved, because each save makes all nodes plan again.
 const LEAST_SAVED_CHANGE: Duration = Duration::from_secs(2);
-/// A part is marked out only after it was seen down for this long: a new leader has not heard from anybody yet.
+/// A node or drive is marked out only after it was seen down for this long, because a new leader
+/// has not heard from any member yet.
 const LEAST_OUTAGE: Duration = Duration::from_secs(3);
 /// A longer gap between two observations counts as this much, because the observer was paused.
 const LONGEST_STEP: Duration = Duration::from_secs(5);
@@ -29,7 +31,7 @@ pub enum Observation {
     Out,
 }
 
-/// The time down of one node or drive.
+/// The accumulated downtime of one node or drive.
 #[derive(Clone, Copy, Debug)]
 pub struct OutageClock {
     total: Duration,
@@ -39,7 +41,7 @@ pub struct OutageClock {
 }
 
 impl OutageClock {
-    /// Goes on from a saved total.
+    /// Resumes from a saved total.
     pub fn resume(saved_ms: u64, now: Instant) -> OutageClock {
         OutageClock {
             total: Duration::from_millis(saved_ms),
@@ -60,12 +62,12 @@ impl OutageClock {
         self.total = match observation {
             Observation::Up => self.total.saturating_sub(step / RECOVERY_FACTOR),
             Observation::Down => self.total + step,
-            // A part that returns may restart once more without being marked out at once.
+            // Half the delay, so that it can restart once after returning without being marked out.
             Observation::Out => delay / 2,
         };
     }
 
-    /// Whether the part is to be marked out.
+    /// Whether the node or drive should be marked out.
     pub fn is_overdue(&self, delay: Duration) -> bool {
         self.total > delay && self.current >= LEAST_OUTAGE.min(delay)
     }

@@ -77,7 +77,7 @@ const TABLE_BYTES: u64 = 16 * MIB;
 /// Rows per batch while all rows are being replaced.
 const REPLACE_ROWS: usize = 1024;
 
-/// Is told of each [`Error::StoreDamaged`] that a read finds, on the reading thread.
+/// Called with each [`Error::StoreDamaged`] that a read finds, on the reading thread.
 pub type OnDamage = Arc<dyn Fn(&Error) + Send + Sync>;
 
 /// The store on disk.
@@ -226,11 +226,10 @@ impl FjallKv {
         for row in rows {
             let (key, value) = row?;
             if key == APPLIED {
-                &mut applied
+                applied.put(key, value);
             } else {
-                &mut batch
+                batch.put(key, value);
             }
-            .put(key, value);
             if batch.changes.len() == REPLACE_ROWS {
                 self.write_to(new, std::mem::take(&mut batch))?;
             }
@@ -280,25 +279,26 @@ fn generation_of(name: &str) -> Option<u64> {
         .map_or(Some(0), |(_, generation)| generation.parse().ok())
 }
 
+fn keyspace_options() -> KeyspaceCreateOptions {
+    KeyspaceCreateOptions::default()
+        .max_memtable_size(WRITE_BUFFER_BYTES)
+        .compaction_strategy(Arc::new(
+            Leveled::default().with_table_target_size(TABLE_BYTES),
+        ))
+        .index_block_pinning_policy(PinningPolicy::new([true, false]))
+        .filter_block_pinning_policy(PinningPolicy::new([true, false]))
+        .index_block_partitioning_policy(PartitioningPolicy::new([false, true]))
+        .filter_block_partitioning_policy(PartitioningPolicy::new([false, true]))
+        .data_block_restart_interval_policy(RestartIntervalPolicy::all(16))
+}
+
 impl Keyspaces {
     fn open(database: &Database, generation: u64) -> Result<Keyspaces> {
-        let options = || {
-            KeyspaceCreateOptions::default()
-                .max_memtable_size(WRITE_BUFFER_BYTES)
-                .compaction_strategy(Arc::new(
-                    Leveled::default().with_table_target_size(TABLE_BYTES),
-                ))
-                .index_block_pinning_policy(PinningPolicy::new([true, false]))
-                .filter_block_pinning_policy(PinningPolicy::new([true, false]))
-                .index_block_partitioning_policy(PartitioningPolicy::new([false, true]))
-                .filter_block_partitioning_policy(PartitioningPolicy::new([false, true]))
-                .data_block_restart_interval_policy(RestartIntervalPolicy::all(16))
-        };
         let versions = database
-            .keyspace(&name_of("versions", generation), options)
+            .keyspace(&name_of("versions", generation), keyspace_options)
             .map_err(store_error)?;
         let others = database
-            .keyspace(&name_of("others", generation), options)
+            .keyspace(&name_of("others", generation), keyspace_options)
             .map_err(store_error)?;
         Ok(Keyspaces {
             generation,

@@ -12,11 +12,11 @@ type Rows = BTreeMap<Slice, Slice>;
 /// Rows in a map. Snapshots share the map; a write while a snapshot is held copies it.
 #[derive(Default)]
 pub struct MemoryKv {
-    state: Mutex<State>,
+    state: Mutex<Contents>,
 }
 
 #[derive(Default)]
-struct State {
+struct Contents {
     rows: Arc<Rows>,
     persisted: Arc<Rows>,
     /// Batches written since `persisted` was taken, oldest first.
@@ -42,7 +42,7 @@ impl MemoryKv {
             apply_batch(&mut rows, batch);
         }
         Self {
-            state: Mutex::new(State {
+            state: Mutex::new(Contents {
                 persisted: rows.clone(),
                 rows,
                 pending: Vec::new(),
@@ -54,7 +54,7 @@ impl MemoryKv {
     pub fn fork(&self) -> Self {
         let rows = self.state().rows.clone();
         Self {
-            state: Mutex::new(State {
+            state: Mutex::new(Contents {
                 persisted: rows.clone(),
                 rows,
                 pending: Vec::new(),
@@ -62,7 +62,7 @@ impl MemoryKv {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, Contents> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

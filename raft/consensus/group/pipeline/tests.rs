@@ -73,13 +73,13 @@ fn with_member(round_trip: Duration, test: impl AsyncFnOnce(&Member, &dyn Fn(u64
         )
         .expect("opens");
         let progress = Arc::new(crate::consensus::feed::Progress::new(1));
-        let shared = Shared::new(member.clone(), Arc::default(), progress, fence, 1);
+        let shared = ProtocolState::new(member.clone(), Arc::default(), progress, fence, 1);
         let (queue, requests) = flume::unbounded();
         let request = |index| {
             let vote = Vote::new_committed(1, 1);
             let prev_log_id = Some(log_id(1, 1, index));
             queue
-                .send(Request {
+                .send(AppendRequest {
                     vote,
                     prev_log_id,
                     entries: Vec::new(),

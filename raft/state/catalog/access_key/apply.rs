@@ -58,11 +58,10 @@ impl<R: Reader> Session<'_, R> {
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
         let ChangeKey { name, old, mut new } = command;
-        if name.len() > 128
-            || new
-                .as_ref()
-                .is_some_and(|new| new.name != name || new.check().is_err())
-        {
+        let is_invalid = new
+            .as_ref()
+            .is_some_and(|new| new.name != name || new.check().is_err());
+        if name.len() > 128 || is_invalid {
             return Ok(Outcome::InvalidRecord);
         }
         let row = key::credential(&name);

@@ -23,7 +23,7 @@ impl<R: Reader> Session<'_, R> {
         if !self.is_current(&authority, &kind)? {
             return Ok(Outcome::Stale(Box::new(kind)));
         }
-        // As for a retention, one wrong clock does not decide.
+        // As for a retention, a quorum of clocks must have passed the expiry.
         if authority
             .expires_ms
             .is_some_and(|expires_ms| expires_ms <= self.passed_ms)
@@ -59,7 +59,8 @@ impl<R: Reader> Session<'_, R> {
         Ok(!self.has_changed(bucket, authority.bucket)?)
     }
 
-    /// Whether a bucket has another access version. A bucket that does not exist forbids nothing: a write to it fails by itself.
+    /// Whether a bucket's access version differs from `version`. False if the bucket does not
+    /// exist, because a write to it is refused anyway.
     fn has_changed(&mut self, bucket: &str, version: Option<Bytes16>) -> Result<bool> {
         Ok(self
             .bucket_record(bucket)?

@@ -35,24 +35,24 @@ impl<R: Reader> Session<'_, R> {
             ownership,
             grants,
         } = command;
-        let default = match read::settings(&self.rows)?.acls_by_default {
-            true => Ownership::BucketOwnerPreferred,
-            false => Ownership::BucketOwnerEnforced,
+        let default = if read::settings(&self.rows)?.acls_by_default {
+            Ownership::BucketOwnerPreferred
+        } else {
+            Ownership::BucketOwnerEnforced
         };
         let ownership = ownership.unwrap_or(default.into());
         let versioning = if object_lock {
             Versioning::Enabled
         } else {
             Versioning::Unversioned
-        }
-        .into();
+        };
         let object_lock = object_lock.then(BucketLock::default);
         let created_ms = self.now_ms;
         let record = BucketRecord {
             name: name.clone(),
             created_ms,
             owner,
-            versioning,
+            versioning: versioning.into(),
             object_lock,
             tags,
             ownership,
@@ -95,17 +95,15 @@ impl<R: Reader> Session<'_, R> {
                 return Ok(Outcome::InvalidRecord);
             }
             Setting::ObjectLock(lock) => bucket.object_lock = Some(lock),
-            Setting::Tags(tags) => bucket.tags = Some(tags).filter(|tags| !tags.all.is_empty()),
+            Setting::Tags(tags) => bucket.tags = (!tags.all.is_empty()).then_some(tags),
             Setting::EncryptionConfigured(on) => bucket.encryption_configured = on,
             Setting::DeleteFence(fence) => {
                 bucket.delete_fence = bucket.delete_fence.or(Some(fence))
             }
-            Setting::Policy(policy) => {
-                bucket.policy = Some(policy).filter(|policy| !policy.is_empty())
-            }
-            Setting::Cors(cors) => bucket.cors = Some(cors).filter(|cors| !cors.rules.is_empty()),
-            Setting::Lifecycle(rules) => {
-                bucket.lifecycle = Some(rules).filter(|it| !it.rules.is_empty())
+            Setting::Policy(policy) => bucket.policy = (!policy.is_empty()).then_some(policy),
+            Setting::Cors(cors) => bucket.cors = (!cors.rules.is_empty()).then_some(cors),
+            Setting::Lifecycle(lifecycle) => {
+                bucket.lifecycle = (!lifecycle.rules.is_empty()).then_some(lifecycle)
             }
             Setting::PublicAccessBlock(block) => bucket.public_access_block = Some(block),
             Setting::NoPublicAccessBlock(_) => bucket.public_access_block = None,
@@ -194,26 +192,23 @@ impl<R: Reader> Session<'_, R> {
         let mut rows = Vec::new();
         let mut blobs = Vec::new();
         let mut ended = Vec::new();
-        let mut visit = |row: &[u8], value: &[u8]| {
-            match key::decode(row)? {
-                RowKey::Part(..) => blobs.push(PartRecord::from_row(value)?.blob),
-                RowKey::Upload(_, upload_id) => ended.push(Change::Upload {
-                    upload_id,
-                    open: false,
-                }),
-                _ => {}
-            }
-            rows.push(row.to_vec());
-            let enough = rows.len() > MAX_UPLOAD_ROWS_OF_DELETED_BUCKET;
-            Ok(if enough {
-                ControlFlow::Break(())
-            } else {
-                ControlFlow::Continue(())
-            })
-        };
         for prefix in &uploads {
             self.rows
-                .scan(prefix, &key::prefix_end(prefix), &mut visit)?;
+                .scan(prefix, &key::prefix_end(prefix), &mut |row, value| {
+                    match key::decode(row)? {
+                        RowKey::Part(..) => blobs.push(PartRecord::from_row(value)?.blob),
+                        RowKey::Upload(_, upload_id) => ended.push(Change::Upload {
+                            upload_id,
+                            open: false,
+                        }),
+                        _ => {}
+                    }
+                    rows.push(row.to_vec());
+                    if rows.len() > MAX_UPLOAD_ROWS_OF_DELETED_BUCKET {
+                        return Ok(ControlFlow::Break(()));
+                    }
+                    Ok(ControlFlow::Continue(()))
+                })?;
         }
         if rows.len() > MAX_UPLOAD_ROWS_OF_DELETED_BUCKET {
             return Ok(Outcome::BucketNotEmpty);

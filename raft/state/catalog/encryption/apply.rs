@@ -26,12 +26,11 @@ impl<R: Reader> Session<'_, R> {
         let Some(EncryptionRecord { master, .. }) = self.encryption()? else {
             return Ok(true);
         };
-        let is_fine = |blob: &BlobRecord| {
+        Ok(blobs.iter().all(|blob| {
             blob.key
                 .as_ref()
                 .is_some_and(|key| key.by_client || key.by == master)
-        };
-        Ok(blobs.iter().all(is_fine))
+        }))
     }
 
     /// Enables encryption, starts a rotation to a new master key, or retires the previous master key. Refused if the

@@ -114,7 +114,10 @@ impl<R: Reader> Session<'_, R> {
         let mut since_ms = None;
         let mut newer = 0;
         for _ in 0..NEWER_VERSIONS_MAX {
-            let Some(id) = next.filter(|_| since_ms.is_none() || newer < enough) else {
+            if since_ms.is_some() && newer >= enough {
+                break;
+            }
+            let Some(id) = next else {
                 break;
             };
             let Some(successor) = self.record::<VersionRecord>(&name.version(id))? else {

@@ -9,7 +9,7 @@ pub struct Lifecycle {
     /// Its rules.
     #[prost(message, repeated, tag = "1")]
     pub rules: Vec<LifecycleRule>,
-    /// A random number that tells it from the bucket's earlier configurations.
+    /// A random number that distinguishes it from the bucket's earlier configurations.
     #[prost(fixed64, tag = "2")]
     pub revision: u64,
     /// The client chose `varies_by_storage_class` as the default minimum size for transitions. Only reported back.
@@ -93,7 +93,8 @@ impl LifecycleRule {
     }
 
     fn matches(&self, version: &VersionRecord) -> bool {
-        if version.is_delete_marker() && self.larger_than.or(self.smaller_than).is_some() {
+        let filters_by_size = self.larger_than.is_some() || self.smaller_than.is_some();
+        if version.is_delete_marker() && filters_by_size {
             return false;
         }
         self.larger_than.is_none_or(|bound| version.size > bound)
@@ -111,10 +112,11 @@ impl LifecycleRule {
         match position {
             Position::Current { .. } if !version.is_delete_marker() => by_age.or(self.date_ms),
             Position::Current { is_only: true } if self.removes_markers == Some(true) => Some(0),
-            Position::Current { is_only } => by_age.filter(|_| is_only),
+            Position::Current { is_only: true } => by_age,
+            Position::Current { is_only: false } => None,
             Position::Noncurrent { since_ms, newer } => {
-                let is_excess = self.noncurrent_days.or(self.noncurrent_kept).is_some()
-                    && newer >= self.noncurrent_kept.unwrap_or(0);
+                let has_action = self.noncurrent_days.is_some() || self.noncurrent_kept.is_some();
+                let is_excess = has_action && newer >= self.noncurrent_kept.unwrap_or(0);
                 is_excess.then(|| after_days(since_ms, self.noncurrent_days.unwrap_or(0)))
             }
         }

@@ -28,7 +28,7 @@ impl<R: Reader> Session<'_, R> {
             return true;
         };
         let keeps_it = new.is_some_and(|new| new.mode == old.mode && new.until_ms >= old.until_ms);
-        keeps_it || old.mode() == LockMode::Governance && bypasses_governance
+        keeps_it || (old.mode() == LockMode::Governance && bypasses_governance)
     }
 
     /// Returns the lock for a new object: `own`, plus the bucket's default retention if `own` has no retention.
@@ -37,9 +37,10 @@ impl<R: Reader> Session<'_, R> {
         bucket: &BucketRecord,
         own: Option<ObjectLock>,
     ) -> Option<ObjectLock> {
-        let default = bucket.object_lock.and_then(|lock| lock.default);
-        let Some(default) = default.filter(|_| own.is_none_or(|own| own.retention.is_none()))
-        else {
+        if own.is_some_and(|own| own.retention.is_some()) {
+            return own;
+        }
+        let Some(default) = bucket.object_lock.and_then(|lock| lock.default) else {
             return own;
         };
         let retention = Some(Retention {

@@ -62,7 +62,6 @@ impl DefaultRetention {
         const DAY_MS: u64 = 24 * 60 * 60 * 1000;
         /// Days from 0000-03-01 to 1970-01-01. Years are counted from 1 March, so that the leap day comes last.
         const EPOCH_DAY: u64 = 719_468;
-        let first_day = |year: u64| 365 * year + year / 4 - year / 100 + year / 400;
         let day = start_ms / DAY_MS + EPOCH_DAY;
         let estimate = day * 400 / first_day(400);
         let year = estimate + u64::from(first_day(estimate + 1) <= day);
@@ -92,6 +91,11 @@ impl BucketLock {
             Ok(())
         }
     }
+}
+
+/// Returns the number of days from 0000-03-01 to 1 March of `year`.
+fn first_day(year: u64) -> u64 {
+    365 * year + year / 4 - year / 100 + year / 400
 }
 
 fn check_mode(mode: i32) -> Result<(), &'static str> {

@@ -140,7 +140,8 @@ impl<R: Reader> Session<'_, R> {
 
     /// Completes an upload. A refusal releases no blobs and leaves the upload unchanged, so that the client can retry.
     ///
-    /// A refusal can be repeated without end, so it reads only the listed parts. The others are read once, when they are released.
+    /// A client can repeat a refused command indefinitely, so the checks read only the listed
+    /// parts. The other parts are read once, when they are released.
     pub(crate) fn complete_upload(
         &mut self,
         command: &CompleteUpload,
@@ -168,7 +169,7 @@ impl<R: Reader> Session<'_, R> {
             Ok(version) => version,
             Err(refused) => return Ok(refused),
         };
-        // The parts are counted already.
+        // The parts' bytes already count towards the quota.
         if !self.object_fits_quota(&command.bucket, 0, state.replaced()) {
             return Ok(Outcome::QuotaExceeded);
         }
@@ -187,7 +188,8 @@ impl<R: Reader> Session<'_, R> {
         let Some(row) = read::completed_row(&self.rows, name, command.upload_id)? else {
             return Ok(Outcome::NoSuchUpload);
         };
-        // A short list must not make apply load a long one.
+        // Refuse before loading the blobs if the version has more of them than the command lists,
+        // so that a small command cannot make apply read 10,000 rows.
         let past_the_list = name.version_part(
             row.version_id,
             u16::try_from(command.parts.len()).unwrap_or(u16::MAX),
@@ -295,17 +297,25 @@ impl CompleteUpload {
 
 /// Whether a Complete of the version's upload describes exactly this version.
 fn matches_version(command: &CompleteUpload, version: &VersionRecord) -> bool {
-    let same = |(part, blob): (&CompletedPart, &BlobRecord)| {
-        part.number == blob.part_number
-            && Some(part.md5) == blob.md5
-            && (part.checksum.is_empty() || part.checksum == blob.checksum)
-    };
-    command.parts.len() == version.blobs.len()
-        && command.parts.iter().zip(&version.blobs).all(same)
+    let same_parts = command.parts.len() == version.blobs.len()
         && command
-            .expected_size
-            .is_none_or(|size| size == version.size)
-        && (command.expected_checksum.is_none() || command.expected_checksum == version.checksum)
+            .parts
+            .iter()
+            .zip(&version.blobs)
+            .all(|(part, blob)| matches_blob(part, blob));
+    let same_size = command
+        .expected_size
+        .is_none_or(|size| size == version.size);
+    let same_checksum =
+        command.expected_checksum.is_none() || command.expected_checksum == version.checksum;
+    same_parts && same_size && same_checksum
+}
+
+/// Whether a part that the client has listed describes this blob of a version.
+fn matches_blob(part: &CompletedPart, blob: &BlobRecord) -> bool {
+    part.number == blob.part_number
+        && Some(part.md5) == blob.md5
+        && (part.checksum.is_empty() || part.checksum == blob.checksum)
 }
 
 /// Assembles the version from the chosen parts.

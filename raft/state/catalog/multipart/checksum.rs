@@ -9,7 +9,10 @@ pub(crate) type PartChecksum<'a> = (&'a [u8], u64);
 
 /// Returns the object's checksum; `None` if S3 does not support this algorithm and type, or a part lacks a checksum.
 pub(crate) fn combine(spec: ChecksumSpec, parts: &[PartChecksum<'_>]) -> Option<Checksum> {
-    let algorithm = spec.algorithm().filter(|_| spec.is_supported())?;
+    if !spec.is_supported() {
+        return None;
+    }
+    let algorithm = spec.algorithm()?;
     let mut sums = Vec::with_capacity(parts.len());
     for &(value, size) in parts {
         sums.push((hash::Checksum::new(algorithm, value)?, size));

@@ -43,9 +43,10 @@ impl<R: Reader> Session<'_, R> {
             engine::reach!("condition-failed-at-commit");
             return Ok(self.refuse(outcome, &version.blobs, changes));
         }
-        if precondition.is_some_and(|precondition| precondition.keeps_version_id)
-            && !(record.versioning() == Versioning::Enabled && state.precedes(version.version_id))
-        {
+        let must_keep_id = precondition.is_some_and(|precondition| precondition.keeps_version_id);
+        let can_keep_id =
+            record.versioning() == Versioning::Enabled && state.precedes(version.version_id);
+        if must_keep_id && !can_keep_id {
             return Ok(self.refuse(Outcome::VersionIdUnusable, &version.blobs, changes));
         }
         if version.lock.is_some() && record.object_lock.is_none() {
@@ -181,9 +182,7 @@ impl<R: Reader> Session<'_, R> {
         match change {
             VersionChange::Grants(1..) if !bucket.has_acls() => return Ok(Outcome::AclsDisabled),
             VersionChange::Grants(grants) => version.grants = grants,
-            VersionChange::Tags(tags) => {
-                version.tags = Some(tags).filter(|tags| !tags.all.is_empty())
-            }
+            VersionChange::Tags(tags) => version.tags = (!tags.all.is_empty()).then_some(tags),
             _ if bucket.object_lock.is_none() => return Ok(Outcome::NoObjectLock),
             VersionChange::Retention(ChangeRetention {
                 retention,

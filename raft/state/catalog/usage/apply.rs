@@ -22,7 +22,8 @@ impl Usages {
     fn change(&mut self, bucket: &str, change: impl FnOnce(&mut UsageRecord)) {
         if let Some((record, is_changed)) = self.known.get_mut(bucket) {
             change(record);
-            if !std::mem::replace(is_changed, true) {
+            if !*is_changed {
+                *is_changed = true;
                 self.changed.push(bucket.to_owned());
             }
         }
@@ -121,7 +122,7 @@ impl<R: Reader> Session<'_, R> {
         self.fits_quota(
             bucket,
             replaced.is_none().into(),
-            bytes.saturating_sub(replaced.map_or(0, |it| it.size)),
+            bytes.saturating_sub(replaced.map_or(0, |version| version.size)),
         )
     }
 
@@ -132,7 +133,9 @@ impl<R: Reader> Session<'_, R> {
         self.applier.usages.change(&command.bucket, |record| {
             record.quota.bytes = command.quota_bytes.unwrap_or(record.quota.bytes);
             record.quota.objects = command.quota_objects.unwrap_or(record.quota.objects);
-            if let Some(initial) = command.initial.filter(|_| !record.is_counted) {
+            if !record.is_counted
+                && let Some(initial) = command.initial
+            {
                 record.usage = record.usage.combine(initial, u64::wrapping_add);
                 record.is_counted = true;
             }

@@ -46,7 +46,8 @@ pub struct Quota {
 /// A bucket's usage and quota.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct UsageRecord {
-    /// The usage, or unless `is_counted` is set, its change since the cluster began to track usage.
+    /// The usage. Until `is_counted` is set, only its change since the cluster began to track
+    /// usage.
     #[prost(message, required, tag = "1")]
     pub usage: Usage,
     /// Unset for a bucket from generation 5, until a job has counted its contents.
@@ -60,12 +61,17 @@ pub struct UsageRecord {
 impl UsageRecord {
     /// Whether the quota allows this growth. A write that adds nothing is allowed even above the quota.
     pub fn allows(&self, objects: u64, bytes: u64) -> bool {
-        let fits =
-            |used: u64, more, limit| more == 0 || limit == 0 || used.saturating_add(more) <= limit;
-        !self.is_counted
-            || fits(self.usage.objects, objects, self.quota.objects)
-                && fits(self.usage.bytes(), bytes, self.quota.bytes)
+        if !self.is_counted {
+            return true;
+        }
+        fits(self.usage.objects, objects, self.quota.objects)
+            && fits(self.usage.bytes(), bytes, self.quota.bytes)
     }
+}
+
+/// Whether `more` may be added to `used` under a `limit`, which is 0 for none.
+fn fits(used: u64, more: u64, limit: u64) -> bool {
+    more == 0 || limit == 0 || used.saturating_add(more) <= limit
 }
 
 impl Record for UsageRecord {

@@ -96,14 +96,15 @@ impl<R: Reader> Session<'_, R> {
             imported_ms: Some(*modified_ms),
             ..self.key_state(name, versioning)?
         };
-        let newest = state
-            .newest
-            .as_ref()
-            .map(|newest| match newest.null_version {
-                true => Selector::Null(true),
-                false => Selector::Id(newest.version_id),
-            });
-        let refused = if newest != *follows || versioning == Versioning::Unversioned && !is_null {
+        let newest = state.newest.as_ref().map(|newest| {
+            if newest.null_version {
+                Selector::Null(true)
+            } else {
+                Selector::Id(newest.version_id)
+            }
+        });
+        let lacks_versioning = versioning == Versioning::Unversioned && !is_null;
+        let refused = if newest != *follows || lacks_versioning {
             Some(Outcome::PreconditionFailed)
         } else if state
             .replaced()
@@ -202,10 +203,9 @@ impl<R: Reader> Session<'_, R> {
         version.has_blob_list = version.blobs.len() > 1;
         if !version.has_blob_list {
             self.rows.put(name.newest(), version.to_row());
-            version
-                .blobs
-                .iter()
-                .for_each(|blob| self.index_blob(name.version(version.version_id), blob));
+            for blob in &version.blobs {
+                self.index_blob(name.version(version.version_id), blob);
+            }
             return version;
         }
         let blobs = std::mem::take(&mut version.blobs);
@@ -318,7 +318,7 @@ impl<R: Reader> Session<'_, R> {
         let Some(newer_id) = version.newer else {
             return Ok(());
         };
-        // Where linked rows meet unlinked ones, this scans once.
+        // This scans only if the row has no valid link, as in rows of earlier releases.
         let older = read::next_older_row(&self.rows, name, version)?;
         let older_id = older
             .as_ref()
@@ -386,15 +386,17 @@ impl<R: Reader> Session<'_, R> {
         let listed;
         let blobs = if version.has_blob_list {
             listed = read::with_blobs(&self.rows, name, version.clone())?.blobs;
-            (0..).zip(&listed).for_each(|(position, _)| {
+            for (position, _) in (0..).zip(&listed) {
                 self.rows
-                    .delete(name.version_part(version.version_id, position))
-            });
+                    .delete(name.version_part(version.version_id, position));
+            }
             &listed
         } else {
             &version.blobs
         };
-        blobs.iter().for_each(|blob| self.release(blob, changes));
+        for blob in blobs {
+            self.release(blob, changes);
+        }
         Ok(())
     }
 }
@@ -420,9 +422,11 @@ fn modified_ms(now_ms: u64, newest: Option<&VersionRecord>) -> u64 {
 fn id_after(newest: Bytes16, proposed: Bytes16) -> Bytes16 {
     /// Number of bits below the 48-bit millisecond timestamp of a UUIDv7.
     const RANDOM_BITS: u32 = 80;
-    let [latest, proposed] = [newest, proposed].map(|id| u128::from_be_bytes(id.to_bytes()));
+    let latest = u128::from_be_bytes(newest.to_bytes());
+    let proposed = u128::from_be_bytes(proposed.to_bytes());
     let time = ((latest >> RANDOM_BITS) + 1) << RANDOM_BITS;
-    let later = time | proposed & ((1 << RANDOM_BITS) - 1);
+    let random = proposed & ((1 << RANDOM_BITS) - 1);
+    let later = time | random;
     newest.next().max(later.to_be_bytes().into())
 }
 

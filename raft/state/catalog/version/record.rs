@@ -120,12 +120,15 @@ impl Record for VersionRecord {
         VersionKind::try_from(self.kind).map_err(|_| "unknown version kind")?;
         self.checksum.as_ref().map_or(Ok(()), Checksum::check)?;
         self.lock.as_ref().map_or(Ok(()), ObjectLock::check)?;
-        self.blobs.iter().try_for_each(BlobRecord::check)?;
+        for blob in &self.blobs {
+            blob.check()?;
+        }
         let bytes = self
             .blobs
             .iter()
             .try_fold(0u64, |sum, blob| sum.checked_add(blob.size));
-        if bytes != Some(if self.has_blob_list { 0 } else { self.size }) {
+        let expected = if self.has_blob_list { 0 } else { self.size };
+        if bytes != Some(expected) {
             return Err("the blobs' sizes do not add up to the object's");
         }
         Ok(())

@@ -29,10 +29,11 @@ impl<R: Reader> Session<'_, R> {
             mut new,
         } = command;
         let is_reencoded = old.data_id != new.data_id;
-        let is_gone = |drive: DriveId| drive != DriveId::NONE && !self.exists(drive);
         let is_valid = new.check().is_ok()
             && new.size == old.size
-            && !new.shards_not_in(&old).any(|shard| is_gone(shard.drive))
+            && new
+                .shards_not_in(&old)
+                .all(|shard| shard.drive == DriveId::NONE || self.exists(shard.drive))
             && (!is_reencoded || self.accept_blobs(std::slice::from_mut(&mut new)));
         let mut replace = |blob: &mut BlobRecord| {
             let is_expected = *blob == old;
@@ -54,9 +55,11 @@ impl<R: Reader> Session<'_, R> {
         self.applier.derived.moves += u64::from(new.shards_not_in(&old).next().is_some());
         self.unindex_blob(&old);
         self.index_blob(owner, &new);
-        match new.shards_not_in(&old).next().filter(|_| !is_reencoded) {
-            Some(successor) => self.release_replaced(&old, &new, successor.stored_as, changes),
-            None => self.release_shards(&old, old.shards_not_in(&new), changes),
+        match new.shards_not_in(&old).next() {
+            Some(successor) if !is_reencoded => {
+                self.release_replaced(&old, &new, successor.stored_as, changes)
+            }
+            _ => self.release_shards(&old, old.shards_not_in(&new), changes),
         }
         Ok(Outcome::Done)
     }
@@ -75,12 +78,14 @@ impl<R: Reader> Session<'_, R> {
             new,
         } = command;
         let mut replace = |blob: &mut BlobRecord| {
-            let is_named = blob.data_id == new.data_id;
-            let key = blob
-                .key
-                .as_deref_mut()
-                .filter(|key| is_named && key.master() == Some(retiring));
-            key.map(|key| key.clone_from(&new.key)).is_some()
+            if blob.data_id == new.data_id
+                && let Some(key) = blob.key.as_deref_mut()
+                && key.master() == Some(retiring)
+            {
+                key.clone_from(&new.key);
+                return true;
+            }
+            false
         };
         self.edit_blob(&bucket, &key, &row, &mut replace, changes)?;
         Ok(Outcome::Done)

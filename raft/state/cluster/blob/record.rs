@@ -91,16 +91,17 @@ impl BlobRecord {
                         .unwrap_or(&self.data_id)
                         .to_bytes(),
                 ),
-                is_damaged: index < 64 && self.damaged >> index & 1 == 1,
+                is_damaged: index < 64 && (self.damaged >> index) & 1 == 1,
             })
     }
 
     /// The shards that were written, and that `other` does not name.
     pub fn shards_not_in(&self, other: &BlobRecord) -> impl Iterator<Item = ShardAddress> {
         self.shards().filter(|shard| {
-            let is_same =
-                |it: ShardAddress| (it.drive, it.stored_as) == (shard.drive, shard.stored_as);
-            shard.drive != DriveId::NONE && !other.shards().any(is_same)
+            shard.drive != DriveId::NONE
+                && !other
+                    .shards()
+                    .any(|named| named.drive == shard.drive && named.stored_as == shard.stored_as)
         })
     }
 
@@ -113,14 +114,17 @@ impl BlobRecord {
 
     /// Returns the record with a new, intact instance of the shard with this index.
     pub fn with_shard(&self, index: usize, drive: DriveId, stored_as: DataId) -> BlobRecord {
-        let new = |(at, shard): (usize, ShardAddress)| {
+        let mut drives = DriveIds::new();
+        let mut ids: Vec<DataId> = Vec::new();
+        for (at, shard) in self.shards().enumerate() {
             if at == index {
-                (drive, stored_as)
+                drives.push(drive);
+                ids.push(stored_as);
             } else {
-                (shard.drive, shard.stored_as)
+                drives.push(shard.drive);
+                ids.push(shard.stored_as);
             }
-        };
-        let (drives, ids): (DriveIds, Vec<DataId>) = self.shards().enumerate().map(new).unzip();
+        }
         let stored_as = ids.into_iter().map(|id| id.0.into()).collect();
         BlobRecord {
             drives: stored_drives(&drives),

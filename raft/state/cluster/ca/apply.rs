@@ -42,7 +42,8 @@ impl<R: Reader> Session<'_, R> {
             }
             _ => return Ok(Outcome::RecordChanged),
         }
-        self.put_ca(ca).map(|()| Outcome::Done)
+        self.put_ca(ca)?;
+        Ok(Outcome::Done)
     }
 
     /// Records that a node which holds the CA's key has left. Call it after its member record has changed.
@@ -68,7 +69,10 @@ impl<R: Reader> Session<'_, R> {
     /// Writes the record, in the next phase if all members have completed the current one.
     fn put_ca(&mut self, mut ca: CaRecord) -> Result<()> {
         if ca.pending(&read::members(&self.rows)?).next().is_none() {
-            ca.is_requested &= ca.phase() != CaPhase::Drop || ca.is_exposed;
+            // The rotation is complete, unless a removed node may hold the new key.
+            if ca.phase() == CaPhase::Drop && !ca.is_exposed {
+                ca.is_requested = false;
+            }
             ca.done.clear();
             ca.set_phase(match ca.phase() {
                 CaPhase::Trust => CaPhase::Reissue,

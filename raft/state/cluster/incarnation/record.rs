@@ -53,10 +53,11 @@ impl Record for IncarnationRecord {
     const NAME: &'static str = "incarnation record";
 
     fn check(&self) -> Result<(), &'static str> {
-        let ascend = |core: &ExecutedCommands| {
-            core.gaps.len().is_multiple_of(2) && core.gaps.is_sorted_by(|a, b| a < b)
-        };
-        if self.cores.iter().all(ascend) {
+        let are_ascending_pairs = self
+            .cores
+            .iter()
+            .all(|core| core.gaps.len().is_multiple_of(2) && core.gaps.is_sorted_by(|a, b| a < b));
+        if are_ascending_pairs {
             Ok(())
         } else {
             Err("the gaps in the command numbers are not ascending pairs")

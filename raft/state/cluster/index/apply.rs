@@ -147,20 +147,20 @@ impl<R: Reader> Session<'_, R> {
         } = &mut self.applier.derived;
         let (from, totals) = std::mem::replace(written, (changed.len(), census.totals));
         if from < changed.len() || totals != census.totals {
-            census
-                .rows_for(&changed[from..])
-                .into_iter()
-                .for_each(|(row, value)| self.rows.put(row, value));
+            for (row, value) in census.rows_for(&changed[from..]) {
+                self.rows.put(row, value);
+            }
         }
     }
 }
 
 /// Whether k shards of a blob remain after the loss of any one node.
 fn survives_node_loss(blob: &BlobRecord) -> bool {
-    let nodes = || {
-        blob.shards()
-            .filter(|shard| shard.drive != DriveId::NONE)
-            .map(|shard| shard.drive.node())
-    };
-    nodes().all(|lost| nodes().filter(|node| *node != lost).count() >= blob.k as usize)
+    let nodes = blob
+        .shards()
+        .filter(|shard| shard.drive != DriveId::NONE)
+        .map(|shard| shard.drive.node());
+    nodes
+        .clone()
+        .all(|lost| nodes.clone().filter(|node| *node != lost).count() >= blob.k as usize)
 }

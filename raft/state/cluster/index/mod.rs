@@ -73,20 +73,9 @@ impl IndexEntry {
     /// The store fails, or the record is missing.
     pub fn resolve(&self, reader: &impl Reader) -> Result<ReferencedBlob> {
         let owner = &self.record.owner;
-        let of_version = |row: Vec<u8>| -> Result<_> {
-            let version: Option<VersionRecord> = read::record(reader, &row)?;
-            Ok(version
-                .and_then(|version| {
-                    version
-                        .blobs
-                        .into_iter()
-                        .find(|blob| blob.data_id == self.data_id)
-                })
-                .map(|blob| (row, blob)))
-        };
         let found = match key::decode(owner)? {
-            RowKey::Version(name, _) => match of_version(name.newest())? {
-                None => of_version(owner.clone())?,
+            RowKey::Version(name, _) => match self.find_in_version(reader, name.newest())? {
+                None => self.find_in_version(reader, owner.clone())?,
                 found => found,
             },
             RowKey::VersionPart(..) => {
@@ -100,6 +89,22 @@ impl IndexEntry {
         found
             .filter(|(_, blob)| blob.data_id == self.data_id)
             .ok_or(corrupt(IndexRecord::NAME, "its blob's record is missing"))
+    }
+
+    /// Returns this entry's blob if the version in `row` references it.
+    fn find_in_version(
+        &self,
+        reader: &impl Reader,
+        row: Vec<u8>,
+    ) -> Result<Option<ReferencedBlob>> {
+        let Some(version) = read::record::<VersionRecord>(reader, &row)? else {
+            return Ok(None);
+        };
+        let blob = version
+            .blobs
+            .into_iter()
+            .find(|blob| blob.data_id == self.data_id);
+        Ok(blob.map(|blob| (row, blob)))
     }
 }
 

@@ -221,10 +221,9 @@ impl<R: Reader> Session<'_, R> {
         };
         if generation < SAFEGUARD_GENERATION {
             // The members that run an earlier version drop this field.
-            reported
-                .drives
-                .iter_mut()
-                .for_each(|drive| drive.file_system = 0);
+            for drive in &mut reported.drives {
+                drive.file_system = 0;
+            }
         }
         let drives = if known.is_none() {
             merge_drives(&[], reported.drives.clone())
@@ -302,14 +301,13 @@ impl<R: Reader> Session<'_, R> {
             return Ok(Outcome::InvalidRecord);
         };
         let known = self.record::<MemberRecord>(&key::member(number))?;
-        let as_expected =
-            |record: &MemberRecord| record.state == from && record.state() != MemberState::Removed;
-        let Some(record) = known
-            .filter(as_expected)
-            .filter(|_| MemberState::try_from(to).is_ok())
-        else {
+        let Some(record) = known else {
             return Ok(Outcome::RecordChanged);
         };
+        let is_as_expected = record.state == from && record.state() != MemberState::Removed;
+        if !is_as_expected || MemberState::try_from(to).is_err() {
+            return Ok(Outcome::RecordChanged);
+        }
         self.put_member(
             number,
             &MemberRecord {
@@ -334,7 +332,8 @@ impl<R: Reader> Session<'_, R> {
         self.update_kept_profile(&before, consent, changes)
     }
 
-    /// Follows a change of the members from the layout `before`; see [`settings_after`].
+    /// Updates the settings after the members have changed from the layout `before`; see
+    /// [`settings_after`].
     fn update_kept_profile(
         &mut self,
         before: &Layout,
@@ -430,16 +429,8 @@ fn is_present(member: &Member) -> bool {
 /// Adds the drives that a node reports to those on record. A drive that the node does not report stays.
 fn merge_drives(known: &[DriveRecord], reported: Vec<DriveRecord>) -> Vec<DriveRecord> {
     let mut drives = known.to_vec();
-    let is_present = |number| {
-        reported
-            .iter()
-            .any(|new| new.number == number && new.capacity_bytes > 0)
-    };
-    let is_missing_sharer = |old: &DriveRecord| {
-        old.file_system != 0 && old.state() != DriveState::Removed && !is_present(old.number)
-    };
     let missing: Vec<usize> = (0..known.len())
-        .filter(|at| is_missing_sharer(&known[*at]))
+        .filter(|at| is_missing_sharer(&known[*at], &reported))
         .collect();
     for new in reported {
         let at = drives
@@ -469,7 +460,8 @@ fn merge_drives(known: &[DriveRecord], reported: Vec<DriveRecord>) -> Vec<DriveR
             continue;
         }
         drive.capacity_bytes = new.capacity_bytes;
-        // The node cannot tell the file system of a missing drive, so that stays with the drives that it has shared one with.
+        // The node cannot report the file system of a missing drive, so keep that drive grouped
+        // with the drives that it shared a file system with.
         let before = std::mem::replace(&mut drive.file_system, new.file_system);
         for sharer in missing
             .iter()
@@ -485,4 +477,13 @@ fn merge_drives(known: &[DriveRecord], reported: Vec<DriveRecord>) -> Vec<DriveR
         }
     }
     drives
+}
+
+/// Whether a drive on record shares its file system, and the node now reports it as missing or
+/// not at all.
+fn is_missing_sharer(drive: &DriveRecord, reported: &[DriveRecord]) -> bool {
+    let is_reported = reported
+        .iter()
+        .any(|new| new.number == drive.number && new.capacity_bytes > 0);
+    drive.file_system != 0 && drive.state() != DriveState::Removed && !is_reported
 }

@@ -128,14 +128,15 @@ impl MemberRecord {
         self.public_key.is_empty() || self.public_key == key
     }
 
-    /// Returns the part of its file system that one of the member's drives stands for, bytes. Drives that share one divide it.
+    /// Returns the capacity of one of the member's drives, bytes. Drives that share a file system
+    /// divide its size equally.
     pub fn share_of(&self, drive: &DriveRecord) -> u64 {
-        let shares_it = |other: &&DriveRecord| {
+        let sharers = self.drives.iter().filter(|other| {
             drive.file_system != 0
                 && other.file_system == drive.file_system
                 && other.state() != DriveState::Removed
-        };
-        drive.capacity_bytes / self.drives.iter().filter(shares_it).count().max(1) as u64
+        });
+        drive.capacity_bytes / sharers.count().max(1) as u64
     }
 
     /// Whether the member counts for quorum and profile: it has served, and was not removed.

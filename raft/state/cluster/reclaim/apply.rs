@@ -77,13 +77,12 @@ impl<R: Reader> Session<'_, R> {
             .filter(|shard| shard.drive != DriveId::NONE && self.exists(shard.drive))
             .collect();
         shards.sort_by_key(|shard| shard.stored_as);
-        let released = |same: &[ShardAddress]| {
-            let drives: DriveIds = same.iter().map(|shard| shard.drive).collect();
-            ReleasedBlob::new(same[0].stored_as.0.into(), blob.partition, &drives)
-        };
         shards
             .chunk_by(|a, b| a.stored_as == b.stored_as)
-            .map(released)
+            .map(|same| {
+                let drives: DriveIds = same.iter().map(|shard| shard.drive).collect();
+                ReleasedBlob::new(same[0].stored_as.0.into(), blob.partition, &drives)
+            })
             .collect()
     }
 

@@ -27,16 +27,6 @@ pub fn refound(
     end: (u64, u64),
 ) -> Result<(Batch, IncarnationRecord)> {
     let mut batch = Batch::default();
-    let skipped = |node| -> Result<IncarnationRecord> {
-        let last = read::incarnation(rows, node)?
-            .unwrap_or_default()
-            .incarnation;
-        Ok(IncarnationRecord {
-            incarnation: last.saturating_add(INCARNATION_GAP),
-            nonce,
-            cores: Vec::new(),
-        })
-    };
     let mut ca = read::ca(rows)?;
     for Member { number, record } in read::members(rows)? {
         let (record, state, is_detached) = match record.state() {
@@ -56,13 +46,15 @@ pub fn refound(
             ..record
         };
         batch.put(key::member(number), record.to_row());
-        batch.put(key::incarnation(number), skipped(number)?.to_row());
+        let incarnation = skip_ahead(rows, number, nonce)?;
+        batch.put(key::incarnation(number), incarnation.to_row());
     }
     // The survivor's certificates may be in any phase of a rotation, so that rotation starts again.
     ca.set_phase(CaPhase::Idle);
     batch.put(key::CA, ca.to_row());
     let old = read::settings(rows)?;
-    // A repeated recovery has none of the former members' later entries either.
+    // Keep the position of an earlier, unconfirmed recovery: the former members' entries after it
+    // are still lost.
     let (recovered_term, recovered_index) = if old.is_recovering {
         (old.recovered_term, old.recovered_index)
     } else {
@@ -86,14 +78,23 @@ pub fn refound(
             index: end.1,
             nonce,
         });
-        recoveries.drain(
-            ..recoveries
-                .len()
-                .saturating_sub(RecoveriesRecord::LENGTH_MAX),
-        );
+        let excess = recoveries
+            .len()
+            .saturating_sub(RecoveriesRecord::LENGTH_MAX);
+        recoveries.drain(..excess);
         batch.put(key::RECOVERIES, RecoveriesRecord { recoveries }.to_row());
     }
     batch.delete(key::DIGEST);
     batch.delete(key::BACKUP);
-    Ok((batch, skipped(survivor.number)?))
+    Ok((batch, skip_ahead(rows, survivor.number, nonce)?))
+}
+
+/// Returns a record for a node whose incarnation number is [`INCARNATION_GAP`] after its latest.
+fn skip_ahead(rows: &impl Reader, node: u16, nonce: u64) -> Result<IncarnationRecord> {
+    let latest = read::incarnation(rows, node)?.unwrap_or_default();
+    Ok(IncarnationRecord {
+        incarnation: latest.incarnation.saturating_add(INCARNATION_GAP),
+        nonce,
+        cores: Vec::new(),
+    })
 }

@@ -11,7 +11,8 @@ pub struct RecoveryRecord {
     /// The index of that entry.
     #[prost(uint64, tag = "2")]
     pub index: u64,
-    /// Random; tells it from a recovery of another copy that ended with the same entry.
+    /// A random number that distinguishes it from a recovery of another copy with the same last
+    /// entry.
     #[prost(fixed64, tag = "3")]
     pub nonce: u64,
 }

@@ -27,7 +27,7 @@ impl<R: Reader> Session<'_, R> {
         };
         if let Some(profile) = command.profile {
             new.kept_profile = None;
-            new.profile = Some(profile).filter(|profile| profile.k > 0);
+            new.profile = (profile.k > 0).then_some(profile);
             if new.profile.is_some()
                 && !profile
                     .profile()
@@ -43,7 +43,9 @@ impl<R: Reader> Session<'_, R> {
             new.optimize_to = None;
         }
         if let Some(scrub) = command.scrub {
-            new.scrub_request += u64::from(scrub);
+            if scrub {
+                new.scrub_request += 1;
+            }
             new.is_scrub_cancelled = !scrub;
         }
         self.rows.put(key::SETTINGS.to_vec(), new.to_row());

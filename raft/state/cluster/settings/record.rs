@@ -40,11 +40,11 @@ impl From<Profile> for ProfileRecord {
 impl ProfileRecord {
     /// Returns the profile; `None` if it is not valid.
     pub fn profile(self) -> Option<Profile> {
-        Some(Profile {
+        let profile = Profile {
             k: self.k.try_into().ok()?,
             m: self.m.try_into().ok()?,
-        })
-        .filter(|profile| profile.is_valid())
+        };
+        profile.is_valid().then_some(profile)
     }
 }
 

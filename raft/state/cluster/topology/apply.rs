@@ -13,7 +13,7 @@ use crate::state::command::{
     ChangeLabels, ChangeTopology, Outcome, TopologyChange, TopologyRefusal,
 };
 use crate::state::kv::Reader;
-use crate::state::record::{DriveRecord, DriveState, MemberRecord, MemberState};
+use crate::state::record::{DriveState, Member, MemberRecord, MemberState};
 use crate::state::{key, read};
 
 impl ChangeTopology {
@@ -21,8 +21,10 @@ impl ChangeTopology {
     /// removed or never existed. A change that is already in effect returns the same record.
     pub fn applied_to(&self, member: &MemberRecord) -> Option<MemberRecord> {
         use TopologyChange::{Drain, MarkIn, MarkOut, Remove, SaveOutage, Undrain};
-        let mut member =
-            Some(member.clone()).filter(|member| member.state() != MemberState::Removed)?;
+        if member.state() == MemberState::Removed {
+            return None;
+        }
+        let mut member = member.clone();
         let Some(number) = self.drive else {
             let state = match (self.change(), member.state()) {
                 (Drain, MemberState::Active | MemberState::Out) => MemberState::Draining,
@@ -41,10 +43,10 @@ impl ChangeTopology {
             }
             return Some(member);
         };
-        let is_named = |drive: &&mut DriveRecord| {
-            drive.number == number && drive.state() != DriveState::Removed
-        };
-        let drive = member.drives.iter_mut().find(is_named)?;
+        let drive = member
+            .drives
+            .iter_mut()
+            .find(|drive| drive.number == number && drive.state() != DriveState::Removed)?;
         let state = match (self.change(), drive.state()) {
             (Drain, _) => DriveState::Draining,
             (Undrain, DriveState::Draining) | (MarkIn, DriveState::Out) => DriveState::Active,
@@ -56,7 +58,9 @@ impl ChangeTopology {
         if self.change() == SaveOutage {
             drive.outage_ms = self.outage_ms;
         }
-        drive.is_retired &= state == DriveState::Draining;
+        if state != DriveState::Draining {
+            drive.is_retired = false;
+        }
         Some(member)
     }
 
@@ -72,7 +76,8 @@ impl ChangeTopology {
 /// Whether going from one layout to another lowers the profile: it has fewer shards or less parity, or no longer spans
 /// several nodes.
 pub fn lowers_profile(before: &Layout, after: &Layout) -> bool {
-    let (old, new): (Profile, Profile) = (before.profile(), after.profile());
+    let old: Profile = before.profile();
+    let new = after.profile();
     new.shards() < old.shards()
         || new.m < old.m
         || (before.has_several_nodes() && !after.has_several_nodes())
@@ -84,7 +89,6 @@ impl<R: Reader> Session<'_, R> {
         command: ChangeTopology,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        let refused = |refusal| Ok(Outcome::TopologyRefused(refusal));
         let mut members = read::members(&self.rows)?;
         let Some(at) = members
             .iter()
@@ -95,9 +99,10 @@ impl<R: Reader> Session<'_, R> {
         let Some(record) = command.applied_to(&members[at].record) else {
             return refused(TopologyRefusal::NotFound);
         };
-        if std::mem::replace(&mut members[at].record, record.clone()) == record {
+        if members[at].record == record {
             return Ok(Outcome::Done);
         }
+        members[at].record = record.clone();
         // Two changes that are harmless alone can together give up a failure domain.
         if !command.expected_drives.is_empty()
             && command.expected_drives != staying_drives(&self.applier.derived.layout)
@@ -116,16 +121,10 @@ impl<R: Reader> Session<'_, R> {
                 Consent::Asked,
             );
             let after = layout(&members, &settings);
-            let serves = |id: DriveId| {
-                members
-                    .iter()
-                    .any(|it| it.number == id.node() && it.record.is_counted())
-            };
-            if !after
-                .drives()
-                .iter()
-                .any(|drive| drive.role != Role::Draining && serves(drive.id))
-            {
+            let has_drive_left = after.drives().iter().any(|drive| {
+                drive.role != Role::Draining && is_on_counted_member(drive.id, &members)
+            });
+            if !has_drive_left {
                 return refused(TopologyRefusal::LastDrive);
             }
             let held = self.applier.derived.census.count(|group| {
@@ -177,4 +176,15 @@ impl<R: Reader> Session<'_, R> {
         self.change_record(number, &record, Consent::NotAsked, changes)?;
         Ok(Outcome::Done)
     }
+}
+
+fn refused(refusal: TopologyRefusal) -> Result<Outcome> {
+    Ok(Outcome::TopologyRefused(refusal))
+}
+
+/// Whether a drive belongs to a member that counts for quorum and profile.
+fn is_on_counted_member(drive: DriveId, members: &[Member]) -> bool {
+    members
+        .iter()
+        .any(|member| member.number == drive.node() && member.record.is_counted())
 }

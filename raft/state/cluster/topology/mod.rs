@@ -9,7 +9,7 @@ use engine::placement::layout::{Layout, LayoutDrive, Policy, Role};
 
 use crate::state::generation::SAFEGUARD_GENERATION;
 use crate::state::record::{
-    DriveRecord, DriveState, Member, MemberState, ProfileRecord, SettingsRecord,
+    DriveRecord, DriveState, Member, MemberRecord, MemberState, ProfileRecord, SettingsRecord,
 };
 
 /// Returns the layout of the members' drives.
@@ -17,11 +17,10 @@ use crate::state::record::{
 /// A member that is out still counts, because the profile does not depend on health. So does a replacement that has not
 /// served yet: the profile would otherwise drop for the moment between the join and the start.
 pub fn layout(members: &[Member], settings: &SettingsRecord) -> Layout {
-    let profile = |record: Option<ProfileRecord>| record.and_then(ProfileRecord::profile);
     let policy = Policy {
-        pinned: profile(settings.profile),
-        kept: profile(settings.kept_profile),
-        optimize_to: profile(settings.optimize_to),
+        pinned: settings.profile.and_then(ProfileRecord::profile),
+        kept: settings.kept_profile.and_then(ProfileRecord::profile),
+        optimize_to: settings.optimize_to.and_then(ProfileRecord::profile),
         is_legacy: settings.generation() < SAFEGUARD_GENERATION,
     };
     Layout::new(members.iter().flat_map(drives_of).collect(), policy)
@@ -53,7 +52,7 @@ pub fn settings_after(
     }
     let default = layout(members, &without_kept);
     if consent == Consent::Asked {
-        // A change that leaves the default as it is gives no reason to adopt it.
+        // Drop the kept profile only if this change alters the default profile.
         let default_before = Layout::new(
             before.drives().to_vec(),
             Policy {
@@ -104,12 +103,14 @@ fn drives_of(Member { number, record }: &Member) -> Vec<LayoutDrive> {
     } else {
         &record.drives
     };
-    let size = |drive: &DriveRecord| u128::from(record.share_of(drive).max(1));
     let staying = all
         .iter()
         .filter(|drive| matches!(drive.state(), DriveState::Active | DriveState::Out));
-    let total = staying.map(size).sum::<u128>().max(1);
-    let to_layout = |drive: &DriveRecord| {
+    let total = staying
+        .map(|drive| drive_size(record, drive))
+        .sum::<u128>()
+        .max(1);
+    let drives = all.iter().filter_map(|drive| {
         let role = match (drive.state(), node_role) {
             (DriveState::Removed, _) => return None,
             (DriveState::Draining, _) | (_, Role::Draining) => Role::Draining,
@@ -117,8 +118,8 @@ fn drives_of(Member { number, record }: &Member) -> Vec<LayoutDrive> {
             (DriveState::Active, role) => role,
         };
         let weight = match record.capacity_bytes {
-            0 => size(drive),
-            capacity => u128::from(capacity) * size(drive) / total,
+            0 => drive_size(record, drive),
+            capacity => u128::from(capacity) * drive_size(record, drive) / total,
         };
         Some(LayoutDrive {
             id: DriveId::new(*number, u16::try_from(drive.number).ok()?),
@@ -128,6 +129,11 @@ fn drives_of(Member { number, record }: &Member) -> Vec<LayoutDrive> {
             file_system: (drive.file_system != 0).then_some(drive.file_system),
             role,
         })
-    };
-    all.iter().filter_map(to_layout).collect()
+    });
+    drives.collect()
+}
+
+/// Returns a drive's capacity in bytes, but at least 1, so that every drive has a weight.
+fn drive_size(member: &MemberRecord, drive: &DriveRecord) -> u128 {
+    u128::from(member.share_of(drive).max(1))
 }
