@@ -177,7 +177,8 @@ impl Pool {
         };
         timeout(DISK_TIMEOUT, completed).await.unwrap_or_else(|_| {
             tracing::error!(
-                "a read of the metadata store took over {DISK_TIMEOUT:?}: check the disk"
+                "a read of the metadata store took over {} s: check the disk",
+                DISK_TIMEOUT.as_secs_f64()
             );
             Err(Error::Unavailable("the metadata store does not respond"))
         })

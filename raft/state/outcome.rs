@@ -159,7 +159,7 @@ impl fmt::Display for Outcome {
             Outcome::LayoutChanged => "the drives changed during the write",
             Outcome::QuotaExceeded => "the quota would be exceeded",
             Outcome::AclsDisabled => "the bucket's ACLs are disabled",
-            Outcome::KeyRefused(_) => "the access key may not be changed so",
+            Outcome::KeyRefused(_) => "the change of the access key was refused",
             Outcome::InvalidKey => "the bucket name or the key is invalid",
             Outcome::InvalidRecord => "its record is inconsistent",
             Outcome::TopologyRefused(refusal) => match refusal {
