@@ -13,7 +13,7 @@ pub const SCRUB_INTERVAL: Duration =
 pub const JOB_BATCH: usize = if cfg!(sim) { 7 } else { 256 };
 /// Maximum number of counts in one row of the census.
 pub const CENSUS_ROW_COUNTS: usize = if cfg!(any(sim, test)) { 4 } else { 4096 };
-/// The number of groups after which a reader of the census lets the apply thread in.
+/// The number of groups after which a reader of the census releases its lock for the apply thread.
 pub const GROUPS_PER_TURN: usize = if cfg!(sim) { 8 } else { 256 };
 /// By default, a node or drive that has been down for this long is out: its shards are rebuilt elsewhere.
 pub const OUT_AFTER: Duration = Duration::from_secs(if cfg!(sim) { 20 } else { 600 });
@@ -49,7 +49,8 @@ pub const STEPS_BEFORE_SEEK: usize = if cfg!(sim) { 2 } else { 16 };
 pub const APPEND_ENTRIES_MAX: usize = if cfg!(sim) { 8 } else { usize::MAX };
 /// Maximum number of unanswered append requests to one member.
 pub const APPENDS_IN_FLIGHT: usize = if cfg!(sim) { 3 } else { 16 };
-/// One further append request may be in flight for each such part of the round-trip time.
+/// The round-trip time divided by this duration is the number of additional append requests that
+/// may be in flight.
 pub const ROUND_TRIP_PER_APPEND: Duration =
     Duration::from_micros(if cfg!(sim) { 100 } else { 500 });
 /// Maximum number of unanswered chunks of a snapshot.

@@ -38,8 +38,8 @@ const STALL_US: u64 = 10_000;
 /// The version of the applied-state row, and of the row layout as a whole. Version 1 had separate rows for current
 /// object versions, and version 2 had no placement index.
 const APPLIED_VERSION: u8 = 3;
-const OLD_LAYOUT: &str = "the metadata store was written by an earlier version, which this version cannot read: copy the \
-                          objects from a node of that version to a new node";
+const OLD_LAYOUT: &str = "the metadata store was written by an earlier version, which this version \
+    cannot read: copy the objects from a node of that version to a new node";
 
 /// The callback that reports a fatal error and stops the node.
 pub type OnFatal = Arc<dyn Fn(&str) + Send + Sync>;
@@ -405,7 +405,8 @@ impl<K: Kv> ApplyThread<K> {
             writing.elapsed().as_micros(),
             started.elapsed().as_micros(),
         );
-        // Core 0 comes last: it also waits for the reply to this batch, and so is woken once for both.
+        // Send to core 0 last: it also waits for the reply to this batch, so one wake-up serves
+        // both.
         for (mut update, feed) in updates.into_iter().zip(&self.feeds).rev() {
             if update.is_empty() {
                 continue;

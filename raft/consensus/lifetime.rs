@@ -7,7 +7,7 @@ use engine::io::{Instant, now};
 
 use crate::limits::{COMMAND_TIMEOUT, OUTCOME_TIMEOUT};
 
-/// Tells the proposer that nobody wants a command any more. Clones share their state.
+/// Tells the proposer that the caller has cancelled a command. Clones share their state.
 #[derive(Clone, Debug)]
 pub struct CancellationToken(Option<Arc<AtomicBool>>);
 

@@ -578,7 +578,8 @@ impl Node {
             let may_read =
                 raft.leader().is_some() && (raft.shared.fence.is_open() || raft.is_only_voter());
             if may_read && let Some(index) = monitor.test_quorum().await {
-                // The leader may be replaced by one whose log never reaches its index. Any index from this call will do.
+                // Every index obtained during this call is valid. Wait for the lowest, because a
+                // new leader's log may never reach its predecessor's index.
                 lowest = lowest.min(index);
                 if timeout(READ_INDEX_RENEWAL, raft.shared.progress.wait_for(lowest))
                     .await

@@ -99,7 +99,7 @@ fn log_failed(error: io::Error) -> Error {
 /// start does. A node that has neither log nor store is not damaged.
 ///
 /// # Errors
-/// An I/O error that says nothing about the contents, such as a missing permission.
+/// An I/O error that does not indicate damage, such as a missing permission.
 pub async fn read_tail<K: Kv>(config: &WalConfig, kv: &K, id: u64) -> Result<Result<Tail, Damage>> {
     let opened = match History::read(&config.directory) {
         Ok(_) => Wal::open(config.clone(), |_| ()).await,

@@ -123,7 +123,11 @@ impl Metadata {
         if is_not_proposed(&outcome) {
             let deleted = drive.wait_for_write(pin!(home.delete(&[data_id]))).await;
             if let Err(error) = deleted.flatten() {
-                tracing::warn!(blob = %data_id, %error, "cannot delete an uncommitted blob; the next start deletes it");
+                tracing::warn!(
+                    blob = %data_id,
+                    %error,
+                    "cannot delete an uncommitted blob; the next start deletes it"
+                );
                 drive.disk().note_orphans();
             }
         }

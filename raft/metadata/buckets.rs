@@ -95,8 +95,9 @@ impl Metadata {
         Ok(usage.unwrap_or_default())
     }
 
-    /// Returns the names after `after`, up to and including `last`, that have a quota but no counted usage, as those without a
-    /// bucket do. It stops early once it has `max` names. It passes no read barrier.
+    /// Returns the bucket names that have a quota but no counted usage, such as names without a
+    /// bucket. Scans from `after` (exclusive) to `last` (inclusive), and stops at `max` names.
+    /// Passes no read barrier.
     ///
     /// # Errors
     /// The store can't be read.
@@ -111,10 +112,9 @@ impl Metadata {
         let mut found = Vec::new();
         while let Some(start) = next {
             let end = end.clone();
-            let (rows, resume) = self
+            let (_, (rows, resume)) = self
                 .read_local(move |view| scan_uncounted_quotas(view, &start, &end))
-                .await?
-                .1;
+                .await?;
             found.extend(rows);
             next = if found.len() < max { resume } else { None };
         }
@@ -212,8 +212,8 @@ impl Metadata {
         .await
     }
 
-    /// Returns the usage that a bucket had when the cluster began to track usage: its contents in one view, less the changes
-    /// that were tracked up to that view.
+    /// Returns the usage that a bucket had when the cluster began to track usage. Counts its
+    /// contents in one view, and subtracts the changes that were tracked up to that view.
     ///
     /// # Errors
     /// The store can't be read.

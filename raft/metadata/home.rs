@@ -309,9 +309,12 @@ impl Metadata {
                 .read_store(move |view| read::incarnation(view, node))
                 .await
             {
-                Ok((_, process)) => break process.unwrap_or_default(),
+                Ok((_, latest)) => break latest.unwrap_or_default(),
                 Err(error) => {
-                    tracing::warn!(%error, "cannot resolve pending commands after a snapshot; retrying");
+                    tracing::warn!(
+                        %error,
+                        "cannot resolve pending commands after a snapshot; retrying"
+                    );
                     sleep(Duration::from_secs(1)).await;
                 }
             }

@@ -61,7 +61,7 @@ pub enum Outcome {
     PreconditionFailed,
     /// Refused: a precondition holds, but another request has written or deleted the object since this one began.
     Conflict,
-    /// Refused: the record is no longer the one from which the proposer worked out the change.
+    /// Refused: the record has changed since the proposer read it.
     RecordChanged,
     /// Refused: a write has cleared the bucket's delete fence since the bucket was found empty.
     FenceCleared,
@@ -120,7 +120,7 @@ pub enum Outcome {
     InvalidRecord,
 }
 
-/// Says briefly what became of a command, for a caller that did not expect this outcome.
+/// Describes the outcome briefly, for the error message of a caller that did not expect it.
 impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {

@@ -19,8 +19,8 @@ use super::message::ClockReading;
 
 /// A member's clock is unknown after this long without a reading, because the clocks may run at different rates.
 const READING_TTL: Duration = Duration::from_secs(10);
-/// The most time that one reading can reveal as lost. It exceeds every deadline, and keeps a faulty peer from overflowing the
-/// sum.
+/// The longest pause that one reading can add to this node's clock. It exceeds every deadline, and
+/// keeps a faulty peer from overflowing the sum.
 const LOST_MAX: Duration = Duration::from_secs(3600);
 
 /// This node's monotonic time, plus the time for which its clock is known to have stood still.
@@ -116,7 +116,8 @@ impl Deadlines {
         }
     }
 
-    /// Whether an entry is unresolved after its deadline. Its client may have an answer, so a read must not pass it.
+    /// Whether an entry is unresolved after its deadline. Its client may already have been
+    /// answered, so reads must wait for the entry.
     pub fn has_overdue(&self, now: Instant) -> bool {
         self.appended
             .first_key_value()

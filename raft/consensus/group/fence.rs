@@ -51,7 +51,8 @@ pub struct Fence {
     resyncs: bool,
     /// Whether the node is resynchronising, and its log has not reached the floor yet.
     is_catching_up: Cell<bool>,
-    /// False if the history was lost with the log. The node then succeeds whichever incarnation was the last.
+    /// False if the history was lost with the log. Apply then accepts this node's start without
+    /// checking that the directory knows the previous one.
     knows_starts: bool,
     on_fatal: OnFatal,
 }

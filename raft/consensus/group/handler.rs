@@ -27,7 +27,7 @@ use super::network::{RPC_TIMEOUT, SNAPSHOT_TIMEOUT, decode, message};
 use super::pipeline::last_of;
 use super::read_index::Witness;
 use super::snapshot_transfer::Incoming;
-use super::validate::Claims;
+use super::validate::{Claims, SenderRole};
 use super::{Monitor, RaftHandle, validate};
 use crate::consensus::applier::AppliedState;
 use crate::consensus::freshness::{Evidence, OwnState, PeerClaim, Verdict, judge};
@@ -59,7 +59,8 @@ struct HandlerState {
     /// The directory in which an incoming snapshot is spooled.
     dir: PathBuf,
     incoming: RefCell<Option<Incoming>>,
-    /// Held while a chunk is handled, so that pipelined chunks are written in order, and none passes an installation.
+    /// Held while a chunk is handled, so that pipelined chunks are written in order, and no chunk
+    /// is handled during an installation.
     spooling: Semaphore,
     /// The number and the leader of the last complete snapshot, and the response to it, which may have been lost.
     installed: Cell<Option<(u64, Vote, SnapshotAck)>>,
@@ -104,11 +105,11 @@ impl RpcHandler {
             .0
             .readers
             .read(move |view| Ok((read::incarnation(view, member)?, AppliedState::read(view)?)));
-        let (_, (process, applied)) = rows.await.map_err(io::Error::other)?;
-        let process = process.unwrap_or_default();
+        let (_, (latest, applied)) = rows.await.map_err(io::Error::other)?;
+        let latest = latest.unwrap_or_default();
         Ok(LastSeen {
-            incarnation: process.incarnation,
-            nonce: process.nonce,
+            incarnation: latest.incarnation,
+            nonce: latest.nonce,
             acknowledged: self.0.monitor.acknowledged(member.into()),
             membership: applied.membership.log_id().map_or(0, |id| id.index),
         })
@@ -256,7 +257,7 @@ impl RpcHandler {
                     decode::<TransferLeader>(body)?.into();
                 validate::sender(
                     from,
-                    true,
+                    SenderRole::Leader,
                     request.from_leader(),
                     request.last_log_id().copied(),
                 )?;
@@ -374,7 +375,12 @@ impl RpcHandler {
             id, group, shared, ..
         } = &self.0.raft;
         validate::require(from != *id, "the sender claims to be this node")?;
-        validate::sender(from, false, &request.vote, request.last_log_id)?;
+        validate::sender(
+            from,
+            SenderRole::Candidate,
+            &request.vote,
+            request.last_log_id,
+        )?;
         let is_early = !request.leadership_transfer && self.0.started.elapsed() < VOTE_DELAY;
         engine::reach!("vote-withheld-after-a-restart", is_early);
         // A pre-vote is not binding, and lets a candidate raise its term above the fence's floor.
@@ -400,7 +406,7 @@ impl RpcHandler {
         bytes: &[u8],
     ) -> io::Result<SnapshotAck> {
         let vote = Vote::from(chunk.vote);
-        validate::sender(from, true, &vote, None)?;
+        validate::sender(from, SenderRole::Leader, &vote, None)?;
         self.check_leader(&vote, []).await?;
         let _turn = self.0.spooling.acquire(1).await;
         if let Some((number, leader, ack)) = self.0.installed.get()
@@ -444,7 +450,7 @@ impl RpcHandler {
             *self.0.incoming.borrow_mut() = Some(incoming);
             return Ok(ack);
         };
-        validate::sender(from, true, &vote, state.last)?;
+        validate::sender(from, SenderRole::Leader, &vote, state.last)?;
         validate::membership(state.membership.membership())?;
         validate::require(
             *state.membership.log_id() <= state.last,

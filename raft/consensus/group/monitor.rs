@@ -29,7 +29,7 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(4);
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a node that stops waits for its successor to be elected.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval at which it checks for that.
+/// Interval at which a stopping node checks whether its successor was elected.
 const HANDOVER_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// A leader whose clock differs from the cluster time by more than this transfers leadership, milliseconds.
 const LEADER_SKEW_MS: u64 = 30_000;
@@ -149,7 +149,8 @@ impl Monitor {
     }
 
     /// Rewrites the incarnation history after the vote or the log changes, so that earlier copies of the directory are
-    /// detected as copies. The only voter skips this: its copy starts in any case.
+    /// detected as copies. The only voter skips this, because a copy of its directory is allowed
+    /// to start anyway.
     async fn invalidate_copies(self: Rc<Self>) {
         let fence = &self.raft.shared.fence;
         let mut recorded = None;
@@ -376,12 +377,14 @@ impl Monitor {
         };
         if timeout(HANDOVER_TIMEOUT, elected).await.is_err() {
             tracing::warn!(
-                "no other member has taken over leadership yet; the other voters will elect a leader"
+                "no other member has taken over leadership yet; the other voters will elect a \
+                 leader"
             );
         }
     }
 
-    /// If this node leads but should not, transfers leadership to a healthy voter. Returns whether it has begun to.
+    /// If this node leads but should not, transfers leadership to a healthy voter. Returns whether
+    /// a transfer was started.
     async fn transfer_leadership_if_faulty(&self, states: &BTreeMap<u64, PeerState>) -> bool {
         let RaftHandle { id, group, .. } = &self.raft;
         if self.raft.leader() != Some(*id) {
@@ -417,7 +420,8 @@ impl Monitor {
         );
         if !has_begun {
             tracing::warn!(
-                "cannot transfer leadership, because Raft does not respond; the other voters will elect a leader"
+                "cannot transfer leadership, because Raft does not respond; the other voters will \
+                 elect a leader"
             );
         }
         has_begun

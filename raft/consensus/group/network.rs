@@ -156,7 +156,7 @@ impl ProtocolState {
         }
     }
 
-    /// Returns the time by which this node judges deadlines.
+    /// Returns the current time on the clock against which this node checks deadlines.
     pub(super) fn steady_now(&self) -> SteadyTime {
         self.deadlines.borrow().steady(now())
     }
@@ -348,11 +348,19 @@ impl PeerClient {
             };
             let has_advanced = failing_since.is_none();
             if has_advanced {
-                tracing::warn!(%error, "the transfer of a snapshot to member {} was interrupted, and will resume", self.number);
+                tracing::warn!(
+                    %error,
+                    "the transfer of a snapshot to member {} was interrupted, and will resume",
+                    self.number
+                );
             }
             // Give up only after a long stall: openraft then starts again with a later snapshot.
             if failing_since.get_or_insert_with(now).elapsed() >= TRANSFER_STALL_TIMEOUT {
-                tracing::warn!(%error, "cannot send a snapshot to member {}: see its log", self.number);
+                tracing::warn!(
+                    %error,
+                    "cannot send a snapshot to member {}: see its log",
+                    self.number
+                );
                 return Err(error);
             }
             engine::reach!("snapshot-transfer-resumed");
@@ -384,8 +392,8 @@ impl PeerClient {
         Ok((bytes.len() as u64, ack))
     }
 
-    /// Asks for the member's offset and sends the chunks from there on, as many at a time as the member accepts. Clears `failing_since`
-    /// whenever a chunk is acknowledged.
+    /// Asks for the member's offset and sends the chunks from there on, as many at a time as the
+    /// member accepts. Clears `failing_since` whenever a chunk is acknowledged.
     async fn send_chunks(
         &self,
         vote: Vote,

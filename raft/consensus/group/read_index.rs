@@ -125,7 +125,8 @@ impl RaftHandle {
         (last.leader_id == leader).then_some(last.index)
     }
 
-    /// Returns whether a quorum, counting this node, confirms from now on that it has voted for no later leader.
+    /// Returns whether a quorum, including this node, confirms after this call that it has not
+    /// voted for a later leader.
     async fn confirm(&self, leader: LeaderId, witness: Option<Witness>) -> bool {
         let confirmations = &self.shared.confirmations;
         confirmations.latest_round.update(|round| round + 1);

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::message::PeerState;
 use crate::consensus::types::LogId;
 
-/// Returns whether a member and the voters to which it has sound links are a quorum. A link is faulty if either end says so.
+/// Returns whether a member has working links to a quorum of the voters. A link is faulty if either
+/// end reports it as faulty.
 pub fn has_sound_quorum(
     member: u64,
     voters: &BTreeSet<u64>,
@@ -25,8 +26,8 @@ fn blames(states: &BTreeMap<u64, PeerState>, reporter: u64, other: u64) -> bool 
 
 /// Returns the healthy voter with the longest log, other than `leader`, among those with sound links to a quorum.
 ///
-/// If there is none and the leader `is_stalled`, the links are ignored. A link counts as faulty for a while after it has
-/// recovered, so another voter may well do better, and none can do worse.
+/// If there is none and the leader `is_stalled`, the links are ignored: a link counts as faulty for
+/// a while after it has recovered, and no voter can be worse than a stalled leader.
 pub fn successor(
     leader: u64,
     is_stalled: bool,

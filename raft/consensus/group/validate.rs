@@ -35,10 +35,18 @@ pub fn term(vote: &Vote) -> io::Result<()> {
     )
 }
 
-/// Checks the vote in a request from member `from` (a leader if `is_leader`, else a candidate), and a log id in that
-/// request.
-pub fn sender(from: u64, is_leader: bool, vote: &Vote, id: Option<LogId>) -> io::Result<()> {
+/// The role in which a member sends a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum SenderRole {
+    Leader,
+    Candidate,
+}
+
+/// Checks the vote in a request from member `from`, and a log id in that request.
+pub fn sender(from: u64, role: SenderRole, vote: &Vote, id: Option<LogId>) -> io::Result<()> {
     term(vote)?;
+    // Only a leader's vote has been granted by a quorum.
+    let is_leader = role == SenderRole::Leader;
     require(
         vote.leader_id.node_id == from && vote.committed == is_leader,
         "the vote is not the sender's",
@@ -59,7 +67,7 @@ pub fn membership(membership: &Membership) -> io::Result<()> {
 /// Checks the entries that member `from` replicates.
 pub fn append(from: u64, request: &AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
     let mut last = request.prev_log_id;
-    sender(from, true, &request.vote, last)?;
+    sender(from, SenderRole::Leader, &request.vote, last)?;
     for entry in &request.entries {
         let is_next = entry.log_id.index == last.map_or(0, |last| last.index + 1);
         require(
@@ -77,7 +85,8 @@ pub fn append(from: u64, request: &AppendEntriesRequest<TypeConfig>) -> io::Resu
         can_share_log(last, request.leader_commit),
         "the commit index contradicts the entries",
     )?;
-    sender(from, true, &request.vote, last.max(request.leader_commit))
+    let highest = last.max(request.leader_commit);
+    sender(from, SenderRole::Leader, &request.vote, highest)
 }
 
 /// Returns all log ids in a request.
@@ -133,7 +142,8 @@ impl Claims {
         Ok(())
     }
 
-    /// Returns the claims that bind the next leader: those about committed entries.
+    /// Returns the claims about committed entries, which the next leader must not contradict
+    /// either.
     pub fn inherited(&self) -> Claims {
         let mut indexes = BTreeMap::new();
         if let Some(commit) = self.commit {

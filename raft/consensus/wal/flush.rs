@@ -214,7 +214,10 @@ impl Wal {
                 // Space may be freed later; `make_room` retries.
                 Err(error) if error.kind() == io::ErrorKind::StorageFull => {
                     if !was_full {
-                        tracing::error!(%error, "cannot create a Raft log segment; free some disk space");
+                        tracing::error!(
+                            %error,
+                            "cannot create a Raft log segment; free some disk space"
+                        );
                     }
                     wal.0.disk_full.set(true);
                 }

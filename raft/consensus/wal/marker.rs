@@ -88,7 +88,10 @@ impl Wal {
                 Ok(()) => is_failing = false,
                 // The log itself is intact, and a later marker may succeed.
                 Err(error) if !is_failing => {
-                    tracing::warn!(%error, "cannot write the sync marker of the Raft log: check the disk");
+                    tracing::warn!(
+                        %error,
+                        "cannot write the sync marker of the Raft log: check the disk"
+                    );
                     is_failing = true;
                 }
                 Err(_) => {}

@@ -389,12 +389,6 @@ impl Wal {
 
     async fn read_back(&self, log_id: LogId, location: RecordLocation) -> io::Result<Entry> {
         engine::reach!("wal-entry-read-back");
-        let damaged = || {
-            io::Error::new(
-                io::ErrorKind::InvalidData,
-                format!("log entry {log_id} is damaged"),
-            )
-        };
         let (file, salt) = {
             let state = self.0.state.borrow();
             let segment = state
@@ -403,7 +397,7 @@ impl Wal {
                 .find(|segment| segment.id == location.segment);
             let file = segment
                 .map(|segment| segment.file.clone())
-                .ok_or_else(damaged)?;
+                .ok_or_else(|| entry_damaged(log_id))?;
             (file, segment::salt(state.salt, location.segment))
         };
         let offset = location.offset as usize;
@@ -413,14 +407,14 @@ impl Wal {
         let bytes = file.read_at(start as u64, pages).await?;
         let record = bytes
             .get(offset - start..offset - start + len)
-            .ok_or_else(damaged)?;
-        let (sequence, _) = record::frame(salt, record).ok_or_else(damaged)?;
+            .ok_or_else(|| entry_damaged(log_id))?;
+        let (sequence, _) = record::frame(salt, record).ok_or_else(|| entry_damaged(log_id))?;
         match record::LogRecord::decode(salt, sequence, record) {
             Ok(record::DecodedRecord {
                 record: LogRecord::Entry(entry),
                 ..
             }) if entry.log_id == log_id => Ok(entry),
-            _ => Err(damaged()),
+            _ => Err(entry_damaged(log_id)),
         }
     }
 
@@ -434,6 +428,13 @@ impl Wal {
             ..state.stats
         }
     }
+}
+
+fn entry_damaged(log_id: LogId) -> io::Error {
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        format!("log entry {log_id} is damaged"),
+    )
 }
 
 #[cfg(test)]

@@ -155,7 +155,11 @@ pub async fn create(directory: &Path, id: u64, bytes: u64) -> io::Result<BlankSe
         if let Err(error) = remove_file(&temp).await
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(%error, path = %temp.display(), "cannot remove an unfinished Raft log segment");
+            tracing::warn!(
+                %error,
+                path = %temp.display(),
+                "cannot remove an unfinished Raft log segment"
+            );
         }
         return Err(error);
     }

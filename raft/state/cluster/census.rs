@@ -88,7 +88,7 @@ impl Census {
 
     /// Returns the rows that persist the totals and the `changed` counts.
     pub(crate) fn rows_for(&mut self, changed: &[(Group, BlobCount)]) -> Vec<(Vec<u8>, Vec<u8>)> {
-        // Rows without counts must lead to a checkpoint too.
+        // Count rows too, so that rows which hold only totals also trigger a checkpoint.
         let written = self.counts.max(self.rows as usize) + changed.len();
         let counts: Vec<(&Group, &BlobCount)> =
             if written > COUNTS_PER_GROUP * self.groups.len() + CENSUS_ROW_COUNTS {
@@ -154,7 +154,8 @@ pub fn depends_on(
         && group.margin(|drive| !leaving(drive) && exists(drive) && available(drive)) < 0
 }
 
-/// Like [`depends_on`], by the rule that apply follows before generation 8. That overlooks damaged shards while their drives work.
+/// Like [`depends_on`], with the rule that apply uses before generation 8. That rule ignores damage
+/// to shards while their drives work.
 pub(crate) fn depends_on_legacy(
     group: &Group,
     leaving: impl Fn(DriveId) -> bool,

@@ -210,7 +210,10 @@ impl FjallKv {
         if !unused.is_empty()
             && let Err(error) = engine::io::spawn_thread("free-rows", move || drop(unused))
         {
-            tracing::warn!(%error, "cannot start a thread to free a write buffer, so the apply thread has freed it");
+            tracing::warn!(
+                %error,
+                "cannot start a thread to free a write buffer, so the apply thread has freed it"
+            );
         }
         Ok(())
     }
@@ -387,7 +390,10 @@ impl Kv for FjallKv {
         let new = Arc::new(Keyspaces::open(&self.database, old.generation + 1)?);
         if let Err(error) = self.fill(&new, rows) {
             if let Err(error) = new.delete(&self.database) {
-                tracing::warn!(%error, "cannot delete a partly installed snapshot; the next start deletes it");
+                tracing::warn!(
+                    %error,
+                    "cannot delete a partly installed snapshot; the next start deletes it"
+                );
             }
             return Err(error);
         }

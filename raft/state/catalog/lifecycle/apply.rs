@@ -10,7 +10,8 @@ use crate::state::kv::Reader;
 use crate::state::read;
 use crate::state::record::{Lifecycle, Position, Record, VersionRecord, Versioning};
 
-/// Maximum number of newer versions that one command visits. Objects beyond them do not count, so the version stays.
+/// Maximum number of newer versions that one command visits. Further versions are not counted,
+/// which can only keep a version from expiring.
 const NEWER_VERSIONS_MAX: usize = 1000;
 
 impl<R: Reader> Session<'_, R> {

@@ -11,7 +11,7 @@ use crate::state::record::{
 pub enum VersionKind {
     /// Bytes and headers.
     Object = 0,
-    /// The mark of a delete in a bucket that keeps versions: no bytes, no headers.
+    /// Marks a key as deleted in a bucket that keeps versions. It has no bytes and no headers.
     DeleteMarker = 1,
 }
 

@@ -18,7 +18,8 @@ impl<R: Reader> Session<'_, R> {
         let mut ca = read::ca(&self.rows)?;
         match step.ok_or_else(Error::later_version)? {
             CaStep::Request(_) => ca.is_requested = true,
-            // While the members only trust a CA, it has issued nothing, and another can take its place.
+            // A CA that is still in the trust phase has issued no certificate, so another CA can
+            // replace it.
             CaStep::Introduce(certificate)
                 if ca.is_requested
                     && ca.phase() <= CaPhase::Trust

@@ -88,8 +88,9 @@ impl<R: Reader> Session<'_, R> {
         layout.drives().is_empty() || layout.position(drive).is_some()
     }
 
-    /// Prepares new blobs for their records: notes which have another profile than the cluster's. Returns false if, while
-    /// they were written, a drive of theirs was removed, or a second node got drives and they do not survive the loss of a node.
+    /// Checks new blobs against the layout, and marks as provisional those whose profile differs
+    /// from the cluster's. Returns false if a blob is on a drive that has been removed, or if the
+    /// cluster now has several nodes and a blob would not survive the loss of one.
     pub(crate) fn accept_blobs(&self, blobs: &mut [BlobRecord]) -> bool {
         let layout = &self.applier.derived.layout;
         for blob in blobs.iter_mut().filter(|blob| blob.size > 0) {

@@ -185,7 +185,8 @@ impl<R: Reader> Session<'_, R> {
         Ok(Outcome::Joined { number })
     }
 
-    /// Counts the blobs that may be impossible to rebuild without the `leaving` drives, from those that are neither out nor `unavailable`.
+    /// Counts the blobs that may be impossible to rebuild without the `leaving` drives. Drives that
+    /// are out or `unavailable` do not count as sources.
     pub(crate) fn dependents(
         &self,
         leaving: impl Fn(DriveId) -> bool,

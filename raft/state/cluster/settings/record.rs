@@ -84,7 +84,8 @@ pub struct SettingsRecord {
     /// Read it with [`SettingsRecord::backup_interval`].
     #[prost(uint64, tag = "11")]
     pub backup_interval_ms: u64,
-    /// The term of the last log entry that the last recovery has kept, or the first of several without a confirmation between them.
+    /// The term of the last log entry that the latest recovery kept. After several recoveries
+    /// without a confirmation between them, it refers to the first.
     #[prost(uint64, tag = "12")]
     pub recovered_term: u64,
     /// The index of that entry. A former member with a later entry has writes that the cluster has lost.
@@ -147,7 +148,8 @@ impl Record for SettingsRecord {
 /// The saved progress of one node's scrub.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct ScrubRecord {
-    /// The key in the placement index at which the current pass continues on the drive that is last; empty at its start.
+    /// The key in the placement index at which the current pass continues on the slowest drive;
+    /// empty at the start of a pass.
     #[prost(bytes = "vec", tag = "1")]
     pub cursor: Vec<u8>,
     /// When the current pass started, milliseconds since 1970.

@@ -29,9 +29,9 @@ pub fn layout(members: &[Member], settings: &SettingsRecord) -> Layout {
 /// Whether the operator was asked about the profile before a change of the members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Consent {
-    /// The command states the consequences and asks, as `drain` does.
+    /// The operator was shown the consequences and has confirmed them, as for `drain`.
     Asked,
-    /// The change comes without a question, as a join does.
+    /// The change needs no confirmation, as for a join.
     NotAsked,
 }
 
