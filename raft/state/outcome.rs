@@ -32,8 +32,9 @@ pub enum Outcome {
         /// An object or version existed, and was deleted or hidden by a delete marker.
         existed: bool,
     },
-    /// Not executed: a key or a bucket has changed since the write, which is handed back, was authorised. Unlike after a refusal,
-    /// its new blob is not released: the proposer authorises and proposes the write again, or deletes the blob.
+    /// Not executed: an access key or a bucket has changed since the write was authorised. The
+    /// write is handed back. Unlike after a refusal, its new blob is not released: the proposer
+    /// authorises and proposes the write again, or deletes the blob.
     Stale(Box<CommandKind>),
     /// Refused: the caller's credentials have expired since the write was authorised.
     CredentialsExpired,
@@ -60,7 +61,7 @@ pub enum Outcome {
     PreconditionFailed,
     /// Refused: a precondition holds, but another request has written or deleted the object since this one began.
     Conflict,
-    /// Refused: the record is no longer the one from which the proposer worked out the change.
+    /// Refused: the record has changed since the proposer read it.
     RecordChanged,
     /// Refused: a write has cleared the bucket's delete fence since the bucket was found empty.
     FenceCleared,
@@ -119,7 +120,7 @@ pub enum Outcome {
     InvalidRecord,
 }
 
-/// Says briefly what became of a command, for a caller that did not expect this outcome.
+/// Describes the outcome briefly, for the error message of a caller that did not expect it.
 impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -158,7 +159,7 @@ impl fmt::Display for Outcome {
             Outcome::LayoutChanged => "the drives changed during the write",
             Outcome::QuotaExceeded => "the quota would be exceeded",
             Outcome::AclsDisabled => "the bucket's ACLs are disabled",
-            Outcome::KeyRefused(_) => "the access key may not be changed so",
+            Outcome::KeyRefused(_) => "the change of the access key was refused",
             Outcome::InvalidKey => "the bucket name or the key is invalid",
             Outcome::InvalidRecord => "its record is inconsistent",
             Outcome::TopologyRefused(refusal) => match refusal {

@@ -27,7 +27,7 @@ use super::network::{RPC_TIMEOUT, SNAPSHOT_TIMEOUT, decode, message};
 use super::pipeline::last_of;
 use super::read_index::Witness;
 use super::snapshot_transfer::Incoming;
-use super::validate::Claims;
+use super::validate::{Claims, SenderRole};
 use super::{Monitor, RaftHandle, validate};
 use crate::consensus::applier::AppliedState;
 use crate::consensus::freshness::{Evidence, OwnState, PeerClaim, Verdict, judge};
@@ -48,9 +48,9 @@ const MEMBERS_WAIT: Duration = Duration::from_secs(20);
 
 /// Handles Raft requests from other members.
 #[derive(Clone)]
-pub struct RpcHandler(Rc<Inner>);
+pub struct RpcHandler(Rc<HandlerState>);
 
-struct Inner {
+struct HandlerState {
     raft: RaftHandle,
     monitor: Rc<Monitor>,
     readers: Readers,
@@ -59,7 +59,8 @@ struct Inner {
     /// The directory in which an incoming snapshot is spooled.
     dir: PathBuf,
     incoming: RefCell<Option<Incoming>>,
-    /// Held while a chunk is handled, so that pipelined chunks are written in order, and none passes an installation.
+    /// Held while a chunk is handled, so that pipelined chunks are written in order, and no chunk
+    /// is handled during an installation.
     spooling: Semaphore,
     /// The number and the leader of the last complete snapshot, and the response to it, which may have been lost.
     installed: Cell<Option<(u64, Vote, SnapshotAck)>>,
@@ -82,7 +83,7 @@ impl RpcHandler {
         readers: Readers,
         dir: PathBuf,
     ) -> RpcHandler {
-        RpcHandler(Rc::new(Inner {
+        RpcHandler(Rc::new(HandlerState {
             raft,
             monitor,
             readers,
@@ -104,11 +105,11 @@ impl RpcHandler {
             .0
             .readers
             .read(move |view| Ok((read::incarnation(view, member)?, AppliedState::read(view)?)));
-        let (_, (process, applied)) = rows.await.map_err(io::Error::other)?;
-        let process = process.unwrap_or_default();
+        let (_, (latest, applied)) = rows.await.map_err(io::Error::other)?;
+        let latest = latest.unwrap_or_default();
         Ok(LastSeen {
-            incarnation: process.incarnation,
-            nonce: process.nonce,
+            incarnation: latest.incarnation,
+            nonce: latest.nonce,
             acknowledged: self.0.monitor.acknowledged(member.into()),
             membership: applied.membership.log_id().map_or(0, |id| id.index),
         })
@@ -121,7 +122,7 @@ impl RpcHandler {
     /// The directory is stale, which also ends the process; or the peer claims that it is stale and the claim is
     /// rejected.
     pub async fn check_last_seen(&self, last_seen: &LastSeen, is_member: bool) -> io::Result<()> {
-        let Inner { raft, monitor, .. } = &*self.0;
+        let HandlerState { raft, monitor, .. } = &*self.0;
         let fence = &raft.shared.fence;
         let claim = PeerClaim {
             is_member,
@@ -204,28 +205,25 @@ impl RpcHandler {
         let body = &request.body[..];
         let bulk = &request.bulk[..];
         Ok(match kind {
-            RpcKind::Append => message(
-                RpcKind::AppendReply,
-                &self
-                    .append(from, decode::<Append>(body)?.decode_with(bulk)?)
-                    .await?,
-                &[],
-            ),
-            RpcKind::Vote | RpcKind::PreVote => message(
-                RpcKind::VoteReply,
-                &self
-                    .vote(from, kind, decode::<RequestVote>(body)?.into())
-                    .await?,
-                &[],
-            ),
+            RpcKind::Append => {
+                let append = decode::<Append>(body)?.decode_with(bulk)?;
+                let reply = self.append(from, append).await?;
+                message(RpcKind::AppendReply, &reply, &[])
+            }
+            RpcKind::Vote | RpcKind::PreVote => {
+                let vote = decode::<RequestVote>(body)?;
+                let reply = self.vote(from, kind, vote.into()).await?;
+                message(RpcKind::VoteReply, &reply, &[])
+            }
             RpcKind::Snapshot => {
                 let chunk = decode(body)?;
                 let handler = self.clone();
-                // A chunk that is written, or a snapshot that is installed, must also be recorded as such.
+                // Use a task, so that cancelling the request cannot separate writing a chunk or
+                // installing the snapshot from recording that it was done.
                 let task =
                     spawn(async move { handler.receive_chunk(from, chunk, &request.bulk).await });
-                let ack = task.await.ok_or(io::ErrorKind::WouldBlock)??;
-                message(RpcKind::SnapshotAck, &ack, &[])
+                let ack = task.await.ok_or(io::ErrorKind::WouldBlock)?;
+                message(RpcKind::SnapshotAck, &ack?, &[])
             }
             RpcKind::Propose => {
                 let proposal = Proposal::of(0, validate::forwarded(from, bulk)?);
@@ -251,20 +249,15 @@ impl RpcHandler {
                     member: from,
                     leader: vote.leader_id,
                 });
-                message(
-                    RpcKind::ReadIndex,
-                    &ReadIndex {
-                        index: raft.local_read_index(witness).await,
-                    },
-                    &[],
-                )
+                let index = raft.local_read_index(witness).await;
+                message(RpcKind::ReadIndex, &ReadIndex { index }, &[])
             }
             RpcKind::Transfer => {
                 let request: TransferLeaderRequest<TypeConfig> =
                     decode::<TransferLeader>(body)?.into();
                 validate::sender(
                     from,
-                    true,
+                    SenderRole::Leader,
                     request.from_leader(),
                     request.last_log_id().copied(),
                 )?;
@@ -305,7 +298,8 @@ impl RpcHandler {
             return Ok(());
         }
         let monitor = &self.0.monitor;
-        // Raft may not have reached the second of these yet, or may have refused its request.
+        // The second id comes from the latest append request, which Raft may not have handled
+        // yet, or may have refused.
         let committed = [
             monitor.committed_before(vote, None),
             monitor.committed_before(vote, self.0.leader.borrow().committed),
@@ -381,7 +375,12 @@ impl RpcHandler {
             id, group, shared, ..
         } = &self.0.raft;
         validate::require(from != *id, "the sender claims to be this node")?;
-        validate::sender(from, false, &request.vote, request.last_log_id)?;
+        validate::sender(
+            from,
+            SenderRole::Candidate,
+            &request.vote,
+            request.last_log_id,
+        )?;
         let is_early = !request.leadership_transfer && self.0.started.elapsed() < VOTE_DELAY;
         engine::reach!("vote-withheld-after-a-restart", is_early);
         // A pre-vote is not binding, and lets a candidate raise its term above the fence's floor.
@@ -407,14 +406,12 @@ impl RpcHandler {
         bytes: &[u8],
     ) -> io::Result<SnapshotAck> {
         let vote = Vote::from(chunk.vote);
-        validate::sender(from, true, &vote, None)?;
+        validate::sender(from, SenderRole::Leader, &vote, None)?;
         self.check_leader(&vote, []).await?;
         let _turn = self.0.spooling.acquire(1).await;
-        if let Some((.., ack)) = self
-            .0
-            .installed
-            .get()
-            .filter(|last| (last.0, last.1) == (chunk.number, vote))
+        if let Some((number, leader, ack)) = self.0.installed.get()
+            && number == chunk.number
+            && leader == vote
         {
             engine::reach!("snapshot-acknowledged-again");
             // The leader counts the response towards its lease, so Raft must still accept that leader.
@@ -424,14 +421,14 @@ impl RpcHandler {
                 entries: Vec::new(),
                 leader_commit: None,
             };
-            return match self
+            let response = self
                 .0
                 .raft
                 .group
                 .append_entries(heartbeat)
                 .await
-                .map_err(|error| raft_stopped(&error))?
-            {
+                .map_err(|error| raft_stopped(&error))?;
+            return match response {
                 AppendEntriesResponse::HigherVote(higher) => Ok(SnapshotAck {
                     vote: Some(higher.into()),
                     ..ack
@@ -453,7 +450,7 @@ impl RpcHandler {
             *self.0.incoming.borrow_mut() = Some(incoming);
             return Ok(ack);
         };
-        validate::sender(from, true, &vote, state.last)?;
+        validate::sender(from, SenderRole::Leader, &vote, state.last)?;
         validate::membership(state.membership.membership())?;
         validate::require(
             *state.membership.log_id() <= state.last,
@@ -496,7 +493,8 @@ impl RpcHandler {
 async fn verify(mut rows: snapshot::Source) -> io::Result<AppliedState> {
     let (reply, result) = tokio::sync::oneshot::channel();
     spawn_worker("verify", async move || {
-        drop(reply.send(snapshot::verify(&mut rows)))
+        // A send fails only if the caller has stopped waiting.
+        let _ = reply.send(snapshot::verify(&mut rows));
     })?;
     result
         .await

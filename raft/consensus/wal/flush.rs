@@ -214,7 +214,10 @@ impl Wal {
                 // Space may be freed later; `make_room` retries.
                 Err(error) if error.kind() == io::ErrorKind::StorageFull => {
                     if !was_full {
-                        tracing::error!(%error, "cannot create a Raft log segment; free some disk space");
+                        tracing::error!(
+                            %error,
+                            "cannot create a Raft log segment; free some disk space"
+                        );
                     }
                     wal.0.disk_full.set(true);
                 }
@@ -282,7 +285,9 @@ impl Wal {
                 return;
             };
             while state.segments.len() > 1 && state.segments[0].max_index <= purged.index {
-                state.spares.extend(state.segments.pop_front());
+                if let Some(segment) = state.segments.pop_front() {
+                    state.spares.push_back(segment);
+                }
             }
         }
         self.prepare_next();

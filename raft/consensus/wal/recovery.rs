@@ -157,17 +157,7 @@ pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
         found.position = end;
         found.segments.push(used);
     }
-    match Marker::read(directory).await? {
-        Some(marker) if found.salt.is_none_or(|salt| salt == marker.log_salt) => {
-            found.marked_sequence = marker.next_sequence;
-        }
-        _ if found.sequence > 1 => tracing::warn!(
-            directory = %directory.display(),
-            "the Raft log has no intact sync marker, so damage to its last write cannot be detected at this start; \
-             this is expected once after an upgrade to generation 8"
-        ),
-        _ => {}
-    }
+    read_sync_marker(directory, &mut found).await?;
     if found.sequence < found.marked_sequence && !config.accepts_lost_end {
         engine::reach!("wal-end-lost");
         let lost = found.marked_sequence - found.sequence;
@@ -178,6 +168,22 @@ pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
     }
     finish(directory, segment_bytes, is_dirty, &mut found).await?;
     Ok(found)
+}
+
+/// Sets `found.marked_sequence` from the sync marker, if the marker is intact and belongs to this log.
+async fn read_sync_marker(directory: &Path, found: &mut Recovered) -> io::Result<()> {
+    match Marker::read(directory).await? {
+        Some(marker) if found.salt.is_none_or(|salt| salt == marker.log_salt) => {
+            found.marked_sequence = marker.next_sequence;
+        }
+        _ if found.sequence > 1 => tracing::warn!(
+            directory = %directory.display(),
+            "the Raft log has no intact sync marker, so damage to its last write cannot be \
+             detected at this start; this is expected once after an upgrade to generation 8"
+        ),
+        _ => {}
+    }
+    Ok(())
 }
 
 /// Reads a segment from front to back, and keeps only a few batches of it in memory.
@@ -203,7 +209,9 @@ impl Window {
                 return Ok(self.bytes.get(offset - self.start..).unwrap_or_default());
             }
             let part = self.file.read_at(end, READ_BYTES).await?;
-            self.len = if part.is_empty() { end } else { self.len };
+            if part.is_empty() {
+                self.len = end;
+            }
             self.bytes.extend_from_slice(&part);
         }
     }
@@ -293,7 +301,8 @@ async fn check_no_later_batch(
         let is_later = match found.salt {
             Some(salt) => frame(segment::salt(salt, id), bytes)
                 .is_some_and(|(sequence, _)| sequence > found.sequence),
-            // The log's very first segment, which was never recycled: only its first batch can be torn, one page.
+            // Without a salt, this is the log's first segment. It was never recycled, and its
+            // first batch fills one page, so any record after that page is from a later batch.
             None => at as u64 > HEADER_PAGE && starts_as_record(bytes),
         };
         if is_later {

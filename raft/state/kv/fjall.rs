@@ -77,7 +77,7 @@ const TABLE_BYTES: u64 = 16 * MIB;
 /// Rows per batch while all rows are being replaced.
 const REPLACE_ROWS: usize = 1024;
 
-/// Is told of each [`Error::StoreDamaged`] that a read finds, on the reading thread.
+/// Called with each [`Error::StoreDamaged`] that a read finds, on the reading thread.
 pub type OnDamage = Arc<dyn Fn(&Error) + Send + Sync>;
 
 /// The store on disk.
@@ -210,7 +210,10 @@ impl FjallKv {
         if !unused.is_empty()
             && let Err(error) = engine::io::spawn_thread("free-rows", move || drop(unused))
         {
-            tracing::warn!(%error, "cannot start a thread to free a write buffer, so the apply thread has freed it");
+            tracing::warn!(
+                %error,
+                "cannot start a thread to free a write buffer, so the apply thread has freed it"
+            );
         }
         Ok(())
     }
@@ -226,11 +229,10 @@ impl FjallKv {
         for row in rows {
             let (key, value) = row?;
             if key == APPLIED {
-                &mut applied
+                applied.put(key, value);
             } else {
-                &mut batch
+                batch.put(key, value);
             }
-            .put(key, value);
             if batch.changes.len() == REPLACE_ROWS {
                 self.write_to(new, std::mem::take(&mut batch))?;
             }
@@ -280,25 +282,26 @@ fn generation_of(name: &str) -> Option<u64> {
         .map_or(Some(0), |(_, generation)| generation.parse().ok())
 }
 
+fn keyspace_options() -> KeyspaceCreateOptions {
+    KeyspaceCreateOptions::default()
+        .max_memtable_size(WRITE_BUFFER_BYTES)
+        .compaction_strategy(Arc::new(
+            Leveled::default().with_table_target_size(TABLE_BYTES),
+        ))
+        .index_block_pinning_policy(PinningPolicy::new([true, false]))
+        .filter_block_pinning_policy(PinningPolicy::new([true, false]))
+        .index_block_partitioning_policy(PartitioningPolicy::new([false, true]))
+        .filter_block_partitioning_policy(PartitioningPolicy::new([false, true]))
+        .data_block_restart_interval_policy(RestartIntervalPolicy::all(16))
+}
+
 impl Keyspaces {
     fn open(database: &Database, generation: u64) -> Result<Keyspaces> {
-        let options = || {
-            KeyspaceCreateOptions::default()
-                .max_memtable_size(WRITE_BUFFER_BYTES)
-                .compaction_strategy(Arc::new(
-                    Leveled::default().with_table_target_size(TABLE_BYTES),
-                ))
-                .index_block_pinning_policy(PinningPolicy::new([true, false]))
-                .filter_block_pinning_policy(PinningPolicy::new([true, false]))
-                .index_block_partitioning_policy(PartitioningPolicy::new([false, true]))
-                .filter_block_partitioning_policy(PartitioningPolicy::new([false, true]))
-                .data_block_restart_interval_policy(RestartIntervalPolicy::all(16))
-        };
         let versions = database
-            .keyspace(&name_of("versions", generation), options)
+            .keyspace(&name_of("versions", generation), keyspace_options)
             .map_err(store_error)?;
         let others = database
-            .keyspace(&name_of("others", generation), options)
+            .keyspace(&name_of("others", generation), keyspace_options)
             .map_err(store_error)?;
         Ok(Keyspaces {
             generation,
@@ -387,7 +390,10 @@ impl Kv for FjallKv {
         let new = Arc::new(Keyspaces::open(&self.database, old.generation + 1)?);
         if let Err(error) = self.fill(&new, rows) {
             if let Err(error) = new.delete(&self.database) {
-                tracing::warn!(%error, "cannot delete a partly installed snapshot; the next start deletes it");
+                tracing::warn!(
+                    %error,
+                    "cannot delete a partly installed snapshot; the next start deletes it"
+                );
             }
             return Err(error);
         }

@@ -88,8 +88,9 @@ impl<R: Reader> Session<'_, R> {
         layout.drives().is_empty() || layout.position(drive).is_some()
     }
 
-    /// Prepares new blobs for their records: notes which have another profile than the cluster's. Returns false if, while
-    /// they were written, a drive of theirs was removed, or a second node got drives and they do not survive the loss of a node.
+    /// Checks new blobs against the layout, and marks as provisional those whose profile differs
+    /// from the cluster's. Returns false if a blob is on a drive that has been removed, or if the
+    /// cluster now has several nodes and a blob would not survive the loss of one.
     pub(crate) fn accept_blobs(&self, blobs: &mut [BlobRecord]) -> bool {
         let layout = &self.applier.derived.layout;
         for blob in blobs.iter_mut().filter(|blob| blob.size > 0) {
@@ -147,20 +148,20 @@ impl<R: Reader> Session<'_, R> {
         } = &mut self.applier.derived;
         let (from, totals) = std::mem::replace(written, (changed.len(), census.totals));
         if from < changed.len() || totals != census.totals {
-            census
-                .rows_for(&changed[from..])
-                .into_iter()
-                .for_each(|(row, value)| self.rows.put(row, value));
+            for (row, value) in census.rows_for(&changed[from..]) {
+                self.rows.put(row, value);
+            }
         }
     }
 }
 
 /// Whether k shards of a blob remain after the loss of any one node.
 fn survives_node_loss(blob: &BlobRecord) -> bool {
-    let nodes = || {
-        blob.shards()
-            .filter(|shard| shard.drive != DriveId::NONE)
-            .map(|shard| shard.drive.node())
-    };
-    nodes().all(|lost| nodes().filter(|node| *node != lost).count() >= blob.k as usize)
+    let nodes = blob
+        .shards()
+        .filter(|shard| shard.drive != DriveId::NONE)
+        .map(|shard| shard.drive.node());
+    nodes
+        .clone()
+        .all(|lost| nodes.clone().filter(|node| *node != lost).count() >= blob.k as usize)
 }
