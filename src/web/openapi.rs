@@ -1,8 +1,8 @@
 //! Generates the OpenAPI 3.1 document from the table of admin operations, and from the types of the
 //! console's routes.
 
-use schemars::Schema;
 use schemars::generate::SchemaSettings;
+use schemars::{Schema, SchemaGenerator};
 use serde_json::{Value, json};
 
 use super::error::ErrorBody;
@@ -49,91 +49,82 @@ fn add_levels(route: &mut Value, row: &Row) {
     }
 }
 
-/// Returns the document.
-pub(super) fn document() -> Value {
-    let settings = SchemaSettings::draft2020_12()
-        .with(|settings| settings.definitions_path = "/components/schemas".into());
-    let mut types = settings.into_generator();
+/// Describes one method of one path, with the schemas of its bodies.
+fn route(
+    types: &mut SchemaGenerator,
+    summary: &str,
+    request: Option<Schema>,
+    response: Option<Schema>,
+) -> Value {
     let error = json!({
         "description": "The request was refused or has failed.",
         "content": content(types.subschema_for::<ErrorBody>()),
     });
-    let route = |summary: &str, request: Option<Schema>, response: Option<Schema>| {
-        let mut route = json!({
-            "summary": summary,
-            "responses": { "2XX": { "description": "Success." }, "default": error },
-        });
-        if let Some(request) = request {
-            route["requestBody"] = json!({ "content": content(request) });
-        }
-        if let Some(response) = response {
-            route["responses"]["2XX"]["content"] = content(response);
-        }
-        route
-    };
-    let mut paths = json!({});
+    let mut route = json!({
+        "summary": summary,
+        "responses": { "2XX": { "description": "Success." }, "default": error },
+    });
+    if let Some(request) = request {
+        route["requestBody"] = json!({ "content": content(request) });
+    }
+    if let Some(response) = response {
+        route["responses"]["2XX"]["content"] = content(response);
+    }
+    route
+}
+
+fn add_admin_routes(paths: &mut Value, types: &mut SchemaGenerator) {
     for row in TABLE {
-        let mut route = route(
-            row.summary,
-            Some((row.request_schema)(&mut types)),
-            Some((row.response_schema)(&mut types)),
-        );
+        let request = (row.request_schema)(types);
+        let response = (row.response_schema)(types);
+        let mut route = route(types, row.summary, Some(request), Some(response));
         route["operationId"] = json!(row.name);
         route["tags"] = json!(["admin"]);
         route["security"] = json!([{ "signature": [] }, { "session": [] }]);
         add_levels(&mut route, row);
         paths[api::path(row.name)] = json!({ "post": route });
     }
+}
+
+fn add_console_routes(paths: &mut Value, types: &mut SchemaGenerator) {
     let session = Some(types.subschema_for::<SessionReport>());
     let link = Some(types.subschema_for::<Link>());
-    let forwarded = route(
-        "Forwards an S3 request for the parameters `bucket` and `key`, with all other parameters.",
-        None,
-        None,
-    );
-    let console = [
+    let sign_in = Some(types.subschema_for::<SignIn>());
+    let share = Some(types.subschema_for::<ShareRequest>());
+    let object = Some(types.subschema_for::<ObjectName>());
+    let mut routes = vec![
         (
             SIGN_IN,
             "post",
-            route(
-                "Begins a session.",
-                Some(types.subschema_for::<SignIn>()),
-                session.clone(),
-            ),
+            "Begins a session.",
+            sign_in,
+            session.clone(),
         ),
-        (SIGN_OUT, "post", route("Ends the session.", None, None)),
-        (
-            SESSION,
-            "get",
-            route("Describes the session.", None, session),
-        ),
-        (
-            SHARE,
-            "post",
-            route(
-                "Presigns a download.",
-                Some(types.subschema_for::<ShareRequest>()),
-                link.clone(),
-            ),
-        ),
+        (SIGN_OUT, "post", "Ends the session.", None, None),
+        (SESSION, "get", "Describes the session.", None, session),
+        (SHARE, "post", "Presigns a download.", share, link.clone()),
         (
             DOWNLOAD,
             "post",
-            route(
-                "Returns a link for one download within 30 s.",
-                Some(types.subschema_for::<ObjectName>()),
-                link,
-            ),
+            "Returns a link for one download within 30 s.",
+            object,
+            link,
         ),
         (
             DOWNLOAD,
             "get",
-            route("Downloads the object of a ticket.", None, None),
+            "Downloads the object of a ticket.",
+            None,
+            None,
         ),
     ];
-    let s3 =
-        ["get", "head", "put", "post", "delete"].map(|method| (FORWARD, method, forwarded.clone()));
-    for (path, method, mut route) in console.into_iter().chain(s3) {
+    let forwards = "Forwards an S3 request for the parameters `bucket` and `key`, with all other \
+                    parameters.";
+    for method in ["get", "head", "put", "post", "delete"] {
+        routes.push((FORWARD, method, forwards, None, None));
+    }
+    for (path, method, summary, request, response) in routes {
+        let mut route = route(types, summary, request, response);
         route["tags"] = json!(["console"]);
         route["security"] = match (path, method) {
             (SIGN_IN, _) => json!([]),
@@ -142,6 +133,16 @@ pub(super) fn document() -> Value {
         };
         paths[path][method] = route;
     }
+}
+
+/// Returns the document.
+pub(super) fn document() -> Value {
+    let settings = SchemaSettings::draft2020_12()
+        .with(|settings| settings.definitions_path = "/components/schemas".into());
+    let mut types = settings.into_generator();
+    let mut paths = json!({});
+    add_admin_routes(&mut paths, &mut types);
+    add_console_routes(&mut paths, &mut types);
     let schemes = json!({
         "signature": {
             "type": "apiKey",
