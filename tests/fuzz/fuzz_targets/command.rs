@@ -12,8 +12,8 @@ use libfuzzer_sys::fuzz_target;
 use raft::consensus::proposal::{MAX_ENTRY_BYTES, Proposal};
 use raft::state::apply::Applier;
 use raft::state::cluster::census::Census;
-use raft::state::command::{Command, CommandKind, Outcome, Selector};
 use raft::state::cluster::index;
+use raft::state::command::{Command, CommandKind, Outcome, Selector};
 use raft::state::key::{self, RowKey};
 use raft::state::kv::{Batch, Kv, MemoryKv, Reader};
 use raft::state::record::{
@@ -55,85 +55,53 @@ fn store() -> MemoryKv {
 
 /// Maps names and ids to a few values, so that commands hit the same rows. Invalid names are left unchanged.
 fn squeeze(command: &mut Command) {
-    let name = |text: &mut String| {
-        if let Some(first) = text
-            .bytes()
-            .next()
-            .filter(|_| !text.contains('\0') && text.len() < 300)
-        {
-            *text = char::from(b'a' + first % 4).into();
-        }
-    };
-    let id = |id: &mut Bytes16| *id = Bytes16::from([id.to_bytes()[7] % 4; 16]);
     match &mut command.kind {
         // A stale command leaves its blob with the proposer, which this target does not model.
         Some(CommandKind::Authorised(c)) => {
             command.kind = c.kind.take();
             squeeze(command);
         }
-        Some(CommandKind::CreateBucket(c)) => name(&mut c.name),
-        Some(CommandKind::DeleteBucket(c)) => name(&mut c.name),
-        Some(CommandKind::ChangeBucket(c)) => name(&mut c.name),
+        Some(CommandKind::CreateBucket(c)) => squeeze_name(&mut c.name),
+        Some(CommandKind::DeleteBucket(c)) => squeeze_name(&mut c.name),
+        Some(CommandKind::ChangeBucket(c)) => squeeze_name(&mut c.name),
         Some(CommandKind::PutVersion(c)) => {
-            (
-                name(&mut c.bucket),
-                name(&mut c.key),
-                id(&mut c.version.version_id),
-            );
+            squeeze_object(&mut c.bucket, &mut c.key);
+            squeeze_id(&mut c.version.version_id);
         }
         Some(CommandKind::DeleteVersion(c)) => {
-            (
-                name(&mut c.bucket),
-                name(&mut c.key),
-                id(&mut c.marker_version_id),
-            );
+            squeeze_object(&mut c.bucket, &mut c.key);
+            squeeze_id(&mut c.marker_version_id);
             if let Some(Selector::Id(version)) = &mut c.selector {
-                id(version);
+                squeeze_id(version);
             }
         }
         Some(CommandKind::ChangeVersion(c)) => {
-            (name(&mut c.bucket), name(&mut c.key));
+            squeeze_object(&mut c.bucket, &mut c.key);
             if let Some(Selector::Id(version)) = &mut c.selector {
-                id(version);
+                squeeze_id(version);
             }
         }
         Some(CommandKind::CreateUpload(c)) => {
-            (
-                name(&mut c.upload.bucket),
-                name(&mut c.upload.key),
-                id(&mut c.upload.upload_id),
-            );
+            squeeze_object(&mut c.upload.bucket, &mut c.upload.key);
+            squeeze_id(&mut c.upload.upload_id);
         }
         Some(CommandKind::PutPart(c)) => {
-            (
-                name(&mut c.bucket),
-                name(&mut c.key),
-                id(&mut c.upload_id),
-                id(&mut c.part.md5),
-            );
-            c.part.number = if c.part.number < 100 {
-                c.part.number % 4
-            } else {
-                c.part.number
-            };
+            squeeze_object(&mut c.bucket, &mut c.key);
+            squeeze_id(&mut c.upload_id);
+            squeeze_id(&mut c.part.md5);
+            squeeze_part_number(&mut c.part.number);
         }
         Some(CommandKind::AbortUpload(c)) => {
-            (name(&mut c.bucket), name(&mut c.key), id(&mut c.upload_id)).0
+            squeeze_object(&mut c.bucket, &mut c.key);
+            squeeze_id(&mut c.upload_id);
         }
         Some(CommandKind::CompleteUpload(c)) => {
-            (
-                name(&mut c.bucket),
-                name(&mut c.key),
-                id(&mut c.upload_id),
-                id(&mut c.version_id),
-            );
+            squeeze_object(&mut c.bucket, &mut c.key);
+            squeeze_id(&mut c.upload_id);
+            squeeze_id(&mut c.version_id);
             for part in &mut c.parts {
-                part.number = if part.number < 100 {
-                    part.number % 4
-                } else {
-                    part.number
-                };
-                id(&mut part.md5);
+                squeeze_part_number(&mut part.number);
+                squeeze_id(&mut part.md5);
             }
         }
         Some(CommandKind::Reclaimed(c)) => c
@@ -144,29 +112,28 @@ fn squeeze(command: &mut Command) {
         Some(CommandKind::StartIncarnation(c)) => c.node %= 4,
         Some(CommandKind::Join(c)) => {
             if let Some(member) = &mut c.member {
-                (name(&mut member.name), id(&mut member.node_id)).0
+                squeeze_name(&mut member.name);
+                squeeze_id(&mut member.node_id);
             }
         }
-        Some(CommandKind::ChangeBlob(c)) => (name(&mut c.bucket), name(&mut c.key)).0,
+        Some(CommandKind::ChangeBlob(c)) => squeeze_object(&mut c.bucket, &mut c.key),
         Some(CommandKind::ChangeTopology(c)) => {
-            (c.node, c.drive) = (c.node % 4, c.drive.map(|drive| drive % 4))
+            c.node %= 4;
+            c.drive = c.drive.map(|drive| drive % 4);
         }
         Some(CommandKind::ChangeLabels(c)) => c.node %= 4,
         Some(CommandKind::ChangeMember(c)) => c.number %= 4,
         Some(CommandKind::RewrapKeys(c)) => {
-            (name(&mut c.bucket), name(&mut c.key));
+            squeeze_object(&mut c.bucket, &mut c.key);
             c.new.data_id = data_id(c.new.data_id.to_bytes()[7].into());
         }
         Some(CommandKind::ChangeEncryption(c)) => c.to.master %= 4,
-        Some(CommandKind::ChangeUsage(c)) => name(&mut c.bucket),
-        Some(CommandKind::SaveLifecycle(c)) => name(&mut c.bucket),
+        Some(CommandKind::ChangeUsage(c)) => squeeze_name(&mut c.bucket),
+        Some(CommandKind::SaveLifecycle(c)) => squeeze_name(&mut c.bucket),
         Some(CommandKind::Expire(c)) => {
-            (
-                name(&mut c.bucket),
-                name(&mut c.key),
-                id(&mut c.id),
-                id(&mut c.marker_version_id),
-            );
+            squeeze_object(&mut c.bucket, &mut c.key);
+            squeeze_id(&mut c.id);
+            squeeze_id(&mut c.marker_version_id);
         }
         Some(CommandKind::ChangeCa(c)) => c.node %= 4,
         Some(CommandKind::ReportDrives(c)) => c.node %= 4,
@@ -177,6 +144,28 @@ fn squeeze(command: &mut Command) {
             | CommandKind::ChangeKey(_),
         )
         | None => {}
+    }
+}
+
+fn squeeze_name(text: &mut String) {
+    let is_valid = !text.contains('\0') && text.len() < 300;
+    if is_valid && let Some(first) = text.bytes().next() {
+        *text = char::from(b'a' + first % 4).into();
+    }
+}
+
+fn squeeze_object(bucket: &mut String, key: &mut String) {
+    squeeze_name(bucket);
+    squeeze_name(key);
+}
+
+fn squeeze_id(id: &mut Bytes16) {
+    *id = Bytes16::from([id.to_bytes()[7] % 4; 16]);
+}
+
+fn squeeze_part_number(number: &mut u32) {
+    if *number < 100 {
+        *number %= 4;
     }
 }
 
