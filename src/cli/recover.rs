@@ -60,14 +60,15 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
         node: flags.node.as_deref(),
     };
     let recovery = Recovery::plan(&data, &request)?;
-    explain(&recovery)
-        .iter()
-        .try_for_each(|line| print_line(out, format_args!("{line}")))?;
+    for line in explain(&recovery) {
+        print_line(out, format_args!("{line}"))?;
+    }
     let running = recovery.running();
     if !running.is_empty() {
         return Err(Error::refused(format!(
-            "nothing was changed, because other members are running ({}): if they serve, as after a recovery on one of them, run \
-             `hamster join --readmit` here; if they cannot form a quorum with this node, stop them first",
+            "nothing was changed, because other members are running ({}): if they serve, as after \
+             a recovery on one of them, run `hamster join --readmit` here; if they cannot form a \
+             quorum with this node, stop them first",
             running.join(", ")
         )));
     }
@@ -145,15 +146,14 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
         }
         Source::Local { damage, revived } => {
             lines.extend(explain_position(&position));
-            lines.extend(
-                damage
-                    .as_ref()
-                    .map(|damage| format!("- Only the intact part of it is used: {damage}.")),
-            );
+            if let Some(damage) = damage {
+                lines.push(format!("- Only the intact part of it is used: {damage}."));
+            }
             let revived: Vec<String> = revived.iter().filter_map(CommandKind::describe).collect();
             if !revived.is_empty() {
                 lines.push(
-                    "- These requests take effect, although their clients may have received an error:"
+                    "- These requests take effect, although their clients may have received an \
+                     error:"
                         .to_owned(),
                 );
                 lines.extend(
@@ -238,11 +238,13 @@ fn explain_drives(recovery: &Recovery<'_>) -> Vec<String> {
             list(&claimed)
         ));
         lines.push(
-            "  No other data directory can start with them afterwards, and the confirmation deletes every"
+            "  No other data directory can start with them afterwards, and the confirmation \
+             deletes every"
                 .to_owned(),
         );
         lines.push(
-            "  shard on them that this metadata does not name. For a test, use copies on another machine."
+            "  shard on them that this metadata does not name. For a test, use copies on another \
+             machine."
                 .to_owned(),
         );
     }
@@ -253,7 +255,8 @@ fn explain_drives(recovery: &Recovery<'_>) -> Vec<String> {
             list(&unclaimed)
         ));
         lines.push(
-            "  `hamster serve` does not use them, even with --drive. Unless this is a test, name them here."
+            "  `hamster serve` does not use them, even with --drive. Unless this is a test, name \
+             them here."
                 .to_owned(),
         );
     }
@@ -270,11 +273,10 @@ fn list(paths: &[PathBuf]) -> String {
 
 fn confirm(flags: &Flags, out: Out<'_>) -> Result<()> {
     let confirmed = flags.connection.call::<ConfirmRecovery>(&Empty {})?;
-    let result = match confirmed.was_recovering {
-        true => {
-            "the recovery is confirmed: garbage collection, repair and automatic backups resume"
-        }
-        false => "no recovery waits for a confirmation",
+    let result = if confirmed.was_recovering {
+        "the recovery is confirmed: garbage collection, repair and automatic backups resume"
+    } else {
+        "no recovery waits for a confirmation"
     };
     print_line(out, format_args!("{result}"))?;
     if confirmed.detached.is_empty() {

@@ -36,27 +36,6 @@ pub fn call_at<M: Message + Default>(
     limit: Duration,
 ) -> Result<M> {
     let address = dial_address(address);
-    let unreachable = |error: io::Error| {
-        Error::refused(format!(
-            "cannot connect to the node at {address} ({error}): start it with `hamster serve`"
-        ))
-    };
-    let broken =
-        |error: io::Error| match (RpcError::from_io(&error).map(RpcError::code), error.kind()) {
-            (Some(ErrorCode::InvalidRequest | ErrorCode::NotFound), _) => {
-                Error::usage(error.to_string())
-            }
-            (Some(ErrorCode::Unavailable), _) => Error::refused(error.to_string()),
-            (Some(_), _) => Error::failed(error.to_string()),
-            (None, io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => Error::refused(format!(
-                "the node at {address} did not respond in time: it may be frozen or overloaded"
-            )),
-            // The kernel closes a node's port shortly after the process has exited.
-            (None, io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof) => {
-                unreachable(error)
-            }
-            (None, _) => Error::refused(format!("no response from the node at {address}: {error}")),
-        };
     let hello = Hello {
         cluster: identity.record.cluster.clone(),
         node: identity.record.node.clone(),
@@ -65,14 +44,42 @@ pub fn call_at<M: Message + Default>(
         user: user(),
         ..Hello::default()
     };
-    let socket = dial(address).map_err(unreachable)?;
+    let socket = dial(address).map_err(|error| cannot_connect(address, error))?;
     let mut connection = Connection::new(socket, tls::client(identity)?, identity.record.node_id())
-        .map_err(broken)?;
+        .map_err(|error| call_failed(address, error))?;
     connection
         .call::<Hello>(&encode(RpcKind::Hello, &hello), RpcKind::Hello as u16)
-        .map_err(broken)?;
+        .map_err(|error| call_failed(address, error))?;
     connection.extend_deadline(limit);
-    connection.call(request, expected).map_err(broken)
+    connection
+        .call(request, expected)
+        .map_err(|error| call_failed(address, error))
+}
+
+fn cannot_connect(address: SocketAddr, error: io::Error) -> Error {
+    Error::refused(format!(
+        "cannot connect to the node at {address} ({error}): start it with `hamster serve`"
+    ))
+}
+
+/// Classifies the failure of a call, which decides the exit code.
+fn call_failed(address: SocketAddr, error: io::Error) -> Error {
+    let code = RpcError::from_io(&error).map(RpcError::code);
+    match (code, error.kind()) {
+        (Some(ErrorCode::InvalidRequest | ErrorCode::NotFound), _) => {
+            Error::usage(error.to_string())
+        }
+        (Some(ErrorCode::Unavailable), _) => Error::refused(error.to_string()),
+        (Some(_), _) => Error::failed(error.to_string()),
+        (None, io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => Error::refused(format!(
+            "the node at {address} did not respond in time: it may be frozen or overloaded"
+        )),
+        // The kernel closes a node's port shortly after the process has exited.
+        (None, io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof) => {
+            cannot_connect(address, error)
+        }
+        (None, _) => Error::refused(format!("no response from the node at {address}:  {error}")),
+    }
 }
 
 /// Describes the user of this process.
@@ -130,9 +137,10 @@ impl Socket {
     }
 
     fn apply_deadline(&self) -> io::Result<&TcpStream> {
-        let left = Some(self.deadline - now())
-            .filter(|left| !left.is_zero())
-            .ok_or(io::ErrorKind::TimedOut)?;
+        let left = self.deadline - now();
+        if left.is_zero() {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
         self.tcp.set_read_timeout(Some(left))?;
         self.tcp.set_write_timeout(Some(left))?;
         Ok(&self.tcp)
@@ -209,18 +217,21 @@ pub(super) fn receive(stream: &mut impl Read, limit: usize) -> io::Result<(u16, 
 
 /// Whether the member with this id answers at `address`, and has a certificate that `identity` trusts.
 pub fn answers(identity: &Identity, address: &str, node: NodeId) -> bool {
-    let connect = |config| Connection::new(dial(address)?.within(CONNECT_TIMEOUT), config, node);
-    tls::client(identity).is_ok_and(|config| connect(config).is_ok())
+    let Ok(config) = tls::client(identity) else {
+        return false;
+    };
+    let Ok(socket) = dial(address) else {
+        return false;
+    };
+    Connection::new(socket.within(CONNECT_TIMEOUT), config, node).is_ok()
 }
 
 /// Returns the public key of the node that answers at `address`, whatever its certificate.
 pub fn key_at(address: &str) -> Option<Vec<u8>> {
     let socket = dial(address).ok()?.within(CONNECT_TIMEOUT);
-    Some(
-        Connection::new(socket, tls::discovering_client().ok()?, NodeId::default())
-            .ok()?
-            .peer_key(),
-    )
+    let config = tls::discovering_client().ok()?;
+    let connection = Connection::new(socket, config, NodeId::default()).ok()?;
+    Some(connection.peer_key())
 }
 
 /// Returns the address to dial for a listen address: the wildcard address becomes loopback.

@@ -93,16 +93,12 @@ impl Dialler {
                     member.name
                 )));
             }
-            stream
-                .write_all(&encode(
-                    RpcKind::Hello,
-                    &Hello {
-                        purpose,
-                        last_seen,
-                        ..self.hello.clone()
-                    },
-                ))
-                .await?;
+            let own = Hello {
+                purpose,
+                last_seen,
+                ..self.hello.clone()
+            };
+            stream.write_all(&encode(RpcKind::Hello, &own)).await?;
             let (kind, body) = wire::receive(&mut stream, CALL_BYTES_MAX).await?;
             let hello: Hello = decode_reply(kind, &body, RpcKind::Hello as u16)?;
             // Simulated TLS verifies nothing, so there only the hello identifies the peer.

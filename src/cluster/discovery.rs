@@ -14,7 +14,7 @@ use sha2::Sha256;
 use zeroize::Zeroizing;
 
 use super::client::{Connection, dial};
-use super::{ErrorCode, RpcKind, RpcResult, encode, tls};
+use super::{ErrorCode, RpcError, RpcKind, RpcResult, encode, tls};
 use crate::error::{Error, Result};
 use crate::identity::{Identity, Token};
 
@@ -34,7 +34,8 @@ impl ClusterSecret {
     pub fn new(text: &str) -> Result<ClusterSecret> {
         if text.trim().len() < SECRET_BYTES_MIN {
             return Err(Error::usage(format!(
-                "HAMSTER_CLUSTER_SECRET has fewer than {SECRET_BYTES_MIN} characters: generate it with `openssl rand -hex 32`"
+                "HAMSTER_CLUSTER_SECRET has fewer than {SECRET_BYTES_MIN} characters: generate it \
+                 with `openssl rand -hex 32`"
             )));
         }
         Ok(ClusterSecret(Zeroizing::new(text.trim().to_owned())))
@@ -128,7 +129,6 @@ pub(super) fn answer(
     identity: &Identity,
     state: impl FnOnce(String) -> Result<NodeState>,
 ) -> RpcResult<Vec<u8>> {
-    let internal = |error: Error| ErrorCode::Internal.with(error.to_string());
     let Discover {
         nonce,
         address,
@@ -157,11 +157,14 @@ pub(super) fn answer_as_member(
 ) -> RpcResult<Vec<u8>> {
     let secret = secret
         .ok_or_else(|| ErrorCode::Denied.with("this member runs without HAMSTER_CLUSTER_SECRET"))?;
-    let issue = |address| {
+    answer(request, secret, identity, |address| {
         Ok(NodeState {
             token: Some(Token::issue(identity, address, TOKEN_TTL)?),
             awaits: None,
         })
-    };
-    answer(request, secret, identity, issue)
+    })
+}
+
+fn internal(error: Error) -> RpcError {
+    ErrorCode::Internal.with(error.to_string())
 }

@@ -7,7 +7,8 @@
 //! - The node is the first in the list, and every peer says that it holds no data and expects the same founder. The node founds
 //!   the cluster.
 //!
-//! Silence never counts as an answer, so a first node that returns with an empty disk cannot found a second cluster.
+//! A peer that does not respond prevents the founding, so a first node that returns with an empty
+//! disk cannot found a second cluster.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -59,24 +60,28 @@ fn decide(peers: &[String], answers: &[Answer]) -> Decision {
     if !tokens.is_empty() {
         return Decision::Join(tokens);
     }
-    let obstacle = |(peer, answer): (&String, &Answer)| match answer
-        .as_ref()
-        .map(|(_, state)| &state.awaits)
-    {
-        Err(cause) => Some(format!("{peer} ({cause})")),
-        Ok(None) => Some(format!(
-            "{peer} (it is joining, or has the drives of an earlier cluster: see `hamster recover`)"
-        )),
-        Ok(Some(first)) if *first != peers[0] => {
-            Some(format!("{peer} (its first --peer is {first})"))
+    let mut obstacles = Vec::new();
+    for (peer, answer) in peers.iter().zip(answers) {
+        match answer.as_ref().map(|(_, state)| &state.awaits) {
+            Err(cause) => obstacles.push(format!("{peer} ({cause})")),
+            Ok(None) => obstacles.push(format!(
+                "{peer} (it is joining, or has the drives of an earlier cluster: see `hamster \
+                 recover`)"
+            )),
+            Ok(Some(first)) if *first != peers[0] => {
+                obstacles.push(format!("{peer} (its first --peer is {first})"));
+            }
+            Ok(Some(_)) => {}
         }
-        Ok(Some(_)) => None,
-    };
-    let obstacles: Vec<String> = peers.iter().zip(answers).filter_map(obstacle).collect();
-    match answers.first() {
-        _ if !obstacles.is_empty() => Decision::Wait(obstacles.join(", ")),
-        Some(Ok((true, _))) => Decision::Found,
-        _ => Decision::Wait(format!("{} to found the cluster", peers[0])),
+    }
+    if !obstacles.is_empty() {
+        return Decision::Wait(obstacles.join(", "));
+    }
+    let is_first_peer = matches!(answers.first(), Some(Ok((true, _))));
+    if is_first_peer {
+        Decision::Found
+    } else {
+        Decision::Wait(format!("{} to found the cluster", peers[0]))
     }
 }
 
@@ -97,12 +102,12 @@ impl Responder {
             match listener.accept() {
                 Ok((tcp, _)) if Arc::strong_count(&self) < ANSWERS_MAX => {
                     let responder = self.clone();
-                    let answer = move || {
-                        responder.answer(tcp).unwrap_or_else(|error| {
-                            tracing::debug!("cannot answer a peer: {error}")
-                        })
-                    };
-                    if let Err(error) = spawn_thread("discovery", answer) {
+                    let spawned = spawn_thread("discovery", move || {
+                        if let Err(error) = responder.answer(tcp) {
+                            tracing::debug!("cannot answer a peer: {error}");
+                        }
+                    });
+                    if let Err(error) = spawned {
                         tracing::warn!("cannot start a thread to answer a peer: {error}");
                     }
                 }
@@ -122,14 +127,14 @@ impl Responder {
             .is_empty
             .load(Ordering::Acquire)
             .then(|| self.first.clone());
-        let reply = match kind == RpcKind::Discover as u16 {
-            true => discovery::answer(&request, &self.secret, &self.identity, |_| {
-                Ok(NodeState {
-                    token: None,
-                    awaits,
-                })
-            }),
-            false => Err(ErrorCode::Unavailable.with("this node belongs to no cluster yet")),
+        let reply = if kind == RpcKind::Discover as u16 {
+            let state = NodeState {
+                token: None,
+                awaits,
+            };
+            discovery::answer(&request, &self.secret, &self.identity, |_| Ok(state))
+        } else {
+            Err(ErrorCode::Unavailable.with("this node belongs to no cluster yet"))
         };
         stream.write_all(&reply.unwrap_or_else(|error| encode(RpcKind::Error, &error)))?;
         stream.flush()
@@ -138,18 +143,18 @@ impl Responder {
     /// Asks all peers at the same time.
     fn ask(&self, peers: &[String]) -> Result<Vec<Answer>> {
         let own_key = self.identity.public_key()?;
-        let ask = |peer| discovery::ask(peer, &self.secret);
         let replies = std::thread::scope(|scope| {
             let calls: Vec<_> = peers
                 .iter()
-                .map(|peer| scope.spawn(move || ask(peer)))
+                .map(|peer| scope.spawn(move || discovery::ask(peer, &self.secret)))
                 .collect();
-            let answer = |call: std::thread::ScopedJoinHandle<'_, io::Result<_>>| {
-                call.join()
-                    .map_err(|_| "the call failed".to_owned())?
-                    .map_err(|error| error.to_string())
-            };
-            calls.into_iter().map(answer).collect()
+            calls
+                .into_iter()
+                .map(|call| match call.join() {
+                    Ok(reply) => reply.map_err(|error| error.to_string()),
+                    Err(_) => Err("the call failed".to_owned()),
+                })
+                .collect()
         });
         Ok(distinct(replies, &own_key))
     }
@@ -161,13 +166,16 @@ fn distinct(
     own_key: &[u8],
 ) -> Vec<Answer> {
     let mut keys = BTreeSet::new();
-    let mut once = |(key, state): (Vec<u8>, NodeState)| match (key == own_key, keys.insert(key)) {
-        (is_own, true) => Ok((is_own, state)),
-        (_, false) => Err("it leads to the same node as an earlier --peer".to_owned()),
-    };
     replies
         .into_iter()
-        .map(|reply| reply.and_then(&mut once))
+        .map(|reply| {
+            let (key, state) = reply?;
+            let is_own = key == own_key;
+            if !keys.insert(key) {
+                return Err("it leads to the same node as an earlier --peer".to_owned());
+            }
+            Ok((is_own, state))
+        })
         .collect()
 }
 
@@ -217,21 +225,17 @@ pub fn form(
         let own = answers
             .iter()
             .position(|answer| matches!(answer, Ok((true, _))));
-        if let Some(own) = own.filter(|_| record.advertise.is_empty()) {
+        if let Some(own) = own
+            && record.advertise.is_empty()
+        {
             record.advertise.clone_from(&peers[own]);
         }
         let mut pause = ROUND_INTERVAL;
         let waits_for = match decide(peers, &answers) {
             Decision::Found => {
                 tracing::info!("no peer belongs to a cluster: this node founds it");
-                break identity::init(
-                    data,
-                    &NodeRecord {
-                        cluster_name: "hamster".to_owned(),
-                        ..record
-                    },
-                )
-                .map(|_| true);
+                record.cluster_name = "hamster".to_owned();
+                break identity::init(data, &record).map(|_| true);
             }
             Decision::Wait(waits_for) => waits_for,
             Decision::Join(_) if owner.is_some() => readmission_advice(data, &record, paths),
@@ -274,19 +278,19 @@ fn readmission_advice(data: &DataDir, record: &NodeRecord, paths: &[PathBuf]) ->
         flags += &format!(" --drive {}", path.display());
     }
     format!(
-        "its data directory, because its drives are a member's: mount {directory} and start the node again; if that directory is \
-         lost for good, stop the node and run `hamster join --readmit {flags} --token TOKEN`"
+        "its data directory, because its drives are a member's: mount {directory} and start the \
+         node again; if that directory is lost for good, stop the node and run `hamster join \
+         --readmit {flags} --token TOKEN`"
     )
 }
 
 fn listen(responder: &Arc<Responder>, address: SocketAddr) -> Result<std::thread::JoinHandle<()>> {
-    let start = || {
-        let listener = TcpListener::bind(address)?;
-        let responder = responder.clone();
+    let started = TcpListener::bind(address).and_then(|listener| {
         listener.set_nonblocking(true)?;
+        let responder = responder.clone();
         spawn_thread("discovery", move || responder.listen(&listener))
-    };
-    start().map_err(|error| {
+    });
+    started.map_err(|error| {
         Error::refused(format!(
             "cannot listen on {address}: {error}; give another --listen"
         ))

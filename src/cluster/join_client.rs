@@ -110,7 +110,9 @@ pub fn join(
     if let (Some(_), Some(id)) = (name_taken, call.replaces) {
         tracing::warn!("this node has no data, and has replaced the member {id}");
     }
-    if let Some(loss) = joined.loss.as_ref().filter(|_| joined.loss != stated) {
+    if let Some(loss) = &joined.loss
+        && joined.loss != stated
+    {
         note(format_args!("the loss has changed meanwhile: {loss}"));
     }
     finish(applicant, joined)
@@ -166,17 +168,10 @@ pub fn readmit(
     // The old log must be gone before the node has the certificate and the lineage to connect.
     replaced::request_resync(data.path(), StartHistory::Discard)?;
     data.adopt_drives(&own, drives)?;
-    let NodeRecord {
-        node_name,
-        host,
-        zone,
-        capacity_bytes,
-        ..
-    } = &mut applicant.record;
-    *node_name = own.name;
-    *host = own.host;
-    *zone = own.zone;
-    *capacity_bytes = own.capacity_bytes;
+    applicant.record.node_name = own.name;
+    applicant.record.host = own.host;
+    applicant.record.zone = own.zone;
+    applicant.record.capacity_bytes = own.capacity_bytes;
     finish(applicant, joined)
 }
 
@@ -211,13 +206,12 @@ fn refused(token: &Token, cause: &dyn std::fmt::Display) -> Error {
 
 /// Stores the identity in a response. The connection has proven that it comes from the member that issued the token.
 fn finish(mut applicant: Applicant<'_>, joined: Joined) -> Result<NodeRecord> {
-    let member = |(number, record)| {
-        Some(Member {
-            number: u16::try_from(number).ok()?,
-            record,
-        })
-    };
-    let members: Vec<Member> = joined.members.into_iter().filter_map(member).collect();
+    let mut members = Vec::new();
+    for (number, record) in joined.members {
+        if let Ok(number) = u16::try_from(number) {
+            members.push(Member { number, record });
+        }
+    }
     let record = &mut applicant.record;
     record.number = joined.number;
     record.lineage = joined.lineage;
@@ -233,13 +227,10 @@ fn finish(mut applicant: Applicant<'_>, joined: Joined) -> Result<NodeRecord> {
 /// Connects to the member that issued a token, for the new node `record`.
 fn connect(token: &Token, record: &NodeRecord) -> Result<Connection> {
     let address = &token.address;
-    let unreachable = |error: io::Error| {
-        Error::failed(format!(
-            "cannot connect to {address} ({error}): start the node there, and check that its cluster port is reachable"
-        ))
-    };
-    let socket = dial_with_retry(address).map_err(unreachable)?;
-    let local_ip = socket.local_ip().map_err(unreachable)?;
+    let socket = dial_with_retry(address).map_err(|error| cannot_connect(address, &error))?;
+    let local_ip = socket
+        .local_ip()
+        .map_err(|error| cannot_connect(address, &error))?;
     check_reachable(record, local_ip)?;
 
     // The member is verified by its public key, not by its node id.
@@ -248,9 +239,18 @@ fn connect(token: &Token, record: &NodeRecord) -> Result<Connection> {
         .and_then(|config| Connection::new(socket, config, any_node));
     connection.map_err(|error| {
         Error::failed(format!(
-            "{address} is not the member that issued the token ({error}): check the address, and make a new token after `hamster rotate-ca`; otherwise the connection may be intercepted"
+            "{address} is not the member that issued the token ({error}): check the address, and \
+             make a new token after `hamster rotate-ca`; otherwise the connection may be \
+             intercepted"
         ))
     })
+}
+
+fn cannot_connect(address: &str, error: &io::Error) -> Error {
+    Error::failed(format!(
+        "cannot connect to {address} ({error}): start the node there, and check that its cluster \
+         port is reachable"
+    ))
 }
 
 /// Connects to a node that may still be starting.

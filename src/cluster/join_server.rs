@@ -170,9 +170,12 @@ pub(super) async fn admit(request: &[u8], server: &Server<impl Handler>) -> RpcR
         candidate(call, &key, token).map_err(|why| ErrorCode::InvalidRequest.with(why))?;
     let node = candidate.node;
     let admission = timeout(ADMISSION_TIMEOUT, server.handler.admit(candidate)).await;
-    let timed_out =
-        |_| ErrorCode::Unavailable.with("the join timed out: check `hamster status` and try again");
-    let admission = admission.map_err(timed_out)??;
+    let Ok(admission) = admission else {
+        return Err(
+            ErrorCode::Unavailable.with("the join timed out: check `hamster status` and try again")
+        );
+    };
+    let admission = admission?;
     // A rotation waits for the new member from now on, and may have advanced until then.
     let identity = server.keys.identity();
     let ca = issuer(&identity)?;
@@ -204,7 +207,6 @@ fn issuer(identity: &Identity) -> RpcResult<&Ca> {
 
 /// Checks the clock skew, then the token's expiry. A token may seem expired only because a clock is wrong.
 fn check_time(now: u64, node_time: u64, expires: u64) -> Result<(), String> {
-    let span = |ms: u64| SignedDuration::from_secs((ms / 1000) as i64);
     let difference = now.abs_diff(node_time);
     if difference > CLOCK_SKEW_MS_MAX {
         let side = if node_time > now {
@@ -212,13 +214,14 @@ fn check_time(now: u64, node_time: u64, expires: u64) -> Result<(), String> {
         } else {
             "behind"
         };
-        let difference = span(difference);
+        let difference = whole_seconds(difference);
         return Err(format!(
-            "your clock is {difference:#} {side} the cluster's: synchronise both with NTP, and try again"
+            "your clock is {difference:#} {side} the cluster's: synchronise both with NTP, and \
+             try again"
         ));
     }
     if expires < now {
-        let since = span(now - expires);
+        let since = whole_seconds(now - expires);
         return Err(format!(
             "the token expired {since:#} ago: make another with `hamster token`"
         ));
@@ -232,17 +235,19 @@ fn check_time(now: u64, node_time: u64, expires: u64) -> Result<(), String> {
     Ok(())
 }
 
+fn whole_seconds(ms: u64) -> SignedDuration {
+    SignedDuration::from_secs((ms / 1000) as i64)
+}
+
 fn candidate(call: Join, key: &PublicKey, token: Token) -> Result<Candidate, String> {
     let node = call
         .node
         .filter(NodeRecord::is_valid)
         .ok_or("the node has no id or no address")?;
     node.check_labels().map_err(|error| error.to_string())?;
-    let replaces = call
-        .replaces
-        .as_deref()
-        .map(|text| identity::check_label("replaces", text));
-    replaces.transpose().map_err(|error| error.to_string())?;
+    if let Some(replaces) = &call.replaces {
+        identity::check_label("replaces", replaces).map_err(|error| error.to_string())?;
+    }
     let end = LogEntry {
         term: call.log_term,
         index: call.log_index,

@@ -61,7 +61,7 @@ impl<H: Handler> Server<H> {
     /// Serves the cluster port on this core, with one task per connection. Never returns.
     pub async fn run(self, listener: Listener) {
         let server = Rc::new(self);
-        let serve = |stream, slot| {
+        accept(listener, |stream, slot| {
             let server = Rc::clone(&server);
             async move {
                 // A peer that leaves or misbehaves ends only its own connection.
@@ -69,8 +69,8 @@ impl<H: Handler> Server<H> {
                     tracing::debug!("a connection to the cluster port ended: {error}");
                 }
             }
-        };
-        accept(listener, serve).await;
+        })
+        .await;
     }
 
     async fn connection(&self, stream: Stream, slot: HandshakeSlot) -> io::Result<()> {
@@ -208,7 +208,7 @@ fn describe(hello: &Hello, stream: &Stream, members: &MemberList) -> String {
     let user: String = hello
         .user
         .chars()
-        .filter(|it| it.is_ascii_graphic() || *it == ' ')
+        .filter(|letter| letter.is_ascii_graphic() || *letter == ' ')
         .take(100)
         .collect();
     let address = stream

@@ -181,11 +181,13 @@ pub fn has_certificate(stream: &Stream) -> bool {
 
 /// Whether the peer's certificate names `node`.
 pub fn is_node(stream: &Stream, node: NodeId) -> bool {
-    let named = |certificate| {
-        let certificate = ParsedCertificate::try_from(certificate).ok()?;
-        verify_server_name(&certificate, &name(node).ok()?).ok()
+    let Some(certificate) = stream.peer_certificate() else {
+        return false;
     };
-    stream.peer_certificate().and_then(named).is_some()
+    let Ok(certificate) = ParsedCertificate::try_from(certificate) else {
+        return false;
+    };
+    name(node).is_ok_and(|name| verify_server_name(&certificate, &name).is_ok())
 }
 
 /// Returns the public key in the peer's certificate; empty if the peer has presented no Ed25519 key.

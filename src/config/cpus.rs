@@ -10,6 +10,8 @@ use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use crate::error::{Error, Result};
 
+const SYNTAX_ERROR: &str = "expected CPU numbers and ranges, such as 0-3,8";
+
 /// A set of CPU numbers, in ascending order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CpuList(Vec<usize>);
@@ -38,22 +40,13 @@ impl fmt::Display for CpuList {
 
 /// Parses numbers and ranges of CPUs: `0-3,8`.
 pub fn parse(text: &str) -> std::result::Result<CpuList, String> {
-    let syntax_error = || "expected CPU numbers and ranges, such as 0-3,8".to_owned();
-    let number = |text: &str| match text.parse() {
-        _ if !text.bytes().all(|byte| byte.is_ascii_digit()) => Err(syntax_error()),
-        Ok(cpu) if cpu < CpuSet::MAX_CPU => Ok(cpu),
-        Ok(_) => Err(format!(
-            "the highest possible CPU number is {}",
-            CpuSet::MAX_CPU - 1
-        )),
-        Err(_) => Err(syntax_error()),
-    };
     let mut cpus = Vec::new();
     for part in text.split(',') {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
-        let (first, last): (usize, usize) = (number(first)?, number(last)?);
+        let first = parse_number(first)?;
+        let last = parse_number(last)?;
         if first > last {
-            return Err(syntax_error());
+            return Err(SYNTAX_ERROR.to_owned());
         }
         cpus.extend(first..=last);
     }
@@ -61,6 +54,21 @@ pub fn parse(text: &str) -> std::result::Result<CpuList, String> {
     match cpus.windows(2).find(|pair| pair[0] == pair[1]) {
         Some(pair) => Err(format!("CPU {} is listed twice", pair[0])),
         None => Ok(CpuList(cpus)),
+    }
+}
+
+fn parse_number(text: &str) -> std::result::Result<usize, String> {
+    // `str::parse` would accept a plus sign.
+    if !text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Err(SYNTAX_ERROR.to_owned());
+    }
+    match text.parse() {
+        Ok(cpu) if cpu < CpuSet::MAX_CPU => Ok(cpu),
+        Ok(_) => Err(format!(
+            "the highest possible CPU number is {}",
+            CpuSet::MAX_CPU - 1
+        )),
+        Err(_) => Err(SYNTAX_ERROR.to_owned()),
     }
 }
 
@@ -82,7 +90,9 @@ pub fn set_affinity(cpus: &CpuList) -> Result<()> {
         )));
     }
     let mut set = CpuSet::new();
-    cpus.0.iter().for_each(|cpu| set.set(*cpu));
+    for cpu in &cpus.0 {
+        set.set(*cpu);
+    }
     sched_setaffinity(None, &set).map_err(cannot)
 }
 

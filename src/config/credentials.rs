@@ -133,7 +133,8 @@ pub(crate) fn read_pair(
 /// Returns the error for serving S3 without a credential.
 pub fn missing() -> Error {
     Error::refused(format!(
-        "no credential for the S3 port: set {ACCESS_KEY_ID} and {SECRET_ACCESS_KEY} (or the _FILE variants), or give --no-s3"
+        "no credential for the S3 port: set {ACCESS_KEY_ID} and {SECRET_ACCESS_KEY} (or the _FILE \
+         variants), or give --no-s3"
     ))
 }
 
@@ -142,25 +143,14 @@ pub fn quickstart(data_dir: &Path) -> Result<Credentials> {
     let path = data_dir.join(QUICKSTART_FILE);
     if path.exists() {
         let text = files::read_secret_text(&path, Secrecy::Secret)?;
-        let value = |name: &str| {
-            text.lines()
-                .find_map(|line| line.strip_prefix(name)?.strip_prefix('='))
-                .map(|value| Zeroizing::new(value.trim().to_owned()))
-                .ok_or_else(|| {
-                    Error::refused(format!(
-                        "{} has no line {name}=…: restore it, or remove it to make a new credential",
-                        path.display()
-                    ))
-                })
-        };
-        return Credentials::new(&value(ACCESS_KEY_ID)?, value(SECRET_ACCESS_KEY)?).map_err(
-            |error| {
-                Error::refused(format!(
-                    "{}: {error}: restore it, or remove it to make a new credential",
-                    path.display()
-                ))
-            },
-        );
+        let id = quickstart_value(&path, &text, ACCESS_KEY_ID)?;
+        let secret = quickstart_value(&path, &text, SECRET_ACCESS_KEY)?;
+        return Credentials::new(&id, secret).map_err(|error| {
+            Error::refused(format!(
+                "{}: {error}: restore it, or remove it to make a new credential",
+                path.display()
+            ))
+        });
     }
     let credentials = random();
     let text = Zeroizing::new(format!(
@@ -170,6 +160,20 @@ pub fn quickstart(data_dir: &Path) -> Result<Credentials> {
     ));
     files::replace_secret(&path, text.as_bytes())?;
     Ok(credentials)
+}
+
+/// Returns the value of the variable `name` in the `text` of the file at `path`.
+fn quickstart_value(path: &Path, text: &str, name: &str) -> Result<Zeroizing<String>> {
+    let value = text
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
+    match value {
+        Some(value) => Ok(Zeroizing::new(value.trim().to_owned())),
+        None => Err(Error::refused(format!(
+            "{} has no line {name}=…: restore it, or remove it to make a new credential",
+            path.display()
+        ))),
+    }
 }
 
 /// Generates a credential in AWS's format (20 capitals and digits; 40 letters and digits), so that it passes

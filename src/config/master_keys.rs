@@ -45,24 +45,26 @@ pub fn format_fingerprint(fingerprint: u64) -> String {
 
 impl KeySource {
     fn key(&self, cluster: &[u8]) -> Result<Zeroizing<[u8; KEY_BYTES]>> {
-        let invalid = |source: String| {
-            Error::refused(format!(
-                "{source} is not a valid master key: expected {KEY_BYTES} bytes, raw, in hexadecimal or in base64"
-            ))
-        };
         match self {
             // Orchestrators choose the file mode of mounted secrets, so the mode is not checked.
             KeySource::File(path) => {
                 let bytes = Zeroizing::new(files::read(path, Secrecy::Public)?);
-                parse(&bytes).ok_or_else(|| invalid(path.display().to_string()))
+                parse(&bytes).ok_or_else(|| invalid_key(&path.display().to_string()))
             }
             KeySource::Command(command) => parse(&run_command(command)?)
-                .ok_or_else(|| invalid("the output of the master key command".to_owned())),
+                .ok_or_else(|| invalid_key("the output of the master key command")),
             KeySource::Passphrase(path) => {
                 derive(&files::read_secret_text(path, Secrecy::Public)?, cluster)
             }
         }
     }
+}
+
+fn invalid_key(source: &str) -> Error {
+    Error::refused(format!(
+        "{source} is not a valid master key: expected {KEY_BYTES} bytes, raw, in hexadecimal or in \
+         base64"
+    ))
 }
 
 /// Parses a key that is raw, in hexadecimal, or in base64.
@@ -79,24 +81,29 @@ fn parse(bytes: &[u8]) -> Option<Zeroizing<[u8; KEY_BYTES]>> {
         44 => STANDARD.decode_slice(text, &mut key[..]).ok(),
         _ => None,
     };
-    length.filter(|length| *length == KEY_BYTES)?;
+    if length != Some(KEY_BYTES) {
+        return None;
+    }
     key.first_chunk().copied().map(Zeroizing::new)
 }
 
 fn run_command(command: &str) -> Result<Zeroizing<Vec<u8>>> {
-    let failed = |why: String| Error::refused(format!("the master key command failed: {why}"));
     let shell = Command::new("sh")
         .args(["-c", command])
         .stdin(Stdio::null())
         .stderr(Stdio::inherit())
         .output();
-    let output = shell.map_err(|error| failed(error.to_string()))?;
+    let output = shell.map_err(|error| command_failed(&error))?;
     let bytes = Zeroizing::new(output.stdout);
     if output.status.success() {
         Ok(bytes)
     } else {
-        Err(failed(output.status.to_string()))
+        Err(command_failed(&output.status))
     }
+}
+
+fn command_failed(cause: &dyn std::fmt::Display) -> Error {
+    Error::refused(format!("the master key command failed: {cause}"))
 }
 
 /// Derives a key from a passphrase. The cluster's id is the salt: it is random, and all members know it.
@@ -107,10 +114,8 @@ fn derive(passphrase: &str, cluster: &[u8]) -> Result<Zeroizing<[u8; KEY_BYTES]>
             "the master key passphrase is too short: use at least {PASSPHRASE_CHARS_MIN} characters"
         )));
     }
-    let failed =
-        |error: argon2::Error| Error::refused(format!("cannot derive the master key: {error}"));
     let (memory, passes, lanes) = ARGON2_COST;
-    let params = Params::new(memory, passes, lanes, Some(KEY_BYTES)).map_err(failed)?;
+    let params = Params::new(memory, passes, lanes, Some(KEY_BYTES)).map_err(cannot_derive)?;
     let mut memory = Zeroizing::new(vec![Block::default(); params.block_count()]);
     let mut key = Zeroizing::new([0; KEY_BYTES]);
     let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
@@ -120,7 +125,12 @@ fn derive(passphrase: &str, cluster: &[u8]) -> Result<Zeroizing<[u8; KEY_BYTES]>
         &mut *key,
         &mut *memory,
     );
-    derived.map(|()| key).map_err(failed)
+    derived.map_err(cannot_derive)?;
+    Ok(key)
+}
+
+fn cannot_derive(error: argon2::Error) -> Error {
+    Error::refused(format!("cannot derive the master key: {error}"))
 }
 
 #[cfg(test)]

@@ -1,7 +1,10 @@
 //! Divides `--memory` among the buffers of the cores and the caches of the metadata.
 //!
-//! Not included, because it grows with the data and cannot be evicted: the index of the node's shards, up to 48 bytes each. Nor are
-//! the state of connections, and messages from other nodes that wait for a slow disk.
+//! The budget does not cover the index of the node's shards (up to 48 bytes each), which grows with
+//! the data and cannot be evicted. Nor does it cover the state of connections, or messages from
+//! other nodes that wait for a slow disk.
+
+use std::fs::read_to_string;
 
 use engine::budget::CoreMemory;
 use raft::state::kv::StoreMemory;
@@ -41,7 +44,8 @@ impl MemoryPlan {
         let total = match given {
             Some(given) if given < least => {
                 return Err(Error::usage(format!(
-                    "--memory {} is too little with --cores {cores}: give at least {}MiB, or use fewer cores",
+                    "--memory {} is too little with --cores {cores}: give at least {}MiB, or use \
+                     fewer cores",
                     if given < MIB {
                         format!("{given} (bytes)")
                     } else {
@@ -60,8 +64,8 @@ impl MemoryPlan {
             Some(given) => given,
             None if least > machine => {
                 return Err(Error::refused(format!(
-                    "with --cores {cores} this node needs {}MiB of memory, but this machine or container has {}MiB: give it more, or use \
-                     fewer cores",
+                    "with --cores {cores} this node needs {}MiB of memory, but this machine or \
+                     container has {}MiB: give it more, or use fewer cores",
                     least.div_ceil(MIB),
                     machine / MIB
                 )));
@@ -72,8 +76,9 @@ impl MemoryPlan {
         };
         if total > machine / 3 * 2 {
             tracing::warn!(
-                "buffers and caches may take {} of the {} MiB of this machine or container, which leaves little for the index and for \
-                 connections: give it more memory, or lower --memory or --cores",
+                "buffers and caches may take {} of the {} MiB of this machine or container, which \
+                 leaves little for the index and for connections: give it more memory, or lower \
+                 --memory or --cores",
                 total / MIB,
                 machine / MIB
             );
@@ -102,15 +107,14 @@ impl MemoryPlan {
 
 /// Returns the machine's memory in bytes, or the lowest limit of this process's control groups if that is less.
 pub fn of_machine() -> Option<u64> {
-    let read = |path: &std::path::Path| std::fs::read_to_string(path).ok();
-    let info = read("/proc/meminfo".as_ref())?;
+    let info = read_to_string("/proc/meminfo").ok()?;
     let kib: u64 = info
         .strip_prefix("MemTotal:")?
         .split_whitespace()
         .next()?
         .parse()
         .ok()?;
-    let groups = read("/proc/self/cgroup".as_ref()).unwrap_or_default();
+    let groups = read_to_string("/proc/self/cgroup").unwrap_or_default();
     let group = groups
         .lines()
         .find_map(|line| line.strip_prefix("0::/"))
@@ -120,7 +124,7 @@ pub fn of_machine() -> Option<u64> {
     let files = group.ancestors().map(|group| group.join("memory.max"));
     let files = files.chain(["/sys/fs/cgroup/memory/memory.limit_in_bytes".into()]);
     files
-        .filter_map(|file| read(&file)?.trim().parse().ok())
+        .filter_map(|file| read_to_string(file).ok()?.trim().parse().ok())
         .chain([kib << 10])
         .min()
 }

@@ -148,16 +148,19 @@ pub fn parse_host_port(text: &str) -> std::result::Result<String, String> {
     if let Ok(address) = parse_address(text) {
         return Ok(address.to_string());
     }
-    // Container runtimes assign names with underscores.
-    let is_name = |host: &str| {
-        check_domain(&host.replace('_', "x")).is_ok() && host.contains(char::is_alphabetic)
-    };
     match text.rsplit_once(':') {
-        Some((host, port)) if is_name(host) && port.parse::<u16>().is_ok_and(|port| port > 0) => {
+        Some((host, port))
+            if is_host_name(host) && port.parse::<u16>().is_ok_and(|port| port > 0) =>
+        {
             Ok(text.to_owned())
         }
         _ => Err("expected HOST:PORT, such as node1.example.com:7946 or 192.0.2.7:7946".to_owned()),
     }
+}
+
+fn is_host_name(host: &str) -> bool {
+    // Container runtimes assign names with underscores.
+    check_domain(&host.replace('_', "x")).is_ok() && host.contains(char::is_alphabetic)
 }
 
 /// Parses a number of bytes: `1000`, `500GB`, `10TiB`.
@@ -214,14 +217,6 @@ pub fn check_region(region: &str) -> Result<()> {
 /// Validates a domain and converts it to lower case.
 pub fn check_domain(domain: &str) -> Result<String> {
     let domain = domain.trim_matches('.').to_ascii_lowercase();
-    let is_valid_label = |label: &str| {
-        (1..=63).contains(&label.len())
-            && label
-                .bytes()
-                .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
-            && !label.starts_with('-')
-            && !label.ends_with('-')
-    };
     if domain.len() <= 253 && domain.split('.').all(is_valid_label) {
         return Ok(domain);
     }
@@ -230,14 +225,23 @@ pub fn check_domain(domain: &str) -> Result<String> {
     ))
 }
 
+fn is_valid_label(label: &str) -> bool {
+    (1..=63).contains(&label.len())
+        && label
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+        && !label.starts_with('-')
+        && !label.ends_with('-')
+}
+
 /// Validates the health check path of the S3 port. A path that could name a bucket requires `over_bucket`.
 pub fn check_health(path: &str, over_bucket: bool) -> Result<HealthPath> {
     let health =
         HealthPath::parse(path).map_err(|why| Error::usage(format!("--s3-health: {why}")))?;
     match health.bucket() {
         Some(bucket) if !over_bucket => Err(Error::usage(format!(
-            "--s3-health {path} conflicts with a bucket named {}: use a path that is not a bucket name, such as /-/health, or add \
-             --s3-health-over-bucket",
+            "--s3-health {path} conflicts with a bucket named {}: use a path that is not a bucket \
+             name, such as /-/health, or add --s3-health-over-bucket",
             bucket.as_str()
         ))),
         _ => Ok(health),

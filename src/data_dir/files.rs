@@ -38,15 +38,16 @@ pub fn make_private_dir(path: &Path) -> Result<()> {
 /// whatever their modes are.
 pub fn restrict_dir(path: &Path) -> Result<()> {
     make_private_dir(path)?;
-    let restrict = || {
-        let mode = fs::metadata(path)?.mode();
-        if mode & 0o077 == 0 {
-            Ok(())
-        } else {
-            fs::set_permissions(path, fs::Permissions::from_mode(0o700))
-        }
-    };
-    restrict().map_err(|error| cannot("restrict access to", path, &error))
+    restrict_mode(path).map_err(|error| cannot("restrict access to", path, &error))
+}
+
+fn restrict_mode(path: &Path) -> std::io::Result<()> {
+    let mode = fs::metadata(path)?.mode();
+    if mode & 0o077 == 0 {
+        Ok(())
+    } else {
+        fs::set_permissions(path, fs::Permissions::from_mode(0o700))
+    }
 }
 
 /// Reads a whole small file. Rejects a [`Secrecy::Secret`] file that other users can access.
@@ -64,7 +65,8 @@ pub fn read(path: &Path, secrecy: Secrecy) -> Result<Vec<u8>> {
     }
     if meta.len() > FILE_BYTES_MAX {
         return Err(Error::refused(format!(
-            "{} is {} bytes, more than the limit of {FILE_BYTES_MAX}: check that it is the right file",
+            "{} is {} bytes, more than the limit of {FILE_BYTES_MAX}: check that it is the right \
+             file",
             path.display(),
             meta.len(),
         )));
@@ -95,18 +97,19 @@ fn not_text(path: &Path) -> Error {
 
 /// Creates a file of mode 600 and syncs it. The caller syncs the directory.
 pub fn create_secret(path: &Path, bytes: &[u8]) -> Result<()> {
-    let write = || {
-        let mut file = OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(path)?;
-        // The umask may have cleared bits, and callers rely on exactly this mode.
-        file.set_permissions(fs::Permissions::from_mode(0o600))?;
-        file.write_all(bytes)?;
-        file.sync_all()
-    };
-    write().map_err(|error| cannot("write", path, &error))
+    write_new_secret(path, bytes).map_err(|error| cannot("write", path, &error))
+}
+
+fn write_new_secret(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)?;
+    // The umask may have cleared bits, and callers rely on exactly this mode.
+    file.set_permissions(fs::Permissions::from_mode(0o600))?;
+    file.write_all(bytes)?;
+    file.sync_all()
 }
 
 /// Replaces a file atomically: after a crash it holds the old bytes or the new ones.
@@ -126,11 +129,12 @@ pub fn replace_secret(path: &Path, bytes: &[u8]) -> Result<()> {
 
 /// Durably removes a file, or a directory with its contents, if it exists.
 pub fn remove(path: &Path) -> Result<()> {
-    match if path.is_dir() {
+    let removed = if path.is_dir() {
         fs::remove_dir_all(path)
     } else {
         fs::remove_file(path)
-    } {
+    };
+    match removed {
         Ok(()) => sync_dir(path.parent().unwrap_or(Path::new("."))),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         Err(error) => Err(cannot("remove", path, &error)),
@@ -140,9 +144,10 @@ pub fn remove(path: &Path) -> Result<()> {
 /// Durably renames a file or a directory.
 pub fn rename(from: &Path, to: &Path) -> Result<()> {
     fs::rename(from, to).map_err(|error| cannot("write", to, &error))?;
-    [to, from]
-        .into_iter()
-        .try_for_each(|path| sync_dir(path.parent().unwrap_or(Path::new("."))))
+    for path in [to, from] {
+        sync_dir(path.parent().unwrap_or(Path::new(".")))?;
+    }
+    Ok(())
 }
 
 /// Makes the entries of a directory durable.

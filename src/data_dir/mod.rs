@@ -157,8 +157,8 @@ impl DataDir {
     pub fn check_format(&self) -> Result<()> {
         if self.path.join(OLD_CORES_FILE).exists() {
             return Err(Error::refused(format!(
-                "{} was written by an earlier version, which this version cannot read: copy the objects from a node of that \
- version to a new node",
+                "{} was written by an earlier version, which this version cannot read: copy the \
+                 objects from a node of that version to a new node",
                 self.path.display()
             )));
         }
@@ -185,9 +185,8 @@ impl DataDir {
     /// Creates the directories of the log and the metadata, inaccessible to other users. The metadata store makes its
     /// files world-readable, and the data directory may have been created with a laxer mode.
     pub fn create_private_dirs(&self) -> Result<()> {
-        [LOG_DIR, METADATA_DIR]
-            .into_iter()
-            .try_for_each(|name| files::restrict_dir(&self.path.join(name)))
+        files::restrict_dir(&self.path.join(LOG_DIR))?;
+        files::restrict_dir(&self.path.join(METADATA_DIR))
     }
 
     /// Records where this node listens.
@@ -230,12 +229,9 @@ pub fn record_generation(data_dir: &Path, generation: u32) -> Result<()> {
 
 /// Lists the names in a directory; empty if the directory is missing.
 fn names(dir: &Path) -> Result<Vec<String>> {
-    let list = || {
-        std::fs::read_dir(dir)?
-            .map(|entry| Ok(entry?.file_name()))
-            .collect::<std::io::Result<Vec<_>>>()
-    };
-    match list() {
+    let listed: std::io::Result<Vec<_>> = std::fs::read_dir(dir)
+        .and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect());
+    match listed {
         Ok(names) => Ok(names
             .iter()
             .map(|name| name.to_string_lossy().into_owned())
@@ -247,18 +243,21 @@ fn names(dir: &Path) -> Result<Vec<String>> {
 
 /// Returns the numbers of the cores that have a directory, in ascending order.
 fn core_dirs(data_dir: &Path) -> Result<Vec<usize>> {
-    let number = |name: String| name.strip_prefix("core-")?.parse().ok();
-    let mut cores: Vec<usize> = names(data_dir)?.into_iter().filter_map(number).collect();
+    let mut cores: Vec<usize> = names(data_dir)?
+        .iter()
+        .filter_map(|name| name.strip_prefix("core-")?.parse().ok())
+        .collect();
     cores.sort_unstable();
     Ok(cores)
 }
 
 /// Whether a node has ever begun to store something in a data directory.
 pub fn holds_data(data_dir: &Path) -> Result<bool> {
-    let is_data = |name: &String| {
-        [DRIVES_FILE, OLD_CORES_FILE, LOG_DIR, METADATA_DIR].contains(&name.as_str())
-    };
-    Ok(names(data_dir)?.iter().any(is_data) || !core_dirs(data_dir)?.is_empty())
+    const DATA: [&str; 4] = [DRIVES_FILE, OLD_CORES_FILE, LOG_DIR, METADATA_DIR];
+    let has_data_file = names(data_dir)?
+        .iter()
+        .any(|name| DATA.contains(&name.as_str()));
+    Ok(has_data_file || !core_dirs(data_dir)?.is_empty())
 }
 
 /// Reads the current or last listen addresses of a data directory's node; `None` if it has never run.

@@ -57,35 +57,37 @@ pub fn decode<M: prost::Message + Default>(
     bytes: &[u8],
     path: &Path,
 ) -> Result<M> {
-    let bad = |problem: &str| {
-        Error::refused(format!(
-            "{} {problem}: restore it from a backup",
-            path.display()
-        ))
-    };
     let Some((head, body)) = bytes.split_at_checked(HEAD_BYTES) else {
-        return Err(bad("is truncated"));
+        return Err(unreadable(path, "is truncated"));
     };
     if head[0..4] != MAGIC || head[4..8] != kind.tag {
-        return Err(bad("is not of the expected record type"));
+        return Err(unreadable(path, "is not of the expected record type"));
     }
     let length = u32::from_le_bytes([head[12], head[13], head[14], head[15]]) as usize;
     if length > BODY_BYTES_MAX || length != body.len() {
-        return Err(bad("is truncated or too long"));
+        return Err(unreadable(path, "is truncated or too long"));
     }
     let crc = u32::from_le_bytes([head[16], head[17], head[18], head[19]]);
     if crc != checksum(&head[..16], body) {
-        return Err(bad("is damaged (checksum mismatch)"));
+        return Err(unreadable(path, "is damaged (checksum mismatch)"));
     }
     let version = u16::from_le_bytes([head[8], head[9]]);
     if version == 0 || version > kind.version {
         return Err(Error::refused(format!(
-            "{} has format version {version}, but this binary supports up to {}: run a newer hamster",
+            "{} has format version {version}, but this binary supports up to {}: run a newer \
+             hamster",
             path.display(),
             kind.version
         )));
     }
-    M::decode(body).map_err(|_| bad("is damaged (invalid protobuf)"))
+    M::decode(body).map_err(|_| unreadable(path, "is damaged (invalid protobuf)"))
+}
+
+fn unreadable(path: &Path, problem: &str) -> Error {
+    Error::refused(format!(
+        "{} {problem}: restore it from a backup",
+        path.display()
+    ))
 }
 
 /// The CRC-32C of a header followed by a body.

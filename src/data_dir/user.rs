@@ -61,8 +61,9 @@ pub fn refuse_root(data_dir: &Path, drive_paths: &[PathBuf]) -> Result<()> {
         return Ok(());
     };
     Err(Error::refused(format!(
-        "cannot run as root, because {} belongs to the user {uid}, who could not open the files that root would create: run as that \
-         user, with `systemctl start hamster` or `runuser -u USER --`, or give the directory to root with `chown -R`",
+        "cannot run as root, because {} belongs to the user {uid}, who could not open the files \
+         that root would create: run as that user, with `systemctl start hamster` or `runuser -u \
+         USER --`, or give the directory to root with `chown -R`",
         path.display()
     )))
 }
@@ -79,9 +80,12 @@ pub fn become_owner(data_dir: &Path, drive_paths: &[PathBuf]) -> Result<()> {
         return Ok(());
     };
     // A new mount point belongs to root. It is not handed over unasked, since the path may lead through that user's symlink.
-    if Owner::of(data_dir).is_some_and(|it| it.is_root()) && !data_dir.join(IDENTITY_DIR).exists() {
+    if Owner::of(data_dir).is_some_and(|owner| owner.is_root())
+        && !data_dir.join(IDENTITY_DIR).exists()
+    {
         return Err(Error::refused(format!(
-            "cannot use {directory}, because it belongs to root, while {path} belongs to the user {uid}: run `chown {uid} {directory}`",
+            "cannot use {directory}, because it belongs to root, while {path} belongs to the user \
+             {uid}: run `chown {uid} {directory}`",
             directory = data_dir.display(),
             path = owner.path.display(),
             uid = owner.uid
@@ -116,7 +120,8 @@ fn note_new_directory_of_root(data_dir: &Path) {
     };
     if !parent.is_root() {
         note(format_args!(
-            "{directory} will belong to root; if the user {uid} is to run the node, run `chown -R {uid} {directory}` afterwards",
+            "{directory} will belong to root; if the user {uid} is to run the node, run `chown -R \
+             {uid} {directory}` afterwards",
             directory = data_dir.display(),
             uid = parent.uid
         ));

@@ -37,14 +37,11 @@ impl<'a> Applicant<'a> {
 
     /// Prepares the member that `record` names to be readmitted: with its key, or with a new one if its identity is lost.
     pub fn returning(data: &'a DataDir, record: NodeRecord) -> Result<Applicant<'a>> {
-        match super::exists(data.path()) {
-            true => Ok(Applicant {
-                data,
-                key: super::load(data.path())?.node_key,
-                record,
-            }),
-            false => Applicant::resume(data, record, false),
+        if !super::exists(data.path()) {
+            return Applicant::resume(data, record, false);
         }
+        let key = super::load(data.path())?.node_key;
+        Ok(Applicant { data, key, record })
     }
 
     fn resume(data: &'a DataDir, mut record: NodeRecord, reuses_id: bool) -> Result<Applicant<'a>> {
@@ -78,22 +75,19 @@ impl<'a> Applicant<'a> {
         ca_certificate: String,
         ca_key: &str,
     ) -> Result<NodeRecord> {
-        let invalid = |_| {
-            Error::failed("the cluster sent an invalid certificate or CA key: try the join again")
-        };
-        let ca = Some(Ca::new(&ca_certificate, ca_key).map_err(invalid)?);
-        let next_ca_key = None;
+        let ca = Ca::new(&ca_certificate, ca_key).map_err(|_| invalid_response())?;
         let identity = Identity {
             record: self.record,
             ca_certificate,
             node_certificate,
             node_key: self.key,
-            ca,
-            next_ca_key,
+            ca: Some(ca),
+            next_ca_key: None,
         };
-        certificates::check(&identity).map_err(invalid)?;
+        certificates::check(&identity).map_err(|_| invalid_response())?;
         if super::exists(self.data.path()) {
-            return super::save(self.data.path(), &identity).map(|()| identity.record);
+            super::save(self.data.path(), &identity)?;
+            return Ok(identity.record);
         }
         let joining = joining_dir(self.data.path());
         for (name, bytes) in [
@@ -114,6 +108,11 @@ fn read(directory: &Path) -> Result<(NodeRecord, Zeroizing<String>)> {
     let record: NodeRecord =
         record::decode(NODE_RECORD, &files::read(&path, Secrecy::Secret)?, &path)?;
     let key = files::read_secret_text(&directory.join(NODE_KEY), Secrecy::Secret)?;
+    // This fails if the key is corrupt.
     certificates::request(&key)?;
     Ok((record, key))
+}
+
+fn invalid_response() -> Error {
+    Error::failed("the cluster sent an invalid certificate or CA key: try the join again")
 }

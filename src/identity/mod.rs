@@ -153,28 +153,20 @@ impl NodeRecord {
     pub fn roster<'a>(
         members: impl IntoIterator<Item = &'a Member>,
     ) -> BTreeMap<u32, MemberRecord> {
-        let entry = |Member { number, record }: &Member| {
-            let MemberRecord {
-                node_id,
-                name,
-                address,
-                public_key,
-                state,
-                is_detached,
-                ..
-            } = record.clone();
+        let mut roster = BTreeMap::new();
+        for Member { number, record } in members {
             let kept = MemberRecord {
-                node_id,
-                name,
-                address,
-                public_key,
-                state,
-                is_detached,
+                node_id: record.node_id,
+                name: record.name.clone(),
+                address: record.address.clone(),
+                public_key: record.public_key.clone(),
+                state: record.state,
+                is_detached: record.is_detached,
                 ..MemberRecord::default()
             };
-            (u32::from(*number), kept)
-        };
-        members.into_iter().map(entry).collect()
+            roster.insert(u32::from(*number), kept);
+        }
+        roster
     }
 
     /// Whether another member has a copy of the metadata.
@@ -197,14 +189,9 @@ impl NodeRecord {
 
     /// Checks the name and the labels.
     pub fn check_labels(&self) -> Result<()> {
-        let labels = [
-            ("node", &self.node_name),
-            ("host", &self.host),
-            ("zone", &self.zone),
-        ];
-        labels
-            .iter()
-            .try_for_each(|(flag, text)| check_label(flag, text))
+        check_label("node", &self.node_name)?;
+        check_label("host", &self.host)?;
+        check_label("zone", &self.zone)
     }
 
     fn check(&self, path: &Path) -> Result<()> {
@@ -291,9 +278,9 @@ fn write_dir(data: &DataDir, target: &Path, files: &[(&str, &[u8])]) -> Result<(
     let temp = data.path().join("identity.new");
     discard(&temp)?;
     files::make_private_dir(&temp)?;
-    files
-        .iter()
-        .try_for_each(|(name, bytes)| files::create_secret(&temp.join(name), bytes))?;
+    for (name, bytes) in files {
+        files::create_secret(&temp.join(name), bytes)?;
+    }
     files::sync_dir(&temp)?;
     rename(data, &temp, target)
 }
@@ -309,7 +296,8 @@ fn rename(data: &DataDir, from: &Path, to: &Path) -> Result<()> {
 pub fn refuse_used(data_dir: &Path) -> Result<()> {
     if exists(data_dir) {
         return Err(Error::refused(format!(
-            "{} already holds a node: run `hamster serve --data-dir {0}`, or give another --data-dir",
+            "{} already holds a node: run `hamster serve --data-dir {0}`, or give another \
+             --data-dir",
             data_dir.display()
         )));
     }
@@ -318,13 +306,14 @@ pub fn refuse_used(data_dir: &Path) -> Result<()> {
 
 /// Refuses a data directory that holds a node's data without its identity: a new identity would take over the data.
 fn refuse_orphaned_data(data_dir: &Path) -> Result<()> {
-    match data_dir::holds_data(data_dir)? {
-        false => Ok(()),
-        true => Err(Error::refused(format!(
-            "{} holds a node's data, but its identity directory is missing: restore it from a backup, run `hamster join --readmit` or `hamster recover`, or give another --data-dir",
-            data_dir.display()
-        ))),
+    if !data_dir::holds_data(data_dir)? {
+        return Ok(());
     }
+    Err(Error::refused(format!(
+        "{} holds a node's data, but its identity directory is missing: restore it from a backup, \
+         run `hamster join --readmit` or `hamster recover`, or give another --data-dir",
+        data_dir.display()
+    )))
 }
 
 /// Returns the error for an invalid identity file.

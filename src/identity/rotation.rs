@@ -40,9 +40,13 @@ impl Identity {
                 ..self.with_next(new)
             });
         }
-        let others = others.filter(|_| phase == CaPhase::Reissue);
+        let mut ca_certificate = new.certificate.clone();
+        if phase == CaPhase::Reissue {
+            // Other members may still have certificates from the old CA.
+            ca_certificate.extend(others);
+        }
         Ok(Identity {
-            ca_certificate: [&new.certificate[..]].into_iter().chain(others).collect(),
+            ca_certificate,
             node_certificate: new.certify(self.record.node_id(), &self.key_pair()?)?,
             ca: Some(new.clone()),
             next_ca_key: None,

@@ -38,9 +38,9 @@ pub(super) struct Contents {
 
 impl Drop for Contents {
     fn drop(&mut self) {
-        [&mut self.ca_key, &mut self.next_ca_key, &mut self.node_key]
-            .into_iter()
-            .for_each(Zeroize::zeroize);
+        self.ca_key.zeroize();
+        self.next_ca_key.zeroize();
+        self.node_key.zeroize();
     }
 }
 
@@ -99,15 +99,17 @@ pub fn load(data_dir: &Path) -> Result<Identity> {
         }
         Ok(_) => {
             return Err(Error::refused(format!(
-                "{} is not a directory: move it away, and restore the node's identity from a backup",
+                "{} is not a directory: move it away, and restore the node's identity from a \
+                 backup",
                 directory.display()
             )));
         }
         Err(_) => {
             refuse_orphaned_data(data_dir)?;
             return Err(Error::refused(format!(
-                "no node in {}: run `hamster init --data-dir {0}` for a new cluster, or `hamster join` for an existing one; \
-                 a node with --peer needs neither, and logs what it waits for",
+                "no node in {}: run `hamster init --data-dir {0}` for a new cluster, or `hamster \
+                 join` for an existing one; a node with --peer needs neither, and logs what it \
+                 waits for",
                 data_dir.display()
             )));
         }
@@ -118,58 +120,79 @@ pub fn load(data_dir: &Path) -> Result<Identity> {
 
 fn read(directory: &Path) -> Result<Identity> {
     let update = directory.join(UPDATE);
-    let updated: Option<Contents> = match update.exists() {
-        true => Some(record::decode(
-            UPDATE_RECORD,
-            &Zeroizing::new(files::read(&update, Secrecy::Secret)?),
-            &update,
-        )?),
-        false => None,
+    let updated = if update.exists() {
+        let bytes = Zeroizing::new(files::read(&update, Secrecy::Secret)?);
+        Some(record::decode(UPDATE_RECORD, &bytes, &update)?)
+    } else {
+        None
     };
-    let optional = |name: &str, secrecy| -> Result<Option<Zeroizing<Vec<u8>>>> {
-        let path = directory.join(name);
-        let bytes = match &updated {
-            Some(contents) => contents
+    let stored = StoredFiles { directory, updated };
+    let path = directory.join(NODE);
+    let record: NodeRecord = record::decode(
+        NODE_RECORD,
+        &stored.read_required(NODE, Secrecy::Secret)?,
+        &path,
+    )?;
+    record.check(&path)?;
+    let ca_certificate = text(stored.read_required(CA_CERTIFICATE, Secrecy::Public)?).to_string();
+    let identity = Identity {
+        // Anyone who can read the CA key can sign certificates of this cluster.
+        ca: stored
+            .read_optional(CA_KEY, Secrecy::Secret)?
+            .map(|key| Ca::new(&ca_certificate, &text(key)))
+            .transpose()?,
+        next_ca_key: stored
+            .read_optional(NEXT_CA_KEY, Secrecy::Secret)?
+            .map(text),
+        node_certificate: text(stored.read_required(NODE_CERTIFICATE, Secrecy::Public)?)
+            .to_string(),
+        node_key: text(stored.read_required(NODE_KEY, Secrecy::Secret)?),
+        ca_certificate,
+        record,
+    };
+    certificates::check(&identity)?;
+    Ok(identity)
+}
+
+/// The files of an identity.
+struct StoredFiles<'a> {
+    directory: &'a Path,
+    /// The contents of an unfinished update, which take precedence over the files.
+    updated: Option<Contents>,
+}
+
+impl StoredFiles<'_> {
+    /// Reads a file; `None` if it is absent.
+    fn read_optional(&self, name: &str, secrecy: Secrecy) -> Result<Option<Zeroizing<Vec<u8>>>> {
+        if let Some(contents) = &self.updated {
+            let found = contents
                 .files()
-                .iter()
-                .find(|(it, bytes)| *it == name && !bytes.is_empty())
-                .map(|it| it.1.to_vec()),
-            // A file in a directory that this user may not search is not missing.
-            None if !path
-                .try_exists()
-                .map_err(|error| files::cannot("read", &path, &error))? =>
-            {
-                None
-            }
-            None => Some(files::read(&path, secrecy)?),
-        };
-        Ok(bytes.map(Zeroizing::new))
-    };
-    let text =
-        |bytes: Zeroizing<Vec<u8>>| Zeroizing::new(String::from_utf8_lossy(&bytes).into_owned());
-    let required = |name: &str, secrecy| {
-        let path = directory.join(name);
-        optional(name, secrecy)?.ok_or_else(|| {
+                .into_iter()
+                .find(|(file, bytes)| *file == name && !bytes.is_empty());
+            return Ok(found.map(|(_, bytes)| Zeroizing::new(bytes.to_vec())));
+        }
+        let path = self.directory.join(name);
+        // A file in a directory that this user may not search is not missing.
+        let exists = path
+            .try_exists()
+            .map_err(|error| files::cannot("read", &path, &error))?;
+        if !exists {
+            return Ok(None);
+        }
+        Ok(Some(Zeroizing::new(files::read(&path, secrecy)?)))
+    }
+
+    fn read_required(&self, name: &str, secrecy: Secrecy) -> Result<Zeroizing<Vec<u8>>> {
+        self.read_optional(name, secrecy)?.ok_or_else(|| {
+            let path = self.directory.join(name);
             Error::refused(format!(
                 "{} is missing: restore it from a backup",
                 path.display()
             ))
         })
-    };
-    let path = directory.join(NODE);
-    let record: NodeRecord = record::decode(NODE_RECORD, &required(NODE, Secrecy::Secret)?, &path)?;
-    record.check(&path)?;
-    let ca_certificate = text(required(CA_CERTIFICATE, Secrecy::Public)?).to_string();
-    let identity = Identity {
-        // Anyone who can read the CA key can sign certificates of this cluster.
-        ca: optional(CA_KEY, Secrecy::Secret)?
-            .map(|key| Ca::new(&ca_certificate, &text(key)))
-            .transpose()?,
-        next_ca_key: optional(NEXT_CA_KEY, Secrecy::Secret)?.map(text),
-        node_certificate: text(required(NODE_CERTIFICATE, Secrecy::Public)?).to_string(),
-        node_key: text(required(NODE_KEY, Secrecy::Secret)?),
-        ca_certificate,
-        record,
-    };
-    certificates::check(&identity).map(|()| identity)
+    }
+}
+
+fn text(bytes: Zeroizing<Vec<u8>>) -> Zeroizing<String> {
+    Zeroizing::new(String::from_utf8_lossy(&bytes).into_owned())
 }

@@ -100,7 +100,8 @@ impl Token {
         let signed = SignedToken::parse(text)?;
         if !ca.has_signed(&signed_text(&signed.token), &signed.signature) {
             return Err(Error::refused(
-                "the token belongs to another cluster, or is older than `hamster rotate-ca`: make one with `hamster token` in this cluster",
+                "the token belongs to another cluster, or is older than `hamster rotate-ca`: make \
+                 one with `hamster token` in this cluster",
             ));
         }
         let token = signed.token()?;

@@ -238,17 +238,12 @@ impl Call<'_> {
 
     fn run(&self, body: SendBody<'_>, length: Option<u64>) -> Outcome<Response<Body>> {
         let result = self.exchange(body, length);
-        let failure = result
-            .as_ref()
-            .err()
-            .filter(|failure| failure.is_transient());
+        let event = match &result {
+            Err(failure) if failure.is_transient() => Event::Retrying(failure.to_string()),
+            _ => Event::Responded,
+        };
         // The receiver is gone only when the process is ending.
-        let _ = self
-            .client
-            .events
-            .send(failure.map_or(Event::Responded, |failure| {
-                Event::Retrying(failure.to_string())
-            }));
+        let _ = self.client.events.send(event);
         result
     }
 
@@ -259,15 +254,13 @@ impl Call<'_> {
             signer,
             ..
         } = self.client;
-        let headers = self
-            .headers
-            .iter()
-            .cloned()
-            .chain(length.map(|length| ("content-length".to_owned(), length.to_string())));
-        let request = headers.fold(
-            endpoint.request(self.method, &self.target),
-            |request, (name, value)| request.header(name, value.as_bytes()),
-        );
+        let mut request = endpoint.request(self.method, &self.target);
+        for (name, value) in &self.headers {
+            request = request.header(name, value.as_bytes());
+        }
+        if let Some(length) = length {
+            request = request.header("content-length", length);
+        }
         let mut request = request
             .body(body)
             .map_err(|error| Failure::Invalid(format!("cannot build a request: {error}")))?;

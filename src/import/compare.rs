@@ -31,23 +31,21 @@ fn identity(version: &Version) -> (u64, u64, bool, bool) {
 /// Compares two histories, each oldest first.
 pub fn compare<'a>(source: &'a [Version], target: &'a [Version]) -> Comparison<'a> {
     let mut unpaired: BTreeMap<_, VecDeque<usize>> = BTreeMap::new();
-    source.iter().enumerate().for_each(|(index, version)| {
+    for (index, version) in source.iter().enumerate() {
         unpaired
             .entry(identity(version))
             .or_default()
-            .push_back(index)
-    });
+            .push_back(index);
+    }
     let mut comparison = Comparison::default();
     let mut has_copy = vec![false; source.len()];
     for copy in target {
         let original = unpaired.get_mut(&identity(copy)).and_then(|candidates| {
             // The ETag tells versions of the same second apart, but does not survive every copy.
-            candidates.remove(
-                candidates
-                    .iter()
-                    .position(|index| source[*index].etag == copy.etag)
-                    .unwrap_or(0),
-            )
+            let same_etag = candidates
+                .iter()
+                .position(|index| source[*index].etag == copy.etag);
+            candidates.remove(same_etag.unwrap_or(0))
         });
         match original {
             Some(index) => {

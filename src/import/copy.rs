@@ -51,24 +51,24 @@ const EXPECT_BYTES: u64 = 256 << 10;
 
 /// Splits an ETag into its digest and its number of parts.
 fn split_etag(etag: &str) -> Option<([u8; 16], Option<u32>)> {
-    let (digest, parts) = etag
-        .split_once('-')
-        .map_or((etag, None), |(digest, parts)| (digest, Some(parts)));
-    Some((
-        hex::decode(digest).ok()?.try_into().ok()?,
-        parts.map(str::parse).transpose().ok()?,
-    ))
+    let (digest, parts) = match etag.split_once('-') {
+        Some((digest, parts)) => (digest, Some(parts.parse().ok()?)),
+        None => (etag, None),
+    };
+    let digest = hex::decode(digest).ok()?.try_into().ok()?;
+    Some((digest, parts))
 }
 
 /// Whether a version's ETag is a digest of its bytes that a copy has too, given the headers of a response for it.
 pub(super) fn keeps_etag(version: &Version, headers: &HeaderMap) -> bool {
-    // MinIO computes the ETag of a multipart object with SSE-S3 from the encrypted parts.
-    let is_plain = |parts: Option<u32>| {
-        header(headers, ENCRYPTION).is_none_or(|kind| kind == "AES256" && parts.is_none())
+    let Some((_, parts)) = split_etag(&version.etag) else {
+        return false;
     };
-    split_etag(&version.etag).is_some_and(|(_, parts)| {
-        is_plain(parts) && (parts.is_some() || version.size <= OBJECT_PUT_BYTES_MAX)
-    })
+    // MinIO computes the ETag of a multipart object with SSE-S3 from the encrypted parts.
+    let is_digest =
+        header(headers, ENCRYPTION).is_none_or(|kind| kind == "AES256" && parts.is_none());
+    let keeps_parts = parts.is_some() || version.size <= OBJECT_PUT_BYTES_MAX;
+    is_digest && keeps_parts
 }
 
 /// Hashes and counts the bytes that pass from the source to Hamster.
@@ -82,7 +82,9 @@ struct Transfer<'a, R> {
 impl<R: Read> Read for Transfer<'_, R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let count = self.body.read(into)?;
-        if count as u64 > self.left || count == 0 && self.left > 0 && !into.is_empty() {
+        let is_too_long = count as u64 > self.left;
+        let is_too_short = count == 0 && self.left > 0 && !into.is_empty();
+        if is_too_long || is_too_short {
             return Err(io::Error::other(
                 "the source has sent another length than it announced",
             ));
@@ -173,11 +175,6 @@ impl Bucket<'_> {
             version.modified_ms,
             if version.id == NULL { "&null" } else { "" }
         );
-        let id_of = |headers: &HeaderMap| {
-            header(headers, "x-amz-version-id")
-                .unwrap_or(NULL)
-                .to_owned()
-        };
         if version.is_marker {
             let marked = self
                 .importer
@@ -185,7 +182,7 @@ impl Bucket<'_> {
                 .call("DELETE", self.name, key, &[])
                 .headers([(IMPORT_HEADER, import)])
                 .send()?;
-            return Ok(id_of(marked.headers()));
+            return Ok(version_id_of(marked.headers()).to_owned());
         }
         let copy = Copy {
             bucket: self,
@@ -195,10 +192,10 @@ impl Bucket<'_> {
         };
         let mut notes = Vec::new();
         let parts = split_etag(&version.etag).and_then(|(_, parts)| parts);
-        let (original, stored, etag) = match parts.is_some() || version.size > OBJECT_PUT_BYTES_MAX
-        {
-            true => copy.in_parts(parts, &mut notes)?,
-            false => copy.at_once(&mut notes)?,
+        let (original, stored, etag) = if parts.is_some() || version.size > OBJECT_PUT_BYTES_MAX {
+            copy.in_parts(parts, &mut notes)?
+        } else {
+            copy.at_once(&mut notes)?
         };
         if etag != version.etag {
             notes.push(format!("its ETag changes from {} to {etag}", version.etag));
@@ -219,7 +216,7 @@ impl Bucket<'_> {
                     .to_owned(),
             );
         }
-        Ok(id_of(&stored))
+        Ok(version_id_of(&stored).to_owned())
     }
 
     /// Returns the key and id of the open uploads that imports have begun, of one key or of all.
@@ -234,14 +231,9 @@ impl Bucket<'_> {
                 ("key-marker", &last.key),
                 ("upload-id-marker", &last.upload_id),
             ];
-            let page: UploadPage = parse(
-                &self
-                    .importer
-                    .target
-                    .call("GET", self.name, "", &query)
-                    .fetch()?
-                    .1,
-            )?;
+            let call = self.importer.target.call("GET", self.name, "", &query);
+            let (_, xml) = call.fetch()?;
+            let page: UploadPage = parse(&xml)?;
             for Upload { key, upload_id } in page.upload {
                 let key = decode_str(key.as_bytes(), Plus::Space)
                     .map_err(|error| Failure::Invalid(error.to_string()))?
@@ -249,10 +241,13 @@ impl Bucket<'_> {
                 if only.is_some_and(|only| only != key) {
                     return Ok(found);
                 }
-                found.extend((upload_id.get(16..18) == Some("ff")).then(|| Upload {
-                    key: key.clone(),
-                    upload_id: upload_id.clone(),
-                }));
+                let is_from_import = upload_id.get(16..18) == Some("ff");
+                if is_from_import {
+                    found.push(Upload {
+                        key: key.clone(),
+                        upload_id: upload_id.clone(),
+                    });
+                }
                 last = Upload { key, upload_id };
             }
             if !page.is_truncated {
@@ -263,9 +258,10 @@ impl Bucket<'_> {
 
     /// Aborts the uploads that interrupted runs have left, and that no version needs any more.
     pub(super) fn abort_uploads(&self) -> Outcome<()> {
-        self.uploads(None)?
-            .iter()
-            .try_for_each(|upload| self.abort(&upload.key, &upload.upload_id))
+        for upload in self.uploads(None)? {
+            self.abort(&upload.key, &upload.upload_id)?;
+        }
+        Ok(())
     }
 
     fn abort(&self, key: &str, upload_id: &str) -> Outcome<()> {
@@ -337,22 +333,19 @@ impl Copy<'_> {
             .iter()
             .map(|tag| (tag.key.as_str(), tag.value.as_str()))
             .collect();
-        headers.extend(
-            s3_target("", "", &tags)
-                .strip_prefix("/?")
-                .map(|tags| ("x-amz-tagging".to_owned(), tags.to_owned())),
-        );
+        // The header has the encoding of a query string.
+        if let Some(tags) = s3_target("", "", &tags).strip_prefix("/?") {
+            headers.push(("x-amz-tagging".to_owned(), tags.to_owned()));
+        }
         if let Some((mode, until_ms)) = attributes.retention {
             headers.extend([
                 (MODE.to_owned(), mode),
                 (UNTIL.to_owned(), iso8601_string(until_ms)),
             ]);
         }
-        headers.extend(
-            attributes
-                .has_hold
-                .then(|| (HOLD.to_owned(), "ON".to_owned())),
-        );
+        if attributes.has_hold {
+            headers.push((HOLD.to_owned(), "ON".to_owned()));
+        }
         Ok(headers)
     }
 
@@ -390,8 +383,11 @@ impl Copy<'_> {
                 "the source sends another size than it has listed".to_owned(),
             ));
         }
-        let expected =
-            split_etag(&self.version.etag).filter(|_| keeps_etag(self.version, &original));
+        let expected = if keeps_etag(self.version, &original) {
+            split_etag(&self.version.etag)
+        } else {
+            None
+        };
         let checksum = ["crc32", "crc32c", "crc64nvme", "sha1", "sha256"]
             .into_iter()
             .find_map(|algorithm| {
@@ -407,7 +403,7 @@ impl Copy<'_> {
             .headers(expected.map(|(md5, _)| ("content-md5", STANDARD.encode(md5))));
         let (stored, md5) = self.transfer(response, self.version.size, put)?;
         if etag_of(&stored) != hex::encode(md5) {
-            let id = header(&stored, "x-amz-version-id").unwrap_or(NULL);
+            let id = version_id_of(&stored);
             let delete = self.target("DELETE", &[("versionId", id)]).fetch();
             let left = delete
                 .err()
@@ -434,7 +430,8 @@ impl Copy<'_> {
             .fetch_headers()?;
         let count = match count {
             Some(count @ 2..) => self.has_parts(count)?.then_some(count),
-            one => one.filter(|_| size <= OBJECT_PUT_BYTES_MAX),
+            Some(count) if size <= OBJECT_PUT_BYTES_MAX => Some(count),
+            _ => None,
         };
         let (upload_id, mut present) = self.open_upload(self.describe(&original, notes)?)?;
         let mut offset = 0;
@@ -456,12 +453,12 @@ impl Copy<'_> {
             );
         }
         let etag = format!("{}-{total}", hex::encode(digests.finalize()));
-        if offset != size
-            || count.is_some() && keeps_etag(self.version, &original) && etag != self.version.etag
-        {
+        let must_keep_etag = count.is_some() && keeps_etag(self.version, &original);
+        if offset != size || (must_keep_etag && etag != self.version.etag) {
             self.bucket.abort(self.key, &upload_id)?;
             return Err(Failure::Invalid(format!(
-                "its parts have {offset} bytes and the ETag {etag}, unlike its listing at the source"
+                "its parts have {offset} bytes and the ETag {etag}, unlike its listing at the \
+                 source"
             )));
         }
         let complete = self
@@ -502,35 +499,29 @@ impl Copy<'_> {
             .bucket
             .uploads(Some(self.key))?
             .into_iter()
-            .find(|it| it.upload_id.ends_with(&mark))
+            .find(|upload| upload.upload_id.ends_with(&mark))
         else {
             let create = self
                 .target("POST", &[("uploads", "")])
                 .headers(headers)
                 .headers([(IMPORT_HEADER, format!("mark={mark}"))]);
-            return Ok((
-                parse::<Upload>(&create.read(create.send()?)?.1)?.upload_id,
-                parts,
-            ));
+            let (_, xml) = create.read(create.send()?)?;
+            let upload: Upload = parse(&xml)?;
+            return Ok((upload.upload_id, parts));
         };
         loop {
             let after = parts.keys().next_back().unwrap_or(&0).to_string();
-            let page: PartPage = parse(
-                &self
-                    .target(
-                        "GET",
-                        &[("uploadId", &upload_id), ("part-number-marker", &after)],
-                    )
-                    .fetch()?
-                    .1,
-            )?;
-            let known = |part: Part| {
-                Some((
-                    part.part_number,
-                    (part.size, split_etag(part.etag.trim_matches('"'))?.0),
-                ))
-            };
-            parts.extend(page.part.into_iter().filter_map(known));
+            let list = self.target(
+                "GET",
+                &[("uploadId", &upload_id), ("part-number-marker", &after)],
+            );
+            let (_, xml) = list.fetch()?;
+            let page: PartPage = parse(&xml)?;
+            for part in page.part {
+                if let Some((md5, _)) = split_etag(part.etag.trim_matches('"')) {
+                    parts.insert(part.part_number, (part.size, md5));
+                }
+            }
             if !page.is_truncated {
                 return Ok((upload_id, parts));
             }
@@ -548,8 +539,11 @@ impl Copy<'_> {
         let text = number.to_string();
         let left = self.version.size.saturating_sub(offset);
         let put = self.target("PUT", &[("partNumber", &text), ("uploadId", upload_id)]);
+        if left == 0 {
+            put.send()?;
+            return Ok((0, Md5::digest([]).into()));
+        }
         let get = match count {
-            _ if left == 0 => return put.send().map(|_| (0, Md5::digest([]).into())),
             Some(1) => self.source("GET", &[]),
             Some(_) => self.source("GET", &[("partNumber", &text)]),
             None => self.source("GET", &[]).headers([(
@@ -559,10 +553,11 @@ impl Copy<'_> {
         };
         let response = get.transferring(left.min(OBJECT_PUT_BYTES_MAX)).send()?;
         let length = length_of(response.headers())?;
-        let range = header(response.headers(), "content-range");
-        if range.map_or(offset > 0, |range| {
-            !range.starts_with(&format!("bytes {offset}-"))
-        }) {
+        let starts_at_offset = match header(response.headers(), "content-range") {
+            Some(range) => range.starts_with(&format!("bytes {offset}-")),
+            None => offset == 0,
+        };
+        if !starts_at_offset {
             return Err(Failure::Invalid(format!(
                 "the source has sent other bytes than those of part {number}"
             )));
@@ -581,6 +576,10 @@ impl Copy<'_> {
 fn length_of(headers: &HeaderMap) -> Outcome<u64> {
     let length = header(headers, "content-length").and_then(|length| length.parse().ok());
     length.ok_or_else(|| Failure::Invalid("the source has sent no Content-Length".to_owned()))
+}
+
+fn version_id_of(headers: &HeaderMap) -> &str {
+    header(headers, "x-amz-version-id").unwrap_or(NULL)
 }
 
 fn etag_of(headers: &HeaderMap) -> &str {

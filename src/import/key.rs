@@ -89,15 +89,13 @@ impl Bucket<'_> {
                     .findings
                     .retain(|(severity, ..)| *severity == Severity::Differs);
                 attempt.unchanged = 0;
-                let list_source = || {
-                    Lister::new(&self.importer.source, self.name, self.is_versioned)
-                        .versions_of(key)
+                // Only the first attempt uses the listing, because the key may have changed.
+                let versions = match listed.take() {
+                    Some(versions) => versions,
+                    None => Lister::new(&self.importer.source, self.name, self.is_versioned)
+                        .versions_of(key)?,
                 };
-                self.synchronise(
-                    key,
-                    &listed.take().map_or_else(list_source, Ok)?,
-                    &mut attempt,
-                )
+                self.synchronise(key, &versions, &mut attempt)
             },
         );
         if let Err(failure) = result {
@@ -106,11 +104,12 @@ impl Bucket<'_> {
                 .findings
                 .push((Severity::Failed, String::new(), failure.to_string()));
         }
-        (0..attempt.unchanged).for_each(|_| self.importer.send(Event::Unchanged));
-        attempt
-            .findings
-            .into_iter()
-            .for_each(|(severity, id, reason)| self.report(severity, Some((key, &id)), reason));
+        for _ in 0..attempt.unchanged {
+            self.importer.send(Event::Unchanged);
+        }
+        for (severity, id, reason) in attempt.findings {
+            self.report(severity, Some((key, &id)), reason);
+        }
     }
 
     /// Whether both servers still serve the bucket, so that a failure concerns only its key. If not, the import stops.
@@ -141,6 +140,11 @@ impl Bucket<'_> {
         }
     }
 
+    /// Returns the versions of a key in Hamster, oldest first.
+    fn list_copies(&self, key: &str) -> Outcome<Vec<Version>> {
+        Lister::of_target(&self.importer.target, self.name).versions_of(key)
+    }
+
     fn synchronise(&self, key: &str, source: &[Version], attempt: &mut Attempt) -> Outcome<()> {
         if source.is_empty() && self.is_hidden(key)? {
             let reason =
@@ -150,10 +154,9 @@ impl Bucket<'_> {
                 .push((Severity::Differs, String::new(), reason.to_owned()));
             return Ok(());
         }
-        let list_target = || Lister::of_target(&self.importer.target, self.name).versions_of(key);
-        let mut target = list_target()?;
+        let mut target = self.list_copies(key)?;
         if self.importer.deletes && self.delete_extra(key, compare(source, &target), attempt)? {
-            target = list_target()?;
+            target = self.list_copies(key)?;
         }
         let Comparison {
             pairs,
@@ -195,7 +198,8 @@ impl Bucket<'_> {
             {
                 attempt.fail(
                     version,
-                    "Hamster has a newer version that the source lacks: to replace it, give --delete",
+                    "Hamster has a newer version that the source lacks: to replace it, give \
+                     --delete",
                 );
                 continue;
             }
@@ -214,12 +218,14 @@ impl Bucket<'_> {
                 Err(failure) => attempt.fail(version, failure.to_string()),
             }
         }
-        for version in extra.into_iter().filter(|_| !self.importer.deletes) {
-            attempt.findings.push((
-                Severity::Differs,
-                version.id.clone(),
-                "only Hamster has it; --delete removes it".to_owned(),
-            ));
+        if !self.importer.deletes {
+            for version in extra {
+                attempt.findings.push((
+                    Severity::Differs,
+                    version.id.clone(),
+                    "only Hamster has it; --delete removes it".to_owned(),
+                ));
+            }
         }
         Ok(())
     }
@@ -231,19 +237,16 @@ impl Bucket<'_> {
         comparison: Comparison<'_>,
         attempt: &mut Attempt,
     ) -> Outcome<bool> {
-        // A copy replaces the null version in one step.
-        let is_replaced = |version: &Version| {
-            version.id == NULL
+        for version in &comparison.extra {
+            // A copy replaces the null version in one step.
+            let is_replaced = version.id == NULL
                 && comparison
                     .new
                     .iter()
-                    .any(|new| new.id == NULL && new.modified_ms >= version.modified_ms)
-        };
-        for version in comparison
-            .extra
-            .iter()
-            .filter(|version| !is_replaced(version))
-        {
+                    .any(|new| new.id == NULL && new.modified_ms >= version.modified_ms);
+            if is_replaced {
+                continue;
+            }
             let delete =
                 self.importer
                     .target
@@ -275,33 +278,41 @@ impl Bucket<'_> {
         (key, version): (&str, &Version),
         query: &[(&str, &str)],
     ) -> Call<'c> {
-        let id = self
-            .is_versioned
-            .then_some(("versionId", version.id.as_str()));
-        client.call(
-            method,
-            self.name,
-            key,
-            &Vec::from_iter(query.iter().copied().chain(id)),
-        )
+        let mut query = query.to_vec();
+        if self.is_versioned {
+            query.push(("versionId", &version.id));
+        }
+        client.call(method, self.name, key, &query)
     }
 
-    /// Reads the attributes of a version. The headers of the object do not serve: servers omit those that the caller may not see.
+    /// Fetches the document of a version's sub-resource, such as `tagging`.
+    fn fetch_document(
+        &self,
+        client: &Client,
+        version: (&str, &Version),
+        name: &str,
+    ) -> Outcome<String> {
+        let call = self.call_version(client, "GET", version, &[(name, "")]);
+        let (_, xml) = call.fetch()?;
+        Ok(xml)
+    }
+
+    /// Fetches a version's `retention` or `legal-hold`.
+    fn fetch_lock(&self, client: &Client, version: (&str, &Version), name: &str) -> Outcome<Lock> {
+        match self.fetch_document(client, version, name) {
+            Err(failure) if failure.is("NoSuchObjectLockConfiguration") => Ok(Lock::default()),
+            xml => parse(&xml?),
+        }
+    }
+
+    /// Reads the attributes of a version. The object's headers are not enough, because servers omit
+    /// those that the caller may not see.
     pub(super) fn attributes(
         &self,
         client: &Client,
         version: (&str, &Version),
     ) -> Outcome<Attributes> {
-        let get = |name| {
-            self.call_version(client, "GET", version, &[(name, "")])
-                .fetch()
-                .map(|(_, xml)| xml)
-        };
-        let lock = |name| match get(name) {
-            Err(failure) if failure.is("NoSuchObjectLockConfiguration") => Ok(Lock::default()),
-            xml => parse::<Lock>(&xml?),
-        };
-        let mut tags = match get("tagging") {
+        let mut tags = match self.fetch_document(client, version, "tagging") {
             Err(failure) if failure.is("NoSuchTagSet") || failure.status() == Some(501) => {
                 Vec::new()
             }
@@ -317,19 +328,14 @@ impl Bucket<'_> {
                 mode,
                 retain_until_date: until,
                 ..
-            } = lock("retention")?;
+            } = self.fetch_lock(client, version, "retention")?;
             if let Some(mode) = mode.filter(|mode| !mode.is_empty()) {
-                let until_ms = parse_iso8601_ms(until.as_bytes());
-                attributes.retention = Some((
-                    mode,
-                    until_ms.ok_or_else(|| {
-                        Failure::Invalid(format!(
-                            "a retention ends at the invalid time \"{until}\""
-                        ))
-                    })?,
-                ));
+                let until_ms = parse_iso8601_ms(until.as_bytes()).ok_or_else(|| {
+                    Failure::Invalid(format!("a retention ends at the invalid time \"{until}\""))
+                })?;
+                attributes.retention = Some((mode, until_ms));
             }
-            attributes.has_hold = lock("legal-hold")?.status == "ON";
+            attributes.has_hold = self.fetch_lock(client, version, "legal-hold")?.status == "ON";
         }
         Ok(attributes)
     }
@@ -348,22 +354,16 @@ impl Bucket<'_> {
         let source = &self.importer.source;
         let target = &self.importer.target;
         let has_same_parts = original.etag.split('-').nth(1) == copy.etag.split('-').nth(1);
-        if original.etag != copy.etag
-            && has_same_parts
-            && super::copy::keeps_etag(
-                original,
-                &self
-                    .call_version(source, "HEAD", (key, original), &[])
-                    .fetch()?
-                    .0,
-            )
-        {
-            return Ok(Update::OtherBytes);
+        if original.etag != copy.etag && has_same_parts {
+            let head = self.call_version(source, "HEAD", (key, original), &[]);
+            let (headers, _) = head.fetch()?;
+            if super::copy::keeps_etag(original, &headers) {
+                return Ok(Update::OtherBytes);
+            }
         }
-        let [mut wanted, mut found] = [
-            self.attributes(source, (key, original))?,
-            self.attributes(target, (key, copy))?,
-        ];
+        let mut wanted = self.attributes(source, (key, original))?;
+        let mut found = self.attributes(target, (key, copy))?;
+        // A retention that has ended counts as none.
         for attributes in [&mut wanted, &mut found] {
             attributes
                 .retention
@@ -377,45 +377,13 @@ impl Bucket<'_> {
         }
         let mut changes = Vec::new();
         if wanted.tags != found.tags {
-            let escape = |text: &str| quick_xml::escape::escape(text).into_owned();
-            let tag = |tag: &Tag| {
-                format!(
-                    "<Tag><Key>{}</Key><Value>{}</Value></Tag>",
-                    escape(&tag.key),
-                    escape(&tag.value)
-                )
-            };
-            changes.push((
-                "tagging",
-                format!(
-                    "<Tagging><TagSet>{}</TagSet></Tagging>",
-                    wanted.tags.iter().map(tag).collect::<String>()
-                ),
-            ));
+            changes.push(("tagging", wanted.tagging_xml()));
         }
         if wanted.has_hold != found.has_hold {
-            changes.push((
-                "legal-hold",
-                format!(
-                    "<LegalHold><Status>{}</Status></LegalHold>",
-                    if wanted.has_hold { "ON" } else { "OFF" }
-                ),
-            ));
+            changes.push(("legal-hold", wanted.legal_hold_xml()));
         }
         if wanted.retention != found.retention {
-            let fields = |(mode, ms)| {
-                format!(
-                    "<Mode>{mode}</Mode><RetainUntilDate>{}</RetainUntilDate>",
-                    iso8601_string(ms)
-                )
-            };
-            changes.push((
-                "retention",
-                format!(
-                    "<Retention>{}</Retention>",
-                    wanted.retention.map(fields).unwrap_or_default()
-                ),
-            ));
+            changes.push(("retention", wanted.retention_xml()));
         }
         for (name, xml) in &changes {
             let put = self.call_version(target, "PUT", (key, copy), &[(name, "")]);
@@ -431,13 +399,41 @@ impl Bucket<'_> {
 }
 
 impl Attributes {
+    fn tagging_xml(&self) -> String {
+        let mut tags = String::new();
+        for tag in &self.tags {
+            let key = quick_xml::escape::escape(tag.key.as_str());
+            let value = quick_xml::escape::escape(tag.value.as_str());
+            tags += &format!("<Tag><Key>{key}</Key><Value>{value}</Value></Tag>");
+        }
+        format!("<Tagging><TagSet>{tags}</TagSet></Tagging>")
+    }
+
+    fn legal_hold_xml(&self) -> String {
+        let status = if self.has_hold { "ON" } else { "OFF" };
+        format!("<LegalHold><Status>{status}</Status></LegalHold>")
+    }
+
+    fn retention_xml(&self) -> String {
+        let fields = match &self.retention {
+            Some((mode, until_ms)) => {
+                let until = iso8601_string(*until_ms);
+                format!("<Mode>{mode}</Mode><RetainUntilDate>{until}</RetainUntilDate>")
+            }
+            None => String::new(),
+        };
+        format!("<Retention>{fields}</Retention>")
+    }
+
     /// Takes over the parts of another lock that protect more. Returns whether there were any.
     fn keep_lock_of(&mut self, other: &Attributes) -> bool {
-        let is_shorter = other.retention.as_ref().is_some_and(|(mode, until_ms)| {
-            self.retention
-                .as_ref()
-                .is_none_or(|own| own.1 < *until_ms || mode == "COMPLIANCE" && own.0 != *mode)
-        });
+        let is_shorter = match (&self.retention, &other.retention) {
+            (_, None) => false,
+            (None, Some(_)) => true,
+            (Some((own_mode, own_until_ms)), Some((mode, until_ms))) => {
+                own_until_ms < until_ms || (mode == "COMPLIANCE" && own_mode != mode)
+            }
+        };
         if is_shorter {
             self.retention.clone_from(&other.retention);
         }

@@ -80,8 +80,24 @@ pub struct Lister<'a> {
     only: &'a str,
     /// The parameters for the next page; `None` after the last.
     next: Option<Vec<(&'static str, String)>>,
-    /// Each listed version with its key, and whether it is the key's latest.
-    listed: VecDeque<(String, bool, Version)>,
+    /// The versions that were listed and not yet returned.
+    listed: VecDeque<ListedVersion>,
+}
+
+struct ListedVersion {
+    key: String,
+    is_latest: bool,
+    version: Version,
+}
+
+/// Decodes a key in a listing, if the listing `is_encoded`.
+fn decode_key(text: String, is_encoded: bool) -> Outcome<String> {
+    if !is_encoded {
+        return Ok(text);
+    }
+    decode_str(text.as_bytes(), Plus::Space)
+        .map(String::from)
+        .map_err(|_| Failure::Invalid(format!("{text} is not UTF-8")))
 }
 
 impl<'a> Lister<'a> {
@@ -137,7 +153,8 @@ impl<'a> Lister<'a> {
             query.push((s3::MILLISECONDS_PARAMETER, ""));
         }
         query.extend(markers.iter().map(|(name, value)| (*name, value.as_str())));
-        self.add_page(&self.client.call("GET", self.bucket, "", &query).fetch()?.1)?;
+        let (_, xml) = self.client.call("GET", self.bucket, "", &query).fetch()?;
+        self.add_page(&xml)?;
         match &self.next {
             Some(next) if next.is_empty() || next == markers => {
                 Err(Failure::Invalid("a listing does not advance".to_owned()))
@@ -150,13 +167,7 @@ impl<'a> Lister<'a> {
         let Page { elements } = parse(xml)?;
         let is_encoded = elements
             .iter()
-            .any(|it| matches!(it, Element::EncodingType(kind) if kind == "url"));
-        let decode = |text: String| match is_encoded {
-            true => decode_str(text.as_bytes(), Plus::Space)
-                .map(String::from)
-                .map_err(|_| Failure::Invalid(format!("{text} is not UTF-8"))),
-            false => Ok(text),
-        };
+            .any(|element| matches!(element, Element::EncodingType(kind) if kind == "url"));
         let mut next = Vec::new();
         let mut is_truncated = None;
         for element in elements {
@@ -194,10 +205,16 @@ impl<'a> Lister<'a> {
                         etag: etag.to_owned(),
                         is_marker,
                     };
-                    self.listed.push_back((decode(key)?, is_latest, version));
+                    self.listed.push_back(ListedVersion {
+                        key: decode_key(key, is_encoded)?,
+                        is_latest,
+                        version,
+                    });
                 }
                 Element::IsTruncated(value) => is_truncated = Some(value),
-                Element::NextKeyMarker(key) => next.push(("key-marker", decode(key)?)),
+                Element::NextKeyMarker(key) => {
+                    next.push(("key-marker", decode_key(key, is_encoded)?))
+                }
                 Element::NextVersionIdMarker(id) => next.push(("version-id-marker", id)),
                 Element::NextContinuationToken(token) => next.push(("continuation-token", token)),
                 Element::EncodingType(_) | Element::Other => {}
@@ -205,10 +222,19 @@ impl<'a> Lister<'a> {
         }
         next.retain(|(_, value)| !value.is_empty());
         // Any other document would pass for an empty bucket.
-        self.next = is_truncated
-            .ok_or_else(|| Failure::Invalid("a response is not a listing".to_owned()))?
-            .then_some(next);
+        let is_truncated = is_truncated
+            .ok_or_else(|| Failure::Invalid("a response is not a listing".to_owned()))?;
+        self.next = is_truncated.then_some(next);
         Ok(())
+    }
+
+    /// Whether no key is listed yet, or the first key's versions may continue on the next page.
+    fn needs_next_page(&self) -> bool {
+        let (Some(first), Some(last)) = (self.listed.front(), self.listed.back()) else {
+            return true;
+        };
+        let is_wanted = self.only.is_empty() || first.key == self.only;
+        is_wanted && first.key == last.key
     }
 }
 
@@ -216,27 +242,27 @@ impl Iterator for Lister<'_> {
     type Item = Outcome<History>;
 
     fn next(&mut self) -> Option<Outcome<History>> {
-        // The versions of the first key may continue on the next page.
-        while self.listed.front().map(|it| &it.0) == self.listed.back().map(|it| &it.0)
-            && self
-                .listed
-                .front()
-                .is_none_or(|it| self.only.is_empty() || it.0 == self.only)
+        while self.needs_next_page()
             && let Some(markers) = self.next.take()
         {
             if let Err(failure) = self.fetch(&markers) {
-                (self.listed, self.next) = Default::default();
+                self.listed.clear();
+                self.next = None;
                 return Some(Err(failure));
             }
         }
-        let key = self.listed.front()?.0.clone();
-        let count = self.listed.iter().take_while(|it| it.0 == key).count();
+        let key = self.listed.front()?.key.clone();
+        let count = self
+            .listed
+            .iter()
+            .take_while(|listed| listed.key == key)
+            .count();
         let mut own: Vec<_> = self.listed.drain(..count).collect();
         // Some servers list all delete markers of a page after its versions.
-        own.sort_by_key(|(_, is_latest, version)| Reverse((*is_latest, version.modified_ms)));
+        own.sort_by_key(|listed| Reverse((listed.is_latest, listed.version.modified_ms)));
         Some(Ok(History {
             key,
-            versions: own.into_iter().rev().map(|(.., version)| version).collect(),
+            versions: own.into_iter().rev().map(|listed| listed.version).collect(),
         }))
     }
 }

@@ -61,22 +61,22 @@ impl Importer {
     /// # Errors
     /// A server does not respond, or the source does not list its buckets. Every other failure is a [`Finding`].
     pub fn run(self, names: Vec<String>) -> Result<()> {
-        let names = match names.is_empty() {
-            true => listing::buckets(&self.source)
-                .map_err(|why| Error::refused(format!("cannot list the buckets: {why}")))?,
-            false => names,
+        let names = if names.is_empty() {
+            listing::buckets(&self.source)
+                .map_err(|why| Error::refused(format!("cannot list the buckets: {why}")))?
+        } else {
+            names
         };
         for name in &names {
             self.send(Event::Bucket(name.clone()));
-            let (is_incomplete, outage, has_reported_encryption) = Default::default();
             let mut bucket = Bucket {
                 importer: &self,
                 name,
                 is_versioned: false,
                 has_lock: false,
-                is_incomplete,
-                outage,
-                has_reported_encryption,
+                is_incomplete: AtomicBool::new(false),
+                outage: OnceLock::new(),
+                has_reported_encryption: AtomicBool::new(false),
             };
             match bucket.prepare().and_then(|()| bucket.import()) {
                 Err(why) if why.is_transient() => {
@@ -106,12 +106,9 @@ impl Bucket<'_> {
         let Importer { source, target, .. } = self.importer;
         let mut seen = BTreeSet::new();
         let keys = Lister::new(source, self.name, self.is_versioned).inspect(|listed| {
-            seen.extend(
-                listed
-                    .as_ref()
-                    .ok()
-                    .map(|history| FixedState.hash_one(&history.key)),
-            );
+            if let Ok(history) = listed {
+                seen.insert(FixedState.hash_one(&history.key));
+            }
         });
         self.for_each(keys, |history| {
             self.import_key(&history.key, Some(history.versions))
@@ -136,18 +133,32 @@ impl Bucket<'_> {
         work: impl Fn(History) + Sync,
     ) -> Outcome<()> {
         let (queue, histories) = flume::bounded(self.importer.jobs);
-        let is_stuck = || self.outage.get().is_some();
         std::thread::scope(|scope| {
             for _ in 0..self.importer.jobs {
-                scope.spawn(|| histories.iter().filter(|_| !is_stuck()).for_each(&work));
+                scope.spawn(|| {
+                    for history in histories.iter() {
+                        // After an outage the queue is still drained, so that the sender cannot block.
+                        if self.outage.get().is_none() {
+                            work(history);
+                        }
+                    }
+                });
             }
-            let queue = queue;
-            keys.take_while(|_| !is_stuck())
-                .try_for_each(|history| history.map(|history| drop(queue.send(history))))
+            for history in keys {
+                if self.outage.get().is_some() {
+                    break;
+                }
+                // This cannot fail, because the receiver outlives the scope.
+                let _ = queue.send(history?);
+            }
+            // The workers end when the queue is closed. An early return drops it too.
+            drop(queue);
+            Ok(())
         })?;
-        self.outage
-            .get()
-            .map_or(Ok(()), |why| Err(Failure::Transport(why.clone())))
+        match self.outage.get() {
+            Some(why) => Err(Failure::Transport(why.clone())),
+            None => Ok(()),
+        }
     }
 
     /// Reports a finding about the bucket, or about the version with this key and id.

@@ -67,12 +67,15 @@ impl fmt::Display for Finding {
             Severity::Deleted => "deleted",
         };
         // Names and messages come from another server, and must not control the terminal.
-        format!("{label} {}{key}{version}: {}", self.bucket, self.reason)
-            .chars()
-            .try_for_each(|letter| match letter.is_control() {
-                true => write!(out, "{}", letter.escape_default()),
-                false => write!(out, "{letter}"),
-            })
+        let line = format!("{label} {}{key}{version}: {}", self.bucket, self.reason);
+        for letter in line.chars() {
+            if letter.is_control() {
+                write!(out, "{}", letter.escape_default())?;
+            } else {
+                write!(out, "{letter}")?;
+            }
+        }
+        Ok(())
     }
 }
 

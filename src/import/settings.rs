@@ -52,13 +52,13 @@ impl Bucket<'_> {
     }
 
     fn set(&self, name: &str, document: &str) -> Outcome<()> {
-        let put = || {
+        retry(Failure::is_transient, || {
             self.importer
                 .target
                 .call("PUT", self.name, "", &[(name, "")])
                 .send_document(document)
-        };
-        retry(Failure::is_transient, put).map(drop)
+        })?;
+        Ok(())
     }
 
     /// Creates the bucket, with the settings that its versions need.
@@ -80,7 +80,7 @@ impl Bucket<'_> {
         let status = versioning
             .map(|xml| parse::<Versioning>(&xml))
             .transpose()?
-            .and_then(|it| it.status);
+            .and_then(|versioning| versioning.status);
         let lock = self.setting(source, ("object-lock", "<ObjectLockEnabled>"))?;
         self.is_versioned = status.is_some();
         self.has_lock = lock.is_some();
@@ -116,7 +116,10 @@ impl Bucket<'_> {
                 ),
             )?;
         }
-        lock.map_or(Ok(()), |lock| self.set("object-lock", &lock))
+        if let Some(lock) = lock {
+            self.set("object-lock", &lock)?;
+        }
+        Ok(())
     }
 
     /// Copies the other settings.

@@ -1,4 +1,5 @@
-//! The upkeep of access keys: encrypts their secrets for a new root credential, and refreshes the keys of OpenID Connect issuers.
+//! Maintains the access keys: encrypts their secrets for a new root credential, and refreshes the
+//! keys of OpenID Connect issuers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -43,19 +44,16 @@ impl Roots {
     pub async fn agreed(&self) -> raft::Result<Option<Secret>> {
         let signing = self.group.signing().await?;
         let table = self.table();
-        let is_agreed = |(id, secret): &(&str, &Secret)| {
+        let agreed = table.iter().find(|(id, secret)| {
             signing.as_ref().is_none_or(|signing| {
                 signing.credential == fingerprint(&self.cluster, id, secret.expose())
             })
-        };
-        Ok(table
-            .iter()
-            .find(is_agreed)
-            .map(|(_, secret)| secret.clone()))
+        });
+        Ok(agreed.map(|(_, secret)| secret.clone()))
     }
 }
 
-/// Replaces a key unless it has changed meanwhile. A job finds that case again at its next step.
+/// Replaces a key. If the key has changed meanwhile, nothing happens, and the next step retries.
 async fn replace(metadata: &Metadata, old: &KeyRecord, new: KeyRecord) -> raft::Result<()> {
     if new != *old {
         let change = ChangeKey {
@@ -95,10 +93,9 @@ impl Job for KeySecrets {
     async fn step(&mut self, _: &Arc<JobProgress>) -> Result<Next, JobError> {
         let version = self.metadata.keys().version();
         let members = self.metadata.members();
-        if self
-            .idle_at
-            .as_ref()
-            .is_some_and(|idle| idle.0 == version && Arc::ptr_eq(&idle.1, &members))
+        if let Some((idle_version, idle_members)) = &self.idle_at
+            && *idle_version == version
+            && Arc::ptr_eq(idle_members, &members)
         {
             return Ok(Next::Idle);
         }
@@ -110,39 +107,38 @@ impl Job for KeySecrets {
         } else {
             self.roots.agreed().await?
         };
-        for (root, old) in agreed
-            .iter()
-            .flat_map(|root| keys.iter().map(move |key| (root, key)))
-        {
-            let mut new = None;
-            for (at, pair) in old
-                .pairs
-                .iter()
-                .enumerate()
-                .filter(|(_, pair)| secrets::decrypt(root, pair).is_none())
-            {
-                match table
-                    .iter()
-                    .find_map(|(_, other)| secrets::decrypt(other, pair))
-                {
-                    Some(secret) => {
-                        let encrypted = secrets::encrypt(root, &pair.access_key_id, &secret);
-                        new.get_or_insert_with(|| KeyRecord::clone(old)).pairs[at]
-                            .encrypted_secret = encrypted;
+        if let Some(root) = &agreed {
+            for old in &keys {
+                let mut new = None;
+                for (at, pair) in old.pairs.iter().enumerate() {
+                    if secrets::decrypt(root, pair).is_some() {
+                        continue;
                     }
-                    None if at == 0 => unusable.push(&old.name),
-                    None => {}
+                    let secret = table
+                        .iter()
+                        .find_map(|(_, other)| secrets::decrypt(other, pair));
+                    match secret {
+                        Some(secret) => {
+                            let encrypted = secrets::encrypt(root, &pair.access_key_id, &secret);
+                            let record = new.get_or_insert_with(|| KeyRecord::clone(old));
+                            record.pairs[at].encrypted_secret = encrypted;
+                        }
+                        None if at == 0 => unusable.push(&old.name),
+                        None => {}
+                    }
                 }
-            }
-            match new {
-                Some(new) => replace(&self.metadata, old, new).await?,
-                None => yield_if_needed().await,
+                match new {
+                    Some(new) => replace(&self.metadata, old, new).await?,
+                    None => yield_if_needed().await,
+                }
             }
         }
         if let Some(name) = unusable.first() {
             return Err(format!(
-                "cannot decrypt the secret of the access key {name} ({} in all), because the root credential has changed: restart a node with the \
-                 previous one in HAMSTER_OLD_ACCESS_KEY_ID and HAMSTER_OLD_SECRET_ACCESS_KEY, or run `hamster key rotate`",
+                "cannot decrypt the secret of the access key {name} ({} in all), because the root \
+                 credential has changed: restart a node with the previous one in \
+                 HAMSTER_OLD_ACCESS_KEY_ID and HAMSTER_OLD_SECRET_ACCESS_KEY, or run `hamster key \
+                 rotate`",
                 unusable.len()
             )
             .into());
@@ -179,26 +175,18 @@ impl Job for IssuerKeys {
         }
         self.refreshed = now();
         let keys = self.metadata.keys().all();
-        let source = |key: &KeyRecord| {
-            key.web_identity
-                .as_ref()
-                .filter(|it| !it.is_static)
-                .map(|it| (it.issuer.clone(), it.ca.clone()))
-        };
+        let sources: BTreeSet<_> = keys.iter().filter_map(|key| issuer_and_ca(key)).collect();
         let mut fetched = BTreeMap::new();
-        for (issuer, ca) in keys
-            .iter()
-            .filter_map(|key| source(key))
-            .collect::<BTreeSet<_>>()
-        {
+        for (issuer, ca) in sources {
             let source = (issuer.clone(), ca.clone());
-            match blocking(oidc::FETCH_TIMEOUT, move || {
+            let result = blocking(oidc::FETCH_TIMEOUT, move || {
                 Ok(oidc::fetch_keys(&issuer, &ca))
             })
-            .await
-            .and_then(|keys| Ok(keys?))
-            {
-                Ok(jwks) => drop(fetched.insert(source, jwks)),
+            .await;
+            match result.and_then(|keys| Ok(keys?)) {
+                Ok(jwks) => {
+                    fetched.insert(source, jwks);
+                }
                 Err(why) => progress.fail(&format_args!(
                     "the last keys of the issuer {} stay in use: {why}",
                     source.0
@@ -206,14 +194,23 @@ impl Job for IssuerKeys {
             }
         }
         for old in &keys {
-            if let Some(jwks) = source(old).and_then(|source| fetched.get(&source)) {
+            if let Some(jwks) = issuer_and_ca(old).and_then(|source| fetched.get(&source)) {
                 let mut new = KeyRecord::clone(old);
-                new.web_identity
-                    .iter_mut()
-                    .for_each(|trust| trust.jwks.clone_from(jwks));
+                if let Some(trust) = &mut new.web_identity {
+                    trust.jwks.clone_from(jwks);
+                }
                 replace(&self.metadata, old, new).await?;
             }
         }
         Ok(Next::Idle)
     }
+}
+
+/// Returns the issuer and the CA from which a role's keys are fetched; `None` if they are not.
+fn issuer_and_ca(key: &KeyRecord) -> Option<(String, String)> {
+    let trust = key.web_identity.as_ref()?;
+    if trust.is_static {
+        return None;
+    }
+    Some((trust.issuer.clone(), trust.ca.clone()))
 }

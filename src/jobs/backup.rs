@@ -34,8 +34,10 @@ const MOVES_DELAY: Duration = Duration::from_secs(10);
 const OBJECTS_PER_MOVE: u64 = 100;
 /// A backup may seem this far ahead of the clock, milliseconds.
 const CLOCK_SKEW_MS: u64 = 600_000;
-/// The time limits of a small file operation, and of writing a whole backup.
-const TIMEOUTS: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(6 * 3600));
+/// The time limit of a small file operation.
+const FILE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time limit of writing a whole backup.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
 /// Describes a backup that this node takes now.
 pub fn describe(node: &NodeRecord) -> BackupRecord {
@@ -49,29 +51,29 @@ pub fn describe(node: &NodeRecord) -> BackupRecord {
 /// Lists the backups on these drives with their times in milliseconds since 1970, oldest first. A time in the future
 /// comes from a wrong clock, and counts as the oldest. Blocks.
 pub fn list(drives: &[PathBuf]) -> Vec<(u64, PathBuf)> {
-    let time = |path: &Path| {
-        let time =
-            jiff::civil::DateTime::strptime(NAME_FORMAT, path.file_name()?.to_str()?).ok()?;
-        u64::try_from(
-            jiff::tz::Offset::UTC
-                .to_timestamp(time)
-                .ok()?
-                .as_millisecond(),
-        )
-        .ok()
-    };
-    let entries = drives.iter().flat_map(|drive| {
-        std::fs::read_dir(drive.join(BACKUP_DIR))
-            .into_iter()
-            .flatten()
-            .flatten()
-    });
-    let mut found: Vec<_> = entries
-        .filter_map(|entry| Some((time(&entry.path())?, entry.path())))
-        .collect();
+    let mut found = Vec::new();
+    for drive in drives {
+        let Ok(entries) = std::fs::read_dir(drive.join(BACKUP_DIR)) else {
+            continue;
+        };
+        for entry in entries.flatten() {
+            let path = entry.path();
+            if let Some(time) = time_in_name(&path) {
+                found.push((time, path));
+            }
+        }
+    }
     let now_ms = unix_ms();
     found.sort_by_key(|(time, _)| (*time <= now_ms + CLOCK_SKEW_MS, *time));
     found
+}
+
+/// Returns the time in a backup's file name, in milliseconds since 1970.
+fn time_in_name(path: &Path) -> Option<u64> {
+    let name = path.file_name()?.to_str()?;
+    let time = jiff::civil::DateTime::strptime(NAME_FORMAT, name).ok()?;
+    let timestamp = jiff::tz::Offset::UTC.to_timestamp(time).ok()?;
+    u64::try_from(timestamp.as_millisecond()).ok()
 }
 
 /// The job. It runs on core 0.
@@ -104,14 +106,11 @@ impl Backup {
     fn is_outdated(&self) -> bool {
         let census = self.context.metadata.census();
         let moves = census.versions().moves - self.moves;
-        moves > census.totals().objects / OBJECTS_PER_MOVE
-            && self
-                .context
-                .registry
-                .redundancy()
-                .work
-                .iter()
-                .all(|work| work.blobs == 0)
+        if moves <= census.totals().objects / OBJECTS_PER_MOVE {
+            return false;
+        }
+        let redundancy = self.context.registry.redundancy();
+        redundancy.work.iter().all(|work| work.blobs == 0)
     }
 
     /// Writes a backup, and deletes the oldest ones. Returns its size in bytes.
@@ -124,33 +123,45 @@ impl Backup {
             .strftime(NAME_FORMAT)
             .to_string();
         let all = drives.clone();
-        let (draft, file) = blocking(TIMEOUTS.0, move || create_draft(&all)).await?;
-        let exported = timeout(
-            TIMEOUTS.1,
-            self.group.export(backup, Box::new(file.try_clone()?)),
-        )
-        .await;
-        let exported = exported.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()));
-        let finish = move || {
-            let size = exported
-                .and_then(|_| file.sync_all())
-                .and_then(|()| Ok(file.metadata()?.len()));
-            let size = size.or_else(|error| {
-                files::remove(&draft).and(Err(files::cannot("write", &draft, &error)))
-            })?;
+        let (draft, file) = blocking(FILE_TIMEOUT, move || create_draft(&all)).await?;
+        let export = self.group.export(backup, Box::new(file.try_clone()?));
+        let exported = match timeout(WRITE_TIMEOUT, export).await {
+            Ok(result) => result.map(drop),
+            Err(_) => Err(std::io::ErrorKind::TimedOut.into()),
+        };
+        blocking(WRITE_TIMEOUT, move || {
+            let size = match exported.and_then(|()| sync_and_measure(&file)) {
+                Ok(size) => size,
+                Err(error) => {
+                    files::remove(&draft)?;
+                    return Err(files::cannot("write", &draft, &error));
+                }
+            };
             let path = draft.with_file_name(name);
             files::rename(&draft, &path)?;
-            let mut others = list(&drives)
-                .into_iter()
-                .rev()
-                .filter(|(_, other)| *other != path)
-                .skip(KEPT - 1);
-            others
-                .try_for_each(|(_, old)| files::remove(&old))
-                .map(|()| size)
-        };
-        blocking(TIMEOUTS.1, finish).await
+            remove_oldest(&drives, &path)?;
+            Ok(size)
+        })
+        .await
     }
+}
+
+/// Makes a file durable, and returns its size in bytes.
+fn sync_and_measure(file: &File) -> std::io::Result<u64> {
+    file.sync_all()?;
+    Ok(file.metadata()?.len())
+}
+
+/// Deletes all but [`KEPT`] backups. The `newest` stays, whatever the time in its name.
+fn remove_oldest(drives: &[PathBuf], newest: &Path) -> Result<()> {
+    let others = list(drives)
+        .into_iter()
+        .rev()
+        .filter(|(_, path)| path != newest);
+    for (_, path) in others.skip(KEPT - 1) {
+        files::remove(&path)?;
+    }
+    Ok(())
 }
 
 /// Creates the file of a new backup on the drive that has room, and whose latest backup is the oldest.
@@ -160,15 +171,15 @@ fn create_draft(drives: &[PathBuf]) -> Result<(PathBuf, File)> {
         .last()
         .and_then(|(_, path)| path.metadata().ok())
         .map_or(0, |file| file.len());
-    let has_room = |drive: &&PathBuf| {
-        engine::io::free_bytes(drive).is_ok_and(|free| free > RESERVE_BYTES + 2 * size)
-    };
-    let latest = |drive: &&PathBuf| {
-        backups
-            .iter()
-            .rposition(|(_, path)| path.starts_with(drive))
-    };
-    let drive = drives.iter().filter(has_room).min_by_key(latest);
+    let needed = RESERVE_BYTES + 2 * size;
+    let drive = drives
+        .iter()
+        .filter(|drive| engine::io::free_bytes(drive).is_ok_and(|free| free > needed))
+        .min_by_key(|drive| {
+            backups
+                .iter()
+                .rposition(|(_, path)| path.starts_with(drive))
+        });
     let drive = drive.ok_or_else(|| {
         Error::failed("cannot back up the metadata: no working drive has room; free some space")
     })?;
@@ -179,9 +190,8 @@ fn create_draft(drives: &[PathBuf]) -> Result<(PathBuf, File)> {
         .map_err(|error| files::cannot("use", drive, &error))?;
     files::restrict_dir(&directory)?;
     let draft = directory.join("draft");
-    File::create(&draft)
-        .map(|file| (draft.clone(), file))
-        .map_err(|error| files::cannot("write", &draft, &error))
+    let file = File::create(&draft).map_err(|error| files::cannot("write", &draft, &error))?;
+    Ok((draft, file))
 }
 
 impl Job for Backup {
@@ -194,13 +204,12 @@ impl Job for Backup {
         let settings = metadata.settings();
         let interval = metadata.settings().backup_interval();
         let is_outdated = self.is_outdated();
-        let is_recent = |ms: Option<u64>| {
-            !is_outdated
-                && ms.is_some_and(|ms| Duration::from_millis(unix_ms().abs_diff(ms)) < interval)
-        };
         let delay = interval.min(if is_outdated { MOVES_DELAY } else { DELAY });
         // Until a recovery is confirmed, the operator may still want a backup from before it.
-        if settings.is_recovering || is_recent(self.latest_ms) || self.checked.elapsed() < delay {
+        if settings.is_recovering
+            || (!is_outdated && is_recent(self.latest_ms, interval))
+            || self.checked.elapsed() < delay
+        {
             return Ok(Next::Idle);
         }
         self.checked = now();
@@ -211,12 +220,15 @@ impl Job for Backup {
             .map(|drive| drive.disk().path().to_owned())
             .collect();
         let all = drives.clone();
-        self.latest_ms = blocking(TIMEOUTS.0, move || {
+        self.latest_ms = blocking(FILE_TIMEOUT, move || {
             Ok(list(&all).pop().map(|(time, _)| time))
         })
         .await?;
+        if !is_outdated && is_recent(self.latest_ms, interval) {
+            return Ok(Next::Idle);
+        }
         // Without a quorum this node's rows may be old.
-        if is_recent(self.latest_ms) || metadata.read_barrier().await.is_err() {
+        if metadata.read_barrier().await.is_err() {
             return Ok(Next::Idle);
         }
         let _busy = progress.busy();
@@ -228,6 +240,11 @@ impl Job for Backup {
         self.moves = moves;
         Ok(Next::Idle)
     }
+}
+
+/// Whether there is a latest backup, and it is less than `interval` away from the present.
+fn is_recent(latest_ms: Option<u64>, interval: Duration) -> bool {
+    latest_ms.is_some_and(|ms| Duration::from_millis(unix_ms().abs_diff(ms)) < interval)
 }
 
 #[cfg(test)]

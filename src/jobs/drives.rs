@@ -29,10 +29,12 @@ const SOURCE_TIMEOUT: Duration = Duration::from_secs(120);
 const LOOK_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// A removed drive is closed after this long, even if downloads still read the old copies of its shards.
 const PIN_TIMEOUT: Duration = Duration::from_secs(600);
-/// The longest pause before a drive is taken back that keeps going missing. One that has worked for as long starts afresh.
+/// The longest pause before taking back a drive that keeps going missing. The back-off is reset
+/// once the drive has worked for twice as long.
 const RETURN_BACKOFF_MAX: Duration = Duration::from_secs(600);
 
-/// How often one drive is taken back by itself. Each time uses up a slot, which another drive may need.
+/// The most times that one drive is taken back automatically. Each time uses up a slot, which
+/// another drive may need.
 const RETURNS_MAX: u32 = 32;
 
 /// The job, and the handle with which admin operations add drives. It stays on core 0.
@@ -46,7 +48,7 @@ pub struct DriveKeeper {
 }
 
 struct State {
-    /// Held while a drive is opened or let go of.
+    /// Held while a drive is being opened or released.
     changing: Semaphore,
     drives: RefCell<BTreeMap<u16, Absence>>,
     /// The records that the metadata may still lack.
@@ -60,7 +62,7 @@ struct Absence {
     is_released: bool,
     /// Whether a task looks for it.
     is_sought: bool,
-    /// How often it was taken back lately, and when last.
+    /// The number of times that it was taken back recently, and the time of the last.
     returns: u32,
     returned_at: Instant,
     /// How often it was opened again since the node's start.
@@ -73,11 +75,10 @@ impl DriveKeeper {
     /// Creates the job.
     pub fn new(context: Context, source: Arc<dyn DriveSource>, sizes: Sizes) -> DriveKeeper {
         // Until the upgrade is complete, the metadata drops the file systems that a start reports.
-        let is_incomplete = |records: &Vec<DriveRecord>| {
-            context.metadata.generation() < SAFEGUARD_GENERATION
-                && records.iter().any(|it| it.file_system != 0)
-        };
-        let unreported = RefCell::new(Some(source.initial_records()).filter(is_incomplete));
+        let records = source.initial_records();
+        let is_incomplete = context.metadata.generation() < SAFEGUARD_GENERATION
+            && records.iter().any(|record| record.file_system != 0);
+        let unreported = RefCell::new(is_incomplete.then_some(records));
         let state = State {
             changing: Semaphore::new(1),
             drives: RefCell::default(),
@@ -92,13 +93,8 @@ impl DriveKeeper {
     }
 
     fn with_absence<T>(&self, drive: &LocalDrive, change: impl FnOnce(&mut Absence) -> T) -> T {
-        change(
-            self.state
-                .drives
-                .borrow_mut()
-                .entry(drive.id().number())
-                .or_default(),
-        )
+        let mut drives = self.state.drives.borrow_mut();
+        change(drives.entry(drive.id().number()).or_default())
     }
 
     /// The numbers of this node's drives that the metadata shows as removed.
@@ -120,7 +116,7 @@ impl DriveKeeper {
             .context
             .bytes
             .drives()
-            .filter(|drive| !self.with_absence(drive, |it| it.is_released));
+            .filter(|drive| !self.with_absence(drive, |absence| absence.is_released));
         held.map(|drive| drive.id().number()).collect()
     }
 
@@ -210,12 +206,14 @@ impl DriveKeeper {
         let Context {
             metadata, cluster, ..
         } = &self.context;
-        let unreported = self.state.unreported.borrow().clone();
-        // Until then a drive can only return to its path, so the record stays true.
-        let Some(drives) = unreported.filter(|_| metadata.generation() >= SAFEGUARD_GENERATION)
-        else {
+        let Some(drives) = self.state.unreported.borrow().clone() else {
             return Ok(());
         };
+        // Until the upgrade is complete, a drive can only return to its old path, so its record
+        // stays correct.
+        if metadata.generation() < SAFEGUARD_GENERATION {
+            return Ok(());
+        }
         let report = ReportDrives {
             node: cluster.number().into(),
             drives,
@@ -228,7 +226,7 @@ impl DriveKeeper {
         Ok(())
     }
 
-    /// Goes on closing a drive that is missing or removed.
+    /// Tries to close a drive that is missing or removed. If it is in use, a later step retries.
     async fn close(&self, drive: LocalDrive, is_removed: bool) -> Result<(), JobError> {
         if is_removed && !drive.shared().is_gone() {
             let removed_at = self.with_absence(&drive, |absence| {
@@ -243,11 +241,11 @@ impl DriveKeeper {
         }
         let source = self.source.clone();
         let number = drive.id().number();
-        let release = move || {
+        blocking(SOURCE_TIMEOUT, move || {
             source.release(number, is_removed);
             Ok(())
-        };
-        blocking(SOURCE_TIMEOUT, release).await?;
+        })
+        .await?;
         self.with_absence(&drive, |absence| absence.is_released = true);
         if is_removed {
             engine::reach!("removed-drive-closed");
@@ -260,12 +258,16 @@ impl DriveKeeper {
     /// Starts to look for a missing drive that is closed, unless that is under way or the drive has only just returned.
     fn seek(&self, drive: LocalDrive, progress: Arc<JobProgress>) {
         let is_due = self.with_absence(&drive, |absence| {
-            let is_due = !absence.is_sought
-                && (absence.returns == 0
-                    || absence.returned_at.elapsed()
-                        > backoff(absence.returns, RETURN_BACKOFF_MAX));
-            absence.is_sought |= is_due;
-            is_due
+            if absence.is_sought {
+                return false;
+            }
+            let is_backing_off = absence.returns > 0
+                && absence.returned_at.elapsed() <= backoff(absence.returns, RETURN_BACKOFF_MAX);
+            if is_backing_off {
+                return false;
+            }
+            absence.is_sought = true;
+            true
         });
         if !is_due {
             return;
@@ -292,12 +294,13 @@ impl DriveKeeper {
             return Ok(());
         }
         let _changing = self.state.changing.acquire(1).await;
-        if !self
+        // An operator may have added the drive again meanwhile.
+        let is_current = self
             .context
             .bytes
             .drive(drive.id())
-            .is_some_and(|current| current.is_same(drive))
-        {
+            .is_some_and(|current| current.is_same(drive));
+        if !is_current {
             return Ok(());
         }
         self.with_absence(drive, |absence| {
@@ -320,7 +323,8 @@ impl DriveKeeper {
         })
         .await?;
         engine::reach!("drive-taken-back");
-        self.open(found).await.map(drop)
+        self.open(found).await?;
+        Ok(())
     }
 }
 
@@ -335,7 +339,7 @@ impl Job for DriveKeeper {
         for drive in self.context.bytes.drives().collect::<Vec<_>>() {
             let is_removed = removed.contains(&drive.id().number().into());
             let is_released = self.with_absence(&drive, |absence| absence.is_released);
-            if is_removed || drive.shared().is_gone() && !is_released {
+            if is_removed || (drive.shared().is_gone() && !is_released) {
                 self.close(drive, is_removed).await?;
             } else if is_released {
                 self.seek(drive, progress.clone());

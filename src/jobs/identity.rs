@@ -69,7 +69,7 @@ impl IdentityUpkeep {
             .await
     }
 
-    /// Returns the round's CA: with the key that this node has, or that another member gives it.
+    /// Returns the round's CA. If this node lacks its key, asks the other members for it.
     async fn obtain(&self, state: &CaRecord) -> Option<Ca> {
         if let Some(ca) = self.keys.identity().ca_of(&state.certificate) {
             return Some(ca);
@@ -79,10 +79,10 @@ impl IdentityUpkeep {
         } = &self.context;
         let request = encode(RpcKind::GetCaKey, &state.certificate);
         let members = metadata.members();
-        for member in members
-            .iter()
-            .filter(|it| it.number != cluster.number() && cluster.is_reachable(it.number))
-        {
+        for member in members.iter() {
+            if member.number == cluster.number() || !cluster.is_reachable(member.number) {
+                continue;
+            }
             let key = self
                 .dialler
                 .call(&member.record, &request, RpcKind::CaKey as u16)
@@ -112,13 +112,13 @@ impl Job for IdentityUpkeep {
         let own = u32::from(self.context.cluster.number());
         let members = NodeRecord::roster(metadata.members().iter());
         if members != self.keys.identity().record.members {
-            let record = |old: &Identity| NodeRecord {
-                members,
-                ..old.record.clone()
-            };
             self.update(move |old| {
+                let record = NodeRecord {
+                    members,
+                    ..old.record.clone()
+                };
                 Ok(Identity {
-                    record: record(old),
+                    record,
                     ..old.clone()
                 })
             })

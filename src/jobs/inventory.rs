@@ -97,11 +97,29 @@ impl DriveState {
         };
         let has_events = events != self.drive.disk().orphan_events();
         let delay = if has_events {
-            Some(INVENTORY_INTERVAL)
+            INVENTORY_INTERVAL
+        } else if self.withholds_space {
+            HIDDEN_RETRY_DELAY
         } else {
-            self.withholds_space.then_some(HIDDEN_RETRY_DELAY)
+            return None;
         };
-        delay.map(|delay| delay.saturating_sub(at.elapsed()))
+        Some(delay.saturating_sub(at.elapsed()))
+    }
+
+    /// Whether the drive needs an inventory now. `ended` holds the writes that have ended.
+    fn is_due(&self, is_recovering: bool, ended: &BTreeSet<DataId>) -> bool {
+        if self.retry_at > now() {
+            return false;
+        }
+        let may_delete_kept_orphans = self.keeps_orphans && !is_recovering;
+        self.due_in() == Some(Duration::ZERO)
+            || may_delete_kept_orphans
+            || !self.undecided.is_disjoint(ended)
+    }
+
+    /// Whether the drive will need an inventory later.
+    fn has_work(&self) -> bool {
+        !self.undecided.is_empty() || self.due_in().is_some()
     }
 }
 
@@ -209,19 +227,18 @@ impl Inventory {
         }
         let incarnations = self.context.metadata.incarnations().await?;
         self.mark(due, &mut findings, progress).await?;
-        for (at, _) in due
-            .iter()
-            .zip(&findings)
-            .filter(|(_, findings)| findings.error.is_none())
-        {
-            self.drives[*at].drive.shared().set_verified();
+        for (at, findings) in due.iter().zip(&findings) {
+            if findings.error.is_none() {
+                self.drives[*at].drive.shared().set_verified();
+            }
         }
         // A core that lags may still hand out a record that names an unmarked shard.
         self.context.metadata.wait_for_cores().await?;
         let is_orphan = |(_, id): &(Partition, DataId)| {
-            let is_current =
-                |origin: Origin| incarnations.get(&origin.node) == Some(&origin.incarnation);
-            ended.contains(id) || !Origin::of(id.0).is_some_and(|(origin, _)| is_current(origin))
+            let writer_is_running = Origin::of(id.0).is_some_and(|(origin, _)| {
+                incarnations.get(&origin.node) == Some(&origin.incarnation)
+            });
+            ended.contains(id) || !writer_is_running
         };
         for ((at, began), findings) in due.iter().zip(began).zip(findings) {
             let state = &mut self.drives[*at];
@@ -249,33 +266,27 @@ async fn mark_entries(
     findings: &mut Findings,
 ) -> Result<Vec<UnconfirmedShard>, JobError> {
     let shard_of = |entry: &'_ IndexEntry| {
-        let index = entry.group.drives.iter().position(|it| *it == drive.id())?;
+        let index = entry.group.drives.iter().position(|id| *id == drive.id())?;
         let blob = entry.blob();
         // A blob of a few blocks leaves some shards empty.
-        let is_stored = Layout {
+        let layout = Layout {
             profile: blob.profile,
             size: blob.size,
-        }
-        .shard_payload(blob.shard_at(index as u8))
-            > 0;
+        };
+        let is_stored = layout.shard_payload(blob.shard_at(index as u8)) > 0;
         is_stored.then(|| (blob, entry.group.is_small, entry.shard(index)))
     };
     let shards: Vec<_> = entries.iter().filter_map(shard_of).collect();
-    let missing = BTreeSet::from_iter(
-        drive
-            .mark(
-                shards
-                    .iter()
-                    .map(|(blob, _, shard)| (blob.partition, shard.stored_as)),
-            )
-            .await?,
-    );
+    let expected = shards
+        .iter()
+        .map(|(blob, _, shard)| (blob.partition, shard.stored_as));
+    let missing = BTreeSet::from_iter(drive.mark(expected).await?);
     let mut suspects = Vec::new();
     for (blob, is_small, shard) in shards {
         let is_missing = missing.contains(&shard.stored_as);
-        findings
-            .hidden
-            .extend((is_missing && !is_small).then_some(blob.partition));
+        if is_missing && !is_small {
+            findings.hidden.insert(blob.partition);
+        }
         let suspect = UnconfirmedShard {
             drive: drive.id(),
             partition: blob.partition,
@@ -284,7 +295,9 @@ async fn mark_entries(
         match (is_missing, shard.is_damaged) {
             (true, false) => suspects.push(suspect),
             // Its file may have been put back. Reading it takes long, and the record already errs on the safe side.
-            (false, true) => drop(drive.node_drives().suspects.add(suspect)),
+            (false, true) => {
+                drive.node_drives().suspects.add(suspect);
+            }
             _ => {}
         }
     }
@@ -299,48 +312,38 @@ impl Job for Inventory {
         let working: Vec<usize> = (0..self.drives.len())
             .filter(|at| self.drives[*at].works())
             .collect();
-        let undecided = || {
-            working
-                .iter()
-                .flat_map(|at| self.drives[*at].undecided.iter().copied())
-        };
+        let has_undecided = working
+            .iter()
+            .any(|at| !self.drives[*at].undecided.is_empty());
         let mut ended = BTreeSet::new();
-        if undecided().next().is_some() && self.asked.elapsed() >= ORPHAN_GC_INTERVAL {
-            ended = self.context.ended_writes(undecided()).await?;
+        if has_undecided && self.asked.elapsed() >= ORPHAN_GC_INTERVAL {
+            let undecided = working
+                .iter()
+                .flat_map(|at| self.drives[*at].undecided.iter().copied());
+            ended = self.context.ended_writes(undecided).await?;
             self.asked = now();
             // A write of this node that is still in flight deletes its shard itself, or reports that it could not.
             let own = self.context.cluster.number();
-            let is_kept = |id: &DataId| {
-                ended.contains(id) || Origin::of(id.0).is_none_or(|(origin, _)| origin.node != own)
-            };
-            self.drives
-                .iter_mut()
-                .for_each(|state| state.undecided.retain(is_kept));
+            for state in &mut self.drives {
+                state.undecided.retain(|id| {
+                    let is_own = Origin::of(id.0).is_some_and(|(origin, _)| origin.node == own);
+                    ended.contains(id) || !is_own
+                });
+            }
         }
         let is_recovering = self.context.metadata.settings().is_recovering;
-        let is_due = |state: &DriveState| {
-            state.due_in() == Some(Duration::ZERO)
-                || state.keeps_orphans && !is_recovering
-                || !state.undecided.is_disjoint(&ended)
-        };
         let due: Vec<usize> = working
             .iter()
             .copied()
-            .filter(|at| self.drives[*at].retry_at <= now() && is_due(&self.drives[*at]))
+            .filter(|at| self.drives[*at].is_due(is_recovering, &ended))
             .collect();
         if due.is_empty() {
-            let has_work =
-                |state: &DriveState| !state.undecided.is_empty() || state.due_in().is_some();
-            return Ok(if working.iter().any(|at| has_work(&self.drives[*at])) {
-                Next::Wait
-            } else {
-                Next::Idle
-            });
+            let has_work = working.iter().any(|at| self.drives[*at].has_work());
+            return Ok(if has_work { Next::Wait } else { Next::Idle });
         }
         let _busy = progress.busy();
         tracing::info!(drives = due.len(), "inventory started");
-        self.run(&due, &ended, progress)
-            .await
-            .map(|()| Next::Continue)
+        self.run(&due, &ended, progress).await?;
+        Ok(Next::Continue)
     }
 }

@@ -49,16 +49,20 @@ impl KeyRotation {
     /// Logs a change of the settings, and abandons a scan that began before it.
     fn observe(&mut self, record: Option<EncryptionRecord>) {
         let before = std::mem::replace(&mut self.seen, record);
-        let Some(record) = record.filter(|record| before != Some(*record)) else {
+        let Some(record) = record else {
             return;
         };
+        if before == Some(record) {
+            return;
+        }
         self.scan = None;
         self.pending = 0;
         if before.is_none_or(|before| before.master != record.master)
             && self.keys.get(record.master).is_none()
         {
             tracing::error!(
-                "the cluster encrypts with the master key {}, which this node does not have: start it with that key",
+                "the cluster encrypts with the master key {}, which this node does not have: \
+                 start it with that key",
                 format_fingerprint(record.master)
             );
         }
@@ -78,18 +82,19 @@ impl KeyRotation {
         master: u64,
         progress: &JobProgress,
     ) {
-        let start = |(row, mut blob): ReferencedBlob| {
+        let mut tasks = Vec::new();
+        for (row, mut blob) in blobs {
             s3::request::encryption::rewrap(&self.keys, master, &mut blob);
             let metadata = self.context.metadata.clone();
             let size = blob.size;
-            spawn(async move {
-                let (Some(name), Some(key)) = (
-                    object_name(&row),
-                    blob.key.filter(|key| key.master() == Some(master)),
-                ) else {
+            tasks.push(spawn(async move {
+                let name = object_name(&row);
+                let rewrapped = blob.key.filter(|key| key.master() == Some(master));
+                let (Some(name), Some(key)) = (name, rewrapped) else {
                     let object = object_of(&row);
                     return Err(format!(
-                        "cannot rewrap the data key of {object}; check that this node has both master keys"
+                        "cannot rewrap the data key of {object}; check that this node has both \
+                         master keys"
                     ));
                 };
                 let new = RewrappedKey {
@@ -110,9 +115,9 @@ impl KeyRotation {
                     .await
                     .map(|_| size)
                     .map_err(|error| format!("cannot commit a data key: {error}"))
-            })
-        };
-        for task in blobs.into_iter().map(start).collect::<Vec<_>>() {
+            }));
+        }
+        for task in tasks {
             match task.await {
                 Some(Ok(size)) => progress.add(BlobCount::one(size)),
                 Some(Err(error)) => progress.fail(&error),
@@ -135,10 +140,11 @@ impl Job for KeyRotation {
             record,
             pending_blobs: self.pending,
         });
+        let rotation = if self.group.is_leader() { record } else { None };
         let Some(EncryptionRecord {
             master,
             retiring: Some(old),
-        }) = record.filter(|_| self.group.is_leader())
+        }) = rotation
         else {
             self.scan = None;
             self.pending = 0;

@@ -71,12 +71,11 @@ impl<T: 'static> Lanes<T> {
     /// Returns the results of the steps that have ended, and reports their errors. If there are none, waits for one for at most
     /// [`JOB_POLL_INTERVAL`].
     pub async fn collect(&mut self, progress: &JobProgress) -> Vec<(DriveId, T)> {
-        if self.is_running()
-            && timeout(JOB_POLL_INTERVAL, self.ended.event.wait())
-                .await
-                .is_err()
-        {
-            return Vec::new();
+        if self.is_running() {
+            let waited = timeout(JOB_POLL_INTERVAL, self.ended.event.wait()).await;
+            if waited.is_err() {
+                return Vec::new();
+            }
         }
         let mut outputs = Vec::new();
         for (drive, result) in self.ended.results.take() {

@@ -33,13 +33,15 @@ impl Context {
                 .filter(|(origin, _)| incarnations.get(&origin.node) == Some(&origin.incarnation))
             {
                 Some((origin, _)) => by_node.entry(origin.node).or_default().push(id),
-                None => drop(ended.insert(id)),
+                None => {
+                    ended.insert(id);
+                }
             }
         }
-        for (node, ids) in by_node
-            .into_iter()
-            .filter(|(node, _)| self.cluster.is_reachable(*node))
-        {
+        for (node, ids) in by_node {
+            if !self.cluster.is_reachable(node) {
+                continue;
+            }
             match self.cluster.filter_in_flight(node, &ids).await {
                 Ok(in_flight) => {
                     let in_flight = BTreeSet::from_iter(in_flight);
@@ -101,18 +103,20 @@ impl Job for OrphanGc {
             .await?;
         context.metadata.read_barrier().await?;
         let mut orphans = BTreeMap::<_, Vec<_>>::new();
-        for shard in shards
-            .into_iter()
-            .filter(|shard| ended.contains(&shard.data_id))
-        {
+        for shard in shards {
+            if !ended.contains(&shard.data_id) {
+                continue;
+            }
             let found = context
                 .metadata
                 .find_blob(shard.partition, shard.data_id)
                 .await?;
-            let is_it = |it: engine::shard::ShardAddress| {
-                (it.drive, it.stored_as) == (shard.drive, shard.data_id)
-            };
-            if found.is_some_and(|(_, blob)| blob.shards().any(is_it)) {
+            let is_referenced = found.is_some_and(|(_, blob)| {
+                blob.shards().any(|address| {
+                    address.drive == shard.drive && address.stored_as == shard.data_id
+                })
+            });
+            if is_referenced {
                 arrivals.remove(shard.drive, shard.data_id);
             } else {
                 orphans
@@ -123,10 +127,10 @@ impl Job for OrphanGc {
         }
         // A core that lags may still hand out a record that names such a shard.
         context.metadata.wait_for_cores().await?;
-        for (drive, shards) in orphans
-            .into_iter()
-            .filter_map(|(id, shards)| Some((context.bytes.drive(id)?, shards)))
-        {
+        for (id, shards) in orphans {
+            let Some(drive) = context.bytes.drive(id) else {
+                continue;
+            };
             if let Err(error) = drive.delete_orphans(shards.iter().copied()).await {
                 progress.fail(&format_args!(
                     "cannot delete orphans on {}: {error}",
@@ -134,9 +138,9 @@ impl Job for OrphanGc {
                 ));
                 drive.disk().note_orphans();
             }
-            shards
-                .iter()
-                .for_each(|(_, id)| arrivals.remove(drive.id(), *id));
+            for (_, data_id) in &shards {
+                arrivals.remove(drive.id(), *data_id);
+            }
             progress.add(BlobCount {
                 blobs: shards.len() as u64,
                 bytes: 0,

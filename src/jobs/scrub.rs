@@ -30,8 +30,10 @@ use crate::telemetry::metrics::JobProgress;
 
 /// The continuous scrub reads each partition at no less than this rate, bytes per second.
 const SLOWEST_RATE: u64 = 4 << 20;
-/// How often the position is saved: in a requested pass, whose progress an operator watches, and in a continuous pass.
-const SAVE_INTERVALS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(30)];
+/// How often the position is saved in a requested pass, whose progress an operator watches.
+const REQUESTED_SAVE_INTERVAL: Duration = Duration::from_secs(2);
+/// How often the position is saved in a continuous pass.
+const CONTINUOUS_SAVE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The pass waits this long for a drive that hangs or fails, before it skips its shards. Skipping is as fast as reading the index.
 const FAULT_GRACE: Duration = Duration::from_secs(30);
@@ -45,13 +47,13 @@ pub struct Scrub {
     /// The progress that was last saved, and when.
     saved: (ScrubRecord, Instant),
     lanes: Lanes<Advance>,
-    /// What this process has seen of the current pass on each drive. Steps of an earlier pass are ignored.
+    /// The current pass on each drive. Results of steps from an earlier pass are ignored.
     passes: BTreeMap<DriveId, DrivePass>,
-    /// The number of drives' passes that were begun.
+    /// The number of passes begun on all drives together, from which each takes its number.
     begun: u64,
     /// The drives that began their pass again because of a burst of corrupt shards.
     hurried: BTreeSet<DriveId>,
-    /// Since when each drive with a fault has had it.
+    /// When the fault of each faulty drive was first seen.
     faulty_since: BTreeMap<DriveId, Instant>,
 }
 
@@ -80,6 +82,14 @@ fn cursor_of(record: &ScrubRecord, drive: DriveId) -> &[u8] {
 
 fn is_requested(record: &ScrubRecord) -> bool {
     record.finished_request < record.started_request
+}
+
+/// Whether a pass or a request has begun or ended since the last save.
+fn has_reached_milestone(record: &ScrubRecord, saved: &ScrubRecord) -> bool {
+    record.started_request != saved.started_request
+        || record.finished_request != saved.finished_request
+        || record.last_finished_ms != saved.last_finished_ms
+        || (record.started_ms == 0) != (saved.started_ms == 0)
 }
 
 fn begin_pass(record: &mut ScrubRecord) {
@@ -153,17 +163,17 @@ impl Scrub {
             .map(|(_, count)| count.bytes + count.blobs * engine::io::ALIGNMENT as u64)
             .sum();
         let needed = (2 * stored / settings.scrub_interval().as_secs().max(1)).max(SLOWEST_RATE);
-        let hurries =
+        let has_open_request =
             record.finished_request < settings.scrub_request && !settings.is_scrub_cancelled;
-        self.limiter
-            .set_rate(if hurries || !self.hurried.is_empty() {
-                settings.scrub_rate()
-            } else {
-                needed.min(settings.scrub_rate())
-            });
+        let rate = if has_open_request || !self.hurried.is_empty() {
+            settings.scrub_rate()
+        } else {
+            needed.min(settings.scrub_rate())
+        };
+        self.limiter.set_rate(rate);
     }
 
-    /// Moves the position of one drive, and that of the pass to the drive that is last.
+    /// Moves the position of one drive. The position of the whole pass is that of the slowest drive.
     fn set_cursor(&self, record: &mut ScrubRecord, moved: DriveId, cursor: Vec<u8>) {
         let drives = self.context.bytes.drives().map(|drive| drive.id());
         let mut cursors: BTreeMap<u32, Vec<u8>> = drives
@@ -177,19 +187,12 @@ impl Scrub {
 
     /// Whether a drive has a fault that may soon be over.
     fn is_awaited(&mut self, drive: &LocalDrive) -> bool {
-        if drive
-            .disk()
-            .fault()
-            .is_none_or(|fault| fault == DiskFault::Missing)
-        {
+        if matches!(drive.disk().fault(), None | Some(DiskFault::Missing)) {
             self.faulty_since.remove(&drive.id());
             return false;
         }
-        self.faulty_since
-            .entry(drive.id())
-            .or_insert_with(now)
-            .elapsed()
-            < FAULT_GRACE
+        let since = self.faulty_since.entry(drive.id()).or_insert_with(now);
+        since.elapsed() < FAULT_GRACE
     }
 
     /// Starts a step on a drive if one is due. Returns whether the drive has shards to read before the partition `end`.
@@ -243,22 +246,19 @@ impl Scrub {
 
     /// Records the result of a step.
     fn end_step(&mut self, record: &mut ScrubRecord, id: DriveId, step: Advance) {
-        let Some(pass) = self
-            .passes
-            .get_mut(&id)
-            .filter(|pass| pass.number == step.pass)
-        else {
+        let Some(pass) = self.passes.get_mut(&id) else {
             return;
         };
+        if pass.number != step.pass {
+            return;
+        }
         if step.found.skipped + step.found.damaged > 0 {
             pass.corrupt_before = None;
         }
         let is_complete = key::partition_in_index(&step.cursor) >= PARTITIONS;
-        if let Some(drive) = self
-            .context
-            .bytes
-            .drive(id)
-            .filter(|drive| is_complete && drive.disk().fault().is_none())
+        if is_complete
+            && let Some(drive) = self.context.bytes.drive(id)
+            && drive.disk().fault().is_none()
         {
             drive.disk().update_history(|history| {
                 history.end_scrub(pass.corrupt_before == Some(history.corrupt_shards));
@@ -271,17 +271,13 @@ impl Scrub {
 
     async fn save(&mut self, record: &ScrubRecord) -> Result<(), JobError> {
         let (saved, at) = &self.saved;
-        let milestones = |it: &ScrubRecord| {
-            (
-                it.started_request,
-                it.finished_request,
-                it.last_finished_ms,
-                it.started_ms == 0,
-            )
+        let interval = if is_requested(record) {
+            REQUESTED_SAVE_INTERVAL
+        } else {
+            CONTINUOUS_SAVE_INTERVAL
         };
-        let is_due = record.current != saved.current
-            && at.elapsed() >= SAVE_INTERVALS[usize::from(!is_requested(record))];
-        if is_due || milestones(record) != milestones(saved) {
+        let is_due = record.current != saved.current && at.elapsed() >= interval;
+        if is_due || has_reached_milestone(record, saved) {
             let mut save = SaveScrub {
                 node: self.context.cluster.number().into(),
                 progress: record.clone(),
@@ -342,13 +338,14 @@ impl Scrub {
             self.passes.clear();
         }
         self.save(record).await?;
-        Ok(match (is_running, is_behind) {
-            (true, _) if position < end || !self.hurried.is_empty() || self.lanes.is_running() => {
-                Next::Continue
-            }
-            (false, true) => Next::Wait,
-            _ => Next::Idle,
-        })
+        let has_more = position < end || !self.hurried.is_empty() || self.lanes.is_running();
+        if is_running && has_more {
+            Ok(Next::Continue)
+        } else if !is_running && is_behind {
+            Ok(Next::Wait)
+        } else {
+            Ok(Next::Idle)
+        }
     }
 }
 
@@ -389,7 +386,8 @@ impl DriveReader {
                 .map(|entry| spawn(self.clone().verify(entry.clone())))
                 .collect();
             for task in tasks {
-                add(&mut step.found, task.await.ok_or("the node is stopping")??);
+                let verified = task.await.ok_or("the node is stopping")?;
+                add(&mut step.found, verified?);
             }
             let last = &some[some.len() - 1];
             step.cursor = [key::index(&last.group, last.data_id), vec![0]].concat();
@@ -409,10 +407,12 @@ impl DriveReader {
             skipped: 1,
             ..ScrubFindings::default()
         };
-        let index = entry.group.drives.iter().position(|it| *it == drive.id());
-        let Some(index) = index.filter(|_| drive.disk().fault().is_none()) else {
+        let Some(index) = entry.group.drives.iter().position(|id| *id == drive.id()) else {
             return Ok(skipped);
         };
+        if drive.disk().fault().is_some() {
+            return Ok(skipped);
+        }
         let blob = entry.blob();
         let shard = entry.shard(index);
         let holder = context.cluster.holders([shard].into_iter()).remove(0);

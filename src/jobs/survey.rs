@@ -25,7 +25,7 @@ pub struct Assessor {
 }
 
 impl Assessor {
-    /// Creates an assessor that remembers nothing.
+    /// Creates a calculator with an empty cache.
     pub fn new(metadata: Metadata) -> Assessor {
         Assessor {
             metadata,
@@ -36,28 +36,38 @@ impl Assessor {
     /// Returns the redundancy of all blobs in a topology, as far as this node has applied the log.
     pub async fn assess(&self, topology: &Topology) -> Redundancy {
         // A concurrent call finds nothing here, and assesses all groups itself.
-        let mut known = self
-            .known
-            .take()
-            .filter(|(of, _)| of == topology)
-            .map(|(_, known)| known)
-            .unwrap_or_default();
+        let mut known = match self.known.take() {
+            Some((cached_for, known)) if cached_for == *topology => known,
+            _ => Assessments::new(),
+        };
         let healthy = Topology::healthy(topology.layout.clone());
         let mut redundancy = Redundancy::default();
         let mut groups = 0;
-        let add = |group: Group, count| {
-            let assessment = known.get(&group).copied().unwrap_or_else(|| {
-                *known
-                    .entry(group.clone())
-                    .or_insert(topology.assess(&healthy, &group))
-            });
-            redundancy.add(&group, count, assessment);
-            groups += 1;
-        };
-        self.metadata.census().for_each(|_| true, add).await;
+        self.metadata
+            .census()
+            .for_each(
+                |_| true,
+                |group: Group, count| {
+                    let assessment = match known.get(&group) {
+                        Some(assessment) => *assessment,
+                        None => {
+                            let assessment = topology.assess(&healthy, &group);
+                            known.insert(group.clone(), assessment);
+                            assessment
+                        }
+                    };
+                    redundancy.add(&group, count, assessment);
+                    groups += 1;
+                },
+            )
+            .await;
         // Groups that no longer exist must not pile up.
-        self.known
-            .replace((known.len() <= 2 * groups).then(|| (topology.clone(), known)));
+        let cache = if known.len() <= 2 * groups {
+            Some((topology.clone(), known))
+        } else {
+            None
+        };
+        self.known.replace(cache);
         redundancy
     }
 }

@@ -20,7 +20,7 @@ use crate::telemetry::metrics::JobProgress;
 pub struct Upkeep {
     context: Context,
     group: raft::Node,
-    /// For how long each drive has been faulty. They run while this node follows too.
+    /// How long each drive has been faulty. These clocks also run while this node is a follower.
     outages: BTreeMap<DriveId, OutageClock>,
     /// The removed members that are known to be in no reclaim row.
     reclaimed: BTreeSet<u16>,
@@ -76,19 +76,17 @@ impl Upkeep {
             .entry(id)
             .or_insert_with(|| OutageClock::resume(drive.outage_ms, now()));
         clock.observe(observation, now(), delay);
-        if observation == Observation::Out
-            && status.fault.is_none()
-            && status.is_verified
-            && !status.is_unstable
-        {
+        let works = status.fault.is_none() && status.is_verified && !status.is_unstable;
+        if observation == Observation::Out && works {
             return Some(command(TopologyChange::MarkIn));
         }
         if clock.is_overdue(delay) {
             return Some(command(TopologyChange::MarkOut));
         }
-        let outage_ms = clock
-            .to_save(drive.outage_ms, delay)
-            .filter(|_| metadata.generation() >= SAFEGUARD_GENERATION)?;
+        let outage_ms = clock.to_save(drive.outage_ms, delay)?;
+        if metadata.generation() < SAFEGUARD_GENERATION {
+            return None;
+        }
         Some(ChangeTopology::save_outage(
             id.node(),
             Some(drive.number),
@@ -101,9 +99,10 @@ impl Upkeep {
         let Context {
             metadata, cluster, ..
         } = &self.context;
-        let (Some(profile), layout) = (metadata.settings().optimize_to, cluster.layout()) else {
+        let Some(profile) = metadata.settings().optimize_to else {
             return Ok(());
         };
+        let layout = cluster.layout();
         let mut is_done = true;
         if layout.is_optimizing() {
             metadata
@@ -134,9 +133,10 @@ impl Job for Upkeep {
         let members = metadata.members();
         for member in members.iter().filter(|member| member.record.is_counted()) {
             for drive in &member.record.drives {
-                commands.extend(
-                    self.change_of(DriveId::new(member.number, drive.number as u16), drive),
-                );
+                let id = DriveId::new(member.number, drive.number as u16);
+                if let Some(command) = self.change_of(id, drive) {
+                    commands.push(command);
+                }
             }
         }
         if !self.group.is_leader() {
@@ -163,11 +163,9 @@ impl Job for Upkeep {
             }
         }
         self.end_optimize().await?;
-        for member in members
-            .iter()
-            .filter(|member| member.record.state() == MemberState::Removed)
-        {
-            if !self.reclaimed.contains(&member.number) {
+        for member in members.iter() {
+            let is_removed = member.record.state() == MemberState::Removed;
+            if is_removed && !self.reclaimed.contains(&member.number) {
                 metadata.reclaim_for_removed(member.number).await?;
                 self.reclaimed.insert(member.number);
             }

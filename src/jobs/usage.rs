@@ -39,14 +39,16 @@ impl BucketUsage {
 
 /// Orders buckets: those above half of a quota first, the fullest before the others, and then the largest.
 fn rank(record: &UsageRecord) -> Reverse<(u128, u64)> {
-    let percent = |used: u64, limit: u64| {
-        (u128::from(used) * 100)
-            .checked_div(limit.into())
-            .filter(|percent| *percent >= 50)
-    };
-    let fullest = percent(record.usage.bytes(), record.quota.bytes)
-        .max(percent(record.usage.objects, record.quota.objects));
+    let by_bytes = percent_if_half_full(record.usage.bytes(), record.quota.bytes);
+    let by_objects = percent_if_half_full(record.usage.objects, record.quota.objects);
+    let fullest = by_bytes.max(by_objects);
     Reverse((fullest.unwrap_or(0), record.usage.bytes()))
+}
+
+/// Returns the used percentage of a quota; `None` if it is below 50, or there is no quota.
+fn percent_if_half_full(used: u64, limit: u64) -> Option<u128> {
+    let percent = (u128::from(used) * 100).checked_div(limit.into())?;
+    (percent >= 50).then_some(percent)
 }
 
 impl Job for BucketUsage {
@@ -79,7 +81,10 @@ impl Job for BucketUsage {
         }
         registry.publish_buckets(shown);
         self.due = now() + INTERVAL.max(began.elapsed() * PAUSE_FACTOR);
-        for bucket in uncounted.into_iter().filter(|_| self.group.is_leader()) {
+        for bucket in uncounted {
+            if !self.group.is_leader() {
+                continue;
+            }
             engine::reach!("bucket-counted");
             let _busy = progress.busy();
             let initial = Some(metadata.initial_usage(&bucket).await?);

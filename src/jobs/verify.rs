@@ -28,7 +28,7 @@ const ATTEMPTS: usize = 8;
 /// A shard counts as damaged after this many verifications in which its drive hung. A disk can retry a bad sector for minutes.
 const STALLS_MAX: u32 = 3;
 
-/// For each suspect that has stalled, the verifications of it alone that began while its drive worked, and ended because it hung.
+/// For each suspect, the number of times that its drive hung while verifying that shard alone.
 type Stalls = Rc<RefCell<BTreeMap<UnconfirmedShard, u32>>>;
 
 impl Context {
@@ -70,7 +70,7 @@ impl Context {
                 return Ok(is_damaged);
             }
             let new = BlobRecord {
-                damaged: old.damaged ^ 1 << index,
+                damaged: old.damaged ^ (1 << index),
                 ..old.clone()
             };
             if self.metadata.commit(change_blob(&row, old, new)).await? != Outcome::Done {
@@ -82,7 +82,9 @@ impl Context {
             match verdict {
                 Verdict::Damaged(error) => {
                     tracing::error!(object, %drive, %error, "a shard is missing or corrupt; check the drive");
-                    if let Some(drive) = self.bytes.drive(drive).filter(|_| is_corruption(&error)) {
+                    if is_corruption(&error)
+                        && let Some(drive) = self.bytes.drive(drive)
+                    {
                         drive.disk().update_history(DriveHistory::add_corrupt_shard);
                     }
                 }
@@ -105,13 +107,13 @@ impl Context {
         shards: &[UnconfirmedShard],
     ) -> Vec<Result<bool, JobError>> {
         let mut results = Vec::with_capacity(shards.len());
-        for some in shards.chunks(VERIFY_CONCURRENCY) {
-            let start = |shard: &UnconfirmedShard| {
+        for batch in shards.chunks(VERIFY_CONCURRENCY) {
+            let mut tasks = Vec::new();
+            for &shard in batch {
                 let context = self.clone();
-                let shard = *shard;
-                spawn(async move { context.verify(shard).await })
-            };
-            for task in some.iter().map(start).collect::<Vec<_>>() {
+                tasks.push(spawn(async move { context.verify(shard).await }));
+            }
+            for task in tasks {
                 results.push(task.await.unwrap_or(Err("the node is stopping".into())));
             }
         }
@@ -131,7 +133,8 @@ fn is_corruption(error: &engine::Error) -> bool {
 pub struct Verify {
     context: Context,
     lanes: Lanes<()>,
-    /// The last suspect of each drive that was tried. One whose state stays unknown has its next turn after all others.
+    /// The suspect that was tried last on each drive. A suspect whose state stays unknown is tried
+    /// again after all others.
     tried: BTreeMap<DriveId, UnconfirmedShard>,
     stalls: Stalls,
 }
@@ -148,7 +151,7 @@ impl Verify {
     }
 }
 
-/// Verifies suspects, and removes those whose state is then known. Fails if that is none of them.
+/// Verifies suspects, and removes those whose state is then known. Fails if no state is known.
 async fn settle(
     context: Context,
     shards: Vec<UnconfirmedShard>,
@@ -159,9 +162,8 @@ async fn settle(
     context.metadata.read_barrier().await?;
     let mut results = context.verify_all(&shards).await;
     for (shard, result) in shards.iter().zip(&mut results) {
-        if result
-            .as_ref()
-            .is_err_and(|error| error.downcast_ref() == Some(&engine::Error::DiskStalled))
+        if let Err(error) = result
+            && error.downcast_ref() == Some(&engine::Error::DiskStalled)
         {
             // In a batch, the read may only have queued behind another.
             let count = stalls.borrow().get(shard).unwrap_or(&0) + u32::from(shards.len() == 1);
@@ -176,10 +178,13 @@ async fn settle(
             progress.add(BlobCount::one(0));
         }
     }
-    results
-        .into_iter()
-        .reduce(Result::or)
-        .map_or(Ok(()), |result| result.map(drop))
+    if results.iter().any(Result::is_ok) {
+        return Ok(());
+    }
+    match results.pop() {
+        Some(Err(error)) => Err(error),
+        _ => Ok(()),
+    }
 }
 
 impl Job for Verify {
@@ -204,17 +209,17 @@ impl Job for Verify {
             {
                 shards.truncate(1);
             }
-            if let Some(last) = shards.last().filter(|_| self.lanes.is_ready(drive.id)) {
+            if let Some(last) = shards.last()
+                && self.lanes.is_ready(drive.id)
+            {
                 self.tried.insert(drive.id, *last);
-                self.lanes.start(
-                    drive.id,
-                    settle(
-                        self.context.clone(),
-                        shards,
-                        self.stalls.clone(),
-                        progress.clone(),
-                    ),
+                let step = settle(
+                    self.context.clone(),
+                    shards,
+                    self.stalls.clone(),
+                    progress.clone(),
                 );
+                self.lanes.start(drive.id, step);
             }
         }
         let next = if self.lanes.is_running() {

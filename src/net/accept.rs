@@ -41,7 +41,8 @@ where
             && let Some((_, evicted)) = slots.pop_front()
         {
             tracing::warn!(
-                "the cluster port has {CONNECTIONS_MAX} unauthenticated connections; closing the oldest"
+                "the cluster port has {CONNECTIONS_MAX} unauthenticated connections; closing the \
+                 oldest"
             );
             evicted.notify();
         }
@@ -49,8 +50,6 @@ where
         let evicted = Rc::new(Event::new());
         slots.push_back((Rc::downgrade(&held), evicted.clone()));
         let connection = serve(stream, HandshakeSlot { _held: held });
-        drop(spawn_urgent(future::or(connection, async move {
-            evicted.wait().await
-        })));
+        spawn_urgent(future::or(connection, async move { evicted.wait().await }));
     }
 }

@@ -79,9 +79,11 @@ impl FromStr for Endpoint {
             _ => return Err(EXPECTED),
         };
         let is_bare = uri.path() == "/" && uri.query().is_none() && !text.contains('@');
+        if !is_bare {
+            return Err(EXPECTED);
+        }
         let host = uri
             .authority()
-            .filter(|_| is_bare)
             .ok_or(EXPECTED)?
             .as_str()
             .to_ascii_lowercase();
@@ -106,11 +108,13 @@ impl Endpoint {
             .host
             .to_socket_addrs()
             .or_else(|_| format!("{}:{default_port}", self.host).to_socket_addrs());
-        let is_refused = |address| {
+        let Ok(mut addresses) = addresses else {
+            return false;
+        };
+        addresses.all(|address| {
             TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)
                 .is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
-        };
-        addresses.is_ok_and(|mut addresses| addresses.all(is_refused))
+        })
     }
 
     /// Begins a request. `target` is an encoded path, with its query.
@@ -202,7 +206,6 @@ impl Signer {
             }
             Signing::Service(name, body) => (name, SignableBody::Bytes(body)),
         };
-        let failed = |error: &dyn std::fmt::Display| format!("cannot sign the request: {error}");
         let identity = self.credentials.clone().into();
         let time = UNIX_EPOCH + Duration::from_millis(engine::io::unix_ms());
         let params = SigningParams::builder()
@@ -213,25 +216,26 @@ impl Signer {
         let params = params
             .settings(settings)
             .build()
-            .map_err(|error| failed(&error))?
+            .map_err(cannot_sign)?
             .into();
         let mut headers = Vec::new();
         for (name, value) in request.headers() {
             headers.push((
                 name.as_str(),
-                str::from_utf8(value.as_bytes()).map_err(|error| failed(&error))?,
+                str::from_utf8(value.as_bytes()).map_err(cannot_sign)?,
             ));
         }
         let signed =
             SignableRequest::new(request.method().as_str(), url, headers.into_iter(), body)
                 .and_then(|signable| sigv4::sign(signable, &params));
-        signed
-            .map_err(|error| failed(&error))?
-            .into_parts()
-            .0
-            .apply_to_request_http1x(request);
+        let (instructions, _signature) = signed.map_err(cannot_sign)?.into_parts();
+        instructions.apply_to_request_http1x(request);
         Ok(())
     }
+}
+
+fn cannot_sign(error: impl std::fmt::Display) -> String {
+    format!("cannot sign the request: {error}")
 }
 
 #[cfg(test)]

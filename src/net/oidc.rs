@@ -24,18 +24,19 @@ struct Discovery {
 
 /// Whether keys from this URL can be trusted: it is HTTPS, or on this machine.
 fn is_safe(url: &str) -> bool {
-    let is_local = |host: &str| {
-        host == "localhost"
-            || host
-                .trim_matches(['[', ']'])
-                .parse()
-                .is_ok_and(|ip: IpAddr| ip.is_loopback())
-    };
     url.parse::<Uri>().is_ok_and(|uri| match uri.scheme_str() {
         Some("https") => true,
         Some("http") => uri.host().is_some_and(is_local),
         _ => false,
     })
+}
+
+fn is_local(host: &str) -> bool {
+    host == "localhost"
+        || host
+            .trim_matches(['[', ']'])
+            .parse()
+            .is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 
 /// Returns the issuer's key set. `ca` has the trusted CA certificates as PEM, or is empty for those of the system. Blocks.
@@ -46,26 +47,11 @@ pub fn fetch_keys(issuer: &str, ca: &str) -> Result<String, String> {
         .max_redirects(0)
         .build()
         .new_agent();
-    let get = |url: &str| {
-        if !is_safe(url) {
-            return Err(format!("{url} is not an https URL"));
-        }
-        let read = || {
-            agent
-                .get(url)
-                .call()?
-                .body_mut()
-                .with_config()
-                .limit(DOCUMENT_BYTES_MAX)
-                .read_to_string()
-        };
-        read().map_err(|error| format!("cannot get {url}: {error}"))
-    };
     let url = format!(
         "{}/.well-known/openid-configuration",
         issuer.trim_end_matches('/')
     );
-    let discovery: Discovery = serde_json::from_str(&get(&url)?)
+    let discovery: Discovery = serde_json::from_str(&get(&agent, &url)?)
         .map_err(|error| format!("{url} is not a discovery document: {error}"))?;
     if discovery.issuer != issuer {
         return Err(format!(
@@ -73,8 +59,23 @@ pub fn fetch_keys(issuer: &str, ca: &str) -> Result<String, String> {
             discovery.issuer
         ));
     }
-    normalise_keys(&get(&discovery.jwks_uri)?)
+    normalise_keys(&get(&agent, &discovery.jwks_uri)?)
         .map_err(|why| format!("cannot use {}: {why}", discovery.jwks_uri))
+}
+
+/// Fetches a document from a URL that can be trusted.
+fn get(agent: &ureq::Agent, url: &str) -> Result<String, String> {
+    if !is_safe(url) {
+        return Err(format!("{url} is not an https URL"));
+    }
+    let text = agent.get(url).call().and_then(|mut response| {
+        response
+            .body_mut()
+            .with_config()
+            .limit(DOCUMENT_BYTES_MAX)
+            .read_to_string()
+    });
+    text.map_err(|error| format!("cannot get {url}: {error}"))
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! TLS on the S3 port and the admin port: loads the operator's certificate and key files, and reloads them when they change. For the
 //! cluster port see [`crate::cluster::tls`].
 
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -28,8 +29,28 @@ struct Loaded {
     stamp: Stamp,
 }
 
-/// The inode, size and modification time of both files, used to detect that either was replaced.
-type Stamp = [(u64, u64, i64, i64); 2];
+/// The stamps of the certificate and of the key, used to detect that either was replaced.
+type Stamp = [FileStamp; 2];
+
+#[derive(PartialEq, Eq)]
+struct FileStamp {
+    inode: u64,
+    size: u64,
+    modified_s: i64,
+    modified_ns: i64,
+}
+
+impl FileStamp {
+    fn of(path: &Path) -> Result<FileStamp> {
+        let meta = std::fs::metadata(path).map_err(|error| files::cannot("read", path, &error))?;
+        Ok(FileStamp {
+            inode: meta.ino(),
+            size: meta.size(),
+            modified_s: meta.mtime(),
+            modified_ns: meta.mtime_nsec(),
+        })
+    }
+}
 
 impl FileTls {
     /// Loads the certificate and the key. Fails if either is invalid, or if they do not match.
@@ -60,26 +81,28 @@ impl FileTls {
 
     fn watch_every(self: &Arc<Self>, interval: Duration) -> Result<()> {
         let tls = Arc::clone(self);
-        let body = move || {
-            let mut reported = None;
-            loop {
-                std::thread::park_timeout(interval);
-                let failure = tls.reload().err();
-                if let Some(error) = &failure
-                    && reported != failure
-                {
-                    tracing::warn!("cannot reload a certificate; keeping the old one: {error}");
-                }
-                reported = failure;
-            }
-        };
-        engine::io::spawn_thread("tls-files", body)
-            .map(drop)
-            .map_err(|error| {
+        engine::io::spawn_thread("tls-files", move || tls.keep_reloading(interval)).map_err(
+            |error| {
                 Error::failed(format!(
                     "cannot start the thread that watches a certificate: {error}"
                 ))
-            })
+            },
+        )?;
+        Ok(())
+    }
+
+    fn keep_reloading(&self, interval: Duration) {
+        let mut reported = None;
+        loop {
+            std::thread::park_timeout(interval);
+            let failure = self.reload().err();
+            if let Some(error) = &failure
+                && reported != failure
+            {
+                tracing::warn!("cannot reload a certificate; keeping the old one: {error}");
+            }
+            reported = failure;
+        }
     }
 
     /// Reloads the files if they changed; returns whether they did.
@@ -102,8 +125,6 @@ impl FileTls {
 }
 
 fn read_config(files: &TlsFiles) -> Result<Arc<ServerConfig>> {
-    let invalid =
-        |path: &Path, problem: &str| Error::refused(format!("{}: {problem}", path.display()));
     let chain = certificates(&files::read(&files.certificate, Secrecy::Public)?).map_err(|_| {
         invalid(
             &files.certificate,
@@ -130,13 +151,15 @@ fn read_config(files: &TlsFiles) -> Result<Arc<ServerConfig>> {
     Ok(Arc::new(config))
 }
 
+fn invalid(path: &Path, problem: &str) -> Error {
+    Error::refused(format!("{}: {problem}", path.display()))
+}
+
 fn stamp(files: &TlsFiles) -> Result<Stamp> {
-    use std::os::unix::fs::MetadataExt;
-    let stat = |path: &Path| {
-        let meta = std::fs::metadata(path).map_err(|error| files::cannot("read", path, &error))?;
-        Ok((meta.ino(), meta.size(), meta.mtime(), meta.mtime_nsec()))
-    };
-    Ok([stat(&files.certificate)?, stat(&files.key)?])
+    Ok([
+        FileStamp::of(&files.certificate)?,
+        FileStamp::of(&files.key)?,
+    ])
 }
 
 /// Parses the certificates in a PEM text. Fails if there are none.

@@ -61,10 +61,12 @@ fn probe_io_uring() -> Result<()> {
 fn io_uring_error(error: &std::io::Error) -> Error {
     match error.kind() {
         ErrorKind::PermissionDenied => Error::refused(
-            "io_uring is forbidden here: set `sysctl kernel.io_uring_disabled=0`, in a container use a seccomp profile that allows io_uring",
+            "io_uring is forbidden here: set `sysctl kernel.io_uring_disabled=0`, in a container \
+             use a seccomp profile that allows io_uring",
         ),
         ErrorKind::Unsupported => Error::refused(
-            "this kernel has no io_uring: run Linux 5.15 or newer, or allow io_uring in the sandbox",
+            "this kernel has no io_uring: run Linux 5.15 or newer, or allow io_uring in the \
+             sandbox",
         ),
         ErrorKind::OutOfMemory => locked_memory_error(None),
         _ => Error::refused(format!(
@@ -99,7 +101,8 @@ fn locked_memory_error(sizes: Option<(u64, u64)>) -> Error {
         )
     });
     Error::refused(format!(
-        "too little locked memory{sizes}: raise it with `ulimit -l`, under systemd with LimitMEMLOCK=, or give fewer --cores"
+        "too little locked memory{sizes}: raise it with `ulimit -l`, under systemd with \
+         LimitMEMLOCK=, or give fewer --cores"
     ))
 }
 
@@ -125,7 +128,8 @@ pub fn open_files() -> Result<u64> {
 fn enough_files(limit: Option<u64>) -> Result<u64> {
     match limit {
         Some(limit) if limit < FILES_MIN => Err(Error::refused(format!(
-            "only {limit} open files are allowed: raise it with `ulimit -n 65536`, under systemd with LimitNOFILE=65536"
+            "only {limit} open files are allowed: raise it with `ulimit -n 65536`, under systemd \
+             with LimitNOFILE=65536"
         ))),
         limit => Ok(limit.unwrap_or(u64::MAX)),
     }
@@ -147,16 +151,16 @@ pub fn connections_per_core(open_files: u64, cores: u16) -> usize {
 /// - The kernel frees a ring's sockets some time after its process has exited, so a port in use is retried briefly.
 /// - Recently closed connections block a port for a minute, so a port without a listening socket counts as free.
 pub fn port(flag: &str, address: SocketAddr) -> Result<SocketAddr> {
-    let mut attempts = 0..PORT_ATTEMPTS;
+    let mut attempts = 0;
     let bound = loop {
-        attempts.next();
+        attempts += 1;
         match TcpListener::bind(address).and_then(|listener| listener.local_addr()) {
             Err(error)
                 if error.kind() == ErrorKind::AddrInUse && !is_listened_on(address.port()) =>
             {
                 break Ok(address);
             }
-            Err(error) if error.kind() == ErrorKind::AddrInUse && !attempts.is_empty() => {
+            Err(error) if error.kind() == ErrorKind::AddrInUse && attempts < PORT_ATTEMPTS => {
                 std::thread::park_timeout(PORT_PAUSE);
             }
             bound => break bound,
@@ -169,7 +173,8 @@ pub fn port(flag: &str, address: SocketAddr) -> Result<SocketAddr> {
                 "{address} is taken: stop the process that listens there, or give another {flag}"
             )),
             ErrorKind::PermissionDenied => Error::refused(format!(
-                "no permission to listen on {address}: give a port above 1023 with {flag}, or allow CAP_NET_BIND_SERVICE"
+                "no permission to listen on {address}: give a port above 1023 with {flag}, or \
+                 allow CAP_NET_BIND_SERVICE"
             )),
             ErrorKind::AddrNotAvailable => Error::refused(format!(
                 "{address} is not an address of this machine: give another {flag}"
@@ -186,13 +191,11 @@ pub fn port(flag: &str, address: SocketAddr) -> Result<SocketAddr> {
 /// [`port`] alone leaves a gap until the cores listen, in which a second node would pass it too. The two would then share the
 /// port's connections. The claim is an abstract Unix socket (unix(7)), which the kernel releases when the process ends.
 pub fn claim_port(flag: &str, address: SocketAddr) -> Result<Option<UnixListener>> {
-    let bind = || {
-        UnixListener::bind_addr(&unix::SocketAddr::from_abstract_name(format!(
-            "hamster/{address}"
-        ))?)
-    };
+    let name = format!("hamster/{address}");
     for _ in 0..PORT_ATTEMPTS {
-        match bind() {
+        let bound = unix::SocketAddr::from_abstract_name(&name)
+            .and_then(|socket| UnixListener::bind_addr(&socket));
+        match bound {
             Ok(claim) => return Ok(Some(claim)),
             Err(error) if error.kind() == ErrorKind::AddrInUse => {
                 std::thread::park_timeout(PORT_PAUSE)
@@ -215,8 +218,8 @@ pub fn first_space(data_dir: &Path, cores: u16) -> Result<()> {
         RESERVE_BYTES + EXTENT_GROWTH_BYTES + 2 * LOG_SEGMENT_BYTES * (u64::from(cores) + 1);
     match engine::io::free_bytes(data_dir) {
         Ok(free) if free < needed => Err(Error::refused(format!(
-            "{} has {} MiB free, and this node needs {} MiB to start: use a larger file system, or give \
-             fewer --cores",
+            "{} has {} MiB free, and this node needs {} MiB to start: use a larger file system, \
+             or give fewer --cores",
             data_dir.display(),
             free >> 20,
             needed >> 20
@@ -228,15 +231,11 @@ pub fn first_space(data_dir: &Path, cores: u16) -> Result<()> {
 /// Checks that this user can write the files of the Raft log, the metadata store and the cores. A start as root may have left
 /// files that belong to root.
 pub fn file_access(data_dir: &Path) -> Result<()> {
-    let is_ours = |path: &PathBuf| {
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        name == LOG_DIR || name == METADATA_DIR || name.starts_with("core-")
-    };
-    match entries(data_dir)
+    let denied = entries(data_dir)
         .map(|entry| entry.path())
-        .filter(is_ours)
-        .find_map(first_denied)
-    {
+        .filter(|path| is_written_by_node(path))
+        .find_map(first_denied);
+    match denied {
         Some(path) => Err(Error::refused(format!(
             "this user cannot write {}: as root, run `chown -R {} {}`",
             path.display(),
@@ -247,23 +246,24 @@ pub fn file_access(data_dir: &Path) -> Result<()> {
     }
 }
 
-/// Lists a directory; nothing if that fails, which its first use then reports.
+/// Whether an entry of the data directory holds the Raft log, the metadata store or segments.
+fn is_written_by_node(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    name == LOG_DIR || name == METADATA_DIR || name.starts_with("core-")
+}
+
+/// Lists a directory. Errors are ignored here, because the first use of the directory reports them.
 fn entries(directory: &Path) -> impl Iterator<Item = std::fs::DirEntry> + use<> {
     std::fs::read_dir(directory).into_iter().flatten().flatten()
 }
 
 /// Returns a file at or below `path` that this user cannot read and write.
 fn first_denied(path: PathBuf) -> Option<PathBuf> {
-    if accessat(
-        CWD,
-        &path,
-        Access::READ_OK | Access::WRITE_OK,
-        AtFlags::EACCESS,
-    ) == Err(Errno::ACCESS)
-    {
+    let access = Access::READ_OK | Access::WRITE_OK;
+    if accessat(CWD, &path, access, AtFlags::EACCESS) == Err(Errno::ACCESS) {
         return Some(path);
     }
-    // A link could lead in a circle.
+    // Symbolic links are not followed, because they could form a loop.
     let children =
         entries(&path).filter(|entry| entry.file_type().is_ok_and(|kind| !kind.is_symlink()));
     children.map(|entry| entry.path()).find_map(first_denied)

@@ -363,8 +363,8 @@ async fn check_no_blobs(shared: &NodeContext) -> raft::Result<()> {
             Some(0) => return Ok(()),
             Some(entries) => {
                 return Err(raft::Error::Refused(format!(
-                    "the cores hold {entries} blobs, but the log and the metadata store are missing (directories {LOG_DIR} and \
-                     {METADATA_DIR}): {RESTORE_ADVICE}"
+                    "the cores hold {entries} blobs, but the log and the metadata store are \
+                     missing (directories {LOG_DIR} and {METADATA_DIR}): {RESTORE_ADVICE}"
                 )));
             }
             None => sleep(CHECK_INTERVAL).await,

@@ -60,8 +60,8 @@ pub(super) fn open(
         .flat_map(|member| &member.record.drives);
     let removed: Vec<u32> = own
         .clone()
-        .filter(|it| it.state() == DriveState::Removed)
-        .map(|it| it.number)
+        .filter(|drive| drive.state() == DriveState::Removed)
+        .map(|drive| drive.number)
         .collect();
     let paths = &plan.config.drives[..];
     let replaces = &plan.config.replaces_drives[..];
@@ -87,11 +87,11 @@ pub(super) fn open(
             .clone()
             .any(|known| known.number == u32::from(drive.number));
         let is_only_copy = members.len() == 1 && drives.all.len() == 1;
-        match drive
-            .size
-            .clone()
-            .and_then(|_| create_stores(drive, has_served, is_only_copy))
-        {
+        let created = match &drive.size {
+            Ok(_) => create_stores(drive, has_served, is_only_copy),
+            Err(cause) => Err(cause.clone()),
+        };
+        match created {
             Err(cause) if drive.marker.is_none() => return Err(Error::refused(cause)),
             Err(cause) => disk.set_missing(cause),
             Ok(()) => {}
@@ -102,10 +102,9 @@ pub(super) fn open(
         shared_file_systems: drives.notes(),
         skipped: drives.skipped.clone(),
     };
-    notes
-        .shared_file_systems
-        .iter()
-        .for_each(|note| tracing::warn!("{note}"));
+    for note in &notes.shared_file_systems {
+        tracing::warn!("{note}");
+    }
     let shared = NodeDrives::new(record.number(), cores.into(), system, configs);
     let records = records(&drives);
     let source = Arc::new(HostDrives {
@@ -144,15 +143,18 @@ fn configure(drive: &Drive, disk: Arc<DiskSpace>) -> DriveConfig {
 }
 
 fn records(drives: &Drives) -> Vec<DriveRecord> {
-    let record = |drive: &Drive| DriveRecord {
-        number: drive.number.into(),
-        path: drive.path.display().to_string(),
-        capacity_bytes: drive.size.clone().unwrap_or(0),
-        is_retired: drive.is_retired,
-        file_system: drives.file_system_of(drive),
-        ..DriveRecord::default()
-    };
-    drives.all.iter().map(record).collect()
+    drives
+        .all
+        .iter()
+        .map(|drive| DriveRecord {
+            number: drive.number.into(),
+            path: drive.path.display().to_string(),
+            capacity_bytes: drive.size.clone().unwrap_or(0),
+            is_retired: drive.is_retired,
+            file_system: drives.file_system_of(drive),
+            ..DriveRecord::default()
+        })
+        .collect()
 }
 
 impl HostDrives {
@@ -190,7 +192,8 @@ impl HostDrives {
         let (drive, retired) = self.data.open_drive(request, in_use, origin)?;
         let has_served = drives.all.iter().any(|known| known.number == drive.number);
         let disk = DiskSpace::new(&drive.path);
-        if let Err(cause) = create_stores(&drive, has_served, has_served && drives.all.len() == 1) {
+        let is_only_copy = has_served && drives.all.len() == 1;
+        if let Err(cause) = create_stores(&drive, has_served, is_only_copy) {
             disk.set_missing(cause);
         }
         let config = configure(&drive, disk);
@@ -220,17 +223,23 @@ impl HostDrives {
 
 impl DriveSource for HostDrives {
     fn is_mounted(&self, old: &DriveConfig) -> bool {
-        let is_it = |drive: &&Drive| drive.number == old.number;
         let marker = lock(&self.drives)
             .all
             .iter()
-            .find(is_it)
+            .find(|drive| drive.number == old.number)
             .and_then(|drive| drive.marker.clone());
         let path = old.disk.path();
-        files::read(&path.join(MARKER_FILE), files::Secrecy::Public).is_ok_and(|found| marker.is_some_and(|it| it[..] == found[..]))
-            && store_paths(path, old.stores).all(|store| store.exists())
-            // A frozen file system would hold up the opening of the drive.
-            && files::touch(path)
+        let Ok(found) = files::read(&path.join(MARKER_FILE), files::Secrecy::Public) else {
+            return false;
+        };
+        if marker.is_none_or(|marker| marker[..] != found[..]) {
+            return false;
+        }
+        if !store_paths(path, old.stores).all(|store| store.exists()) {
+            return false;
+        }
+        // Try a write now, because a frozen file system would hold up the opening of the drive.
+        files::touch(path)
     }
 
     fn find_again(&self, old: &DriveConfig, in_use: &[u16], removed: &[u32]) -> Result<FoundDrive> {
@@ -250,11 +259,10 @@ impl DriveSource for HostDrives {
     fn inspect(&self, path: &Path) -> Result<FileSystem> {
         let (device, free_bytes) = device_and_free_bytes(path)
             .map_err(|cause| Error::refused(format!("cannot use {}: {cause}", path.display())))?;
-        let is_sharer = |drive: &&Drive| drive.device == Some(device) && drive.marker.is_some();
         let mut sharer = lock(&self.drives)
             .all
             .iter()
-            .find(is_sharer)
+            .find(|drive| drive.device == Some(device) && drive.marker.is_some())
             .map(|drive| format!("drive {}", drive.number));
         for (path, name) in [
             (self.data.path(), "the data directory"),
@@ -299,8 +307,12 @@ impl DriveSource for HostDrives {
         // Another disk may get the same device number.
         drive.device = None;
         drive.size = Err("it is closed".to_owned());
-        if is_removed && drives.all.remove(at).marker.is_none() {
-            self.data.remove_stores();
+        if is_removed {
+            let removed = drives.all.remove(at);
+            // Only the drive in the data directory has no marker.
+            if removed.marker.is_none() {
+                self.data.remove_stores();
+            }
         }
         self.update_notes(&drives);
     }

@@ -294,27 +294,31 @@ pub fn on_fatal() -> OnFatal {
 /// waits for its writes in flight. Each core sends a message when it has closed them.
 fn watch_exit(cores: usize, drives: Arc<NodeDrives>) -> Result<flume::Sender<()>> {
     let (closed, messages) = flume::bounded(cores);
-    let watch = move || {
-        if messages.iter().take(cores).count() < cores {
-            return;
+    let spawned = engine::io::spawn_thread("exit-watch", move || {
+        if messages.iter().take(cores).count() == cores {
+            exit_after_delay(&drives);
         }
-        let hung = drives.all().find(|drive| drive.disk.is_hung());
-        std::thread::park_timeout(if hung.is_some() {
-            core::CLOSE_CHECK_INTERVAL
-        } else {
-            core::CLOSE_TIMEOUT
-        });
-        let drive = hung.map_or("a drive".to_owned(), |drive| {
-            drive.disk.path().display().to_string()
-        });
-        fatal::exit(&Error::failed(format!(
-            "cannot close {drive}, because it does not respond: check dmesg"
-        )));
-    };
-    engine::io::spawn_thread("exit-watch", watch).map_err(|error| {
+    });
+    spawned.map_err(|error| {
         Error::refused(format!("cannot start a thread: {error}; check `ulimit -u`"))
     })?;
     Ok(closed)
+}
+
+/// Gives the executors time to end the process normally, and otherwise ends it with an error.
+fn exit_after_delay(drives: &NodeDrives) {
+    let hung = drives.all().find(|drive| drive.disk.is_hung());
+    let (delay, drive) = match hung {
+        Some(drive) => (
+            core::CLOSE_CHECK_INTERVAL,
+            drive.disk.path().display().to_string(),
+        ),
+        None => (core::CLOSE_TIMEOUT, "a drive".to_owned()),
+    };
+    std::thread::park_timeout(delay);
+    fatal::exit(&Error::failed(format!(
+        "cannot close {drive}, because it does not respond: check dmesg"
+    )));
 }
 
 /// Runs a node until it has shut down.
@@ -351,13 +355,17 @@ pub fn run(startup: Startup) -> Result<()> {
     let _history = HistoryKeeper::start(data.path(), drives.clone())?;
     let cores = usize::from(cores);
     let number = plan.identity.record.number().into();
-    let signing = |&credential| SigningRecord {
-        credential,
-        region: plan.config.settings.region.clone(),
-    };
+    let signing = plan
+        .identity
+        .credentials
+        .first()
+        .map(|&credential| SigningRecord {
+            credential,
+            region: plan.config.settings.region.clone(),
+        });
     let member = MemberRecord {
         public_key: plan.identity.public_key.clone(),
-        signing: plan.identity.credentials.first().map(signing),
+        signing,
         drives: records,
         ..member_record(&plan.identity.record, &plan.ports.addresses, cores)
     };
@@ -384,16 +392,20 @@ pub fn run(startup: Startup) -> Result<()> {
     let shared = NodeContext::assemble(plan, group, Arc::new(kv), source)?;
 
     let closed = watch_exit(cores, shared.drives.clone())?;
-    let run_core = move |core| {
+    let executors = run_executors(cores, move |core| {
         let shared = shared.clone();
         let closed = closed.clone();
         async move {
             core::run(core, shared).await;
             let _ = closed.send(());
         }
-    };
-    let executors = run_executors(cores, run_core)
-        .map_err(|error| Error::refused(format!("cannot start the cores: {error}; check the limits on threads (`ulimit -u`, TasksMax=) and locked memory (`ulimit -l`)")))?;
+    });
+    let executors = executors.map_err(|error| {
+        Error::refused(format!(
+            "cannot start the cores: {error}; check the limits on threads (`ulimit -u`, TasksMax=) \
+             and locked memory (`ulimit -l`)"
+        ))
+    })?;
     executors
         .join()
         .map_err(|error| Error::failed(format!("a core failed: {error}")))?;

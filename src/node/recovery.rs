@@ -41,7 +41,7 @@ pub struct Request<'a> {
     pub from: Option<&'a BackupFile>,
     /// The node's surviving drives, if its data directory is lost.
     pub drives: &'a [PathBuf],
-    /// The member's name, if neither an identity nor a drive says it.
+    /// The member's name. It is needed only if neither an identity nor a drive identifies the node.
     pub node: Option<&'a str>,
 }
 
@@ -75,23 +75,24 @@ pub struct Summary {
 
 impl Summary {
     fn of(rows: &impl Reader) -> Result<Summary> {
-        let read = || {
-            let mut members = read::members(rows)?;
-            members.retain(|member| member.record.state() != MemberState::Removed);
-            let end = AppliedState::read(rows)?
-                .last
-                .map(|last| (last.leader_id.term, last.index));
-            let fork = Fork::of(&read::settings(rows)?);
-            let recoveries = read::recoveries(rows)?;
-            Ok(Summary {
-                end,
-                fork,
-                recoveries,
-                totals: Census::load(rows)?.totals,
-                members,
-            })
-        };
-        read().map_err(failed)
+        Summary::read(rows).map_err(failed)
+    }
+
+    fn read(rows: &impl Reader) -> raft::Result<Summary> {
+        let mut members = read::members(rows)?;
+        members.retain(|member| member.record.state() != MemberState::Removed);
+        let end = AppliedState::read(rows)?
+            .last
+            .map(|last| (last.leader_id.term, last.index));
+        let fork = Fork::of(&read::settings(rows)?);
+        let recoveries = read::recoveries(rows)?;
+        Ok(Summary {
+            end,
+            fork,
+            recoveries,
+            totals: Census::load(rows)?.totals,
+            members,
+        })
     }
 
     /// Returns how far the copy reaches.
@@ -176,7 +177,7 @@ impl BackupFile {
 /// Returns how far a stopped node's metadata reaches; `None` if it has none that can be read.
 ///
 /// # Errors
-/// This user lacks the permission to read it. It may then well be intact.
+/// This user may not read the metadata, which can still be intact.
 pub fn local_position(data: &DataDir) -> Result<Option<Position>> {
     checks::file_access(data.path())?;
     let recovery = Recovery::plan(
@@ -195,9 +196,11 @@ impl<'a> Recovery<'a> {
     pub fn plan(data: &'a DataDir, request: &Request<'a>) -> Result<Recovery<'a>> {
         checks::choose_io(IoMode::Auto, 1)?;
         checks::file_access(data.path())?;
-        let identity = identity::exists(data.path())
-            .then(|| identity::load(data.path()))
-            .transpose()?;
+        let identity = if identity::exists(data.path()) {
+            Some(identity::load(data.path())?)
+        } else {
+            None
+        };
         let mut recovery = Recovery {
             data,
             drives: request.drives,
@@ -253,9 +256,10 @@ impl<'a> Recovery<'a> {
             Ok(kv) => offline_work(offline::read_tail(&log, kv, id))?,
             Err(_) => offline_work(offline::read_tail(&log, &MemoryKv::new(), id))?,
         };
-        self.summary = store
-            .as_ref()
-            .map_or_else(|_| Ok(Summary::default()), |kv| Summary::of(&kv.snapshot()))?;
+        self.summary = match &store {
+            Ok(kv) => Summary::of(&kv.snapshot())?,
+            Err(_) => Summary::default(),
+        };
         self.replaces_store = store.is_err();
         let damage = store.as_ref().err().or(tail.as_ref().err()).cloned();
         let rest_of_log = WalConfig {
@@ -299,15 +303,16 @@ impl<'a> Recovery<'a> {
             None => "look in the directory `backups` of the drives of all nodes".to_owned(),
         };
         Error::refused(format!(
-            "cannot recover from {}, because {cause}: if the cluster still has a quorum, run `hamster join --readmit`; otherwise \
-             use another member, or give a backup with --from; {found}",
+            "cannot recover from {}, because {cause}: if the cluster still has a quorum, run \
+             `hamster join --readmit`; otherwise use another member, or give a backup with \
+             --from; {found}",
             self.data.path().display()
         ))
     }
 
     fn read_backup(&mut self, file: &'a BackupFile, name: Option<&str>) -> Result<()> {
-        let backup;
-        (backup, self.summary) = file.read()?;
+        let (backup, summary) = file.read()?;
+        self.summary = summary;
         if self.identity.is_some() && self.node.cluster != backup.cluster {
             return Err(Error::refused(format!(
                 "{} is a backup of another cluster than this node's",
@@ -316,15 +321,22 @@ impl<'a> Recovery<'a> {
         }
         let id = self.node_id()?;
         let members = &self.summary.members;
-        let is_it = |member: &&Member| match (&id, name) {
+        let member = members.iter().find(|member| match (&id, name) {
             (Some(id), _) => member.record.node_id.to_bytes()[..] == id[..],
             (None, Some(name)) => member.record.name == name,
             (None, None) => members.len() == 1,
+        });
+        let Some(member) = member else {
+            let names: Vec<&str> = members
+                .iter()
+                .map(|member| member.record.name.as_str())
+                .collect();
+            return Err(Error::refused(format!(
+                "this node is none of the backup's members ({}): give one's --data-dir, --drive \
+                 or --node",
+                names.join(", ")
+            )));
         };
-        let member = members.iter().find(is_it).ok_or_else(|| {
-            let names = members.iter().map(|member| &member.record.name[..]).collect::<Vec<_>>().join(", ");
-            Error::refused(format!("this node is none of the backup's members ({names}): give one's --data-dir, --drive or --node"))
-        })?;
         if name.is_some_and(|name| name != member.record.name) {
             return Err(Error::usage(format!(
                 "--node differs from the owner of the data, {}",
@@ -385,17 +397,24 @@ impl<'a> Recovery<'a> {
 
     /// The names of the other members that are running, and have the recorded key or a trusted certificate. Blocks.
     pub fn running(&self) -> Vec<String> {
-        let runs = |member: &MemberRecord| {
-            let is_trusted = |own| answers(own, &member.address, NodeId(member.node_id.to_bytes()));
-            key_at(&member.address).is_some_and(|key| {
-                key == member.public_key || self.identity.as_ref().is_some_and(is_trusted)
-            })
-        };
         self.others()
             .into_iter()
-            .filter(runs)
+            .filter(|member| self.is_running(member))
             .map(|member| member.name)
             .collect()
+    }
+
+    fn is_running(&self, member: &MemberRecord) -> bool {
+        let Some(key) = key_at(&member.address) else {
+            return false;
+        };
+        if key == member.public_key {
+            return true;
+        }
+        let id = NodeId(member.node_id.to_bytes());
+        self.identity
+            .as_ref()
+            .is_some_and(|own| answers(own, &member.address, id))
     }
 
     /// Carries the recovery out, and returns the summary of the result. After a crash, plan and run it again.
@@ -410,7 +429,9 @@ impl<'a> Recovery<'a> {
         };
         match self.identity {
             Some(identity) => identity::save(data.path(), &Identity { record, ..identity })?,
-            None => drop(identity::create(data, record)?),
+            None => {
+                identity::create(data, record)?;
+            }
         }
         if self.replaces_store || matches!(self.source, Source::Backup(..)) {
             data.set_aside(METADATA_DIR)?;
@@ -419,16 +440,20 @@ impl<'a> Recovery<'a> {
         let kv = Arc::new(FjallKv::open(&store).map_err(failed)?);
         match &self.source {
             Source::Backup(file, _) => {
-                drop(snapshot::install(&*kv, file.rewound()?, |_| Ok(())).map_err(failed)?)
+                snapshot::install(&*kv, file.rewound()?, |_| Ok(())).map_err(failed)?;
             }
             Source::Local { .. } => offline_work(self.tail.apply(&kv))?,
         }
         kv.persist().map_err(failed)?;
         let identity = identity::load(data.path())?;
         let members = Summary::of(&kv.snapshot())?.members;
-        let mut survivor = members.into_iter().find(|member| member.number == identity.record.number()).ok_or_else(|| {
-            Error::refused("this node was removed, or its metadata is older than its join: recover on another member")
-        })?;
+        let number = identity.record.number();
+        let Some(mut survivor) = members.into_iter().find(|member| member.number == number) else {
+            return Err(Error::refused(
+                "this node was removed, or its metadata is older than its join: recover on another \
+                 member",
+            ));
+        };
         survivor.record.public_key = identity.public_key()?;
         data.adopt_drives(&survivor.record, self.drives)?;
         data.set_aside(LOG_DIR)?;

@@ -20,17 +20,18 @@ fn start() -> Result<Latch> {
     let mut signals = Signals::new([SIGTERM, SIGINT])
         .map_err(|error| Error::refused(format!("cannot watch for signals: {error}")))?;
     let (opener, shutdown) = latch();
-    let body = move || {
+    let spawned = engine::io::spawn_thread("signals", move || {
         let mut closed = Some(opener);
         for signal in signals.forever() {
+            // The first signal drops the opener, which opens the latch.
             if closed.take().is_none() {
                 engine::io::close_sockets();
                 // The status that a shell reports for a process ended by a signal.
                 std::process::exit(128 + signal);
             }
         }
-    };
-    engine::io::spawn_thread("signals", body).map_err(|error| {
+    });
+    spawned.map_err(|error| {
         Error::refused(format!("cannot start a thread: {error}; raise `ulimit -u`"))
     })?;
     Ok(shutdown)

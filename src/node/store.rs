@@ -53,7 +53,7 @@ pub fn open(
     let data_dir = data.path().to_owned();
     let keys = keys.clone();
     // A single node goes on, because it can still serve the other rows.
-    let on_damage = move |damage: &raft::Error| {
+    let kv = kv.on_damage(Arc::new(move |damage: &raft::Error| {
         if keys.identity().record.has_peers() {
             let restart = Error::failed(format!(
                 "{damage}: start this node again, and it gets the metadata from the other members"
@@ -63,8 +63,8 @@ pub fn open(
                 Err(error) => fatal::exit(&error),
             }
         }
-    };
-    Ok((kv.on_damage(Arc::new(on_damage)), phase))
+    }));
+    Ok((kv, phase))
 }
 
 /// Opens the store in a directory, unless it is damaged.
@@ -100,12 +100,11 @@ pub(super) fn offline_work<T>(work: impl Future<Output = raft::Result<T>>) -> Re
 /// Returns the guard that records the cluster's generation in the data directory.
 pub fn generation_guard(data: &DataDir) -> GenerationGuard {
     let data_dir = data.path().to_owned();
-    let record = move |generation| {
-        record_generation(&data_dir, generation)
-            .map_err(|error| raft::Error::Refused(error.to_string()))
-    };
     GenerationGuard {
-        record: Arc::new(record),
+        record: Arc::new(move |generation| {
+            record_generation(&data_dir, generation)
+                .map_err(|error| raft::Error::Refused(error.to_string()))
+        }),
         ..GenerationGuard::default()
     }
 }

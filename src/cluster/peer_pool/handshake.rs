@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use engine::ids::NodeId;
 use engine::io::{Instant, Stream, now, sleep, spawn};
-use raft::state::record::{MemberRecord, MemberState};
+use raft::state::record::MemberState;
 use raft::{LastSeen, RpcHandler};
 
 use super::PeerPool;
@@ -30,9 +30,10 @@ use crate::fatal;
 
 /// The time limit of a dial, including the handshake.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a data link waits for the Raft link to the same process, and how often it checks.
-const RAFT_LINK_WAIT: (Duration, Duration) =
-    (Duration::from_millis(1500), Duration::from_millis(5));
+/// How long a data link waits for the Raft link to the same process.
+const RAFT_LINK_TIMEOUT: Duration = Duration::from_millis(1500);
+/// How often it checks for that Raft link.
+const RAFT_LINK_INTERVAL: Duration = Duration::from_millis(5);
 /// A starting process exits if a peer reports another process of its node for this long. The links of a dead process
 /// time out sooner.
 const DUPLICATE_TIMEOUT: Duration = Duration::from_secs(6);
@@ -140,7 +141,7 @@ impl PeerPool {
                     .await?;
             }
             let is_accepted =
-                is_ca_trusted && !raft.is_current() || self.is_vouched_for(peer).await;
+                (is_ca_trusted && !raft.is_current()) || self.is_vouched_for(peer).await;
             if !is_accepted {
                 return Err(io::Error::other(if verdict == Verdict::OtherKey {
                     OTHER_KEY
@@ -148,13 +149,13 @@ impl PeerPool {
                     UNKNOWN
                 }));
             }
-            if self
+            let guest = (peer.clone(), now());
+            let earlier = self
                 .handshakes
                 .guests
                 .borrow_mut()
-                .insert(peer.number, (peer.clone(), now()))
-                .is_some()
-            {
+                .insert(peer.number, guest);
+            if earlier.is_some() {
                 self.raft_links.close(peer.number);
             }
         }
@@ -180,22 +181,22 @@ impl PeerPool {
                 && record.state() != MemberState::Removed
                 && self.raft_links.link(*number).is_some()
         });
-        let list_members = |(_, member): (u16, MemberRecord)| {
+        let mut calls = Vec::new();
+        for (_, member) in connected {
             let dialler = self.dialler();
             let request = encode(RpcKind::ListMembers, &());
-            spawn(async move {
+            calls.push(spawn(async move {
                 dialler
                     .call::<MemberList>(&member, &request, RpcKind::MemberList as u16)
                     .await
-            })
-        };
-        let calls: Vec<_> = connected.map(list_members).collect();
-        let is_peer = |record: &MemberRecord| {
-            record.node_id.to_bytes() == peer.node.0 && record.has_key(&peer.key)
-        };
+            }));
+        }
         for call in calls {
             let list = call.await.and_then(Result::ok).unwrap_or_default();
-            if list.members.get(&peer.number.into()).is_some_and(is_peer) {
+            if let Some(record) = list.members.get(&peer.number.into())
+                && record.node_id.to_bytes() == peer.node.0
+                && record.has_key(&peer.key)
+            {
                 return true;
             }
         }
@@ -213,15 +214,18 @@ impl PeerPool {
     /// Records the nonce of a member's process, and closes the Raft link to any other process of that member.
     pub(super) fn bind_process(&self, member: u16, nonce: u64) {
         self.handshakes.failures.borrow_mut().remove(&member);
-        if nonce != 0 && self.handshakes.nonces.borrow_mut().insert(member, nonce) != Some(nonce) {
+        if nonce == 0 {
+            return;
+        }
+        let previous = self.handshakes.nonces.borrow_mut().insert(member, nonce);
+        if previous != Some(nonce) {
             self.raft_links.close(member);
             self.raft_links.reset_health(member);
         }
     }
 
     async fn await_raft_link(&self, peer: &PeerId, nonce: u64) -> RpcResult<Hello> {
-        let (limit, interval) = RAFT_LINK_WAIT;
-        let deadline = now() + limit;
+        let deadline = now() + RAFT_LINK_TIMEOUT;
         while now() < deadline {
             // The peer responds to pings only after it has checked this node's last-seen state.
             let is_linked = self
@@ -232,7 +236,7 @@ impl PeerPool {
             if (is_linked || nonce == 0) && self.verdict(peer) == Verdict::Member {
                 return Ok(Hello::default());
             }
-            sleep(interval).await;
+            sleep(RAFT_LINK_INTERVAL).await;
         }
         Err(ErrorCode::Unavailable.with("this node has no Raft link to the caller"))
     }
@@ -248,13 +252,14 @@ impl PeerPool {
                     *since = now();
                 }
                 match self.verdict(peer) {
-                    Verdict::Unknown | Verdict::OtherKey if since.elapsed() < GUEST_TIMEOUT => {
-                        return true;
+                    Verdict::Unknown | Verdict::OtherKey if since.elapsed() < GUEST_TIMEOUT => true,
+                    // It is no longer a guest, and keeps its link.
+                    Verdict::Member => false,
+                    _ => {
+                        self.raft_links.close(*number);
+                        false
                     }
-                    Verdict::Member => {}
-                    _ => self.raft_links.close(*number),
                 }
-                false
             });
     }
 
@@ -347,7 +352,8 @@ impl PeerPool {
             if since.elapsed() > DUPLICATE_TIMEOUT && !self.handshakes.has_started.get() {
                 fatal::exit(&Error::refused(format!(
                     "this data directory is a stale copy: member {member} reports that \
-             {DuplicateProcess}. To test a backup, start it where it cannot reach the cluster"
+                     {DuplicateProcess}. To test a backup, start it where it cannot reach the \
+                     cluster"
                 )));
             }
             duplicate_since = Some(since);

@@ -13,7 +13,7 @@ use std::time::Duration;
 use engine::io::{Parked, Receiver, Sender, Stream, mailboxes, spawn, spawn_urgent};
 use engine::shard::{ByteStore, ClusterView, serve};
 use engine::transport::link::{Channel, Message};
-use engine::transport::link_pool::{Links, Peer, Serve};
+use engine::transport::link_pool::{Links, Serve};
 use engine::transport::peer_health::PeerHealthTable;
 use futures_lite::future::BoxedLocal;
 use handshake::Handshakes;
@@ -53,13 +53,16 @@ impl Handover {
         let (senders, inboxes) = mailboxes(cores, HANDOVER_QUEUE_MAX);
         let senders: Arc<[_]> = senders.into();
         let health = PeerHealthTable::default();
-        let part = |(core, inbox)| Handover {
-            core,
-            inboxes: senders.clone(),
-            inbox,
-            health: health.clone(),
-        };
-        inboxes.into_iter().enumerate().map(part).collect()
+        inboxes
+            .into_iter()
+            .enumerate()
+            .map(|(core, inbox)| Handover {
+                core,
+                inboxes: senders.clone(),
+                inbox,
+                health: health.clone(),
+            })
+            .collect()
     }
 }
 
@@ -104,30 +107,20 @@ impl PeerPool {
             inboxes.len(),
             nonce,
         ));
-        let links = |this: &Weak<PeerPool>, purpose, serve: Serve| {
-            let this = this.clone();
-            let dial = move |number, address: String| -> BoxedLocal<io::Result<Stream>> {
-                let this = this.upgrade();
-                Box::pin(async move {
-                    this.ok_or(io::ErrorKind::NotConnected)?
-                        .dial(number, &address, purpose)
-                        .await
-                })
-            };
-            Links::new(Box::new(dial), serve, health.clone())
-        };
         let raft_handler: Rc<OnceCell<RpcHandler>> = Rc::default();
         let handler_cell = raft_handler.clone();
-        let serve_raft = move |member, channel| {
+        let serve_raft: Serve = Box::new(move |member, channel| {
             if let Some(handler) = handler_cell.get() {
                 spawn_urgent(handle_raft_request(handler.clone(), member, channel));
             }
-        };
+        });
         let store = bytes.clone();
-        let serve_data = move |_, channel| drop(spawn(serve(store.clone(), channel)));
+        let serve_data: Serve = Box::new(move |_, channel| {
+            spawn(serve(store.clone(), channel));
+        });
         let number = local.record.number();
         let pool = Rc::new_cyclic(|this| {
-            let data_links = links(this, PURPOSE_DATA, Box::new(serve_data));
+            let data_links = new_links(this.clone(), PURPOSE_DATA, serve_data, health.clone());
             PeerPool {
                 number,
                 core,
@@ -135,7 +128,7 @@ impl PeerPool {
                 nonce,
                 roster: RefCell::new(initial_roster(local)),
                 handshakes: Handshakes::default(),
-                raft_links: links(this, PURPOSE_RAFT, Box::new(serve_raft)),
+                raft_links: new_links(this.clone(), PURPOSE_RAFT, serve_raft, health.clone()),
                 cluster: ClusterView::new(bytes.clone(), data_links.clone()),
                 data_links,
                 dialler,
@@ -196,46 +189,38 @@ impl PeerPool {
 
     /// Applies a new member list to the roster, the links and the placement layout. Exits if this node was removed.
     pub fn update_members(&self, members: &[Member], settings: &SettingsRecord) {
-        let is_member = |member: &&Member| member.record.state() != MemberState::Removed;
-        members.iter().for_each(|member| {
+        for member in members {
             self.roster
                 .borrow_mut()
-                .update(member.number, &member.record)
-        });
+                .update(member.number, &member.record);
+        }
         if members
             .iter()
-            .any(|member| member.number == self.number && !is_member(&member))
+            .any(|member| member.number == self.number && is_removed(member))
         {
             fatal::exit(&Error::refused(REMOVED));
         }
         self.evict_guests();
         self.sync_links();
         self.cluster.set_layout(layout(members, settings));
-        *self.members.borrow_mut() = members.iter().filter(is_member).cloned().collect();
+        *self.members.borrow_mut() = members
+            .iter()
+            .filter(|member| !is_removed(member))
+            .cloned()
+            .collect();
     }
 
     /// Dials the members, and disconnects those that were removed.
     fn sync_links(&self) {
         let roster = self.roster.borrow();
-        for (number, record) in roster
-            .members()
-            .iter()
-            .filter(|(number, _)| **number != self.number)
-        {
-            for links in self
-                .raft_handler
-                .get()
-                .map(|_| &self.raft_links)
-                .into_iter()
-                .chain([&self.data_links])
-            {
-                match record.state() {
-                    MemberState::Removed => links.forget(*number),
-                    // A call would tell it the lineage.
-                    _ if record.is_detached => {}
-                    _ => links.set_address(*number, &record.address),
-                }
+        for (&number, record) in roster.members() {
+            if number == self.number {
+                continue;
             }
+            if self.raft_handler.get().is_some() {
+                sync_link(&self.raft_links, number, record);
+            }
+            sync_link(&self.data_links, number, record);
         }
     }
 
@@ -263,54 +248,58 @@ impl PeerPool {
     /// Returns the statistics of this core's links, per member.
     pub fn stats(&self) -> Vec<PeerStats> {
         let members = self.members.borrow();
-        let name = |node: u16| {
-            members
-                .iter()
-                .find(|member| member.number == node)
-                .map(|it| it.record.name.clone())
-        };
-        let stats_of = |carries: &'static str, links: &Links| {
-            let describe = |peer: Peer| {
-                name(peer.node).map(|name| PeerStats {
-                    name,
-                    link: carries,
-                    peer,
-                })
-            };
-            links
-                .peers()
-                .into_iter()
-                .filter_map(describe)
-                .collect::<Vec<_>>()
-        };
-        [
-            stats_of("data", &self.data_links),
-            stats_of("raft", &self.raft_links),
-        ]
-        .concat()
+        let mut stats = Vec::new();
+        for (link, links) in [("data", &self.data_links), ("raft", &self.raft_links)] {
+            for peer in links.peers() {
+                if let Some(member) = members.iter().find(|member| member.number == peer.node) {
+                    let name = member.record.name.clone();
+                    stats.push(PeerStats { name, link, peer });
+                }
+            }
+        }
+        stats
+    }
+}
+
+/// Creates the links for one purpose, which the `pool` dials.
+fn new_links(pool: Weak<PeerPool>, purpose: u32, serve: Serve, health: PeerHealthTable) -> Links {
+    let dial = move |number, address: String| -> BoxedLocal<io::Result<Stream>> {
+        let pool = pool.upgrade();
+        Box::pin(async move {
+            let pool = pool.ok_or(io::ErrorKind::NotConnected)?;
+            pool.dial(number, &address, purpose).await
+        })
+    };
+    Links::new(Box::new(dial), serve, health)
+}
+
+fn is_removed(member: &Member) -> bool {
+    member.record.state() == MemberState::Removed
+}
+
+/// Dials a member, or disconnects it if it was removed.
+fn sync_link(links: &Links, number: u16, record: &MemberRecord) {
+    match record.state() {
+        MemberState::Removed => links.forget(number),
+        // Do not dial a detached member: the handshake would reveal the cluster's lineage.
+        _ if record.is_detached => {}
+        _ => links.set_address(number, &record.address),
     }
 }
 
 /// Returns the roster that a node uses until it has read its metadata: itself, and the members at the time of its join.
-fn initial_roster(
-    LocalNode {
-        record, public_key, ..
-    }: &LocalNode,
-) -> Roster {
+fn initial_roster(local: &LocalNode) -> Roster {
+    let record = &local.record;
     let mut roster = Roster::default();
     for (number, member) in &record.members {
         roster.update(u16::try_from(*number).unwrap_or_default(), member);
     }
-    let node_id = record.node_id().0.into();
-    let public_key = public_key.clone();
-    roster.update(
-        record.number(),
-        &MemberRecord {
-            node_id,
-            public_key,
-            ..MemberRecord::default()
-        },
-    );
+    let own = MemberRecord {
+        node_id: record.node_id().0.into(),
+        public_key: local.public_key.clone(),
+        ..MemberRecord::default()
+    };
+    roster.update(record.number(), &own);
     roster
 }
 
@@ -323,7 +312,9 @@ async fn handle_raft_request(handler: RpcHandler, member: u16, mut channel: Chan
     let kind = request.kind;
     match handler.handle(member, request).await {
         // The member retries if the response does not reach it.
-        Ok(response) => drop(channel.finish(response).await),
+        Ok(response) => {
+            let _ = channel.finish(response).await;
+        }
         Err(error)
             if matches!(
                 error.kind(),

@@ -1,6 +1,7 @@
 //! Gives a node's surviving drives to a data directory that is new or older, for `recover` and `join --readmit`.
 //!
-//! Only these two commands claim a drive. The flags of `serve` are no consent, because they come from a service's environment.
+//! Only these two commands claim a drive. The flags of `serve` do not count as consent, because
+//! they come from a service's environment.
 
 use std::path::{Path, PathBuf};
 
@@ -23,7 +24,9 @@ pub fn owner(paths: &[PathBuf]) -> Result<Option<Vec<u8>>> {
     {
         let marker = marker
             .map_err(|cause| Error::refused(format!("cannot use {}: {cause}", path.display())))?;
-        if marker.is_some_and(|marker| *owner.get_or_insert(marker.node.clone()) != marker.node) {
+        let Some(marker) = marker else { continue };
+        let first_owner = owner.get_or_insert_with(|| marker.node.clone());
+        if *first_owner != marker.node {
             return Err(Error::usage(format!(
                 "{} belongs to another node than the other drives",
                 path.display()

@@ -32,7 +32,7 @@ fn describe_under(root: &Path, number: u64) -> Device {
             digest
                 .iter()
                 .take(8)
-                .fold(0, |id, byte| id << 8 | u64::from(*byte))
+                .fold(0, |id, byte| (id << 8) | u64::from(*byte))
         }),
     }
 }
@@ -44,20 +44,19 @@ fn serial(device: &Path) -> Option<String> {
     } else {
         device
     };
-    // Those of virtio and of NVMe.
+    // virtio and NVMe devices have it as text.
     let text = ["serial", "device/serial"]
         .iter()
         .find_map(|name| read_text(&disk.join(name)));
-    // That of SCSI and SATA follows a header of four bytes.
-    let page = || {
-        Some(
-            String::from_utf8_lossy(std::fs::read(disk.join("device/vpd_pg80")).ok()?.get(4..)?)
-                .into(),
-        )
-    };
-    text.or_else(page)
+    text.or_else(|| scsi_serial(disk))
         .map(|text| printable(&text))
         .filter(|text| !text.is_empty())
+}
+
+/// Returns the serial number of a SCSI or SATA disk, which follows a header of four bytes.
+fn scsi_serial(disk: &Path) -> Option<String> {
+    let page = std::fs::read(disk.join("device/vpd_pg80")).ok()?;
+    Some(String::from_utf8_lossy(page.get(4..)?).into_owned())
 }
 
 fn read_text(path: &Path) -> Option<String> {

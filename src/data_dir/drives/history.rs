@@ -1,4 +1,5 @@
-//! Keeps the lasting counts of the drives in the file `drive-history` of the data directory, since a drive that fails could not.
+//! Saves the drives' fault counts across restarts. They are kept in the file `drive-history` of the
+//! data directory, because a failing drive could not store its own.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -24,7 +25,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The contents of the file. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 struct HistoryRecord {
-    /// By the drive's number.
+    /// The counts, keyed by the drive's number.
     #[prost(btree_map = "uint32, message", tag = "1")]
     drives: BTreeMap<u32, DriveHistory>,
 }
@@ -71,11 +72,11 @@ impl HistoryKeeper {
         }
         let (stop, stopping) = flume::bounded(1);
         let (running, stopped) = flume::bounded(0);
-        let body = move || {
+        let spawned = engine::io::spawn_thread("drive-history", move || {
             keep_saving(file, &drives, &stopping);
             drop(running);
-        };
-        engine::io::spawn_thread("drive-history", body).map_err(|error| {
+        });
+        spawned.map_err(|error| {
             Error::refused(format!("cannot start a thread: {error}; check `ulimit -u`"))
         })?;
         Ok(HistoryKeeper { stop, stopped })

@@ -324,7 +324,8 @@ impl Matcher<'_> {
             .find(|number| **number > self.matching.record.last_number)
         {
             return Err(Error::usage(format!(
-                "--replaces-drive {number}: this node has no such drive; `hamster status` lists the drives"
+                "--replaces-drive {number}: this node has no such drive; `hamster status` lists \
+                 the drives"
             )));
         }
         self.check_replacements(others)?;
@@ -347,7 +348,7 @@ impl Matcher<'_> {
         if *finding == Finding::Absent && !may_create {
             return Err(Error::usage(format!(
                 "the drive {path} does not exist: check the path, and that its disk is mounted; \
-         then create the directory"
+                 then create the directory"
             )));
         }
         Ok(())
@@ -388,29 +389,31 @@ impl Matcher<'_> {
             }
             _ if self.is_vacant(path) => "this node has used all of its drive numbers".to_owned(),
             (_, Some(at)) if self.is_removed(at) => format!(
-                "drive {} was removed from there; leave out its flag, or for a new disk run `hamster drive add {path}`",
+                "drive {} was removed from there; leave out its flag, or for a new disk run \
+                 `hamster drive add {path}`",
                 self.drives()[at].number
             ),
             (_, Some(at)) if self.awaits_replacement(at) && self.new_paths > 0 => format!(
-                "its directory is empty or absent, and is not written because another --drive may be its \
- replacement: leave out its flag, or if the new disk is here, run \
- `hamster drive replace {} {path}`",
+                "its directory is empty or absent, and is not written because another --drive may \
+                 be its replacement: leave out its flag, or if the new disk is here, run `hamster \
+                 drive replace {} {path}`",
                 self.drives()[at].number
             ),
             (_, Some(at)) if self.drives()[at].is_retired => {
                 format!(
-                    "its directory is empty or absent, and another drive replaces it: leave out its flag, \
-                 or for a new disk run `hamster drive add {path}`"
+                    "its directory is empty or absent, and another drive replaces it: leave out \
+                     its flag, or for a new disk run `hamster drive add {path}`"
                 )
             }
             (_, Some(at)) => format!(
-                "its directory is empty or absent: mount the drive, or if this is a new disk, run `hamster drive replace {0} {path}`, \
-                 or restart with --replaces-drive {0}",
+                "its directory is empty or absent: mount the drive, or if this is a new disk, run \
+                 `hamster drive replace {0} {path}`, or restart with --replaces-drive {0}",
                 self.drives()[at].number
             ),
             (_, None) if self.matching.record.vacated.contains(path) => {
                 format!(
-                    "its drive has moved to another path; change the flag, or for a new disk run `hamster drive add {path}`"
+                    "its drive has moved to another path; change the flag, or for a new disk run \
+                     `hamster drive add {path}`"
                 )
             }
             (_, None) => return None,
@@ -439,7 +442,7 @@ impl Matcher<'_> {
             let known = &mut self.matching.record.drives[at];
             known.is_default &= !is_named;
             known.is_retired = if known.is_default {
-                has_others || known.is_retired && !has_no_other_flag
+                has_others || (known.is_retired && !has_no_other_flag)
             } else {
                 known.is_retired && !is_named
             };
@@ -449,7 +452,7 @@ impl Matcher<'_> {
             let sentence = "the data directory is not used as a drive: that drive was removed; leave out its flag";
             self.matching.skipped.push(sentence.to_owned());
         } else if is_named
-            || has_no_other_flag && (0..self.drives().len()).all(|at| self.is_removed(at))
+            || (has_no_other_flag && (0..self.drives().len()).all(|at| self.is_removed(at)))
         {
             let number = if last.is_some() {
                 self.matching.record.last_number + 1
@@ -492,7 +495,8 @@ impl Matcher<'_> {
 /// Says why a drive that was removed is not used.
 pub fn removed_cause(number: u32) -> String {
     format!(
-        "it holds a drive {number} that was removed or never taken into use; leave out its flag, or empty it to use it as a new drive"
+        "it holds a drive {number} that was removed or never taken into use; leave out its flag, \
+         or empty it to use it as a new drive"
     )
 }
 

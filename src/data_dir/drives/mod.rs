@@ -55,6 +55,16 @@ struct DrivesRecord {
 }
 
 impl DrivesRecord {
+    /// The drives whose numbers are `in_use`, except for the data directory.
+    fn open_directories(&self, in_use: &[u16]) -> impl Iterator<Item = &Known> {
+        self.drives.iter().filter(move |known| {
+            let is_in_use = in_use
+                .iter()
+                .any(|number| u32::from(*number) == known.number);
+            is_in_use && !known.path.is_empty()
+        })
+    }
+
     /// Whether the drive of this node with this number, which is at `path`, may be in use by another data directory.
     fn is_unclaimed(&self, number: u32, path: &Path) -> bool {
         match self.drives.iter().find(|known| known.number == number) {
@@ -139,7 +149,7 @@ pub struct Drive {
 pub struct Drives {
     /// All drives that were not removed, including the missing ones.
     pub all: Vec<Drive>,
-    /// A sentence for each `--drive` that is not used and is no missing drive either.
+    /// The flags that are ignored. Missing drives are reported separately.
     pub skipped: Vec<String>,
     /// The [`engine::drives::probe_count`] from which the data directory goes on.
     pub probe_count: u64,
@@ -177,17 +187,18 @@ impl Survey {
         let removed = request.removed.to_vec();
         let found = probe::for_each(paths.iter().map(PathBuf::from).collect(), move |path| {
             probe::examine(path, &node, |number| {
-                match record.is_unclaimed(number, path) {
-                    true if removed.contains(&number) => Err(removed_cause(number)),
-                    true => Err(unclaimed_cause(path)),
-                    false => Ok(()),
+                if !record.is_unclaimed(number, path) {
+                    Ok(())
+                } else if removed.contains(&number) {
+                    Err(removed_cause(number))
+                } else {
+                    Err(unclaimed_cause(path))
                 }
             })
         });
-        paths
-            .iter()
-            .zip(found)
-            .for_each(|(path, found)| self.note(path, found));
+        for (path, found) in paths.iter().zip(found) {
+            self.note(path, found);
+        }
     }
 
     /// Matches the directories with the record, and makes drives of those that are new.
@@ -207,13 +218,11 @@ impl Survey {
                 number,
                 nonce: engine::io::random_u64(),
             };
-            let format = move |path: &Path| {
-                Ok(probe::Found::Own(
-                    marker.clone(),
-                    probe::format(path, &marker)?,
-                ))
-            };
-            self.note(&path, with_deadline(Path::new(&path), format));
+            let formatted = with_deadline(Path::new(&path), move |path| {
+                let opened = probe::format(path, &marker)?;
+                Ok(probe::Found::Own(marker.clone(), opened))
+            });
+            self.note(&path, formatted);
         }
     }
 }
@@ -254,8 +263,8 @@ impl DataDir {
             ..
         } = matching;
         // A removed drive stays on record while a flag names its path, so that its bare mount point is not written.
-        record.drives.retain(|it| {
-            !removed.contains(&it.number) || it.path.is_empty() || given.contains(&it.path)
+        record.drives.retain(|known| {
+            !removed.contains(&known.number) || known.path.is_empty() || given.contains(&known.path)
         });
         record.vacated.retain(|path| given.contains(path));
         if record != old {
@@ -291,20 +300,13 @@ impl DataDir {
                 "the data directory becomes a drive only by a restart with a --drive that names it",
             ));
         };
-        let is_in_use = |known: &&Known| {
-            in_use
-                .iter()
-                .any(|number| u32::from(*number) == known.number)
-        };
-        let overlaps = |known: &&Known| {
-            !known.path.is_empty()
-                && (Path::new(path).starts_with(&known.path)
-                    || Path::new(&known.path).starts_with(path))
-        };
-        if let Some(known) = old.drives.iter().filter(is_in_use).find(overlaps) {
+        if let Some(known) = old
+            .open_directories(in_use)
+            .find(|known| overlap(Path::new(path), Path::new(&known.path)))
+        {
             return Err(Error::usage(format!(
-                "{path} is, contains or lies in drive {}, which is in use: if that drive has only just gone missing, try again; if it \
-                 hangs, mount the new disk at another path",
+                "{path} is, contains or lies in drive {}, which is in use: if that drive has only \
+                 just gone missing, try again; if it hangs, mount the new disk at another path",
                 known.number
             )));
         }
@@ -321,12 +323,7 @@ impl DataDir {
             creates_in: &[],
         };
         let mut survey = Survey::default();
-        for known in old
-            .drives
-            .iter()
-            .filter(is_in_use)
-            .filter(|known| !known.path.is_empty())
-        {
+        for known in old.open_directories(in_use) {
             survey.findings.push((
                 known.path.clone(),
                 Finding::Own {
@@ -338,8 +335,9 @@ impl DataDir {
         survey.examine(&given, &old, request);
         let mut matching = survey.match_with(&old, wishes, request.node)?;
         let mut here = matching.record.drives.iter().zip(&matching.whereabouts);
-        let found =
-            here.rposition(|(known, it)| known.path == *path && *it != Whereabouts::Unmatched);
+        let found = here.rposition(|(known, whereabouts)| {
+            known.path == *path && *whereabouts != Whereabouts::Unmatched
+        });
         let at = match (
             found.map(|at| (at, &matching.whereabouts[at])),
             matching.skipped.first(),
@@ -383,10 +381,9 @@ impl DataDir {
     /// is on the same file system. Elsewhere, a typing error would fill the wrong one.
     fn places_for_new_directories(&self) -> Vec<PathBuf> {
         let own = std::path::absolute(&self.path).unwrap_or(self.path.clone());
-        let device = |path: &Path| probe::measure(path).ok().map(|(_, device)| device);
         let parent = own
             .parent()
-            .filter(|parent| device(parent) == device(&own))
+            .filter(|parent| device_of(parent) == device_of(&own))
             .map(Path::to_owned);
         parent.into_iter().chain([own]).collect()
     }
@@ -395,12 +392,10 @@ impl DataDir {
     fn begin_count(&self, matching: &mut Matching, survey: &Survey) -> Result<u64> {
         let own = probe::read_probe_count(&self.path);
         if own.is_none() {
-            // That is how `recover` accepts newer drives.
-            matching
-                .record
-                .drives
-                .iter_mut()
-                .for_each(|known| known.missing_at_count = None);
+            // `recover` removes the probe file, so that newer drives are accepted.
+            for known in &mut matching.record.drives {
+                known.missing_at_count = None;
+            }
         }
         self.check_age(matching, survey, own)?;
         let newest = survey
@@ -422,20 +417,21 @@ impl DataDir {
     /// metadata does not name. `own` is the data directory's probe count.
     fn check_age(&self, matching: &mut Matching, survey: &Survey, own: Option<u64>) -> Result<()> {
         for (known, whereabouts) in matching.record.drives.iter_mut().zip(&matching.whereabouts) {
-            let opened = survey
-                .opened
-                .get(&known.path)
-                .filter(|_| *whereabouts == Whereabouts::Present);
-            let Some(opened) = opened else { continue };
+            if *whereabouts != Whereabouts::Present {
+                continue;
+            }
+            let Some(opened) = survey.opened.get(&known.path) else {
+                continue;
+            };
             let highest = known.missing_at_count.take().or(own);
             // A crash may have lost the last count, after a restart had read it.
-            if highest
-                .zip(opened.probe_count)
-                .is_some_and(|(highest, count)| count.saturating_sub(highest) > 1)
+            if let Some(highest) = highest
+                && let Some(count) = opened.probe_count
+                && count.saturating_sub(highest) > 1
             {
                 return Err(Error::refused(format!(
-                    "{} is an older copy of the data directory that used the drive {}, and would delete the newer \
-                     objects: start with the current data directory, or {}",
+                    "{} is an older copy of the data directory that used the drive {}, and would \
+                     delete the newer objects: start with the current data directory, or {}",
                     self.path.display(),
                     known.path,
                     raft::RESTORE_ADVICE
@@ -453,8 +449,13 @@ impl DataDir {
         survey: &mut Survey,
         request: Request<'_>,
     ) -> Result<Drive> {
-        let stays = |known: &&Known| !request.removed.contains(&known.number) && !known.is_retired;
-        let staying = matching.record.drives.iter().filter(stays).count().max(1);
+        let staying = matching
+            .record
+            .drives
+            .iter()
+            .filter(|known| !request.removed.contains(&known.number) && !known.is_retired)
+            .count()
+            .max(1);
         let known = &mut matching.record.drives[at];
         let path = if known.path.is_empty() {
             self.path.clone()
@@ -463,11 +464,11 @@ impl DataDir {
         };
         if known.stores == 0 {
             // A drive that is newer than a restored record has its stores already.
-            let list = |path: &Path| super::core_dirs(path).map_err(|error| error.to_string());
-            let existing = with_deadline(&path, list)
-                .map_err(Error::refused)?
-                .last()
-                .map(|last| *last as u32 + 1);
+            let stores = with_deadline(&path, |path| {
+                super::core_dirs(path).map_err(|error| error.to_string())
+            })
+            .map_err(Error::refused)?;
+            let existing = stores.last().map(|last| *last as u32 + 1);
             known.stores = existing.unwrap_or(u32::from(request.cores).div_ceil(staying as u32));
         }
         let mut lock = None;
@@ -476,16 +477,13 @@ impl DataDir {
             Whereabouts::Unmatched if known.is_unclaimed() => Err(unclaimed_cause(&path)),
             Whereabouts::Unmatched => Err("another drive is at its path".to_owned()),
             Whereabouts::Missing(cause) => Err(cause.clone()),
-            Whereabouts::Present => {
-                let opened = survey
-                    .opened
-                    .remove(&known.path)
-                    .ok_or("it is in use already".to_owned());
-                opened.map(|opened| {
+            Whereabouts::Present => match survey.opened.remove(&known.path) {
+                Some(opened) => {
                     lock = Some(opened.lock);
-                    (opened.size, opened.device)
-                })
-            }
+                    Ok((opened.size, opened.device))
+                }
+                None => Err("it is in use already".to_owned()),
+            },
         };
         let marker = Marker {
             node: request.node.to_vec(),
@@ -504,23 +502,25 @@ impl DataDir {
         })
     }
 
-    /// Deletes the segments in the data directory, once that is no drive any more. What cannot be deleted waits for the next start.
+    /// Deletes the segments in the data directory once it is no longer a drive. After a failure,
+    /// the next start tries again.
     pub fn remove_stores(&self) {
-        let remove = || {
-            for store in super::core_dirs(&self.path)? {
-                let path = engine::segment::core_dir(&self.path, store);
-                std::fs::remove_dir_all(&path)
-                    .map_err(|error| files::cannot("remove", &path, &error))?;
-                tracing::info!(
-                    "removed {}, because the data directory is no longer a drive",
-                    path.display()
-                );
-            }
-            Ok::<_, Error>(())
-        };
-        if let Err(error) = remove() {
+        if let Err(error) = self.try_remove_stores() {
             tracing::warn!("{error}");
         }
+    }
+
+    fn try_remove_stores(&self) -> Result<()> {
+        for store in super::core_dirs(&self.path)? {
+            let path = engine::segment::core_dir(&self.path, store);
+            std::fs::remove_dir_all(&path)
+                .map_err(|error| files::cannot("remove", &path, &error))?;
+            tracing::info!(
+                "removed {}, because the data directory is no longer a drive",
+                path.display()
+            );
+        }
+        Ok(())
     }
 
     /// Reads the file `drives`; `None` if it does not exist.
@@ -546,8 +546,9 @@ impl DataDir {
             .all
             .iter()
             .filter(|drive| drive.marker.is_some() && drive.size.is_ok());
-        let (paths, count): (Vec<_>, _) =
-            (others.map(|drive| drive.path.clone()).collect(), before + 2);
+        let paths: Vec<_> = others.map(|drive| drive.path.clone()).collect();
+        // `check_age` tolerates a difference of 1.
+        let count = before + 2;
         if paths.is_empty() {
             return before;
         }
@@ -556,10 +557,11 @@ impl DataDir {
             return before;
         }
         let results = probe::for_each(paths, move |path| probe::write_probe_count(path, count));
-        results
-            .into_iter()
-            .filter_map(|result| result.err())
-            .for_each(|error| tracing::warn!("{error}"));
+        for result in results {
+            if let Err(error) = result {
+                tracing::warn!("{error}");
+            }
+        }
         count
     }
 
@@ -570,23 +572,22 @@ impl DataDir {
                 "a node can have at most {DRIVES_MAX} drives"
             )));
         }
-        let normal = |path: &Path| {
-            std::path::absolute(path).map(|path| path.components().collect::<PathBuf>())
-        };
         let mut given = Vec::new();
         let mut names_data_dir = false;
         for path in paths {
-            let path = normal(path).map_err(|error| files::cannot("find", path, &error))?;
+            let path = normalise(path).map_err(|error| files::cannot("find", path, &error))?;
             let text = path
                 .to_str()
                 .ok_or_else(|| Error::usage(format!("--drive {} is not UTF-8", path.display())))?;
-            if normal(&self.path).is_ok_and(|own| own == path) {
+            if normalise(&self.path).is_ok_and(|own| own == path) {
                 names_data_dir = true;
-            } else if given.iter().any(|other: &String| {
-                path.starts_with(other) || Path::new(other).starts_with(&path)
-            }) {
+            } else if given
+                .iter()
+                .any(|other: &String| overlap(&path, Path::new(other)))
+            {
                 return Err(Error::usage(format!(
-                    "--drive {text} is, contains or lies in another --drive: give separate directories"
+                    "--drive {text} is, contains or lies in another --drive: give separate \
+                     directories"
                 )));
             } else {
                 given.push(text.to_owned());
@@ -608,39 +609,52 @@ impl Drives {
                     .push(drive.number.to_string());
             }
         }
-        let note = |numbers: Vec<String>| {
-            format!(
-                "the drives {} share a file system, and one failure takes them all",
-                numbers.join(", ")
-            )
-        };
         sharing
             .into_values()
             .filter(|numbers| numbers.len() > 1)
-            .map(note)
+            .map(|numbers| {
+                format!(
+                    "the drives {} share a file system, and one failure takes them all",
+                    numbers.join(", ")
+                )
+            })
             .collect()
     }
 
     /// Returns a number that is equal for the drives on one file system; 0 for a drive that shares none.
     pub fn file_system_of(&self, drive: &Drive) -> u32 {
-        let sharing = || {
-            self.all
-                .iter()
-                .filter(|other| other.device.is_some() && other.device == drive.device)
-        };
-        let lowest = sharing().map(|other| u32::from(other.number)).min();
-        if sharing().count() > 1 {
-            lowest.unwrap_or(0) + 1
-        } else {
-            0
+        let sharing: Vec<u16> = self
+            .all
+            .iter()
+            .filter(|other| other.device.is_some() && other.device == drive.device)
+            .map(|other| other.number)
+            .collect();
+        match sharing.iter().min() {
+            Some(lowest) if sharing.len() > 1 => u32::from(*lowest) + 1,
+            _ => 0,
         }
     }
 }
 
+/// Whether two directories are the same, or one contains the other.
+fn overlap(a: &Path, b: &Path) -> bool {
+    a.starts_with(b) || b.starts_with(a)
+}
+
+/// Makes a path absolute, and removes `.` components and redundant slashes.
+fn normalise(path: &Path) -> std::io::Result<PathBuf> {
+    Ok(std::path::absolute(path)?.components().collect())
+}
+
+fn device_of(path: &Path) -> Option<u64> {
+    probe::measure(path).ok().map(|(_, device)| device)
+}
+
 fn unclaimed_cause(path: &Path) -> String {
     format!(
-        "this data directory was restored without it; unless this is a test of a backup, stop the node and give --drive {} to \
-         `hamster join --readmit`, or to `hamster recover` if the other members have no quorum",
+        "this data directory was restored without it; unless this is a test of a backup, stop the \
+         node and give --drive {} to `hamster join --readmit`, or to `hamster recover` if the \
+         other members have no quorum",
         path.display()
     )
 }

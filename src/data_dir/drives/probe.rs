@@ -74,21 +74,28 @@ pub fn for_each<T: Send + 'static>(
     paths: Vec<PathBuf>,
     work: impl Fn(&Path) -> Result<T, String> + Clone + Send + 'static,
 ) -> Vec<Result<T, String>> {
-    let start = |path: PathBuf| {
+    let mut threads = Vec::new();
+    for path in paths {
         let (sender, result) = mpsc::channel();
         let work = work.clone();
-        engine::io::spawn_thread("drive-probe", move || drop(sender.send(work(&path))))
-            .map(|_| result)
-    };
-    let threads = paths.into_iter().map(start).collect::<Vec<_>>();
+        let spawned = engine::io::spawn_thread("drive-probe", move || {
+            // The receiver is gone if the deadline has passed.
+            let _ = sender.send(work(&path));
+        });
+        threads.push(spawned.map(|_| result));
+    }
     let deadline = engine::io::now() + TIMEOUT;
-    let wait = |thread: std::io::Result<mpsc::Receiver<_>>| {
-        let result = thread.map_err(|error| format!("no thread can be started for it: {error}"))?;
-        result
-            .recv_timeout(deadline - engine::io::now())
-            .map_err(|_| format!("it did not respond within {TIMEOUT:?}"))?
-    };
-    threads.into_iter().map(wait).collect()
+    let mut results = Vec::new();
+    for thread in threads {
+        results.push(match thread {
+            Ok(result) => match result.recv_timeout(deadline - engine::io::now()) {
+                Ok(result) => result,
+                Err(_) => Err(format!("it did not respond within {}s", TIMEOUT.as_secs())),
+            },
+            Err(error) => Err(format!("no thread can be started for it: {error}")),
+        });
+    }
+    results
 }
 
 /// Runs `work` for one path, like `for_each`.
@@ -101,21 +108,22 @@ pub fn with_deadline<T: Send + 'static>(
 
 /// Returns the device and the free bytes of a directory's file system.
 pub fn device_and_free_bytes(path: &Path) -> Result<(u64, u64), String> {
-    let query = |path: &Path| {
-        let stat = rustix::fs::statvfs(path)?;
-        Ok((
-            std::fs::metadata(path)?.dev(),
-            stat.f_bavail * stat.f_frsize,
-        ))
-    };
-    with_deadline(path, move |path| {
-        query(path).map_err(|error: std::io::Error| match error.kind() {
+    with_deadline(path, |path| {
+        query_file_system(path).map_err(|error| match error.kind() {
             ErrorKind::NotFound => {
                 "it does not exist: check the path, and that its disk is mounted".to_owned()
             }
             _ => error.to_string(),
         })
     })
+}
+
+fn query_file_system(path: &Path) -> std::io::Result<(u64, u64)> {
+    let stat = rustix::fs::statvfs(path)?;
+    Ok((
+        std::fs::metadata(path)?.dev(),
+        stat.f_bavail * stat.f_frsize,
+    ))
 }
 
 /// Examines a directory. It locks and writes only a drive of this `node` whose number passes `check`. The error is why the
@@ -191,7 +199,8 @@ fn open(path: &Path) -> Result<Opened, String> {
             ) =>
         {
             return Err(format!(
-                "it cannot be written ({error}); to keep its shards, copy it with `cp -a` to another disk"
+                "it cannot be written ({error}); to keep its shards, copy it with `cp -a` to \
+                 another disk"
             ));
         }
         _ => {}
@@ -213,21 +222,19 @@ pub fn read_probe_count(path: &Path) -> Option<u64> {
 
 /// Returns the size in bytes and the device of a directory's file system.
 pub fn measure(path: &Path) -> Result<(u64, u64), String> {
-    let failed = |error: std::io::Error| format!("its file system cannot be queried: {error}");
-    let stat = rustix::fs::statvfs(path).map_err(|error| failed(error.into()))?;
-    Ok((
-        stat.f_blocks * stat.f_frsize,
-        std::fs::metadata(path).map_err(failed)?.dev(),
-    ))
+    let stat = rustix::fs::statvfs(path).map_err(|error| cannot_query(error.into()))?;
+    let metadata = std::fs::metadata(path).map_err(cannot_query)?;
+    Ok((stat.f_blocks * stat.f_frsize, metadata.dev()))
+}
+
+fn cannot_query(error: std::io::Error) -> String {
+    format!("its file system cannot be queried: {error}")
 }
 
 /// Makes an empty directory a drive.
 pub fn format(path: &Path, marker: &Marker) -> Result<Opened, String> {
-    let create = || {
-        files::make_private_dir(path)?;
-        files::sync_dir(path.parent().unwrap_or(path))
-    };
-    create().map_err(|error| error.to_string())?;
+    files::make_private_dir(path).map_err(|error| error.to_string())?;
+    files::sync_dir(path.parent().unwrap_or(path)).map_err(|error| error.to_string())?;
     let claim = File::open(path).map_err(|error| format!("it cannot be opened: {error}"))?;
     if claim.try_lock().is_err() || path.join(MARKER_FILE).exists() {
         return Err("another process uses it, or it was given twice".to_owned());

@@ -17,7 +17,8 @@ pub struct FoundDrive {
 
 /// The file system of a directory that may become a drive.
 pub struct FileSystem {
-    /// Names something else on it: a drive, the data directory or the root directory.
+    /// What else is on this file system, if anything: a drive, the data directory or the root
+    /// directory.
     pub sharer: Option<String>,
     /// Its free bytes.
     pub free_bytes: u64,
@@ -30,15 +31,16 @@ pub struct FileSystem {
 pub struct DriveNotes {
     /// A sentence for each file system that several drives share.
     pub shared_file_systems: Vec<String>,
-    /// A sentence for each `--drive` that is not used and is no missing drive either.
+    /// Warnings about ignored flags. Missing drives are reported separately.
     pub skipped: Vec<String>,
 }
 
-/// Where a running node finds its drives. The simulator has another than the host's file system.
+/// Where a running node finds its drives. The simulator has its own implementation.
 ///
 /// `in_use` has the numbers of the drives that are open, and `removed` those that the metadata shows as removed.
 pub trait DriveSource: Send + Sync {
-    /// Whether a missing drive is at its path again. It blocks for as long as that hangs, and holds up no other call.
+    /// Whether a missing drive is at its path again. The call blocks for as long as that path
+    /// hangs, but holds up no other call.
     fn is_mounted(&self, _old: &DriveConfig) -> bool {
         false
     }

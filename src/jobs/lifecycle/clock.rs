@@ -1,7 +1,5 @@
 //! Pauses lifecycle on a single voter whose clock has jumped. With several voters, apply asks a quorum of clocks instead.
 
-use std::time::Duration;
-
 use engine::io::Instant;
 use raft::limits::LIFECYCLE_DAY_MS;
 use raft::state::record::{ClockRecord, ClockSpan};
@@ -19,10 +17,11 @@ const GAP_MS: u64 = 6 * SAVE_MS;
 
 /// Returns the record to save for the time `now_ms`. `last` is the previous reading of this process, and when it was taken.
 pub fn observe(saved: ClockRecord, last: Option<(u64, Instant)>, now_ms: u64) -> ClockRecord {
-    let expected_ms = last.map(|(ms, at)| ms + Duration::as_millis(&at.elapsed()) as u64);
-    let has_jumped = expected_ms.is_some_and(|ms| now_ms.abs_diff(ms) > JUMP_MS)
-        || saved.seen_ms != 0
-            && !(saved.seen_ms.saturating_sub(JUMP_MS)..saved.seen_ms + GAP_MS).contains(&now_ms);
+    let expected_ms = last.map(|(ms, at)| ms + at.elapsed().as_millis() as u64);
+    let jumped_while_running = expected_ms.is_some_and(|ms| now_ms.abs_diff(ms) > JUMP_MS);
+    let plausible = saved.seen_ms.saturating_sub(JUMP_MS)..saved.seen_ms + GAP_MS;
+    let jumped_since_save = saved.seen_ms != 0 && !plausible.contains(&now_ms);
+    let has_jumped = jumped_while_running || jumped_since_save;
     let mut clock = ClockRecord {
         seen_ms: now_ms,
         behind: saved.behind.filter(|span| now_ms < span.to_ms),
@@ -36,35 +35,36 @@ pub fn observe(saved: ClockRecord, last: Option<(u64, Instant)>, now_ms: u64) ->
         };
     }
     let left_ms = expected_ms.unwrap_or(saved.seen_ms);
-    let cover = |old: Option<ClockSpan>, new: ClockSpan| {
-        Some(old.map_or(new, |old| ClockSpan {
-            from_ms: old.from_ms.min(new.from_ms),
-            to_ms: old.to_ms.max(new.to_ms),
-        }))
-    };
     if now_ms < left_ms {
-        clock.behind = cover(
-            saved.behind,
-            ClockSpan {
-                from_ms: now_ms.saturating_sub(JUMP_MS),
-                to_ms: left_ms,
-            },
-        );
+        let repeated = ClockSpan {
+            from_ms: now_ms.saturating_sub(JUMP_MS),
+            to_ms: left_ms,
+        };
+        clock.behind = Some(cover(saved.behind, repeated));
         clock.corrected_ms = saved.corrected_ms.min(now_ms);
     } else if let Some(span) = saved.behind.filter(|span| now_ms >= span.to_ms) {
         // Objects from this span would otherwise look older than they are.
-        clock.too_early = cover(
-            saved.too_early,
-            ClockSpan {
-                to_ms: left_ms + 2 * SAVE_MS,
-                ..span
-            },
-        );
+        let too_early = ClockSpan {
+            to_ms: left_ms + 2 * SAVE_MS,
+            ..span
+        };
+        clock.too_early = Some(cover(saved.too_early, too_early));
         clock.corrected_ms = now_ms;
     }
     ClockRecord {
         paused_until_ms: now_ms + LIFECYCLE_DAY_MS,
         ..clock
+    }
+}
+
+/// Returns the smallest span that contains both spans.
+fn cover(old: Option<ClockSpan>, new: ClockSpan) -> ClockSpan {
+    let Some(old) = old else {
+        return new;
+    };
+    ClockSpan {
+        from_ms: old.from_ms.min(new.from_ms),
+        to_ms: old.to_ms.max(new.to_ms),
     }
 }
 

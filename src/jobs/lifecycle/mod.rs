@@ -47,16 +47,15 @@ pub struct Lifecycle {
 impl Lifecycle {
     /// Creates the job.
     pub fn new(metadata: Metadata, group: raft::Node) -> Lifecycle {
-        let (passes, planned, last_reading) = Default::default();
         Lifecycle {
             metadata,
             group,
             ids: IdGenerator::new(),
-            passes,
-            planned,
+            passes: VecDeque::new(),
+            planned: None,
             plan_after: now(),
             has_rules: false,
-            last_reading,
+            last_reading: None,
         }
     }
 
@@ -115,15 +114,19 @@ impl Lifecycle {
     async fn save(&self, save: SaveLifecycle) -> raft::Result<()> {
         self.metadata
             .commit(CommandKind::SaveLifecycle(save))
-            .await
-            .map(drop)
+            .await?;
+        Ok(())
     }
 
     /// Returns the clock's record. Fails while the only voter's clock is in doubt, if that matters to any rule.
     async fn check_clock(&mut self, now_ms: u64, at: Instant) -> Result<ClockRecord, JobError> {
         let saved = self.metadata.saved_clock().await?;
         let is_watched = self.group.stats().voters.len() == 1;
-        let last = self.last_reading.filter(|_| saved.seen_ms != 0);
+        let last = if saved.seen_ms == 0 {
+            None
+        } else {
+            self.last_reading
+        };
         let clock = if is_watched {
             clock::observe(saved, last, now_ms)
         } else {
@@ -142,8 +145,8 @@ impl Lifecycle {
         }
         engine::reach!("lifecycle-paused");
         Err(format!(
-            "nothing expires until {}, because this node's clock has jumped or the node was off for hours: if the clock is right, \
-             run `hamster tune --trust-clock`",
+            "nothing expires until {}, because this node's clock has jumped or the node was off \
+             for hours: if the clock is right, run `hamster tune --trust-clock`",
             s3::http::time::iso8601_string(clock.paused_until_ms)
         )
         .into())
@@ -156,23 +159,23 @@ impl Lifecycle {
         candidates: Vec<Candidate>,
         progress: &JobProgress,
     ) -> raft::Result<bool> {
-        let start = |(mut expire, size): Candidate| {
+        let mut tasks = Vec::new();
+        for (mut expire, size) in candidates {
             expire.marker_version_id = self.ids.next(expire.seen_ms, random_u128()).into();
             let metadata = self.metadata.clone();
-            spawn(async move {
-                (
-                    metadata.commit(CommandKind::Expire(Box::new(expire))).await,
-                    size,
-                )
-            })
-        };
+            tasks.push(spawn(async move {
+                let outcome = metadata.commit(CommandKind::Expire(Box::new(expire))).await;
+                (outcome, size)
+            }));
+        }
         let mut is_complete = true;
         let mut expired = BlobCount::default();
-        for task in candidates.into_iter().map(start).collect::<Vec<_>>() {
+        for task in tasks {
             let (outcome, size) = task.await.ok_or(raft::Error::OutcomeUnknown)?;
             match outcome? {
                 Outcome::Done => expired += BlobCount::one(size),
-                outcome => is_complete &= outcome != Outcome::ExpiryUnconfirmed,
+                Outcome::ExpiryUnconfirmed => is_complete = false,
+                _ => {}
             }
         }
         if expired.blobs > 0 {
@@ -193,14 +196,16 @@ impl Job for Lifecycle {
 
     async fn step(&mut self, progress: &Arc<JobProgress>) -> Result<Next, JobError> {
         if !self.group.is_leader() || self.metadata.generation() < TENANCY_GENERATION {
-            (self.passes, self.planned) = Default::default();
+            self.passes = VecDeque::new();
+            self.planned = None;
             return Ok(Next::Idle);
         }
         let now_ms = unix_ms();
         let began = now();
-        let inputs = (self.metadata.buckets_version(), now_ms / LIFECYCLE_DAY_MS);
+        let day = now_ms / LIFECYCLE_DAY_MS;
+        let inputs = (self.metadata.buckets_version(), day);
         if self.planned != Some(inputs) && began >= self.plan_after {
-            self.plan(inputs.1).await?;
+            self.plan(day).await?;
             self.planned = Some(inputs);
             self.plan_after = now() + JOB_POLL_INTERVAL.max(began.elapsed() * PAUSE_FACTOR);
         }
@@ -227,10 +232,10 @@ impl Job for Lifecycle {
         self.passes.pop_back();
         if pass.progress.after_key.is_some() {
             self.passes.push_back((bucket, pass, saved));
-        } else if pass.progress.day != inputs.1 {
+        } else if pass.progress.day != day {
             self.planned = None;
         }
-        // Clients keep at least half of the time.
+        // Pause for as long as the step took, to leave half of the time to clients.
         sleep(began.elapsed().min(JOB_POLL_INTERVAL)).await;
         Ok(Next::Continue)
     }

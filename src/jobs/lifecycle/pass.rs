@@ -98,20 +98,15 @@ impl Pass {
                             .abortion(&upload.key, clock.latest_ms(upload.created_ms))
                             .is_some_and(|(due_ms, _)| due_ms <= now_ms)
                     {
-                        let bucket = upload.bucket;
-                        let key = upload.key;
-                        let id = upload.upload_id;
-                        rounds[0].push((
-                            Expire {
-                                bucket,
-                                key,
-                                id,
-                                is_upload: true,
-                                seen_ms: now_ms,
-                                ..Expire::default()
-                            },
-                            0,
-                        ));
+                        let expire = Expire {
+                            bucket: upload.bucket,
+                            key: upload.key,
+                            id: upload.upload_id,
+                            is_upload: true,
+                            seen_ms: now_ms,
+                            ..Expire::default()
+                        };
+                        rounds[0].push((expire, 0));
                     }
                 }
                 match page.next {
@@ -125,30 +120,20 @@ impl Pass {
 
     /// The longest prefix of all enabled rules.
     fn common_prefix(&self) -> String {
-        let shared = |a: &'_ str, b: &'_ str| {
-            a.chars()
-                .zip(b.chars())
-                .take_while(|(a, b)| a == b)
-                .map(|(a, _)| a)
-                .collect()
-        };
         self.rules
             .enabled()
             .map(|rule| rule.key_prefix().to_owned())
-            .reduce(|a, b| shared(&a, &b))
+            .reduce(|a, b| shared_prefix(&a, &b))
             .unwrap_or_default()
     }
 
-    fn visit(
-        &mut self,
-        ListedVersion {
+    /// Adds a version to its key's chain, and to the candidates if it has expired.
+    fn visit(&mut self, listed: ListedVersion, now_ms: u64, rounds: &mut [Vec<Candidate>; 2]) {
+        let ListedVersion {
             key,
             version,
             is_latest,
-        }: ListedVersion,
-        now_ms: u64,
-        rounds: &mut [Vec<Candidate>; 2],
-    ) {
+        } = listed;
         if is_latest || self.chain.as_ref().is_some_and(|chain| chain.key != key) {
             rounds[1].extend(self.end_chain(now_ms));
         }
@@ -158,30 +143,37 @@ impl Pass {
             since_ms: 0,
             newer: 0,
         });
-        let position = match is_latest {
-            true => Position::Current { is_only: false },
-            false => Position::Noncurrent {
+        let position = if is_latest {
+            Position::Current { is_only: false }
+        } else {
+            Position::Noncurrent {
                 since_ms: chain.since_ms,
                 newer: chain.newer,
-            },
+            }
         };
         let lock = version.lock.unwrap_or_default();
-        let is_locked = !is_latest
-            && (lock.legal_hold == Some(true)
-                || lock.retention.is_some_and(|it| it.until_ms > now_ms));
-        let candidate = self
-            .candidate(&chain.key, &version, position, now_ms)
-            .filter(|_| !is_locked);
-        chain.since_ms = version.modified_ms;
-        chain.newer = chain
-            .newer
-            .saturating_add(u32::from(!is_latest && !version.is_delete_marker()));
-        chain.marker = if is_latest {
-            Some(version).filter(VersionRecord::is_delete_marker)
+        let is_retained = lock
+            .retention
+            .is_some_and(|retention| retention.until_ms > now_ms);
+        let is_locked = !is_latest && (lock.legal_hold == Some(true) || is_retained);
+        let candidate = if is_locked {
+            None
         } else {
-            chain.marker.filter(|_| candidate.is_some())
+            self.candidate(&chain.key, &version, position, now_ms)
         };
-        rounds[0].extend(candidate);
+        chain.since_ms = version.modified_ms;
+        if !is_latest && !version.is_delete_marker() {
+            chain.newer = chain.newer.saturating_add(1);
+        }
+        if is_latest {
+            chain.marker = version.is_delete_marker().then_some(version);
+        } else if candidate.is_none() {
+            // This version stays, so the delete marker must go on hiding it.
+            chain.marker = None;
+        }
+        if let Some(candidate) = candidate {
+            rounds[0].push(candidate);
+        }
         self.chain = Some(chain);
     }
 
@@ -201,9 +193,10 @@ impl Pass {
         position: Position,
         now_ms: u64,
     ) -> Option<Candidate> {
-        self.rules
-            .expiry(key, version, position)
-            .filter(|(due_ms, _)| *due_ms <= now_ms)?;
+        let (due_ms, _) = self.rules.expiry(key, version, position)?;
+        if due_ms > now_ms {
+            return None;
+        }
         let expire = Expire {
             bucket: self.bucket.clone(),
             key: key.to_owned(),
@@ -215,4 +208,13 @@ impl Pass {
         };
         Some((expire, version.size))
     }
+}
+
+/// Returns the longest prefix of both strings.
+fn shared_prefix(a: &str, b: &str) -> String {
+    a.chars()
+        .zip(b.chars())
+        .take_while(|(a, b)| a == b)
+        .map(|(a, _)| a)
+        .collect()
 }

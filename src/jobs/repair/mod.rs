@@ -39,11 +39,11 @@ const BYTES_PER_PERMIT: u64 = 512 << 10;
 pub struct Repair {
     shared: Rc<Shared>,
     permits: Semaphore,
-    /// Steps of the second rank need these too.
+    /// Minor steps (see [`Repair::is_minor`]) need these permits too.
     minor_permits: Semaphore,
-    /// The row at which each group goes on that was interrupted.
+    /// For each interrupted group, the row at which to resume.
     resume: BTreeMap<Group, Vec<u8>>,
-    /// The topology of `settled` and of the back-off.
+    /// The topology for which `settled` and the back-off are valid.
     topology: Option<Topology>,
     /// The groups in which this node has nothing to do.
     settled: BTreeSet<Group>,
@@ -53,7 +53,7 @@ pub struct Repair {
     is_announced: bool,
 }
 
-/// The carrying out of one plan.
+/// The progress of carrying out one plan.
 struct Round {
     topology: Topology,
     ends: Instant,
@@ -81,15 +81,14 @@ struct Shared {
 impl Repair {
     /// Creates the job.
     pub fn new(context: Context, keys: Arc<KeyRing>, limiter: Arc<RateLimiter>) -> Repair {
-        let (in_flight, failed, done) = Default::default();
         Repair {
             shared: Rc::new(Shared {
                 context,
                 keys,
                 limiter,
-                in_flight,
-                failed,
-                done,
+                in_flight: RefCell::default(),
+                failed: RefCell::default(),
+                done: RefCell::default(),
             }),
             permits: Semaphore::new(REPAIR_CONCURRENCY),
             minor_permits: Semaphore::new(REPAIR_CONCURRENCY.div_ceil(2)),
@@ -111,23 +110,22 @@ impl Repair {
         } = &self.shared.context;
         let mut steps = Vec::new();
         let mut groups = 0;
-        let plan = |group: Group, _| {
-            groups += 1;
-            if !self.settled.contains(&group) {
-                match topology
-                    .plan(&group)
-                    .filter(|step| step.node() == cluster.number())
-                {
-                    Some(step) => steps.push((group, step)),
-                    None => drop(self.settled.insert(group)),
-                }
-            }
-        };
         metadata
             .census()
             .for_each(
                 |partition| home_core(partition, bytes.cores()) == bytes.core(),
-                plan,
+                |group: Group, _| {
+                    groups += 1;
+                    if self.settled.contains(&group) {
+                        return;
+                    }
+                    match topology.plan(&group) {
+                        Some(step) if step.node() == cluster.number() => steps.push((group, step)),
+                        _ => {
+                            self.settled.insert(group);
+                        }
+                    }
+                },
             )
             .await;
         // Groups that no longer exist must not pile up. `steps` is still ordered by group.
@@ -137,9 +135,8 @@ impl Repair {
         self.shared
             .failed
             .borrow_mut()
-            .retain(|group, _| steps.binary_search_by(|(it, _)| it.cmp(group)).is_ok());
-        self.resume
-            .retain(|group, _| steps.binary_search_by(|(it, _)| it.cmp(group)).is_ok());
+            .retain(|group, _| has_step(&steps, group));
+        self.resume.retain(|group, _| has_step(&steps, group));
         // A blob with too few intact shards can rarely be repaired, and must not hold up the endangered ones.
         steps.sort_by_cached_key(|(_, step)| {
             (
@@ -158,7 +155,7 @@ impl Repair {
         steps
     }
 
-    /// Whether a step is of the second rank: it is optional, or writes to a drive that is slow or unstable.
+    /// Whether a step has low priority: it is optional, or writes to a slow or unstable drive.
     fn is_minor(&self, step: &Step) -> bool {
         let targets = match &step.action {
             Action::Move { to, .. } => std::slice::from_ref(to),
@@ -183,10 +180,8 @@ impl Repair {
         } else {
             None
         };
-        Some((
-            self.permits.acquire_within(weight, PLAN_LIFETIME).await?,
-            minor,
-        ))
+        let permit = self.permits.acquire_within(weight, PLAN_LIFETIME).await?;
+        Some((permit, minor))
     }
 
     /// Starts a task for each blob of a group, until the round is over.
@@ -197,24 +192,21 @@ impl Repair {
         step: Step,
     ) -> Result<(), JobError> {
         let shared = self.shared.clone();
-        let Shared {
-            context: Context {
-                metadata, cluster, ..
-            },
-            limiter,
-            in_flight,
-            ..
-        } = &*shared;
+        let Context {
+            metadata, cluster, ..
+        } = &shared.context;
+        let limiter = &shared.limiter;
+        let in_flight = &shared.in_flight;
         let is_minor = self.is_minor(&step);
         let mut start = self.resume.remove(&group);
         let planned = Rc::new((group, step));
         let mut checked = now();
         loop {
             let (blobs, next) = metadata.blobs_of(&planned.0, start).await?;
-            for (_, (row, blob)) in blobs
-                .into_iter()
-                .filter(|(entry, _)| !in_flight.borrow().contains(&entry.data_id))
-            {
+            for (entry, (row, blob)) in blobs {
+                if in_flight.borrow().contains(&entry.data_id) {
+                    continue;
+                }
                 if is_minor {
                     // Let the steps that were started join the limiter's queue, and start no more until it is served. A
                     // repair that comes up would have to wait behind all of them.
@@ -260,10 +252,8 @@ impl Repair {
     /// Logs the beginning and the end of a run of work.
     fn announce(&mut self, first: Option<&Step>) {
         let core = self.shared.context.bytes.core();
-        match (
-            std::mem::replace(&mut self.is_announced, first.is_some()),
-            first,
-        ) {
+        let was_announced = std::mem::replace(&mut self.is_announced, first.is_some());
+        match (was_announced, first) {
             (false, Some(step)) => {
                 tracing::info!(core, reason = step.reason.name(), "repair started")
             }
@@ -284,7 +274,6 @@ impl Job for Repair {
             metadata, cluster, ..
         } = self.shared.context.clone();
         // The profile is too small until the surviving members are back, and re-encoding to it would lose redundancy.
-        let is_awaited = |member: &Member| member.record.is_detached && member.record.is_counted();
         if metadata.settings().is_recovering && metadata.members().iter().any(is_awaited) {
             return Ok(Next::Idle);
         }
@@ -312,18 +301,13 @@ impl Job for Repair {
             is_over: false,
         };
         for (group, step) in steps {
-            if round.is_over
-                || round.has_started && (now() > round.ends || cluster.topology() != round.topology)
-            {
+            if round.is_over {
                 return Ok(Next::Continue);
             }
-            if self
-                .shared
-                .failed
-                .borrow()
-                .get(&group)
-                .is_none_or(|(_, retry_at)| *retry_at <= now())
-            {
+            if round.has_started && (now() > round.ends || cluster.topology() != round.topology) {
+                return Ok(Next::Continue);
+            }
+            if !self.shared.is_backing_off(&group) {
                 self.start_group(&mut round, group, step).await?;
             }
         }
@@ -335,7 +319,27 @@ impl Job for Repair {
     }
 }
 
+/// Whether a group is among the `steps`, which must be ordered by group.
+fn has_step(steps: &[(Group, Step)], group: &Group) -> bool {
+    steps
+        .binary_search_by(|(planned, _)| planned.cmp(group))
+        .is_ok()
+}
+
+/// Whether a recovered cluster still waits for this member to rejoin.
+fn is_awaited(member: &Member) -> bool {
+    member.record.is_detached && member.record.is_counted()
+}
+
 impl Shared {
+    /// Whether a blob of the group has failed, and it is too early to try again.
+    fn is_backing_off(&self, group: &Group) -> bool {
+        let failed = self.failed.borrow();
+        failed
+            .get(group)
+            .is_some_and(|(_, retry_at)| *retry_at > now())
+    }
+
     /// Takes a step for one blob, and records the result.
     async fn run(&self, group: &Group, step: &Step, (row, blob): ReferencedBlob) {
         let progress = self.context.registry.job(step.reason.name());
@@ -343,14 +347,14 @@ impl Shared {
         let size = blob.size;
         let _busy = progress.busy();
         let result = self.take(step, &row, blob.clone(), &progress).await;
-        if result.as_ref().is_ok_and(|is_committed| *is_committed) {
+        if matches!(result, Ok(true)) {
             progress.add(BlobCount::one(size));
             *self.done.borrow_mut() += BlobCount::one(size);
         } else if !self.has_left(group, &blob).await {
-            let cause = result.err().map_or(
-                "its record or the drives changed meanwhile".to_owned(),
-                |error| error.to_string(),
-            );
+            let cause = match result {
+                Ok(_) => "its record or the drives changed meanwhile".to_owned(),
+                Err(error) => error.to_string(),
+            };
             progress.fail(&format_args!(
                 "cannot write a new shard of {}: {cause}",
                 object_of(&row)
@@ -368,17 +372,14 @@ impl Shared {
     /// Whether a blob is known to have left its group, so that a failed step no longer matters.
     async fn has_left(&self, group: &Group, blob: &raft::state::record::BlobRecord) -> bool {
         let metadata = &self.context.metadata;
-        let find = async {
-            metadata.read_barrier().await?;
-            metadata
-                .find_blob(
-                    group.partition,
-                    engine::ids::DataId(blob.data_id.to_bytes()),
-                )
-                .await
-        };
-        find.await.is_ok_and(|found| {
-            found.is_none_or(|(_, current)| current.group().as_ref() != Some(group))
-        })
+        if metadata.read_barrier().await.is_err() {
+            return false;
+        }
+        let data_id = engine::ids::DataId(blob.data_id.to_bytes());
+        match metadata.find_blob(group.partition, data_id).await {
+            Ok(Some((_, current))) => current.group().as_ref() != Some(group),
+            Ok(None) => true,
+            Err(_) => false,
+        }
     }
 }

@@ -30,13 +30,11 @@ const REBALANCE_RESERVE_BYTES: u64 = 2 * RESERVE_BYTES;
 
 /// The stored size of one shard, bytes.
 fn shard_bytes(blob: &BlobRef, index: u8) -> u64 {
-    framed_len(
-        Layout {
-            profile: blob.profile,
-            size: blob.size,
-        }
-        .shard_payload(blob.shard_at(index)),
-    )
+    let layout = Layout {
+        profile: blob.profile,
+        size: blob.size,
+    };
+    framed_len(layout.shard_payload(blob.shard_at(index)))
 }
 
 /// Returns the bytes that are taken from the rate limiter before a step is started.
@@ -51,6 +49,11 @@ pub(super) fn charge_in_advance(action: &Action, blob_bytes: u64) -> Option<usiz
         Action::Reencode { .. } => Some(SMALL_BLOB_BYTES),
         Action::Move { .. } => None,
     }
+}
+
+/// Whether a shard of this size would cut into the space that rebalancing must leave free.
+fn is_almost_full(drive: &LocalDrive, shard_bytes: u64) -> bool {
+    drive.disk().unclaimed_bytes() < REBALANCE_RESERVE_BYTES + shard_bytes
 }
 
 /// Whether a detour rebuilds an unavailable shard, or leaves the group as safe as the plan would.
@@ -104,15 +107,15 @@ impl Shared {
         Ok(outcome == Outcome::Done)
     }
 
-    /// Has a new shard verified if its drive has just had many corrupt ones. A drive that corrupts everything is then named at once,
-    /// and not after the next scrub.
+    /// Queues a new shard for verification if its drive has recently returned many corrupt ones. A
+    /// drive that corrupts everything is then reported at once, and not after the next scrub.
     fn read_back_if_doubtful(&self, shard: UnconfirmedShard) {
         let drives = self.context.bytes.node_drives();
         let integrity = drives
             .get(shard.drive)
             .map(|drive| drive.disk.history().integrity());
         if matches!(integrity, Some(Integrity::Suspect | Integrity::Scarred)) {
-            // If the queue is full, the shards in it tell as much.
+            // A full queue drops the shard, but already holds enough to judge the drive.
             drives.suspects.add(shard);
         }
     }
@@ -178,9 +181,11 @@ impl Shared {
         } = &self.context;
         let drive = cluster.drive(to);
         let size = shard_bytes(&blob, index);
-        let is_almost_full =
-            |own: LocalDrive| own.disk().unclaimed_bytes() < REBALANCE_RESERVE_BYTES + size;
-        if reason == Reason::Rebalance && bytes.drive(to).is_some_and(is_almost_full) {
+        if reason == Reason::Rebalance
+            && bytes
+                .drive(to)
+                .is_some_and(|own| is_almost_full(&own, size))
+        {
             return Err(format!(
                 "{to} is almost full: lower its node's capacity with `hamster tune`"
             )
@@ -188,7 +193,8 @@ impl Shared {
         }
         if !self.has_room(to, size) {
             return Err(format!(
-                "{to} has no room for its {size} bytes, and no other drive may take them: add one, or delete objects"
+                "{to} has no room for its {size} bytes, and no other drive may take them: add \
+                 one, or delete objects"
             )
             .into());
         }
@@ -196,19 +202,12 @@ impl Shared {
         let holders = cluster.holders(old.shards());
         let counter = progress.clone();
         let on_read = Rc::new(move |bytes| counter.add_traffic(bytes as u64, 0));
-        let durable = rebuild_shard(
-            bytes,
-            &holders,
-            blob,
-            Target {
-                index,
-                drive,
-                stored_as,
-            },
-            &self.limiter,
-            on_read,
-        )
-        .await?;
+        let target = Target {
+            index,
+            drive,
+            stored_as,
+        };
+        let durable = rebuild_shard(bytes, &holders, blob, target, &self.limiter, on_read).await?;
         engine::reach!("shard-rebuilt");
         progress.add_traffic(0, size);
         Ok((durable, old.with_shard(index.into(), to, stored_as)))
@@ -229,7 +228,8 @@ impl Shared {
             ..
         } = &self.context;
         let _permit = bytes.copy_permit(blob.size).await;
-        let [reading, writing] = [(); 2].map(|()| bytes.budget().background_holder());
+        let reading = bytes.budget().background_holder();
+        let writing = bytes.budget().background_holder();
         // An encrypted blob stays encrypted with the same key. This node need not know the key, which may be a client's.
         let key = KeyResolver::new(&self.keys, None)
             .data_key(old)
@@ -280,20 +280,15 @@ impl Shared {
         }
         engine::reach!("blob-written-anew");
         let stored = durable.blob();
-        progress.add_traffic(
-            0,
-            (0..profile.shards() as u8)
-                .map(|index| shard_bytes(&stored, index))
-                .sum(),
-        );
-        let k = stored.profile.k.into();
-        let m = stored.profile.m.into();
-        let codec = stored.codec.into();
+        let written = (0..profile.shards() as u8)
+            .map(|index| shard_bytes(&stored, index))
+            .sum();
+        progress.add_traffic(0, written);
         let mut new = BlobRecord {
             data_id: data_id.0.into(),
-            k,
-            m,
-            codec,
+            k: stored.profile.k.into(),
+            m: stored.profile.m.into(),
+            codec: stored.codec.into(),
             ..old.clone()
         };
         new.set_drives(durable.drives());
