@@ -86,7 +86,7 @@ impl<R: Read> Read for Transfer<'_, R> {
         let is_too_short = count == 0 && self.left > 0 && !into.is_empty();
         if is_too_long || is_too_short {
             return Err(io::Error::other(
-                "the source has sent another length than it announced",
+                "the body's length differs from the source's Content-Length",
             ));
         }
         self.md5.update(&into[..count]);

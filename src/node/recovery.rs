@@ -332,8 +332,8 @@ impl<'a> Recovery<'a> {
                 .map(|member| member.record.name.as_str())
                 .collect();
             return Err(Error::refused(format!(
-                "this node is none of the backup's members ({}): give one's --data-dir, --drive \
-                 or --node",
+                "this node is not in the backup (members: {}); pass the --data-dir, a --drive or \
+                 the --node name of one of them",
                 names.join(", ")
             )));
         };
