@@ -15,7 +15,7 @@ use crate::cluster::tls::ClusterKeys;
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::health::{LastContacts, NodeHealth};
 use crate::jobs::access_keys::Roots;
-use crate::jobs::survey::Assessor;
+use crate::jobs::survey::RedundancyCalculator;
 use crate::latch::Latch;
 use crate::telemetry::metrics::StatsRegistry;
 use crate::telemetry::trace::Tracer;
@@ -81,7 +81,7 @@ pub struct Monitoring {
 #[derive(Clone)]
 pub struct RepairControls {
     /// Computes the redundancy of the stored blobs.
-    pub assessor: Assessor,
+    pub calculator: RedundancyCalculator,
     /// Holds the repair rate that is in effect on this node.
     pub limiter: Arc<RateLimiter>,
 }

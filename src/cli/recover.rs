@@ -11,7 +11,7 @@ use crate::cluster::position::Position;
 use crate::data_dir::{DataDir, user};
 use crate::error::{Error, Result};
 use crate::identity;
-use crate::node::recovery::{BackupFile, Recovery, Request, Source, Summary};
+use crate::node::recovery::{BackupFile, Recovery, RecoveryOptions, Source, Summary};
 use crate::text::counted;
 
 /// The flags of `recover`.
@@ -54,12 +54,12 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     let backup = flags.from.as_deref().map(BackupFile::open).transpose()?;
     user::become_owner(&flags.connection.data_dir, &flags.drive)?;
     let data = DataDir::lock(&flags.connection.data_dir)?;
-    let request = Request {
+    let options = RecoveryOptions {
         from: backup.as_ref(),
         drives: &flags.drive,
         node: flags.node.as_deref(),
     };
-    let recovery = Recovery::plan(&data, &request)?;
+    let recovery = Recovery::plan(&data, &options)?;
     for line in explain(&recovery) {
         print_line(out, format_args!("{line}"))?;
     }

@@ -75,7 +75,7 @@ fn directory(entries: &[Entry<'_>]) -> tempfile::TempDir {
 /// Starts without `--drive`. Returns the number of stores of the data directory.
 fn start(data: &DataDir, cores: u16) -> Result<u16> {
     data.check_format()?;
-    let request = drives::Request {
+    let request = drives::DriveOptions {
         node: b"node",
         cores,
         paths: &[],

@@ -44,10 +44,10 @@ pub struct DriveKeeper {
     /// Finds the drives.
     pub source: Arc<dyn DriveSource>,
     sizes: Sizes,
-    state: Rc<State>,
+    state: Rc<KeeperState>,
 }
 
-struct State {
+struct KeeperState {
     /// Held while a drive is being opened or released.
     changing: Semaphore,
     drives: RefCell<BTreeMap<u16, Absence>>,
@@ -79,7 +79,7 @@ impl DriveKeeper {
         let is_incomplete = context.metadata.generation() < SAFEGUARD_GENERATION
             && records.iter().any(|record| record.file_system != 0);
         let unreported = RefCell::new(is_incomplete.then_some(records));
-        let state = State {
+        let state = KeeperState {
             changing: Semaphore::new(1),
             drives: RefCell::default(),
             unreported,

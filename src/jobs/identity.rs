@@ -23,7 +23,7 @@ use crate::telemetry::metrics::JobProgress;
 const SAVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The job. It runs on core 0.
-pub struct IdentityUpkeep {
+pub struct IdentityUpdater {
     /// The core.
     pub context: Context,
     /// This node's part of the Raft group.
@@ -36,7 +36,7 @@ pub struct IdentityUpkeep {
     pub seen: Rc<RefCell<CaRecord>>,
 }
 
-impl IdentityUpkeep {
+impl IdentityUpdater {
     async fn update(
         &self,
         change: impl FnOnce(&Identity) -> crate::error::Result<Identity> + Send + 'static,
@@ -104,7 +104,7 @@ impl IdentityUpkeep {
     }
 }
 
-impl Job for IdentityUpkeep {
+impl Job for IdentityUpdater {
     const NAME: &'static str = "identity";
 
     async fn step(&mut self, _: &Arc<JobProgress>) -> Result<Next, JobError> {

@@ -26,12 +26,12 @@ use crate::telemetry::metrics::JobProgress;
 /// The inventory job.
 pub struct Inventory {
     context: Context,
-    drives: Vec<DriveState>,
+    drives: Vec<DriveInventory>,
     /// When the writers of undecided shards were last asked.
     asked: Instant,
 }
 
-struct DriveState {
+struct DriveInventory {
     drive: LocalDrive,
     /// When its last inventory began, and its count of orphan events then; `None` before the first.
     last: Option<(Instant, u64)>,
@@ -45,7 +45,7 @@ struct DriveState {
     retry_at: Instant,
 }
 
-impl DriveState {
+impl DriveInventory {
     fn works(&self) -> bool {
         self.drive.disk().fault().is_none() && !self.drive.shared().is_gone()
     }
@@ -150,7 +150,7 @@ impl Inventory {
             .retain(|state| current.iter().any(|drive| drive.is_same(&state.drive)));
         for drive in current {
             if !self.drives.iter().any(|state| state.drive.is_same(&drive)) {
-                self.drives.push(DriveState {
+                self.drives.push(DriveInventory {
                     drive,
                     last: None,
                     withholds_space: false,

@@ -19,15 +19,15 @@ type Assessments = BTreeMap<Group, Assessment>;
 
 /// Assesses the groups, and remembers the results for as long as the topology stays the same. Cheap to clone.
 #[derive(Clone)]
-pub struct Assessor {
+pub struct RedundancyCalculator {
     metadata: Metadata,
     known: Rc<RefCell<Option<(Topology, Assessments)>>>,
 }
 
-impl Assessor {
+impl RedundancyCalculator {
     /// Creates a calculator with an empty cache.
-    pub fn new(metadata: Metadata) -> Assessor {
-        Assessor {
+    pub fn new(metadata: Metadata) -> RedundancyCalculator {
+        RedundancyCalculator {
             metadata,
             known: Rc::default(),
         }
@@ -73,24 +73,24 @@ impl Assessor {
 }
 
 /// The job that publishes the redundancy.
-pub struct Survey {
+pub struct RedundancyPublisher {
     context: Context,
-    assessor: Assessor,
+    calculator: RedundancyCalculator,
     published: Option<(Topology, CensusVersions)>,
 }
 
-impl Survey {
+impl RedundancyPublisher {
     /// Creates the job.
-    pub fn new(context: Context, assessor: Assessor) -> Survey {
-        Survey {
+    pub fn new(context: Context, calculator: RedundancyCalculator) -> RedundancyPublisher {
+        RedundancyPublisher {
             context,
-            assessor,
+            calculator,
             published: None,
         }
     }
 }
 
-impl Job for Survey {
+impl Job for RedundancyPublisher {
     const NAME: &'static str = "survey";
 
     async fn step(&mut self, _: &Arc<JobProgress>) -> Result<Next, JobError> {
@@ -102,7 +102,7 @@ impl Job for Survey {
         } = &self.context;
         let inputs = (cluster.topology(), metadata.census().versions());
         if self.published.as_ref() != Some(&inputs) {
-            registry.publish_redundancy(self.assessor.assess(&inputs.0).await);
+            registry.publish_redundancy(self.calculator.assess(&inputs.0).await);
             self.published = Some(inputs);
         }
         Ok(Next::Idle)

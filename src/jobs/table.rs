@@ -13,15 +13,15 @@ use raft::state::record::CaRecord;
 use super::access_keys::{IssuerKeys, KeySecrets, Roots};
 use super::backup::Backup;
 use super::drives::DriveKeeper;
-use super::identity::IdentityUpkeep;
+use super::identity::IdentityUpdater;
 use super::inventory::Inventory;
 use super::key_rotation::KeyRotation;
 use super::lifecycle::Lifecycle;
 use super::orphan_gc::OrphanGc;
 use super::repair::Repair;
 use super::scrub::Scrub;
-use super::survey::{Assessor, Survey};
-use super::topology::Upkeep;
+use super::survey::{RedundancyCalculator, RedundancyPublisher};
+use super::topology::TopologyMaintenance;
 use super::usage::BucketUsage;
 use super::verify::Verify;
 use super::{Context, reclaim, start};
@@ -37,7 +37,7 @@ pub(crate) struct RaftCore {
     pub cluster_keys: Arc<ClusterKeys>,
     pub roots: Roots,
     pub dialler: Rc<Dialler>,
-    pub assessor: Assessor,
+    pub calculator: RedundancyCalculator,
     pub drive_keeper: DriveKeeper,
     /// The state of the CA's rotation that this node has last seen.
     pub ca: Rc<RefCell<CaRecord>>,
@@ -80,11 +80,17 @@ pub(crate) fn start_on_raft_core(context: &Context, core: RaftCore) {
     } = context;
     let group = core.group;
     // Computes the redundancy from the census.
-    start(registry, Survey::new(context.clone(), core.assessor));
+    start(
+        registry,
+        RedundancyPublisher::new(context.clone(), core.calculator),
+    );
     // Closes drives that are missing or removed, and takes back those that are mounted again.
     start(registry, core.drive_keeper);
     // On the leader: marks drives out and in, and ends `optimize` and the retirement of drives.
-    start(registry, Upkeep::new(context.clone(), group.clone()));
+    start(
+        registry,
+        TopologyMaintenance::new(context.clone(), group.clone()),
+    );
     // On the leader: rewraps data keys.
     start(
         registry,
@@ -106,7 +112,7 @@ pub(crate) fn start_on_raft_core(context: &Context, core: RaftCore) {
         );
     }
     // Takes this node through a rotation of the CA, and saves the list of members.
-    let identity = IdentityUpkeep {
+    let identity = IdentityUpdater {
         context: context.clone(),
         group,
         keys: core.cluster_keys,

@@ -17,7 +17,7 @@ use super::{Context, Job, JobError, Next};
 use crate::telemetry::metrics::JobProgress;
 
 /// The job. It runs on core 0, and works only while this node is the leader.
-pub struct Upkeep {
+pub struct TopologyMaintenance {
     context: Context,
     group: raft::Node,
     /// How long each drive has been faulty. These clocks also run while this node is a follower.
@@ -26,10 +26,10 @@ pub struct Upkeep {
     reclaimed: BTreeSet<u16>,
 }
 
-impl Upkeep {
+impl TopologyMaintenance {
     /// Creates the job.
-    pub fn new(context: Context, group: raft::Node) -> Upkeep {
-        Upkeep {
+    pub fn new(context: Context, group: raft::Node) -> TopologyMaintenance {
+        TopologyMaintenance {
             context,
             group,
             outages: BTreeMap::new(),
@@ -124,7 +124,7 @@ impl Upkeep {
     }
 }
 
-impl Job for Upkeep {
+impl Job for TopologyMaintenance {
     const NAME: &'static str = "upkeep";
 
     async fn step(&mut self, _: &Arc<JobProgress>) -> Result<Next, JobError> {

@@ -28,7 +28,7 @@ use crate::fatal;
 use crate::health::{NodeMonitor, NodeSetup, Stage};
 use crate::jobs::access_keys::Roots;
 use crate::jobs::drives::DriveKeeper;
-use crate::jobs::survey::Assessor;
+use crate::jobs::survey::RedundancyCalculator;
 use crate::jobs::{Context, table};
 use crate::latch::Latch;
 use crate::limits::REPORT_INTERVAL;
@@ -311,7 +311,7 @@ fn new_admin(
             last_contacts: Rc::default(),
         },
         repair: admin::RepairControls {
-            assessor: Assessor::new(context.metadata.clone()),
+            calculator: RedundancyCalculator::new(context.metadata.clone()),
             limiter: shared.repair_limiter.clone(),
         },
         drive_keeper: DriveKeeper::new(
@@ -332,7 +332,7 @@ fn raft_jobs(shared: &NodeContext, admin: &Admin) -> table::RaftCore {
         cluster_keys: admin.secrets.cluster_keys.clone(),
         roots: admin.secrets.roots.clone(),
         dialler: admin.peers.dialler(),
-        assessor: admin.repair.assessor.clone(),
+        calculator: admin.repair.calculator.clone(),
         drive_keeper: admin.drive_keeper.clone(),
         ca: admin.secrets.ca.clone(),
         keeps_backups: shared.plan.launch.keeps_backups,

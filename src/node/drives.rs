@@ -12,8 +12,8 @@ use raft::state::record::{DriveRecord, DriveState};
 
 use super::Plan;
 use crate::data_dir::drives::{
-    DRIVES_MAX, Drive, DriveNotes, DriveSource, Drives, FileSystem, FoundDrive, MARKER_FILE,
-    Origin, Request, device, device_and_free_bytes, with_deadline,
+    DRIVES_MAX, Drive, DriveNotes, DriveOptions, DriveSource, Drives, FileSystem, FoundDrive,
+    MARKER_FILE, Origin, device, device_and_free_bytes, with_deadline,
 };
 use crate::data_dir::{DataDir, files};
 use crate::error::{Error, Result};
@@ -65,7 +65,7 @@ pub(super) fn open(
         .collect();
     let paths = &plan.config.drives[..];
     let replaces = &plan.config.replaces_drives[..];
-    let drives = data.open_drives(Request {
+    let drives = data.open_drives(DriveOptions {
         node: &record.node,
         cores,
         paths,
@@ -182,14 +182,14 @@ impl HostDrives {
             drive.lock = None;
         }
         let paths = &[path.to_owned()];
-        let request = Request {
+        let options = DriveOptions {
             node: &self.node,
             cores: self.cores,
             paths,
             replaces: replaces.as_slice(),
             removed,
         };
-        let (drive, retired) = self.data.open_drive(request, in_use, origin)?;
+        let (drive, retired) = self.data.open_drive(options, in_use, origin)?;
         let has_served = drives.all.iter().any(|known| known.number == drive.number);
         let disk = DiskSpace::new(&drive.path);
         let is_only_copy = has_served && drives.all.len() == 1;

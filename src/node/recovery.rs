@@ -36,7 +36,7 @@ use crate::identity::{self, Identity, NodeRecord};
 use crate::jobs::backup;
 
 /// The operator's choices.
-pub struct Request<'a> {
+pub struct RecoveryOptions<'a> {
     /// The backup to restore; `None` for the node's own metadata.
     pub from: Option<&'a BackupFile>,
     /// The node's surviving drives, if its data directory is lost.
@@ -182,7 +182,7 @@ pub fn local_position(data: &DataDir) -> Result<Option<Position>> {
     checks::file_access(data.path())?;
     let recovery = Recovery::plan(
         data,
-        &Request {
+        &RecoveryOptions {
             from: None,
             drives: &[],
             node: None,
@@ -193,7 +193,7 @@ pub fn local_position(data: &DataDir) -> Result<Option<Position>> {
 
 impl<'a> Recovery<'a> {
     /// Reads the metadata, and checks that the recovery is possible.
-    pub fn plan(data: &'a DataDir, request: &Request<'a>) -> Result<Recovery<'a>> {
+    pub fn plan(data: &'a DataDir, options: &RecoveryOptions<'a>) -> Result<Recovery<'a>> {
         checks::choose_io(IoMode::Auto, 1)?;
         checks::file_access(data.path())?;
         let identity = if identity::exists(data.path()) {
@@ -203,7 +203,7 @@ impl<'a> Recovery<'a> {
         };
         let mut recovery = Recovery {
             data,
-            drives: request.drives,
+            drives: options.drives,
             node: identity
                 .as_ref()
                 .map(|identity| identity.record.clone())
@@ -216,14 +216,14 @@ impl<'a> Recovery<'a> {
                 revived: Vec::new(),
             },
             summary: Summary::default(),
-            own_position: if request.from.is_some() {
+            own_position: if options.from.is_some() {
                 local_position(data)?
             } else {
                 None
             },
         };
-        match request.from {
-            Some(file) => recovery.read_backup(file, request.node)?,
+        match options.from {
+            Some(file) => recovery.read_backup(file, options.node)?,
             None => recovery.read_local()?,
         }
         Ok(recovery)

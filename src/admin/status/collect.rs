@@ -89,7 +89,7 @@ async fn exact(admin: &Admin) -> Status {
     let current = current.filter(|topology| admin.is_current(topology));
     let mut topology = current.unwrap_or_else(|| admin.peers.cluster.topology());
     apply_reports(&mut topology, &reports);
-    let redundancy = admin.repair.assessor.assess(&topology).await;
+    let redundancy = admin.repair.calculator.assess(&topology).await;
     build(admin, &topology, &redundancy, Some(reports), is_current)
 }
 

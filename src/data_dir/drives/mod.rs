@@ -110,7 +110,7 @@ impl Known {
 
 /// The inputs of [`DataDir::open_drives`].
 #[derive(Clone, Copy)]
-pub struct Request<'a> {
+pub struct DriveOptions<'a> {
     /// This node's id.
     pub node: &'a [u8],
     /// The number of cores.
@@ -157,12 +157,12 @@ pub struct Drives {
 
 /// What the directories hold, and the locks of those that hold a drive of this node.
 #[derive(Default)]
-struct Survey {
+struct ExaminedDirs {
     findings: Vec<(String, Finding)>,
     opened: BTreeMap<String, Opened>,
 }
 
-impl Survey {
+impl ExaminedDirs {
     /// Sets the finding of a directory.
     fn note(&mut self, path: &str, found: std::result::Result<probe::Found, String>) {
         let finding = match found {
@@ -181,10 +181,10 @@ impl Survey {
     }
 
     /// Examines these directories, concurrently.
-    fn examine(&mut self, paths: &[String], record: &DrivesRecord, request: Request<'_>) {
-        let node = request.node.to_vec();
+    fn examine(&mut self, paths: &[String], record: &DrivesRecord, options: DriveOptions<'_>) {
+        let node = options.node.to_vec();
         let record = record.clone();
-        let removed = request.removed.to_vec();
+        let removed = options.removed.to_vec();
         let found = probe::for_each(paths.iter().map(PathBuf::from).collect(), move |path| {
             probe::examine(path, &node, |number| {
                 if !record.is_unclaimed(number, path) {
@@ -233,11 +233,11 @@ impl DataDir {
     /// # Errors
     /// The flags contradict each other or leave no drive, the data directory is older than a drive, or the file `drives`
     /// cannot be read or written.
-    pub fn open_drives(&self, request: Request<'_>) -> Result<Drives> {
+    pub fn open_drives(&self, options: DriveOptions<'_>) -> Result<Drives> {
         let old = self.read_drives()?.unwrap_or_default();
-        let (given, names_data_dir) = self.given_paths(request.paths)?;
-        let replaces: Vec<u32> = request.replaces.iter().copied().map(u32::from).collect();
-        let removed = request.removed;
+        let (given, names_data_dir) = self.given_paths(options.paths)?;
+        let replaces: Vec<u32> = options.replaces.iter().copied().map(u32::from).collect();
+        let removed = options.removed;
         let creates_in = &self.places_for_new_directories();
         let wishes = Wishes {
             given: &given,
@@ -247,14 +247,14 @@ impl DataDir {
             origin: Origin::Flag,
             creates_in,
         };
-        let mut survey = Survey::default();
-        survey.examine(&paths_to_examine(&old, wishes), &old, request);
-        let mut matching = survey.match_with(&old, wishes, request.node)?;
-        let probe_count = self.begin_count(&mut matching, &survey)?;
+        let mut examined = ExaminedDirs::default();
+        examined.examine(&paths_to_examine(&old, wishes), &old, options);
+        let mut matching = examined.match_with(&old, wishes, options.node)?;
+        let probe_count = self.begin_count(&mut matching, &examined)?;
         let mut all = Vec::new();
         for at in 0..matching.record.drives.len() {
             if !removed.contains(&matching.record.drives[at].number) {
-                all.push(self.describe(&mut matching, at, &mut survey, request)?);
+                all.push(self.describe(&mut matching, at, &mut examined, options)?);
             }
         }
         let Matching {
@@ -281,7 +281,7 @@ impl DataDir {
         })
     }
 
-    /// Opens one more directory while the node runs, and records the result. The directory is the only one of `request.paths`, and
+    /// Opens one more directory while the node runs, and records the result. The directory is the only one of `options.paths`, and
     /// is empty or holds a drive that is missing. The drives `in_use` are not examined. Returns the drive, and the numbers of all
     /// that are retired.
     ///
@@ -289,12 +289,12 @@ impl DataDir {
     /// The directory cannot be used for that. The record is then unchanged.
     pub fn open_drive(
         &self,
-        request: Request<'_>,
+        options: DriveOptions<'_>,
         in_use: &[u16],
         origin: Origin,
     ) -> Result<(Drive, Vec<u32>)> {
         let mut old = self.read_drives()?.unwrap_or_default();
-        let (given, _) = self.given_paths(request.paths)?;
+        let (given, _) = self.given_paths(options.paths)?;
         let [path] = &given[..] else {
             return Err(Error::usage(
                 "the data directory becomes a drive only by a restart with a --drive that names it",
@@ -312,8 +312,8 @@ impl DataDir {
         }
         // The operator has named the path, so the drive that was removed from it does not hold it any more.
         old.vacated.retain(|vacated| vacated != path);
-        let replaces: Vec<u32> = request.replaces.iter().copied().map(u32::from).collect();
-        let removed = request.removed;
+        let replaces: Vec<u32> = options.replaces.iter().copied().map(u32::from).collect();
+        let removed = options.removed;
         let wishes = Wishes {
             given: &given,
             names_data_dir: false,
@@ -322,9 +322,9 @@ impl DataDir {
             origin,
             creates_in: &[],
         };
-        let mut survey = Survey::default();
+        let mut examined = ExaminedDirs::default();
         for known in old.open_directories(in_use) {
-            survey.findings.push((
+            examined.findings.push((
                 known.path.clone(),
                 Finding::Own {
                     number: known.number,
@@ -332,8 +332,8 @@ impl DataDir {
                 },
             ));
         }
-        survey.examine(&given, &old, request);
-        let mut matching = survey.match_with(&old, wishes, request.node)?;
+        examined.examine(&given, &old, options);
+        let mut matching = examined.match_with(&old, wishes, options.node)?;
         let mut here = matching.record.drives.iter().zip(&matching.whereabouts);
         let found = here.rposition(|(known, whereabouts)| {
             known.path == *path && *whereabouts != Whereabouts::Unmatched
@@ -352,8 +352,12 @@ impl DataDir {
                 return Err(Error::refused(sentence));
             }
         };
-        self.check_age(&mut matching, &survey, probe::read_probe_count(&self.path))?;
-        let drive = self.describe(&mut matching, at, &mut survey, request)?;
+        self.check_age(
+            &mut matching,
+            &examined,
+            probe::read_probe_count(&self.path),
+        )?;
+        let drive = self.describe(&mut matching, at, &mut examined, options)?;
         let record = matching.record;
         self.write_drives(&record)?;
         let retired = record.drives.iter().filter(|known| known.is_retired);
@@ -389,7 +393,7 @@ impl DataDir {
     }
 
     /// Returns the probe count from which a start goes on, and records it for the drives that are missing.
-    fn begin_count(&self, matching: &mut Matching, survey: &Survey) -> Result<u64> {
+    fn begin_count(&self, matching: &mut Matching, examined: &ExaminedDirs) -> Result<u64> {
         let own = probe::read_probe_count(&self.path);
         if own.is_none() {
             // `recover` removes the probe file, so that newer drives are accepted.
@@ -397,8 +401,8 @@ impl DataDir {
                 known.missing_at_count = None;
             }
         }
-        self.check_age(matching, survey, own)?;
-        let newest = survey
+        self.check_age(matching, examined, own)?;
+        let newest = examined
             .opened
             .values()
             .filter_map(|opened| opened.probe_count)
@@ -415,12 +419,17 @@ impl DataDir {
 
     /// Refuses a data directory that is older than a drive, because orphan collection would delete the shards that its
     /// metadata does not name. `own` is the data directory's probe count.
-    fn check_age(&self, matching: &mut Matching, survey: &Survey, own: Option<u64>) -> Result<()> {
+    fn check_age(
+        &self,
+        matching: &mut Matching,
+        examined: &ExaminedDirs,
+        own: Option<u64>,
+    ) -> Result<()> {
         for (known, whereabouts) in matching.record.drives.iter_mut().zip(&matching.whereabouts) {
             if *whereabouts != Whereabouts::Present {
                 continue;
             }
-            let Some(opened) = survey.opened.get(&known.path) else {
+            let Some(opened) = examined.opened.get(&known.path) else {
                 continue;
             };
             let highest = known.missing_at_count.take().or(own);
@@ -446,14 +455,14 @@ impl DataDir {
         &self,
         matching: &mut Matching,
         at: usize,
-        survey: &mut Survey,
-        request: Request<'_>,
+        examined: &mut ExaminedDirs,
+        options: DriveOptions<'_>,
     ) -> Result<Drive> {
         let staying = matching
             .record
             .drives
             .iter()
-            .filter(|known| !request.removed.contains(&known.number) && !known.is_retired)
+            .filter(|known| !options.removed.contains(&known.number) && !known.is_retired)
             .count()
             .max(1);
         let known = &mut matching.record.drives[at];
@@ -469,7 +478,7 @@ impl DataDir {
             })
             .map_err(Error::refused)?;
             let existing = stores.last().map(|last| *last as u32 + 1);
-            known.stores = existing.unwrap_or(u32::from(request.cores).div_ceil(staying as u32));
+            known.stores = existing.unwrap_or(u32::from(options.cores).div_ceil(staying as u32));
         }
         let mut lock = None;
         let measured = match &matching.whereabouts[at] {
@@ -477,7 +486,7 @@ impl DataDir {
             Whereabouts::Unmatched if known.is_unclaimed() => Err(unclaimed_cause(&path)),
             Whereabouts::Unmatched => Err("another drive is at its path".to_owned()),
             Whereabouts::Missing(cause) => Err(cause.clone()),
-            Whereabouts::Present => match survey.opened.remove(&known.path) {
+            Whereabouts::Present => match examined.opened.remove(&known.path) {
                 Some(opened) => {
                     lock = Some(opened.lock);
                     Ok((opened.size, opened.device))
@@ -486,7 +495,7 @@ impl DataDir {
             },
         };
         let marker = Marker {
-            node: request.node.to_vec(),
+            node: options.node.to_vec(),
             number: known.number,
             nonce: known.nonce,
         };

@@ -57,7 +57,7 @@ impl Machine {
             removed,
             ..
         } = self;
-        self.data.open_drives(Request {
+        self.data.open_drives(DriveOptions {
             node,
             cores: *cores,
             paths: &paths,
@@ -104,7 +104,7 @@ impl Machine {
             removed,
             ..
         } = self;
-        let request = Request {
+        let request = DriveOptions {
             node,
             cores: *cores,
             paths: &[self.path(name)],

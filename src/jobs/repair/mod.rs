@@ -37,7 +37,7 @@ const BYTES_PER_PERMIT: u64 = 512 << 10;
 
 /// The repair job of one core.
 pub struct Repair {
-    shared: Rc<Shared>,
+    repairer: Rc<Repairer>,
     permits: Semaphore,
     /// Minor steps (see [`Repair::is_minor`]) need these permits too.
     minor_permits: Semaphore,
@@ -63,8 +63,8 @@ struct Round {
     is_over: bool,
 }
 
-/// The state that the job shares with its tasks.
-struct Shared {
+/// Takes the steps for single blobs. The job shares it with its tasks.
+struct Repairer {
     context: Context,
     /// The master keys of this node.
     keys: Arc<KeyRing>,
@@ -82,7 +82,7 @@ impl Repair {
     /// Creates the job.
     pub fn new(context: Context, keys: Arc<KeyRing>, limiter: Arc<RateLimiter>) -> Repair {
         Repair {
-            shared: Rc::new(Shared {
+            repairer: Rc::new(Repairer {
                 context,
                 keys,
                 limiter,
@@ -107,7 +107,7 @@ impl Repair {
             bytes,
             cluster,
             ..
-        } = &self.shared.context;
+        } = &self.repairer.context;
         let mut steps = Vec::new();
         let mut groups = 0;
         metadata
@@ -132,7 +132,7 @@ impl Repair {
         if self.settled.len() > 2 * groups {
             self.settled.clear();
         }
-        self.shared
+        self.repairer
             .failed
             .borrow_mut()
             .retain(|group, _| has_step(&steps, group));
@@ -163,7 +163,7 @@ impl Repair {
         };
         let mut statuses = targets
             .iter()
-            .filter_map(|drive| self.shared.context.cluster.drive_status(*drive));
+            .filter_map(|drive| self.repairer.context.cluster.drive_status(*drive));
         step.reason != Reason::Repair || statuses.any(|status| status.is_limping())
     }
 
@@ -191,12 +191,12 @@ impl Repair {
         group: Group,
         step: Step,
     ) -> Result<(), JobError> {
-        let shared = self.shared.clone();
+        let repairer = self.repairer.clone();
         let Context {
             metadata, cluster, ..
-        } = &shared.context;
-        let limiter = &shared.limiter;
-        let in_flight = &shared.in_flight;
+        } = &repairer.context;
+        let limiter = &repairer.limiter;
+        let in_flight = &repairer.in_flight;
         let is_minor = self.is_minor(&step);
         let mut start = self.resume.remove(&group);
         let planned = Rc::new((group, step));
@@ -236,10 +236,10 @@ impl Repair {
                     return Ok(());
                 }
                 in_flight.borrow_mut().insert(blob.data_id);
-                let shared = self.shared.clone();
+                let repairer = self.repairer.clone();
                 let planned = planned.clone();
                 spawn(async move {
-                    shared.run(&planned.0, &planned.1, (row, blob)).await;
+                    repairer.run(&planned.0, &planned.1, (row, blob)).await;
                     drop(permits);
                 });
                 round.has_started = true;
@@ -251,14 +251,14 @@ impl Repair {
 
     /// Logs the beginning and the end of a run of work.
     fn announce(&mut self, first: Option<&Step>) {
-        let core = self.shared.context.bytes.core();
+        let core = self.repairer.context.bytes.core();
         let was_announced = std::mem::replace(&mut self.is_announced, first.is_some());
         match (was_announced, first) {
             (false, Some(step)) => {
                 tracing::info!(core, reason = step.reason.name(), "repair started")
             }
             (true, None) => {
-                let BlobCount { blobs, bytes } = self.shared.done.take();
+                let BlobCount { blobs, bytes } = self.repairer.done.take();
                 tracing::info!(core, blobs, bytes, "repair finished");
             }
             _ => {}
@@ -272,7 +272,7 @@ impl Job for Repair {
     async fn step(&mut self, _: &Arc<JobProgress>) -> Result<Next, JobError> {
         let Context {
             metadata, cluster, ..
-        } = self.shared.context.clone();
+        } = self.repairer.context.clone();
         // The profile is too small until the surviving members are back, and re-encoding to it would lose redundancy.
         if metadata.settings().is_recovering && metadata.members().iter().any(is_awaited) {
             return Ok(Next::Idle);
@@ -283,7 +283,7 @@ impl Job for Repair {
             self.topology = Some(topology.clone());
             self.idle_at = None;
             self.settled.clear();
-            self.shared.failed.borrow_mut().clear();
+            self.repairer.failed.borrow_mut().clear();
         }
         if self.idle_at == Some(version) {
             return Ok(Next::Idle);
@@ -307,7 +307,7 @@ impl Job for Repair {
             if round.has_started && (now() > round.ends || cluster.topology() != round.topology) {
                 return Ok(Next::Continue);
             }
-            if !self.shared.is_backing_off(&group) {
+            if !self.repairer.is_backing_off(&group) {
                 self.start_group(&mut round, group, step).await?;
             }
         }
@@ -331,7 +331,7 @@ fn is_awaited(member: &Member) -> bool {
     member.record.is_detached && member.record.is_counted()
 }
 
-impl Shared {
+impl Repairer {
     /// Whether a blob of the group has failed, and it is too early to try again.
     fn is_backing_off(&self, group: &Group) -> bool {
         let failed = self.failed.borrow();

@@ -21,7 +21,7 @@ use raft::state::command::Outcome;
 use raft::state::record::BlobRecord;
 use s3::request::encryption::KeyResolver;
 
-use super::Shared;
+use super::Repairer;
 use crate::jobs::{Context, JobError, change_blob};
 use crate::telemetry::metrics::JobProgress;
 
@@ -70,7 +70,7 @@ fn is_safe_detour(topology: &Topology, group: &Group, planned: &Action, detour: 
         .is_as_safe((profile, &drives), (planned_profile, &planned_drives))
 }
 
-impl Shared {
+impl Repairer {
     /// Takes a step for the blob that `row` references. Returns whether the new record was committed.
     pub(super) async fn take(
         &self,
