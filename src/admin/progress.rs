@@ -17,6 +17,8 @@ use super::{Admin, needs_consent};
 use crate::cluster::RpcResult;
 use crate::health;
 use crate::health::report::{Count, Member, Status, by_name, eta_seconds};
+use crate::jobs::Job;
+use crate::jobs::scrub::Scrub;
 use crate::limits::REPAIR_BACKOFF_MAX;
 
 /// The state of a long operation. Numbers are frozen.
@@ -375,7 +377,7 @@ pub(super) async fn scrub(admin: &Admin, request: JobRequest) -> RpcResult<Scrub
     let job = status
         .jobs
         .iter()
-        .find(|job| job.name == "scrub")
+        .find(|job| job.name == Scrub::NAME)
         .cloned()
         .unwrap_or_default();
     let obstacle = job

@@ -8,6 +8,8 @@ use crate::health::Severity;
 use crate::health::report::{
     Core, Drive, DriveState, Encryption, Job, Member, MemberState, Status, json_name,
 };
+use crate::jobs::Job as _;
+use crate::jobs::repair::Repair;
 use crate::text::{bytes, counted, duration};
 
 const MEMBER_HEADS: [&str; 10] = [
@@ -79,7 +81,7 @@ fn has_problem(drive: &Drive) -> bool {
 /// Whether `status` lists the job: it is running, or has failed recently.
 fn is_notable(job: &Job) -> bool {
     // The planner runs whenever one of its jobs does, so its row would add nothing.
-    let is_working = job.running && job.name != "planner";
+    let is_working = job.running && job.name != Repair::NAME;
     is_working || job.error_within(RECENT_ERROR).is_some()
 }
 
