@@ -217,8 +217,8 @@ impl NodeMonitor {
         if self.setup.system_disk.room_bytes() < LEAST_ROOM_BYTES {
             warnings.push(Warning::DataDirFull);
         }
-        for reason in self.setup.drive_source.notes().skipped {
-            warnings.push(Warning::IgnoredDriveFlag(reason));
+        for flag in self.setup.drive_source.notes().skipped {
+            warnings.push(Warning::IgnoredDriveFlag(flag.to_string()));
         }
         for (fallback, advice) in Fallback::all_enabled() {
             warnings.push(Warning::Fallback { fallback, advice });

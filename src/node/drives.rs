@@ -197,10 +197,7 @@ impl HostDrives {
             disk.set_missing(cause);
         }
         let config = configure(&drive, disk);
-        let flag = format!("--drive {} ", drive.path.display());
-        drives
-            .skipped
-            .retain(|sentence| !sentence.starts_with(&flag));
+        drives.skipped.retain(|flag| !flag.is_for(&drive.path));
         drives.all.retain(|known| known.number != drive.number);
         drives.all.push(drive);
         for drive in &mut drives.all {

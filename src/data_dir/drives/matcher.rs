@@ -25,7 +25,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{DrivesRecord, Known};
+use super::{DrivesRecord, IgnoredFlag, Known};
 use crate::error::{Error, Result};
 
 /// What a directory holds.
@@ -96,8 +96,8 @@ pub struct Matching {
     pub record: DrivesRecord,
     /// For each drive on that record.
     pub whereabouts: Vec<Whereabouts>,
-    /// A sentence for each flag that has no effect.
-    pub skipped: Vec<String>,
+    /// The flags that have no effect.
+    pub skipped: Vec<IgnoredFlag>,
 }
 
 /// Returns the directories that must be examined. The remembered ones come first, so that a drive wins over its copy.
@@ -176,9 +176,10 @@ pub fn match_drives(
     matcher.retire_replaced();
     let matching = matcher.matching;
     if matching.record.drives.is_empty() {
+        let warnings: Vec<String> = matching.skipped.iter().map(ToString::to_string).collect();
         return Err(Error::refused(format!(
             "this node has no drive: {}",
-            matching.skipped.join("; ")
+            warnings.join("; ")
         )));
     }
     Ok(Decision::Matched(matching))
@@ -421,9 +422,10 @@ impl Matcher<'_> {
         match expected.filter(|at| !self.is_removed(*at)) {
             Some(at) => self.settle(at, path, Whereabouts::Missing(cause)),
             None if self.wishes.given.contains(path) => {
-                self.matching
-                    .skipped
-                    .push(format!("--drive {path} is not used: {cause}"));
+                self.matching.skipped.push(IgnoredFlag::Drive {
+                    path: path.clone(),
+                    cause,
+                });
             }
             None => {}
         }
@@ -449,8 +451,7 @@ impl Matcher<'_> {
         } else if is_named
             && last.is_some_and(|at| !self.is_replaced(at) && !self.drives()[at].is_retired)
         {
-            let sentence = "the data directory is not used as a drive: that drive was removed; leave out its flag";
-            self.matching.skipped.push(sentence.to_owned());
+            self.matching.skipped.push(IgnoredFlag::RemovedDataDir);
         } else if is_named
             || (has_no_other_flag && (0..self.drives().len()).all(|at| self.is_removed(at)))
         {
@@ -483,10 +484,9 @@ impl Matcher<'_> {
             let known = &mut self.matching.record.drives[at];
             known.is_retired = count < added;
             if !known.is_retired {
-                self.matching.skipped.push(format!(
-                    "--replaces-drive {} has no effect: no --drive names a new, empty directory",
-                    known.number
-                ));
+                self.matching
+                    .skipped
+                    .push(IgnoredFlag::ReplacesDrive(known.number));
             }
         }
     }

@@ -7,6 +7,7 @@
 mod adopt;
 pub mod device;
 mod history;
+mod ignored;
 mod matcher;
 mod probe;
 mod source;
@@ -18,6 +19,7 @@ use std::path::{Path, PathBuf};
 pub(super) use adopt::marker_owners;
 pub use adopt::{numbers, owner};
 pub use history::HistoryKeeper;
+pub use ignored::IgnoredFlag;
 pub use matcher::Origin;
 use matcher::{
     Decision, Finding, Matching, Whereabouts, Wishes, match_drives, paths_to_examine, removed_cause,
@@ -150,7 +152,7 @@ pub struct Drives {
     /// All drives that were not removed, including the missing ones.
     pub all: Vec<Drive>,
     /// The flags that are ignored. Missing drives are reported separately.
-    pub skipped: Vec<String>,
+    pub skipped: Vec<IgnoredFlag>,
     /// The [`engine::drives::probe_count`] from which the data directory goes on.
     pub probe_count: u64,
 }
@@ -346,10 +348,9 @@ impl DataDir {
                 return Err(Error::refused(format!("cannot use {path}: {cause}")));
             }
             (Some((at, _)), None) => at,
-            (_, sentence) => {
-                let sentence =
-                    sentence.map_or("", |sentence| sentence.trim_start_matches("--drive "));
-                return Err(Error::refused(sentence));
+            (_, ignored) => {
+                let message = ignored.map(IgnoredFlag::command_message);
+                return Err(Error::refused(message.unwrap_or_default()));
             }
         };
         self.check_age(

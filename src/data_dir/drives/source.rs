@@ -5,6 +5,7 @@ use std::path::Path;
 use engine::drives::DriveConfig;
 use raft::state::record::DriveRecord;
 
+use super::IgnoredFlag;
 use crate::error::{Error, Result};
 
 /// A drive that is ready to be opened by the cores.
@@ -31,8 +32,8 @@ pub struct FileSystem {
 pub struct DriveNotes {
     /// A sentence for each file system that several drives share.
     pub shared_file_systems: Vec<String>,
-    /// Warnings about ignored flags. Missing drives are reported separately.
-    pub skipped: Vec<String>,
+    /// The flags that are ignored. Missing drives are reported separately.
+    pub skipped: Vec<IgnoredFlag>,
 }
 
 /// Where a running node finds its drives. The simulator has its own implementation.

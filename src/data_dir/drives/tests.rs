@@ -149,7 +149,7 @@ impl Machine {
             .all
             .into_iter()
             .filter_map(|drive| drive.size.err())
-            .chain(drives.skipped)
+            .chain(drives.skipped.iter().map(ToString::to_string))
             .collect()
     }
 

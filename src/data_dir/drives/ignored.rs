@@ -1,0 +1,53 @@
+//! The flags for drives that a start ignores, and the warning for each.
+
+use std::fmt;
+use std::path::Path;
+
+/// A flag that has no effect. A `--drive` whose drive is missing is not one of them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum IgnoredFlag {
+    /// A `--drive` whose directory is not used.
+    Drive {
+        /// The absolute path of the directory.
+        path: String,
+        /// Why it is not used, as the end of a sentence.
+        cause: String,
+    },
+    /// A `--drive` that names the data directory, whose drive was removed.
+    RemovedDataDir,
+    /// A `--replaces-drive` with this number, for which there is no new drive.
+    ReplacesDrive(u32),
+}
+
+impl IgnoredFlag {
+    /// Whether this is an [`IgnoredFlag::Drive`] for this directory.
+    pub fn is_for(&self, directory: &Path) -> bool {
+        matches!(self, IgnoredFlag::Drive { path, .. } if Path::new(path) == directory)
+    }
+
+    /// Returns the message for an operator who has given the path to a command, and not as a flag.
+    pub(super) fn command_message(&self) -> String {
+        match self {
+            IgnoredFlag::Drive { path, cause } => format!("{path} is not used: {cause}"),
+            IgnoredFlag::RemovedDataDir | IgnoredFlag::ReplacesDrive(_) => self.to_string(),
+        }
+    }
+}
+
+impl fmt::Display for IgnoredFlag {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            IgnoredFlag::Drive { path, cause } => {
+                write!(out, "--drive {path} is not used: {cause}")
+            }
+            IgnoredFlag::RemovedDataDir => out.write_str(
+                "the data directory is not used as a drive: that drive was removed; leave out its \
+                 flag",
+            ),
+            IgnoredFlag::ReplacesDrive(number) => write!(
+                out,
+                "--replaces-drive {number} has no effect: no --drive names a new, empty directory"
+            ),
+        }
+    }
+}
