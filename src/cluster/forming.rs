@@ -48,7 +48,7 @@ enum Decision {
     /// Join with one of these tokens.
     Join(Vec<String>),
     Found,
-    /// Wait for this.
+    /// Wait, for what this text describes.
     Wait(String),
 }
 

@@ -30,7 +30,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The member whose place a new node takes.
 #[derive(Clone, Copy)]
 pub enum Replaces<'a> {
-    /// None.
+    /// The node is an additional member.
     Nobody,
     /// The member with this name, number or id. With `force`, even if data is lost.
     Member {
@@ -88,7 +88,8 @@ pub fn join(
                 call.replaces = Some(id.to_string());
                 name_taken = Some(error);
             }
-            // The id is left over from an earlier replacement. The first refusal names the current one.
+            // The id is left over from an earlier replacement. Report the first refusal, which
+            // names the current id.
             (Some(ErrorCode::NotFound), Replaces::FormerSelf { .. }) => {
                 return Err(refused(&token, &name_taken.unwrap_or(error)));
             }

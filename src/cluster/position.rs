@@ -64,7 +64,7 @@ impl Fork {
 pub struct Position {
     /// Its last entry.
     pub end: LogEntry,
-    /// Where it has left the history of the other survivors.
+    /// The recovery at which its history diverged from that of the other survivors.
     pub fork: Option<Fork>,
     /// Its latest recoveries, oldest first, without those before generation 8.
     pub recoveries: Vec<RecoveryRecord>,

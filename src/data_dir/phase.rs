@@ -86,7 +86,8 @@ impl Phase {
                 write_own_identity(&path).map_err(|error| files::cannot("write", &path, &error))?;
             }
         }
-        // The marker that counts goes last, so that a crash never uncovers an outdated one.
+        // Remove the marker with the highest precedence last, so that a crash never uncovers an
+        // outdated one.
         for name in MARKERS.into_iter().rev() {
             if Some(name) != marker {
                 files::remove(&data_dir.join(name))?;

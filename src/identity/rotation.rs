@@ -33,7 +33,8 @@ impl Identity {
             .trusted()
             .filter(|certificate| *certificate != new.certificate);
         if phase <= CaPhase::Trust {
-            // Only the issuer stays: any further CA is that of a round which was given up.
+            // Keep only the CA that issued this node's certificate. Any other is from an abandoned
+            // round.
             let ca_certificate = others.take(1).chain([&new.certificate[..]]).collect();
             return Ok(Identity {
                 ca_certificate,

@@ -130,7 +130,7 @@ pub struct Call<'a> {
     method: &'static str,
     target: String,
     headers: Vec<(String, String)>,
-    /// The most bytes of an object that it transfers.
+    /// The maximum number of object bytes that it transfers, which extends its time limit.
     bytes: u64,
 }
 

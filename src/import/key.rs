@@ -19,7 +19,7 @@ const BYPASS: &str = "x-amz-bypass-governance-retention";
 /// The properties of a version that can change after it was written.
 #[derive(Default, PartialEq, Eq)]
 pub(super) struct Attributes {
-    /// By key.
+    /// Sorted by key.
     pub(super) tags: Vec<Tag>,
     /// The mode, and the end in milliseconds since 1970.
     pub(super) retention: Option<(String, u64)>,
@@ -73,7 +73,7 @@ fn may_retry(failure: &Failure) -> bool {
 /// The results of one attempt at a key. Only those of the last attempt are reported.
 #[derive(Default)]
 pub(super) struct Attempt {
-    /// Each with the id of its version.
+    /// The severity, the version's id and the reason of each finding.
     pub(super) findings: Vec<(Severity, String, String)>,
     unchanged: usize,
 }

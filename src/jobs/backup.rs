@@ -1,7 +1,8 @@
 //! Writes a backup of the metadata to one of this node's drives at each backup interval, taking the drives in turn, and keeps
 //! the latest few. With them `hamster recover` can restore a cluster whose data directories are all lost.
 //!
-//! A backup names the shards where they were. So the job writes another as soon as a repair, a drain or a re-encoding has ended.
+//! A backup records where each shard was at that time, so the job writes another as soon as a
+//! repair, a drain or a re-encoding has ended.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -32,7 +33,7 @@ const DELAY: Duration = Duration::from_secs(60);
 const MOVES_DELAY: Duration = Duration::from_secs(10);
 /// A backup is outdated once one object in this many has new shards. Repairs of single shards must not displace older backups.
 const OBJECTS_PER_MOVE: u64 = 100;
-/// A backup may seem this far ahead of the clock, milliseconds.
+/// How far a backup's time may be ahead of the clock before it counts as wrong, milliseconds.
 const CLOCK_SKEW_MS: u64 = 600_000;
 /// The time limit of a small file operation.
 const FILE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -83,7 +84,7 @@ pub struct Backup {
     node: NodeRecord,
     /// When the job last looked at the drives.
     checked: Instant,
-    /// The time of the latest backup, if it was there then.
+    /// The time of the latest backup, as of that look or of this job's last write.
     latest_ms: Option<u64>,
     /// The census's count of moves before this job's latest backup.
     moves: u64,

@@ -25,7 +25,8 @@ use crate::telemetry::metrics::JobProgress;
 
 /// The time within which a directory must be examined and made a drive. Each of those steps has a shorter limit of its own.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(120);
-/// After this long, another thread looks into a directory that hangs.
+/// The time limit of checking whether a missing drive is mounted again. After it, a new thread
+/// tries.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// A removed drive is closed after this long, even if downloads still read the old copies of its shards.
 const PIN_TIMEOUT: Duration = Duration::from_secs(600);
@@ -55,12 +56,12 @@ struct KeeperState {
     unreported: RefCell<Option<Vec<DriveRecord>>>,
 }
 
-/// What is known of a drive that is or was missing, or is removed.
+/// The progress of closing or taking back a drive that is or was missing, or is removed.
 #[derive(Default)]
 struct Absence {
     /// Whether its files are closed, and its directory is unlocked.
     is_released: bool,
-    /// Whether a task looks for it.
+    /// Whether a task is checking if it is mounted again.
     is_sought: bool,
     /// The number of times that it was taken back recently, and the time of the last.
     returns: u32,

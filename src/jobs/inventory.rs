@@ -38,7 +38,7 @@ struct DriveInventory {
     withholds_space: bool,
     /// The shards that no record named, and whose writes may still have been in flight.
     undecided: BTreeSet<DataId>,
-    /// The last inventory has kept its orphans, because a recovery was not confirmed.
+    /// Whether the last inventory kept the orphans, because a recovery was not confirmed yet.
     keeps_orphans: bool,
     /// How often in a row its inventory has failed, and when to try again. Its failures hold up no other drive.
     failures: u32,
@@ -294,7 +294,8 @@ async fn mark_entries(
         };
         match (is_missing, shard.is_damaged) {
             (true, false) => suspects.push(suspect),
-            // Its file may have been put back. Reading it takes long, and the record already errs on the safe side.
+            // Its file may have been restored. Reading it is slow and the record errs on the safe
+            // side, so leave it to the verify job.
             (false, true) => {
                 drive.node_drives().suspects.add(suspect);
             }

@@ -108,13 +108,13 @@ fn schedule(record: &mut ScrubRecord, settings: &SettingsRecord) -> Partition {
         record.started_request = settings.scrub_request;
     }
     if is_requested(record) && settings.is_scrub_cancelled {
-        // The pass goes on from here at the continuous pace.
+        // Backdate the start, so that the pass continues from here at the continuous pace.
         let ahead_ms =
             interval_ms * u128::from(key::partition_in_index(&record.cursor)) / partitions;
         record.started_ms = unix_ms().saturating_sub(ahead_ms as u64);
         record.finished_request = record.started_request;
     }
-    // A pass that began by a clock that was ahead must not wait for that time.
+    // If the clock was ahead when the pass began, do not wait until that time comes.
     record.started_ms = if record.started_ms == 0 {
         unix_ms()
     } else {
@@ -185,7 +185,7 @@ impl Scrub {
         record.drive_cursors = cursors;
     }
 
-    /// Whether a drive has a fault that may soon be over.
+    /// Whether the pass should wait for a drive, because its fault is recent and may soon end.
     fn is_awaited(&mut self, drive: &LocalDrive) -> bool {
         if matches!(drive.disk().fault(), None | Some(DiskFault::Missing)) {
             self.faulty_since.remove(&drive.id());

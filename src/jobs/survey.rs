@@ -35,7 +35,7 @@ impl RedundancyCalculator {
 
     /// Returns the redundancy of all blobs in a topology, as far as this node has applied the log.
     pub async fn assess(&self, topology: &Topology) -> Redundancy {
-        // A concurrent call finds nothing here, and assesses all groups itself.
+        // The cache is taken out, so a concurrent call assesses all groups itself.
         let mut known = match self.known.take() {
             Some((cached_for, known)) if cached_for == *topology => known,
             _ => Assessments::new(),

@@ -22,7 +22,7 @@ pub struct TopologyMaintenance {
     group: raft::Node,
     /// How long each drive has been faulty. These clocks also run while this node is a follower.
     outages: BTreeMap<DriveId, OutageClock>,
-    /// The removed members that are known to be in no reclaim row.
+    /// The removed members that this job has already taken out of the reclaim queue.
     reclaimed: BTreeSet<u16>,
 }
 
@@ -37,7 +37,7 @@ impl TopologyMaintenance {
         }
     }
 
-    /// Returns the command that a drive needs.
+    /// Returns the change that a drive's record needs, if any.
     fn change_of(&mut self, id: DriveId, drive: &DriveRecord) -> Option<ChangeTopology> {
         let Context {
             metadata,

@@ -126,7 +126,8 @@ fn store_paths(path: &Path, stores: u16) -> impl Iterator<Item = PathBuf> {
     (0..stores.into()).map(move |store| core_dir(path, store))
 }
 
-/// Tells a drive's monitor what to expect.
+/// Tells a drive's monitor which marker and stores the drive must have, and returns the drive's
+/// configuration.
 fn configure(drive: &Drive, disk: Arc<DiskSpace>) -> DriveConfig {
     if let Some(marker) = &drive.marker {
         disk.expect_marker(MARKER_FILE, marker.clone());

@@ -56,11 +56,11 @@ pub struct Plan {
     pub keys: Arc<KeyRing>,
     /// How much of the machine each core may use.
     pub sizing: Sizing,
-    /// Where the node listens, and whom it admits.
+    /// The node's addresses, credentials and TLS settings.
     pub ports: Ports,
-    /// Where the node reports.
+    /// The node's metrics, health and access log.
     pub telemetry: Telemetry,
-    /// What the command that runs the node asks of it.
+    /// The settings that depend on the command that runs the node.
     pub launch: Launch,
     /// Opens when the node should shut down.
     pub shutdown: Latch,
@@ -76,7 +76,7 @@ pub struct Sizing {
     pub core_memory: engine::budget::CoreMemory,
 }
 
-/// Where a node listens, and whom it admits.
+/// A node's addresses, credentials and TLS settings.
 pub struct Ports {
     /// The listening addresses, with the ports that the system chose.
     pub addresses: Addresses,
@@ -88,7 +88,7 @@ pub struct Ports {
     pub gateway: Gateway,
 }
 
-/// Where a node reports.
+/// A node's metrics, health and access log.
 pub struct Telemetry {
     /// The registry in which cores publish their statistics.
     pub registry: Arc<StatsRegistry>,
@@ -98,7 +98,7 @@ pub struct Telemetry {
     pub access_log: Option<Logger>,
 }
 
-/// What `serve`, `quickstart` or the simulator asks of a node.
+/// The settings in which `serve`, `quickstart` and the simulator differ.
 pub struct Launch {
     /// The secret with which new nodes obtain a join token.
     pub cluster_secret: Option<ClusterSecret>,

@@ -52,7 +52,7 @@ pub fn open(
     })?;
     let data_dir = data.path().to_owned();
     let keys = keys.clone();
-    // A single node goes on, because it can still serve the other rows.
+    // A node without peers keeps running, because it can still serve the undamaged rows.
     let kv = kv.on_damage(Arc::new(move |damage: &raft::Error| {
         if keys.identity().record.has_peers() {
             let restart = Error::failed(format!(

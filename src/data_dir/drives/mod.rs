@@ -134,7 +134,7 @@ pub struct Drive {
     pub path: PathBuf,
     /// The number of its stores.
     pub stores: u16,
-    /// Whether the node has given it up for other drives.
+    /// Whether other drives replace it, so that its shards move away.
     pub is_retired: bool,
     /// The contents of its [`MARKER_FILE`]; `None` for the data directory.
     pub marker: Option<Vec<u8>>,
@@ -153,7 +153,7 @@ pub struct Drives {
     pub all: Vec<Drive>,
     /// The flags that are ignored. Missing drives are reported separately.
     pub skipped: Vec<IgnoredFlag>,
-    /// The [`engine::drives::probe_count`] from which the data directory goes on.
+    /// The data directory's initial [`engine::drives::probe_count`] for this run.
     pub probe_count: u64,
 }
 

@@ -27,7 +27,7 @@ pub struct FileSystem {
     pub holds_a_drive: bool,
 }
 
-/// What `status` says of a node's directories.
+/// The remarks on a node's drives that `status` shows.
 #[derive(Clone, Default)]
 pub struct DriveNotes {
     /// A sentence for each file system that several drives share.
@@ -94,7 +94,7 @@ pub trait DriveSource: Send + Sync {
         Vec::new()
     }
 
-    /// Lets go of the directory of a drive that is closed.
+    /// Unlocks the directory of a drive that is closed.
     fn release(&self, _number: u16, _is_removed: bool) {}
 
     /// Returns the notes. It does not block.

@@ -11,7 +11,7 @@ use raft::state::record::{
     Bytes16, ClockRecord, Lifecycle, LifecycleProgress, Position, VersionRecord,
 };
 
-/// A command without its marker's id, and the bytes that it frees.
+/// An expiry command, still without an id for its delete marker, and the bytes that it frees.
 pub(super) type Candidate = (Expire, u64);
 
 /// The position of a pass.
@@ -37,7 +37,7 @@ struct Chain {
     key: String,
     /// The newest version, if it is a delete marker and all older ones so far are candidates.
     marker: Option<VersionRecord>,
-    /// The position of the next version.
+    /// The fields of [`Position::Noncurrent`] for the next version.
     since_ms: u64,
     newer: u32,
 }

@@ -49,7 +49,7 @@ pub struct Repair {
     settled: BTreeSet<Group>,
     /// The version of the census in which all groups were settled.
     idle_at: Option<u64>,
-    /// Whether the log says that the job has started.
+    /// Whether "repair started" was logged, and "repair finished" was not yet.
     is_announced: bool,
 }
 
