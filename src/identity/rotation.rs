@@ -33,16 +33,21 @@ impl Identity {
             .trusted()
             .filter(|certificate| *certificate != new.certificate);
         if phase <= CaPhase::Trust {
-            // Only the issuer stays: any further CA is that of a round which was given up.
+            // Keep only the CA that issued this node's certificate. Any other is from an abandoned
+            // round.
             let ca_certificate = others.take(1).chain([&new.certificate[..]]).collect();
             return Ok(Identity {
                 ca_certificate,
                 ..self.with_next(new)
             });
         }
-        let others = others.filter(|_| phase == CaPhase::Reissue);
+        let mut ca_certificate = new.certificate.clone();
+        if phase == CaPhase::Reissue {
+            // Other members may still have certificates from the old CA.
+            ca_certificate.extend(others);
+        }
         Ok(Identity {
-            ca_certificate: [&new.certificate[..]].into_iter().chain(others).collect(),
+            ca_certificate,
             node_certificate: new.certify(self.record.node_id(), &self.key_pair()?)?,
             ca: Some(new.clone()),
             next_ca_key: None,

@@ -23,7 +23,7 @@ use crate::telemetry::metrics::JobProgress;
 const SAVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The job. It runs on core 0.
-pub struct IdentityUpkeep {
+pub struct IdentityUpdater {
     /// The core.
     pub context: Context,
     /// This node's part of the Raft group.
@@ -36,7 +36,7 @@ pub struct IdentityUpkeep {
     pub seen: Rc<RefCell<CaRecord>>,
 }
 
-impl IdentityUpkeep {
+impl IdentityUpdater {
     async fn update(
         &self,
         change: impl FnOnce(&Identity) -> crate::error::Result<Identity> + Send + 'static,
@@ -69,7 +69,7 @@ impl IdentityUpkeep {
             .await
     }
 
-    /// Returns the round's CA: with the key that this node has, or that another member gives it.
+    /// Returns the round's CA. If this node lacks its key, asks the other members for it.
     async fn obtain(&self, state: &CaRecord) -> Option<Ca> {
         if let Some(ca) = self.keys.identity().ca_of(&state.certificate) {
             return Some(ca);
@@ -79,10 +79,10 @@ impl IdentityUpkeep {
         } = &self.context;
         let request = encode(RpcKind::GetCaKey, &state.certificate);
         let members = metadata.members();
-        for member in members
-            .iter()
-            .filter(|it| it.number != cluster.number() && cluster.is_reachable(it.number))
-        {
+        for member in members.iter() {
+            if member.number == cluster.number() || !cluster.is_reachable(member.number) {
+                continue;
+            }
             let key = self
                 .dialler
                 .call(&member.record, &request, RpcKind::CaKey as u16)
@@ -104,7 +104,7 @@ impl IdentityUpkeep {
     }
 }
 
-impl Job for IdentityUpkeep {
+impl Job for IdentityUpdater {
     const NAME: &'static str = "identity";
 
     async fn step(&mut self, _: &Arc<JobProgress>) -> Result<Next, JobError> {
@@ -112,13 +112,13 @@ impl Job for IdentityUpkeep {
         let own = u32::from(self.context.cluster.number());
         let members = NodeRecord::roster(metadata.members().iter());
         if members != self.keys.identity().record.members {
-            let record = |old: &Identity| NodeRecord {
-                members,
-                ..old.record.clone()
-            };
             self.update(move |old| {
+                let record = NodeRecord {
+                    members,
+                    ..old.record.clone()
+                };
                 Ok(Identity {
-                    record: record(old),
+                    record,
                     ..old.clone()
                 })
             })

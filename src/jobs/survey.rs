@@ -19,15 +19,15 @@ type Assessments = BTreeMap<Group, Assessment>;
 
 /// Assesses the groups, and remembers the results for as long as the topology stays the same. Cheap to clone.
 #[derive(Clone)]
-pub struct Assessor {
+pub struct RedundancyCalculator {
     metadata: Metadata,
     known: Rc<RefCell<Option<(Topology, Assessments)>>>,
 }
 
-impl Assessor {
-    /// Creates an assessor that remembers nothing.
-    pub fn new(metadata: Metadata) -> Assessor {
-        Assessor {
+impl RedundancyCalculator {
+    /// Creates a calculator with an empty cache.
+    pub fn new(metadata: Metadata) -> RedundancyCalculator {
+        RedundancyCalculator {
             metadata,
             known: Rc::default(),
         }
@@ -35,52 +35,62 @@ impl Assessor {
 
     /// Returns the redundancy of all blobs in a topology, as far as this node has applied the log.
     pub async fn assess(&self, topology: &Topology) -> Redundancy {
-        // A concurrent call finds nothing here, and assesses all groups itself.
-        let mut known = self
-            .known
-            .take()
-            .filter(|(of, _)| of == topology)
-            .map(|(_, known)| known)
-            .unwrap_or_default();
+        // The cache is taken out, so a concurrent call assesses all groups itself.
+        let mut known = match self.known.take() {
+            Some((cached_for, known)) if cached_for == *topology => known,
+            _ => Assessments::new(),
+        };
         let healthy = Topology::healthy(topology.layout.clone());
         let mut redundancy = Redundancy::default();
         let mut groups = 0;
-        let add = |group: Group, count| {
-            let assessment = known.get(&group).copied().unwrap_or_else(|| {
-                *known
-                    .entry(group.clone())
-                    .or_insert(topology.assess(&healthy, &group))
-            });
-            redundancy.add(&group, count, assessment);
-            groups += 1;
-        };
-        self.metadata.census().for_each(|_| true, add).await;
+        self.metadata
+            .census()
+            .for_each(
+                |_| true,
+                |group: Group, count| {
+                    let assessment = match known.get(&group) {
+                        Some(assessment) => *assessment,
+                        None => {
+                            let assessment = topology.assess(&healthy, &group);
+                            known.insert(group.clone(), assessment);
+                            assessment
+                        }
+                    };
+                    redundancy.add(&group, count, assessment);
+                    groups += 1;
+                },
+            )
+            .await;
         // Groups that no longer exist must not pile up.
-        self.known
-            .replace((known.len() <= 2 * groups).then(|| (topology.clone(), known)));
+        let cache = if known.len() <= 2 * groups {
+            Some((topology.clone(), known))
+        } else {
+            None
+        };
+        self.known.replace(cache);
         redundancy
     }
 }
 
 /// The job that publishes the redundancy.
-pub struct Survey {
+pub struct RedundancyPublisher {
     context: Context,
-    assessor: Assessor,
+    calculator: RedundancyCalculator,
     published: Option<(Topology, CensusVersions)>,
 }
 
-impl Survey {
+impl RedundancyPublisher {
     /// Creates the job.
-    pub fn new(context: Context, assessor: Assessor) -> Survey {
-        Survey {
+    pub fn new(context: Context, calculator: RedundancyCalculator) -> RedundancyPublisher {
+        RedundancyPublisher {
             context,
-            assessor,
+            calculator,
             published: None,
         }
     }
 }
 
-impl Job for Survey {
+impl Job for RedundancyPublisher {
     const NAME: &'static str = "survey";
 
     async fn step(&mut self, _: &Arc<JobProgress>) -> Result<Next, JobError> {
@@ -92,7 +102,7 @@ impl Job for Survey {
         } = &self.context;
         let inputs = (cluster.topology(), metadata.census().versions());
         if self.published.as_ref() != Some(&inputs) {
-            registry.publish_redundancy(self.assessor.assess(&inputs.0).await);
+            registry.publish_redundancy(self.calculator.assess(&inputs.0).await);
             self.published = Some(inputs);
         }
         Ok(Next::Idle)

@@ -25,7 +25,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{DrivesRecord, Known};
+use super::{DrivesRecord, IgnoredFlag, Known};
 use crate::error::{Error, Result};
 
 /// What a directory holds.
@@ -96,8 +96,8 @@ pub struct Matching {
     pub record: DrivesRecord,
     /// For each drive on that record.
     pub whereabouts: Vec<Whereabouts>,
-    /// A sentence for each flag that has no effect.
-    pub skipped: Vec<String>,
+    /// The flags that have no effect.
+    pub skipped: Vec<IgnoredFlag>,
 }
 
 /// Returns the directories that must be examined. The remembered ones come first, so that a drive wins over its copy.
@@ -176,9 +176,10 @@ pub fn match_drives(
     matcher.retire_replaced();
     let matching = matcher.matching;
     if matching.record.drives.is_empty() {
+        let warnings: Vec<String> = matching.skipped.iter().map(ToString::to_string).collect();
         return Err(Error::refused(format!(
             "this node has no drive: {}",
-            matching.skipped.join("; ")
+            warnings.join("; ")
         )));
     }
     Ok(Decision::Matched(matching))
@@ -324,7 +325,8 @@ impl Matcher<'_> {
             .find(|number| **number > self.matching.record.last_number)
         {
             return Err(Error::usage(format!(
-                "--replaces-drive {number}: this node has no such drive; `hamster status` lists the drives"
+                "--replaces-drive {number}: this node has no such drive; `hamster status` lists \
+                 the drives"
             )));
         }
         self.check_replacements(others)?;
@@ -347,7 +349,7 @@ impl Matcher<'_> {
         if *finding == Finding::Absent && !may_create {
             return Err(Error::usage(format!(
                 "the drive {path} does not exist: check the path, and that its disk is mounted; \
-         then create the directory"
+                 then create the directory"
             )));
         }
         Ok(())
@@ -388,29 +390,31 @@ impl Matcher<'_> {
             }
             _ if self.is_vacant(path) => "this node has used all of its drive numbers".to_owned(),
             (_, Some(at)) if self.is_removed(at) => format!(
-                "drive {} was removed from there; leave out its flag, or for a new disk run `hamster drive add {path}`",
+                "drive {} was removed from there; leave out its flag, or for a new disk run \
+                 `hamster drive add {path}`",
                 self.drives()[at].number
             ),
             (_, Some(at)) if self.awaits_replacement(at) && self.new_paths > 0 => format!(
-                "its directory is empty or absent, and is not written because another --drive may be its \
- replacement: leave out its flag, or if the new disk is here, run \
- `hamster drive replace {} {path}`",
+                "its directory is empty or absent, and is not written because another --drive may \
+                 be its replacement: leave out its flag, or if the new disk is here, run `hamster \
+                 drive replace {} {path}`",
                 self.drives()[at].number
             ),
             (_, Some(at)) if self.drives()[at].is_retired => {
                 format!(
-                    "its directory is empty or absent, and another drive replaces it: leave out its flag, \
-                 or for a new disk run `hamster drive add {path}`"
+                    "its directory is empty or absent, and another drive replaces it: leave out \
+                     its flag, or for a new disk run `hamster drive add {path}`"
                 )
             }
             (_, Some(at)) => format!(
-                "its directory is empty or absent: mount the drive, or if this is a new disk, run `hamster drive replace {0} {path}`, \
-                 or restart with --replaces-drive {0}",
+                "its directory is empty or absent: mount the drive, or if this is a new disk, run \
+                 `hamster drive replace {0} {path}`, or restart with --replaces-drive {0}",
                 self.drives()[at].number
             ),
             (_, None) if self.matching.record.vacated.contains(path) => {
                 format!(
-                    "its drive has moved to another path; change the flag, or for a new disk run `hamster drive add {path}`"
+                    "its drive has moved to another path; change the flag, or for a new disk run \
+                     `hamster drive add {path}`"
                 )
             }
             (_, None) => return None,
@@ -418,9 +422,10 @@ impl Matcher<'_> {
         match expected.filter(|at| !self.is_removed(*at)) {
             Some(at) => self.settle(at, path, Whereabouts::Missing(cause)),
             None if self.wishes.given.contains(path) => {
-                self.matching
-                    .skipped
-                    .push(format!("--drive {path} is not used: {cause}"));
+                self.matching.skipped.push(IgnoredFlag::Drive {
+                    path: path.clone(),
+                    cause,
+                });
             }
             None => {}
         }
@@ -439,17 +444,16 @@ impl Matcher<'_> {
             let known = &mut self.matching.record.drives[at];
             known.is_default &= !is_named;
             known.is_retired = if known.is_default {
-                has_others || known.is_retired && !has_no_other_flag
+                has_others || (known.is_retired && !has_no_other_flag)
             } else {
                 known.is_retired && !is_named
             };
         } else if is_named
             && last.is_some_and(|at| !self.is_replaced(at) && !self.drives()[at].is_retired)
         {
-            let sentence = "the data directory is not used as a drive: that drive was removed; leave out its flag";
-            self.matching.skipped.push(sentence.to_owned());
+            self.matching.skipped.push(IgnoredFlag::RemovedDataDir);
         } else if is_named
-            || has_no_other_flag && (0..self.drives().len()).all(|at| self.is_removed(at))
+            || (has_no_other_flag && (0..self.drives().len()).all(|at| self.is_removed(at)))
         {
             let number = if last.is_some() {
                 self.matching.record.last_number + 1
@@ -480,10 +484,9 @@ impl Matcher<'_> {
             let known = &mut self.matching.record.drives[at];
             known.is_retired = count < added;
             if !known.is_retired {
-                self.matching.skipped.push(format!(
-                    "--replaces-drive {} has no effect: no --drive names a new, empty directory",
-                    known.number
-                ));
+                self.matching
+                    .skipped
+                    .push(IgnoredFlag::ReplacesDrive(known.number));
             }
         }
     }
@@ -492,7 +495,8 @@ impl Matcher<'_> {
 /// Says why a drive that was removed is not used.
 pub fn removed_cause(number: u32) -> String {
     format!(
-        "it holds a drive {number} that was removed or never taken into use; leave out its flag, or empty it to use it as a new drive"
+        "it holds a drive {number} that was removed or never taken into use; leave out its flag, \
+         or empty it to use it as a new drive"
     )
 }
 

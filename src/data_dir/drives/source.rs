@@ -5,6 +5,7 @@ use std::path::Path;
 use engine::drives::DriveConfig;
 use raft::state::record::DriveRecord;
 
+use super::IgnoredFlag;
 use crate::error::{Error, Result};
 
 /// A drive that is ready to be opened by the cores.
@@ -17,7 +18,8 @@ pub struct FoundDrive {
 
 /// The file system of a directory that may become a drive.
 pub struct FileSystem {
-    /// Names something else on it: a drive, the data directory or the root directory.
+    /// What else is on this file system, if anything: a drive, the data directory or the root
+    /// directory.
     pub sharer: Option<String>,
     /// Its free bytes.
     pub free_bytes: u64,
@@ -25,20 +27,21 @@ pub struct FileSystem {
     pub holds_a_drive: bool,
 }
 
-/// What `status` says of a node's directories.
+/// The remarks on a node's drives that `status` shows.
 #[derive(Clone, Default)]
 pub struct DriveNotes {
     /// A sentence for each file system that several drives share.
     pub shared_file_systems: Vec<String>,
-    /// A sentence for each `--drive` that is not used and is no missing drive either.
-    pub skipped: Vec<String>,
+    /// The flags that are ignored. Missing drives are reported separately.
+    pub skipped: Vec<IgnoredFlag>,
 }
 
-/// Where a running node finds its drives. The simulator has another than the host's file system.
+/// Where a running node finds its drives. The simulator has its own implementation.
 ///
 /// `in_use` has the numbers of the drives that are open, and `removed` those that the metadata shows as removed.
 pub trait DriveSource: Send + Sync {
-    /// Whether a missing drive is at its path again. It blocks for as long as that hangs, and holds up no other call.
+    /// Whether a missing drive is at its path again. The call blocks for as long as that path
+    /// hangs, but holds up no other call.
     fn is_mounted(&self, _old: &DriveConfig) -> bool {
         false
     }
@@ -91,7 +94,7 @@ pub trait DriveSource: Send + Sync {
         Vec::new()
     }
 
-    /// Lets go of the directory of a drive that is closed.
+    /// Unlocks the directory of a drive that is closed.
     fn release(&self, _number: u16, _is_removed: bool) {}
 
     /// Returns the notes. It does not block.

@@ -57,7 +57,7 @@ impl Machine {
             removed,
             ..
         } = self;
-        self.data.open_drives(Request {
+        self.data.open_drives(DriveOptions {
             node,
             cores: *cores,
             paths: &paths,
@@ -104,7 +104,7 @@ impl Machine {
             removed,
             ..
         } = self;
-        let request = Request {
+        let request = DriveOptions {
             node,
             cores: *cores,
             paths: &[self.path(name)],
@@ -149,7 +149,7 @@ impl Machine {
             .all
             .into_iter()
             .filter_map(|drive| drive.size.err())
-            .chain(drives.skipped)
+            .chain(drives.skipped.iter().map(ToString::to_string))
             .collect()
     }
 
