@@ -285,6 +285,14 @@ impl Matcher<'_> {
         !self.is_removed(at) && !self.drives()[at].is_retired
     }
 
+    /// Whether a later drive had this one's path. This one was then taken back, and a
+    /// `--replaces-drive` for it may have been left in.
+    fn has_had_a_successor(&self, at: usize) -> bool {
+        let path = &self.drives()[at].path;
+        (at + 1..self.before.drives.len())
+            .any(|later| self.before.drives[later].path == *path && !self.is_live(later))
+    }
+
     /// Computes [`Matcher::new_paths`], once the drives of this node have been recognised.
     ///
     /// A flag counts whatever its directory holds. If the new disk there cannot be used, the old
@@ -295,11 +303,14 @@ impl Matcher<'_> {
             .iter()
             .map(|(path, _)| *path)
             .filter(|path| self.wishes.given.contains(path));
-        added
+        let paths = added
             .map(|known| &known.path)
             .chain(unmatched)
-            .filter(|path| self.expected_at(path).is_none_or(|at| !self.is_live(at)))
-            .count()
+            .filter(|path| self.expected_at(path).is_none_or(|at| !self.is_live(at)));
+        let uses_data_dir = (0..self.drives().len())
+            .any(|at| self.drives()[at].path.is_empty() && self.is_live(at));
+        let adds_data_dir = self.wishes.names_data_dir && !uses_data_dir;
+        paths.count() + usize::from(adds_data_dir)
     }
 
     /// Whether an empty directory at this path becomes a new drive.
@@ -308,6 +319,9 @@ impl Matcher<'_> {
             // A `--replaces-drive` for such a drive has had its effect, and was left in.
             Some(at) if self.drives()[at].is_retired || self.is_removed(at) => {
                 self.wishes.origin == Origin::Command
+            }
+            Some(at) if self.has_had_a_successor(at) => {
+                self.is_replaced(at) && self.wishes.origin == Origin::Command
             }
             // The replacement is at the new path if there is one.
             Some(at) => self.is_replaced(at) && self.new_paths == 0,
@@ -394,6 +408,11 @@ impl Matcher<'_> {
                  `hamster drive add {path}`",
                 self.drives()[at].number
             ),
+            (_, Some(at)) if self.is_live(at) && self.has_had_a_successor(at) => format!(
+                "its directory is empty or absent: mount the drive, or if this is a new disk, run \
+ `hamster drive replace {} {path}`",
+                self.drives()[at].number
+            ),
             (_, Some(at)) if self.awaits_replacement(at) && self.new_paths > 0 => format!(
                 "its directory is empty or absent, and is not written because another --drive may \
                  be its replacement: leave out its flag, or if the new disk is here, run `hamster \
@@ -477,9 +496,16 @@ impl Matcher<'_> {
     /// Retires one replaced drive for each new one.
     fn retire_replaced(&mut self) {
         let added = self.drives().len() - self.before.drives.len();
-        let replaced: Vec<usize> = (0..self.before.drives.len())
+        let mut replaced: Vec<usize> = (0..self.before.drives.len())
             .filter(|at| self.awaits_replacement(*at))
             .collect();
+        // A new drive replaces the one whose path it has. The others are paired in order.
+        let new_drives = &self.drives()[self.before.drives.len()..];
+        replaced.sort_by_key(|at| {
+            new_drives
+                .iter()
+                .all(|new| new.path != self.drives()[*at].path)
+        });
         for (count, at) in replaced.into_iter().enumerate() {
             let known = &mut self.matching.record.drives[at];
             known.is_retired = count < added;

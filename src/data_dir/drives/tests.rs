@@ -340,7 +340,28 @@ fn a_drive_that_was_taken_back_has_its_path_again() {
     machine.remount("b", "replacement");
     assert!(machine.causes("a b").contains("mount the drive"));
     assert!(machine.add("b").is_err());
+    assert_eq!(machine.start("a b 2"), "1a 2b? !", "the flag was left in");
     assert_eq!(machine.files("b"), 0);
+}
+
+#[test]
+fn the_old_path_is_not_written_if_the_data_directory_is_the_replacement() {
+    let machine = Machine::with("a b");
+    machine.remount("b", "dead");
+    assert_eq!(machine.start("a b data 2"), "1a 2b?- 0data");
+    assert_eq!(machine.files("b"), 0);
+}
+
+#[test]
+fn a_new_drive_retires_the_one_whose_path_it_has() {
+    let machine = Machine::with("a b c");
+    machine.remount("b", "dead");
+    machine.remount("c", "also-dead");
+    fs::create_dir_all(machine.path("b")).unwrap();
+    fs::write(machine.path("b/stray"), "").unwrap();
+    assert_eq!(machine.start("a b c 2 3"), "1a 2b? 3c?- 4c !");
+    fs::remove_file(machine.path("b/stray")).unwrap();
+    assert_eq!(machine.start("a b c 2 3"), "1a 2b?- 3c?- 4c 5b");
 }
 
 /// Regression: the drive was unmounted after the node had seen it again, and before it was opened.
