@@ -218,6 +218,28 @@ impl Topology {
         target.is_some()
     }
 
+    /// Whether `detour` would leave a group less safe than `planned`, although the group can wait.
+    pub fn is_needless_risk(&self, group: &Group, planned: &Action, detour: &Action) -> bool {
+        let planner = Planner {
+            topology: self,
+            layout: &self.layout,
+            group,
+        };
+        let can_wait = match detour {
+            Action::Move { shard, .. } => planner.is_sound(*shard),
+            Action::Reencode { .. } => {
+                reencode_reason(&self.layout, group).is_none_or(|reason| reason != Reason::Repair)
+                    && planner.can_wait(Reason::Drain)
+            }
+        };
+        let (profile, drives) = detour.outcome(group);
+        let (planned_profile, planned_drives) = planned.outcome(group);
+        can_wait
+            && !self
+                .layout
+                .is_as_safe((profile, &drives), (planned_profile, &planned_drives))
+    }
+
     /// Returns the next step for a group; `None` if it needs nothing, or nothing can be done now.
     pub fn plan(&self, group: &Group) -> Option<Step> {
         let planner = Planner {

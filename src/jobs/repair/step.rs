@@ -13,8 +13,7 @@ use engine::frame::framed_len;
 use engine::hash::Plan;
 use engine::io::ALIGNMENT;
 use engine::limits::{RESERVE_BYTES, SMALL_BLOB_BYTES};
-use engine::placement::group::Group;
-use engine::placement::plan::{Action, Condition, Reason, Step, Topology};
+use engine::placement::plan::{Action, Condition, Reason, Step};
 use engine::placement::{DriveId, Profile};
 use engine::shard::{BlobRef, Durable, LocalDrive};
 use raft::state::command::Outcome;
@@ -54,20 +53,6 @@ pub(super) fn charge_in_advance(action: &Action, blob_bytes: u64) -> Option<usiz
 /// Whether a shard of this size would cut into the space that rebalancing must leave free.
 fn is_almost_full(drive: &LocalDrive, shard_bytes: u64) -> bool {
     drive.disk().unclaimed_bytes() < REBALANCE_RESERVE_BYTES + shard_bytes
-}
-
-/// Whether a detour rebuilds an unavailable shard, or leaves the group as safe as the plan would.
-fn is_safe_detour(topology: &Topology, group: &Group, planned: &Action, detour: &Action) -> bool {
-    if let Action::Move { shard, .. } = detour
-        && !topology.is_available(group.drives[*shard])
-    {
-        return true;
-    }
-    let (profile, drives) = detour.outcome(group);
-    let (planned_profile, planned_drives) = planned.outcome(group);
-    topology
-        .layout
-        .is_as_safe((profile, &drives), (planned_profile, &planned_drives))
 }
 
 impl Repairer {
@@ -158,7 +143,7 @@ impl Repairer {
             .filter(|other| other.reason <= Reason::Drain)?;
         // Until the upgrade is complete, the planner does not keep a drain from lowering the fault tolerance.
         if topology.layout.policy().is_legacy
-            && !is_safe_detour(&topology, &group, &step.action, &other.action)
+            && topology.is_needless_risk(&group, &step.action, &other.action)
         {
             return None;
         }
