@@ -587,6 +587,11 @@ fn the_bytes_of_an_authorised_write_are_frozen() {
     assert!(hex::encode(&bytes).ends_with("da02160a0e0a030a016e12001a030a016e20078a01030a0162"));
     assert_eq!(Command::decode(&bytes[..]).unwrap(), authorised);
     assert!(!command(CommandKind::Authorised(Box::default())).is_known());
+    let nested = Authorised {
+        authority: Authority::default(),
+        kind: authorised.kind,
+    };
+    assert!(!command(CommandKind::Authorised(Box::new(nested))).is_known());
 }
 
 /// prost lists the tags of a `oneof` twice. A kind that is missing from the second list would be

@@ -52,7 +52,9 @@ impl CommandSpec for Authorised {
     }
 
     fn is_known(&self) -> bool {
-        self.kind.as_ref().is_some_and(CommandKind::is_known)
+        self.kind
+            .as_ref()
+            .is_some_and(|write| write.is_s3_write() && write.is_known())
     }
 
     fn new_blob(&self) -> Option<&BlobRecord> {
