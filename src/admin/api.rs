@@ -320,12 +320,31 @@ async fn timed_out<O: Operation>(admin: &Admin, level: Level) -> RpcError {
 }
 
 /// Returns a request as the audit log shows it: in JSON, without the fields that are absent.
-fn audit_arguments(request: &impl Serialize) -> serde_json::Value {
-    let mut arguments = serde_json::to_value(request).unwrap_or_default();
-    if let Some(fields) = arguments.as_object_mut() {
-        fields.retain(|_, value| !value.is_null());
+///
+/// The shortest fields come first, so that a long one cannot push them past the log's limit. The
+/// text is ASCII, so that no character of a caller can end the line or reverse it on a terminal.
+fn audit_arguments(request: &impl Serialize) -> String {
+    let value = serde_json::to_value(request).unwrap_or_default();
+    let mut fields = Vec::new();
+    for (name, value) in value.as_object().into_iter().flatten() {
+        if !value.is_null() {
+            fields.push(escape_to_ascii(&format!("\"{name}\":{value}")));
+        }
     }
-    arguments
+    fields.sort_by_key(String::len);
+    format!("{{{}}}", fields.join(","))
+}
+
+/// Replaces each character of a JSON text that is not printable ASCII with its escape.
+fn escape_to_ascii(json: &str) -> String {
+    let mut escaped = String::new();
+    for unit in json.encode_utf16() {
+        match u8::try_from(unit) {
+            Ok(byte @ b' '..=b'~') => escaped.push(byte.into()),
+            _ => escaped.push_str(&format!("\\u{unit:04x}")),
+        }
+    }
+    escaped
 }
 
 async fn run<O: Operation>(
@@ -436,7 +455,7 @@ mod tests {
         };
         assert_eq!(
             audit_arguments(&import),
-            serde_json::json!({ "name": "app", "pair": { "access_key_id": "APPKEY" } })
+            r#"{"name":"app","pair":{"access_key_id":"APPKEY"}}"#
         );
         let start = JobRequest {
             action: JobAction::Start.into(),
@@ -444,7 +463,16 @@ mod tests {
         };
         assert_eq!(
             audit_arguments(&start),
-            serde_json::json!({ "action": "start", "confirmed": true })
+            r#"{"action":"start","confirmed":true}"#
+        );
+    }
+
+    #[test]
+    fn the_audit_log_escapes_hostile_characters_and_puts_long_fields_last() {
+        let request = serde_json::json!({ "a": "\u{85}\u{2028}\u{202e}\u{7f}\n", "z": 1 });
+        assert_eq!(
+            audit_arguments(&request),
+            r#"{"z":1,"a":"\u0085\u2028\u202e\u007f\n"}"#
         );
     }
 

@@ -78,7 +78,7 @@ fn call_failed(address: SocketAddr, error: io::Error) -> Error {
         (None, io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof) => {
             cannot_connect(address, error)
         }
-        (None, _) => Error::refused(format!("no response from the node at {address}:  {error}")),
+        (None, _) => Error::refused(format!("no response from the node at {address}: {error}")),
     }
 }
 
