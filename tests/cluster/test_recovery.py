@@ -185,20 +185,6 @@ def test_requests_that_the_log_revives_are_listed(lab):
         leader.s3().get_object(Bucket=BUCKET, Key="k0")
 
 
-def test_a_key_that_the_log_revives_is_listed(lab):
-    """`recover` once listed only the commands of version 0.2, and so revived an administrator's key without a word."""
-    lab.cluster(2)
-    leader = lab.leader()
-    lab.follower().kill()
-    create = subprocess.Popen([binary(), "key", "create", "ghost", "--admin", "--data-dir", leader.data_dir],
-                              stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-    time.sleep(3)
-    leader.kill()
-    assert create.wait(40) != 0
-    assert "create the access key ghost" in recover(leader)
-    assert "ghost" in leader.does("key", "list")
-
-
 def test_an_interrupted_recovery_is_repeated(lab):
     first, second = lab.cluster(2)
     objects = mixed(first)

@@ -621,3 +621,45 @@ fn every_kind_decodes_and_exactly_the_s3_writes_can_be_authorised() {
         );
     }
 }
+
+/// Regression: `hamster recover` listed only the commands of version 0.2, and so revived the creation
+/// of an administrator's key without a word.
+#[test]
+fn the_requests_of_an_operator_are_described_and_housekeeping_is_not() {
+    let create = ChangeKey {
+        name: "ghost".into(),
+        old: None,
+        new: Some(Default::default()),
+    };
+    let revoke = ChangeKey {
+        new: None,
+        ..create.clone()
+    };
+    let count = ChangeUsage {
+        bucket: "b".into(),
+        initial: Some(Default::default()),
+        ..ChangeUsage::default()
+    };
+    let quota = ChangeUsage {
+        bucket: "b".into(),
+        quota_bytes: Some(1),
+        ..ChangeUsage::default()
+    };
+    for (kind, description) in [
+        (
+            CommandKind::ChangeKey(Box::new(create)),
+            Some("create the access key ghost"),
+        ),
+        (
+            CommandKind::ChangeKey(Box::new(revoke)),
+            Some("revoke the access key ghost"),
+        ),
+        (
+            CommandKind::ChangeUsage(quota),
+            Some("change the quota of the bucket b"),
+        ),
+        (CommandKind::ChangeUsage(count), None),
+    ] {
+        assert_eq!(kind.describe().as_deref(), description);
+    }
+}
