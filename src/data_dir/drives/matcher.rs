@@ -21,7 +21,7 @@
 //! | V14 | as V8, but it has stores and the record was rebuilt   | it is newer than the backup      | skip it until it is claimed; nothing is written    |
 //! | V15 | as V2 or V5, but the directory does not exist         | a typing error, or no mount      | refuse, unless it is in or beside the data directory |
 //! | V16 | as V2, but a drive has moved from there to elsewhere  | its flag was left in             | skip it                                            |
-//! | V17 | as V5, but another flag may be the replacement        | the old mount point is bare      | the drive is missing; nothing is written           |
+//! | V17 | as V5, but the flag is old, or another may be meant   | the old mount point is bare      | the drive is missing; nothing is written           |
 
 use std::path::{Path, PathBuf};
 
@@ -174,6 +174,7 @@ pub fn match_drives(
     }
     matcher.match_data_dir();
     matcher.retire_replaced();
+    matcher.remember_replace_flags();
     let matching = matcher.matching;
     if matching.record.drives.is_empty() {
         let warnings: Vec<String> = matching.skipped.iter().map(ToString::to_string).collect();
@@ -285,12 +286,21 @@ impl Matcher<'_> {
         !self.is_removed(at) && !self.drives()[at].is_retired
     }
 
-    /// Whether a later drive had this one's path. This one was then taken back, and a
-    /// `--replaces-drive` for it may have been left in.
-    fn has_had_a_successor(&self, at: usize) -> bool {
-        let path = &self.drives()[at].path;
-        (at + 1..self.before.drives.len())
-            .any(|later| self.before.drives[later].path == *path && !self.is_live(later))
+    /// Whether the drive's `--replaces-drive` is left over from an earlier start.
+    fn has_old_flag(&self, at: usize) -> bool {
+        self.wishes.origin == Origin::Flag
+            && self.is_replaced(at)
+            && self.drives()[at].had_replace_flag
+    }
+
+    /// Records which drives this start's `--replaces-drive` flags name.
+    fn remember_replace_flags(&mut self) {
+        if self.wishes.origin != Origin::Flag {
+            return;
+        }
+        for known in &mut self.matching.record.drives {
+            known.had_replace_flag = self.wishes.replaces.contains(&known.number);
+        }
     }
 
     /// Computes [`Matcher::new_paths`], once the drives of this node have been recognised.
@@ -320,9 +330,8 @@ impl Matcher<'_> {
             Some(at) if self.drives()[at].is_retired || self.is_removed(at) => {
                 self.wishes.origin == Origin::Command
             }
-            Some(at) if self.has_had_a_successor(at) => {
-                self.is_replaced(at) && self.wishes.origin == Origin::Command
-            }
+            // Only a new flag says that the directory is a new disk, and not a bare mount point.
+            Some(at) if self.has_old_flag(at) => false,
             // The replacement is at the new path if there is one.
             Some(at) => self.is_replaced(at) && self.new_paths == 0,
             None => !self.matching.record.vacated.contains(path),
@@ -408,9 +417,9 @@ impl Matcher<'_> {
                  `hamster drive add {path}`",
                 self.drives()[at].number
             ),
-            (_, Some(at)) if self.is_live(at) && self.has_had_a_successor(at) => format!(
-                "its directory is empty or absent: mount the drive, or if this is a new disk, run \
- `hamster drive replace {} {path}`",
+            (_, Some(at)) if self.is_live(at) && self.has_old_flag(at) => format!(
+                "its directory is empty or absent, and its --replaces-drive is from an earlier start: mount \
+ the drive, or if this is a new disk, run `hamster drive replace {} {path}`",
                 self.drives()[at].number
             ),
             (_, Some(at)) if self.awaits_replacement(at) && self.new_paths > 0 => format!(
