@@ -218,7 +218,8 @@ impl Topology {
         target.is_some()
     }
 
-    /// Whether `detour` would leave a group less safe than `planned`, although the group can wait.
+    /// Whether `detour` would leave a group less safe than it is and than `planned` would, although
+    /// the group can wait.
     pub fn is_needless_risk(&self, group: &Group, planned: &Action, detour: &Action) -> bool {
         let planner = Planner {
             topology: self,
@@ -228,16 +229,10 @@ impl Topology {
         let can_wait = match detour {
             Action::Move { shard, .. } => planner.is_sound(*shard),
             Action::Reencode { .. } => {
-                reencode_reason(&self.layout, group).is_none_or(|reason| reason != Reason::Repair)
-                    && planner.can_wait(Reason::Drain)
+                planner.can_wait(reencode_reason(&self.layout, group).unwrap_or(Reason::Drain))
             }
         };
-        let (profile, drives) = detour.outcome(group);
-        let (planned_profile, planned_drives) = planned.outcome(group);
-        can_wait
-            && !self
-                .layout
-                .is_as_safe((profile, &drives), (planned_profile, &planned_drives))
+        can_wait && planner.is_step_back(planned, detour)
     }
 
     /// Returns the next step for a group; `None` if it needs nothing, or nothing can be done now.
@@ -448,6 +443,11 @@ impl Planner<'_> {
         if self.layout.policy().is_legacy {
             return false;
         }
+        self.is_step_back(ideal, action)
+    }
+
+    /// Whether `action` leaves the group less safe than it is now, and than `ideal` would.
+    fn is_step_back(&self, ideal: &Action, action: &Action) -> bool {
         let (profile, drives) = action.outcome(self.group);
         let (ideal_profile, ideal_drives) = ideal.outcome(self.group);
         let after = (profile, &drives[..]);
