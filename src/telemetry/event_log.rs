@@ -249,7 +249,7 @@ impl EventLog {
                 ("message", message),
             ];
             fields.extend(head.map(|(name, value)| (name.to_owned(), value.into())));
-            return format!("{}\n", Value::Object(fields));
+            return finish_line(&Value::Object(fields).to_string());
         }
         // Messages may quote a client or a peer.
         let mut line = format!(
@@ -260,8 +260,24 @@ impl EventLog {
             // Writing to a String can't fail.
             let _ = write!(line, " {name}={value}");
         }
-        line + "\n"
+        finish_line(&line)
     }
+}
+
+/// Adds the newline, and escapes the characters that JSON leaves alone although they end a line or
+/// change its direction on a terminal. Messages and fields may quote a client.
+fn finish_line(text: &str) -> String {
+    let mut line = String::with_capacity(text.len() + 1);
+    for character in text.chars() {
+        let changes_layout = matches!(character, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        if changes_layout || character.is_control() {
+            // Writing to a String can't fail.
+            let _ = write!(line, "\\u{:04x}", u32::from(character));
+        } else {
+            line.push(character);
+        }
+    }
+    line + "\n"
 }
 
 impl<S: Subscriber> Layer<S> for &'static EventLog {
@@ -350,6 +366,19 @@ mod tests {
             lines.drain().map(|line| line.text).collect(),
             log.state().counts.clone(),
         )
+    }
+
+    #[test]
+    fn a_field_cannot_end_its_line_or_reverse_it() {
+        for format in [Format::Text, Format::Json] {
+            let arguments = "{\"name\":\"\u{85}\u{2028}\u{202e}\u{7f}é\"}";
+            let (lines, _) = logged(format, "info", 4, || tracing::warn!(%arguments, "event"));
+            assert!(
+                lines[0].contains(r#"{"name":"\u0085\u2028\u202e\u007fé"}"#),
+                "{}",
+                lines[0]
+            );
+        }
     }
 
     #[test]
