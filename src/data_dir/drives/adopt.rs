@@ -134,6 +134,7 @@ fn rebuild(drives: &[DriveRecord]) -> DrivesRecord {
             },
             is_default,
             is_retired: drive.is_retired,
+            had_replace_flag: true,
             ..Known::default()
         });
     }
@@ -166,6 +167,7 @@ fn claim(
         number,
         path,
         nonce: marker.nonce,
+        had_replace_flag: true,
         ..Known::default()
     };
     match list.drives.iter_mut().find(|known| known.number == number) {

@@ -46,7 +46,8 @@ impl fmt::Display for IgnoredFlag {
             ),
             IgnoredFlag::ReplacesDrive(number) => write!(
                 out,
-                "--replaces-drive {number} has no effect: no --drive names a new, empty directory"
+                "--replaces-drive {number} has no effect: no --drive names a directory that may \
+                 replace that drive; leave out the flag, or run `hamster drive replace`"
             ),
         }
     }

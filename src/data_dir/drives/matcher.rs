@@ -299,7 +299,7 @@ impl Matcher<'_> {
             return;
         }
         for known in &mut self.matching.record.drives {
-            known.had_replace_flag = self.wishes.replaces.contains(&known.number);
+            known.had_replace_flag |= self.wishes.replaces.contains(&known.number);
         }
     }
 
@@ -417,9 +417,10 @@ impl Matcher<'_> {
                  `hamster drive add {path}`",
                 self.drives()[at].number
             ),
-            (_, Some(at)) if self.is_live(at) && self.has_old_flag(at) => format!(
-                "its directory is empty or absent, and its --replaces-drive is from an earlier start: mount \
- the drive, or if this is a new disk, run `hamster drive replace {} {path}`",
+            (_, Some(at)) if self.is_live(at) && self.drives()[at].had_replace_flag => format!(
+                "its directory is empty or absent: mount the drive, or if this is a new disk, run \
+ `hamster drive replace {} {path}` (a --replaces-drive may have been left in, and does \
+ not count)",
                 self.drives()[at].number
             ),
             (_, Some(at)) if self.awaits_replacement(at) && self.new_paths > 0 => format!(

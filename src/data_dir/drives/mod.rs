@@ -101,7 +101,8 @@ struct Known {
     /// count goes on rising without the drive, and would hide that the drive is newer.
     #[prost(uint64, optional, tag = "7")]
     missing_at_count: Option<u64>,
-    /// The last start already had a `--replaces-drive` for it, so the flag may have been left in.
+    /// An earlier start had a `--replaces-drive` for it, or the record was rebuilt and cannot tell.
+    /// Such a flag may have been left in.
     #[prost(bool, tag = "8")]
     had_replace_flag: bool,
 }
