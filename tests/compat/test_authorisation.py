@@ -46,7 +46,7 @@ def request_of(row, bucket):
 @pytest.mark.parametrize("who", ["anonymous", "without rights", "read-only", "for another bucket"])
 def test_every_operation_is_denied_without_its_action(server, s3, bucket, who):
     rows = ROW.findall(TABLE)
-    assert len(rows) == len(re.findall(r"\] \w+::\w+;", TABLE)) > 100
+    assert len(rows) == len(re.findall(r"\] \w+(?:::\w+)+;", TABLE)) > 100
     s3.put_object(Bucket=bucket, Key="k", Body=b"untouched")
     grants = {"read-only": ["--read", bucket], "for another bucket": [statement("*", f"{bucket}0", f"{bucket}0/*")]}
     client, passed = RawClient(new_key(server, *grants.get(who, []))), set()
