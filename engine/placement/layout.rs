@@ -1,7 +1,7 @@
 //! The drives of a cluster with their failure domains, the cluster's profile, and the choice of drives for a blob's shards. Does
 //! no I/O.
 //!
-//! A blob gets the nearest drives of its partition ([`super::rendezvous`]) that let it tolerate the most failures
+//! A blob gets the nearest drives of its partition (`rendezvous.rs`) that let it tolerate the most failures
 //! ([`super::spread`]). Two shards never share a drive. With several nodes, no node gets more shards than the profile can lose. On
 //! a single node, the same holds for several file systems.
 //!

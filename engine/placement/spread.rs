@@ -4,7 +4,7 @@
 //! neither the tolerance of a narrower level nor the balance of the drives.
 //!
 //! Each level has a *threshold*: the number of shards that one of its domains holds before it is crowded. With a threshold of θ
-//! and e shards beyond it, any t domains hold at most tθ + e shards, and for some θ that bound is exact. [`best_thresholds`] tries
+//! and e shards beyond it, any t domains hold at most tθ + e shards, and for some θ that bound is exact. `best_thresholds` tries
 //! them, once for all partitions. For given thresholds, taking the least crowded drive shard by shard minimises the excess, because
 //! the domains nest; and any other placement reaches that minimum by moves of single shards, each of which lowers it.
 //!

@@ -5,7 +5,7 @@
 //! those names.
 //!
 //! A change writes the new marker, and then removes the others. If a crash leaves two, the first of
-//! [`MARKERS`] counts, and the step that it stands for can be repeated.
+//! `MARKERS` counts, and the step that it stands for can be repeated.
 
 use std::fs::OpenOptions;
 use std::io::{ErrorKind, Write};
