@@ -1,7 +1,8 @@
-//! Code shared by the io_uring and glommio backends: threads, clocks, directories, and TLS over a socket.
+//! Code shared by the io_uring and glommio backends: threads, clocks, files, and TLS over a socket.
 //!
 //! - [`cores`]: one thread per core; [`watchdog`]: aborts the process when a core is stuck.
 //! - [`thread_pool`]: threads for blocking calls; [`isolation`]: a set of them for each drive.
+//! - [`direct_file`]: files with direct I/O; [`descriptor`]: shared file descriptors.
 //! - [`directory`]: directory operations; [`spool`]: temporary files.
 //! - [`stream`]: a connection over a backend's socket; [`tls`]: TLS between nodes; [`resolver`]: DNS lookups.
 //! - [`load`]: counts requests in flight; [`os`]: time, randomness and threads.
@@ -9,6 +10,8 @@
 #![allow(clippy::disallowed_methods)]
 
 pub mod cores;
+pub mod descriptor;
+pub mod direct_file;
 mod directory;
 pub mod isolation;
 mod load;

@@ -2,16 +2,15 @@
 //! unavailable.
 //!
 //! Each module imports only modules listed before it:
-//! - [`timer`]: the timer queue; [`batching`]: event batching on a busy core; [`descriptor`]: shared file descriptors.
+//! - [`timer`]: the timer queue; [`batching`]: event batching on a busy core.
 //! - [`readiness`]: the state of a socket; [`ring`]: io_uring operations in flight; [`epoll`]: the fallback for the
 //!   ring.
 //! - [`driver`]: selects the ring or epoll; [`executor`]: tasks and the event loop.
-//! - [`mod@file`]: files with direct I/O; [`net`]: TCP sockets; [`mod@sleep`]: the sleep future.
+//! - [`mod@file`]: file reads; [`net`]: TCP sockets; [`mod@sleep`]: the sleep future.
 
 #![allow(unsafe_code, clippy::disallowed_methods)]
 
 mod batching;
-mod descriptor;
 mod driver;
 mod epoll;
 mod executor;

@@ -17,10 +17,10 @@ use std::time::Duration;
 use io_uring::{IoUring, cqueue, opcode, squeue, types};
 use slab::Slab;
 
-use super::descriptor::Descriptor;
 use super::readiness::{Readiness, keep_waker};
 use crate::buf::Buf;
 use crate::io::Permit;
+use crate::io::host::descriptor::Descriptor;
 
 /// Entries of the submission queue. The completion queue has four times as many, and the kernel keeps what overflows.
 const ENTRIES: u32 = 512;

@@ -3,10 +3,9 @@
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::{Arc, OnceLock};
 
-use io_uring::types;
 use rustix::fs::{Mode, OFlags};
 
-use crate::io::host::isolation::Workers;
+use super::isolation::Workers;
 
 /// An open file's descriptor. Closing the last descriptor of a removed file frees its space, which takes time, so it
 /// happens on another thread.
@@ -60,11 +59,6 @@ impl Descriptor {
         self.fd
             .as_ref()
             .unwrap_or_else(|| unreachable!("the descriptor is taken only on drop"))
-    }
-
-    /// Returns the descriptor as io_uring submissions need it.
-    pub fn raw(&self) -> types::Fd {
-        types::Fd(self.get().as_raw_fd())
     }
 }
 
