@@ -15,8 +15,9 @@ use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
 use slab::Slab;
 
 use crate::io::host::cores::{self, Executor, Executors};
+use crate::io::host::direct_file::FileOperations;
 use crate::io::host::watchdog::Heartbeat;
-use crate::io::{Event, yield_now};
+use crate::io::yield_now;
 
 /// Below 10 ms glommio loses wake-ups when it is preempted before it has run anything.
 const PREEMPT_TIMER: Duration = Duration::from_millis(10);
@@ -38,11 +39,7 @@ struct Core {
     ending: Cell<bool>,
     /// The unfinished tasks, each with its waker once it has run.
     tasks: RefCell<Slab<Option<Waker>>>,
-    /// Number of file operations that the kernel has not completed.
-    operations: Cell<usize>,
-    operation_done: Event,
-    /// Devices on which a non-empty file has been opened.
-    primed: RefCell<Vec<u64>>,
+    files: FileOperations,
 }
 
 /// Whether this thread has an executor.
@@ -59,7 +56,7 @@ fn current() -> Rc<Core> {
 }
 
 impl Core {
-    /// Cancels every task and waits for every file operation.
+    /// Cancels every task.
     async fn shut_down(&self) {
         self.ending.set(true);
         while !self.tasks.borrow().is_empty() {
@@ -73,9 +70,6 @@ impl Core {
                 waker.wake();
             }
             yield_now().await;
-        }
-        while self.operations.get() > 0 {
-            self.operation_done.wait().await;
         }
     }
 }
@@ -137,36 +131,9 @@ pub fn spawn<T: 'static>(future: impl Future<Output = T> + 'static) -> JoinHandl
     )
 }
 
-/// Runs a file operation to completion, even if the task stops waiting for it.
-pub async fn operate<T: 'static>(
-    operation: impl Future<Output = io::Result<T>> + 'static,
-) -> io::Result<T> {
-    struct InFlight(Rc<Core>);
-    impl Drop for InFlight {
-        fn drop(&mut self) {
-            self.0.operations.set(self.0.operations.get() - 1);
-            self.0.operation_done.notify();
-        }
-    }
-    let core = current();
-    core.operations.set(core.operations.get() + 1);
-    let in_flight = InFlight(core);
-    let task = async move {
-        let _in_flight = in_flight;
-        operation.await
-    };
-    let result = glommio::spawn_local(task).detach().await;
-    result.unwrap_or_else(|| Err(io::Error::other("the executor ended")))
-}
-
-/// Whether this executor has opened a non-empty file on `device`.
-pub fn is_primed(device: u64) -> bool {
-    current().primed.borrow().contains(&device)
-}
-
-/// Records that this executor has opened a non-empty file on `device`.
-pub fn set_primed(device: u64) {
-    current().primed.borrow_mut().push(device);
+/// Calls `body` with this core's record of its file operations.
+pub fn with_file_operations<R>(body: impl FnOnce(&FileOperations) -> R) -> R {
+    body(&current().files)
 }
 
 /// A future that completes at its deadline.

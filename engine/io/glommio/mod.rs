@@ -1,15 +1,12 @@
-//! The I/O backend on glommio 0.9.0, with a workaround for each of that version's bugs.
+//! The I/O backend on glommio, which runs the tasks, timers and sockets. Files use the threads of
+//! their drives ([`mod@file`]).
 //!
-//! - The first file that an executor opens on a device decides whether the executor polls for completions there, and if
-//!   that file is empty, every later read fails. So the first file is never empty ([`mod@file`]).
-//! - A core can park while it has runnable work. So its preempt timer is slow, and the watchdog wakes it every few
-//!   milliseconds ([`executor`]).
-//! - Unaligned reads across the end of a file return uninitialised bytes. So reads are aligned.
-//! - A stopping executor drops its tasks, and memory that the kernel still uses, in the wrong order. So its tasks are
-//!   cancelled and its file operations awaited first ([`executor`]).
+//! The [`executor`] module works around two bugs of glommio:
+//! - A core can park while it has runnable work. The preempt timer is therefore slow, and the
+//!   watchdog wakes each core every few milliseconds.
+//! - A stopping executor drops its tasks in the wrong order, so they are cancelled first.
 //!
-//! Limitations: glommio has its own buffers, so every file read and write copies its bytes; a busy core does not
-//! batch I/O events; and the drives share the rings, so one that hangs can hold up the others.
+//! Limitations: tasks have no priorities, and a busy core does not batch I/O events.
 
 #![allow(clippy::disallowed_methods)]
 

@@ -12,10 +12,6 @@ static ISOLATED: RwLock<Vec<(PathBuf, Weak<Workers>)>> = RwLock::new(Vec::new())
 static SHARED: LazyLock<Arc<Workers>> = LazyLock::new(Workers::new);
 
 /// The threads of one drive. A frozen file system blocks changes and still serves reads, so each kind of call has its own.
-#[cfg_attr(
-    feature = "glommio",
-    expect(dead_code, reason = "glommio reads and writes files itself")
-)]
 pub struct Workers {
     /// For reading, opening, closing and querying files.
     pub reads: ThreadPool,
