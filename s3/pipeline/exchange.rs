@@ -12,7 +12,7 @@ use engine::placement::{self, Partition};
 use raft::state::command::{
     ChangeBucket, ChangeVersion, CommandKind, Outcome, Selector, Setting, VersionChange,
 };
-use raft::state::record::{BucketRecord, ObjectLock, VersionRecord};
+use raft::state::record::{BucketRecord, ObjectLock, PlainSetting, VersionRecord};
 
 use super::{Access, HeadValues, headers, import, lookup};
 use crate::auth::sigv4::{PayloadMode, Verified};
@@ -163,6 +163,16 @@ impl<'r> Exchange<'r, '_> {
             return Err(object_lock::not_enabled());
         }
         Ok(lock)
+    }
+
+    /// Sets or deletes a plain setting of the request's bucket, and replies with `status`.
+    pub(crate) async fn change_plain_setting(
+        &mut self,
+        setting: PlainSetting,
+        status: u16,
+    ) -> S3Result<Reply> {
+        let change = setting.into_change(self.service.metadata.generation());
+        self.change_bucket(change, status).await
     }
 
     /// Changes a setting of the request's bucket, and replies with `status`.

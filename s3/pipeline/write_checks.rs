@@ -88,15 +88,16 @@ impl Exchange<'_, '_> {
             Setting::Policy(text) if text.is_empty() => Ok(()),
             Setting::Policy(text) => check_policy(self, text).await,
             Setting::Grants(grants) => self.authorise_grants(*grants).await,
-            Setting::Cors(_)
+            Setting::LegacyCors(_)
             | Setting::DeleteFence(_)
-            | Setting::EncryptionConfigured(_)
+            | Setting::LegacyEncryption(_)
             | Setting::Lifecycle(_)
             | Setting::NoPublicAccessBlock(_)
             | Setting::ObjectLock(_)
             | Setting::Ownership(_)
+            | Setting::Plain(_)
             | Setting::PublicAccessBlock(_)
-            | Setting::Tags(_)
+            | Setting::LegacyTags(_)
             | Setting::Versioning(_) => Ok(()),
         }
     }

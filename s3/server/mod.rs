@@ -461,7 +461,7 @@ async fn cors_headers(
     }
     let bucket = Box::pin(service.metadata.bucket(bucket.as_str())).await?;
     Ok(bucket
-        .and_then(|bucket| op::bucket::cors::headers(bucket.cors.as_ref()?, head))
+        .and_then(|bucket| op::bucket::cors::headers(bucket.cors()?, head))
         .unwrap_or_default())
 }
 

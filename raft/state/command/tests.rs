@@ -367,7 +367,10 @@ fn the_bytes_of_the_commands_of_generation_6_are_frozen() {
             "d202030a0162",
         ),
         (bucket(Setting::Policy("p".into())), "0a01623a0170"),
-        (bucket(Setting::Cors(Default::default())), "0a01624200"),
+        (
+            bucket(Setting::LegacyCors(Default::default())),
+            "0a01624200",
+        ),
         (bucket(Setting::Lifecycle(Default::default())), "0a01624a00"),
         (
             bucket(Setting::PublicAccessBlock(Default::default())),

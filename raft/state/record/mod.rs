@@ -13,6 +13,7 @@ mod bytes16;
 pub(crate) mod tests;
 
 pub use super::catalog::access_key::record::{KeyPair, KeyRecord, WebIdentity};
+pub use super::catalog::bucket::plain::*;
 pub use super::catalog::bucket::record::{BucketRecord, Versioning};
 pub use super::catalog::bucket::sharing::{Cors, CorsRule, Ownership, PublicAccessBlock};
 pub use super::catalog::encryption::record::{EncryptionRecord, WrappedKey};

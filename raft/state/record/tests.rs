@@ -192,7 +192,7 @@ fn the_bytes_of_locks_and_tags_are_frozen() {
         object_lock: Some(BucketLock {
             default: Some(default),
         }),
-        tags: one_tag(),
+        legacy_tags: one_tag(),
         ..BucketRecord::default()
     };
     assert_golden(&bucket, GOLDEN_LOCKED_BUCKET);

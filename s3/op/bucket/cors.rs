@@ -2,8 +2,7 @@
 //! (AWS, "Using cross-origin resource sharing"; WHATWG, "Fetch", 3.2). CORS grants no access: a
 //! cross-origin request is authorised like any other.
 
-use raft::state::command::Setting;
-use raft::state::record::{Cors, CorsRule};
+use raft::state::record::{Cors, CorsRule, PlainSetting};
 
 use crate::conn::Reply;
 use crate::error::{Code, S3Error, S3Result};
@@ -18,7 +17,7 @@ const ANNOUNCED_MAX: usize = 100;
 
 /// Handles GetBucketCors.
 pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    match &ex.bucket_record().await?.cors {
+    match ex.bucket_record().await?.cors() {
         Some(cors) => Ok(Reply::xml(|out| xml::write(cors, out))),
         None => Err(Code::NoSuchCORSConfiguration.field("BucketName", ex.bucket()?)),
     }
@@ -27,12 +26,13 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 /// Handles PutBucketCors.
 pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let cors = xml::parse(&xml_body::read(ex).await?).await?;
-    ex.change_bucket(Setting::Cors(cors), 200).await
+    ex.change_plain_setting(PlainSetting::Cors(cors), 200).await
 }
 
 /// Handles DeleteBucketCors.
 pub(crate) async fn delete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    ex.change_bucket(Setting::Cors(Cors::default()), 204).await
+    ex.change_plain_setting(PlainSetting::Cors(Cors::default()), 204)
+        .await
 }
 
 /// Handles a preflight, which browsers send without credentials.
@@ -47,7 +47,7 @@ pub(crate) async fn preflight(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         Some(name) => ex.service.metadata.bucket(name.as_str()).await?,
         None => None,
     };
-    let cors = bucket.as_ref().and_then(|bucket| bucket.cors.as_ref());
+    let cors = bucket.as_ref().and_then(|bucket| bucket.cors());
     let Some(cors) = cors else {
         return Err(forbidden(
             ex,

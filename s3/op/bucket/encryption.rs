@@ -5,7 +5,7 @@
 //! opt out. These operations therefore report the cluster's setting and reject any other. A bucket
 //! only records that encryption was configured, because an object may then be copied onto itself.
 
-use raft::state::command::Setting;
+use raft::state::record::PlainSetting;
 
 use crate::conn::Reply;
 use crate::error::{Code, S3Result};
@@ -36,7 +36,7 @@ pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     ex.existing_bucket().await?;
     match ex.service.master_key() {
         Some(_) => {
-            ex.change_bucket(Setting::EncryptionConfigured(true), 200)
+            ex.change_plain_setting(PlainSetting::EncryptionConfigured(true), 200)
                 .await
         }
         None => Err(Code::NotImplemented.with(
@@ -47,7 +47,7 @@ pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 
 /// Handles DeleteBucketEncryption. New objects are encrypted exactly as before.
 pub(crate) async fn delete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    ex.change_bucket(Setting::EncryptionConfigured(false), 204)
+    ex.change_plain_setting(PlainSetting::EncryptionConfigured(false), 204)
         .await
 }
 

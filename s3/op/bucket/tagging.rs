@@ -1,7 +1,6 @@
 //! The tags of a bucket (AWS, "PutBucketTagging").
 
-use raft::state::command::Setting;
-use raft::state::record::Tags;
+use raft::state::record::{PlainSetting, Tags};
 
 use crate::conn::Reply;
 use crate::error::{Code, S3Result};
@@ -12,7 +11,7 @@ use crate::xml;
 /// Handles GetBucketTagging.
 pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let bucket = ex.bucket_record().await?;
-    match &bucket.tags {
+    match bucket.tags() {
         Some(tags) if !tags.all.is_empty() => {
             Ok(Reply::xml(|out| xml::tags::write(&tags.all, out)))
         }
@@ -24,10 +23,11 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let document = xml_body::read(ex).await?;
     let tags = xml::tags::parse(&document, BUCKET_TAGS_MAX).await?;
-    ex.change_bucket(Setting::Tags(tags), 204).await
+    ex.change_plain_setting(PlainSetting::Tags(tags), 204).await
 }
 
 /// Handles DeleteBucketTagging.
 pub(crate) async fn delete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    ex.change_bucket(Setting::Tags(Tags::default()), 204).await
+    ex.change_plain_setting(PlainSetting::Tags(Tags::default()), 204)
+        .await
 }

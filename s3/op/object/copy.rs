@@ -52,7 +52,7 @@ pub(crate) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         source_name.bucket.as_str() == ex.bucket()? && source_name.key.as_str() == ex.key()?;
     let reencrypts = customer_key.is_some()
         || encryption::is_requested(ex.head)
-        || bucket.encryption_configured
+        || bucket.is_encryption_configured()
         || ex.customer_key(&encryption::SOURCE_KEY_HEADERS)?.is_some();
     let changes_object = directive == MetadataDirective::Replace
         || ex.head.header("x-amz-storage-class").is_some()

@@ -106,7 +106,7 @@ fn a_write_is_handed_back_with_its_blob_if_a_record_that_allowed_it_has_changed(
     };
     for (between, is_stale) in [
         (vec![], false),
-        (vec![change_bucket("b", Setting::Tags(tags))], false),
+        (vec![change_bucket("b", Setting::LegacyTags(tags))], false),
         (
             vec![change_bucket("b", Setting::Policy(String::new()))],
             false,

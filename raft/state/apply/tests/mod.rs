@@ -12,6 +12,7 @@ mod maintenance;
 mod members;
 mod multipart;
 mod objects;
+mod plain_settings;
 mod random;
 mod scan;
 mod tenancy;

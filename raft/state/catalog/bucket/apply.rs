@@ -6,10 +6,13 @@ use std::sync::Arc;
 
 use crate::state::apply::{Change, Session};
 use crate::state::command::{ChangeBucket, CreateBucket, DeleteBucket, Outcome, Setting};
+use crate::state::generation::SAFEGUARD_GENERATION;
 use crate::state::key::{self, Name, RowKey};
 use crate::state::kv::Reader;
 use crate::state::read;
-use crate::state::record::{BucketLock, BucketRecord, Ownership, PartRecord, Record, Versioning};
+use crate::state::record::{
+    BucketLock, BucketRecord, Ownership, PartRecord, PlainSetting, Record, Versioning,
+};
 use crate::{Error, Result};
 
 /// Maximum number of upload rows deleted together with a bucket. This bounds the work of one command. A bucket with
@@ -54,7 +57,7 @@ impl<R: Reader> Session<'_, R> {
             owner,
             versioning: versioning.into(),
             object_lock,
-            tags,
+            legacy_tags: tags,
             ownership,
             grants,
             access_version: self.new_access_version(),
@@ -80,6 +83,7 @@ impl<R: Reader> Session<'_, R> {
             return Ok(Outcome::NoSuchBucket);
         };
         let mut bucket = BucketRecord::clone(&old);
+        let has_plain_settings = self.has_plain_settings();
         match setting {
             Setting::Versioning(state) => match Versioning::try_from(state) {
                 Ok(Versioning::Suspended) if bucket.object_lock.is_some() => {
@@ -95,13 +99,30 @@ impl<R: Reader> Session<'_, R> {
                 return Ok(Outcome::InvalidRecord);
             }
             Setting::ObjectLock(lock) => bucket.object_lock = Some(lock),
-            Setting::Tags(tags) => bucket.tags = (!tags.all.is_empty()).then_some(tags),
-            Setting::EncryptionConfigured(on) => bucket.encryption_configured = on,
+            Setting::Plain(stored) => {
+                bucket.set_plain(stored.setting.ok_or_else(Error::later_version)?)
+            }
+            // A node may propose a legacy command just before the upgrade is complete.
+            Setting::LegacyTags(tags) if has_plain_settings => {
+                bucket.set_plain(PlainSetting::Tags(tags))
+            }
+            Setting::LegacyCors(cors) if has_plain_settings => {
+                bucket.set_plain(PlainSetting::Cors(cors))
+            }
+            Setting::LegacyEncryption(is_configured) if has_plain_settings => {
+                bucket.set_plain(PlainSetting::EncryptionConfigured(is_configured))
+            }
+            Setting::LegacyTags(tags) => {
+                bucket.legacy_tags = (!tags.all.is_empty()).then_some(tags)
+            }
+            Setting::LegacyCors(cors) => {
+                bucket.legacy_cors = (!cors.rules.is_empty()).then_some(cors)
+            }
+            Setting::LegacyEncryption(is_configured) => bucket.legacy_encryption = is_configured,
             Setting::DeleteFence(fence) => {
                 bucket.delete_fence = bucket.delete_fence.or(Some(fence))
             }
             Setting::Policy(policy) => bucket.policy = (!policy.is_empty()).then_some(policy),
-            Setting::Cors(cors) => bucket.cors = (!cors.rules.is_empty()).then_some(cors),
             Setting::Lifecycle(lifecycle) => {
                 bucket.lifecycle = (!lifecycle.rules.is_empty()).then_some(lifecycle)
             }
@@ -145,12 +166,24 @@ impl<R: Reader> Session<'_, R> {
         Ok(found)
     }
 
-    fn put_bucket(&mut self, record: BucketRecord, changes: &mut Vec<Change>) -> Result<Outcome> {
+    /// Whether every member can read [`BucketRecord::plain`].
+    fn has_plain_settings(&self) -> bool {
+        self.applier.derived.generation >= SAFEGUARD_GENERATION
+    }
+
+    fn put_bucket(
+        &mut self,
+        mut record: BucketRecord,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
         let Ok(row) = key::bucket(&record.name) else {
             return Ok(Outcome::InvalidKey);
         };
         if record.grants != 0 && !record.has_acls() {
             return Ok(Outcome::AclsDisabled);
+        }
+        if self.has_plain_settings() {
+            record.convert_legacy_settings();
         }
         self.rows.put(row, record.to_row());
         let record = Arc::new(record);

@@ -6,13 +6,14 @@ use crate::state::command::{AbortUpload, CommandSpec, Outcome, Scope};
 use crate::state::generation::{FIRST_GENERATION, SAFEGUARD_GENERATION, TENANCY_GENERATION};
 use crate::state::kv::Reader;
 use crate::state::record::{
-    BucketLock, Bytes16, Cors, Lifecycle, Ownership, PublicAccessBlock, Tags, Versioning,
+    BucketLock, Bytes16, Cors, Lifecycle, Ownership, PlainSetting, PublicAccessBlock,
+    StoredSetting, Tags, Versioning,
 };
 
 /// Creates a bucket.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct CreateBucket {
-    /// Its name.
+    /// The bucket's name.
     #[prost(string, tag = "1")]
     pub name: String,
     /// The owner's id.
@@ -21,10 +22,10 @@ pub struct CreateBucket {
     /// Enables Object Lock, and thus versioning.
     #[prost(bool, tag = "3")]
     pub object_lock: bool,
-    /// Its tags.
+    /// The bucket's tags.
     #[prost(message, optional, tag = "4")]
     pub tags: Option<Tags>,
-    /// Its object ownership; `None` for the cluster's default.
+    /// The bucket's object ownership; `None` for the cluster's default.
     #[prost(enumeration = "Ownership", optional, tag = "5")]
     pub ownership: Option<i32>,
     /// The grants of its ACL.
@@ -65,7 +66,7 @@ impl CommandSpec for CreateBucket {
 /// Deletes a bucket.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct DeleteBucket {
-    /// Its name.
+    /// The bucket's name.
     #[prost(string, tag = "1")]
     pub name: String,
     /// The bucket's delete fence when the proposer found the bucket empty. `None` only in log entries of earlier
@@ -106,11 +107,11 @@ impl CommandSpec for DeleteBucket {
 /// Changes one setting of a bucket.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct ChangeBucket {
-    /// Its name.
+    /// The bucket's name.
     #[prost(string, tag = "1")]
     pub name: String,
     /// The new value of the setting.
-    #[prost(oneof = "Setting", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13")]
+    #[prost(oneof = "Setting", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14")]
     pub setting: Option<Setting>,
 }
 
@@ -142,6 +143,9 @@ impl CommandSpec for ChangeBucket {
     }
 
     fn is_known(&self) -> bool {
+        if let Some(Setting::Plain(stored)) = &self.setting {
+            return stored.setting.is_some();
+        }
         self.setting.is_some()
     }
 }
@@ -155,36 +159,39 @@ pub enum Setting {
     /// The Object Lock configuration. Requires versioning.
     #[prost(message, tag = "3")]
     ObjectLock(BucketLock),
-    /// Its tags.
+    /// The legacy form of [`PlainSetting::Tags`].
     #[prost(message, tag = "4")]
-    Tags(Tags),
-    /// Whether a client has configured its default encryption.
+    LegacyTags(Tags),
+    /// The legacy form of [`PlainSetting::EncryptionConfigured`].
     #[prost(bool, tag = "5")]
-    EncryptionConfigured(bool),
+    LegacyEncryption(bool),
     /// The delete fence, a unique id. Ignored if the bucket already has a fence.
     #[prost(message, tag = "6")]
     DeleteFence(Bytes16),
-    /// Its policy; empty to delete it.
+    /// The bucket's policy; empty to delete it.
     #[prost(string, tag = "7")]
     Policy(String),
-    /// Its CORS rules; none to delete the configuration.
+    /// The legacy form of [`PlainSetting::Cors`].
     #[prost(message, tag = "8")]
-    Cors(Cors),
-    /// Its lifecycle rules; none to delete the configuration.
+    LegacyCors(Cors),
+    /// The bucket's lifecycle rules; none to delete the configuration.
     #[prost(message, tag = "9")]
     Lifecycle(Lifecycle),
-    /// Its public access block.
+    /// The bucket's public access block.
     #[prost(message, tag = "10")]
     PublicAccessBlock(PublicAccessBlock),
     /// Deletes its public access block (the value is ignored).
     #[prost(bool, tag = "11")]
     NoPublicAccessBlock(bool),
-    /// Its object ownership. ACLs can be disabled only while the bucket's ACL is private.
+    /// The bucket's object ownership. ACLs can be disabled only while the bucket's ACL is private.
     #[prost(enumeration = "Ownership", tag = "12")]
     Ownership(i32),
     /// The grants of its ACL.
     #[prost(uint32, tag = "13")]
     Grants(u32),
+    /// A setting that apply does not interpret. Create it with [`PlainSetting::into_change`].
+    #[prost(message, tag = "14")]
+    Plain(StoredSetting),
 }
 
 impl Setting {
@@ -192,17 +199,21 @@ impl Setting {
         match self {
             Setting::Versioning(_)
             | Setting::ObjectLock(_)
-            | Setting::Tags(_)
-            | Setting::EncryptionConfigured(_)
+            | Setting::LegacyTags(_)
+            | Setting::LegacyEncryption(_)
             | Setting::DeleteFence(_) => FIRST_GENERATION,
             Setting::Lifecycle(lifecycle) if lifecycle.minimum_size_varies => SAFEGUARD_GENERATION,
             Setting::Policy(_)
-            | Setting::Cors(_)
+            | Setting::LegacyCors(_)
             | Setting::Lifecycle(_)
             | Setting::PublicAccessBlock(_)
             | Setting::NoPublicAccessBlock(_)
             | Setting::Ownership(_)
             | Setting::Grants(_) => TENANCY_GENERATION,
+            Setting::Plain(stored) => stored
+                .setting
+                .as_ref()
+                .map_or(SAFEGUARD_GENERATION, PlainSetting::generation),
         }
     }
 }

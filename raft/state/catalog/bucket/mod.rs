@@ -2,5 +2,6 @@
 
 pub(crate) mod apply;
 pub(crate) mod command;
+pub(crate) mod plain;
 pub(crate) mod record;
 pub(crate) mod sharing;

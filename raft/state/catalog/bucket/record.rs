@@ -1,7 +1,7 @@
 //! The bucket record (`b/` row) and its versioning state.
 
 use crate::state::record::{
-    BucketLock, Bytes16, Cors, Lifecycle, Ownership, PublicAccessBlock, Record, Tags,
+    BucketLock, Bytes16, Cors, Lifecycle, Ownership, PublicAccessBlock, Record, StoredSetting, Tags,
 };
 
 /// Whether a bucket keeps replaced versions. Numbers are frozen.
@@ -19,7 +19,7 @@ pub enum Versioning {
 /// A bucket.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct BucketRecord {
-    /// Its name, as in the row's key.
+    /// The bucket's name, as in the row's key.
     #[prost(string, tag = "1")]
     pub name: String,
     /// When it was created, milliseconds since 1970.
@@ -31,28 +31,28 @@ pub struct BucketRecord {
     /// Read it with `versioning()`.
     #[prost(enumeration = "Versioning", tag = "4")]
     pub versioning: i32,
-    /// Its Object Lock configuration. Once enabled, Object Lock cannot be disabled.
+    /// The bucket's Object Lock configuration. Once enabled, Object Lock cannot be disabled.
     #[prost(message, optional, tag = "5")]
     pub object_lock: Option<BucketLock>,
-    /// Its tags.
+    /// The tags in their legacy form. Read them with [`BucketRecord::tags`].
     #[prost(message, optional, tag = "6")]
-    pub tags: Option<Tags>,
-    /// Set by PutBucketEncryption and cleared by DeleteBucketEncryption.
+    pub legacy_tags: Option<Tags>,
+    /// The legacy form of [`BucketRecord::is_encryption_configured`].
     #[prost(bool, tag = "7")]
-    pub encryption_configured: bool,
+    pub legacy_encryption: bool,
     /// Set before the emptiness check of a DeleteBucket. Any new version or upload clears it.
     #[prost(message, optional, tag = "8")]
     pub delete_fence: Option<Bytes16>,
-    /// Its policy in AWS's JSON.
+    /// The bucket's policy in AWS's JSON.
     #[prost(string, optional, tag = "9")]
     pub policy: Option<String>,
-    /// Its CORS rules.
+    /// The CORS rules in their legacy form. Read them with [`BucketRecord::cors`].
     #[prost(message, optional, tag = "10")]
-    pub cors: Option<Cors>,
-    /// Its lifecycle rules.
+    pub legacy_cors: Option<Cors>,
+    /// The bucket's lifecycle rules.
     #[prost(message, optional, tag = "11")]
     pub lifecycle: Option<Lifecycle>,
-    /// Its public access block.
+    /// The bucket's public access block.
     #[prost(message, optional, tag = "12")]
     pub public_access_block: Option<PublicAccessBlock>,
     /// Read it with `ownership()`.
@@ -65,6 +65,9 @@ pub struct BucketRecord {
     /// [`Authority`](crate::state::command::Authority).
     #[prost(message, optional, tag = "15")]
     pub access_version: Option<Bytes16>,
+    /// The settings that apply does not interpret, at most one of each kind.
+    #[prost(message, repeated, tag = "16")]
+    pub plain: Vec<StoredSetting>,
 }
 
 impl BucketRecord {

@@ -1,0 +1,130 @@
+//! Tests of the plain bucket settings before, during and after the upgrade to their shared form.
+
+use prost::Message;
+
+use super::*;
+use crate::state::generation::{IMPORT_GENERATION, SAFEGUARD_GENERATION};
+use crate::state::read;
+use crate::state::record::{Cors, CorsRule, PlainSetting, StoredSetting, Tag, Tags};
+
+fn tags(value: &str) -> Tags {
+    let tag = Tag {
+        key: "k".into(),
+        value: value.into(),
+    };
+    Tags { all: vec![tag] }
+}
+
+fn cors() -> Cors {
+    Cors {
+        rules: vec![CorsRule::default()],
+    }
+}
+
+fn upgrade(world: &mut World, generation: u32) {
+    world.start(
+        1,
+        MemberRecord {
+            generation,
+            ..MemberRecord::default()
+        },
+    );
+}
+
+/// Changes bucket `b` as a node that sees this generation would, and returns the stored record.
+fn change(world: &mut World, setting: PlainSetting, generation: u32) -> BucketRecord {
+    let command = CommandKind::ChangeBucket(ChangeBucket {
+        name: "b".into(),
+        setting: Some(setting.into_change(generation)),
+    });
+    assert!(command.generation() <= generation);
+    assert_eq!(world.run(command), Outcome::Done);
+    read::bucket(&world.kv.snapshot(), "b").unwrap().unwrap()
+}
+
+/// Returns an upgraded cluster whose bucket `b` still has all settings in the legacy form.
+fn upgraded_cluster() -> World {
+    let mut world = World::new();
+    upgrade(&mut world, IMPORT_GENERATION);
+    world.set_bucket("b", Versioning::Unversioned);
+    change(
+        &mut world,
+        PlainSetting::Tags(tags("old")),
+        IMPORT_GENERATION,
+    );
+    change(&mut world, PlainSetting::Cors(cors()), IMPORT_GENERATION);
+    let bucket = change(
+        &mut world,
+        PlainSetting::EncryptionConfigured(true),
+        IMPORT_GENERATION,
+    );
+    assert_eq!(bucket.plain, [], "older members would drop this field");
+    assert_eq!(bucket.tags(), Some(&tags("old")));
+    assert_eq!(bucket.cors(), Some(&cors()));
+    assert!(bucket.is_encryption_configured());
+    upgrade(&mut world, SAFEGUARD_GENERATION);
+    world
+}
+
+#[test]
+fn a_change_after_the_upgrade_converts_the_record_and_keeps_its_other_settings() {
+    for generation in [IMPORT_GENERATION, SAFEGUARD_GENERATION] {
+        let mut world = upgraded_cluster();
+        let bucket = change(&mut world, PlainSetting::Tags(tags("new")), generation);
+        assert_eq!(bucket.plain.len(), 3);
+        assert_eq!(bucket.tags(), Some(&tags("new")));
+        assert_eq!(bucket.cors(), Some(&cors()));
+        assert!(bucket.is_encryption_configured());
+    }
+}
+
+#[test]
+fn either_command_deletes_a_setting_in_either_form() {
+    let mut deletions = [
+        PlainSetting::Tags(Tags::default()),
+        PlainSetting::Cors(Cors::default()),
+        PlainSetting::EncryptionConfigured(false),
+    ];
+    for generation in [IMPORT_GENERATION, SAFEGUARD_GENERATION] {
+        // Only the first deletion finds the legacy form, so each comes first once.
+        for _ in 0..deletions.len() {
+            deletions.rotate_left(1);
+            let mut world = upgraded_cluster();
+            let [.., bucket] = deletions
+                .clone()
+                .map(|deletion| change(&mut world, deletion, generation));
+            assert_eq!(bucket.tags(), None);
+            assert_eq!(bucket.cors(), None);
+            assert!(!bucket.is_encryption_configured());
+        }
+    }
+}
+
+#[test]
+fn the_stored_form_is_frozen() {
+    let settings = [
+        PlainSetting::Tags(tags("v")),
+        PlainSetting::Cors(cors()),
+        PlainSetting::EncryptionConfigured(true),
+    ];
+    let record = BucketRecord {
+        plain: settings.map(StoredSetting::from).into(),
+        ..BucketRecord::default()
+    };
+    assert_eq!(
+        hex::encode(record.encode_to_vec()),
+        "82010a0a080a060a016b12017682010412020a008201021801"
+    );
+    let command = ChangeBucket {
+        name: "b".into(),
+        setting: Some(Setting::Plain(record.plain[2].clone())),
+    };
+    assert_eq!(hex::encode(command.encode_to_vec()), "0a016272021801");
+    assert_eq!(command.generation(), SAFEGUARD_GENERATION);
+}
+
+#[test]
+fn a_setting_of_a_later_version_is_not_known() {
+    let bytes = hex::decode("0a01627203f80701").unwrap();
+    assert!(!ChangeBucket::decode(&bytes[..]).unwrap().is_known());
+}

@@ -1,0 +1,144 @@
+//! Plain bucket settings: the settings that apply stores without interpreting them.
+//!
+//! They share one command ([`Setting::Plain`]) and one field of the bucket record, so a new one
+//! changes only this file. A setting that decides who may access the bucket is not plain, because
+//! a change of it must also change [`BucketRecord::access_version`].
+//!
+//! Before [`SAFEGUARD_GENERATION`], tags, CORS rules and the encryption flag each had their own
+//! command and field. A cluster writes that legacy form until its upgrade is complete. A record is
+//! converted when it next changes, so readers accept both forms.
+
+use std::mem::{discriminant, take};
+
+use crate::state::command::Setting;
+use crate::state::generation::SAFEGUARD_GENERATION;
+use crate::state::record::{BucketRecord, Cors, Tags};
+
+/// A plain setting with its value. An empty value deletes the setting. Tag numbers are frozen.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Oneof)]
+pub enum PlainSetting {
+    /// The bucket's tags.
+    #[prost(message, tag = "1")]
+    Tags(Tags),
+    /// The bucket's CORS rules.
+    #[prost(message, tag = "2")]
+    Cors(Cors),
+    /// Whether a client has configured the bucket's default encryption.
+    #[prost(bool, tag = "3")]
+    EncryptionConfigured(bool),
+}
+
+/// The form of a [`PlainSetting`] in a command and in the bucket record.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct StoredSetting {
+    /// The setting; `None` if only a later version knows it.
+    #[prost(oneof = "PlainSetting", tags = "1, 2, 3")]
+    pub setting: Option<PlainSetting>,
+}
+
+impl From<PlainSetting> for StoredSetting {
+    fn from(setting: PlainSetting) -> StoredSetting {
+        StoredSetting {
+            setting: Some(setting),
+        }
+    }
+}
+
+impl PlainSetting {
+    /// The first generation that knows this setting as a [`StoredSetting`].
+    pub(super) fn generation(&self) -> u32 {
+        match self {
+            PlainSetting::Tags(_)
+            | PlainSetting::Cors(_)
+            | PlainSetting::EncryptionConfigured(_) => SAFEGUARD_GENERATION,
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        match self {
+            PlainSetting::Tags(tags) => tags.all.is_empty(),
+            PlainSetting::Cors(cors) => cors.rules.is_empty(),
+            PlainSetting::EncryptionConfigured(is_configured) => !is_configured,
+        }
+    }
+
+    /// Returns the change that stores this setting in a cluster of the given generation.
+    pub fn into_change(self, generation: u32) -> Setting {
+        let is_legacy = generation < SAFEGUARD_GENERATION;
+        match self {
+            PlainSetting::Tags(tags) if is_legacy => Setting::LegacyTags(tags),
+            PlainSetting::Cors(cors) if is_legacy => Setting::LegacyCors(cors),
+            PlainSetting::EncryptionConfigured(is_configured) if is_legacy => {
+                Setting::LegacyEncryption(is_configured)
+            }
+            setting => Setting::Plain(setting.into()),
+        }
+    }
+}
+
+impl BucketRecord {
+    /// Returns the bucket's tags.
+    pub fn tags(&self) -> Option<&Tags> {
+        for setting in self.plain_settings() {
+            if let PlainSetting::Tags(tags) = setting {
+                return Some(tags);
+            }
+        }
+        self.legacy_tags.as_ref()
+    }
+
+    /// Returns the bucket's CORS rules.
+    pub fn cors(&self) -> Option<&Cors> {
+        for setting in self.plain_settings() {
+            if let PlainSetting::Cors(cors) = setting {
+                return Some(cors);
+            }
+        }
+        self.legacy_cors.as_ref()
+    }
+
+    /// Whether a client has configured the bucket's default encryption.
+    pub fn is_encryption_configured(&self) -> bool {
+        for setting in self.plain_settings() {
+            if let PlainSetting::EncryptionConfigured(is_configured) = setting {
+                return *is_configured;
+            }
+        }
+        self.legacy_encryption
+    }
+
+    fn plain_settings(&self) -> impl Iterator<Item = &PlainSetting> {
+        self.plain
+            .iter()
+            .filter_map(|stored| stored.setting.as_ref())
+    }
+
+    /// Sets or deletes a plain setting.
+    pub(super) fn set_plain(&mut self, setting: PlainSetting) {
+        self.convert_legacy_settings();
+        self.replace_plain(setting);
+    }
+
+    /// Deletes the stored setting of the same kind, and stores `setting` unless it is empty.
+    fn replace_plain(&mut self, setting: PlainSetting) {
+        let kind = Some(discriminant(&setting));
+        self.plain
+            .retain(|stored| stored.setting.as_ref().map(discriminant) != kind);
+        if !setting.is_empty() {
+            self.plain.push(setting.into());
+        }
+    }
+
+    /// Moves the values of the legacy fields into the list of plain settings.
+    pub(super) fn convert_legacy_settings(&mut self) {
+        if let Some(tags) = self.legacy_tags.take() {
+            self.replace_plain(PlainSetting::Tags(tags));
+        }
+        if let Some(cors) = self.legacy_cors.take() {
+            self.replace_plain(PlainSetting::Cors(cors));
+        }
+        if take(&mut self.legacy_encryption) {
+            self.replace_plain(PlainSetting::EncryptionConfigured(true));
+        }
+    }
+}
