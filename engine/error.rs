@@ -47,6 +47,16 @@ pub enum Error {
     },
 }
 
+/// The reasons for [`Error::Busy`] that the simulator's clients recognise.
+pub mod busy {
+    /// A stalled upload could not read back the bytes that it had spilled to disk.
+    pub const SPILL_LOST: &str = "the spilled part of the upload was lost on disk";
+    /// Other uploads have reserved all the disk space that unfinished uploads may take.
+    pub const SPACE_RESERVED: &str = "the disk space for bodies in progress is reserved";
+    /// A failed sync may have lost earlier writes of the upload.
+    pub const SYNC_FAILED: &str = "an earlier sync of the extent's segment failed";
+}
+
 /// The operation of an [`Error::Io`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IoOperation {

@@ -80,7 +80,7 @@ impl fmt::Display for Error {
             Self::Refused(why) => f.write_str(why),
             Self::TooOld { needed, supported } => write!(
                 f,
-                "the cluster has reached generation {needed}, and this binary supports only up to \
+                "{NEWER_GENERATION} {needed}, and this binary supports only up to \
                  {supported}: start a later version of Hamster"
             ),
             Self::UpgradeIncomplete(needed) => write!(
@@ -100,6 +100,15 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
+/// The reason for [`Error::Unavailable`] during a shutdown.
+pub const STOPPING: &str = "the node is stopping";
+/// The beginning of each error about a stale data directory.
+pub const STALE_DIRECTORY: &str = "this data directory is stale";
+/// The beginning of each error about a binary that is too old. The cluster's generation follows.
+pub const NEWER_GENERATION: &str = "the cluster has reached generation";
+/// The cause in the error about a node that has only its shards left.
+pub const METADATA_MISSING: &str = "the log and the metadata store are missing";
+
 /// The operator's next step when part of a node's data is lost. Restoring only that part would leave it older than the
 /// rest.
 pub const RESTORE_ADVICE: &str = "run `hamster join --readmit` with a token of the cluster, or if \
@@ -109,7 +118,7 @@ impl Error {
     /// Returns the error for a data directory that lacks state this node once had, or contradicts the cluster.
     pub(crate) fn stale(cause: impl fmt::Display) -> Error {
         Error::Refused(format!(
-            "this data directory is stale: {cause}. Put this node's current directory back, or \
+            "{STALE_DIRECTORY}: {cause}. Put this node's current directory back, or \
              keep this one and its shards with `hamster join --readmit`, or start a new node on an \
              empty directory with --token and --replaces"
         ))

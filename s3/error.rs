@@ -9,6 +9,19 @@
 
 use engine::io::Instant;
 
+/// The messages of 503 responses that the simulator's clients recognise.
+pub mod retry {
+    /// Other responses have taken the memory that this one needs.
+    pub const NO_RESPONSE_MEMORY: &str = "The memory for responses is in use.";
+    /// The write's placement is no longer safe enough.
+    pub const DRIVES_CHANGED: &str = "The cluster's drives changed during this write. Try again.";
+    /// An operator enabled encryption or rotated the master key during the write.
+    pub const KEY_CHANGED: &str =
+        "The cluster has just begun to encrypt with another key. Try again.";
+    /// The write may or may not have been committed.
+    pub const OUTCOME_UNKNOWN: &str = "The outcome of the write is unknown. Try again.";
+}
+
 /// The category of an error, by its cause.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {

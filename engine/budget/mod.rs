@@ -431,9 +431,7 @@ impl BudgetHolder {
         }
         crate::reach!("space-refused");
         self.budget.count(|shortages| shortages.refused += 1);
-        Err(Error::Busy(
-            "the disk space for bodies in progress is reserved",
-        ))
+        Err(Error::Busy(crate::error::busy::SPACE_RESERVED))
     }
 
     /// Acquires `bytes` of disk space for a body, without waiting. `disk_share` is how many more bytes this core's

@@ -76,9 +76,7 @@ impl SharedStore {
     fn check_sealed(&self, segment: u32) -> Result<()> {
         if self.state.borrow().extents.is_sealed(segment) {
             crate::reach!("sealed-extents-refused");
-            return Err(Error::Busy(
-                "an earlier sync of the extent's segment failed",
-            ));
+            return Err(Error::Busy(crate::error::busy::SYNC_FAILED));
         }
         Ok(())
     }

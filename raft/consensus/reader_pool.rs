@@ -170,7 +170,7 @@ impl Pool {
                 tracing::warn!(%error, "a metadata read failed after its request was cancelled");
             }
         });
-        let stopping = Error::Unavailable("the node is stopping");
+        let stopping = Error::Unavailable(crate::error::STOPPING);
         let completed = async {
             self.0.send_async(job).await.map_err(|_| stopping.clone())?;
             response.await.map_err(|_| stopping)?

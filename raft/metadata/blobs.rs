@@ -157,7 +157,7 @@ impl Metadata {
         };
         match self.call(home, request).await {
             Some(CoreReply::Resolved(resolved)) => resolved,
-            _ => Err(Error::Unavailable("the key's core has ended")),
+            _ => Err(Error::Unavailable(crate::error::STOPPING)),
         }
     }
 

@@ -124,7 +124,7 @@ impl Metadata {
             if !matches!(sent, Ok(Ok(()))) {
                 self.0.pending.borrow_mut().remove(&command_id);
                 return Err(match sent {
-                    Ok(_) => Error::Unavailable("the node is stopping"),
+                    Ok(_) => Error::Unavailable(crate::error::STOPPING),
                     Err(_) => QUEUE_FULL,
                 });
             }

@@ -556,7 +556,7 @@ impl Metadata {
         };
         match self.call(home, request).await {
             Some(CoreReply::Version(version)) => version,
-            _ => Err(Error::Unavailable("the key's core has ended")),
+            _ => Err(Error::Unavailable(crate::error::STOPPING)),
         }
     }
 

@@ -92,7 +92,7 @@ impl Metadata {
         }
         index
             .await
-            .unwrap_or(Err(Error::Unavailable("the node is stopping")))
+            .unwrap_or(Err(Error::Unavailable(crate::error::STOPPING)))
     }
 
     /// Requests read indexes until no reads are waiting. Reads that arrive while a request is in flight must wait for
@@ -109,7 +109,7 @@ impl Metadata {
                 Some(raft) => raft.read_index().await,
                 None => match self.call(0, CoreRequest::ReadIndex).await {
                     Some(CoreReply::Index(index)) => index,
-                    _ => Err(Error::Unavailable("the node is stopping")),
+                    _ => Err(Error::Unavailable(crate::error::STOPPING)),
                 },
             };
             for read in reads {

@@ -12,7 +12,7 @@ use smallvec::SmallVec;
 use super::ObjectStream;
 use super::body::abort_code;
 use super::wire::{Transfer, Wire};
-use crate::error::{Code, S3Error};
+use crate::error::{Code, S3Error, retry};
 use crate::http::response::ResponseHead;
 use crate::limits::UNCHARGED_REPLY_BYTES;
 use crate::service::fair_semaphore::FairPermit;
@@ -216,7 +216,7 @@ fn charge_memory(holder: &Rc<BudgetHolder>, bytes: usize) -> Result<Option<Budge
     }
     match holder.try_acquire(class_of(bytes), bytes) {
         Some(permit) => Ok(Some(permit)),
-        None => Err(Code::SlowDown.with("The memory for responses is in use.")),
+        None => Err(Code::SlowDown.with(retry::NO_RESPONSE_MEMORY)),
     }
 }
 

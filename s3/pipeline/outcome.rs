@@ -3,7 +3,7 @@
 
 use raft::state::command::Outcome;
 
-use crate::error::{Code, S3Error, S3Result};
+use crate::error::{Code, S3Error, S3Result, retry};
 use crate::request::object_lock;
 
 /// Returns the outcome of a successful command, or the S3 error for a rejected command.
@@ -32,9 +32,7 @@ pub(crate) fn to_result(outcome: Outcome) -> S3Result<Outcome> {
         Outcome::FenceCleared | Outcome::VersionIdUnusable | Outcome::VersionReplaced => {
             Code::SlowDown.with("A concurrent write conflicted with this request. Try again.")
         }
-        Outcome::LayoutChanged => {
-            Code::SlowDown.with("The cluster's drives changed during this write. Try again.")
-        }
+        Outcome::LayoutChanged => Code::SlowDown.with(retry::DRIVES_CHANGED),
         Outcome::NoSuchUpload => Code::NoSuchUpload.into(),
         Outcome::InvalidPart { number } => {
             Code::InvalidPart.field("PartNumber", number.to_string())
@@ -44,8 +42,7 @@ pub(crate) fn to_result(outcome: Outcome) -> S3Result<Outcome> {
             .field("PartNumber", number.to_string())
             .field("ProposedSize", size.to_string())
             .field("MinSizeAllowed", crate::limits::PART_BYTES_MIN.to_string()),
-        Outcome::NotEncrypted => Code::SlowDown
-            .with("The cluster has just begun to encrypt with another key. Try again."),
+        Outcome::NotEncrypted => Code::SlowDown.with(retry::KEY_CHANGED),
         Outcome::EntityTooLarge => Code::EntityTooLarge.into(),
         Outcome::BadChecksum => Code::BadDigest.into(),
         Outcome::SizeMismatch => {
@@ -84,7 +81,7 @@ impl From<raft::Error> for S3Error {
             raft::Error::Bytes(error) => error.into(),
             raft::Error::Unavailable(why) => Code::SlowDown.with(why),
             raft::Error::OutcomeUnknown | raft::Error::OutcomeLost => {
-                Code::ServiceUnavailable.with("The outcome of the write is unknown. Try again.")
+                Code::ServiceUnavailable.with(retry::OUTCOME_UNKNOWN)
             }
             raft::Error::UpgradeIncomplete(_) => Code::ServiceUnavailable.with(error.to_string()),
             other => Code::InternalError.with(other.to_string()),

@@ -2,6 +2,7 @@
 //! [`crate::cluster::join_server`] has already checked the signature of its token.
 
 use engine::ids::NodeId;
+use raft::error::NEWER_GENERATION;
 use raft::state::command::{CommandKind, Join, JoinRefusal, Outcome};
 use raft::state::record::{Bytes16, Member, MemberRecord, MemberState};
 
@@ -246,9 +247,7 @@ fn refused(admin: &Admin, refusal: JoinRefusal, name: &str) -> RpcError {
         ),
         JoinRefusal::IdTaken => Denied
             .with("a member with another key has this node's id: join with a new data directory"),
-        JoinRefusal::Removed => {
-            Denied.with("this node was removed from the cluster: join with a new data directory")
-        }
+        JoinRefusal::Removed => Denied.with(crate::cluster::REMOVED),
         JoinRefusal::NameTaken => name_taken(admin, name),
         JoinRefusal::ReplacesNonMember => NotFound
             .with("the member that --replaces names has just been removed: see `hamster status`"),
@@ -261,7 +260,7 @@ fn refused(admin: &Admin, refusal: JoinRefusal, name: &str) -> RpcError {
              join with a new data directory",
         ),
         JoinRefusal::TooOld(generation) => FailedPrecondition.with(format!(
-            "the cluster has reached generation {generation}, which this binary does not \
+            "{NEWER_GENERATION} {generation}, which this binary does not \
              support: use a later version"
         )),
         JoinRefusal::Full => {

@@ -27,6 +27,7 @@ use std::sync::Arc;
 
 use engine::transport::wire::{self, Fault};
 use raft::state::record::MemberRecord;
+pub use roster::REMOVED;
 pub use rpc_error::{ErrorCode, RpcError, RpcResult};
 use tls::ClusterKeys;
 

@@ -13,6 +13,7 @@ use engine::io::{self, Listener, sleep, spawn, spawn_urgent, timeout};
 use engine::segment::Config;
 use engine::shard::{ByteStore, ByteStoreInit, ClusterView};
 use futures_lite::future;
+use raft::error::METADATA_MISSING;
 use raft::state::command::{CommandKind, CreateBucket, Outcome};
 use raft::{Metadata, NodeInit, RESTORE_ADVICE};
 use s3::service::{RequestRecord, Service, ServiceConfig};
@@ -363,8 +364,8 @@ async fn check_no_blobs(shared: &NodeContext) -> raft::Result<()> {
             Some(0) => return Ok(()),
             Some(entries) => {
                 return Err(raft::Error::Refused(format!(
-                    "the cores hold {entries} blobs, but the log and the metadata store are \
-                     missing (directories {LOG_DIR} and {METADATA_DIR}): {RESTORE_ADVICE}"
+                    "the cores hold {entries} blobs, but {METADATA_MISSING} \
+                     (directories {LOG_DIR} and {METADATA_DIR}): {RESTORE_ADVICE}"
                 )));
             }
             None => sleep(CHECK_INTERVAL).await,

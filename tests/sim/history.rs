@@ -118,6 +118,8 @@ pub struct History {
     pub responses: BTreeMap<u16, u64>,
     /// Counts of unexpected responses, by error code and message.
     pub refusals: BTreeMap<String, u64>,
+    /// The number of refusals that left the outcome of a write unknown.
+    pub unknown_outcomes: u64,
     /// Writes with unknown outcome. Each may have left an orphan behind.
     pub unknown_writes: u64,
     /// Responses that the server truncated or never began.

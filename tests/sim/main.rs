@@ -6,6 +6,8 @@
 #[cfg(sim)]
 mod canaries;
 #[cfg(sim)]
+mod cause;
+#[cfg(sim)]
 mod check;
 #[cfg(sim)]
 mod client;

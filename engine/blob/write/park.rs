@@ -218,9 +218,7 @@ impl BlobWriter {
         crc.update(&pages);
         if crc.finish() != spilled.crc.finish() {
             // A failed sync loses earlier writes. The client still has the whole body and can retry.
-            return Err(Error::Busy(
-                "the spilled part of the upload was lost on disk",
-            ));
+            return Err(Error::Busy(crate::error::busy::SPILL_LOST));
         }
         spilled.decrypt(&mut pages)?;
         filling.buf[..spilled.bytes].copy_from_slice(&pages);

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use engine::ids::NodeId;
 use engine::io::{Instant, Stream, now, sleep, spawn};
+use raft::error::STALE_DIRECTORY;
 use raft::state::record::MemberState;
 use raft::{LastSeen, RpcHandler};
 
@@ -351,7 +352,7 @@ impl PeerPool {
                 .unwrap_or_else(now);
             if since.elapsed() > DUPLICATE_TIMEOUT && !self.handshakes.has_started.get() {
                 fatal::exit(&Error::refused(format!(
-                    "this data directory is a stale copy: member {member} reports that \
+                    "{STALE_DIRECTORY}: member {member} reports that \
                      {DuplicateProcess}. To test a backup, start it where it cannot reach the \
                      cluster"
                 )));

@@ -9,7 +9,8 @@ use std::time::Duration;
 use engine::io::sim::control;
 use engine::io::{Instant, now};
 
-use super::refusals::{has_lost_its_spill, needs_no_fault};
+use super::refusals::has_lost_its_spill;
+use crate::cause::{ExitCause, RetryCause};
 use crate::client::{Failed, Request, Response, element};
 
 /// The time that a cluster gets to notice that a node went down or came back, and to elect a leader.
@@ -104,7 +105,7 @@ impl Availability {
         // A removed node exits at once, and the monitor may not have taken it off the list yet.
         let exit = control::exit_message(crate::machine::machine_at(server));
         if outcome.is_err()
-            && exit.is_some_and(|message| message.contains("was removed from the cluster"))
+            && exit.is_some_and(|message| ExitCause::parse(&message) == ExitCause::Removed)
         {
             return Ok(());
         }
@@ -112,15 +113,15 @@ impl Availability {
         owed.requests += 1;
         let failure = match outcome {
             Ok(response) => server_error(response).filter(|message| {
-                let has_timed_out =
-                    self.is_flooded.get() && message.contains("outcome of the write is unknown");
+                let cause = RetryCause::parse(message);
+                let has_timed_out = self.is_flooded.get() && cause == RetryCause::OutcomeUnknown;
                 let is_overload = matches!(response.status, 200 | 503)
-                    && (needs_no_fault(message) || has_timed_out);
+                    && (cause.needs_no_fault() || has_timed_out);
                 owed.overloaded += u64::from(is_overload);
                 // The write began on a single node, and would not survive the loss of one of several.
-                let is_outgrown = message.contains("drives changed")
+                let is_outgrown = cause == RetryCause::DrivesChanged
                     && self.was_alone_at.get() + RECOVERY > invoked;
-                !is_overload && !is_outgrown && !has_lost_its_spill(message)
+                !is_overload && !is_outgrown && !has_lost_its_spill(cause)
             }),
             Err(Failed::TimedOut) => Some("no response".to_owned()),
             Err(failed) => {

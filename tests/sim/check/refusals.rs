@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use engine::io::sim::{Fault, NodeId, control};
 
+use crate::cause::RetryCause;
 use crate::client::{Request, Response};
 use crate::machine::Machine;
 
@@ -41,7 +42,7 @@ pub fn check(request: &Request, response: &Response, ago: Duration) -> Result<()
         500 => explains_500(request, ago),
         // `availability.rs` decides when a cluster must serve.
         503 if control::nodes() > 1 => true,
-        503 => explains_503(&message, ago),
+        503 => explains_503(RetryCause::parse(&message), ago),
         // Each concurrent upload takes an extent, which is a large share of a small disk.
         507 => any(&[Fault::NoSpace]) || control::least_free_bytes(NODE, ago) < FULL_BELOW_BYTES,
         _ => false,
@@ -114,34 +115,19 @@ fn explains_500(request: &Request, ago: Duration) -> bool {
         || disk_errors.into_iter().any(|fault| is_recent(fault, ago))
 }
 
-/// Whether a 503 with this message needs no fault. `responses.rs` bounds how often that happens.
-pub fn needs_no_fault(message: &str) -> bool {
-    match message {
-        // A slow client caused a shortage of memory or disk space, or this is a HEAD response, which has no message.
-        "" | "Please reduce your request rate." | "The memory for responses is in use." => true,
-        "the disk space for bodies in progress is reserved" => true,
-        // An operator has just enabled encryption or changed the key.
-        "The cluster has just begun to encrypt with another key. Try again." => true,
-        _ => false,
-    }
-}
-
 /// Whether a fault has destroyed the bytes that a stalled upload had spilled to its node's disk. No other node has
 /// them.
-pub fn has_lost_its_spill(message: &str) -> bool {
-    message == SPILL_LOST && explains_503(message, Duration::ZERO)
+pub fn has_lost_its_spill(cause: RetryCause) -> bool {
+    cause == RetryCause::SpillLost && explains_503(cause, Duration::ZERO)
 }
 
-const SPILL_LOST: &str = "the spilled part of the upload was lost on disk";
-
-fn explains_503(message: &str, ago: Duration) -> bool {
-    match message {
-        _ if needs_no_fault(message) => true,
+fn explains_503(cause: RetryCause, ago: Duration) -> bool {
+    match cause {
+        _ if cause.needs_no_fault() => true,
         // An operator may stop the node at any time.
-        "the node is stopping" | "the key's core has ended" | "the blob's core has ended" => true,
-        "the disk of a node is full" => any(&[Fault::NoSpace]),
-        "an earlier sync of the extent's segment failed" => any(&[Fault::SyncError]),
-        SPILL_LOST => any(&[
+        RetryCause::Stopping => true,
+        RetryCause::SyncFailed => any(&[Fault::SyncError]),
+        RetryCause::SpillLost => any(&[
             Fault::SyncError,
             Fault::LostWrite,
             Fault::MisdirectedWrite,

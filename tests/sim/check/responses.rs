@@ -28,14 +28,7 @@ pub fn check(history: &History) -> Result<(), String> {
     let busy = history.responses.get(&503).copied().unwrap_or(0);
     let all = history.responses.values().sum::<u64>();
     // Each slow disk operation explains one write timeout, but no other 503.
-    let unknown =
-        |(what, _): &(&String, &u64)| what.contains("The outcome of the write is unknown");
-    let unknown: u64 = history
-        .refusals
-        .iter()
-        .filter(unknown)
-        .map(|(_, count)| *count)
-        .sum();
+    let unknown = history.unknown_outcomes;
     let unexplained = busy.saturating_sub(unknown.min(control::fault_count(Fault::SlowDisk)));
     if unexplained > BUSY_ALLOWANCE + all / 5 && control::fault_count(Fault::SyncError) == 0 {
         return Err(format!("{busy} of {all} requests were refused with 503"));

@@ -9,6 +9,7 @@ use engine::io::{now, sleep, spawn};
 
 use super::faults::{SHUTDOWN_TIMEOUT, inject, up_to};
 use super::{Cluster, NODES_MAX, Node, verbs};
+use crate::cause::ExitCause;
 use crate::check::availability::RECOVERY;
 use crate::check::voters;
 use crate::drive::Loss;
@@ -415,11 +416,9 @@ async fn expect_stale_exit(machine: &Machine) -> Result<(), String> {
     never_serves(machine, STALE_EXIT_TIMEOUT).await?;
     let has_other_drives = machine.drives().iter().any(|drive| !drive.is_system());
     match control::exit_message(machine.id) {
-        Some(why) if why.contains("stale") => Ok(()),
+        Some(why) if ExitCause::parse(&why) == ExitCause::StaleDirectory => Ok(()),
         // A node that has only its drives left notices that before it asks any peer.
-        Some(why)
-            if why.contains("the log and the metadata store are missing") && has_other_drives =>
-        {
+        Some(why) if ExitCause::parse(&why) == ExitCause::MetadataMissing && has_other_drives => {
             Ok(())
         }
         why => Err(format!(

@@ -14,6 +14,7 @@ use raft::state::kv::MemoryKv;
 use raft::state::record::{BlobRecord, DriveState, Member, MemberState};
 
 use super::{CORES_MAX, Cluster, Node};
+use crate::cause::ExitCause;
 use crate::check::audit::CrashImage;
 use crate::check::availability::{DISK_RECOVERY, RECOVERY};
 use crate::check::placement::{self, Blobs, Topology};
@@ -312,7 +313,7 @@ fn supervise(cluster: &Cluster, node: &Node, random: &mut Random) -> Result<(), 
         return check::limits::check_busy(node).and_then(|()| check::corruption::check(node));
     }
     let is_expected = |why: &String| {
-        (node.is_leaving.get() && why.contains("was removed from the cluster"))
+        (node.is_leaving.get() && ExitCause::parse(why) == ExitCause::Removed)
             || super::upgrade::is_too_old(cluster, node, why)
     };
     let exit = control::exit_message(node.id).filter(|why| !is_expected(why));

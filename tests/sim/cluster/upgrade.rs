@@ -12,6 +12,7 @@ use raft::state::kv::Kv;
 
 use super::faults::up_to;
 use super::{Cluster, Node};
+use crate::cause::ExitCause;
 use crate::check::usage;
 use crate::operator;
 use crate::workload::{BUCKET, Tenants};
@@ -76,7 +77,7 @@ pub async fn then_serve_tenants(cluster: Rc<Cluster>) {
 
 /// Whether a node has exited because the upgrade ended while it was rolled back. It then gets the new version again.
 pub fn is_too_old(cluster: &Cluster, node: &Node, exit: &str) -> bool {
-    let is_too_old = exit.contains("has reached generation") && node.is_rolled_back.get();
+    let is_too_old = ExitCause::parse(exit) == ExitCause::BinaryTooOld && node.is_rolled_back.get();
     if is_too_old {
         node.generation.set(cluster.generation.get());
     }

@@ -6,6 +6,7 @@ use engine::io::sim::control;
 use engine::io::{Instant, now, sleep};
 
 use super::{Expected, Outcome, Worker};
+use crate::cause::RetryCause;
 use crate::check::{durability, refusals};
 use crate::client::{Failed, Request, Response, element};
 use crate::reach;
@@ -120,6 +121,9 @@ impl Worker {
             .refusals
             .entry(refusal)
             .or_default() += 1;
+        if RetryCause::parse(&message) == RetryCause::OutcomeUnknown {
+            shared.history.borrow_mut().unknown_outcomes += 1;
+        }
         if shared.is_idle.get() && status == 503 {
             shared.violation(format!("an idle node returned {status}: {message}"));
         }
