@@ -2,6 +2,7 @@
 //! stray debug prints, `unsafe` outside the allowed modules, directories missing from the code map, unused files, and
 //! machine-specific paths. Each detector is tested below on small inputs, to prove that it can fail.
 
+mod oneof;
 mod structure;
 
 use std::collections::BTreeSet;
