@@ -41,8 +41,8 @@ const OLD_VERSIONS: [(&str, &str, &[&str]); 6] = [
     ("sha2", "0.10", &["quorum-set"]),
     // The trait that CRCs implement.
     ("digest", "0.10", &["crc-fast", "sha2", "blake2"]),
-    // The system's random bytes: for the keys that ring makes, and for seeds of tables and channels under glommio.
-    ("getrandom", "0.2", &["ring", "ahash", "nanorand"]),
+    // The system's random bytes, for the keys that ring makes.
+    ("getrandom", "0.2", &["ring"]),
     // Perfect hashes of time zone names, made when the consensus library is built.
     ("rand", "0.8", &["phf_generator"]),
     ("rand_core", "0.6", &["rand"]),

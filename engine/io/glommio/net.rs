@@ -4,7 +4,7 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, IntoRawFd, OwnedFd};
+use std::os::fd::{FromRawFd, IntoRawFd, OwnedFd};
 
 use glommio::net::{AcceptedTcpStream, TcpListener, TcpStream};
 
@@ -78,8 +78,8 @@ impl stream::Socket for TcpStream {
     }
 
     fn park(self) -> io::Result<OwnedFd> {
-        // SAFETY: the descriptor is open for as long as the stream lives.
-        unsafe { BorrowedFd::borrow_raw(self.as_raw_fd()) }.try_clone_to_owned()
+        // SAFETY: the descriptor is open, and the stream gives up its ownership.
+        Ok(unsafe { OwnedFd::from_raw_fd(self.into_raw_fd()) })
     }
 
     fn unpark(fd: OwnedFd) -> TcpStream {
