@@ -49,7 +49,12 @@ fn check_move(topology: &Topology, group: &Group, step: &Step, shard: usize) {
             .drive(*id)
             .is_some_and(|drive| drive.role != Role::Out)
     });
-    assert!(!layout.has_several_nodes() || staying.count() <= group.profile.m.max(1).into());
+    // The last resort rewrites a shard where it is, so it adds none to a node that has too many.
+    let is_last_resort = next.drives == group.drives
+        && topology.condition(group.drives[shard]) == Condition::Corrupting;
+    if layout.has_several_nodes() && !is_last_resort {
+        assert!(staying.count() <= group.profile.m.max(1).into());
+    }
     if group.is_damaged(shard) || !topology.is_available(group.drives[shard]) {
         assert!(new.zones >= old.zones && new.hosts >= old.hosts && new.nodes >= old.nodes);
     }
@@ -247,6 +252,20 @@ fn a_damaged_shard_is_rebuilt_in_place_if_no_other_drive_is_free() {
         None,
         "too few sources"
     );
+}
+
+/// A blob from the time when the cluster had one node exceeds the limit of shards per node.
+#[test]
+fn a_rotten_shard_is_rebuilt_in_place_on_a_node_that_has_too_many_shards() {
+    let mut topology = healthy(nodes(&[2, 1])).with(2, Condition::Full);
+    topology.conditions[1] = Condition::Corrupting;
+    let mut pair = group(1, 1, &[1, 1]);
+    pair.drives[1] = DriveId::new(1, 1);
+    let damaged = Group {
+        damaged: 0b10,
+        ..pair.clone()
+    };
+    assert_eq!(follow(&topology, damaged), pair);
 }
 
 #[test]
