@@ -18,12 +18,12 @@ use crate::limits::{BREAKER_BACKOFF, BREAKER_MEMORY};
 /// Whether a part is used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum BreakerState {
-    /// It is used.
+    /// The part is used.
     #[default]
     Closed,
-    /// It is skipped, unless nothing else can do its work.
+    /// The part is skipped, unless nothing else can do its work.
     Open,
-    /// It is used, but has not succeeded since its last failure.
+    /// The part is used, but has not succeeded since its last failure.
     HalfOpen,
 }
 
@@ -38,7 +38,7 @@ pub struct CircuitBreaker {
 }
 
 impl CircuitBreaker {
-    /// Returns whether the part is used.
+    /// Returns the breaker's state.
     pub fn state(&self) -> BreakerState {
         self.state
     }

@@ -77,8 +77,9 @@ pub const fn block_count(payload: u64) -> u64 {
 
 /// Length of a shard of `payload` bytes, including all padding and trailers.
 pub const fn framed_len(payload: u64) -> u64 {
-    let full = payload / BLOCK_PAYLOAD_BYTES as u64;
-    full * BLOCK_BYTES as u64 + block_len((payload % BLOCK_PAYLOAD_BYTES as u64) as usize) as u64
+    let full_blocks = payload / BLOCK_PAYLOAD_BYTES as u64;
+    full_blocks * BLOCK_BYTES as u64
+        + block_len((payload % BLOCK_PAYLOAD_BYTES as u64) as usize) as u64
 }
 
 /// Payload bytes in block `block` of a shard of `payload` bytes; 0 past its end.
@@ -107,7 +108,9 @@ pub fn blocks_of(range: Range<u64>) -> Range<u64> {
     if range.is_empty() {
         return 0..0;
     }
-    block_of(range.start).0..block_of(range.end - 1).0 + 1
+    let (first_block, _) = block_of(range.start);
+    let (last_block, _) = block_of(range.end - 1);
+    first_block..last_block + 1
 }
 
 fn checksum(covered: [&[u8]; 2], id: BlockId) -> u32 {
@@ -205,15 +208,15 @@ fn word(trailer: &[u8], range: Range<usize>) -> u32 {
 /// Frames a whole payload that is not encrypted: for benchmarks and tests.
 pub fn frame(payload: &[u8], data_id: DataId, shard: u8) -> Vec<u8> {
     let mut framed = vec![0; framed_len(payload.len() as u64) as usize];
-    let mut at = 0;
+    let mut offset = 0;
     for (index, chunk) in payload.chunks(BLOCK_PAYLOAD_BYTES).enumerate() {
-        framed[at..at + chunk.len()].copy_from_slice(chunk);
+        framed[offset..offset + chunk.len()].copy_from_slice(chunk);
         let id = BlockId {
             data_id,
             shard,
             block: index as u32,
         };
-        at += close_block(&mut framed[at..], chunk.len(), None, id);
+        offset += close_block(&mut framed[offset..], chunk.len(), None, id);
     }
     framed
 }

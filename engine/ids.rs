@@ -85,18 +85,18 @@ fn parse_uuid(text: &str) -> Option<[u8; 16]> {
         _ => return None,
     };
     let mut out = [0; 16];
-    let mut at = 0;
+    let mut offset = 0;
     for (index, byte) in out.iter_mut().enumerate() {
         if dashed && matches!(index, 4 | 6 | 8 | 10) {
-            if text[at] != b'-' {
+            if text[offset] != b'-' {
                 return None;
             }
-            at += 1;
+            offset += 1;
         }
-        let high = char::from(text[at]).to_digit(16)?;
-        let low = char::from(text[at + 1]).to_digit(16)?;
+        let high = char::from(text[offset]).to_digit(16)?;
+        let low = char::from(text[offset + 1]).to_digit(16)?;
         *byte = ((high << 4) | low) as u8;
-        at += 2;
+        offset += 2;
     }
     Some(out)
 }

@@ -81,8 +81,11 @@ impl<V: Clone> LruCache<V> {
             return;
         }
         let key = match self.old.find_entry(hash, |entry| *entry.key == *key) {
-            Ok(found) if !replaces(&found.get().value) => return,
-            Ok(found) => found.remove().0.key,
+            Ok(occupied) if !replaces(&occupied.get().value) => return,
+            Ok(occupied) => {
+                let (old_entry, _) = occupied.remove();
+                old_entry.key
+            }
             Err(_) => key.into(),
         };
         self.add(hash, Item { key, value, bytes });
@@ -92,10 +95,11 @@ impl<V: Clone> LruCache<V> {
     pub fn remove_if(&mut self, key: &[u8], matches: impl Fn(&V) -> bool) {
         let hash = hash(key);
         let is_match = |entry: &Item<V>| *entry.key == *key && matches(&entry.value);
-        if let Ok(found) = self.young.find_entry(hash, is_match) {
-            self.young_bytes -= found.remove().0.bytes;
-        } else if let Ok(found) = self.old.find_entry(hash, is_match) {
-            found.remove();
+        if let Ok(occupied) = self.young.find_entry(hash, is_match) {
+            let (entry, _) = occupied.remove();
+            self.young_bytes -= entry.bytes;
+        } else if let Ok(occupied) = self.old.find_entry(hash, is_match) {
+            occupied.remove();
         }
     }
 
@@ -111,7 +115,7 @@ impl<V: Clone> LruCache<V> {
     fn rotate_if_full(&mut self) {
         if self.young_bytes > self.half_bytes {
             crate::reach!("cache-generation-dropped", !self.old.is_empty());
-            // Both keep their allocations: the next generation will be as large as the last.
+            // Both tables keep their allocations: the next generation will be as large as the last.
             swap(&mut self.young, &mut self.old);
             self.young.clear();
             self.young_bytes = 0;

@@ -72,14 +72,14 @@ pub async fn rebuild_shard(
         return Err(Error::Invalid("an empty blob has no shards"));
     }
     let sources = Rc::new(Sources::new(bytes, holders, blob, index, on_read));
-    let single = Profile { k: 1, m: 0 };
-    let placement = Placement::over(bytes, single, [drive.clone()])?;
+    let single_shard = Profile { k: 1, m: 0 };
+    let placement = Placement::over(bytes, single_shard, [drive.clone()])?;
     let in_flight = placement.track_in_flight(stored_as);
     let durable = Durable::new(
         placement,
         BlobRef {
             data_id: stored_as,
-            profile: single,
+            profile: single_shard,
             ..blob
         },
         in_flight,
@@ -103,7 +103,7 @@ pub async fn rebuild_shard(
             .background_holder()
             .acquire(Class::Large, 3 * framed_len(blob.size) as usize)
             .await?;
-        let framed = sources.step(blocks).await?;
+        let framed = sources.build_blocks(blocks).await?;
         drive.store(SmallBlob { header, framed }).await?;
     } else {
         let writer = write_extents(&sources, &drive, limiter).await?;
@@ -127,16 +127,16 @@ async fn write_extents(
     let stripes = block_count(payload);
     let k = usize::from(blob.profile.k);
     // A power of two, so that no step crosses an extent boundary.
-    let step = (REBUILD_BLOCKS / k.div_ceil(4).next_power_of_two()).max(1) as u64;
-    let mut next = 0;
-    let mut written = 0;
-    let mut reading = VecDeque::new();
-    while written < stripes {
-        while next < stripes && reading.len() < REBUILD_STEPS_IN_FLIGHT {
-            let range = next..stripes.min(next + step);
+    let stripes_per_step = (REBUILD_BLOCKS / k.div_ceil(4).next_power_of_two()).max(1) as u64;
+    let mut next_stripe = 0;
+    let mut written_stripes = 0;
+    let mut reads = VecDeque::new();
+    while written_stripes < stripes {
+        while next_stripe < stripes && reads.len() < REBUILD_STEPS_IN_FLIGHT {
+            let range = next_stripe..stripes.min(next_stripe + stripes_per_step);
             let len = (range.end - range.start) as usize * BLOCK_BYTES;
             // Waiting for memory while holding some could deadlock, and clients need it more than read-ahead does.
-            let held = if reading.is_empty() {
+            let held = if reads.is_empty() {
                 Some(holder.acquire(Class::Large, (k + 1) * len).await?)
             } else if bytes.budget().is_plentiful() {
                 holder.try_acquire(Class::Large, (k + 1) * len)
@@ -145,10 +145,10 @@ async fn write_extents(
             };
             let Some(mut held) = held else { break };
             limiter.acquire(len).await;
-            next = range.end;
+            next_stripe = range.end;
             let sources = sources.clone();
-            reading.push_back(io::spawn(async move {
-                let buf = sources.step(range).await?;
+            reads.push_back(io::spawn(async move {
+                let buf = sources.build_blocks(range).await?;
                 held.shrink(len);
                 Ok::<_, Error>(Blocks {
                     buf,
@@ -157,14 +157,14 @@ async fn write_extents(
                 })
             }));
         }
-        let Some(read) = reading.pop_front() else {
+        let Some(read) = reads.pop_front() else {
             break;
         };
         let blocks = read.await.unwrap_or(Err(Error::Closed))?;
         let len = blocks.buf.len();
-        let extent_bytes = holder.extent_bytes(written * BLOCK_BYTES as u64);
+        let extent_bytes = holder.extent_bytes(written_stripes * BLOCK_BYTES as u64);
         writer.append(&holder, extent_bytes, blocks, len).await?;
-        written += step;
+        written_stripes += stripes_per_step;
     }
     writer.flush().await?;
     Ok(writer)
@@ -190,15 +190,15 @@ impl Sources {
         on_read: Rc<dyn Fn(usize)>,
     ) -> Sources {
         let mut order: Vec<(u8, &Holder)> = (0..).zip(holders).collect();
-        order.sort_by_key(|(at, holder)| {
-            let (is_avoided, _) = holder.read_rank();
-            (is_avoided, *at != index, !holder.drive.is_local())
+        order.sort_by_key(|(source_index, holder)| {
+            let is_avoided = holder.read_rank().is_avoided;
+            (is_avoided, *source_index != index, !holder.drive.is_local())
         });
         let shards = order
             .into_iter()
-            .map(|(at, holder)| {
-                let reader = ShardReader::new(holder, blob, at, Hold::All, None);
-                (at, Rc::new(reader))
+            .map(|(source_index, holder)| {
+                let reader = ShardReader::new(holder, blob, source_index, Hold::All, None);
+                (source_index, Rc::new(reader))
             })
             .collect();
         Sources {
@@ -211,40 +211,46 @@ impl Sources {
     }
 
     /// Returns the new shard's framed blocks in these stripes.
-    async fn step(&self, stripes: Range<u64>) -> Result<Buf> {
+    async fn build_blocks(&self, stripes: Range<u64>) -> Result<Buf> {
         let mut runs = Vec::new();
         let mut untried = &self.shards[..];
-        let mut failed = Error::from(Corrupt::Block(stripes.start as u32));
+        let mut last_error = Error::from(Corrupt::Block(stripes.start as u32));
         let mut out = Buf::with_capacity((stripes.end - stripes.start) as usize * BLOCK_BYTES);
         out.set_len((stripes.end - stripes.start) as usize * BLOCK_BYTES);
         for (stripe, area) in stripes.clone().zip(out.chunks_mut(BLOCK_BYTES)) {
-            while let Some(lacking) = self.restore(&runs, stripe, area)? {
-                let Some((next, _)) = untried.first() else {
-                    return Err(failed);
+            while let Some(missing_blocks) = self.restore(&runs, stripe, area)? {
+                let Some((next_index, _)) = untried.first() else {
+                    return Err(last_error);
                 };
                 // The old shard is read alone, because it may make all others unnecessary.
-                let count = if *next == self.index {
+                let count = if *next_index == self.index {
                     1
                 } else {
-                    lacking.min(untried.len())
+                    missing_blocks.min(untried.len())
                 };
-                let (now, later) = untried.split_at(count);
-                untried = later;
+                let (to_read, remaining) = untried.split_at(count);
+                untried = remaining;
                 let mut reads = SmallVec::<[_; 4]>::new();
-                for (at, shard) in now {
+                for (source_index, shard) in to_read {
                     let rest = stripe..stripes.end;
-                    let read = read_run(self.bytes.clone(), shard.clone(), self.blob, *at, rest);
-                    reads.push((*at, io::spawn(read)));
+                    let read = read_run(
+                        self.bytes.clone(),
+                        shard.clone(),
+                        self.blob,
+                        *source_index,
+                        rest,
+                    );
+                    reads.push((*source_index, io::spawn(read)));
                 }
-                for (at, read) in reads {
+                for (source_index, read) in reads {
                     match read.await.unwrap_or(Err(Error::Closed)) {
                         Ok(run) => {
                             (self.on_read)(run.bytes());
-                            runs.push((at, run));
+                            runs.push((source_index, run));
                         }
                         // Keep an earlier transient error: it tells the caller to retry.
-                        Err(Error::NotFound) if !matches!(failed, Error::Corrupt(_)) => {}
-                        Err(error) => failed = error,
+                        Err(Error::NotFound) if !matches!(last_error, Error::Corrupt(_)) => {}
+                        Err(error) => last_error = error,
                     }
                 }
             }
@@ -257,34 +263,38 @@ impl Sources {
     /// Writes the new shard's block of a stripe to `area`. If `runs` do not suffice, returns how many blocks they lack.
     fn restore(&self, runs: &[(u8, Run)], stripe: u64, area: &mut [u8]) -> Result<Option<usize>> {
         let shard = self.blob.shard_at(self.index);
-        let mut same = runs
+        let mut copies = runs
             .iter()
-            .filter(|(at, _)| self.blob.shard_at(*at) == shard);
-        if let Some(block) = same.find_map(|(_, run)| run.block(stripe)) {
+            .filter(|(source_index, _)| self.blob.shard_at(*source_index) == shard);
+        if let Some(block) = copies.find_map(|(_, run)| run.block(stripe)) {
             area[..block.len()].copy_from_slice(block);
             return Ok(None);
         }
         let layout = self.blob.layout();
         let k = usize::from(self.blob.profile.k);
         // A data shard that ends before this stripe counts as known, even if it is lost.
-        let others = (0..self.shards.len() as u8).filter(|at| self.blob.shard_at(*at) != shard);
-        let mut known = SmallVec::<[_; 4]>::new();
-        for at in others {
+        let other_shards = (0..self.shards.len() as u8)
+            .filter(|source_index| self.blob.shard_at(*source_index) != shard);
+        let mut source_blocks = SmallVec::<[_; 4]>::new();
+        for source_index in other_shards {
             let block = runs
                 .iter()
-                .filter(|(from, _)| *from == at)
+                .filter(|(run_index, _)| *run_index == source_index)
                 .find_map(|(_, run)| run.block(stripe));
-            let payload = layout.payload(Position { shard: at, stripe });
+            let payload = layout.payload(Position {
+                shard: source_index,
+                stripe,
+            });
             if let Some(content) = verified(block, payload, stripe) {
-                known.push((at, content));
+                source_blocks.push((source_index, content));
             }
-            if known.len() == k {
+            if source_blocks.len() == k {
                 let lost = Position { shard, stripe };
-                restore_block(layout, self.blob.data_id, lost, &known, area)?;
+                restore_block(layout, self.blob.data_id, lost, &source_blocks, area)?;
                 return Ok(None);
             }
         }
-        Ok(Some(k - known.len()))
+        Ok(Some(k - source_blocks.len()))
     }
 }
 

@@ -14,11 +14,11 @@ use crate::shard::{BlobRef, ByteStore, Hold, Holder, ShardReader};
 /// What is known of one shard.
 #[derive(Clone)]
 pub enum Source {
-    /// None of its blocks count.
+    /// None of the shard's blocks are available.
     Absent,
-    /// All of its blocks count, without being read.
+    /// All of the shard's blocks are assumed to be intact, without being read.
     Trusted,
-    /// Only its intact blocks count.
+    /// The shard is read to find out which of its blocks are intact.
     Damaged(Holder),
 }
 
@@ -45,7 +45,7 @@ pub async fn is_recoverable(bytes: &ByteStore, blob: BlobRef, sources: &[Source]
     let stripe_count = block_count(layout.shard_payload(0));
     for first in (0..stripe_count).step_by(REBUILD_BLOCKS) {
         let stripes = first..stripe_count.min(first + REBUILD_BLOCKS as u64);
-        let mut known: Vec<usize> = stripes
+        let mut known_blocks: Vec<usize> = stripes
             .clone()
             .map(|stripe| count_known_blocks(&blob, sources, stripe))
             .collect();
@@ -55,11 +55,14 @@ pub async fn is_recoverable(bytes: &ByteStore, blob: BlobRef, sources: &[Source]
                 Err(error) if is_damage(&error) => Run::default(),
                 run => run?,
             };
-            for (stripe, count) in stripes.clone().zip(&mut known) {
+            for (stripe, count) in stripes.clone().zip(&mut known_blocks) {
                 *count += usize::from(run.block(stripe).is_some());
             }
         }
-        if known.iter().any(|count| *count < blob.profile.k.into()) {
+        if known_blocks
+            .iter()
+            .any(|count| *count < blob.profile.k.into())
+        {
             return Ok(false);
         }
     }
@@ -68,14 +71,14 @@ pub async fn is_recoverable(bytes: &ByteStore, blob: BlobRef, sources: &[Source]
 
 /// Counts the blocks of a stripe that are known without reading them.
 fn count_known_blocks(blob: &BlobRef, sources: &[Source], stripe: u64) -> usize {
-    let mut known = 0;
+    let mut known_blocks = 0;
     for (index, source) in (0..).zip(sources) {
         let shard = blob.shard_at(index);
         // A data shard that ends before the stripe is known there, even if it is lost.
         let is_empty = blob.layout().payload(Position { shard, stripe }) == 0;
         if is_empty || matches!(source, Source::Trusted) {
-            known += 1;
+            known_blocks += 1;
         }
     }
-    known
+    known_blocks
 }

@@ -18,26 +18,34 @@ use crate::shard::{BlobRef, ByteStore, Drive, Hold, Holder, ShardReader};
 #[derive(Default)]
 pub(super) struct Run {
     buffers: Vec<Buf>,
-    /// For each intact block: its stripe, its buffer, and its range in that buffer.
-    blocks: Vec<(u64, usize, Range<usize>)>,
+    /// The location of each intact block.
+    blocks: Vec<IntactBlock>,
+}
+
+struct IntactBlock {
+    stripe: u64,
+    /// The index in [`Run::buffers`].
+    buffer: usize,
+    /// The block's bytes in that buffer.
+    range: Range<usize>,
 }
 
 impl Run {
     /// The framed block of a stripe, if it is intact.
     pub(super) fn block(&self, stripe: u64) -> Option<&[u8]> {
-        let (_, buffer, range) = self.blocks.iter().find(|(at, ..)| *at == stripe)?;
-        Some(&self.buffers[*buffer][range.clone()])
+        let block = self.blocks.iter().find(|block| block.stripe == stripe)?;
+        Some(&self.buffers[block.buffer][block.range.clone()])
     }
 
     /// The size of the intact blocks, bytes.
     pub(super) fn bytes(&self) -> usize {
-        self.blocks.iter().map(|(.., range)| range.len()).sum()
+        self.blocks.iter().map(|block| block.range.len()).sum()
     }
 
     /// Reads `stripes`, and keeps the intact blocks.
     ///
     /// # Errors
-    /// Those of the read; [`Error::Corrupt`] if any block is not intact.
+    /// The errors of the read; [`Error::Corrupt`] if any block is not intact.
     async fn read(
         &mut self,
         reader: &ShardReader,
@@ -58,7 +66,11 @@ impl Run {
             };
             match buf.get(range.clone()).map(|block| verify_block(block, id)) {
                 Some(Ok(content)) if content.payload.len() == payload => {
-                    self.blocks.push((stripe, self.buffers.len(), range))
+                    self.blocks.push(IntactBlock {
+                        stripe,
+                        buffer: self.buffers.len(),
+                        range,
+                    })
                 }
                 _ => result = Err(Corrupt::Block(id.block).into()),
             }
@@ -84,10 +96,11 @@ fn blocks_of_shard(blob: &BlobRef, index: u8) -> u64 {
     block_count(blob.layout().shard_payload(blob.shard_at(index)))
 }
 
-/// Reads the blocks that the shard with this index has in `stripes`, and reports it if any is bad.
+/// Reads the blocks that the shard with this index has in `stripes`, and reports the shard if any
+/// block is bad.
 ///
 /// # Errors
-/// Those of the read, if no block is intact.
+/// The errors of the read, if no block is intact.
 pub(super) async fn read_run(
     bytes: ByteStore,
     reader: Rc<ShardReader>,
@@ -146,7 +159,7 @@ pub async fn verify_shard(
     limiter: Option<&RateLimiter>,
 ) -> Result<Verdict> {
     let blocks = blocks_of_shard(&blob, index);
-    let mut total = 0;
+    let mut bytes_read = 0;
     let mut reader = ShardReader::new(holder, blob, index, Hold::All, None);
     let memory = bytes.budget().background_holder();
     let step = REBUILD_BLOCKS.max(4);
@@ -179,12 +192,12 @@ pub async fn verify_shard(
             }
         }
         drop(held);
-        total += len as u64;
+        bytes_read += len as u64;
         if limiter.is_some() && io::requests_in_flight() > 0 {
             io::sleep(began.elapsed()).await;
         }
     }
-    Ok(Verdict::Intact(total))
+    Ok(Verdict::Intact(bytes_read))
 }
 
 /// Whether the drive still works although a read has failed. When a cable is pulled, every read

@@ -59,7 +59,7 @@ pub(super) struct Ledger {
     credentials: BTreeMap<u64, usize>,
     queues: [BTreeMap<Account, VecDeque<Waiting>>; CLASSES],
     waiting_bytes: [usize; CLASSES],
-    tickets: u64,
+    last_ticket: u64,
 }
 
 impl Ledger {
@@ -99,11 +99,11 @@ impl Ledger {
 
     /// Takes `bytes` if they are free and the class has no waiters.
     pub(super) fn try_take(&mut self, class: Class, account: Account, bytes: usize) -> bool {
-        let free = self.queues[class as usize].is_empty() && bytes <= self.free(class);
-        if free {
+        let is_available = self.queues[class as usize].is_empty() && bytes <= self.free(class);
+        if is_available {
             self.take(class, account, bytes);
         }
-        free
+        is_available
     }
 
     fn take(&mut self, class: Class, account: Account, bytes: usize) {
@@ -122,29 +122,30 @@ impl Ledger {
     pub(super) fn release(&mut self, class: Class, account: Account, bytes: usize) {
         self.held[class as usize] -= bytes;
         if class.is_body() {
-            let of_account = self.accounts.get_mut(&account);
-            let of_credential = self.credentials.get_mut(&account.credential);
-            let (Some(of_account), Some(of_credential)) = (of_account, of_credential) else {
+            let account_bytes = self.accounts.get_mut(&account);
+            let credential_bytes = self.credentials.get_mut(&account.credential);
+            let (Some(account_bytes), Some(credential_bytes)) = (account_bytes, credential_bytes)
+            else {
                 unreachable!("the bytes were taken");
             };
-            *of_account -= bytes;
-            *of_credential -= bytes;
+            *account_bytes -= bytes;
+            *credential_bytes -= bytes;
         }
     }
 
     /// Queues a request. [`Ledger::next`] returns its ticket when it is served.
     pub(super) fn queue(&mut self, class: Class, account: Account, bytes: usize) -> u64 {
-        self.tickets += 1;
+        self.last_ticket += 1;
         self.waiting_bytes[class as usize] += bytes;
         let waiting = Waiting {
-            ticket: self.tickets,
+            ticket: self.last_ticket,
             bytes,
         };
         self.queues[class as usize]
             .entry(account)
             .or_default()
             .push_back(waiting);
-        self.tickets
+        self.last_ticket
     }
 
     /// Removes a request that no longer waits. Returns false if it was already served.
@@ -152,10 +153,10 @@ impl Ledger {
         let Some(queue) = self.queues[class as usize].get_mut(&account) else {
             return false;
         };
-        let Some(at) = queue.iter().position(|waiting| waiting.ticket == ticket) else {
+        let Some(position) = queue.iter().position(|waiting| waiting.ticket == ticket) else {
             return false;
         };
-        if let Some(waiting) = queue.remove(at) {
+        if let Some(waiting) = queue.remove(position) {
             self.waiting_bytes[class as usize] -= waiting.bytes;
         }
         if queue.is_empty() {
@@ -168,21 +169,21 @@ impl Ledger {
     pub(super) fn next(&mut self) -> Option<u64> {
         [Class::Input, Class::Small, Class::Large]
             .into_iter()
-            .find_map(|class| self.next_of(class))
+            .find_map(|class| self.serve_class(class))
     }
 
-    fn next_of(&mut self, class: Class) -> Option<u64> {
+    fn serve_class(&mut self, class: Class) -> Option<u64> {
         let queues = &self.queues[class as usize];
         let (account, Waiting { ticket, bytes }) = queues
             .iter()
             .filter_map(|(account, queue)| Some((*account, *queue.front()?)))
             .min_by_key(|(account, waiting)| {
-                let of_credential = self
+                let credential_bytes = self
                     .credentials
                     .get(&account.credential)
                     .copied()
                     .unwrap_or(0);
-                (of_credential, self.held_by(*account), waiting.ticket)
+                (credential_bytes, self.held_by(*account), waiting.ticket)
             })?;
         if bytes > self.free(class) {
             return None;

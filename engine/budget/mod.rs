@@ -207,9 +207,9 @@ impl Budget {
         self.0.ledger.borrow_mut()
     }
 
-    fn count(&self, note: impl FnOnce(&mut Shortages)) {
+    fn count(&self, update: impl FnOnce(&mut Shortages)) {
         let mut shortages = self.0.shortages.get();
-        note(&mut shortages);
+        update(&mut shortages);
         self.0.shortages.set(shortages);
     }
 
@@ -272,47 +272,47 @@ impl Budget {
         let memory = self.memory();
         let stalled = self.stalled_holders(now);
 
-        let missing = (self.ample_bytes() + waiting).saturating_sub(free);
+        let shortfall = (self.ample_bytes() + waiting).saturating_sub(free);
         demand_from(
             &stalled,
             Demand::Shrink,
             Class::Large,
-            missing,
+            shortfall,
             SHRINK_AFTER_STALL,
         );
 
         // The waiters need not all be served at once.
-        let soon = waiting.min(memory.bodies / 8);
-        let missing = (memory.bodies / 4 + soon).saturating_sub(free);
+        let waiter_bytes = waiting.min(memory.bodies / 8);
+        let shortfall = (memory.bodies / 4 + waiter_bytes).saturating_sub(free);
         demand_from(
             &stalled,
             Demand::Evict,
             Class::Large,
-            missing,
+            shortfall,
             ABORT_AFTER_STALL,
         );
 
-        let missing = reserved_space.saturating_sub(self.space_threshold());
+        let shortfall = reserved_space.saturating_sub(self.space_threshold());
         demand_from(
             &stalled,
             Demand::Evict,
             Class::Space,
-            missing,
+            shortfall,
             ABORT_AFTER_STALL,
         );
 
-        let missing = (memory.input / 4).saturating_sub(free_input);
+        let shortfall = (memory.input / 4).saturating_sub(free_input);
         demand_from(
             &stalled,
             Demand::Evict,
             Class::Input,
-            missing,
+            shortfall,
             SHRINK_AFTER_STALL,
         );
     }
 
-    /// Returns the holders that hold something and wait for their clients, in the order in which
-    /// they must give it up.
+    /// Returns the stalled holders that hold memory or disk space, in the order in which to reclaim
+    /// from them.
     fn stalled_holders(&self, now: Instant) -> Vec<StalledHolder> {
         let ledger = self.0.ledger.borrow();
         let share = ledger.fair_share();
@@ -347,27 +347,27 @@ enum HolderKind {
 struct StalledHolder {
     holder: Rc<BudgetHolder>,
     stall: Duration,
-    /// Whether its account holds less than a fair share.
+    /// Whether the holder's account holds less than a fair share.
     is_below_share: bool,
 }
 
 /// Sends `demand` to holders that have stalled for at least `min_stall`, in order, until what they
-/// hold of `class` covers the `missing` bytes. Small and large bodies count together.
+/// hold of `class` covers the `shortfall` bytes. Small and large bodies count together.
 fn demand_from(
     stalled: &[StalledHolder],
     demand: Demand,
     class: Class,
-    mut missing: usize,
+    mut shortfall: usize,
     min_stall: Duration,
 ) {
     for StalledHolder { holder, stall, .. } in stalled {
-        if missing == 0 {
+        if shortfall == 0 {
             break;
         }
         let held = holder.held(class).get();
         let can_comply = demand == Demand::Evict || !holder.shrunk.get();
         if can_comply && held > 0 && *stall >= min_stall {
-            missing = missing.saturating_sub(held);
+            shortfall = shortfall.saturating_sub(held);
             holder.send_demand(demand);
         }
     }
@@ -387,9 +387,9 @@ impl BudgetHolder {
     /// Acquires `bytes` without waiting, if they are free and the class has no waiters.
     pub fn try_acquire(self: &Rc<Self>, class: Class, bytes: usize) -> Option<BudgetPermit> {
         let account = self.account.get();
-        let taken = self.budget.ledger_mut().try_take(class, account, bytes);
+        let is_granted = self.budget.ledger_mut().try_take(class, account, bytes);
         self.budget.reclaim_if_needed();
-        if !taken {
+        if !is_granted {
             return None;
         }
         let mut permit = BudgetPermit {
@@ -485,7 +485,8 @@ impl BudgetHolder {
         // This account may hold less than the earlier waiters, and so be first in line.
         self.budget.serve();
         self.budget.reclaim_if_needed();
-        // Clients may be waiting for memory that background work already holds, so it times out long before they do.
+        // Clients may be waiting for memory that background work already holds, so background work
+        // times out much sooner.
         let timeout = if self.is_background {
             BUDGET_WAIT / 4
         } else {

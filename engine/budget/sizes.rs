@@ -22,10 +22,11 @@ impl Default for CoreMemory {
 }
 
 impl CoreMemory {
-    /// The most that a core can use.
+    /// The most memory that a core can use.
     pub const MAX_BYTES: usize =
         BODY_BUDGET_BYTES + INPUT_BUDGET_BYTES + HOT_BLOBS_BYTES + BUFFER_POOL_BYTES;
-    /// The least with which a core can serve the largest document, and rebuild the widest stripe.
+    /// The least memory with which a core can serve the largest document, and rebuild the widest
+    /// stripe.
     pub const MIN_BYTES: usize = CoreMemory::MAX_BYTES / 8;
 
     /// Scales all sizes down to a total of `bytes`, which is clamped to the two limits.

@@ -39,10 +39,10 @@ impl WrappingKey {
         wrapping
     }
 
-    fn derive(&self, purpose: &[u8], of: &[u8]) -> Zeroizing<[u8; KEY_BYTES]> {
+    fn derive(&self, purpose: &[u8], input: &[u8]) -> Zeroizing<[u8; KEY_BYTES]> {
         let mut mac = self.mac.clone();
         mac.update(purpose);
-        mac.update(of);
+        mac.update(input);
         Zeroizing::new(mac.finalize().into_bytes().into())
     }
 
@@ -54,7 +54,7 @@ impl WrappingKey {
     /// A keyed hash of `content`, which only holders of this key can compute.
     pub fn etag(&self, content: &[u8]) -> [u8; 16] {
         let hash = self.derive(b"hamster etag", content);
-        std::array::from_fn(|at| hash[at])
+        std::array::from_fn(|index| hash[index])
     }
 
     /// Derives the cipher that wraps a blob's data key. Another cluster may have the same master key and a blob with
@@ -117,9 +117,9 @@ impl WrappingKey {
         &self,
         blob: DataId,
         wrapped: &[u8],
-        with: &WrappingKey,
+        new_key: &WrappingKey,
     ) -> Option<[u8; WRAPPED_KEY_BYTES]> {
-        Some(with.wrap(blob, &*self.unwrap_bytes(blob, wrapped)?))
+        Some(new_key.wrap(blob, &*self.unwrap_bytes(blob, wrapped)?))
     }
 }
 

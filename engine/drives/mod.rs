@@ -43,39 +43,40 @@ fn repair_headroom(total_bytes: u64) -> u64 {
 /// A drive to open.
 #[derive(Clone, Debug)]
 pub struct DriveConfig {
-    /// Its number on the node; 0 for the data directory.
+    /// The drive's number on the node; 0 for the data directory.
     pub number: u16,
-    /// Its directory, free space and health. A drive that is already [missing](DiskSpace::set_missing) is not opened.
+    /// The drive's directory, free space and health. A drive that is already
+    /// [missing](DiskSpace::set_missing) is not opened.
     pub disk: Arc<DiskSpace>,
-    /// The number of its stores, at least 1. It never changes.
+    /// The number of stores on the drive: at least 1, and never changed.
     pub stores: u16,
 }
 
 /// One drive of this node.
 #[derive(Debug)]
 pub struct NodeDrive {
-    /// Its id.
+    /// The drive's id.
     pub id: DriveId,
-    /// Its directory, free space and health.
+    /// The drive's directory, free space and health.
     pub disk: Arc<DiskSpace>,
-    /// The number of its stores.
+    /// The number of stores on the drive.
     pub stores: usize,
-    /// The number of stores of the drives before it.
+    /// The total number of stores of the drives in earlier slots.
     first_store: usize,
     is_verified: AtomicBool,
     /// Whether a look-up by the drive's id finds this slot.
     is_current: AtomicBool,
-    /// Whether its stores are closed, or being closed.
+    /// Whether the drive's stores are closed, or being closed.
     is_closed: AtomicBool,
 }
 
 impl NodeDrive {
-    /// Whether it refuses all operations, because it is missing or closed.
+    /// Whether the drive refuses all operations, because it is missing or closed.
     pub fn is_gone(&self) -> bool {
         self.is_closed.load(Ordering::Acquire) || self.disk.missing_cause().is_some()
     }
 
-    /// Makes it refuse all operations.
+    /// Makes the drive refuse all operations.
     pub(crate) fn set_closed(&self) {
         self.is_closed.store(true, Ordering::Release);
     }
@@ -85,7 +86,7 @@ impl NodeDrive {
         usize::from(partition) % self.stores
     }
 
-    /// Whether reads use it only if the other drives are not enough.
+    /// Whether reads use this drive only if the other drives are not enough.
     pub(crate) fn is_avoided(&self) -> bool {
         let disk = &self.disk;
         disk.fault().is_some() || disk.is_slow() || disk.is_unstable() || disk.is_corrupting()
@@ -127,7 +128,7 @@ impl NodeDrives {
         system: Arc<DiskSpace>,
         drives: Vec<DriveConfig>,
     ) -> Arc<NodeDrives> {
-        let all = NodeDrives {
+        let node_drives = NodeDrives {
             node,
             system,
             arrivals: Arrivals::default(),
@@ -142,11 +143,11 @@ impl NodeDrives {
             keeps_headroom: AtomicBool::new(false),
         };
         for config in drives {
-            if let Some(slot) = all.fill_slot(config) {
-                all.make_current(slot);
+            if let Some(slot) = node_drives.fill_slot(config) {
+                node_drives.make_current(slot);
             }
         }
-        Arc::new(all)
+        Arc::new(node_drives)
     }
 
     /// Puts a drive into the next free slot and returns that slot; `None` if all are used. Look-ups
@@ -215,8 +216,8 @@ impl NodeDrives {
         self.slot_of(id).map(|slot| self.in_slot(slot))
     }
 
-    /// The slots of all drives, in ascending order. One that is being replaced comes before its successor, so a reader that
-    /// passes both cannot miss the drive.
+    /// The slots of all drives, in ascending order. A slot that is being replaced comes before its
+    /// successor, so a reader that passes both cannot miss the drive.
     pub(crate) fn current_slots(&self) -> impl Iterator<Item = usize> {
         let filled = self.slots.iter().map_while(OnceLock::get).enumerate();
         filled
@@ -225,7 +226,7 @@ impl NodeDrives {
     }
 
     pub(crate) fn slot_of(&self, id: DriveId) -> Option<usize> {
-        // Most ids that are asked for are those of other nodes.
+        // Most look-ups are for drives of other nodes.
         if id.node() != self.node {
             return None;
         }
@@ -239,9 +240,14 @@ impl NodeDrives {
             .unwrap_or_else(|| unreachable!("slot {slot} is not filled"))
     }
 
-    /// The number of slots, and of those that were filled at the start.
-    pub(crate) fn slot_counts(&self) -> (usize, usize) {
-        (self.slots.len(), self.initial)
+    /// The number of slots, filled or not.
+    pub(crate) fn slot_count(&self) -> usize {
+        self.slots.len()
+    }
+
+    /// The number of slots that were filled at start-up.
+    pub(crate) fn initial_slot_count(&self) -> usize {
+        self.initial
     }
 
     /// The core that owns a store of a drive.

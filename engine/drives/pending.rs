@@ -77,12 +77,12 @@ impl Arrivals {
 
     /// Returns the shards whose writes ended at least `age` ago, in order.
     pub fn older_than(&self, age: Duration) -> Vec<UnconfirmedShard> {
-        let mut found = Vec::new();
+        let mut shards = Vec::new();
         let now = now();
         for table in &self.0 {
             for (&(drive, data_id), &(partition, ended)) in lock(table).iter() {
                 if ended.is_some_and(|ended| now - ended >= age) {
-                    found.push(UnconfirmedShard {
+                    shards.push(UnconfirmedShard {
                         drive,
                         partition,
                         data_id,
@@ -90,8 +90,8 @@ impl Arrivals {
                 }
             }
         }
-        found.sort_unstable();
-        found
+        shards.sort_unstable();
+        shards
     }
 }
 
@@ -103,8 +103,8 @@ pub struct Suspects(Mutex<BTreeMap<DriveId, BTreeSet<UnconfirmedShard>>>);
 impl Suspects {
     /// Adds a shard. Returns false if its drive's queue is full.
     pub fn add(&self, shard: UnconfirmedShard) -> bool {
-        let mut all = lock(&self.0);
-        let queue = all.entry(shard.drive).or_default();
+        let mut queues = lock(&self.0);
+        let queue = queues.entry(shard.drive).or_default();
         let has_room = queue.len() < MAX_SUSPECTS;
         if has_room {
             queue.insert(shard);
@@ -112,16 +112,16 @@ impl Suspects {
         has_room
     }
 
-    /// Returns up to `count` shards of a drive: those that follow `after`, and then those from the
-    /// beginning. They stay queued until they are removed.
+    /// Returns up to `count` shards of a drive, starting behind `after` and wrapping around at the
+    /// end. They stay queued until they are removed.
     pub fn next(
         &self,
         drive: DriveId,
         after: Option<UnconfirmedShard>,
         count: usize,
     ) -> Vec<UnconfirmedShard> {
-        let all = lock(&self.0);
-        let Some(queue) = all.get(&drive) else {
+        let queues = lock(&self.0);
+        let Some(queue) = queues.get(&drive) else {
             return Vec::new();
         };
         let later = queue.range((
@@ -151,7 +151,7 @@ impl Suspects {
             .collect()
     }
 
-    /// The number of shards of a drive that wait.
+    /// The number of shards of a drive that are waiting for verification.
     pub fn waiting_on(&self, drive: DriveId) -> usize {
         lock(&self.0).get(&drive).map_or(0, BTreeSet::len)
     }

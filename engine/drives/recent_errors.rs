@@ -11,20 +11,20 @@ use crate::placement::DriveId;
 
 /// For this long after an error, writes prefer other drives. It must be short, so that a broken
 /// drive is retried often enough for its errors to add up to a fault.
-const MEMORY: Duration = Duration::from_secs(3);
+const AVOID_FOR: Duration = Duration::from_secs(3);
 
 /// The times of the last errors. All cores share it.
 #[derive(Debug, Default)]
 pub struct RecentErrors {
     expiries: Mutex<BTreeMap<DriveId, Instant>>,
-    /// The latest of them, so that no write takes the lock while all drives work.
+    /// The latest expiry, so that no write takes the lock while all drives work.
     last_expiry: AtomicU64,
 }
 
 impl RecentErrors {
     /// Records that a write to a drive has returned an error.
     pub(crate) fn add(&self, drive: DriveId) {
-        let expiry = now() + MEMORY;
+        let expiry = now() + AVOID_FOR;
         self.expiries
             .lock()
             .unwrap_or_else(PoisonError::into_inner)

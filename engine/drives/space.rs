@@ -16,9 +16,9 @@ use crate::limits::RESERVE_BYTES;
 /// The space inside the files of stores.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreUsage {
-    /// What the shards take, with their headers, checksums and padding, bytes.
+    /// The space that the shards take, with their headers, checksums and padding, bytes.
     pub live_bytes: u64,
-    /// What is allocated on the disk and free for new extents, bytes.
+    /// The space that is allocated on the disk and free for new extents, bytes.
     pub reusable_bytes: u64,
 }
 
@@ -72,18 +72,22 @@ impl DiskSpace {
 
     /// Claims `bytes`, if that leaves `reserve` bytes free.
     pub async fn claim(self: &Arc<DiskSpace>, bytes: u64, reserve: u64) -> Option<Claim> {
-        let needed = |before: u64| before.saturating_add(bytes).saturating_add(reserve);
+        let needed_bytes = |already_claimed: u64| {
+            already_claimed
+                .saturating_add(bytes)
+                .saturating_add(reserve)
+        };
         // A claim that does not fit must not count even for a moment: smaller ones that fit would be refused.
-        if self.measure().await < needed(self.claimed.load(Ordering::Acquire)) {
+        if self.measure().await < needed_bytes(self.claimed.load(Ordering::Acquire)) {
             return None;
         }
-        let before = self.claimed.fetch_add(bytes, Ordering::AcqRel);
+        let already_claimed = self.claimed.fetch_add(bytes, Ordering::AcqRel);
         let claim = Claim {
             space: self.clone(),
             bytes,
         };
         // Measure again after claiming: growth that is no longer claimed shows up in the free bytes.
-        (self.measure().await >= needed(before)).then_some(claim)
+        (self.measure().await >= needed_bytes(already_claimed)).then_some(claim)
     }
 
     /// Returns the bytes that are free and not claimed, by the last measurement. The monitor repeats that every second.

@@ -22,22 +22,22 @@ use crate::io::ALIGNMENT;
 pub struct DriveStatus {
     /// Why the drive accepts no writes. It includes a fault of the disk that holds the node's metadata.
     pub fault: Option<DiskFault>,
-    /// Whether it has no room for the data of clients.
+    /// Whether the drive has no room for the data of clients.
     pub is_full: bool,
-    /// Whether it has room for repair and drains, even if it is full. Always false for nodes before
-    /// generation 8.
+    /// Whether the drive has room for repair and drains, even if it is full. Always false for nodes
+    /// before generation 8.
     pub has_repair_room: bool,
     /// The largest shard of a client that fits, bytes; `None` if that is unknown. A peer's figure is up to a fifth too low.
     pub room_bytes: Option<u64>,
     /// Like `room_bytes`, for a shard of a repair or a drain, which may use the headroom that clients leave.
     pub repair_room_bytes: Option<u64>,
-    /// Whether it has compared its contents with the placement index since the node started.
+    /// Whether the drive has compared its contents with the placement index since the node started.
     pub is_verified: bool,
-    /// Whether it works, but takes much too long.
+    /// Whether the drive works, but is very slow.
     pub is_slow: bool,
-    /// Whether it has hung or failed repeatedly, and is still on probation.
+    /// Whether the drive has hung or failed repeatedly, and is still on probation.
     pub is_unstable: bool,
-    /// Whether it keeps corrupting shards.
+    /// Whether the drive keeps corrupting shards.
     pub is_corrupting: bool,
 }
 
@@ -50,12 +50,12 @@ impl DriveStatus {
         }
     }
 
-    /// Whether reads use it only if the other drives are not enough.
+    /// Whether reads use the drive only if the other drives are not enough.
     pub(crate) fn is_avoided(self) -> bool {
         self.fault.is_some() || self.is_limping() || self.is_corrupting
     }
 
-    /// Whether it is slow or unstable, so that writes should prefer other drives.
+    /// Whether the drive is slow or unstable, so that writes should prefer other drives.
     pub fn is_limping(self) -> bool {
         self.is_slow || self.is_unstable
     }
@@ -102,15 +102,15 @@ impl DriveStatus {
         let Some(flags) = values.next() else {
             return DriveStatus::missing();
         };
-        let has = |bit: u8| flags & (1 << bit) != 0;
+        let has_flag = |bit: u8| flags & (1 << bit) != 0;
         DriveStatus {
-            is_full: has(0),
-            is_verified: has(1),
+            is_full: has_flag(0),
+            is_verified: has_flag(1),
             fault: DiskFault::decode((flags >> 2) & 3),
-            is_slow: has(4),
-            has_repair_room: has(5),
-            is_unstable: has(6),
-            is_corrupting: has(7),
+            is_slow: has_flag(4),
+            has_repair_room: has_flag(5),
+            is_unstable: has_flag(6),
+            is_corrupting: has_flag(7),
             room_bytes: values.next().map(decode_room),
             repair_room_bytes: values.next().map(decode_room),
         }

@@ -35,18 +35,18 @@ const CHUNKS: usize = 64;
 /// Maximum number of cached factor sets. The default profiles together need 53.
 const MAX_FACTORS: usize = 64;
 
-fn failed(_: reed_solomon_simd::Error) -> Error {
+fn codec_error(_: reed_solomon_simd::Error) -> Error {
     Error::Invalid("the Reed-Solomon codec rejected the stripe")
 }
 
-/// Calls `with` with `bytes`, zero-padded to `length`.
-fn zero_padded<T>(bytes: &[u8], length: usize, with: impl FnOnce(&[u8]) -> T) -> T {
+/// Calls `consume` with `bytes`, zero-padded to `length`.
+fn zero_padded<T>(bytes: &[u8], length: usize, consume: impl FnOnce(&[u8]) -> T) -> T {
     if bytes.len() == length {
-        return with(bytes);
+        return consume(bytes);
     }
-    let mut whole = vec![0; length];
-    whole[..bytes.len()].copy_from_slice(bytes);
-    with(&whole)
+    let mut padded = vec![0; length];
+    padded[..bytes.len()].copy_from_slice(bytes);
+    consume(&padded)
 }
 
 /// Computes the parity of a stripe from the payloads of its k data blocks, into m buffers of the same even length.
@@ -89,18 +89,19 @@ fn xor(out: &mut [u8], bytes: &[u8]) {
 fn encode_with_library(data: &[&[u8]], parity: &mut [&mut [u8]], length: usize) -> Result<()> {
     let k = data.len();
     let m = parity.len();
-    ENCODER.with_borrow_mut(|kept| {
-        let encoder = match kept {
+    ENCODER.with_borrow_mut(|cache| {
+        let encoder = match cache {
             Some(encoder) => {
-                encoder.reset(k, m, length).map_err(failed)?;
+                encoder.reset(k, m, length).map_err(codec_error)?;
                 encoder
             }
-            None => kept.insert(ReedSolomonEncoder::new(k, m, length).map_err(failed)?),
+            None => cache.insert(ReedSolomonEncoder::new(k, m, length).map_err(codec_error)?),
         };
         for data in data {
-            zero_padded(data, length, |data| encoder.add_original_shard(data)).map_err(failed)?;
+            zero_padded(data, length, |data| encoder.add_original_shard(data))
+                .map_err(codec_error)?;
         }
-        let coded = encoder.encode().map_err(failed)?;
+        let coded = encoder.encode().map_err(codec_error)?;
         for (parity, coded) in parity.iter_mut().zip(coded.recovery_iter()) {
             parity.copy_from_slice(coded);
         }
@@ -108,40 +109,45 @@ fn encode_with_library(data: &[&[u8]], parity: &mut [&mut [u8]], length: usize) 
     })
 }
 
-/// Reconstructs the payload of shard `wanted` in a stripe from k other payloads, each given with its shard index. A
+/// Reconstructs the payload of shard `lost_shard` in a stripe from k other payloads, each given with its shard index. A
 /// data shard without a block in this stripe counts as known and empty. `out` is as long as the stripe's parity.
 ///
 /// # Errors
 /// [`Error::Invalid`] if fewer than k others are known, or lengths don't fit.
-pub fn rebuild(profile: Profile, known: &[(u8, &[u8])], wanted: u8, out: &mut [u8]) -> Result<()> {
-    let mut known = known
+pub fn rebuild(
+    profile: Profile,
+    sources: &[(u8, &[u8])],
+    lost_shard: u8,
+    out: &mut [u8],
+) -> Result<()> {
+    let mut sources = sources
         .get(..profile.k.into())
         .ok_or(Error::Invalid("fewer than k blocks"))?
         .to_vec();
-    let has_bad_block = known
+    let has_bad_block = sources
         .iter()
-        .any(|(shard, bytes)| *shard == wanted || bytes.len() > out.len());
+        .any(|(shard, bytes)| *shard == lost_shard || bytes.len() > out.len());
     if out.len() % 2 == 1 || has_bad_block {
         return Err(Error::Invalid(
             "a block of the stripe has a wrong length or shard index",
         ));
     }
-    known.sort_unstable_by_key(|(shard, _)| *shard);
-    FACTORS.with_borrow_mut(|kept| {
-        let cached = kept
+    sources.sort_unstable_by_key(|(shard, _)| *shard);
+    FACTORS.with_borrow_mut(|cache| {
+        let cached = cache
             .iter()
-            .position(|factors| factors.matches(profile, &known, wanted));
+            .position(|factors| factors.matches(profile, &sources, lost_shard));
         let index = match cached {
             Some(index) => index,
             None => {
-                let shards = known.iter().map(|(shard, _)| *shard).collect();
-                kept.truncate(MAX_FACTORS - 1);
-                kept.push(Factors::find(profile, shards, wanted)?);
-                kept.len() - 1
+                let shards = sources.iter().map(|(shard, _)| *shard).collect();
+                cache.truncate(MAX_FACTORS - 1);
+                cache.push(Factors::find(profile, shards, lost_shard)?);
+                cache.len() - 1
             }
         };
         out.fill(0);
-        for ((_, bytes), log) in known.iter().zip(&kept[index].logs) {
+        for ((_, bytes), log) in sources.iter().zip(&cache[index].logs) {
             add_product(out, bytes, *log);
         }
         Ok(())
@@ -183,32 +189,35 @@ fn element_offset(index: usize) -> usize {
 /// The coefficients that express one shard as a linear combination of k known shards.
 struct Factors {
     profile: Profile,
-    known: Vec<u8>,
-    wanted: u8,
+    sources: Vec<u8>,
+    lost_shard: u8,
     /// The logarithm of each factor.
     logs: Vec<GfElement>,
 }
 
 impl Factors {
-    fn matches(&self, profile: Profile, known: &[(u8, &[u8])], wanted: u8) -> bool {
+    fn matches(&self, profile: Profile, sources: &[(u8, &[u8])], lost_shard: u8) -> bool {
         self.profile == profile
-            && self.wanted == wanted
-            && self.known.iter().eq(known.iter().map(|(shard, _)| shard))
+            && self.lost_shard == lost_shard
+            && self
+                .sources
+                .iter()
+                .eq(sources.iter().map(|(shard, _)| shard))
     }
 
     /// Finds the factors by decoding a stripe of unit vectors: element i of the result is the factor of known shard i.
-    fn find(profile: Profile, known: Vec<u8>, wanted: u8) -> Result<Factors> {
-        let mut stripe = vec![vec![0; known.len().div_ceil(CHUNK / 2) * CHUNK]; known.len()];
+    fn find(profile: Profile, sources: Vec<u8>, lost_shard: u8) -> Result<Factors> {
+        let mut stripe = vec![vec![0; sources.len().div_ceil(CHUNK / 2) * CHUNK]; sources.len()];
         for (index, shard) in stripe.iter_mut().enumerate() {
             shard[element_offset(index)] = 1;
         }
-        let stripe: Vec<(u8, &[u8])> = known
+        let stripe: Vec<(u8, &[u8])> = sources
             .iter()
             .copied()
             .zip(stripe.iter().map(Vec::as_slice))
             .collect();
-        let sum = decode(profile, &stripe, wanted)?;
-        let logs = (0..known.len())
+        let sum = decode(profile, &stripe, lost_shard)?;
+        let logs = (0..sources.len())
             .map(|index| {
                 let low = element_offset(index);
                 let factor = u16::from_le_bytes([sum[low], sum[low + CHUNK / 2]]);
@@ -217,8 +226,8 @@ impl Factors {
             .collect();
         Ok(Factors {
             profile,
-            known,
-            wanted,
+            sources,
+            lost_shard,
             logs,
         })
     }
@@ -227,35 +236,39 @@ impl Factors {
 /// Reconstructs one block of a stripe from k others with the library's decoder.
 // The decoder keeps a table of 128 KiB on the stack. Inlined, every read of a block would probe the pages for it.
 #[inline(never)]
-fn decode(profile: Profile, known: &[(u8, &[u8])], wanted: u8) -> Result<Vec<u8>> {
+fn decode(profile: Profile, sources: &[(u8, &[u8])], lost_shard: u8) -> Result<Vec<u8>> {
     let k = usize::from(profile.k);
     let m = usize::from(profile.m);
-    let length = known.first().map_or(0, |(_, bytes)| bytes.len());
-    let mut decoder = ReedSolomonDecoder::new(k, m, length).map_err(failed)?;
-    for (shard, bytes) in known {
+    let length = sources.first().map_or(0, |(_, bytes)| bytes.len());
+    let mut decoder = ReedSolomonDecoder::new(k, m, length).map_err(codec_error)?;
+    for (shard, bytes) in sources {
         let shard = usize::from(*shard);
         match shard.checked_sub(k) {
             Some(parity) => decoder.add_recovery_shard(parity, bytes),
             None => decoder.add_original_shard(shard, bytes),
         }
-        .map_err(failed)?;
+        .map_err(codec_error)?;
     }
-    let restored = decoder.decode().map_err(failed)?;
+    let restored = decoder.decode().map_err(codec_error)?;
     let mut data: Vec<&[u8]> = Vec::with_capacity(k);
     for shard in 0..k {
-        match known.iter().find(|(index, _)| usize::from(*index) == shard) {
+        match sources
+            .iter()
+            .find(|(index, _)| usize::from(*index) == shard)
+        {
             Some((_, bytes)) => data.push(bytes),
             None => data.push(restored.restored_original(shard).unwrap_or_default()),
         }
     }
-    let Some(parity) = usize::from(wanted).checked_sub(k) else {
-        return Ok(data[usize::from(wanted)].to_vec());
+    let Some(parity) = usize::from(lost_shard).checked_sub(k) else {
+        return Ok(data[usize::from(lost_shard)].to_vec());
     };
     // The decoder restores only data shards, so parity is encoded again from them.
-    let mut all = vec![vec![0; length]; m];
-    let mut areas: Vec<_> = all.iter_mut().map(Vec::as_mut_slice).collect();
+    let mut parity_blocks = vec![vec![0; length]; m];
+    let mut areas: Vec<_> = parity_blocks.iter_mut().map(Vec::as_mut_slice).collect();
     encode(profile, &data, &mut areas)?;
-    all.into_iter()
+    parity_blocks
+        .into_iter()
         .nth(parity)
         .ok_or(Error::Invalid("the shard index is outside the profile"))
 }
@@ -347,13 +360,13 @@ mod tests {
                     continue;
                 }
                 let is_lost = |shard: usize| lost >> shard & 1 == 1;
-                let known: Vec<(u8, &[u8])> = (0..profile.shards())
+                let sources: Vec<(u8, &[u8])> = (0..profile.shards())
                     .filter(|shard| !is_lost(*shard))
                     .map(|shard| (shard as u8, &shards[shard][..]))
                     .collect();
                 for shard in (0..profile.shards()).filter(|shard| is_lost(*shard)) {
                     let mut out = vec![0xaa; length];
-                    rebuild(profile, &known, shard as u8, &mut out).expect("rebuilds");
+                    rebuild(profile, &sources, shard as u8, &mut out).expect("rebuilds");
                     prop_assert_eq!(&out[..shards[shard].len()], &shards[shard][..]);
                     prop_assert!(out[shards[shard].len()..].iter().all(|byte| *byte == 0));
                 }

@@ -22,20 +22,20 @@ pub fn restore_block(
     layout: Layout,
     data_id: DataId,
     lost: Position,
-    known: &[(u8, Content<'_>)],
+    sources: &[(u8, Content<'_>)],
     area: &mut [u8],
 ) -> Result<usize> {
     let profile = layout.profile;
-    let known = known.get(..profile.k.into()).ok_or(Error::NotFound)?;
+    let sources = sources.get(..profile.k.into()).ok_or(Error::NotFound)?;
     let payload = layout.payload(lost);
-    match known {
+    match sources {
         [(_, copy)] => area[..payload].copy_from_slice(copy.payload),
         _ => {
-            let payloads: SmallVec<[_; INLINE_K]> = known
+            let payloads: SmallVec<[_; INLINE_K]> = sources
                 .iter()
                 .map(|(shard, content)| (*shard, content.payload))
                 .collect();
-            // The codec works on blocks of equal length, which is that of the stripe's parity.
+            // The codec works on blocks of equal length, the length of the stripe's parity.
             let coded_len = layout.payload(Position {
                 shard: profile.k,
                 ..lost
@@ -43,7 +43,7 @@ pub fn restore_block(
             rebuild(profile, &payloads, lost.shard, &mut area[..coded_len])?;
         }
     }
-    let tags: SmallVec<[_; INLINE_K]> = known
+    let tags: SmallVec<[_; INLINE_K]> = sources
         .iter()
         .map(|(shard, content)| (*shard, content.tag))
         .collect();
@@ -63,20 +63,20 @@ pub fn restore_block(
 /// The errors of [`rebuild`].
 pub fn restore_tag(
     profile: Profile,
-    known: &[(u8, Option<Tag>)],
-    wanted: u8,
+    sources: &[(u8, Option<Tag>)],
+    lost_shard: u8,
 ) -> Result<Option<Tag>> {
-    if known.iter().all(|(_, tag)| tag.is_none()) {
+    if sources.iter().all(|(_, tag)| tag.is_none()) {
         return Ok(None);
     }
-    if let [(_, copy)] = known {
+    if let [(_, copy)] = sources {
         return Ok(*copy);
     }
-    let bytes = known
+    let bytes = sources
         .iter()
         .map(|(shard, tag)| (*shard, tag.as_ref().map_or(&[][..], |tag| &tag[..])));
-    let known: SmallVec<[_; INLINE_K]> = bytes.collect();
+    let sources: SmallVec<[_; INLINE_K]> = bytes.collect();
     let mut tag = Tag::default();
-    rebuild(profile, &known, wanted, &mut tag)?;
+    rebuild(profile, &sources, lost_shard, &mut tag)?;
     Ok(Some(tag))
 }

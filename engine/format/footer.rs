@@ -53,7 +53,7 @@ pub struct SegmentEntry {
     pub shard: u8,
     /// The extent of the shard.
     pub extent: u16,
-    /// Whether it is the shard's last extent.
+    /// Whether the extent is the shard's last extent.
     pub last: bool,
     /// Offset of the record's header in the segment, bytes.
     pub record: u64,
@@ -116,16 +116,16 @@ impl FooterTrailer {
     pub fn decode(bytes: &[u8], salt: Salt, segment_bytes: u64) -> Result<FooterTrailer> {
         let mut trailer = [0; TRAILER_BYTES];
         trailer.copy_from_slice(bytes.get(..TRAILER_BYTES).ok_or(Corrupt::Short)?);
-        let found = Salt {
+        let stored_salt = Salt {
             segment: u32_at(&trailer, 12),
             generation: u32_at(&trailer, 16),
         };
-        if trailer[..4] != MAGIC || found != salt {
+        if trailer[..4] != MAGIC || stored_salt != salt {
             return Err(Corrupt::Magic.into());
         }
-        let stored = u32_at(&trailer, 8);
+        let stored_crc = u32_at(&trailer, 8);
         trailer[8..12].fill(0);
-        if stored != crc32c(&trailer) {
+        if stored_crc != crc32c(&trailer) {
             return Err(Corrupt::Header.into());
         }
         if trailer[4] != VERSION {
@@ -156,7 +156,12 @@ pub fn encode_entries(entries: &[SegmentEntry]) -> Vec<u8> {
         let (kind, length, a, b) = match entry.kind {
             EntryKind::Blob { length } => (1, length, 0, 0),
             EntryKind::Tombstone { oldest, newest } => (2, 0, oldest, newest),
-            EntryKind::Publish(at) => (3, at.length, at.segment, (at.offset / UNIT_BYTES) as u32),
+            EntryKind::Publish(extent) => (
+                3,
+                extent.length,
+                extent.segment,
+                (extent.offset / UNIT_BYTES) as u32,
+            ),
         };
         out.extend_from_slice(&entry.data_id.0);
         out.extend_from_slice(&[kind, entry.shard]);

@@ -57,9 +57,9 @@ impl SegmentHeader {
         if header[..4] != MAGIC {
             return Err(Corrupt::Magic.into());
         }
-        let stored = u32_at(&header, 8);
+        let stored_crc = u32_at(&header, 8);
         header[8..12].fill(0);
-        if stored != crc32c(&header) {
+        if stored_crc != crc32c(&header) {
             return Err(Corrupt::Header.into());
         }
         if header[4] != VERSION {

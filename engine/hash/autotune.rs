@@ -43,10 +43,10 @@ impl Autotuner {
     }
 
     fn record(&self, variant: usize, cost: f32) {
-        let known = self.costs[variant].get();
+        let average = self.costs[variant].get();
         // Cap the sample: a preempted run is an outlier.
-        let moved = known + (cost.min(2.0 * known) - known) * SMOOTHING;
-        self.costs[variant].set(if known == 0.0 { cost } else { moved });
+        let new_average = average + (cost.min(2.0 * average) - average) * SMOOTHING;
+        self.costs[variant].set(if average == 0.0 { cost } else { new_average });
     }
 }
 

@@ -6,15 +6,15 @@ pub(super) const BLOCK: usize = 64;
 /// The bytes of a stream that do not fill a block yet.
 #[derive(Clone, Debug)]
 pub(super) struct BlockBuffer {
-    /// Number of bytes seen. Those past the last multiple of 64 wait in `rest`.
-    seen: u64,
+    /// Number of bytes seen. The bytes past the last multiple of 64 wait in `rest`.
+    total_bytes: u64,
     rest: [u8; BLOCK],
 }
 
 impl Default for BlockBuffer {
     fn default() -> BlockBuffer {
         BlockBuffer {
-            seen: 0,
+            total_bytes: 0,
             rest: [0; BLOCK],
         }
     }
@@ -26,8 +26,8 @@ impl BlockBuffer {
         &mut self,
         mut bytes: &'a [u8],
     ) -> (Option<[u8; BLOCK]>, &'a [[u8; BLOCK]]) {
-        let fill = (self.seen % BLOCK as u64) as usize;
-        self.seen += bytes.len() as u64;
+        let fill = (self.total_bytes % BLOCK as u64) as usize;
+        self.total_bytes += bytes.len() as u64;
         let mut completed = None;
         if fill > 0 {
             let (head, others) = bytes.split_at(bytes.len().min(BLOCK - fill));
@@ -46,7 +46,7 @@ impl BlockBuffer {
     /// Returns the final padding and its length: a one bit, zeros, and the stream's length in bits, encoded by
     /// `encode`.
     pub(super) fn padding(&self, encode: impl Fn(u64) -> [u8; 8]) -> ([u8; 2 * BLOCK], usize) {
-        let fill = (self.seen % BLOCK as u64) as usize;
+        let fill = (self.total_bytes % BLOCK as u64) as usize;
         let length_at = if fill < BLOCK - 8 {
             BLOCK - 8 - fill
         } else {
@@ -54,7 +54,8 @@ impl BlockBuffer {
         };
         let mut padding = [0; 2 * BLOCK];
         padding[0] = 0x80;
-        padding[length_at..length_at + 8].copy_from_slice(&encode(self.seen.wrapping_mul(8)));
+        padding[length_at..length_at + 8]
+            .copy_from_slice(&encode(self.total_bytes.wrapping_mul(8)));
         (padding, length_at + 8)
     }
 }

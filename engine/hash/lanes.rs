@@ -78,8 +78,8 @@ pub(super) trait Lanes: Copy {
     unsafe fn load(words: &[u32]) -> Self;
     /// Stores the first [`Lanes::WIDTH`] words.
     unsafe fn store(self, words: &mut [u32; 16]);
-    /// The sixteen little-endian words of block `at` of each lane's input.
-    unsafe fn message(inputs: &[&[[u8; BLOCK]]], at: usize) -> [Self; 16];
+    /// The sixteen little-endian words of block `block_index` of each lane's input.
+    unsafe fn message(inputs: &[&[[u8; BLOCK]]], block_index: usize) -> [Self; 16];
     /// Lane-wise sum.
     unsafe fn add(self, other: Self) -> Self;
     /// Returns the value unchanged, as an optimisation barrier. Otherwise the compiler may reorder the additions so
@@ -161,8 +161,8 @@ impl Lanes for u32 {
         words[0] = self;
     }
     #[inline(always)]
-    unsafe fn message(inputs: &[&[[u8; BLOCK]]], at: usize) -> [u32; 16] {
-        let (words, _) = inputs[0][at].as_chunks::<4>();
+    unsafe fn message(inputs: &[&[[u8; BLOCK]]], block_index: usize) -> [u32; 16] {
+        let (words, _) = inputs[0][block_index].as_chunks::<4>();
         let mut message = [0; 16];
         for (word, bytes) in message.iter_mut().zip(words) {
             *word = u32::from_le_bytes(*bytes);
@@ -260,15 +260,15 @@ pub(super) mod x86 {
                 $name(unsafe { $add(self.0, other.0) })
             }
             #[inline(always)]
-            unsafe fn message(inputs: &[&[[u8; BLOCK]]], at: usize) -> [Self; 16] {
+            unsafe fn message(inputs: &[&[[u8; BLOCK]]], block_index: usize) -> [Self; 16] {
                 // SAFETY: the caller has the instructions; `part` is below 4.
                 unsafe {
                     let mut message = [Self::splat(0); 16];
                     for part in 0..4 {
-                        let r0 = $rows(inputs, at, 0, part);
-                        let r1 = $rows(inputs, at, 1, part);
-                        let r2 = $rows(inputs, at, 2, part);
-                        let r3 = $rows(inputs, at, 3, part);
+                        let r0 = $rows(inputs, block_index, 0, part);
+                        let r1 = $rows(inputs, block_index, 1, part);
+                        let r2 = $rows(inputs, block_index, 2, part);
+                        let r3 = $rows(inputs, block_index, 3, part);
                         let a = $lo32(r0, r1);
                         let b = $hi32(r0, r1);
                         let c = $lo32(r2, r3);
@@ -285,23 +285,33 @@ pub(super) mod x86 {
     }
 
     #[inline(always)]
-    unsafe fn rows8(inputs: &[&[[u8; BLOCK]]], at: usize, lane: usize, part: usize) -> __m256i {
+    unsafe fn rows8(
+        inputs: &[&[[u8; BLOCK]]],
+        block_index: usize,
+        lane: usize,
+        part: usize,
+    ) -> __m256i {
         // SAFETY: the caller has AVX2 and a part below 4.
         unsafe {
-            let low = quarter(&inputs[lane][at], part);
-            let high = quarter(&inputs[lane + 4][at], part);
+            let low = quarter(&inputs[lane][block_index], part);
+            let high = quarter(&inputs[lane + 4][block_index], part);
             _mm256_inserti128_si256::<1>(_mm256_castsi128_si256(low), high)
         }
     }
 
     #[inline(always)]
-    unsafe fn rows16(inputs: &[&[[u8; BLOCK]]], at: usize, lane: usize, part: usize) -> __m512i {
+    unsafe fn rows16(
+        inputs: &[&[[u8; BLOCK]]],
+        block_index: usize,
+        lane: usize,
+        part: usize,
+    ) -> __m512i {
         // SAFETY: the caller has AVX-512F and a part below 4.
         unsafe {
-            let rows = _mm512_castsi128_si512(quarter(&inputs[lane][at], part));
-            let rows = _mm512_inserti32x4::<1>(rows, quarter(&inputs[lane + 4][at], part));
-            let rows = _mm512_inserti32x4::<2>(rows, quarter(&inputs[lane + 8][at], part));
-            _mm512_inserti32x4::<3>(rows, quarter(&inputs[lane + 12][at], part))
+            let rows = _mm512_castsi128_si512(quarter(&inputs[lane][block_index], part));
+            let rows = _mm512_inserti32x4::<1>(rows, quarter(&inputs[lane + 4][block_index], part));
+            let rows = _mm512_inserti32x4::<2>(rows, quarter(&inputs[lane + 8][block_index], part));
+            _mm512_inserti32x4::<3>(rows, quarter(&inputs[lane + 12][block_index], part))
         }
     }
 

@@ -135,7 +135,7 @@ pub(super) trait Stitched {
     /// Begins the block with this index.
     #[inline(always)]
     unsafe fn begin_block(&mut self, _: usize) {}
-    /// Runs four rounds, from the one with this index on.
+    /// Runs four rounds, starting with the round of this index.
     #[inline(always)]
     unsafe fn four_rounds(&mut self, _: usize) {}
     /// Adds the block to the state.
@@ -166,13 +166,13 @@ pub(super) unsafe fn compress<L: Lanes, const I: usize>(
             }
         }
         let [mut a, mut b, mut c, mut d] = vectors;
-        for at in 0..blocks {
+        for block_index in 0..blocks {
             let mut w = [[L::splat(0); 16]; I];
             for i in 0..I {
-                w[i] = L::message(&inputs[i * L::WIDTH..(i + 1) * L::WIDTH], at);
+                w[i] = L::message(&inputs[i * L::WIDTH..(i + 1) * L::WIDTH], block_index);
             }
             let before = [a, b, c, d];
-            other.begin_block(at);
+            other.begin_block(block_index);
             round!(f, 0, 1, 0, (7 12 17 22), w, (a b c d), other);
             round!(g, 16, 5, 1, (5 9 14 20), w, (a b c d), other);
             round!(h, 32, 3, 5, (4 11 16 23), w, (a b c d), other);
@@ -224,8 +224,8 @@ fn advance(vectors: Vectors, states: &mut [[u32; 4]], inputs: &[&[[u8; BLOCK]]])
     let blocks = first.len();
     match (states.len(), vectors) {
         (1, _) => scalar::<1>(states, inputs, blocks),
-        (2, Vectors::Avx2) => TWO_STREAMS.with(|two| {
-            two.run(blocks, |variant| match variant {
+        (2, Vectors::Avx2) => TWO_STREAMS.with(|autotuner| {
+            autotuner.run(blocks, |variant| match variant {
                 0 => advance_vectors(vectors, states, inputs),
                 _ => scalar::<2>(states, inputs, blocks),
             });

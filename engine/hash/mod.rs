@@ -135,8 +135,9 @@ impl Checksum {
         &self.bytes[..self.algorithm.value_len()]
     }
 
-    /// Combines two checksums into that of the concatenated data; `next` covers `next_len` bytes. Multipart uploads
-    /// with full-object checksums need this. `None` if the algorithms differ or can't be combined.
+    /// Combines two checksums into the checksum of the concatenated data; `next` covers `next_len`
+    /// bytes. Multipart uploads with full-object checksums need this. `None` if the algorithms
+    /// differ or can't be combined.
     pub fn followed_by(&self, next: &Checksum, next_len: u64) -> Option<Checksum> {
         if self.algorithm != next.algorithm {
             return None;

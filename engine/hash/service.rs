@@ -302,15 +302,16 @@ impl<'a, F: HashFunction> Streams<'a, F> {
 
 /// Adds the next range of each lane's job to its digests. Returns whether there are more.
 fn advance(lanes: &[SharedLane]) -> bool {
-    let mut held: SmallVec<[_; MAX_STREAMS]> = lanes.iter().map(|lane| lane.borrow_mut()).collect();
-    if add_stitched(&mut held) {
+    let mut borrowed_lanes: SmallVec<[_; MAX_STREAMS]> =
+        lanes.iter().map(|lane| lane.borrow_mut()).collect();
+    if add_stitched(&mut borrowed_lanes) {
         return false;
     }
-    add_chunks(&mut held);
+    add_chunks(&mut borrowed_lanes);
     let mut md5s = Streams::default();
     let mut sha256s = Streams::default();
-    let mut more = false;
-    for lane in &mut held {
+    let mut has_more = false;
+    for lane in &mut borrowed_lanes {
         let Lane {
             md5,
             sha256,
@@ -330,11 +331,11 @@ fn advance(lanes: &[SharedLane]) -> bool {
                 sha256s.push(sha256, bytes);
             }
         }
-        more |= !job.is_done();
+        has_more |= !job.is_done();
     }
     md5s.advance();
     sha256s.advance();
-    more
+    has_more
 }
 
 /// Completes all jobs in one pass, if there are only a few and each needs MD5 and one SHA-256. Returns false otherwise.
@@ -446,21 +447,21 @@ impl Chunks {
         let mut split = SmallVec::new();
         let mut chunk = Pieces::new();
         let mut ends = self.ends.iter().copied().peekable();
-        let mut passed = 0;
+        let mut offset = 0;
         for mut part in parts {
-            while let Some(end) = ends.next_if(|end| *end <= passed + part.len()) {
-                let (last, rest) = part.split_at(end - passed);
+            while let Some(end) = ends.next_if(|end| *end <= offset + part.len()) {
+                let (last, rest) = part.split_at(end - offset);
                 chunk.push(last);
                 split.push(take(&mut chunk));
                 part = rest;
-                passed = end;
+                offset = end;
             }
             chunk.push(part);
-            passed += part.len();
+            offset += part.len();
         }
         self.ends.drain(..split.len());
         for end in &mut self.ends {
-            *end -= passed;
+            *end -= offset;
         }
         split.push(chunk);
         self.open.resize(split.len(), Sha256::new());

@@ -126,18 +126,18 @@ unsafe fn extend<L: Lanes>(mut message: [L; 16], schedule: &mut Schedule) {
             *word = word.swap_bytes();
         }
         for (round, words) in schedule.iter_mut().enumerate() {
-            let at = |ahead: usize| (round + ahead) % 16;
+            let word_index = |ahead: usize| (round + ahead) % 16;
             let word = message[round % 16];
             word.add(L::splat(K[round])).store(words);
-            let next = message[at(1)];
-            let last = message[at(14)];
+            let next = message[word_index(1)];
+            let last = message[word_index(14)];
             let sigma0 = next
                 .rotate::<25, 7>()
                 .parity(next.rotate::<14, 18>(), next.shift::<3>());
             let sigma1 = last
                 .rotate::<15, 17>()
                 .parity(last.rotate::<13, 19>(), last.shift::<10>());
-            message[round % 16] = word.add(sigma0).add(message[at(9)]).add(sigma1);
+            message[round % 16] = word.add(sigma0).add(message[word_index(9)]).add(sigma1);
         }
     }
 }
@@ -214,8 +214,11 @@ unsafe fn hash_in_parallel<L: Lanes>(states: &mut [[u32; 8]], inputs: &[&Blocks]
         // SAFETY: the caller has the instructions.
         unsafe {
             let mut vectors = gather::<L, 8>(&all_states);
-            for at in 0..inputs[0].len() {
-                extend(L::message(&all_inputs[..L::WIDTH], at), &mut schedule);
+            for block_index in 0..inputs[0].len() {
+                extend(
+                    L::message(&all_inputs[..L::WIDTH], block_index),
+                    &mut schedule,
+                );
                 rounds(&mut vectors, &schedule, 0);
             }
             scatter(vectors, &mut all_states);

@@ -60,10 +60,15 @@ impl<'a, const I: usize> Streams<'a, I> {
 
 impl<const I: usize> Stitched for Streams<'_, I> {
     #[inline(always)]
-    unsafe fn begin_block(&mut self, at: usize) {
+    unsafe fn begin_block(&mut self, block_index: usize) {
         self.before = [self.abef, self.cdgh];
         for i in 0..I {
-            for (n, bytes) in self.inputs[i][at].as_chunks::<16>().0.iter().enumerate() {
+            for (n, bytes) in self.inputs[i][block_index]
+                .as_chunks::<16>()
+                .0
+                .iter()
+                .enumerate()
+            {
                 // SAFETY: the caller has the instructions; `bytes` are 16 readable bytes; the load needs no alignment.
                 self.words[n][i] = unsafe {
                     let big_endian = _mm_set_epi64x(0x0c0d_0e0f_0809_0a0b, 0x0405_0607_0001_0203);
@@ -119,8 +124,8 @@ pub(super) unsafe fn compress<const I: usize>(states: &mut [[u32; 8]; I], inputs
     // SAFETY: the instructions are enabled for this function.
     unsafe {
         let mut streams = Streams::load(states, inputs);
-        for at in 0..inputs[0].len() {
-            streams.begin_block(at);
+        for block_index in 0..inputs[0].len() {
+            streams.begin_block(block_index);
             for n in 0..16 {
                 streams.four_rounds(4 * n);
             }

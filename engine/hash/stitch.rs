@@ -32,20 +32,21 @@ impl Body<'_> {
             .pieces
             .pop()
             .unwrap_or_else(|| unreachable!("the body has bytes left"));
-        let (taken, rest) = piece.split_at(length);
+        let (bytes, rest) = piece.split_at(length);
         if !rest.is_empty() {
             self.pieces.push((index, rest));
         }
-        (self.md5, &mut self.sha256s[index], taken)
+        (self.md5, &mut self.sha256s[index], bytes)
     }
 }
 
 /// Adds the pieces of at most [`BODIES_MAX`] bodies to their digests.
 pub(super) fn update(bodies: &mut [Body<'_>]) {
     loop {
-        let mut unfinished = bodies
-            .iter_mut()
-            .filter_map(|body| Some((body.pieces.last()?.1.len(), body)));
+        let mut unfinished = bodies.iter_mut().filter_map(|body| {
+            let (_, next_piece) = body.pieces.last()?;
+            Some((next_piece.len(), body))
+        });
         match (unfinished.next(), unfinished.next()) {
             (Some((first_length, first)), Some((second_length, second))) => {
                 let length = first_length.min(second_length);

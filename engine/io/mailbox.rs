@@ -96,18 +96,18 @@ impl<T> Sender<T> {
 
     /// Sends, and waits for room if the mailbox is full.
     pub async fn send(&self, message: T) -> Result<(), SendError<T>> {
-        let mut held = Some(message);
-        poll_fn(|cx| self.poll_send(cx, &mut held)).await
+        let mut unsent = Some(message);
+        poll_fn(|cx| self.poll_send(cx, &mut unsent)).await
     }
 
     fn poll_send(
         &self,
         cx: &mut Context<'_>,
-        held: &mut Option<T>,
+        unsent: &mut Option<T>,
     ) -> Poll<Result<(), SendError<T>>> {
         // Try again after registering the waker: the receiver may have made room in between.
         for registered in [false, true] {
-            let Some(message) = held.take() else {
+            let Some(message) = unsent.take() else {
                 return Poll::Ready(Ok(()));
             };
             if self.0.receiver_dropped.load(Ordering::Acquire) {
@@ -115,7 +115,7 @@ impl<T> Sender<T> {
             }
             match self.try_send(message) {
                 Ok(()) => return Poll::Ready(Ok(())),
-                Err(message) => *held = Some(message),
+                Err(message) => *unsent = Some(message),
             }
             if !registered {
                 let mut blocked = locked(&self.0.blocked);

@@ -57,11 +57,11 @@ pub const LOCKED_BYTES_PER_CORE: u64 = if cfg!(feature = "glommio") {
 /// The result of measuring a file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FileSystemSize {
-    /// Its size, bytes.
+    /// The file system's size, bytes.
     pub total_bytes: u64,
     /// The bytes available to an unprivileged writer.
     pub free_bytes: u64,
-    /// Its device number.
+    /// The file system's device number.
     pub device: u64,
 }
 

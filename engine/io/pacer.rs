@@ -48,10 +48,10 @@ impl Drop for Writer {
 pub struct Pacer {
     writers: Writers,
     cores: usize,
-    last: Cell<Option<Instant>>,
+    last_batch_start: Cell<Option<Instant>>,
     /// The number of records that the pacer waits for; 0 while it is not waiting.
-    wanted: Cell<usize>,
-    enough: Event,
+    awaited_records: Cell<usize>,
+    target_reached: Event,
 }
 
 impl Pacer {
@@ -61,9 +61,9 @@ impl Pacer {
         Pacer {
             writers,
             cores,
-            last: Cell::default(),
-            wanted: Cell::default(),
-            enough: Event::new(),
+            last_batch_start: Cell::default(),
+            awaited_records: Cell::default(),
+            target_reached: Event::new(),
         }
     }
 
@@ -74,36 +74,38 @@ impl Pacer {
 
     /// Returns how long a batch may still wait for more records: until 6 ms after the previous batch started.
     pub fn time_left(&self) -> Duration {
-        self.last.get().map_or(Duration::ZERO, |last| {
-            INTERVAL_MAX.saturating_sub(last.elapsed())
-        })
+        self.last_batch_start
+            .get()
+            .map_or(Duration::ZERO, |last_batch_start| {
+                INTERVAL_MAX.saturating_sub(last_batch_start.elapsed())
+            })
     }
 
     /// Waits until the target number of records is queued or [`Pacer::time_left`] has elapsed. `queued` is the number
     /// queued so far. Call it when there is something to write.
     pub async fn wait(&self, queued: usize) {
-        let wanted = self.target_records();
+        let awaited_records = self.target_records();
         let time_left = self.time_left();
-        if queued >= wanted || time_left.is_zero() {
+        if queued >= awaited_records || time_left.is_zero() {
             return;
         }
-        self.wanted.set(wanted);
-        let _ = super::timeout(time_left, self.enough.wait()).await;
-        self.wanted.set(0);
+        self.awaited_records.set(awaited_records);
+        let _ = super::timeout(time_left, self.target_reached.wait()).await;
+        self.awaited_records.set(0);
     }
 
     /// Reports the number of queued records, and ends the wait if it reaches the target.
     pub fn queued(&self, queued: usize) {
-        let wanted = self.wanted.get();
-        if wanted > 0 && queued >= wanted {
-            self.wanted.set(0);
-            self.enough.notify();
+        let awaited_records = self.awaited_records.get();
+        if awaited_records > 0 && queued >= awaited_records {
+            self.awaited_records.set(0);
+            self.target_reached.notify();
         }
     }
 
     /// Notes that a batch starts now.
     pub fn started(&self) {
-        self.last.set(Some(super::now()));
+        self.last_batch_start.set(Some(super::now()));
     }
 }
 

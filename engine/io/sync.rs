@@ -125,7 +125,7 @@ struct SemaphoreState {
 }
 
 struct Waiter {
-    wanted: usize,
+    requested_units: usize,
     granted: Cell<bool>,
     cancelled: Cell<bool>,
     waker: RefCell<Option<Waker>>,
@@ -184,7 +184,7 @@ impl Semaphore {
             return permit;
         }
         let waiter = Rc::new(Waiter {
-            wanted: units,
+            requested_units: units,
             granted: Cell::new(false),
             cancelled: Cell::new(false),
             waker: RefCell::new(None),
@@ -220,7 +220,8 @@ impl Semaphore {
                 let mut waiters = self.0.waiters.borrow_mut();
                 match waiters.front() {
                     Some(waiter)
-                        if waiter.cancelled.get() || waiter.wanted <= self.0.free.get() =>
+                        if waiter.cancelled.get()
+                            || waiter.requested_units <= self.0.free.get() =>
                     {
                         waiters.pop_front()
                     }
@@ -231,7 +232,7 @@ impl Semaphore {
             if waiter.cancelled.get() {
                 continue;
             }
-            self.0.free.set(self.0.free.get() - waiter.wanted);
+            self.0.free.set(self.0.free.get() - waiter.requested_units);
             waiter.granted.set(true);
             if let Some(waker) = waiter.waker.borrow_mut().take() {
                 waker.wake();
@@ -250,7 +251,7 @@ impl Drop for WaitGuard {
     fn drop(&mut self) {
         self.waiter.cancelled.set(true);
         if self.waiter.granted.replace(false) {
-            self.semaphore.release(self.waiter.wanted);
+            self.semaphore.release(self.waiter.requested_units);
         } else {
             self.semaphore.grant();
         }

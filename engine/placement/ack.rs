@@ -12,7 +12,7 @@ pub enum ShardState {
     Pending,
     /// On stable storage.
     Durable,
-    /// Its node could not store it, or can't be reached.
+    /// The shard's node could not store it, or cannot be reached.
     Failed,
 }
 
@@ -26,7 +26,7 @@ pub enum Decision {
         /// Bit i is shard i.
         missing: u64,
     },
-    /// Refuse it: it cannot be made durable enough now.
+    /// Refuse the write, because it cannot be made durable enough now.
     Refuse,
 }
 

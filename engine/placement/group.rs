@@ -11,13 +11,14 @@ const PROVISIONAL: u8 = 2;
 /// A placement group. Groups are ordered by partition first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Group {
-    /// The partition of its blobs.
+    /// The partition of the group's blobs.
     pub partition: Partition,
-    /// Their profile.
+    /// The blobs' profile.
     pub profile: Profile,
-    /// Whether they are small blobs, which are stored as copies.
+    /// Whether the blobs are small, and therefore stored as copies.
     pub is_small: bool,
-    /// Whether they were written with another profile than the cluster's at that time, because drives were down.
+    /// Whether the blobs were written while drives were down, with a profile other than the
+    /// cluster's at that time.
     pub is_provisional: bool,
     /// The shards that their drives have reported as missing or corrupt: bit i is shard i.
     pub damaged: u64,
@@ -86,7 +87,7 @@ impl Group {
         self.intact().filter(|drive| available(*drive)).count() as i32 - i32::from(self.profile.k)
     }
 
-    /// The profile that its blobs should have if large blobs should have `profile`.
+    /// The profile that the group's blobs should have if large blobs should have `profile`.
     pub fn wanted(&self, profile: Profile) -> Profile {
         if self.is_small {
             profile.for_small()

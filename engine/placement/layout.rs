@@ -23,17 +23,18 @@ use super::spread::{
 use super::{DriveId, DriveIds, Partition, Profile};
 
 /// The number of sets of usable drives whose thresholds are remembered.
-const REMEMBERED_SETS: usize = 16;
+const MAX_CACHED_SETS: usize = 16;
 
 /// The committed state of a drive, which includes that of its node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Role {
-    /// It holds shards and gets new ones.
+    /// The drive holds shards and gets new ones.
     #[default]
     Active,
-    /// It has been down for so long that its shards are rebuilt elsewhere. It still counts for the profile.
+    /// The drive has been down for so long that its shards are rebuilt elsewhere. It still counts
+    /// for the profile.
     Out,
-    /// Its shards move elsewhere, and it does not count for the profile.
+    /// The drive's shards are moving elsewhere. The drive does not count for the profile.
     Draining,
 }
 
@@ -42,15 +43,15 @@ pub enum Role {
 pub struct LayoutDrive {
     /// The drive.
     pub id: DriveId,
-    /// Its share of the shards, relative to that of others: its capacity in bytes.
+    /// The drive's capacity in bytes, which determines its share of the shards.
     pub weight: u64,
-    /// Its node's zone, the widest failure domain.
+    /// The zone of the drive's node. Zones are the widest failure domain.
     pub zone: String,
-    /// Its node's machine. Equal names mean the same machine, in whatever zones.
+    /// The machine of the drive's node. Equal names mean the same machine, even in different zones.
     pub host: String,
-    /// Identifies its file system among those of its node; `None` if it shares that with no other drive.
+    /// Identifies the drive's file system within its node; `None` if no other drive shares it.
     pub file_system: Option<u32>,
-    /// Its state.
+    /// The drive's state.
     pub role: Role,
 }
 
@@ -59,9 +60,11 @@ pub struct LayoutDrive {
 pub struct Policy {
     /// The profile that an operator has chosen.
     pub pinned: Option<Profile>,
-    /// An earlier profile that replaces the default, because that tolerates fewer failures; see [`Layout::must_keep`].
+    /// An earlier profile that replaces the default, because the default tolerates fewer failures;
+    /// see [`Layout::must_keep`].
     pub kept: Option<Profile>,
-    /// Blobs are re-encoded merely to save space or to add optional parity only if the cluster's profile is this one.
+    /// The profile that `hamster optimize` asked for. While it is the cluster's profile, blobs are
+    /// re-encoded even if that only saves space or adds optional parity.
     pub optimize_to: Option<Profile>,
     /// Whether to plan as versions before generation 8 do. All nodes must plan alike, because each leaves a step to the node
     /// that its own plan names.
@@ -89,7 +92,7 @@ pub struct Layout {
     /// The number of nodes that have a drive which is not draining.
     nodes: usize,
     /// The level on which every blob with parity must tolerate one failure; `None` if there is only one domain to choose from.
-    vital_level: Option<usize>,
+    required_level: Option<usize>,
     policy: Policy,
     profile: Profile,
     required_parity: u8,
@@ -106,7 +109,7 @@ impl Default for Layout {
     }
 }
 
-fn stays(drive: &LayoutDrive) -> bool {
+fn is_staying(drive: &LayoutDrive) -> bool {
     drive.role != Role::Draining
 }
 
@@ -116,19 +119,19 @@ fn number_domains(drives: &[LayoutDrive], policy: Policy) -> Vec<Domains> {
     let mut hosts = BTreeMap::new();
     let mut nodes = BTreeMap::new();
     let mut file_systems = BTreeMap::new();
-    let mut all = Vec::with_capacity(drives.len());
-    for (at, drive) in (0..).zip(drives) {
-        let zone = *zones.entry(&drive.zone).or_insert(at);
+    let mut domains = Vec::with_capacity(drives.len());
+    for (position, drive) in (0..).zip(drives) {
+        let zone = *zones.entry(&drive.zone).or_insert(position);
         // Earlier versions count a host once in each of its zones.
         let host_zone = policy.is_legacy.then_some(zone);
-        let host = *hosts.entry((&drive.host, host_zone)).or_insert(at);
-        let node = *nodes.entry(drive.id.node()).or_insert(at);
-        let file_system = drive
-            .file_system
-            .map_or(at, |id| *file_systems.entry((node, id)).or_insert(at));
-        all.push([zone, host, node, file_system]);
+        let host = *hosts.entry((&drive.host, host_zone)).or_insert(position);
+        let node = *nodes.entry(drive.id.node()).or_insert(position);
+        let file_system = drive.file_system.map_or(position, |id| {
+            *file_systems.entry((node, id)).or_insert(position)
+        });
+        domains.push([zone, host, node, file_system]);
     }
-    all
+    domains
 }
 
 impl Layout {
@@ -137,13 +140,13 @@ impl Layout {
         drives.sort_unstable_by_key(|drive| drive.id);
         let domains = number_domains(&drives, policy);
         let mut layout = Layout {
-            is_nested: domains
-                .iter()
-                .all(|own| own[ZONE] == domains[usize::from(own[HOST])][ZONE]),
+            is_nested: domains.iter().all(|drive_domains| {
+                drive_domains[ZONE] == domains[usize::from(drive_domains[HOST])][ZONE]
+            }),
             drives,
             domains,
             nodes: 0,
-            vital_level: None,
+            required_level: None,
             policy,
             profile: Profile::for_nodes(1),
             required_parity: 0,
@@ -153,9 +156,9 @@ impl Layout {
         };
         layout.nodes = layout.count_domains(NODE);
         if layout.has_several_nodes() {
-            layout.vital_level = Some(NODE);
+            layout.required_level = Some(NODE);
         } else if !policy.is_legacy && layout.count_domains(FILE_SYSTEM) > 1 {
-            layout.vital_level = Some(FILE_SYSTEM);
+            layout.required_level = Some(FILE_SYSTEM);
         }
         layout.choose_profile();
         layout
@@ -163,16 +166,16 @@ impl Layout {
 
     fn choose_profile(&mut self) {
         // Directories on the only file system still protect each other against bad blocks.
-        let domains = match self.vital_level {
+        let domains = match self.required_level {
             Some(level) => self.count_domains(level),
-            None => self.drives.iter().filter(|drive| stays(drive)).count(),
+            None => self.drives.iter().filter(|drive| is_staying(drive)).count(),
         };
         let basic = Profile::for_nodes(domains);
         let Policy { pinned, kept, .. } = self.policy;
         if self.policy.is_legacy {
             self.profile = self.legacy_profile(basic);
             self.required_parity = self.profile.m;
-        } else if let Some(narrowed) = pinned.and_then(|pinned| self.narrow(pinned, stays)) {
+        } else if let Some(narrowed) = pinned.and_then(|pinned| self.narrow(pinned, is_staying)) {
             self.profile = narrowed;
             // A narrowed profile can take much more space than the operator has chosen.
             self.required_parity = if pinned == Some(narrowed) {
@@ -181,7 +184,7 @@ impl Layout {
                 narrowed.m.min(basic.m.max(1))
             };
         } else {
-            let kept = kept.and_then(|kept| self.narrow(kept, stays));
+            let kept = kept.and_then(|kept| self.narrow(kept, is_staying));
             self.profile = kept.unwrap_or_else(|| self.widen(basic));
             self.required_parity = self.profile.m.min(basic.m);
         }
@@ -194,7 +197,7 @@ impl Layout {
             k: 2 * basic.k,
             m: 2,
         };
-        if basic.m != 1 || !self.has_several_nodes() || !self.fits(wide, stays) {
+        if basic.m != 1 || !self.has_several_nodes() || !self.fits(wide, is_staying) {
             return basic;
         }
         if self.compare(wide, basic).contains(&Ordering::Less) {
@@ -204,15 +207,16 @@ impl Layout {
         }
     }
 
-    /// Returns `wanted`, or the profile closest to it that the `usable` drives can hold. That has fewer data shards, and less
-    /// parity only if even one data shard does not fit. `None` if it would lose all parity, or has none despite several nodes.
+    /// Returns `wanted`, or the profile closest to it that the `usable` drives can hold. The
+    /// closest profile has fewer data shards, and less parity only if even one data shard does not
+    /// fit. `None` if it would lose all parity, or has none despite several nodes.
     pub fn narrow(
         &self,
         wanted: Profile,
         usable: impl Fn(&LayoutDrive) -> bool,
     ) -> Option<Profile> {
-        let least = u8::from(wanted.m > 0 || self.has_several_nodes());
-        (least..=wanted.m).rev().find_map(|m| {
+        let min_parity = u8::from(wanted.m > 0 || self.has_several_nodes());
+        (min_parity..=wanted.m).rev().find_map(|m| {
             let k = self
                 .room(m, &usable)
                 .saturating_sub(m.into())
@@ -227,29 +231,30 @@ impl Layout {
     /// A level with only two zones or hosts is ignored: one of them holds the Raft quorum, so the
     /// cluster cannot tolerate its loss anyway.
     pub fn must_keep(&self, earlier: Profile, before: &Layout) -> bool {
-        let Some(kept) = self.narrow(earlier, stays) else {
+        let Some(kept) = self.narrow(earlier, is_staying) else {
             return false;
         };
-        let had = before.best_tolerance(before.profile);
-        let with_kept = self.best_tolerance(kept);
-        let with_default = self.best_tolerance(self.profile);
-        let is_lost = |level: usize| {
+        let tolerated_before = before.best_tolerance(before.profile);
+        let tolerated_if_kept = self.best_tolerance(kept);
+        let tolerated_by_default = self.best_tolerance(self.profile);
+        let loses_tolerance = |level: usize| {
             (level == FILE_SYSTEM || before.count_domains(level) > 2)
-                && with_default[level] < had[level].min(with_kept[level])
+                && tolerated_by_default[level]
+                    < tolerated_before[level].min(tolerated_if_kept[level])
         };
         // Parity among directories of one file system never protected against the loss of a disk.
         let loses_parity =
-            before.vital_level.is_some() && self.profile.m < before.profile.m.min(kept.m);
-        loses_parity || (0..LEVELS).any(is_lost)
+            before.required_level.is_some() && self.profile.m < before.profile.m.min(kept.m);
+        loses_parity || (0..LEVELS).any(loses_tolerance)
     }
 
-    /// Counts the domains of a level that have a drive which stays.
+    /// Counts the domains of a level that have a drive which is not draining.
     fn count_domains(&self, level: usize) -> usize {
         let staying = self
             .drives
             .iter()
             .zip(&self.domains)
-            .filter(|(drive, _)| stays(drive));
+            .filter(|(drive, _)| is_staying(drive));
         staying
             .map(|(_, domains)| domains[level])
             .collect::<BTreeSet<_>>()
@@ -268,7 +273,7 @@ impl Layout {
 
     /// Returns a drive; `None` if it was removed or never existed.
     pub fn drive(&self, id: DriveId) -> Option<&LayoutDrive> {
-        self.position(id).map(|at| &self.drives[at])
+        self.position(id).map(|position| &self.drives[position])
     }
 
     /// Returns the failure domains of the drive at a position.
@@ -281,7 +286,7 @@ impl Layout {
         self.is_nested
     }
 
-    /// The settings from which it was made.
+    /// The settings from which the layout was built.
     pub fn policy(&self) -> Policy {
         self.policy
     }
@@ -311,7 +316,7 @@ impl Layout {
     pub fn allows(&self, profile: Profile) -> bool {
         profile.is_supported()
             && (profile.m > 0 || !self.has_several_nodes())
-            && self.fits(profile, stays)
+            && self.fits(profile, is_staying)
     }
 
     /// Whether the `usable` drives can hold all shards of a profile.
@@ -334,68 +339,77 @@ impl Layout {
             .sum()
     }
 
-    /// Whether the shards of one placement tolerate all failures that those of another do. Drives that are not in the layout do not
-    /// count.
-    pub fn is_as_safe(&self, one: (Profile, &[DriveId]), other: (Profile, &[DriveId])) -> bool {
-        let one = self.tolerated_by(one);
-        let other = self.tolerated_by(other);
-        one.iter().zip(other).all(|(own, other)| *own >= other)
+    /// Whether `placement` tolerates at least as many failures as `other` on every level. Drives
+    /// that are not in the layout do not count.
+    pub fn is_as_safe(
+        &self,
+        placement: (Profile, &[DriveId]),
+        other: (Profile, &[DriveId]),
+    ) -> bool {
+        let tolerated = self.tolerated_by(placement);
+        let other_tolerated = self.tolerated_by(other);
+        (0..LEVELS).all(|level| tolerated[level] >= other_tolerated[level])
     }
 
     /// Returns the failures that a blob with this profile tolerates on these drives.
     fn tolerated_by(&self, (profile, drives): (Profile, &[DriveId])) -> Tolerated {
         let positions = drives.iter().filter_map(|id| self.position(*id));
-        let domains: SmallVec<[Domains; 8]> = positions.map(|at| self.domains[at]).collect();
+        let domains: SmallVec<[Domains; 8]> =
+            positions.map(|position| self.domains[position]).collect();
         spread::tolerated(&domains, domains.len().saturating_sub(profile.k.into()))
     }
 
-    /// Whether blobs may keep their profile although new ones get `wanted`. They may not if the
-    /// remaining drives cannot hold it, or if `wanted` has the same parity and is strictly safer
+    /// Whether blobs may keep their profile although new ones get `new_profile`. They may not if the
+    /// remaining drives cannot hold it, or if `new_profile` has the same parity and is strictly safer
     /// against failures of nodes, hosts or zones.
-    pub fn may_keep(&self, profile: Profile, wanted: Profile) -> bool {
-        if profile == wanted {
+    pub fn may_keep(&self, profile: Profile, new_profile: Profile) -> bool {
+        if profile == new_profile {
             return true;
         }
-        if !self.fits(profile, stays) {
+        if !self.fits(profile, is_staying) {
             return false;
         }
-        if self.policy.is_legacy || wanted.m != profile.m {
+        if self.policy.is_legacy || new_profile.m != profile.m {
             return true;
         }
-        let by_level = self.compare(wanted, profile);
+        let by_level = self.compare(new_profile, profile);
         by_level.contains(&Ordering::Less) || !by_level.contains(&Ordering::Greater)
     }
 
-    /// Whether blobs of this profile would tolerate fewer failures of some kind with the profile `wanted`.
-    pub fn is_safer(&self, profile: Profile, wanted: Profile) -> bool {
-        profile.m > wanted.m
-            || (self.fits(profile, stays)
-                && self.compare(wanted, profile).contains(&Ordering::Less))
+    /// Whether blobs of this profile would tolerate fewer failures of some kind with the profile `new_profile`.
+    pub fn is_safer(&self, profile: Profile, new_profile: Profile) -> bool {
+        profile.m > new_profile.m
+            || (self.fits(profile, is_staying)
+                && self.compare(new_profile, profile).contains(&Ordering::Less))
     }
 
     /// Compares the failures of zones, hosts and nodes that two profiles tolerate.
-    fn compare(&self, one: Profile, other: Profile) -> [Ordering; 3] {
-        let tolerated = self.best_tolerance(one);
+    fn compare(&self, profile: Profile, other: Profile) -> [Ordering; 3] {
+        let tolerated = self.best_tolerance(profile);
         let other_tolerated = self.best_tolerance(other);
         [ZONE, HOST, NODE].map(|level| tolerated[level].cmp(&other_tolerated[level]))
     }
 
     /// Returns the failures that a profile tolerates on the drives that stay.
     fn best_tolerance(&self, profile: Profile) -> Tolerated {
-        let mut known = self.tolerances.borrow_mut();
-        *known
-            .entry(profile)
-            .or_insert_with(|| self.search(profile, |at| stays(&self.drives[at])).0)
+        let mut cache = self.tolerances.borrow_mut();
+        *cache.entry(profile).or_insert_with(|| {
+            let (tolerated, _) =
+                self.search(profile, |position| is_staying(&self.drives[position]));
+            tolerated
+        })
     }
 
     fn search(&self, profile: Profile, usable: impl Fn(usize) -> bool) -> (Tolerated, Thresholds) {
-        let usable: Vec<usize> = (0..self.drives.len()).filter(|at| usable(*at)).collect();
+        let usable: Vec<usize> = (0..self.drives.len())
+            .filter(|position| usable(*position))
+            .collect();
         spread::best_thresholds(&self.domains, self.limit(profile.m), &usable, profile)
     }
 
     /// Returns the limit for the shards of a blob with this much parity.
     fn limit(&self, parity: u8) -> Limit {
-        match self.vital_level {
+        match self.required_level {
             Some(level) if level == NODE || parity > 0 => Limit {
                 level,
                 shards: parity.max(1).into(),
@@ -407,8 +421,8 @@ impl Layout {
         }
     }
 
-    fn is_active(&self, at: usize) -> bool {
-        self.drives[at].role == Role::Active
+    fn is_active(&self, position: usize) -> bool {
+        self.drives[position].role == Role::Active
     }
 
     /// Chooses the profile and the drives of a new blob among the `writable` drives. The profile is `wanted`, narrowed if too few
@@ -422,8 +436,10 @@ impl Layout {
         writable: impl Fn(DriveId) -> bool,
     ) -> Option<(Profile, DriveIds)> {
         let writable: Usable = self.drives.iter().map(|drive| writable(drive.id)).collect();
-        self.place_among(partition, wanted, |at| writable[at] && self.is_active(at))
-            .or_else(|| self.place_among(partition, wanted, |at| writable[at]))
+        self.place_among(partition, wanted, |position| {
+            writable[position] && self.is_active(position)
+        })
+        .or_else(|| self.place_among(partition, wanted, |position| writable[position]))
     }
 
     /// Chooses the profile and the drives of a new blob among the `usable` positions.
@@ -451,9 +467,9 @@ impl Layout {
     ) -> DriveIds {
         let usable: Usable = (0..self.drives.len()).map(usable).collect();
         let rule = self.rule(profile);
-        let is_usual =
-            self.policy.is_legacy || (0..usable.len()).all(|at| usable[at] == self.is_active(at));
-        let thresholds = if is_usual {
+        let uses_active_drives = self.policy.is_legacy
+            || (0..usable.len()).all(|position| usable[position] == self.is_active(position));
+        let thresholds = if uses_active_drives {
             rule.thresholds
         } else {
             self.thresholds_among(profile, &usable)
@@ -463,13 +479,16 @@ impl Layout {
             .orders
             .of(partition)
             .iter()
-            .map(|at| usize::from(*at))
-            .filter(|at| usable[*at]);
+            .map(|position| usize::from(*position))
+            .filter(|position| usable[*position]);
         let mut chosen = spread.choose(candidates.clone(), profile.shards());
         if !self.is_nested {
             spread.improve(candidates, &mut chosen);
         }
-        chosen.iter().map(|at| self.drives[*at].id).collect()
+        chosen
+            .iter()
+            .map(|position| self.drives[*position].id)
+            .collect()
     }
 
     /// Chooses an active, `writable` drive for a further shard of a blob whose other shards are on the drives `others`.
@@ -481,10 +500,10 @@ impl Layout {
         writable: impl Fn(DriveId) -> bool,
     ) -> Option<DriveId> {
         let others: Positions = others.iter().filter_map(|id| self.position(*id)).collect();
-        let at = self.best(partition, profile, &others, |at| {
-            self.is_active(at) && writable(self.drives[at].id)
+        let position = self.best(partition, profile, &others, |position| {
+            self.is_active(position) && writable(self.drives[position].id)
         })?;
-        Some(self.drives[at].id)
+        Some(self.drives[position].id)
     }
 
     /// Returns the `usable` position that spreads a further shard best, given the positions of the `others`.
@@ -500,16 +519,16 @@ impl Layout {
             .orders
             .of(partition)
             .iter()
-            .map(|at| usize::from(*at))
-            .filter(|at| usable(*at));
+            .map(|position| usize::from(*position))
+            .filter(|position| usable(*position));
         self.spread(profile, rule.thresholds)
             .best(candidates, others)
     }
 
     /// Returns the cost of a shard on the drive at a position, given the positions of the `others`.
-    pub(super) fn crowding(&self, profile: Profile, at: usize, others: &[usize]) -> Crowding {
+    pub(super) fn crowding(&self, profile: Profile, position: usize, others: &[usize]) -> Crowding {
         self.spread(profile, self.rule(profile).thresholds)
-            .crowding(at, others)
+            .crowding(position, others)
     }
 
     fn spread(&self, profile: Profile, thresholds: Thresholds) -> Spread<'_> {
@@ -521,16 +540,15 @@ impl Layout {
     }
 
     fn thresholds_among(&self, profile: Profile, usable: &Usable) -> Thresholds {
-        let mut known = self.other_thresholds.borrow_mut();
-        if let Some((.., thresholds)) = known
-            .iter()
-            .find(|(of, set, _)| *of == profile && set == usable)
-        {
+        let mut cache = self.other_thresholds.borrow_mut();
+        if let Some((.., thresholds)) = cache.iter().find(|(cached_profile, cached_set, _)| {
+            *cached_profile == profile && cached_set == usable
+        }) {
             return *thresholds;
         }
-        let (_, thresholds) = self.search(profile, |at| usable[at]);
-        known.truncate(REMEMBERED_SETS - 1);
-        known.push_front((profile, usable.clone(), thresholds));
+        let (_, thresholds) = self.search(profile, |position| usable[position]);
+        cache.truncate(MAX_CACHED_SETS - 1);
+        cache.push_front((profile, usable.clone(), thresholds));
         thresholds
     }
 
@@ -541,7 +559,7 @@ impl Layout {
         let (thresholds, weights) = if self.policy.is_legacy {
             (spread::EVEN, self.legacy_weights())
         } else {
-            let (_, thresholds) = self.search(profile, |at| self.is_active(at));
+            let (_, thresholds) = self.search(profile, |position| self.is_active(position));
             (thresholds, self.weights(profile, thresholds))
         };
         let ids = self.drives.iter().map(|drive| drive.id);
@@ -558,7 +576,7 @@ impl Layout {
         let group_level =
             (0..unit_level.unwrap_or(LEVELS)).find(|level| thresholds[*level].is_some());
         let active: Vec<Candidate> = (0..self.drives.len())
-            .filter(|at| self.is_active(*at))
+            .filter(|position| self.is_active(*position))
             .map(|position| Candidate {
                 position,
                 weight: self.drives[position].weight.max(1),

@@ -47,12 +47,12 @@ impl DriveId {
         DriveId(((number as u32) << 16) | node as u32)
     }
 
-    /// The number of its node.
+    /// The number of the drive's node.
     pub const fn node(self) -> u16 {
         self.0 as u16
     }
 
-    /// Its number on its node.
+    /// The drive's number on its node.
     pub const fn number(self) -> u16 {
         (self.0 >> 16) as u16
     }

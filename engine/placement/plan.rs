@@ -11,26 +11,28 @@ use smallvec::SmallVec;
 
 use super::group::Group;
 use super::layout::{Layout, Role};
-use super::spread::{Positions, tolerated};
+use super::spread::{Positions, Tolerated, tolerated};
 use super::{DriveId, DriveIds, Profile};
 
 /// What a node observes of a drive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {
-    /// It is missing, or its node does not respond.
+    /// The drive is missing, or its node does not respond.
     Down,
-    /// It is hung, failing or read-only. Its shards do not count as available, but reads may still work.
+    /// The drive is hung, failing or read-only. Its shards do not count as available, but reads may
+    /// still work.
     Faulty,
-    /// It works, but the links to its node keep failing. Its shards do not count as available, and reads and writes use it
-    /// only as a last resort.
+    /// The drive works, but the links to its node keep failing. Its shards do not count as
+    /// available, and reads and writes use it only as a last resort.
     Skipped,
-    /// It works, and has no room for more shards.
+    /// The drive works, but has no room for more shards.
     Full,
-    /// It works, and has room only for the shards of repairs and drains.
+    /// The drive works, but has room only for the shards of repairs and drains.
     AlmostFull,
-    /// It keeps corrupting shards. They count as available but unverified, and move to other drives where there is room.
+    /// The drive keeps corrupting shards. They count as available but unverified, and move to other
+    /// drives where there is room.
     Corrupting,
-    /// It works.
+    /// The drive works and has room.
     Up,
 }
 
@@ -63,7 +65,7 @@ impl PartialEq for Topology {
     }
 }
 
-/// Why a group has work. The order is that of urgency.
+/// Why a group has work. The most urgent reason comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Reason {
     /// A shard is missing, the blob was written while drives were down, or it lacks the required parity.
@@ -107,7 +109,7 @@ pub enum Action {
     Move {
         /// The shard's index.
         shard: usize,
-        /// The drive, which may be that of the damaged old shard.
+        /// The target drive, which may be the drive of the damaged old shard.
         to: DriveId,
     },
     /// Write the blob again.
@@ -136,7 +138,7 @@ impl Action {
 /// The next step for a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// Why it is needed.
+    /// Why the step is needed.
     pub reason: Reason,
     /// The group's available shards minus k.
     pub margin: i32,
@@ -177,7 +179,7 @@ impl Topology {
     pub fn condition(&self, drive: DriveId) -> Condition {
         self.layout
             .position(drive)
-            .map_or(Condition::Down, |at| self.conditions[at])
+            .map_or(Condition::Down, |position| self.conditions[position])
     }
 
     /// Whether a drive's shards count as available.
@@ -190,7 +192,8 @@ impl Topology {
         self.is_available(drive) && !self.unverified.contains(&drive)
     }
 
-    /// Whether a group has a shard on a drive that is down, which another drive can take once that is marked out.
+    /// Whether a group has a shard on an unavailable drive, and another drive can take the shard
+    /// once the unavailable drive is marked out.
     pub fn is_rebuilt_when_out(&self, group: &Group) -> bool {
         let planner = Planner {
             topology: self,
@@ -212,14 +215,14 @@ impl Topology {
         }
         let target = self
             .layout
-            .best(group.partition, group.profile, &others, |at| {
-                planner.accepts_repairs(at)
+            .best(group.partition, group.profile, &others, |position| {
+                planner.accepts_repairs(position)
             });
         target.is_some()
     }
 
-    /// Whether `detour` would leave a group less safe than it is and than `planned` would, although
-    /// the group can wait.
+    /// Whether the group can afford to wait for `planned`, and `detour` would leave it less safe
+    /// than both its current placement and the planned placement.
     pub fn is_needless_risk(&self, group: &Group, planned: &Action, detour: &Action) -> bool {
         let planner = Planner {
             topology: self,
@@ -227,12 +230,12 @@ impl Topology {
             group,
         };
         let can_wait = match detour {
-            Action::Move { shard, .. } => planner.is_sound(*shard),
+            Action::Move { shard, .. } => planner.counts_for_tolerance(*shard),
             Action::Reencode { .. } => {
                 planner.can_wait(reencode_reason(&self.layout, group).unwrap_or(Reason::Drain))
             }
         };
-        can_wait && planner.is_step_back(planned, detour)
+        can_wait && planner.reduces_safety(planned, detour)
     }
 
     /// Returns the next step for a group; `None` if it needs nothing, or nothing can be done now.
@@ -261,12 +264,12 @@ impl Topology {
 
 /// Returns why a group must be re-encoded, or why an operator wants it to be.
 pub fn reencode_reason(layout: &Layout, group: &Group) -> Option<Reason> {
-    let wanted = group.wanted(layout.profile());
-    if group.profile == wanted {
+    let target_profile = group.wanted(layout.profile());
+    if group.profile == target_profile {
         None
     } else if group.profile.m < layout.required_parity() || group.is_provisional {
         Some(Reason::Repair)
-    } else if !layout.may_keep(group.profile, wanted) {
+    } else if !layout.may_keep(group.profile, target_profile) {
         Some(Reason::Drain)
     } else {
         layout.is_optimizing().then_some(Reason::Optimize)
@@ -299,8 +302,9 @@ impl Planner<'_> {
         {
             return Some((Reason::Repair, action));
         }
-        let mut draining = shards()
-            .filter(|shard| self.role(*shard) == Some(Role::Draining) || self.is_rotting(*shard));
+        let mut draining = shards().filter(|shard| {
+            self.role(*shard) == Some(Role::Draining) || self.is_on_corrupting_drive(*shard)
+        });
         let drain = draining
             .find_map(|shard| self.relocate(shard))
             .map(|action| (Reason::Drain, action));
@@ -320,13 +324,13 @@ impl Planner<'_> {
     }
 
     /// Whether a shard is intact and may remain on its drive.
-    fn stays(&self, shard: usize) -> bool {
+    fn may_stay(&self, shard: usize) -> bool {
         !self.group.is_damaged(shard)
             && self.role(shard) == Some(Role::Active)
-            && !self.is_rotting(shard)
+            && !self.is_on_corrupting_drive(shard)
     }
 
-    fn is_rotting(&self, shard: usize) -> bool {
+    fn is_on_corrupting_drive(&self, shard: usize) -> bool {
         self.topology.condition(self.group.drives[shard]) == Condition::Corrupting
     }
 
@@ -335,17 +339,17 @@ impl Planner<'_> {
         self.topology.condition(self.group.drives[shard]) != Condition::Down
     }
 
-    fn accepts_shards(&self, at: usize) -> bool {
-        self.topology.conditions[at] == Condition::Up
-            && self.layout.drives()[at].role == Role::Active
+    fn accepts_shards(&self, position: usize) -> bool {
+        self.topology.conditions[position] == Condition::Up
+            && self.layout.drives()[position].role == Role::Active
     }
 
     /// Whether a drive takes the shards of repairs and drains, which may use the room that clients leave.
-    fn accepts_repairs(&self, at: usize) -> bool {
+    fn accepts_repairs(&self, position: usize) -> bool {
         matches!(
-            self.topology.conditions[at],
+            self.topology.conditions[position],
             Condition::Up | Condition::AlmostFull
-        ) && self.layout.drives()[at].role == Role::Active
+        ) && self.layout.drives()[position].role == Role::Active
     }
 
     /// The positions of the other shards, except those that will be rebuilt elsewhere because their drives are out.
@@ -362,24 +366,23 @@ impl Planner<'_> {
             .filter(|shard| self.is_source(*shard))
             .count();
         // A damaged shard helps only where the others have good blocks, so it needs at least one spare.
-        let needed = usize::from(self.group.profile.k)
-            + usize::from(
-                self.group
-                    .margin(|drive| self.topology.condition(drive) != Condition::Down)
-                    < 0,
-            );
+        let intact_margin = self
+            .group
+            .margin(|drive| self.topology.condition(drive) != Condition::Down);
+        let needed_sources = usize::from(self.group.profile.k) + usize::from(intact_margin < 0);
         let profile = self.group.wanted(self.layout.profile());
-        // A blob that was written round a full drive must not follow it there.
+        // A provisional blob may have been written to avoid a full drive, so it must not use that
+        // drive's repair headroom.
         let is_urgent = reason != Reason::Optimize && !self.group.is_provisional;
-        let accepts = |at| {
+        let accepts = |position| {
             if is_urgent {
-                self.accepts_repairs(at)
+                self.accepts_repairs(position)
             } else {
-                self.accepts_shards(at)
+                self.accepts_shards(position)
             }
         };
         let to = self.layout.choose(self.group.partition, profile, accepts);
-        let is_possible = sources >= needed && to.len() == profile.shards();
+        let is_possible = sources >= needed_sources && to.len() == profile.shards();
         if !is_possible {
             return None;
         }
@@ -401,9 +404,11 @@ impl Planner<'_> {
         let mut shards = 0..self.group.drives.len();
         let margin = self.group.margin(|drive| self.topology.is_available(drive));
         if reason == Reason::Drain && margin > 0 {
-            shards.all(|shard| self.is_sound(shard) || self.stays(shard) && !self.is_source(shard))
+            shards.all(|shard| {
+                self.counts_for_tolerance(shard) || self.may_stay(shard) && !self.is_source(shard)
+            })
         } else {
-            shards.all(|shard| self.is_sound(shard))
+            shards.all(|shard| self.counts_for_tolerance(shard))
         }
     }
 
@@ -412,7 +417,9 @@ impl Planner<'_> {
         let profile = self.group.wanted(self.layout.profile());
         let to = self
             .layout
-            .choose(self.group.partition, profile, |at| self.is_active(at));
+            .choose(self.group.partition, profile, |position| {
+                self.is_active(position)
+            });
         (to.len() == profile.shards()).then_some(Action::Reencode { profile, to })
     }
 
@@ -424,14 +431,15 @@ impl Planner<'_> {
             return Some(action);
         }
         let others = self.others(shard);
-        let at = self
-            .layout
-            .best(self.group.partition, self.group.profile, &others, |at| {
-                self.is_active(at)
-            })?;
+        let position = self.layout.best(
+            self.group.partition,
+            self.group.profile,
+            &others,
+            |position| self.is_active(position),
+        )?;
         Some(Action::Move {
             shard,
-            to: self.layout.drives()[at].id,
+            to: self.layout.drives()[position].id,
         })
     }
 
@@ -443,11 +451,11 @@ impl Planner<'_> {
         if self.layout.policy().is_legacy {
             return false;
         }
-        self.is_step_back(ideal, action)
+        self.reduces_safety(ideal, action)
     }
 
     /// Whether `action` leaves the group less safe than it is now, and than `ideal` would.
-    fn is_step_back(&self, ideal: &Action, action: &Action) -> bool {
+    fn reduces_safety(&self, ideal: &Action, action: &Action) -> bool {
         let (profile, drives) = action.outcome(self.group);
         let (ideal_profile, ideal_drives) = ideal.outcome(self.group);
         let after = (profile, &drives[..]);
@@ -457,26 +465,26 @@ impl Planner<'_> {
     }
 
     /// Whether a shard counts for the group's fault tolerance, even if its drive is draining.
-    fn is_sound(&self, shard: usize) -> bool {
+    fn counts_for_tolerance(&self, shard: usize) -> bool {
         !self.group.is_damaged(shard)
             && matches!(self.role(shard), Some(Role::Active | Role::Draining))
             && self.topology.is_available(self.group.drives[shard])
-            && !self.is_rotting(shard)
+            && !self.is_on_corrupting_drive(shard)
     }
 
-    fn is_active(&self, at: usize) -> bool {
-        self.layout.drives()[at].role == Role::Active
+    fn is_active(&self, position: usize) -> bool {
+        self.layout.drives()[position].role == Role::Active
     }
 
     /// Whether all shards are available, and may remain on their drives.
     fn is_whole(&self) -> bool {
         let mut drives = self.group.drives.iter().enumerate();
-        drives.all(|(shard, drive)| self.stays(shard) && self.topology.is_available(*drive))
+        drives.all(|(shard, drive)| self.may_stay(shard) && self.topology.is_available(*drive))
     }
 
     fn are_all_drives_usable(&self) -> bool {
         let mut drives = self.layout.drives().iter().enumerate();
-        drives.all(|(at, drive)| drive.role != Role::Active || self.accepts_shards(at))
+        drives.all(|(position, drive)| drive.role != Role::Active || self.accepts_shards(position))
     }
 
     /// Moves a shard to the drive that spreads it best, if the shard can be copied or rebuilt.
@@ -494,16 +502,17 @@ impl Planner<'_> {
         }
         let best = self
             .layout
-            .best(*partition, *profile, &self.others(shard), |at| {
-                self.accepts_repairs(at)
+            .best(*partition, *profile, &self.others(shard), |position| {
+                self.accepts_repairs(position)
             });
-        if let Some(at) = best {
+        if let Some(position) = best {
             let action = Action::Move {
                 shard,
-                to: self.layout.drives()[at].id,
+                to: self.layout.drives()[position].id,
             };
-            // A missing shard is better rebuilt anywhere, but a drain has promised the operator a tolerance.
-            if self.is_sound(shard)
+            // A missing shard is rebuilt on any drive. An intact shard waits for a better drive,
+            // because a drain has promised the operator a fault tolerance.
+            if self.counts_for_tolerance(shard)
                 && !self.are_all_drives_usable()
                 && self
                     .ideal_relocation(shard)
@@ -513,9 +522,9 @@ impl Planner<'_> {
             }
             return Some(action);
         }
-        // A shard that may rot again is better than none.
+        // Rebuilding a shard on its corrupting drive is better than leaving it damaged.
         let is_last_resort = self.group.is_damaged(shard)
-            && self.is_rotting(shard)
+            && self.is_on_corrupting_drive(shard)
             && self.role(shard) == Some(Role::Active);
         is_last_resort.then(|| Action::Move {
             shard,
@@ -524,13 +533,19 @@ impl Planner<'_> {
     }
 
     /// Whether a whole group tolerates fewer failures, wider domains first, if a shard moves between two positions.
-    fn weakens(&self, others: &[usize], from: usize, to: usize) -> bool {
-        let with = |own: usize| {
-            let shards = others.iter().copied().chain([own]);
-            let domains: SmallVec<[_; 8]> = shards.map(|at| self.layout.domains(at)).collect();
-            tolerated(&domains, self.group.profile.m.into())
-        };
-        !self.layout.policy().is_legacy && with(to) < with(from)
+    fn move_lowers_tolerance(&self, others: &[usize], from: usize, to: usize) -> bool {
+        !self.layout.policy().is_legacy
+            && self.tolerated_with(others, to) < self.tolerated_with(others, from)
+    }
+
+    /// Returns the failures that the group tolerates with one shard at `position` and the rest at
+    /// the positions `others`.
+    fn tolerated_with(&self, others: &[usize], position: usize) -> Tolerated {
+        let positions = others.iter().copied().chain([position]);
+        let domains: SmallVec<[_; 8]> = positions
+            .map(|position| self.layout.domains(position))
+            .collect();
+        tolerated(&domains, self.group.profile.m.into())
     }
 
     /// Whether spreading is certain to end at the best placement, so that a step may give up a tolerance for a wider one.
@@ -551,11 +566,13 @@ impl Planner<'_> {
             let others = self.others(shard);
             let to = self
                 .layout
-                .best(*partition, *profile, &others, |at| self.accepts_shards(at))?;
+                .best(*partition, *profile, &others, |position| {
+                    self.accepts_shards(position)
+                })?;
             let is_better = self.layout.crowding(*profile, to, &others)
                 < self.layout.crowding(*profile, from, &others);
-            let should_move =
-                is_better && (!self.weakens(&others, from, to) || self.can_reach_best());
+            let should_move = is_better
+                && (!self.move_lowers_tolerance(&others, from, to) || self.can_reach_best());
             should_move.then(|| Action::Move {
                 shard,
                 to: self.layout.drives()[to].id,
@@ -571,23 +588,26 @@ impl Planner<'_> {
             drives,
             ..
         } = self.group;
-        let own = self
+        let ideal_drives = self
             .layout
-            .choose(*partition, *profile, |at| self.is_active(at));
+            .choose(*partition, *profile, |position| self.is_active(position));
         (0..drives.len())
-            .filter(|shard| !own.contains(&drives[*shard]))
+            .filter(|shard| !ideal_drives.contains(&drives[*shard]))
             .find_map(|shard| {
                 let from = self.layout.position(drives[shard])?;
                 let others = self.others(shard);
-                let is_own = |at: usize| {
-                    self.accepts_shards(at) && own.contains(&self.layout.drives()[at].id)
+                let is_target = |position: usize| {
+                    self.accepts_shards(position)
+                        && ideal_drives.contains(&self.layout.drives()[position].id)
                 };
-                let to = self.layout.best(*partition, *profile, &others, is_own)?;
+                let to = self.layout.best(*partition, *profile, &others, is_target)?;
                 let is_no_worse = self.layout.crowding(*profile, to, &others)
                     <= self.layout.crowding(*profile, from, &others);
-                (is_no_worse && !self.weakens(&others, from, to)).then(|| Action::Move {
-                    shard,
-                    to: self.layout.drives()[to].id,
+                (is_no_worse && !self.move_lowers_tolerance(&others, from, to)).then(|| {
+                    Action::Move {
+                        shard,
+                        to: self.layout.drives()[to].id,
+                    }
                 })
             })
     }

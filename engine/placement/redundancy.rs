@@ -55,7 +55,7 @@ impl State {
 /// How many further failures of each kind leave every blob readable, whichever they hit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tolerance {
-    /// Drives. Those that share a file system are one drive.
+    /// Drives. Drives that share a file system count as one.
     pub drives: u32,
     /// Nodes.
     pub nodes: u32,
@@ -68,15 +68,16 @@ pub struct Tolerance {
 /// The state of one group in one topology.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Assessment {
-    /// The state of its blobs.
+    /// The state of the group's blobs.
     pub state: State,
-    /// The failures that they tolerate. Shards on unverified drives do not count.
+    /// The failures that the blobs tolerate. Shards on unverified drives do not count.
     pub tolerance: Tolerance,
-    /// The reason of its next step, if one can be taken now.
+    /// The reason for the group's next step, if one can be taken now.
     pub work: Option<Reason>,
-    /// Whether it has no step now, but gets one when the drives that are down are marked out.
+    /// Whether the group has no step now, but gets one when the drives that are down are marked
+    /// out.
     pub awaits_out_delay: bool,
-    /// Whether its profile differs from the cluster's.
+    /// Whether the group's profile differs from the cluster's.
     pub has_other_profile: bool,
 }
 
@@ -89,7 +90,7 @@ pub struct Redundancy {
     pub work: [BlobCount; Reason::ALL.len()],
     /// The misplaced, degraded and critical blobs for which no step can be taken now.
     pub stuck: BlobCount,
-    /// Those of them for which a step can be taken once the drives that are down are marked out.
+    /// The stuck blobs for which a step can be taken once the drives that are down are marked out.
     pub awaiting_out_delay: BlobCount,
     /// The blobs whose profile differs from the cluster's.
     pub other_profile: BlobCount,
@@ -114,12 +115,12 @@ impl Redundancy {
         if assessment.has_other_profile {
             self.other_profile += count;
         }
-        let all = self.tolerance.get_or_insert(assessment.tolerance);
-        let own = assessment.tolerance;
-        all.drives = all.drives.min(own.drives);
-        all.nodes = all.nodes.min(own.nodes);
-        all.hosts = all.hosts.min(own.hosts);
-        all.zones = all.zones.min(own.zones);
+        let lowest = self.tolerance.get_or_insert(assessment.tolerance);
+        let group_tolerance = assessment.tolerance;
+        lowest.drives = lowest.drives.min(group_tolerance.drives);
+        lowest.nodes = lowest.nodes.min(group_tolerance.nodes);
+        lowest.hosts = lowest.hosts.min(group_tolerance.hosts);
+        lowest.zones = lowest.zones.min(group_tolerance.zones);
         for drive in group.drives.iter().filter(|drive| **drive != DriveId::NONE) {
             *self.drives.entry(*drive).or_default() += BlobCount {
                 bytes: group.shard_bytes(count),
@@ -186,7 +187,7 @@ impl Topology {
         let verified = group.intact().filter(|drive| self.is_verified(*drive));
         let domains: SmallVec<[_; 8]> = verified
             .filter_map(|drive| self.layout.position(drive))
-            .map(|at| self.layout.domains(at))
+            .map(|position| self.layout.domains(position))
             .collect();
         let margin = domains.len().saturating_sub(group.profile.k.into());
         let [zones, hosts, nodes, drives] = tolerated(&domains, margin).map(u32::from);

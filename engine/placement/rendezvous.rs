@@ -43,18 +43,18 @@ impl Orders {
     pub(super) fn of(&self, partition: Partition) -> &[u16] {
         self.by_partition[usize::from(partition % PARTITIONS)].get_or_init(|| {
             let mut order = Vec::with_capacity(self.drives.len());
-            for (at, (id, weight)) in (0..).zip(&self.drives) {
+            for (position, (id, weight)) in (0..).zip(&self.drives) {
                 order.push((
                     u128::from(distance(partition, *id)),
                     u128::from(*weight).max(1),
-                    at,
+                    position,
                 ));
             }
             // By distance divided by weight. The sort is stable, so equal drives stay ordered by id.
             order.sort_by(|(a_distance, a_weight, _), (b_distance, b_weight, _)| {
                 (a_distance * b_weight).cmp(&(b_distance * a_weight))
             });
-            order.into_iter().map(|(_, _, at)| at).collect()
+            order.into_iter().map(|(_, _, position)| position).collect()
         })
     }
 }
@@ -64,7 +64,7 @@ impl Orders {
 pub(super) struct Candidate {
     /// The position of the drive in the layout.
     pub(super) position: usize,
-    /// Its plain weight, at least 1.
+    /// The drive's uncorrected weight, at least 1.
     pub(super) weight: u64,
     /// The domain, or the drive itself, from which a blob takes at most one shard.
     pub(super) unit: u16,
@@ -103,11 +103,15 @@ pub(super) fn correct_weights(
         } else {
             group_limit
         };
-        let wanted = share(units, share_scale).min(capacity(units) * PROBABILITY_MAX);
+        let target_shards = share(units, share_scale).min(capacity(units) * PROBABILITY_MAX);
         let is_plain = shards == 1 || (is_independent && capacity(units) == 1.0);
         // For small probabilities, the correction leaves the ratios of the weights as they are.
-        let wanted = if is_plain { wanted / 1024.0 } else { wanted };
-        let scale = solve(wanted, |scale| {
+        let target_shards = if is_plain {
+            target_shards / 1024.0
+        } else {
+            target_shards
+        };
+        let scale = solve(target_shards, |scale| {
             expected_shards(units.values(), scale, limit)
         });
         scales.insert(*group, scale);
@@ -123,8 +127,8 @@ pub(super) fn correct_weights(
     weights
 }
 
-/// Returns the expected number of units that are among the nearest, counting at most `limit`, if each is with the probability
-/// `scale` times its weight.
+/// Returns the expected number of units that are among the nearest, counting at most `limit`, if
+/// each unit's probability is `scale` times its weight.
 fn expected_shards<'a>(
     weights: impl ExactSizeIterator<Item = &'a f64>,
     scale: f64,
@@ -153,17 +157,17 @@ fn expected_shards<'a>(
     limit as f64 - shortfall
 }
 
-/// Returns the scale of the weights at which an increasing function reaches `wanted`; a scale that saturates every weight if it
+/// Returns the scale of the weights at which an increasing function reaches `target`; a scale that saturates every weight if it
 /// never does.
-fn solve(wanted: f64, function: impl Fn(f64) -> f64) -> f64 {
+fn solve(target: f64, function: impl Fn(f64) -> f64) -> f64 {
     let mut high = 64.0;
-    while high > f64::MIN_POSITIVE && function(high / 16.0) >= wanted {
+    while high > f64::MIN_POSITIVE && function(high / 16.0) >= target {
         high /= 16.0;
     }
     let mut low = 0.0;
     for _ in 0..BISECTIONS {
         let middle = (low + high) / 2.0;
-        if function(middle) >= wanted {
+        if function(middle) >= target {
             high = middle;
         } else {
             low = middle;

@@ -70,11 +70,11 @@ pub(super) struct Spread<'a> {
 
 impl Spread<'_> {
     /// Returns the cost of a shard on the drive at a position, given the positions of the `others`.
-    pub(super) fn crowding(&self, at: usize, others: &[usize]) -> Crowding {
+    pub(super) fn crowding(&self, position: usize, others: &[usize]) -> Crowding {
         let mut sharing = [0_u8; LEVELS];
         for other in others {
             for (level, count) in sharing.iter_mut().enumerate() {
-                *count += u8::from(self.domains[*other][level] == self.domains[at][level]);
+                *count += u8::from(self.domains[*other][level] == self.domains[position][level]);
             }
         }
         let excess: [u8; LEVELS] = std::array::from_fn(|level| {
@@ -96,16 +96,18 @@ impl Spread<'_> {
         others: &[usize],
     ) -> Option<usize> {
         let mut best: Option<(Crowding, usize)> = None;
-        for at in candidates.filter(|at| !others.contains(at)) {
-            let crowding = self.crowding(at, others);
+        for position in candidates.filter(|position| !others.contains(position)) {
+            let crowding = self.crowding(position, others);
             if crowding == Crowding::default() {
-                return Some(at);
+                return Some(position);
             }
-            if !crowding.exceeds_limit && best.is_none_or(|(least, _)| crowding < least) {
-                best = Some((crowding, at));
+            if !crowding.exceeds_limit
+                && best.is_none_or(|(least_crowding, _)| crowding < least_crowding)
+            {
+                best = Some((crowding, position));
             }
         }
-        best.map(|(_, at)| at)
+        best.map(|(_, position)| position)
     }
 
     /// Chooses `count` of the `candidates`, preferring earlier ones; fewer if they do not fit.
@@ -157,7 +159,8 @@ impl Spread<'_> {
         profile.m.saturating_sub(excess) / threshold
     }
 
-    /// Finds the best thresholds of this level and the narrower ones, given those of the wider levels.
+    /// Finds the best thresholds of this level and the narrower ones, given the thresholds of the
+    /// wider levels.
     fn search(self, usable: &[usize], profile: Profile, level: usize) -> (Tolerated, Thresholds) {
         if level == LEVELS {
             return ([0; LEVELS], self.thresholds);
@@ -168,16 +171,16 @@ impl Spread<'_> {
             option.thresholds[level] = Some(threshold);
             options.push((option.guaranteed(usable, profile, level), option));
         }
-        let most = options
+        let max_tolerated = options
             .iter()
             .map(|(tolerated, _)| *tolerated)
             .max()
             .unwrap_or(0);
-        if most == 0 {
+        if max_tolerated == 0 {
             return self.search(usable, profile, level + 1);
         }
-        options.retain(|(tolerated, _)| *tolerated == most);
-        if most == 1 {
+        options.retain(|(tolerated, _)| *tolerated == max_tolerated);
+        if max_tolerated == 1 {
             // The highest threshold allows every placement that tolerates one failure.
             options.truncate(1);
         }
@@ -189,7 +192,7 @@ impl Spread<'_> {
             .rev()
             .max_by_key(|(tolerated, _)| *tolerated)
             .unwrap_or_default();
-        tolerated[level] = most;
+        tolerated[level] = max_tolerated;
         (tolerated, thresholds)
     }
 }
@@ -198,10 +201,12 @@ impl Spread<'_> {
 /// may be lost.
 pub(super) fn tolerated(domains: &[Domains], margin: usize) -> Tolerated {
     std::array::from_fn(|level| {
-        let mut all: SmallVec<[u16; 8]> = domains.iter().map(|domains| domains[level]).collect();
-        all.sort_unstable();
+        let mut level_domains: SmallVec<[u16; 8]> =
+            domains.iter().map(|domains| domains[level]).collect();
+        level_domains.sort_unstable();
         // The worst failures hit the domains with the most shards.
-        let mut sizes: SmallVec<[usize; 8]> = all.chunk_by(u16::eq).map(<[u16]>::len).collect();
+        let mut sizes: SmallVec<[usize; 8]> =
+            level_domains.chunk_by(u16::eq).map(<[u16]>::len).collect();
         sizes.sort_unstable_by(|a, b| b.cmp(a));
         (1..=sizes.len())
             .take_while(|count| sizes[..*count].iter().sum::<usize>() <= margin)

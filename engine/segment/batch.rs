@@ -130,11 +130,14 @@ impl Batch {
         }
     }
 
-    fn make_room(&mut self, more: usize) {
-        let wanted = self.buf.len() + more;
-        if wanted > self.buf.capacity() {
-            let mut larger =
-                Buf::with_capacity(wanted.max(self.buf.capacity() * 2).min(MAX_BATCH_BYTES));
+    fn make_room(&mut self, extra_bytes: usize) {
+        let needed_bytes = self.buf.len() + extra_bytes;
+        if needed_bytes > self.buf.capacity() {
+            let mut larger = Buf::with_capacity(
+                needed_bytes
+                    .max(self.buf.capacity() * 2)
+                    .min(MAX_BATCH_BYTES),
+            );
             larger.extend_from_slice(&self.buf);
             self.buf = larger;
         }

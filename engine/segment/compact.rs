@@ -9,7 +9,7 @@ use std::rc::Rc;
 use super::batch::{Moved, NewRecord, Outcome, PendingEntry};
 use super::extent::Reservation;
 use super::log::SharedStore;
-use super::log_usage::Stage;
+use super::log_usage::{LogSegment, Stage};
 use super::open::ReadRange;
 use super::recovery::Damage;
 use super::state::{blob_slot, key_of};
@@ -34,31 +34,31 @@ const TOMBSTONE_RECORDS_PER_STEP: usize = 32;
 impl SharedStore {
     /// Runs one reclaim pass, compacting at most one segment. Returns whether it reclaimed anything.
     pub(super) async fn reclaim_once(self: &Rc<Self>) -> Result<bool> {
-        let _one = self.reclaiming.acquire(1).await;
+        let _reclaiming = self.reclaiming.acquire(1).await;
         let low_space = self.low_on_space();
-        let mut done = self.reuse_dead().await?;
+        let mut has_reclaimed = self.retire_dead_logs().await?;
         if let Some(victim) = self.choose_victim(low_space) {
             self.compact(victim).await?;
-            self.reuse_dead().await?;
-            done = true;
+            self.retire_dead_logs().await?;
+            has_reclaimed = true;
         }
         if low_space {
             crate::reach!("space-reclaimed-while-short");
             self.shrink_pool(LOW_SPACE_FREE_SEGMENTS).await?;
         }
-        done |= self.punch(low_space).await?;
-        if done {
+        has_reclaimed |= self.punch_free_extents(low_space).await?;
+        if has_reclaimed {
             self.config.disk.measure().await;
         }
         if self.pool.is_starved() {
             match self.prepare_ahead().await {
-                Ok(()) => done = true,
+                Ok(()) => has_reclaimed = true,
                 // Logged when preparing a segment first failed for lack of space.
                 Err(Error::Full) => {}
                 Err(error) => tracing::warn!(%error, "cannot prepare the next log segment"),
             }
         }
-        Ok(done)
+        Ok(has_reclaimed)
     }
 
     /// Returns the log segment to compact next, if any is worth it.
@@ -74,17 +74,17 @@ impl SharedStore {
     }
 
     /// Retires the dead log segments that have no readers. Returns whether there were any.
-    async fn reuse_dead(&self) -> Result<bool> {
+    async fn retire_dead_logs(&self) -> Result<bool> {
         let reusable = self.state.borrow().logs.reusable();
         let mut result = Ok(!reusable.is_empty());
         for id in reusable {
-            let found = self
+            let length = self
                 .state
                 .borrow()
                 .logs
                 .get(id)
                 .map(|segment| segment.length);
-            let Some(length) = found else { continue };
+            let Some(length) = length else { continue };
             self.files.forget(self.config.core, Class::Log, id);
             crate::reach!("dead-log-retired");
             match self.retire(id, length).await {
@@ -98,8 +98,8 @@ impl SharedStore {
     }
 
     /// Returns free extent space to the file system. Returns whether there was any.
-    async fn punch(&self, low_space: bool) -> Result<bool> {
-        let keep = if low_space {
+    async fn punch_free_extents(&self, low_space: bool) -> Result<bool> {
+        let keep_bytes = if low_space {
             0
         } else {
             self.config.sizes.kept_free_extent_bytes
@@ -108,23 +108,23 @@ impl SharedStore {
             .state
             .borrow_mut()
             .extents
-            .take_for_punching(keep, low_space);
-        let mut any = false;
+            .take_for_punching(keep_bytes, low_space);
+        let mut has_freed = false;
         let mut tails = Vec::new();
-        for at in ranges {
+        for range in ranges {
             let result = if Fallback::NoHolePunching.is_enabled() {
                 Ok(())
             } else {
-                self.punch_hole(at).await
+                self.punch_hole(range).await
             };
             // Check again: the attempt enables the fallback if the file system cannot punch holes.
             if Fallback::NoHolePunching.is_enabled() {
                 // The range keeps its disk space. As a sparse range, it could not be reused on a full disk.
                 let extents = &mut self.state.borrow_mut().extents;
-                if extents.is_tail(at) {
-                    tails.push(at);
+                if extents.is_tail(range) {
+                    tails.push(range);
                 } else {
-                    extents.add_backed(at);
+                    extents.add_backed(range);
                 }
                 continue;
             }
@@ -132,68 +132,72 @@ impl SharedStore {
                 Ok(()) => crate::reach!("hole-punched"),
                 Err(error) => {
                     crate::reach!("hole-not-punched");
-                    tracing::warn!(segment = at.segment, %error, "cannot return free space to the file system");
+                    tracing::warn!(segment = range.segment, %error, "cannot return free space to the file system");
                 }
             }
             // A range that can't be punched is still free.
-            self.state.borrow_mut().extents.add_sparse(at);
-            any = true;
+            self.state.borrow_mut().extents.add_sparse(range);
+            has_freed = true;
         }
-        for at in tails {
-            any |= self.truncate_tail(at).await;
+        for range in tails {
+            has_freed |= self.truncate_tail(range).await;
         }
-        Ok(any)
+        Ok(has_freed)
     }
 
-    async fn punch_hole(&self, at: Reservation) -> Result<()> {
-        let file = self.segment_file(Class::Extent, at.segment).await?;
-        file.punch_hole(at.offset, at.length)
+    async fn punch_hole(&self, range: Reservation) -> Result<()> {
+        let file = self.segment_file(Class::Extent, range.segment).await?;
+        file.punch_hole(range.offset, range.length)
             .await
             .map_err(|error| Error::io("punch a hole", &error))
     }
 
-    async fn truncate(&self, at: Reservation) -> Result<()> {
-        let file = self.segment_file(Class::Extent, at.segment).await?;
-        file.truncate(at.offset)
+    async fn truncate(&self, range: Reservation) -> Result<()> {
+        let file = self.segment_file(Class::Extent, range.segment).await?;
+        file.truncate(range.offset)
             .await
             .map_err(|error| Error::io("truncate an extent segment", &error))
     }
 
     /// Cuts a free range off the end of an extent segment. Returns false, and keeps the range for reuse, if that is not possible.
-    async fn truncate_tail(&self, at: Reservation) -> bool {
+    async fn truncate_tail(&self, range: Reservation) -> bool {
         let _growing = self.growing.acquire(1).await;
         // The file may have grown during the wait.
-        let is_tail = self.state.borrow().extents.is_tail(at);
+        let is_tail = self.state.borrow().extents.is_tail(range);
         let mut is_truncated = false;
         if is_tail {
-            match self.truncate(at).await {
+            match self.truncate(range).await {
                 Ok(()) => is_truncated = true,
                 Err(error) => {
-                    tracing::warn!(segment = at.segment, %error, "cannot return free space to the file system");
+                    tracing::warn!(segment = range.segment, %error, "cannot return free space to the file system");
                 }
             }
         }
         let extents = &mut self.state.borrow_mut().extents;
         if is_truncated {
-            extents.shrink(at)
+            extents.shrink(range)
         } else {
-            extents.add_backed(at)
+            extents.add_backed(range)
         }
         is_truncated
     }
 
     /// Compacts a log segment. On failure it stays as it was.
     async fn compact(self: &Rc<Self>, id: u32) -> Result<()> {
-        let (stage, generation, length) = {
-            let mut state = self.state.borrow_mut();
-            let Some(segment) = state.logs.get(id) else {
-                return Ok(());
-            };
-            let found = (segment.stage, segment.generation, segment.length);
-            state.logs.set_stage(id, Stage::Compacting);
-            state.logs.shadow(id);
-            found
+        let Some(&LogSegment {
+            stage,
+            generation,
+            length,
+            ..
+        }) = self.state.borrow().logs.get(id)
+        else {
+            return Ok(());
         };
+        self.state
+            .borrow_mut()
+            .logs
+            .set_stage(id, Stage::Compacting);
+        self.state.borrow_mut().logs.shadow(id);
         crate::reach!("compaction-begun");
         let salt = Salt {
             segment: id,
@@ -237,7 +241,7 @@ impl SharedStore {
         let loaded = open::load_batches(&file, salt, length).await?;
         let mut outcomes: Vec<Rc<Outcome>> = Vec::new();
         let mut tombstones = Vec::new();
-        let mut damaged = None;
+        let mut corruption = None;
         let mut window = ReadWindow {
             end: length,
             start: 0,
@@ -273,7 +277,7 @@ impl SharedStore {
                         data_id,
                         cause,
                     });
-                    damaged = Some(error);
+                    corruption = Some(error);
                 }
                 Err(error) => return Err(error),
             }
@@ -285,7 +289,7 @@ impl SharedStore {
         for outcome in outcomes {
             outcome.get().await?;
         }
-        if let Some(error) = damaged {
+        if let Some(error) = corruption {
             return Err(error);
         }
         let live_bytes = self.state.borrow().logs.get(id).map_or(0, |log| log.live);
@@ -313,8 +317,8 @@ impl SharedStore {
                 let slot = blob_slot(entry, id, length);
                 (state.index.get(&key) == Some(slot)).then_some(Moved::Blob(slot))
             }
-            EntryKind::Publish(at) => {
-                let publisher = state.extents.publisher(at.segment, at.offset);
+            EntryKind::Publish(extent) => {
+                let publisher = state.extents.publisher(extent.segment, extent.offset);
                 (publisher == Some((key, id))).then_some(Moved::Publish(id))
             }
             EntryKind::Tombstone { .. } => None,
@@ -427,9 +431,9 @@ impl ReadWindow {
         let end = offset + length as u64;
         if offset < self.start || end > self.start + self.range.bytes.len() as u64 {
             self.start = io::align_down(offset);
-            let wanted = (MAX_BATCH_BYTES as u64).max(io::align_up(end) - self.start);
-            let wanted = wanted.min(self.end.saturating_sub(self.start)) as usize;
-            self.range = open::read(file, self.start, wanted).await;
+            let read_bytes = (MAX_BATCH_BYTES as u64).max(io::align_up(end) - self.start);
+            let read_bytes = read_bytes.min(self.end.saturating_sub(self.start)) as usize;
+            self.range = open::read(file, self.start, read_bytes).await;
         }
         let mut unreadable = self.range.unreadable.iter();
         if unreadable.any(|page| *page < end && offset < page + PAGE_BYTES as u64) {

@@ -66,7 +66,8 @@ struct Segment {
     missing: bool,
     /// A data sync of the file failed: nothing more is reserved or published in it until the next start.
     sealed: bool,
-    /// Recovery may not know all extents in it: nothing is reserved in it or punched out of it.
+    /// Recovery may have missed extents of this segment, so no space is reserved in it or punched
+    /// out of it.
     withheld: bool,
     taken: BTreeMap<u64, TakenRange>,
 }
@@ -83,12 +84,21 @@ pub(super) struct Extents {
     /// The free ranges of the usable segments, and of the others.
     usable: FreeSpace,
     unusable: FreeSpace,
-    /// The segments whose sparse ranges may not be punched out.
+    /// The segments whose sparse ranges may still be allocated on disk.
     untrimmed: BTreeSet<u32>,
     sealed: BTreeSet<u32>,
     taken_bytes: u64,
     /// The number of the last reservation.
-    reserved: u64,
+    last_reservation: u64,
+}
+
+/// The totals over a store's extent segments.
+pub(super) struct ExtentTotals {
+    pub(super) segments: usize,
+    /// Bytes that are reserved or hold extents.
+    pub(super) taken_bytes: u64,
+    /// Bytes inside the files that are free for new extents.
+    pub(super) free_bytes: u64,
 }
 
 impl Extents {
@@ -137,11 +147,11 @@ impl Extents {
         if let Some(segment) = self.segments.get_mut(&id) {
             change(segment);
         }
-        for at in backed {
-            self.add_backed(at);
+        for range in backed {
+            self.add_backed(range);
         }
-        for at in sparse {
-            self.add_sparse(at);
+        for range in sparse {
+            self.add_sparse(range);
         }
     }
 
@@ -150,14 +160,14 @@ impl Extents {
     }
 
     /// Removes a taken range without freeing it.
-    fn untake(&mut self, segment: u32, offset: u64) -> Option<TakenRange> {
+    fn remove_taken(&mut self, segment: u32, offset: u64) -> Option<TakenRange> {
         let taken = self.segments.get_mut(&segment)?.taken.remove(&offset)?;
         self.taken_bytes -= taken.length;
         Some(taken)
     }
 
     fn free(&mut self, segment: u32, offset: u64) {
-        if let Some(taken) = self.untake(segment, offset) {
+        if let Some(taken) = self.remove_taken(segment, offset) {
             self.free_space(segment)
                 .backed
                 .add(segment, offset, taken.length);
@@ -179,34 +189,39 @@ impl Extents {
         let Reservation {
             segment, offset, ..
         } = self.usable.backed.take(length, length)?;
-        self.reserved += 1;
-        self.take(segment, offset, length, RangeState::Reserved(self.reserved));
+        self.last_reservation += 1;
+        self.take(
+            segment,
+            offset,
+            length,
+            RangeState::Reserved(self.last_reservation),
+        );
         Some(Reservation {
             segment,
             offset,
             length,
-            number: self.reserved,
+            number: self.last_reservation,
         })
     }
 
-    /// Removes a sparse range of `least` to `most` bytes from the free list, so that the caller can allocate it on
+    /// Removes a sparse range of `min_bytes` to `max_bytes` bytes from the free list, so that the caller can allocate it on
     /// disk. The caller hands it back with [`Extents::add_backed`] or [`Extents::add_sparse`].
-    pub(super) fn take_sparse(&mut self, least: u64, most: u64) -> Option<Reservation> {
-        self.usable.sparse.take(least, most)
+    pub(super) fn take_sparse(&mut self, min_bytes: u64, max_bytes: u64) -> Option<Reservation> {
+        self.usable.sparse.take(min_bytes, max_bytes)
     }
 
     /// Adds a free range that has space on disk.
-    pub(super) fn add_backed(&mut self, at: Reservation) {
-        self.free_space(at.segment)
+    pub(super) fn add_backed(&mut self, range: Reservation) {
+        self.free_space(range.segment)
             .backed
-            .add(at.segment, at.offset, at.length);
+            .add(range.segment, range.offset, range.length);
     }
 
     /// Adds a free range that may have no space on disk.
-    pub(super) fn add_sparse(&mut self, at: Reservation) {
-        self.free_space(at.segment)
+    pub(super) fn add_sparse(&mut self, range: Reservation) {
+        self.free_space(range.segment)
             .sparse
-            .add(at.segment, at.offset, at.length);
+            .add(range.segment, range.offset, range.length);
     }
 
     fn take(&mut self, segment: u32, offset: u64, length: u64, state: RangeState) {
@@ -243,10 +258,10 @@ impl Extents {
     }
 
     /// Whether a range ends where its segment's file ends.
-    pub(super) fn is_tail(&self, at: Reservation) -> bool {
+    pub(super) fn is_tail(&self, range: Reservation) -> bool {
         self.segments
-            .get(&at.segment)
-            .is_some_and(|segment| segment.file_bytes == at.offset + at.length)
+            .get(&range.segment)
+            .is_some_and(|segment| segment.file_bytes == range.offset + range.length)
     }
 
     /// Notes that a free range at the end of a segment's file was cut off.
@@ -258,27 +273,27 @@ impl Extents {
 
     /// Releases a writer's reservation. A reservation that was published is ignored: its range may belong to another
     /// writer by now.
-    pub(super) fn release(&mut self, at: Reservation) -> bool {
-        let held = self.is_reserved(at);
-        if held {
-            self.free(at.segment, at.offset);
+    pub(super) fn release(&mut self, reservation: Reservation) -> bool {
+        let was_reserved = self.is_reserved(reservation);
+        if was_reserved {
+            self.free(reservation.segment, reservation.offset);
         }
-        held
+        was_reserved
     }
 
     /// Frees a range regardless of its state.
     #[cfg(test)]
-    pub(super) fn forget(&mut self, at: Reservation) {
-        self.free(at.segment, at.offset);
+    pub(super) fn forget(&mut self, reservation: Reservation) {
+        self.free(reservation.segment, reservation.offset);
     }
 
     /// Whether a writer holds this reservation.
-    pub(super) fn is_reserved(&self, at: Reservation) -> bool {
+    pub(super) fn is_reserved(&self, reservation: Reservation) -> bool {
         let taken = self
             .segments
-            .get(&at.segment)
-            .and_then(|segment| segment.taken.get(&at.offset));
-        taken.is_some_and(|taken| taken.state == RangeState::Reserved(at.number))
+            .get(&reservation.segment)
+            .and_then(|segment| segment.taken.get(&reservation.offset));
+        taken.is_some_and(|taken| taken.state == RangeState::Reserved(reservation.number))
     }
 
     /// Seals a segment after a failed sync, which may have lost any write since the last successful sync. Published
@@ -294,8 +309,8 @@ impl Extents {
     }
 
     /// Notes that the publish record of a reserved range is about to be queued. Its writer can't release it any more.
-    pub(super) fn publishing(&mut self, at: Reservation) {
-        if let Some(taken) = self.taken_mut(at.segment, at.offset) {
+    pub(super) fn publishing(&mut self, reservation: Reservation) {
+        if let Some(taken) = self.taken_mut(reservation.segment, reservation.offset) {
             taken.state = RangeState::Publishing;
         }
     }
@@ -305,18 +320,21 @@ impl Extents {
         let Some(taken) = self.taken_mut(segment, offset) else {
             return;
         };
-        let wanted = align_up(length);
-        assert!(wanted <= taken.length, "an extent must fit its reservation");
-        let rest = taken.length - wanted;
+        let used_bytes = align_up(length);
+        assert!(
+            used_bytes <= taken.length,
+            "an extent must fit its reservation"
+        );
+        let unused_bytes = taken.length - used_bytes;
         *taken = TakenRange {
-            length: wanted,
+            length: used_bytes,
             state: RangeState::Published { key, log },
             pins: taken.pins,
         };
-        self.taken_bytes -= rest;
+        self.taken_bytes -= unused_bytes;
         self.free_space(segment)
             .backed
-            .add(segment, offset + wanted, rest);
+            .add(segment, offset + used_bytes, unused_bytes);
     }
 
     /// Replays a publish record. Returns the older extents that it overlaps and so supersedes.
@@ -334,8 +352,8 @@ impl Extents {
         }
         let end = offset + align_up(length);
         let mut superseded = Vec::new();
-        if let Some(known) = self.segments.get(&segment) {
-            let overlapping: Vec<u64> = known
+        if let Some(extent_segment) = self.segments.get(&segment) {
+            let overlapping: Vec<u64> = extent_segment
                 .taken
                 .range(..end)
                 .rev()
@@ -346,7 +364,7 @@ impl Extents {
                 if let Some(TakenRange {
                     state: RangeState::Published { key, log },
                     ..
-                }) = self.untake(segment, start)
+                }) = self.remove_taken(segment, start)
                 {
                     superseded.push((key, log));
                 }
@@ -377,11 +395,11 @@ impl Extents {
     }
 
     /// Notes that the publish record was copied to another log segment.
-    pub(super) fn republished(&mut self, segment: u32, offset: u64, to: u32) {
+    pub(super) fn republished(&mut self, segment: u32, offset: u64, new_log: u32) {
         if let Some(taken) = self.taken_mut(segment, offset)
             && let RangeState::Published { log, .. } = &mut taken.state
         {
-            *log = to;
+            *log = new_log;
         }
     }
 
@@ -413,7 +431,7 @@ impl Extents {
 
     /// Replays a delete. Returns the publish record's segment.
     pub(super) fn replay_delete(&mut self, segment: u32, offset: u64) -> Option<u32> {
-        match self.untake(segment, offset)?.state {
+        match self.remove_taken(segment, offset)?.state {
             RangeState::Published { log, .. } => Some(log),
             _ => None,
         }
@@ -429,14 +447,18 @@ impl Extents {
             } else {
                 &mut self.unusable.sparse
             };
-            let mut at = 0;
+            let mut gap_start = 0;
             for (offset, taken) in &segment.taken {
-                if *offset > at {
-                    sparse.add(id, at, (*offset).min(segment.file_bytes).saturating_sub(at));
+                if *offset > gap_start {
+                    sparse.add(
+                        id,
+                        gap_start,
+                        (*offset).min(segment.file_bytes).saturating_sub(gap_start),
+                    );
                 }
-                at = at.max(offset + taken.length);
+                gap_start = gap_start.max(offset + taken.length);
             }
-            sparse.add(id, at, segment.file_bytes.saturating_sub(at));
+            sparse.add(id, gap_start, segment.file_bytes.saturating_sub(gap_start));
         }
     }
 
@@ -482,39 +504,43 @@ impl Extents {
         self.usable.backed.bytes()
     }
 
-    /// Removes ranges from the free lists for hole punching: backed ranges beyond `keep` bytes in total, every backed
+    /// Removes ranges from the free lists for hole punching: backed ranges beyond `keep_bytes` bytes in total, every backed
     /// range of a sealed segment and, with `untrimmed`, sparse ranges that may still be allocated. The caller hands
     /// them back with [`Extents::add_sparse`].
-    pub(super) fn take_for_punching(&mut self, keep: u64, untrimmed: bool) -> Vec<Reservation> {
-        let mut out = Vec::new();
-        while self.backed_bytes() > keep {
-            let excess = self.backed_bytes() - keep;
-            out.extend(self.usable.backed.take_last(align_up(excess)));
+    pub(super) fn take_for_punching(
+        &mut self,
+        keep_bytes: u64,
+        untrimmed: bool,
+    ) -> Vec<Reservation> {
+        let mut ranges = Vec::new();
+        while self.backed_bytes() > keep_bytes {
+            let excess = self.backed_bytes() - keep_bytes;
+            ranges.extend(self.usable.backed.take_last(align_up(excess)));
         }
-        let is_known = |id: &u32| {
+        let may_punch = |id: &u32| {
             self.segments
                 .get(id)
                 .is_some_and(|segment| !segment.missing && !segment.withheld)
         };
-        for id in self.sealed.iter().filter(|id| is_known(id)) {
-            out.extend(self.unusable.backed.take_segment(*id));
+        for id in self.sealed.iter().filter(|id| may_punch(id)) {
+            ranges.extend(self.unusable.backed.take_segment(*id));
         }
         if untrimmed {
-            let trimmed: Vec<u32> = self.untrimmed.extract_if(.., is_known).collect();
+            let trimmed: Vec<u32> = self.untrimmed.extract_if(.., may_punch).collect();
             for id in trimmed {
-                out.extend(self.free_space(id).sparse.take_segment(id));
+                ranges.extend(self.free_space(id).sparse.take_segment(id));
             }
         }
-        out
+        ranges
     }
 
-    /// Returns the number of segments, bytes taken, and bytes free for new extents in the files.
-    pub(super) fn totals(&self) -> (usize, u64, u64) {
-        (
-            self.segments.len(),
-            self.taken_bytes,
-            self.usable.backed.bytes() + self.usable.sparse.bytes(),
-        )
+    /// Returns the totals over all extent segments.
+    pub(super) fn totals(&self) -> ExtentTotals {
+        ExtentTotals {
+            segments: self.segments.len(),
+            taken_bytes: self.taken_bytes,
+            free_bytes: self.usable.backed.bytes() + self.usable.sparse.bytes(),
+        }
     }
 }
 

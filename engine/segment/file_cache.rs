@@ -52,8 +52,8 @@ impl Files {
     /// [`Error::Io`]; [`Error::Busy`] after [`Files::close`].
     pub async fn get(&self, core: usize, class: Class, segment: u32) -> Result<Rc<File>> {
         let key = (core, class, segment);
-        if let Some((file, used)) = self.open.borrow_mut().get_mut(&key) {
-            *used = self.checks.get();
+        if let Some((file, last_used)) = self.open.borrow_mut().get_mut(&key) {
+            *last_used = self.checks.get();
             return Ok(file.clone());
         }
         if self.is_closed.get() {
@@ -76,7 +76,7 @@ impl Files {
         if open.len() >= self.limit
             && let Some(oldest) = open
                 .iter()
-                .min_by_key(|(_, (_, used))| *used)
+                .min_by_key(|(_, (_, last_used))| *last_used)
                 .map(|(key, _)| *key)
         {
             open.remove(&oldest);
@@ -96,9 +96,9 @@ impl Files {
         let checks = self.checks.replace(self.checks.get() + 1);
         crate::reach!(
             "idle-file-closed",
-            open.values().any(|(_, used)| *used < checks)
+            open.values().any(|(_, last_used)| *last_used < checks)
         );
-        open.retain(|_, (_, used)| *used >= checks);
+        open.retain(|_, (_, last_used)| *last_used >= checks);
     }
 
     /// Closes idle files periodically, for as long as `files` lives.
@@ -119,9 +119,9 @@ impl Files {
     ///
     /// # Errors
     /// [`Error::Io`]; [`Error::Corrupt`] if the file ends too early.
-    pub async fn read(&self, core: usize, at: &Location) -> Result<Framed> {
-        let file = self.get(core, at.class, at.segment).await?;
-        read_range(&file, at.offset, at.length as usize).await
+    pub async fn read(&self, core: usize, location: &Location) -> Result<Framed> {
+        let file = self.get(core, location.class, location.segment).await?;
+        read_range(&file, location.offset, location.length as usize).await
     }
 }
 

@@ -155,50 +155,50 @@ impl Table {
         ((u64::from(hash as u32) * self.slots.len() as u64) >> 32) as usize
     }
 
-    fn next(&self, at: usize) -> usize {
-        if at + 1 == self.slots.len() {
+    fn next(&self, position: usize) -> usize {
+        if position + 1 == self.slots.len() {
             0
         } else {
-            at + 1
+            position + 1
         }
     }
 
     /// Returns the slots in the probe run of `hash`, up to the first empty one.
     fn probe_run(&self, hash: u64) -> impl Iterator<Item = usize> {
-        let mut at = if self.slots.is_empty() {
+        let mut position = if self.slots.is_empty() {
             0
         } else {
             self.home(hash)
         };
         std::iter::from_fn(move || {
-            let here = at;
-            if !self.slots.get(here)?.used() {
+            let current = position;
+            if !self.slots.get(current)?.used() {
                 return None;
             }
-            at = self.next(here);
-            Some(here)
+            position = self.next(current);
+            Some(current)
         })
     }
 
     fn find(&self, hash: u64, key: &Key) -> Option<usize> {
-        self.probe_run(hash).find(|&at| {
-            let entry = &self.slots[at];
+        self.probe_run(hash).find(|&position| {
+            let entry = &self.slots[position];
             entry.id == key.data_id.0 && entry.shard == key.shard && entry.extent == key.extent
         })
     }
 
     fn has_marked_entry(&self, id: &[u8; 16]) -> bool {
         self.probe_run(hash(id))
-            .map(|at| &self.slots[at])
+            .map(|position| &self.slots[position])
             .any(|entry| entry.id == *id && entry.flags & MARKED != 0)
     }
 
     fn insert_new(&mut self, hash: u64, entry: IndexEntry) {
-        let mut at = self.home(hash);
-        while self.slots[at].used() {
-            at = self.next(at);
+        let mut position = self.home(hash);
+        while self.slots[position].used() {
+            position = self.next(position);
         }
-        self.slots[at] = entry;
+        self.slots[position] = entry;
         self.used += 1;
     }
 
@@ -238,10 +238,10 @@ impl Table {
         }
     }
 
-    fn remove_at(&mut self, at: usize) -> IndexEntry {
-        let removed = self.slots[at];
-        let mut hole = at;
-        let mut probe = self.next(at);
+    fn remove_at(&mut self, position: usize) -> IndexEntry {
+        let removed = self.slots[position];
+        let mut hole = position;
+        let mut probe = self.next(position);
         while self.slots[probe].used() {
             let home = self.home(hash(&self.slots[probe].id));
             // An entry may fill the hole only if that does not move it before its home slot.
@@ -278,8 +278,8 @@ impl Index {
         }
         let hash = hash(&key.data_id.0);
         let table = &mut self.tables[table_of(hash)];
-        if let Some(at) = table.find(hash, &key) {
-            return Some(std::mem::replace(&mut table.slots[at], entry).slot());
+        if let Some(position) = table.find(hash, &key) {
+            return Some(std::mem::replace(&mut table.slots[position], entry).slot());
         }
         table.grow();
         table.insert_new(hash, entry);
@@ -290,10 +290,10 @@ impl Index {
     pub fn relocate(&mut self, key: &Key, slot: IndexSlot) {
         let hash = hash(&key.data_id.0);
         let table = &mut self.tables[table_of(hash)];
-        if let Some(at) = table.find(hash, key) {
-            let marked = table.slots[at].flags & MARKED;
-            table.slots[at] = IndexEntry::new(*key, slot);
-            table.slots[at].flags |= marked;
+        if let Some(position) = table.find(hash, key) {
+            let marked = table.slots[position].flags & MARKED;
+            table.slots[position] = IndexEntry::new(*key, slot);
+            table.slots[position].flags |= marked;
         }
     }
 
@@ -301,28 +301,30 @@ impl Index {
     pub fn get(&self, key: &Key) -> Option<IndexSlot> {
         let hash = hash(&key.data_id.0);
         let table = self.table(hash);
-        table.find(hash, key).map(|at| table.slots[at].slot())
+        table
+            .find(hash, key)
+            .map(|position| table.slots[position].slot())
     }
 
     /// Returns all extents of one shard of a blob, in order.
     pub fn shard(&self, data_id: DataId, shard: u8) -> SmallVec<[(u16, IndexSlot); 1]> {
         let hash = hash(&data_id.0);
         let table = self.table(hash);
-        let mut found: SmallVec<[(u16, IndexSlot); 1]> = table
+        let mut extents: SmallVec<[(u16, IndexSlot); 1]> = table
             .probe_run(hash)
-            .map(|at| &table.slots[at])
+            .map(|position| &table.slots[position])
             .filter(|entry| entry.id == data_id.0 && entry.shard == shard)
             .map(|entry| (entry.extent, entry.slot()))
             .collect();
-        found.sort_unstable_by_key(|(extent, _)| *extent);
-        found
+        extents.sort_unstable_by_key(|(extent, _)| *extent);
+        extents
     }
 
     /// Returns the locations of all shards and extents of a blob.
     pub fn slots_of(&self, data_id: DataId) -> impl Iterator<Item = IndexSlot> {
         let hash = hash(&data_id.0);
         let table = self.table(hash);
-        let entries = table.probe_run(hash).map(|at| &table.slots[at]);
+        let entries = table.probe_run(hash).map(|position| &table.slots[position]);
         entries
             .filter(move |entry| entry.id == data_id.0)
             .map(IndexEntry::slot)
@@ -334,14 +336,16 @@ impl Index {
         let table = self.table(hash);
         table
             .probe_run(hash)
-            .any(|at| table.slots[at].id == data_id.0)
+            .any(|position| table.slots[position].id == data_id.0)
     }
 
     /// Removes one entry.
     pub fn remove(&mut self, key: &Key) -> Option<IndexSlot> {
         let hash = hash(&key.data_id.0);
         let table = &mut self.tables[table_of(hash)];
-        let removed = table.find(hash, key).map(|at| table.remove_at(at).slot());
+        let removed = table
+            .find(hash, key)
+            .map(|position| table.remove_at(position).slot());
         if removed.is_some() {
             table.shrink();
         }
@@ -354,13 +358,13 @@ impl Index {
         let table = &mut self.tables[table_of(hash)];
         let mut removed = SmallVec::new();
         loop {
-            let Some(at) = table
+            let Some(position) = table
                 .probe_run(hash)
-                .find(|&at| table.slots[at].id == data_id.0)
+                .find(|&position| table.slots[position].id == data_id.0)
             else {
                 break;
             };
-            let entry = table.remove_at(at);
+            let entry = table.remove_at(position);
             removed.push((entry.key(), entry.slot()));
         }
         if !removed.is_empty() {
@@ -378,19 +382,19 @@ impl Index {
     pub fn mark(&mut self, data_id: DataId) -> bool {
         let hash = hash(&data_id.0);
         let table = &mut self.tables[table_of(hash)];
-        let places: SmallVec<[usize; 8]> = table
+        let positions: SmallVec<[usize; 8]> = table
             .probe_run(hash)
-            .filter(|&at| table.slots[at].id == data_id.0)
+            .filter(|&position| table.slots[position].id == data_id.0)
             .collect();
-        let mut expected = 0;
-        for &at in &places {
-            let entry = &mut table.slots[at];
+        let mut expected_extents = 0;
+        for &position in &positions {
+            let entry = &mut table.slots[position];
             entry.flags |= MARKED;
             if entry.flags & LAST != 0 {
-                expected += usize::from(entry.extent) + 1;
+                expected_extents += usize::from(entry.extent) + 1;
             }
         }
-        expected > 0 && expected == places.len()
+        expected_extents > 0 && expected_extents == positions.len()
     }
 
     /// Removes the marks in table number `table` (of [`Index::tables`]).

@@ -57,7 +57,7 @@ pub(super) struct SharedStore {
     /// Data syncs of extent segments.
     pub(super) syncs: Syncs,
     pub(super) report: RefCell<Report>,
-    /// The usage that the disk's sum includes.
+    /// The usage that this store last added to its disk's total.
     pub(super) published: Cell<StoreUsage>,
     /// The number of pins of locations.
     pub(super) pins: Cell<usize>,
@@ -244,8 +244,8 @@ impl SharedStore {
     /// Updates this store's part of its disk's usage.
     pub(super) fn publish_usage(&self) {
         let state = self.state.borrow();
-        let (_, _, log_live_bytes) = state.logs.totals();
-        let (_, extent_live_bytes, _) = state.extents.totals();
+        let log_live_bytes = state.logs.totals().needed_bytes;
+        let extent_live_bytes = state.extents.totals().taken_bytes;
         let usage = StoreUsage {
             live_bytes: log_live_bytes + extent_live_bytes,
             reusable_bytes: state.extents.backed_bytes(),
@@ -292,22 +292,22 @@ pub(super) async fn run(shared: Rc<SharedStore>, mut active: Option<ActiveSegmen
 async fn flush(shared: &Rc<SharedStore>, active: &mut Option<ActiveSegment>, mut batch: Batch) {
     let started = io::now();
     match write(shared, active, &mut batch).await {
-        Ok(placed) => {
+        Ok(location) => {
             let took_us = started.elapsed().as_micros() as u64;
             let records = batch.records();
             let mut state = shared.state.borrow_mut();
             let mut frees_space = false;
             for pending in &batch.pending {
-                state.apply_durable(pending, placed.segment);
+                state.apply_durable(pending, location.segment);
                 frees_space |= pending.moved.is_some() || !pending.frees.is_empty();
             }
             drop(state);
             shared.counters.borrow_mut().record_batch(
                 records,
-                placed_bytes(active, placed),
+                written_bytes(active, location),
                 took_us,
             );
-            batch.outcome.set(Ok(placed));
+            batch.outcome.set(Ok(location));
             if frees_space {
                 shared.reclaim.notify();
             }
@@ -328,10 +328,10 @@ async fn flush(shared: &Rc<SharedStore>, active: &mut Option<ActiveSegment>, mut
     }
 }
 
-fn placed_bytes(active: &Option<ActiveSegment>, placed: BatchLocation) -> u64 {
+fn written_bytes(active: &Option<ActiveSegment>, location: BatchLocation) -> u64 {
     active
         .as_ref()
-        .map_or(0, |active| active.tail - placed.offset)
+        .map_or(0, |active| active.tail - location.offset)
 }
 
 /// Writes and syncs a batch. On success its entries' offsets count from the segment's start.
@@ -343,23 +343,23 @@ async fn write(
     if !active.as_ref().is_some_and(|active| active.fits(batch)) {
         rotate(shared, active).await?;
     }
-    let Some(into) = active.as_mut().filter(|active| active.fits(batch)) else {
+    let Some(segment) = active.as_mut().filter(|active| active.fits(batch)) else {
         return Err(Error::Invalid("the batch is larger than a log segment"));
     };
-    let offset = into.tail;
+    let offset = segment.tail;
     let bytes = batch.bytes();
-    let buf = batch.finish(into.salt(), into.batch + 1);
-    match write_synced(shared, &into.file, buf, offset).await {
+    let buf = batch.finish(segment.salt(), segment.batch + 1);
+    match write_synced(shared, &segment.file, buf, offset).await {
         Ok(()) => {
-            into.tail += bytes;
-            into.batch += 1;
+            segment.tail += bytes;
+            segment.batch += 1;
             for pending in &mut batch.pending {
                 pending.entry.record += offset;
-                into.entries.push(pending.entry);
+                segment.entries.push(pending.entry);
             }
-            shared.state.borrow_mut().logs.add_used(into.id, bytes);
+            shared.state.borrow_mut().logs.add_used(segment.id, bytes);
             Ok(BatchLocation {
-                segment: into.id,
+                segment: segment.id,
                 offset,
             })
         }
@@ -369,7 +369,7 @@ async fn write(
                 .state
                 .borrow_mut()
                 .logs
-                .set_stage(into.id, Stage::Unsealed);
+                .set_stage(segment.id, Stage::Unsealed);
             *active = None;
             Err(error)
         }
@@ -431,12 +431,12 @@ async fn rotate(shared: &Rc<SharedStore>, active: &mut Option<ActiveSegment>) ->
 
 /// Prepares the segment after the active one.
 pub(super) async fn prepare_in_background(shared: &Rc<SharedStore>) {
-    let ahead = shared.clone();
+    let store = shared.clone();
     let task = async move {
         // If this fails, the next rotation retries and reports the error. Space reclaimed in the meantime may help.
-        if let Err(error) = ahead.prepare_ahead().await {
-            tracing::warn!(core = ahead.config.core, %error, "cannot prepare the next log segment");
-            ahead.reclaim.notify();
+        if let Err(error) = store.prepare_ahead().await {
+            tracing::warn!(core = store.config.core, %error, "cannot prepare the next log segment");
+            store.reclaim.notify();
         }
     };
     shared.spawn_task(task).await;
@@ -463,14 +463,14 @@ pub(super) async fn seal(shared: Rc<SharedStore>, full: ActiveSegment) {
 
 async fn write_footer(full: &ActiveSegment) -> std::io::Result<()> {
     let encoded = encode_entries(&full.entries);
-    let mut at = full.tail;
+    let mut offset = full.tail;
     for piece in encoded.chunks(ZERO_FILL_BYTES) {
         let mut buf = Buf::with_capacity(io::align_up(piece.len() as u64) as usize);
         buf.extend_from_slice(piece);
         buf.pad_to(io::ALIGNMENT);
         let length = buf.len() as u64;
-        full.file.write_at(buf, at).await?;
-        at += length;
+        full.file.write_at(buf, offset).await?;
+        offset += length;
         io::yield_if_needed().await;
     }
     let trailer = FooterTrailer {

@@ -73,6 +73,15 @@ pub(super) struct Logs {
     needed: u64,
 }
 
+/// The totals over a store's log segments.
+pub(super) struct LogTotals {
+    pub(super) segments: usize,
+    /// Bytes of batches.
+    pub(super) used_bytes: u64,
+    /// Bytes that compaction would have to copy.
+    pub(super) needed_bytes: u64,
+}
+
 const TOMBSTONE_COST: u64 = 24;
 
 impl Logs {
@@ -101,9 +110,13 @@ impl Logs {
         self.segments.iter().map(|(id, segment)| (*id, segment))
     }
 
-    /// Returns the number of segments, the bytes of their batches, and the bytes that compaction would have to copy.
-    pub(super) fn totals(&self) -> (usize, u64, u64) {
-        (self.segments.len(), self.used, self.needed)
+    /// Returns the totals over all log segments.
+    pub(super) fn totals(&self) -> LogTotals {
+        LogTotals {
+            segments: self.segments.len(),
+            used_bytes: self.used,
+            needed_bytes: self.needed,
+        }
     }
 
     /// Changes a segment, and the totals and the order with it.
@@ -111,12 +124,12 @@ impl Logs {
         let Some(segment) = self.segments.get_mut(&id) else {
             return;
         };
-        let used = segment.used;
-        let needed = segment.needed();
+        let old_used = segment.used;
+        let old_needed = segment.needed();
         let rank = segment.rank();
         change(segment);
-        self.used = self.used - used + segment.used;
-        self.needed = self.needed - needed + segment.needed();
+        self.used = self.used - old_used + segment.used;
+        self.needed = self.needed - old_needed + segment.needed();
         let new_rank = segment.rank();
         if new_rank != rank {
             if let Some(rank) = rank {
@@ -151,8 +164,8 @@ impl Logs {
         for witness in &removed.witnesses {
             if let Some(filed) = self.tombstones.get_mut(witness) {
                 // `extract_if` removes only the entries that are iterated over.
-                let own = (id, (0, 0))..=(id, (u32::MAX, u32::MAX));
-                filed.extract_if(own, |_, _| true).for_each(drop);
+                let segment_keys = (id, (0, 0))..=(id, (u32::MAX, u32::MAX));
+                filed.extract_if(segment_keys, |_, _| true).for_each(drop);
             }
         }
         for ((holder, range), bytes) in self.tombstones.remove(&id).unwrap_or_default() {
@@ -371,7 +384,7 @@ mod tests {
                 }
                 let needed = |id| tombstones.iter().filter(|it| it.0 == id && logs.tombstone_needed(id, it.1)).count() as u64 * TOMBSTONE_COST;
                 proptest::prop_assert!(logs.iter().all(|(id, _)| logs.needed_bytes(id) == needed(id)));
-                proptest::prop_assert_eq!(logs.totals().2, logs.iter().map(|(id, _)| needed(id)).sum::<u64>());
+                proptest::prop_assert_eq!(logs.totals().needed_bytes, logs.iter().map(|(id, _)| needed(id)).sum::<u64>());
             }
         }
     }

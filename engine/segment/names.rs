@@ -37,7 +37,7 @@ pub fn segment_path(data_dir: &Path, core: usize, class: Class, segment: u32) ->
 pub(super) fn file_name(role: Role, segment: u32) -> String {
     let prefix = PREFIXES
         .iter()
-        .find(|(known, _)| *known == role)
+        .find(|(prefix_role, _)| *prefix_role == role)
         .map_or("", |(_, prefix)| prefix);
     format!("{prefix}{segment:08x}.seg")
 }

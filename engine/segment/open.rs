@@ -89,15 +89,15 @@ impl LoadedSegment {
     }
 }
 
-fn failed(error: &std::io::Error) -> Error {
+fn open_error(error: &std::io::Error) -> Error {
     Error::io("open a data directory", error)
 }
 
 /// Ignores the failure of a change because the file system is read-only, so that its shards can still be read. Such a file
 /// system has written all that it had accepted, or never will.
-fn unless_read_only(result: std::io::Result<()>) -> Result<()> {
+fn ignore_read_only_error(result: std::io::Result<()>) -> Result<()> {
     match result {
-        Err(error) if error.kind() != ErrorKind::ReadOnlyFilesystem => Err(failed(&error)),
+        Err(error) if error.kind() != ErrorKind::ReadOnlyFilesystem => Err(open_error(&error)),
         _ => Ok(()),
     }
 }
@@ -108,20 +108,20 @@ pub(super) async fn open(config: Config) -> Result<(Rc<SharedStore>, Option<Acti
     let mut files: BTreeMap<Role, Vec<u32>> = BTreeMap::new();
     let paths = io::list_or_create_dir(&dir)
         .await
-        .map_err(|error| failed(&error))?;
+        .map_err(|error| open_error(&error))?;
     for path in paths {
         if let Some((role, id)) = names::parse(&path) {
             files.entry(role).or_default().push(id);
         }
     }
-    let next = files.values().flatten().max().map_or(1, |id| id + 1);
-    let mut ids = |role: Role| files.remove(&role).unwrap_or_default();
-    for id in ids(Role::New) {
+    let next_id = files.values().flatten().max().map_or(1, |id| id + 1);
+    let mut take_ids = |role: Role| files.remove(&role).unwrap_or_default();
+    for id in take_ids(Role::New) {
         crate::reach!("unfilled-segment-removed");
-        unless_read_only(io::remove_file(&dir.join(file_name(Role::New, id))).await)?;
+        ignore_read_only_error(io::remove_file(&dir.join(file_name(Role::New, id))).await)?;
     }
     let mut state = StoreState::default();
-    load_extents(&dir, &ids(Role::Extent), &mut state.extents).await?;
+    load_extents(&dir, &take_ids(Role::Extent), &mut state.extents).await?;
     let report = Report::default();
     let mut replay = Replay {
         config: &config,
@@ -131,8 +131,8 @@ pub(super) async fn open(config: Config) -> Result<(Rc<SharedStore>, Option<Acti
         unsealed: Vec::new(),
         newest: 0,
     };
-    for id in ids(Role::Log) {
-        replay.log(id).await?;
+    for id in take_ids(Role::Log) {
+        replay.replay_log(id).await?;
     }
     replay.check_extents();
     let Replay {
@@ -143,15 +143,20 @@ pub(super) async fn open(config: Config) -> Result<(Rc<SharedStore>, Option<Acti
         ..
     } = replay;
     // The id of a lost extent segment is still referenced by its blobs, and must not be reused.
-    let next = next.max(state.extents.newest_id() + 1);
+    let next_id = next_id.max(state.extents.newest_id() + 1);
     state.extents.finish_recovery(report.damaged > 0);
     state.index.end_recovery();
     report.entries = state.index.len();
     let damaged = report.damaged;
-    let shared = Rc::new(SharedStore::new(config.clone(), dir.clone(), next, state));
+    let shared = Rc::new(SharedStore::new(
+        config.clone(),
+        dir.clone(),
+        next_id,
+        state,
+    ));
     *shared.report.borrow_mut() = report;
     shared.counters.borrow_mut().damaged = damaged;
-    for id in ids(Role::Free) {
+    for id in take_ids(Role::Free) {
         adopt_free(&shared, id).await?;
     }
     let active = resume(&shared, unsealed, newest).await?;
@@ -163,8 +168,8 @@ async fn load_extents(dir: &Path, ids: &[u32], extents: &mut Extents) -> Result<
     for &id in ids {
         let file = File::open(&dir.join(file_name(Role::Extent, id)))
             .await
-            .map_err(|error| failed(&error))?;
-        let length = file.len().await.map_err(|error| failed(&error))?;
+            .map_err(|error| open_error(&error))?;
+        let length = file.len().await.map_err(|error| open_error(&error))?;
         crate::reach!("extent-file-not-grown-yet", length == 0);
         extents.add_segment(id, io::align_down(length));
     }
@@ -173,10 +178,12 @@ async fn load_extents(dir: &Path, ids: &[u32], extents: &mut Extents) -> Result<
 
 async fn adopt_free(shared: &SharedStore, id: u32) -> Result<()> {
     let path = shared.dir.join(file_name(Role::Free, id));
-    let file = File::open(&path).await.map_err(|error| failed(&error))?;
-    let length = file.len().await.map_err(|error| failed(&error))?;
+    let file = File::open(&path)
+        .await
+        .map_err(|error| open_error(&error))?;
+    let length = file.len().await.map_err(|error| open_error(&error))?;
     if length != shared.config.sizes.log_segment_bytes {
-        return unless_read_only(io::remove_file(&path).await);
+        return ignore_read_only_error(io::remove_file(&path).await);
     }
     crate::reach!("free-segment-found-at-open");
     shared.pool.add(id);
@@ -186,7 +193,7 @@ async fn adopt_free(shared: &SharedStore, id: u32) -> Result<()> {
 /// An undamaged log segment without an intact footer.
 struct UnsealedSegment {
     segment: ActiveSegment,
-    /// Its sealing was interrupted, so it must be sealed even if it is the newest.
+    /// Sealing was interrupted, so the segment must be sealed even if it is the newest.
     footer_torn: bool,
 }
 
@@ -203,11 +210,15 @@ struct Replay<'a> {
 }
 
 impl Replay<'_> {
-    async fn log(&mut self, id: u32) -> Result<()> {
+    async fn replay_log(&mut self, id: u32) -> Result<()> {
         let path = self.dir.join(file_name(Role::Log, id));
-        let file = Rc::new(File::open(&path).await.map_err(|error| failed(&error))?);
-        let length = file.len().await.map_err(|error| failed(&error))?;
-        let header = match self.header(id, &file, length).await {
+        let file = Rc::new(
+            File::open(&path)
+                .await
+                .map_err(|error| open_error(&error))?,
+        );
+        let length = file.len().await.map_err(|error| open_error(&error))?;
+        let header = match self.read_header(id, &file, length).await {
             Ok(header) => header,
             Err(Error::Corrupt(cause)) => {
                 crate::reach!("log-header-damaged");
@@ -273,7 +284,7 @@ impl Replay<'_> {
         Ok(())
     }
 
-    async fn header(&self, id: u32, file: &File, length: u64) -> Result<SegmentHeader> {
+    async fn read_header(&self, id: u32, file: &File, length: u64) -> Result<SegmentHeader> {
         let page = read(file, 0, PAGE_BYTES).await;
         if !page.unreadable.is_empty() {
             return Err(Corrupt::Unreadable.into());
@@ -318,10 +329,10 @@ async fn resume(
     unsealed: Vec<UnsealedSegment>,
     newest: u32,
 ) -> Result<Option<ActiveSegment>> {
-    unless_read_only(io::sync_dir(&shared.dir).await)?;
+    ignore_read_only_error(io::sync_dir(&shared.dir).await)?;
     for UnsealedSegment { segment, .. } in &unsealed {
         if segment.batch > 0 {
-            unless_read_only(segment.file.sync_data().await)?;
+            ignore_read_only_error(segment.file.sync_data().await)?;
         }
     }
     let mut active = None;
@@ -428,19 +439,19 @@ pub(super) async fn load_batches(file: &File, salt: Salt, length: u64) -> Result
 }
 
 async fn load_footer(file: &File, trailer: &FooterTrailer) -> Result<Vec<SegmentEntry>> {
-    let wanted = trailer.entries as usize * ENTRY_BYTES;
-    let mut bytes = Vec::with_capacity(wanted);
-    while bytes.len() < wanted {
-        let piece = (wanted - bytes.len()).min(ZERO_FILL_BYTES);
-        let at = trailer.offset + bytes.len() as u64;
-        let found = read(file, at, piece.next_multiple_of(PAGE_BYTES)).await;
-        if !found.unreadable.is_empty() {
+    let footer_bytes = trailer.entries as usize * ENTRY_BYTES;
+    let mut bytes = Vec::with_capacity(footer_bytes);
+    while bytes.len() < footer_bytes {
+        let piece = (footer_bytes - bytes.len()).min(ZERO_FILL_BYTES);
+        let offset = trailer.offset + bytes.len() as u64;
+        let range = read(file, offset, piece.next_multiple_of(PAGE_BYTES)).await;
+        if !range.unreadable.is_empty() {
             return Err(Corrupt::Unreadable.into());
         }
-        let Some(got) = found.bytes.get(..piece) else {
+        let Some(piece_bytes) = range.bytes.get(..piece) else {
             return Err(Corrupt::Short.into());
         };
-        bytes.extend_from_slice(got);
+        bytes.extend_from_slice(piece_bytes);
     }
     if crc32c(&bytes) != trailer.entries_crc {
         return Err(Corrupt::Body.into());
@@ -450,16 +461,22 @@ async fn load_footer(file: &File, trailer: &FooterTrailer) -> Result<Vec<Segment
 
 /// Loads a segment's entries by reading all of its batches.
 async fn scan(file: &File, salt: Salt, length: u64) -> Result<LoadedSegment> {
-    let mut at = PAGE_BYTES as u64;
-    let mut loaded = LoadedSegment::empty(at);
+    let mut batch_offset = PAGE_BYTES as u64;
+    let mut loaded = LoadedSegment::empty(batch_offset);
     let mut window = ReadRange::default();
     let mut window_start = 0;
-    while at < length {
+    while batch_offset < length {
         let window_end = window_start + window.bytes.len() as u64;
-        let may_cut_batch = at + MAX_BATCH_BYTES as u64 > window_end && window_end < length;
-        if at < window_start || may_cut_batch {
-            window = read(file, at, SCAN_BYTES.min((length - at) as usize)).await;
-            window_start = at;
+        let may_cut_batch =
+            batch_offset + MAX_BATCH_BYTES as u64 > window_end && window_end < length;
+        if batch_offset < window_start || may_cut_batch {
+            window = read(
+                file,
+                batch_offset,
+                SCAN_BYTES.min((length - batch_offset) as usize),
+            )
+            .await;
+            window_start = batch_offset;
             for &offset in &window.unreadable {
                 loaded.bad.push(Damage {
                     segment: salt.segment,
@@ -469,19 +486,26 @@ async fn scan(file: &File, salt: Salt, length: u64) -> Result<LoadedSegment> {
                 });
             }
         }
-        let Some(bytes) = window.bytes.get((at - window_start) as usize..) else {
+        let Some(bytes) = window.bytes.get((batch_offset - window_start) as usize..) else {
             break;
         };
-        let bytes = &bytes[..bytes.len().min((length - at) as usize)];
-        let found = read_batch(bytes, at, salt)?;
-        let whole = matches!(&found, ParsedBatch::Whole { number, .. } if *number > loaded.batch);
-        let later = if whole {
+        let bytes = &bytes[..bytes.len().min((length - batch_offset) as usize)];
+        let parsed = read_batch(bytes, batch_offset, salt)?;
+        let is_next_batch =
+            matches!(&parsed, ParsedBatch::Whole { number, .. } if *number > loaded.batch);
+        let later_offset = if is_next_batch {
             None
         } else {
-            let next_page = at + PAGE_BYTES as u64;
-            find_later(file, salt, next_page, length, &found, loaded.batch).await?
+            let next_page = batch_offset + PAGE_BYTES as u64;
+            find_later_batch(file, salt, next_page, length, &parsed, loaded.batch).await?
         };
-        match decide(found, at, salt.segment, loaded.batch, later) {
+        match decide(
+            parsed,
+            batch_offset,
+            salt.segment,
+            loaded.batch,
+            later_offset,
+        ) {
             BatchAction::Replay {
                 number,
                 entries,
@@ -491,8 +515,8 @@ async fn scan(file: &File, salt: Salt, length: u64) -> Result<LoadedSegment> {
                 loaded.entries.extend(entries);
                 loaded.bad.extend(bad);
                 loaded.batch = number;
-                at = next;
-                loaded.tail = at;
+                batch_offset = next;
+                loaded.tail = batch_offset;
             }
             BatchAction::End { torn } => {
                 loaded.torn = torn;
@@ -504,30 +528,31 @@ async fn scan(file: &File, salt: Salt, length: u64) -> Result<LoadedSegment> {
     Ok(loaded)
 }
 
-/// Searches from `at` for a batch whose number is above both `last` and that of the invalid batch `found`.
-async fn find_later(
+/// Searches from `offset` for a batch whose number is above both `last_number` and the number of
+/// the invalid batch `parsed`.
+async fn find_later_batch(
     file: &File,
     salt: Salt,
-    mut at: u64,
+    mut offset: u64,
     length: u64,
-    found: &ParsedBatch,
-    last: u32,
+    parsed: &ParsedBatch,
+    last_number: u32,
 ) -> Result<Option<u64>> {
-    let above = match found {
-        ParsedBatch::Partial { number, .. } => last.max(*number),
-        _ => last,
+    let highest_number = match parsed {
+        ParsedBatch::Partial { number, .. } => last_number.max(*number),
+        _ => last_number,
     };
-    while at < length {
-        let bytes = read(file, at, SCAN_BYTES.min((length - at) as usize))
+    while offset < length {
+        let bytes = read(file, offset, SCAN_BYTES.min((length - offset) as usize))
             .await
             .bytes;
         if bytes.is_empty() {
             break;
         }
-        if let Some(found) = later_batch(&bytes, at, salt, above) {
-            return Ok(Some(found));
+        if let Some(later_offset) = later_batch(&bytes, offset, salt, highest_number) {
+            return Ok(Some(later_offset));
         }
-        at += io::align_up(bytes.len() as u64);
+        offset += io::align_up(bytes.len() as u64);
         io::yield_if_needed().await;
     }
     Ok(None)
@@ -547,33 +572,33 @@ thread_local! {
     pub(super) static UNREADABLE: std::cell::Cell<Option<u64>> = const { std::cell::Cell::new(None) };
 }
 
-async fn try_read(file: &File, at: u64, length: usize) -> std::io::Result<Buf> {
+async fn try_read(file: &File, start: u64, length: usize) -> std::io::Result<Buf> {
     #[cfg(test)]
     if UNREADABLE
         .get()
-        .is_some_and(|offset| (at..at + length as u64).contains(&offset))
+        .is_some_and(|offset| (start..start + length as u64).contains(&offset))
     {
         return Err(std::io::ErrorKind::Other.into());
     }
-    file.read_at(at, length).await
+    file.read_at(start, length).await
 }
 
 /// Reads a range; page by page if it can't be read as a whole.
-pub(super) async fn read(file: &File, at: u64, length: usize) -> ReadRange {
+pub(super) async fn read(file: &File, start: u64, length: usize) -> ReadRange {
     if length == 0 {
         return ReadRange::default();
     }
-    if let Ok(bytes) = try_read(file, at, length).await {
+    if let Ok(bytes) = try_read(file, start, length).await {
         return ReadRange {
             bytes,
             unreadable: Vec::new(),
         };
     }
-    let mut found = ReadRange {
+    let mut range = ReadRange {
         bytes: Buf::with_capacity(length),
         unreadable: Vec::new(),
     };
-    for offset in (at..at + length as u64).step_by(PAGE_BYTES) {
+    for offset in (start..start + length as u64).step_by(PAGE_BYTES) {
         let mut page = try_read(file, offset, PAGE_BYTES).await;
         for _ in 1..PAGE_READS {
             if page.is_err() {
@@ -581,14 +606,14 @@ pub(super) async fn read(file: &File, at: u64, length: usize) -> ReadRange {
             }
         }
         match page {
-            Ok(page) => found.bytes.extend_from_slice(&page),
+            Ok(page) => range.bytes.extend_from_slice(&page),
             Err(error) => {
                 tracing::error!(offset = offset, %error, "cannot read a page of a log segment; check the disk");
                 crate::reach!("page-unreadable-at-open");
-                found.unreadable.push(offset);
-                found.bytes.extend_from_slice(&[0; PAGE_BYTES]);
+                range.unreadable.push(offset);
+                range.bytes.extend_from_slice(&[0; PAGE_BYTES]);
             }
         }
     }
-    found
+    range
 }

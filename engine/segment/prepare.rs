@@ -77,15 +77,15 @@ impl Pool {
     /// Makes an empty segment the next one, unless one is ready already. Returns whether it did.
     pub(super) fn offer_ready(&self, prepared: PreparedSegment) -> bool {
         let mut ready = self.ready.borrow_mut();
-        let taken = ready.is_none();
-        if taken {
+        let is_accepted = ready.is_none();
+        if is_accepted {
             *ready = Some(prepared);
         }
-        taken
+        is_accepted
     }
 }
 
-fn failed(error: &std::io::Error) -> Error {
+fn prepare_error(error: &std::io::Error) -> Error {
     Error::io("prepare a log segment", error)
 }
 
@@ -115,12 +115,12 @@ impl SharedStore {
 
     /// Prepares one segment. The caller holds `busy`, so that ids come into use in order.
     async fn prepare(&self) -> Result<PreparedSegment> {
-        // Its path may lead to another drive's files by now.
+        // The path of a missing drive may lead to another drive's files by now.
         if self.config.disk.missing_cause().is_some() {
             return Err(Error::Busy("a drive is missing"));
         }
-        if let Some(old) = self.pool.pop() {
-            let path = self.dir.join(file_name(Role::Free, old));
+        if let Some(free_id) = self.pool.pop() {
+            let path = self.dir.join(file_name(Role::Free, free_id));
             self.pool.starved.set(false);
             crate::reach!("free-segment-reused");
             let opened = File::open(&path).await;
@@ -128,13 +128,13 @@ impl SharedStore {
                 .as_ref()
                 .is_err_and(|error| error.kind() != ErrorKind::NotFound)
             {
-                self.pool.add(old);
+                self.pool.add(free_id);
             }
-            let file = opened.map_err(|error| failed(&error))?;
+            let file = opened.map_err(|error| prepare_error(&error))?;
             return self
-                .init_segment(file, Role::Free, old)
+                .init_segment(file, Role::Free, free_id)
                 .await
-                .map_err(|error| failed(&error));
+                .map_err(|error| prepare_error(&error));
         }
         let length = self.config.sizes.log_segment_bytes;
         // Deletes need log segments, so these may use half of the reserve.
@@ -145,41 +145,41 @@ impl SharedStore {
         let Some(growth) = claim else {
             return Err(Error::Full);
         };
-        let name = self.take_id();
-        let filled = self.zero_fill(name).await;
+        let file_id = self.take_id();
+        let filled = self.zero_fill(file_id).await;
         growth.settle().await;
         match filled {
             Ok(file) => self
-                .init_segment(file, Role::New, name)
+                .init_segment(file, Role::New, file_id)
                 .await
-                .map_err(|error| failed(&error)),
+                .map_err(|error| prepare_error(&error)),
             Err(error) => {
                 crate::reach!("filling-a-segment-failed");
                 // The likely reason is lack of space: remove the partial file.
-                let path = self.dir.join(file_name(Role::New, name));
+                let path = self.dir.join(file_name(Role::New, file_id));
                 if let Err(error) = io::remove_file(&path).await
                     && error.kind() != ErrorKind::NotFound
                 {
-                    tracing::warn!(segment = name, %error, "cannot remove an unfinished log segment");
+                    tracing::warn!(segment = file_id, %error, "cannot remove an unfinished log segment");
                 }
-                Err(failed(&error))
+                Err(prepare_error(&error))
             }
         }
     }
 
-    async fn zero_fill(&self, name: u32) -> std::io::Result<File> {
+    async fn zero_fill(&self, file_id: u32) -> std::io::Result<File> {
         let file = self
-            .track(File::create(&self.dir.join(file_name(Role::New, name))))
+            .track(File::create(&self.dir.join(file_name(Role::New, file_id))))
             .await?;
         let length = self.config.sizes.log_segment_bytes;
-        let mut at = 0;
-        while at < length {
-            let piece = (length - at).min(ZERO_FILL_BYTES as u64);
+        let mut offset = 0;
+        while offset < length {
+            let piece = (length - offset).min(ZERO_FILL_BYTES as u64);
             let mut zeros = Buf::with_capacity(piece as usize);
             zeros.set_len(piece as usize);
             zeros.fill(0);
-            self.track(file.write_at(zeros, at)).await?;
-            at += piece;
+            self.track(file.write_at(zeros, offset)).await?;
+            offset += piece;
             io::yield_if_needed().await;
         }
         file.sync_data().await?;
@@ -190,7 +190,7 @@ impl SharedStore {
         &self,
         file: File,
         role: Role,
-        name: u32,
+        file_id: u32,
     ) -> std::io::Result<PreparedSegment> {
         let id = self.take_id();
         // The generation is random, not counted: a client that could guess it could send a body that recovery takes for
@@ -211,7 +211,7 @@ impl SharedStore {
         self.track(file.write_at(page, 0)).await?;
         file.sync_data().await?;
         io::rename(
-            &self.dir.join(file_name(role, name)),
+            &self.dir.join(file_name(role, file_id)),
             &self.dir.join(file_name(Role::Log, id)),
         )
         .await?;

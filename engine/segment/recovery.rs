@@ -122,8 +122,8 @@ pub fn read_batch(bytes: &[u8], offset: u64, salt: Salt) -> Result<ParsedBatch> 
     let length = u64::from(first.batch_bytes);
     let mut entries = Vec::new();
     let mut bad = Vec::new();
-    let complete = (length as usize).min(bytes.len());
-    if complete < length as usize {
+    let available_bytes = (length as usize).min(bytes.len());
+    if available_bytes < length as usize {
         bad.push(Damage {
             segment: salt.segment,
             offset,
@@ -131,14 +131,14 @@ pub fn read_batch(bytes: &[u8], offset: u64, salt: Salt) -> Result<ParsedBatch> 
             cause: Corrupt::Short,
         });
     }
-    let batch = &bytes[..complete];
-    let mut at = 0;
-    while at + HEADER_BYTES <= batch.len() {
-        if at > 0 && batch[at] == 0 && is_zero(&batch[at..]) {
+    let batch = &bytes[..available_bytes];
+    let mut position = 0;
+    while position + HEADER_BYTES <= batch.len() {
+        if position > 0 && batch[position] == 0 && is_zero(&batch[position..]) {
             break;
         }
-        let record = offset + at as u64;
-        let header = match RecordHeader::decode(&batch[at..], salt) {
+        let record = offset + position as u64;
+        let header = match RecordHeader::decode(&batch[position..], salt) {
             Ok(header) if header.batch == number => header,
             Err(error @ Error::Unsupported(_)) => return Err(error),
             _ => {
@@ -149,18 +149,18 @@ pub fn read_batch(bytes: &[u8], offset: u64, salt: Salt) -> Result<ParsedBatch> 
                     data_id: None,
                     cause: Corrupt::Header,
                 });
-                match next_record(batch, at, salt, number) {
-                    Some(next) => at = next,
+                match next_record(batch, position, salt, number) {
+                    Some(next) => position = next,
                     None => break,
                 }
                 continue;
             }
         };
         let result = header
-            .check_body(&batch[at + HEADER_BYTES..])
+            .check_body(&batch[position + HEADER_BYTES..])
             .and_then(|body| entries_of(&header, body, record));
         match result {
-            Ok(found) => entries.extend(found),
+            Ok(record_entries) => entries.extend(record_entries),
             Err(cause) => {
                 let data_id = Some(header.blob.data_id);
                 bad.push(Damage {
@@ -171,7 +171,7 @@ pub fn read_batch(bytes: &[u8], offset: u64, salt: Salt) -> Result<ParsedBatch> 
                 });
             }
         }
-        at += record_bytes(header.body_bytes as usize);
+        position += record_bytes(header.body_bytes as usize);
     }
     Ok(if bad.is_empty() {
         ParsedBatch::Whole {
@@ -191,8 +191,8 @@ pub fn read_batch(bytes: &[u8], offset: u64, salt: Salt) -> Result<ParsedBatch> 
 
 fn next_record(batch: &[u8], after: usize, salt: Salt, number: u32) -> Option<usize> {
     let mut offsets = (after + 8..batch.len().saturating_sub(HEADER_BYTES)).step_by(8);
-    offsets.find(|&at| {
-        RecordHeader::decode(&batch[at..], salt).is_ok_and(|header| header.batch == number)
+    offsets.find(|&position| {
+        RecordHeader::decode(&batch[position..], salt).is_ok_and(|header| header.batch == number)
     })
 }
 
@@ -224,16 +224,16 @@ pub(super) fn entries_of(
     }])
 }
 
-/// Applies the table in the module comment. `last` is the number of the last batch replayed. `later` is the offset of
+/// Applies the table in the module comment. `last_number` is the number of the last batch replayed. `later_offset` is the offset of
 /// the next batch with a higher number, if there is one.
 pub fn decide(
-    found: ParsedBatch,
+    parsed: ParsedBatch,
     offset: u64,
     segment: u32,
-    last: u32,
-    later: Option<u64>,
+    last_number: u32,
+    later_offset: Option<u64>,
 ) -> BatchAction {
-    match (found, later) {
+    match (parsed, later_offset) {
         (
             ParsedBatch::Whole {
                 number,
@@ -241,7 +241,7 @@ pub fn decide(
                 entries,
             },
             _,
-        ) if number > last => BatchAction::Replay {
+        ) if number > last_number => BatchAction::Replay {
             number,
             entries,
             bad: Vec::new(),
@@ -265,7 +265,7 @@ pub fn decide(
                 cause: Corrupt::Header,
             }];
             BatchAction::Replay {
-                number: last,
+                number: last_number,
                 entries: Vec::new(),
                 bad,
                 next,
@@ -282,10 +282,10 @@ pub fn decide(
         ) => {
             crate::reach!("batch-damaged-before-a-later-one");
             // A batch with an older number is stale data from an earlier tail: do not replay it.
-            let (number, entries) = if number > last {
+            let (number, entries) = if number > last_number {
                 (number, entries)
             } else {
-                (last, Vec::new())
+                (last_number, Vec::new())
             };
             BatchAction::Replay {
                 number,
@@ -297,12 +297,12 @@ pub fn decide(
     }
 }
 
-/// Returns the offset of the first batch in `bytes` with a number above `last`. `bytes` starts at `offset`.
-pub fn later_batch(bytes: &[u8], offset: u64, salt: Salt, last: u32) -> Option<u64> {
-    let at = bytes.chunks_exact(PAGE_BYTES).position(
-        |page| matches!(first_header(page, salt), Ok(Some(header)) if header.batch > last),
+/// Returns the offset of the first batch in `bytes` with a number above `last_number`. `bytes` starts at `offset`.
+pub fn later_batch(bytes: &[u8], offset: u64, salt: Salt, last_number: u32) -> Option<u64> {
+    let page_index = bytes.chunks_exact(PAGE_BYTES).position(
+        |page| matches!(first_header(page, salt), Ok(Some(header)) if header.batch > last_number),
     )?;
-    Some(offset + (at * PAGE_BYTES) as u64)
+    Some(offset + (page_index * PAGE_BYTES) as u64)
 }
 
 #[cfg(test)]

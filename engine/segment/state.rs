@@ -73,12 +73,12 @@ pub(super) fn blob_slot(entry: &SegmentEntry, segment: u32, length: u32) -> Inde
 }
 
 /// Returns the index slot of an extent.
-pub(super) fn extent_slot(entry: &SegmentEntry, at: Publish) -> IndexSlot {
-    let offset = (at.offset / UNIT_BYTES) as u32;
+pub(super) fn extent_slot(entry: &SegmentEntry, extent: Publish) -> IndexSlot {
+    let offset = (extent.offset / UNIT_BYTES) as u32;
     IndexSlot {
-        segment: at.segment,
+        segment: extent.segment,
         offset,
-        length: at.length,
+        length: extent.length,
         in_extent: true,
         last: entry.last,
     }
@@ -99,7 +99,7 @@ impl StoreState {
                 self.copy_done(entry.data_id);
                 let Moved::Blob(from) = moved else { return };
                 match self.index.get(&key) {
-                    Some(at) if at == from => {
+                    Some(slot) if slot == from => {
                         self.index.relocate(&key, blob_slot(entry, log, length));
                         self.logs.sub_live(from.segment, blob_bytes(from.length));
                         self.logs.add_live(log, blob_bytes(length));
@@ -108,18 +108,23 @@ impl StoreState {
                     None => crate::reach!("copied-blob-deleted-in-the-meantime"),
                 }
             }
-            (EntryKind::Publish(at), None) => {
-                self.extents
-                    .published(at.segment, at.offset, u64::from(at.length), key, log);
-                self.add(key, extent_slot(entry, at), log);
+            (EntryKind::Publish(extent), None) => {
+                self.extents.published(
+                    extent.segment,
+                    extent.offset,
+                    u64::from(extent.length),
+                    key,
+                    log,
+                );
+                self.add(key, extent_slot(entry, extent), log);
             }
-            (EntryKind::Publish(at), Some(moved)) => {
+            (EntryKind::Publish(extent), Some(moved)) => {
                 self.copy_done(entry.data_id);
                 let Moved::Publish(from) = moved else { return };
-                match self.extents.publisher(at.segment, at.offset) {
+                match self.extents.publisher(extent.segment, extent.offset) {
                     Some(publisher) if publisher == (key, from) => {
                         crate::reach!("publish-record-copied");
-                        self.extents.republished(at.segment, at.offset, log);
+                        self.extents.republished(extent.segment, extent.offset, log);
                         self.logs.sub_live(from, PUBLISH_RECORD_BYTES);
                         self.logs.add_live(log, PUBLISH_RECORD_BYTES);
                     }
@@ -178,17 +183,21 @@ impl StoreState {
         let key = key_of(entry);
         match entry.kind {
             EntryKind::Blob { length } => self.add(key, blob_slot(entry, log, length), log),
-            EntryKind::Publish(at) => {
-                let slot = extent_slot(entry, at);
-                let superseded =
-                    self.extents
-                        .replay(at.segment, at.offset, u64::from(at.length), key, log);
+            EntryKind::Publish(extent) => {
+                let slot = extent_slot(entry, extent);
+                let superseded = self.extents.replay(
+                    extent.segment,
+                    extent.offset,
+                    u64::from(extent.length),
+                    key,
+                    log,
+                );
                 for (old, publisher) in superseded {
                     crate::reach!("overlapping-extents-replayed");
                     self.logs.sub_live(publisher, PUBLISH_RECORD_BYTES);
                     self.logs.shadow(publisher);
-                    let at_old = self.index.get(&old);
-                    if at_old.is_some_and(|old| old.in_extent && old.segment == at.segment) {
+                    let old_slot = self.index.get(&old);
+                    if old_slot.is_some_and(|old| old.in_extent && old.segment == extent.segment) {
                         self.index.remove(&old);
                     }
                 }

@@ -51,7 +51,7 @@ pub struct Stats {
 }
 
 impl Stats {
-    /// Returns the sum of the statistics of two stores. `free_bytes` is that of `other`.
+    /// Returns the sum of the statistics of two stores. `free_bytes` is taken from `other`.
     pub fn plus(self, other: Stats) -> Stats {
         Stats {
             batches: self.batches + other.batches,

@@ -38,9 +38,9 @@ pub struct Store {
 /// An extent to publish.
 #[derive(Debug, Clone, Copy)]
 pub struct PublishItem {
-    /// The blob and extent that it holds.
+    /// The header that names the blob and the extent.
     pub blob: BlobHeader,
-    /// The reservation that it was written to.
+    /// The reservation that the extent was written to.
     pub at: Reservation,
     /// Framed bytes written, at most the reservation's length.
     pub length: u32,
@@ -104,9 +104,9 @@ impl Store {
         let ticket = shared.push(&record, room, |record, pending| {
             pending.push(PendingEntry::new(SegmentEntry { record, ..entry }));
         })?;
-        let placed = ticket.outcome.get().await?;
-        entry.record = placed.offset + ticket.offset;
-        let slot = blob_slot(&entry, placed.segment, length);
+        let batch = ticket.outcome.get().await?;
+        entry.record = batch.offset + ticket.offset;
+        let slot = blob_slot(&entry, batch.segment, length);
         Ok(location(blob.extent, slot))
     }
 
@@ -126,8 +126,8 @@ impl Store {
                 return Err(Error::Closed);
             }
             let reserved = shared.state.borrow_mut().extents.reserve(length);
-            if let Some(found) = reserved {
-                return Ok(found);
+            if let Some(reservation) = reserved {
+                return Ok(reservation);
             }
             match growing {
                 // Another task may free space in the meantime: retry, but keep the permit. If each task released it and
@@ -142,14 +142,14 @@ impl Store {
     async fn grow(&self, length: u64) -> Result<()> {
         let shared = &self.shared;
         let config = &shared.config;
-        let least = io::align_up(length);
-        let most = config
+        let min_bytes = io::align_up(length);
+        let max_bytes = config
             .extent_growth_bytes
-            .clamp(least, config.sizes.extent_segment_bytes.max(least));
-        for step in [most, least] {
+            .clamp(min_bytes, config.sizes.extent_segment_bytes.max(min_bytes));
+        for step in [max_bytes, min_bytes] {
             if let Some(claim) = config.disk.claim(step, config.reserve_bytes).await {
-                crate::reach!("extents-grow-by-less-than-a-step", step < most);
-                let allocated = self.allocate(least, step).await;
+                crate::reach!("extents-grow-by-less-than-a-step", step < max_bytes);
+                let allocated = self.allocate(min_bytes, step).await;
                 shared.publish_usage();
                 claim.settle().await;
                 return allocated;
@@ -160,30 +160,38 @@ impl Store {
         Err(Error::Full)
     }
 
-    /// Allocates from `least` to `step` bytes of disk space for extents, in a hole or at the end of a segment.
-    async fn allocate(&self, least: u64, step: u64) -> Result<()> {
+    /// Allocates from `min_bytes` to `step` bytes of disk space for extents, in a hole or at the end of a segment.
+    async fn allocate(&self, min_bytes: u64, step: u64) -> Result<()> {
         let shared = &self.shared;
-        let sparse = shared.state.borrow_mut().extents.take_sparse(least, step);
-        if let Some(at) = sparse {
-            let backed = match shared.segment_file(Class::Extent, at.segment).await {
-                Ok(file) => self.allocate_range(&file, at.offset, at.length).await,
+        let sparse = shared
+            .state
+            .borrow_mut()
+            .extents
+            .take_sparse(min_bytes, step);
+        if let Some(range) = sparse {
+            let backed = match shared.segment_file(Class::Extent, range.segment).await {
+                Ok(file) => self.allocate_range(&file, range.offset, range.length).await,
                 Err(error) => Err(error),
             };
             let extents = &mut shared.state.borrow_mut().extents;
             crate::reach!("hollow-range-backed", backed.is_ok());
             crate::reach!("hollow-range-not-backed", backed.is_err());
             match &backed {
-                Ok(()) => extents.add_backed(at),
-                Err(_) => extents.add_sparse(at),
+                Ok(()) => extents.add_backed(range),
+                Err(_) => extents.add_sparse(range),
             }
             return backed;
         }
         let limit = shared.config.sizes.extent_segment_bytes;
-        let found = shared.state.borrow().extents.growable(step, limit);
-        let (id, grown, file) = match found {
-            Some((id, grown)) => {
+        let growable = shared.state.borrow().extents.growable(step, limit);
+        let (id, file_bytes, file) = match growable {
+            Some((id, file_bytes)) => {
                 crate::reach!("extent-segment-grown");
-                (id, grown, shared.segment_file(Class::Extent, id).await?)
+                (
+                    id,
+                    file_bytes,
+                    shared.segment_file(Class::Extent, id).await?,
+                )
             }
             None => {
                 crate::reach!("extent-segment-created");
@@ -191,7 +199,7 @@ impl Store {
                 (id, 0, self.create_extent_segment(id).await?)
             }
         };
-        self.allocate_range(&file, grown, step).await?;
+        self.allocate_range(&file, file_bytes, step).await?;
         // A publish record may become durable before the bytes of its extent, but must not point beyond its file. The
         // sync goes through the shared rounds, because a failure may also lose other writers' bytes in this file.
         let synced = match shared.start_sync(id).await {
@@ -201,7 +209,7 @@ impl Store {
         let extents = &mut shared.state.borrow_mut().extents;
         // Record the growth of a sealed segment too, so that its free space is punched out.
         if synced.is_ok() || extents.is_sealed(id) {
-            extents.grow(id, grown + step);
+            extents.grow(id, file_bytes + step);
         }
         synced
     }
@@ -231,8 +239,8 @@ impl Store {
     }
 
     /// Releases a reservation whose writer has no write in flight any more. Returns false if it is not a reservation.
-    pub fn release(&self, at: Reservation) -> bool {
-        self.shared.state.borrow_mut().extents.release(at)
+    pub fn release(&self, reservation: Reservation) -> bool {
+        self.shared.state.borrow_mut().extents.release(reservation)
     }
 
     /// Assigns all written extents of a shard to their blob. Returns when they are durable: their bytes and their
@@ -250,12 +258,7 @@ impl Store {
         if items.is_empty() || items.len() > MAX_PUBLISH {
             return Err(Error::Invalid("no extents, or too many, to publish"));
         }
-        let fits = |item: &PublishItem| {
-            item.length > 0
-                && u64::from(item.length) <= item.at.length
-                && shared.state.borrow().extents.is_reserved(item.at)
-        };
-        if !items.iter().all(fits) {
+        if !items.iter().all(|item| self.fits_reservation(item)) {
             return Err(Error::Invalid(
                 "an extent is empty, unreserved or larger than its reservation",
             ));
@@ -282,6 +285,13 @@ impl Store {
         published.and(synced)
     }
 
+    /// Whether an extent is not empty, and lies within a reservation that is still held.
+    fn fits_reservation(&self, item: &PublishItem) -> bool {
+        item.length > 0
+            && u64::from(item.length) <= item.at.length
+            && self.shared.state.borrow().extents.is_reserved(item.at)
+    }
+
     /// Writes publish records to the log. On an error, some of them may be durable.
     async fn write_publish_records(&self, items: &[PublishItem]) -> Result<()> {
         let shared = &self.shared;
@@ -289,19 +299,19 @@ impl Store {
         let mut result = Ok(());
         for item in items {
             shared.state.borrow_mut().extents.publishing(item.at);
-            let at = Publish {
+            let extent = Publish {
                 segment: item.at.segment,
                 offset: item.at.offset,
                 length: item.length,
             };
-            let body = at.encode();
+            let body = extent.encode();
             let record = NewRecord {
                 kind: RecordKind::Publish,
                 blob: item.blob,
                 body: &[&body],
             };
             let room = shared.permit(&record).await;
-            let entry = entry_of(&item.blob, EntryKind::Publish(at));
+            let entry = entry_of(&item.blob, EntryKind::Publish(extent));
             let ticket = shared
                 .push(&record, room, |record, pending| {
                     pending.push(PendingEntry::new(SegmentEntry { record, ..entry }));
@@ -326,18 +336,18 @@ impl Store {
     /// # Errors
     /// [`Error::NotFound`] if none of the shard is here, [`Error::Corrupt`] if some of it is missing.
     pub fn locate(&self, data_id: DataId, shard: u8) -> Result<SmallVec<[Location; 1]>> {
-        let found = self.shared.state.borrow().index.shard(data_id, shard);
-        let Some((_, last)) = found.last() else {
+        let extents = self.shared.state.borrow().index.shard(data_id, shard);
+        let Some((_, last_slot)) = extents.last() else {
             return Err(Error::NotFound);
         };
-        let in_order = found
+        let in_order = extents
             .iter()
             .enumerate()
-            .all(|(at, (extent, _))| at == usize::from(*extent));
-        if !in_order || !last.last {
+            .all(|(position, (extent, _))| position == usize::from(*extent));
+        if !in_order || !last_slot.last {
             return Err(Corrupt::Field("extents").into());
         }
-        Ok(found
+        Ok(extents
             .into_iter()
             .map(|(extent, slot)| location(extent, slot))
             .collect())
@@ -347,12 +357,12 @@ impl Store {
     /// between. If any location no longer exists, it returns false and pins none.
     pub fn pin(&self, locations: &[Location]) -> bool {
         let mut state = self.shared.state.borrow_mut();
-        for (index, at) in locations.iter().enumerate() {
-            let held = match at.class {
-                Class::Log => state.logs.pin(at.segment),
-                Class::Extent => state.extents.pin(at.segment, at.offset),
+        for (index, location) in locations.iter().enumerate() {
+            let is_pinned = match location.class {
+                Class::Log => state.logs.pin(location.segment),
+                Class::Extent => state.extents.pin(location.segment, location.offset),
             };
-            if !held {
+            if !is_pinned {
                 drop(state);
                 self.unpin(&locations[..index]);
                 return false;
@@ -371,15 +381,15 @@ impl Store {
     pub fn unpin(&self, locations: &[Location]) {
         self.shared.pins.update(|count| count - locations.len());
         let mut state = self.shared.state.borrow_mut();
-        for at in locations {
-            match at.class {
+        for location in locations {
+            match location.class {
                 Class::Log => {
-                    if state.logs.unpin(at.segment) {
+                    if state.logs.unpin(location.segment) {
                         crate::reach!("dead-log-released-by-its-last-reader");
                         self.shared.reclaim.notify();
                     }
                 }
-                Class::Extent => state.extents.unpin(at.segment, at.offset),
+                Class::Extent => state.extents.unpin(location.segment, location.offset),
             }
         }
     }
@@ -436,7 +446,7 @@ impl Store {
             })?;
             outcomes.push(ticket.outcome);
         }
-        // Wait for all of them, even after a failure: a retry must find every delete that failed.
+        // Wait for all batches, even after a failure: a retry must find every delete that failed.
         let mut result = Ok(());
         for outcome in outcomes {
             result = result.and(outcome.get().await.map(drop));
@@ -543,8 +553,8 @@ impl Store {
         let shared = &self.shared;
         let state = shared.state.borrow();
         let counters = shared.counters.borrow();
-        let (log_segments, log_used_bytes, log_live_bytes) = state.logs.totals();
-        let (extent_segments, extent_live_bytes, extent_free_bytes) = state.extents.totals();
+        let logs = state.logs.totals();
+        let extents = state.extents.totals();
         Stats {
             batches: counters.batches,
             records: counters.records,
@@ -553,13 +563,13 @@ impl Store {
             failed_batches: counters.failed_batches,
             extent_syncs: counters.extent_syncs,
             commit_us: counters.sync_us.clone(),
-            log_segments,
+            log_segments: logs.segments,
             free_log_segments: shared.pool.len(),
-            log_used_bytes,
-            log_live_bytes,
-            extent_segments,
-            extent_live_bytes,
-            extent_free_bytes,
+            log_used_bytes: logs.used_bytes,
+            log_live_bytes: logs.needed_bytes,
+            extent_segments: extents.segments,
+            extent_live_bytes: extents.taken_bytes,
+            extent_free_bytes: extents.free_bytes,
             index_entries: state.index.len(),
             index_bytes: state.index.bytes(),
             compactions: counters.compactions,

@@ -32,10 +32,10 @@ impl HotBlobs {
 
     /// Returns the payload of a blob if it is cached.
     pub(crate) fn get(&self, blob: DataId) -> Option<Rc<[u8]>> {
-        let found = self.blobs.borrow_mut().get(key(&blob))?;
+        let payload = self.blobs.borrow_mut().get(key(&blob))?;
         crate::reach!("hot-blob-served");
         self.hits.set(self.hits.get() + 1);
-        Some(found)
+        Some(payload)
     }
 
     /// Records that a whole blob was read from disk, and caches it if it was also read recently.

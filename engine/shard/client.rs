@@ -118,19 +118,21 @@ impl RemoteDrive {
             .is_none_or(|link| link.drive_status(self.id.number()).is_avoided())
     }
 
+    /// Whether to stop waiting for a write. A last-resort write continues on a skipped node.
+    fn should_abort_write(&self) -> bool {
+        if self.is_last_resort {
+            self.is_down_or_faulty()
+        } else {
+            self.is_avoided()
+        }
+    }
+
     /// Waits for a step that writes to the peer's disk.
     async fn wait_for_write<T>(
         &self,
         step: Pin<&mut impl Future<Output = Result<T>>>,
     ) -> Result<T> {
-        let should_abort = || {
-            if self.is_last_resort {
-                self.is_down_or_faulty()
-            } else {
-                self.is_avoided()
-            }
-        };
-        let result = deadline::wait(step, PEER_TIMEOUT, should_abort).await;
+        let result = deadline::wait(step, PEER_TIMEOUT, || self.should_abort_write()).await;
         result.unwrap_or(Err(Error::Busy(
             "another node's disk or network is too slow",
         )))
@@ -167,7 +169,7 @@ impl RemoteDrive {
         Ok(in_flight)
     }
 
-    /// Pins those of the named shards that the node has, until the returned channel is dropped.
+    /// Pins each named shard that the node has, until the returned channel is dropped.
     ///
     /// # Errors
     /// [`Error::NotFound`] if it has none; [`Error::Busy`] if no stream is free; [`Error::Unreachable`].
@@ -347,7 +349,7 @@ impl RemoteReader {
         let Some(channel) = self.drive.try_pin(&[self.shard.name]).await? else {
             return Ok(false);
         };
-        // A concurrent read may have pinned it first.
+        // A concurrent read may have pinned the shard first.
         self.hold.borrow_mut().get_or_insert(channel);
         Ok(true)
     }
@@ -381,9 +383,9 @@ impl RemoteReader {
 
     /// Whether to retry a read that failed with `error`: the record of a small blob may have moved during the read.
     pub(super) fn should_retry(&self, error: &Error) -> bool {
-        let moved = matches!(error, Error::Corrupt(_) | Error::NotFound);
+        let may_have_moved = matches!(error, Error::Corrupt(_) | Error::NotFound);
         self.retries.set(self.retries.get().saturating_add(1));
-        moved
+        may_have_moved
             && self.shard.blob.size <= SMALL_BLOB_BYTES as u64
             && self.retries.get() <= MAX_RETRIES
     }

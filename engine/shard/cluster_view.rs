@@ -45,7 +45,8 @@ struct ClusterViewInner {
 pub struct ClusterView(Rc<ClusterViewInner>);
 
 impl ClusterView {
-    /// Creates the view of a node that reaches its peers through `links`. It is alone until a layout is set.
+    /// Creates the view of a node that reaches its peers through `links`. Until a layout is set,
+    /// new blobs go to this node's first drive.
     pub fn new(local: ByteStore, links: Links) -> ClusterView {
         links.report_drives(local.node_drives());
         links.probe_with(super::client::probe_request);
@@ -63,7 +64,7 @@ impl ClusterView {
             .node_drives()
             .set_keeps_headroom(layout.drives().len() > 1);
         let mut current = self.0.layout.borrow_mut();
-        // An equal layout would only lose what was computed for the current one.
+        // Keep the current layout if nothing has changed, because it caches computed placements.
         if current.drives() != layout.drives() || current.policy() != layout.policy() {
             *current = Rc::new(layout);
         }
@@ -190,7 +191,7 @@ impl ClusterView {
         })
     }
 
-    /// Returns a handle to a drive. One that does not exist is always unreachable.
+    /// Returns a handle to a drive. A drive that does not exist is always unreachable.
     pub fn drive(&self, id: DriveId) -> Drive {
         match self.0.local.drive(id) {
             Some(drive) => Drive::Local(drive),
@@ -204,33 +205,35 @@ impl ClusterView {
     /// [`Error::Busy`] if too few drives work; [`Error::DiskStalled`] if the disk with this node's
     /// metadata is hung; [`Error::Full`] if the others have no room.
     pub fn place(&self, partition: Partition, size: Option<u64>) -> Result<Placement> {
-        // This node could not apply the commit.
+        // With its metadata disk hung, this node could not apply the commit.
         if self.0.local.node_drives().system.is_hung() {
             return Err(Error::DiskStalled);
         }
         let layout = self.0.layout.borrow();
-        let only = match layout.drives() {
+        let only_drive = match layout.drives() {
             [] => self.0.local.drives().next(),
-            [only] => self.0.local.drive(only.id),
+            [only_drive] => self.0.local.drive(only_drive.id),
             _ => None,
         };
         // There is no other drive to choose, so let the write itself find out whether this one has room.
-        if let Some(only) = only {
-            only.check_disk()?;
-            return Ok(Placement::local(&only));
+        if let Some(only_drive) = only_drive {
+            only_drive.check_disk()?;
+            return Ok(Placement::local(&only_drive));
         }
-        let wanted = layout.profile().for_size(size.unwrap_or(u64::MAX));
-        let write = NewBlob {
+        let target_profile = layout.profile().for_size(size.unwrap_or(u64::MAX));
+        let new_blob = NewBlob {
             cluster: self,
             layout: &layout,
             partition,
-            wanted,
+            target_profile,
             size,
         };
-        let placed = write.on_sound_drives().or_else(|| write.as_last_resort());
+        let placed = new_blob
+            .place_on_healthy_drives()
+            .or_else(|| new_blob.place_as_last_resort());
         let Some((profile, drives)) = placed else {
             let are_full = layout
-                .place(partition, wanted, |drive| {
+                .place(partition, target_profile, |drive| {
                     self.reported_condition(drive).is_available()
                 })
                 .is_some();
@@ -247,7 +250,7 @@ impl ClusterView {
                 Condition::Full | Condition::AlmostFull
             ))
         );
-        crate::reach!("written-narrower", profile != wanted);
+        crate::reach!("written-narrower", profile != target_profile);
         Ok(self.place_on(profile, &drives)?.within(self))
     }
 
@@ -277,7 +280,7 @@ impl ClusterView {
     /// Places the shards of a new blob on these drives.
     ///
     /// # Errors
-    /// Those of [`Placement::over`].
+    /// The errors of [`Placement::over`].
     pub fn place_on(&self, profile: Profile, drives: &[DriveId]) -> Result<Placement> {
         Placement::over(
             &self.0.local,
@@ -316,8 +319,8 @@ struct NewBlob<'a> {
     cluster: &'a ClusterView,
     layout: &'a Layout,
     partition: Partition,
-    wanted: Profile,
-    /// Its length in bytes, if that is known.
+    target_profile: Profile,
+    /// The blob's length in bytes, if that is known.
     size: Option<u64>,
 }
 
@@ -326,7 +329,7 @@ type Placed = Option<(Profile, DriveIds)>;
 impl NewBlob<'_> {
     /// Places the blob on drives that have no fault, have room for its shards, and are `allowed`.
     fn place(&self, allowed: impl Fn(DriveId, DriveStatus) -> bool) -> Placed {
-        let mut k = self.wanted.k;
+        let mut k = self.target_profile.k;
         loop {
             let shard_bytes = framed_len(self.size.unwrap_or(0).div_ceil(k.into()));
             let is_writable = |drive| {
@@ -335,9 +338,9 @@ impl NewBlob<'_> {
                     status.fault.is_none() && status.fits(shard_bytes) && allowed(drive, status)
                 })
             };
-            let (profile, drives) = self
-                .layout
-                .place(self.partition, self.wanted, is_writable)?;
+            let (profile, drives) =
+                self.layout
+                    .place(self.partition, self.target_profile, is_writable)?;
             if profile.k >= k {
                 return Some((profile, drives));
             }
@@ -348,33 +351,33 @@ impl NewBlob<'_> {
 
     /// Places the blob without skipped nodes and corrupting drives, and if possible also without
     /// nodes on probation and slow drives.
-    fn on_sound_drives(&self) -> Placed {
+    fn place_on_healthy_drives(&self) -> Placed {
         let links = &self.cluster.0.links;
         let is_up = |drive: DriveId, status: DriveStatus| {
             !status.is_corrupting && !links.is_skipped(drive.node())
         };
         // A small blob is written in one message, so a link that flaps hardly ever breaks under it.
         let is_streamed = self.size.is_none_or(|size| size > SMALL_BLOB_BYTES as u64);
-        let failed = self.cluster.0.local.node_drives().recent_errors.drives();
+        let recently_failed = self.cluster.0.local.node_drives().recent_errors.drives();
         let is_doubtful =
-            |drive, status: DriveStatus| status.is_limping() || failed.contains(&drive);
-        let saw_limping = Cell::new(false);
+            |drive, status: DriveStatus| status.is_limping() || recently_failed.contains(&drive);
+        let saw_doubtful = Cell::new(false);
         let is_preferred = |drive: DriveId, status: DriveStatus| {
-            saw_limping.set(saw_limping.get() || is_doubtful(drive, status));
+            saw_doubtful.set(saw_doubtful.get() || is_doubtful(drive, status));
             is_up(drive, status) && !(is_streamed && links.is_on_probation(drive.node()))
         };
         let Some(placed) = self.place(is_preferred) else {
             return self.place(is_up);
         };
-        if saw_limping.get() && self.few_drives_limp() {
-            let without = self
+        if saw_doubtful.get() && self.are_few_drives_limping() {
+            let alternative = self
                 .place(|drive, status| is_preferred(drive, status) && !is_doubtful(drive, status));
-            if without
+            if alternative
                 .as_ref()
-                .is_some_and(|without| self.is_as_safe(without, &placed))
+                .is_some_and(|alternative| self.is_as_safe(alternative, &placed))
             {
                 crate::reach!("written-round-a-slow-drive");
-                return without;
+                return alternative;
             }
         }
         Some(placed)
@@ -384,7 +387,7 @@ impl NewBlob<'_> {
     fn is_as_safe(
         &self,
         (profile, drives): &(Profile, DriveIds),
-        other: &(Profile, DriveIds),
+        (other_profile, other_drives): &(Profile, DriveIds),
     ) -> bool {
         let is_active = |id: &DriveId| {
             self.layout
@@ -394,10 +397,10 @@ impl NewBlob<'_> {
         drives.iter().all(is_active)
             && self
                 .layout
-                .is_as_safe((*profile, drives), (other.0, &other.1))
+                .is_as_safe((*profile, drives), (*other_profile, other_drives))
     }
 
-    fn few_drives_limp(&self) -> bool {
+    fn are_few_drives_limping(&self) -> bool {
         let drives = self.layout.drives();
         let statuses = drives
             .iter()
@@ -406,7 +409,7 @@ impl NewBlob<'_> {
     }
 
     /// Places the blob on skipped nodes, and failing that on corrupting drives too.
-    fn as_last_resort(&self) -> Placed {
+    fn place_as_last_resort(&self) -> Placed {
         let placed = readmit_until_placed(self.cluster.0.links.skipped(), |avoided| {
             self.place(|drive, status| {
                 !status.is_corrupting && !avoided.iter().any(|peer| peer.node == drive.node())

@@ -48,20 +48,30 @@ impl From<Drive> for Holder {
     }
 }
 
+/// The order in which reads try shards. Fields are compared from first to last.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ReadRank {
+    pub(crate) is_avoided: bool,
+    latency: Duration,
+}
+
 impl Holder {
     /// Returns a sort key for reads, lowest first: this node, peers by latency, then shards that are damaged or whose
     /// drives are faulty, slow or down.
-    pub(crate) fn read_rank(&self) -> (bool, Duration) {
+    pub(crate) fn read_rank(&self) -> ReadRank {
         let latency = match &self.drive {
             Drive::Local(_) => Duration::ZERO,
             Drive::Remote(drive) => drive.hedge_delay(),
         };
-        (self.is_damaged || self.drive.is_avoided(), latency)
+        ReadRank {
+            is_avoided: self.is_damaged || self.drive.is_avoided(),
+            latency,
+        }
     }
 }
 
 impl Drive {
-    /// Its id.
+    /// The drive's id.
     pub fn id(&self) -> DriveId {
         match self {
             Drive::Local(drive) => drive.id(),
@@ -69,12 +79,12 @@ impl Drive {
         }
     }
 
-    /// Whether it is a drive of this node.
+    /// Whether the drive is on this node.
     pub(crate) fn is_local(&self) -> bool {
         matches!(self, Drive::Local(_))
     }
 
-    /// Whether it is down, faulty, slow, unstable or corrupting.
+    /// Whether the drive is down, faulty, slow, unstable or corrupting.
     pub(crate) fn is_avoided(&self) -> bool {
         match self {
             Drive::Local(drive) => drive.shared().is_avoided(),
@@ -281,7 +291,7 @@ impl ShardReader {
     pub(crate) async fn locate(&self) -> Result<()> {
         match self {
             ShardReader::Local(reader) => reader.locate().await.map(drop),
-            // The first read locates it, which saves a round trip.
+            // The first read locates the shard, which saves a round trip.
             ShardReader::Remote(_) => Ok(()),
         }
     }

@@ -20,7 +20,7 @@ pub struct Durable {
     placement: Placement,
     blob: BlobRef,
     drives: DriveIds,
-    kept: bool,
+    is_kept: bool,
     /// Protects the shards from orphan garbage collection.
     in_flight: Option<InFlightGuard>,
 }
@@ -60,7 +60,7 @@ impl Durable {
             drives: placement.drive_ids(blob.profile),
             placement,
             blob,
-            kept: false,
+            is_kept: false,
             in_flight,
         }
     }
@@ -96,12 +96,12 @@ impl Durable {
 
     /// Disables deletion on drop: from now on a record may reference the blob.
     pub fn keep(&mut self) {
-        self.kept = true;
+        self.is_kept = true;
     }
 
     /// Keeps the blob and leaves it in flight permanently, because the outcome of its commit will never be known.
     pub fn mark_outcome_unknown(mut self) {
-        self.kept = true;
+        self.is_kept = true;
         if let Some(guard) = self.in_flight.take() {
             guard.keep();
         }
@@ -109,7 +109,7 @@ impl Durable {
 
     /// Keeps the blob, and has the drives of this node look for orphans: a record may or may not refer to it.
     pub fn note_possible_orphans(mut self) {
-        self.kept = true;
+        self.is_kept = true;
         for drive in self.placement.used_drives(self.blob.profile) {
             if let Drive::Local(drive) = drive {
                 drive.disk().note_orphans();
@@ -119,14 +119,14 @@ impl Durable {
 
     /// Deletes the blob, even if it was kept: no record references it or ever will.
     pub async fn discard(mut self) {
-        self.kept = true;
+        self.is_kept = true;
         delete(&self.placement, self.blob).await;
     }
 }
 
 impl Drop for Durable {
     fn drop(&mut self) {
-        if !self.kept {
+        if !self.is_kept {
             crate::reach!("stored-blob-dropped");
             let placement = self.placement.clone();
             let blob = self.blob;
@@ -159,7 +159,7 @@ impl Placement {
     /// goes to another drive. If this fails or the caller stops waiting, the blob is deleted again.
     ///
     /// # Errors
-    /// Those of [`super::LocalDrive::store`]; [`Error::Busy`] if too few copies became durable.
+    /// The errors of [`super::LocalDrive::store`]; [`Error::Busy`] if too few copies became durable.
     pub async fn store(self, blob: SmallBlob) -> Result<Durable> {
         let (sender, stored) = oneshot();
         io::spawn(async move {
@@ -202,8 +202,11 @@ impl Durable {
                 .iter()
                 .zip(&*results)
                 .filter(|(_, result)| result.is_ok());
-            let others: DriveIds = stored.map(|(drive, _)| *drive).collect();
-            let Some(drive) = self.placement.substitute(self.blob.partition, &others) else {
+            let other_drives: DriveIds = stored.map(|(drive, _)| *drive).collect();
+            let Some(drive) = self
+                .placement
+                .substitute(self.blob.partition, &other_drives)
+            else {
                 return;
             };
             crate::reach!("copy-written-to-another-drive");
@@ -272,7 +275,7 @@ async fn join_shards(shards: SmallVec<[JoinHandle<Result<()>>; 1]>) -> ShardResu
 /// i.
 fn acknowledge(profile: Profile, drives: &[DriveId], results: ShardResults) -> Result<u64> {
     let mut states: SmallVec<[ShardState; 8]> = SmallVec::new();
-    let mut failed = None;
+    let mut first_error = None;
     for error in results.into_iter().map(Result::err) {
         let durable = error.is_none();
         states.push(if durable {
@@ -280,7 +283,7 @@ fn acknowledge(profile: Profile, drives: &[DriveId], results: ShardResults) -> R
         } else {
             ShardState::Failed
         });
-        failed = failed.or(error);
+        first_error = first_error.or(error);
     }
     match decide(profile, &states) {
         Decision::Acknowledge { missing }
@@ -288,7 +291,7 @@ fn acknowledge(profile: Profile, drives: &[DriveId], results: ShardResults) -> R
         {
             Ok(missing)
         }
-        _ => match failed {
+        _ => match first_error {
             Some(error) => Err(failure_of_shard(error, states.len())),
             None => Err(Error::Busy("too few shards are durable")),
         },

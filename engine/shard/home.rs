@@ -43,9 +43,9 @@ impl HomeInner {
     fn release_leases(&self) {
         while let Some(returned) = self.returns.pop() {
             match returned {
-                Returned::Space(at) => {
+                Returned::Space(reservation) => {
                     crate::reach!("reservation-returned");
-                    self.store.release(at);
+                    self.store.release(reservation);
                 }
                 Returned::Pin(location) => self.store.unpin(&[location]),
             }
@@ -78,7 +78,7 @@ impl Home {
     /// Opens a store.
     ///
     /// # Errors
-    /// Those of [`Store::open`].
+    /// The errors of [`Store::open`].
     pub async fn open(config: Config) -> Result<Home> {
         Ok(Home::new(config.core, Store::open(config).await?))
     }
@@ -209,8 +209,12 @@ impl Home {
     /// Reserves space for an extent of `bytes` framed bytes.
     pub async fn reserve(&self, bytes: u64) -> Result<ReservedSpace> {
         self.release_leases();
-        let at = self.0.store.reserve(bytes).await?;
-        Ok(ReservedSpace::new(self.0.number, at, &self.0.returns))
+        let reservation = self.0.store.reserve(bytes).await?;
+        Ok(ReservedSpace::new(
+            self.0.number,
+            reservation,
+            &self.0.returns,
+        ))
     }
 
     /// Publishes the extents of one shard. They are durable on return.
@@ -245,17 +249,17 @@ impl Home {
     /// [`Error::NotFound`] if none of it is stored.
     pub fn locate(&self, data_id: DataId, shard: u8, hold: Hold) -> Result<LocatedShard> {
         let locations = self.0.store.locate(data_id, shard)?;
-        let held = hold == Hold::All
+        let should_pin = hold == Hold::All
             || locations
                 .iter()
                 .any(|location| location.class == Class::Extent);
-        if held && !self.0.store.pin(&locations) {
+        if should_pin && !self.0.store.pin(&locations) {
             return Err(Error::NotFound);
         }
         Ok(LocatedShard::new(
             self.0.number,
             locations,
-            held.then_some(&self.0.returns),
+            should_pin.then_some(&self.0.returns),
         ))
     }
 

@@ -17,39 +17,42 @@ pub(crate) struct InFlightWrites(Rc<InFlightTable>);
 #[derive(Default)]
 struct InFlightTable {
     /// The number of guards of each blob.
-    held: RefCell<HashMap<DataId, u32, FixedState>>,
-    /// Blobs of this core with a lower sequence number count as in flight, without an entry in `held`.
+    guard_counts: RefCell<HashMap<DataId, u32, FixedState>>,
+    /// Blobs of this core with a lower sequence number count as in flight, without an entry in `guard_counts`.
     watermark: Cell<u64>,
 }
 
 impl InFlightWrites {
     /// Marks a blob as in flight until this guard and any others are dropped.
     pub(crate) fn track(&self, blob: DataId) -> InFlightGuard {
-        *self.0.held.borrow_mut().entry(blob).or_default() += 1;
+        *self.0.guard_counts.borrow_mut().entry(blob).or_default() += 1;
         InFlightGuard {
             writes: Some(self.clone()),
             blob,
         }
     }
 
-    /// Marks a blob, and all that this core created before it, as permanently in flight. Cheaper than tracking each.
+    /// Marks a blob, and all blobs that this core created before it, as permanently in flight.
+    /// Cheaper than tracking each.
     pub(crate) fn raise_watermark(&self, blob: DataId) {
         // Blobs may be stored in a different order than they were created.
         let watermark = &self.0.watermark;
-        watermark.set(watermark.get().max(number(&blob) + 1));
+        watermark.set(watermark.get().max(sequence_number(&blob) + 1));
     }
 
     /// Returns the subset of `blobs` that is in flight. This core must have created them.
     pub(crate) fn filter(&self, mut blobs: Vec<DataId>) -> Vec<DataId> {
-        let held = self.0.held.borrow();
-        blobs.retain(|blob| held.contains_key(blob) || number(blob) < self.0.watermark.get());
+        let guard_counts = self.0.guard_counts.borrow();
+        blobs.retain(|blob| {
+            guard_counts.contains_key(blob) || sequence_number(blob) < self.0.watermark.get()
+        });
         blobs
     }
 }
 
 /// Returns a blob's sequence number within its core and incarnation.
-fn number(blob: &DataId) -> u64 {
-    Origin::of(blob.0).map_or(0, |(_, number)| number)
+fn sequence_number(blob: &DataId) -> u64 {
+    Origin::of(blob.0).map_or(0, |(_, sequence_number)| sequence_number)
 }
 
 /// Marks a blob as in flight until dropped.
@@ -68,7 +71,7 @@ impl InFlightGuard {
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
         let Some(writes) = &self.writes else { return };
-        if let Entry::Occupied(mut guards) = writes.0.held.borrow_mut().entry(self.blob) {
+        if let Entry::Occupied(mut guards) = writes.0.guard_counts.borrow_mut().entry(self.blob) {
             *guards.get_mut() -= 1;
             if *guards.get() == 0 {
                 guards.remove();
@@ -85,11 +88,11 @@ mod tests {
     fn a_blob_is_in_flight_until_released_and_permanently_if_kept() {
         let writes = InFlightWrites::default();
         let [one, two] = [1, 2].map(|first| DataId([first; 16]));
-        let held = writes.track(one);
+        let guard_counts = writes.track(one);
         drop(writes.track(one));
         writes.track(two).keep();
         assert_eq!(writes.filter(vec![two, one]), [two, one]);
-        drop(held);
+        drop(guard_counts);
         assert_eq!(writes.filter(vec![one, two]), [two]);
     }
 

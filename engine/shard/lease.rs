@@ -27,7 +27,7 @@ pub(super) type Returns = Arc<SegQueue<Returned>>;
 /// Space reserved for one extent. Dropping it releases the space, unless the extent has been published.
 #[derive(Debug)]
 pub struct ReservedSpace {
-    /// The number of the store that it lies in.
+    /// The number of the store that contains the space.
     pub store: usize,
     /// The reservation.
     pub at: Reservation,

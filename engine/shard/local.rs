@@ -27,7 +27,7 @@ const TRIAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Clone)]
 pub struct LocalDrive {
     pub(super) bytes: ByteStore,
-    /// Its slot in [`NodeDrives`].
+    /// The drive's slot in [`NodeDrives`].
     pub(super) slot: usize,
 }
 
@@ -80,7 +80,7 @@ impl LocalDrive {
         self.bytes.0.drives.in_slot(self.slot)
     }
 
-    /// All drives of its node.
+    /// All drives of this node.
     pub fn node_drives(&self) -> &NodeDrives {
         &self.bytes.0.drives
     }
@@ -90,12 +90,12 @@ impl LocalDrive {
         self.slot == other.slot
     }
 
-    /// Its id.
+    /// The drive's id.
     pub fn id(&self) -> DriveId {
         self.shared().id
     }
 
-    /// Its directory, free space and health.
+    /// The drive's directory, free space and health.
     pub fn disk(&self) -> &Arc<DiskSpace> {
         &self.shared().disk
     }
@@ -228,7 +228,7 @@ impl LocalDrive {
         Ok(())
     }
 
-    /// Marks shards as referenced. Returns those that the drive lacks, wholly or in part.
+    /// Marks shards as referenced. Returns the shards that the drive lacks, wholly or in part.
     pub async fn mark(
         &self,
         shards: impl IntoIterator<Item = (Partition, DataId)>,
@@ -245,12 +245,12 @@ impl LocalDrive {
 
     /// Returns the shards that are not marked, each with a partition of its store.
     pub async fn unmarked(&self) -> Result<Vec<(Partition, DataId)>> {
-        let mut found = Vec::new();
+        let mut shards = Vec::new();
         for store in self.stores() {
             let data_ids = self.call_for_ids(store, StoreRequest::Unmarked).await?;
-            found.extend(data_ids.into_iter().map(|id| (store, id)));
+            shards.extend(data_ids.into_iter().map(|id| (store, id)));
         }
-        Ok(found)
+        Ok(shards)
     }
 
     /// Deletes shards that no record references or ever will, and counts them.
@@ -356,7 +356,7 @@ impl LocalDrive {
     }
 }
 
-/// A reply of a different kind than the request.
+/// Returns the error for a reply whose kind does not match the request.
 fn unexpected<T>(reply: &StoreReply) -> Result<T> {
     debug_assert!(false, "unexpected {reply:?}");
     Err(Error::Invalid(

@@ -80,9 +80,9 @@ use crate::transport::mesh::{self, Depths, Mesh, MeshInit, Replier};
 pub struct BlobRef {
     /// The blob.
     pub data_id: DataId,
-    /// Its partition, which determines the home core.
+    /// The blob's partition, which determines the home core.
     pub partition: Partition,
-    /// Its numbers of data and parity shards.
+    /// The blob's numbers of data and parity shards.
     pub profile: Profile,
     /// Erasure codec; 0 if there is none.
     pub codec: u8,
@@ -145,19 +145,20 @@ impl BlobRef {
 pub struct ShardAddress {
     /// The drive; [`DriveId::NONE`] if the shard was never written.
     pub drive: DriveId,
-    /// The id under which the drive stores it: the blob's data id, or a new id if the shard was moved or rebuilt. The
-    /// checksums of its blocks always cover the blob's data id.
+    /// The id under which the drive stores the shard: the blob's data id, or a new id if the shard
+    /// was moved or rebuilt. The checksums of its blocks always cover the blob's data id.
     pub stored_as: DataId,
-    /// Whether the drive has reported it as missing or corrupt. Some of its blocks may still be readable.
+    /// Whether the drive has reported the shard as missing or corrupt. Some of its blocks may still
+    /// be readable.
     pub is_damaged: bool,
 }
 
 /// A small blob that is framed but not yet stored: it travels with the command that commits it.
 #[derive(Clone, Debug)]
 pub struct SmallBlob {
-    /// The header of its record.
+    /// The header of the blob's record.
     pub header: BlobHeader,
-    /// Its framed blocks.
+    /// The blob's framed blocks.
     pub framed: Buf,
 }
 
@@ -181,9 +182,9 @@ impl SmallBlob {
 /// An extent that is written, ready to be synced and published.
 #[derive(Debug)]
 pub struct WrittenExtent {
-    /// The space that it was written to.
+    /// The space that the extent was written to.
     pub space: ReservedSpace,
-    /// The header of its record.
+    /// The header of the extent's publish record.
     pub header: BlobHeader,
     /// Framed bytes.
     pub length: u32,
@@ -218,7 +219,7 @@ pub enum StoreRequest {
     DeleteOrphans(Vec<DataId>),
     /// Removes all marks.
     Unmark,
-    /// Marks shards as referenced, and finds those that the store lacks.
+    /// Marks shards as referenced, and finds the shards that the store lacks.
     Mark(Vec<DataId>),
     /// Finds the shards that are not marked.
     Unmarked,
@@ -272,7 +273,7 @@ pub enum MeshRequest {
 pub enum MeshResponse {
     /// The result of the operation.
     Bytes(Result<StoreReply>),
-    /// The answer.
+    /// The yes or no that answers a [`SlotRequest`].
     Slot(bool),
     /// The blobs that are in flight.
     InFlight(Vec<DataId>),
@@ -299,8 +300,11 @@ pub struct ByteStoreInit {
 
 /// Creates the endpoints of a node's mesh, one per core.
 pub fn mesh_inits(cores: usize) -> Vec<ByteStoreInit> {
-    let (least, most) = PEER_OPERATIONS_PER_PAIR;
-    let meshes = mesh::mesh(cores, (PEER_OPERATIONS / cores.max(1)).clamp(least, most));
+    let (min_capacity, max_capacity) = PEER_OPERATIONS_PER_PAIR;
+    let meshes = mesh::mesh(
+        cores,
+        (PEER_OPERATIONS / cores.max(1)).clamp(min_capacity, max_capacity),
+    );
     meshes
         .into_iter()
         .map(|mesh| ByteStoreInit {
@@ -370,7 +374,7 @@ impl ByteStore {
     /// Opens this core's stores on all drives, and starts its mesh endpoint. `configure` adjusts each store's defaults.
     ///
     /// # Errors
-    /// Those of [`Home::open`] for the data directory. Any other drive that fails is marked as missing.
+    /// The errors of [`Home::open`] for the data directory. Any other drive that fails is marked as missing.
     pub async fn open(
         init: ByteStoreInit,
         drives: Arc<NodeDrives>,
@@ -417,14 +421,14 @@ impl ByteStore {
 
     /// Registers the handler for requests of type `Q` from other cores. Earlier requests get no response. The handler
     /// must not own this store, which would form a reference cycle.
-    pub fn set_handler<Q: Any>(&self, response: impl Fn(Q, Responder) + 'static) {
+    pub fn set_handler<Q: Any>(&self, handle: impl Fn(Q, Responder) + 'static) {
         let handler: RequestHandler = Box::new(move |request, responder| {
             if let Ok(request) = request.downcast() {
-                response(*request, responder);
+                handle(*request, responder);
             }
         });
-        let first = self.0.handler.set(handler).is_ok();
-        debug_assert!(first, "the handler is already set");
+        let is_first = self.0.handler.set(handler).is_ok();
+        debug_assert!(is_first, "the handler is already set");
     }
 
     /// Sends a higher layer's request to another core. Requests wait only behind others in the same `lane`.
@@ -513,7 +517,7 @@ impl ByteStore {
                 .unwrap_or_default();
             let is_mine = self.0.incarnation.get() == Some(origin.incarnation);
             match by_core.get_mut(usize::from(origin.core)) {
-                Some(of_core) if is_mine => of_core.push(blob),
+                Some(core_blobs) if is_mine => core_blobs.push(blob),
                 _ => return Err(Error::Busy("another incarnation created the blob")),
             }
         }
@@ -523,7 +527,7 @@ impl ByteStore {
             }
             let request = MeshRequest::InFlight(blobs);
             match self.0.mesh.call(core, Lane::Read, request).await {
-                Ok(MeshResponse::InFlight(found)) => in_flight.extend(found),
+                Ok(MeshResponse::InFlight(core_blobs)) => in_flight.extend(core_blobs),
                 _ => return Err(Error::Closed),
             }
         }

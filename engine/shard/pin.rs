@@ -26,7 +26,7 @@ const PIN_TIMEOUT: Duration = Duration::from_millis(250);
 pub(super) struct ShardName {
     pub(super) drive: DriveId,
     pub(super) partition: Partition,
-    /// The id under which the drive stores it.
+    /// The id under which the drive stores the shard.
     pub(super) data_id: DataId,
     pub(super) shard: u8,
 }
@@ -73,7 +73,7 @@ impl ByteStore {
     /// Locates a shard, even if it is deleted but still pinned.
     ///
     /// # Errors
-    /// Those of [`super::LocalDrive::locate`].
+    /// The errors of [`super::LocalDrive::locate`].
     pub(super) async fn locate_pinned(
         &self,
         name: ShardName,
@@ -91,10 +91,11 @@ impl ByteStore {
         Ok(Rc::new(located))
     }
 
-    /// Pins those of the named shards of one drive that it has.
+    /// Pins the named shards of one drive, and skips any that the drive does not have.
     ///
     /// # Errors
-    /// [`Error::NotFound`] if it has none of them; those of [`super::LocalDrive::locate`].
+    /// [`Error::NotFound`] if the drive has none of the shards; the errors of
+    /// [`super::LocalDrive::locate`].
     pub(super) async fn pin(&self, names: Vec<ShardName>) -> Result<LocalPins> {
         let mut pins = LocalPins {
             bytes: self.clone(),
@@ -105,10 +106,10 @@ impl ByteStore {
                 Err(Error::NotFound) => continue,
                 located => located?,
             };
-            let mut all = self.0.pins.0.borrow_mut();
+            let mut table = self.0.pins.0.borrow_mut();
             // This replaces a pin from before the drive was opened again.
-            let count = all.get(&name).map_or(0, |(_, count)| *count);
-            all.insert(name, (located, count + 1));
+            let count = table.get(&name).map_or(0, |(_, count)| *count);
+            table.insert(name, (located, count + 1));
             pins.names.push(name);
         }
         if pins.names.is_empty() {
@@ -129,8 +130,12 @@ enum DrivePins {
     Remote { _channel: Channel },
 }
 
-/// Pins shards on one drive, and adds the pins to `all` if the download still runs.
-async fn pin_on_drive(drive: Drive, names: Vec<ShardName>, all: Weak<RefCell<Vec<DrivePins>>>) {
+/// Pins shards on one drive, and adds the pins to `download_pins` if the download still runs.
+async fn pin_on_drive(
+    drive: Drive,
+    names: Vec<ShardName>,
+    download_pins: Weak<RefCell<Vec<DrivePins>>>,
+) {
     let pinned = match &drive {
         Drive::Local(drive) => drive
             .bytes
@@ -144,8 +149,8 @@ async fn pin_on_drive(drive: Drive, names: Vec<ShardName>, all: Weak<RefCell<Vec
     };
     match pinned {
         Ok(pinned) => {
-            if let Some(all) = all.upgrade() {
-                all.borrow_mut().push(pinned);
+            if let Some(download_pins) = download_pins.upgrade() {
+                download_pins.borrow_mut().push(pinned);
             }
         }
         Err(error) => {

@@ -14,7 +14,7 @@ use crate::placement::{DriveId, DriveIds, Partition, Profile};
 #[derive(Clone)]
 pub struct Placement {
     profile: Profile,
-    /// One for each shard, in order.
+    /// The drive of each shard, in order.
     drives: SmallVec<[Drive; 1]>,
     in_flight: InFlightWrites,
     /// Whether the drive is the only one of the cluster.
@@ -82,7 +82,7 @@ impl Placement {
     /// Returns the placement of a blob that has turned out to be small. The first drives of a wider placement may be spread badly.
     ///
     /// # Errors
-    /// Those of [`ClusterView::place`].
+    /// The errors of [`ClusterView::place`].
     pub(crate) fn for_small(self, partition: Partition, size: u64) -> Result<Placement> {
         match &self.alternatives {
             Some(alternatives) if self.profile.k > 1 => {
@@ -109,7 +109,8 @@ impl Placement {
         self.alternatives.is_some()
     }
 
-    /// Chooses a drive that was not tried yet, for a copy beside those on the drives `others`.
+    /// Chooses a drive that was not tried yet, for one more copy. The existing copies are on the
+    /// drives `others`.
     pub(super) fn substitute(&self, partition: Partition, others: &[DriveId]) -> Option<Drive> {
         let alternatives = self.alternatives.as_ref()?;
         let tried: DriveIds = self

@@ -35,21 +35,24 @@ pub(super) async fn read_located(
         .filter(|(location, offset)| offset + len <= location.length.into())
         .ok_or(Corrupt::Field("length of an extent"))?;
     let start = location.offset + offset;
-    let from = align_down(start);
+    let aligned_start = align_down(start);
     let read = pin!(async {
         let file = drive
             .files()
             .get(located.store, location.class, location.segment)
             .await?;
-        let read = file.read_at(from, (align_up(start + len) - from) as usize);
+        let read = file.read_at(
+            aligned_start,
+            (align_up(start + len) - aligned_start) as usize,
+        );
         let read = drive.disk().track(IoSource::Reads, read).await;
         read.map_err(|error| Error::io("read a blob", &error))
     });
     let buf = drive.wait_for_read(read).await.flatten()?;
-    if (buf.len() as u64) < start + len - from {
+    if (buf.len() as u64) < start + len - aligned_start {
         return Err(Corrupt::Short.into());
     }
-    Ok((buf, (start - from) as usize))
+    Ok((buf, (start - aligned_start) as usize))
 }
 
 /// Reads one shard from this node. A clone shares the located shard.
@@ -86,8 +89,8 @@ impl LocalReader {
     /// # Errors
     /// [`Error::NotFound`] if none of it is stored.
     pub(crate) async fn locate(&self) -> Result<Rc<LocatedShard>> {
-        let known = self.located.borrow().clone();
-        match known {
+        let cached = self.located.borrow().clone();
+        match cached {
             Some(located) => Ok(located),
             None => self.locate_again(self.hold).await,
         }
@@ -139,12 +142,12 @@ impl LocalReader {
     /// Whether to retry, at a new location, a read that failed with `error` or returned corrupt bytes. The record of a
     /// small blob may have been moved and its segment reused, even several times while the reader waited for a client.
     pub(crate) fn should_retry(&self, error: &Error) -> bool {
-        let gone = match error {
+        let may_have_moved = match error {
             Error::Corrupt(_) | Error::NotFound => true,
             Error::Io { kind, .. } => *kind == std::io::ErrorKind::NotFound,
             _ => false,
         };
-        if !gone || self.shard.blob.size > SMALL_BLOB_BYTES as u64 {
+        if !may_have_moved || self.shard.blob.size > SMALL_BLOB_BYTES as u64 {
             return false;
         }
         let Some(stale) = self.located.take() else {
@@ -158,8 +161,8 @@ impl LocalReader {
         crate::reach!("record-located-again");
         // The file may be a different one by now, or removed and kept alive by the handle.
         let files = self.drive.files();
-        for at in &stale.locations {
-            files.forget(stale.store, at.class, at.segment);
+        for stale_location in &stale.locations {
+            files.forget(stale.store, stale_location.class, stale_location.segment);
         }
         self.not_found_at.set(location);
         true

@@ -337,7 +337,7 @@ fn drive_of(bytes: &ByteStore, drive: u32) -> Result<LocalDrive> {
 }
 
 /// Runs the operation that stores a peer's shard, and tracks the shard until a command names it.
-async fn arrive(
+async fn track_arrival(
     drive: &LocalDrive,
     header: BlobHeader,
     store: impl Future<Output = Result<()>>,
@@ -433,9 +433,9 @@ async fn read(bytes: &ByteStore, request: ReadBlocks) -> Result<Buf> {
         .checked_mul(BLOCK_BYTES as u64)
         .ok_or(MALFORMED)?;
     let drive = drive_of(bytes, name.drive.0)?;
-    let (mut blocks, from) = read_located(&drive, &located, offset, len).await?;
+    let (mut blocks, start_in_buffer) = read_located(&drive, &located, offset, len).await?;
     // The record of a small blob may begin anywhere in a page.
-    blocks.copy_within(from..from + len, 0);
+    blocks.copy_within(start_in_buffer..start_in_buffer + len, 0);
     blocks.set_len(len);
     Ok(blocks)
 }
@@ -456,7 +456,7 @@ async fn store(drive: &LocalDrive, header: BlobHeader, framed: Buf) -> Result<()
         drive.call(header.partition, request).await?;
         Ok(())
     };
-    arrive(drive, header, store).await
+    track_arrival(drive, header, store).await
 }
 
 /// Writes a shard. If the other node drops the channel before the shard is complete, the shard is discarded.
@@ -510,7 +510,7 @@ async fn write(bytes: &ByteStore, channel: &mut Channel, write: Write) -> Result
                 return Err(ALREADY_STORED);
             }
             writer.flush().await?;
-            return arrive(&drive, header, writer.finish(header)).await;
+            return track_arrival(&drive, header, writer.finish(header)).await;
         } else {
             return Err(MALFORMED);
         }

@@ -41,11 +41,11 @@ enum Stage {
 /// A request that each core gets about the drive in one slot. The response is a yes or no.
 #[derive(Clone, Copy, Debug)]
 pub enum SlotRequest {
-    /// Opens its stores.
+    /// Opens the drive's stores.
     Open(Sizes),
-    /// Asks whether no reader pins a shard of it.
+    /// Asks whether no reader pins a shard of the drive.
     IsUnpinned,
-    /// Begins to close its stores, and asks whether that is complete.
+    /// Begins to close the drive's stores, and asks whether that is complete.
     Close,
 }
 
@@ -64,22 +64,23 @@ impl Slots {
     /// missing.
     ///
     /// # Errors
-    /// Those of [`Home::open`], for the data directory only.
+    /// The errors of [`Home::open`], for the data directory only.
     pub(super) async fn open(
         drives: Arc<NodeDrives>,
         core: usize,
         configure: impl Fn(Config) -> Config,
     ) -> Result<Slots> {
-        let (count, initial) = drives.slot_counts();
+        let slot_count = drives.slot_count();
+        let initial_slots = drives.initial_slot_count();
         let slots = Slots {
             drives,
             core,
-            states: (0..count).map(|_| OnceCell::new()).collect(),
+            states: (0..slot_count).map(|_| OnceCell::new()).collect(),
         };
-        let all: Vec<Opening> = (0..initial)
+        let openings: Vec<Opening> = (0..initial_slots)
             .map(|slot| slots.begin_opening(slot, &configure))
             .collect();
-        for (slot, opening) in all.into_iter().enumerate() {
+        for (slot, opening) in openings.into_iter().enumerate() {
             slots.finish_opening(slot, opening).await?;
         }
         Ok(slots)
@@ -226,14 +227,14 @@ impl LocalDrive {
     /// must be open on all cores before it gets any other request.
     async fn open_on(self, core: usize, sizes: Sizes) -> Result<bool> {
         loop {
-            match self.ask(core, SlotRequest::Open(sizes)).await {
+            match self.ask_core(core, SlotRequest::Open(sizes)).await {
                 Err(Error::Busy(_)) => continue,
                 result => return result,
             }
         }
     }
 
-    async fn ask(&self, core: usize, request: SlotRequest) -> Result<bool> {
+    async fn ask_core(&self, core: usize, request: SlotRequest) -> Result<bool> {
         let request = MeshRequest::Slot(self.slot, request);
         match self.bytes.0.mesh.call(core, Lane::Write, request).await? {
             MeshResponse::Slot(answer) => Ok(answer),
@@ -241,12 +242,12 @@ impl LocalDrive {
         }
     }
 
-    async fn ask_all(&self, request: SlotRequest) -> Result<bool> {
-        let mut all = true;
+    async fn ask_all_cores(&self, request: SlotRequest) -> Result<bool> {
+        let mut all_agree = true;
         for core in 0..self.bytes.cores() {
-            all &= self.ask(core, request).await?;
+            all_agree &= self.ask_core(core, request).await?;
         }
-        Ok(all)
+        Ok(all_agree)
     }
 
     /// Whether no download pins a shard of the drive.
@@ -254,7 +255,7 @@ impl LocalDrive {
     /// # Errors
     /// A core is overloaded or stopping.
     pub async fn is_unpinned(&self) -> Result<bool> {
-        self.ask_all(SlotRequest::IsUnpinned).await
+        self.ask_all_cores(SlotRequest::IsUnpinned).await
     }
 
     /// Makes the drive refuse all operations, and begins to close its files. Returns whether that
@@ -264,7 +265,7 @@ impl LocalDrive {
     /// A core is overloaded or stopping.
     pub async fn close(&self) -> Result<bool> {
         self.shared().set_closed();
-        let is_closed = self.ask_all(SlotRequest::Close).await?;
+        let is_closed = self.ask_all_cores(SlotRequest::Close).await?;
         if is_closed && !Arc::ptr_eq(self.disk(), &self.node_drives().system) {
             self.disk().stop_monitor();
             return Ok(!self.disk().is_probing());

@@ -85,13 +85,13 @@ impl LocalWriter {
     /// Waits until another write may be started.
     pub(crate) async fn make_room(&mut self) -> Result<()> {
         while self.writes.len() >= WRITES_IN_FLIGHT {
-            self.wait_for_one().await?;
+            self.wait_for_oldest_write().await?;
         }
         Ok(())
     }
 
     /// Waits for the oldest write in flight. Returns its blocks if they are still to be hashed.
-    async fn wait_for_one(&mut self) -> Result<Option<Blocks>> {
+    async fn wait_for_oldest_write(&mut self) -> Result<Option<Blocks>> {
         let Some(write) = self.writes.pop_front() else {
             return Ok(None);
         };
@@ -103,18 +103,22 @@ impl LocalWriter {
     pub(crate) async fn flush(&mut self) -> Result<Option<Blocks>> {
         let mut last = None;
         while !self.writes.is_empty() {
-            last = self.wait_for_one().await?;
+            last = self.wait_for_oldest_write().await?;
         }
         Ok(last)
     }
 
     /// Returns the maximum number of blocks in the next write.
     pub(crate) fn room(&self) -> usize {
-        let left = self
+        let blocks_left = self
             .extents
             .last()
             .map_or(0, |extent| extent.space.bytes().div_ceil(BLOCK_BYTES));
-        if left == 0 { PIECE_BLOCKS } else { left }
+        if blocks_left == 0 {
+            PIECE_BLOCKS
+        } else {
+            blocks_left
+        }
     }
 
     /// Opens an extent unless the last one has room.
@@ -129,26 +133,30 @@ impl LocalWriter {
         if self.extents.len() == MAX_EXTENTS {
             return Err(Error::Invalid("the shard has too many extents"));
         }
-        let left = match self.total {
+        let bytes_left = match self.total {
             Some(total) if total <= self.framed => return Err(EXCEEDS_DECLARED),
             Some(total) => total - self.framed,
             None => extent_bytes,
         };
-        let length = left.min(extent_bytes);
+        let length = bytes_left.min(extent_bytes);
         let space = holder.reserve_space(length as usize, self.drive.disk_share())?;
         let open = async {
-            let place = self.drive.reserve(self.partition, length).await?;
+            let reserved_space = self.drive.reserve(self.partition, length).await?;
             let file = self
                 .drive
                 .files()
-                .get(place.store, Class::Extent, place.at.segment)
+                .get(
+                    reserved_space.store,
+                    Class::Extent,
+                    reserved_space.at.segment,
+                )
                 .await?;
-            Ok::<_, Error>((place, file))
+            Ok::<_, Error>((reserved_space, file))
         };
-        let (place, file) = self.drive.wait_for_write(pin!(open)).await.flatten()?;
+        let (reserved_space, file) = self.drive.wait_for_write(pin!(open)).await.flatten()?;
         self.extents.push(Extent {
             space,
-            lease: Rc::new(place),
+            lease: Rc::new(reserved_space),
             file,
             framed: 0,
         });
@@ -182,14 +190,14 @@ impl LocalWriter {
             .last()
             .unwrap_or_else(|| unreachable!("opened above"));
         let file = extent.file.clone();
-        let place = extent.lease.clone();
-        let position = place.at.offset + extent.framed + from as u64;
+        let reserved_space = extent.lease.clone();
+        let position = reserved_space.at.offset + extent.framed + from as u64;
         let disk = self.drive.disk().clone();
         let write = io::spawn(async move {
             let result = disk
                 .track(IoSource::Segments, file.write_at(pages, position))
                 .await;
-            drop((place, slot));
+            drop((reserved_space, slot));
             result
         });
         let written = self.drive.wait_for_task(write).await?;
@@ -259,8 +267,8 @@ impl LocalWriter {
             return Err(EXCEEDS_DECLARED);
         }
         let file = extent.file.clone();
-        let place = extent.lease.clone();
-        let position = place.at.offset + extent.framed;
+        let reserved_space = extent.lease.clone();
+        let position = reserved_space.at.offset + extent.framed;
         extent.framed += len as u64;
         extent
             .space
@@ -278,8 +286,11 @@ impl LocalWriter {
                         write.await
                     }
                 };
-            crate::reach!("abandoned-extent-written", Rc::strong_count(&place) == 1);
-            drop((place, slot));
+            crate::reach!(
+                "abandoned-extent-written",
+                Rc::strong_count(&reserved_space) == 1
+            );
+            drop((reserved_space, slot));
             let buf = result?;
             Ok((!unhashed.is_empty()).then_some(Blocks {
                 buf,
@@ -321,10 +332,10 @@ impl LocalWriter {
                 payload_bytes: payload,
                 ..blob
             };
-            let place =
+            let reserved_space =
                 Rc::try_unwrap(extent.lease).map_err(|_| Error::Busy("a write is in flight"))?;
             written.push(WrittenExtent {
-                space: place,
+                space: reserved_space,
                 header,
                 length: extent.framed as u32,
             });

@@ -40,11 +40,11 @@ pub(crate) const HEDGE_DELAY_MAX: Duration = Duration::from_secs(1);
 /// The status of another node, as seen by this core's links.
 #[derive(Clone, Copy, Debug)]
 pub struct Peer {
-    /// Its number.
+    /// The node's number.
     pub node: u16,
-    /// Whether a link to it works.
+    /// Whether a link to the node works.
     pub is_reachable: bool,
-    /// The disk fault that it reports.
+    /// The disk fault that the node reports.
     pub disk_fault: Option<DiskFault>,
     /// How long the last answered ping took.
     pub round_trip: Option<Duration>,
@@ -55,7 +55,7 @@ pub struct Peer {
 /// A node that is skipped because its links have failed.
 #[derive(Clone, Copy, Debug)]
 pub struct SkippedPeer {
-    /// Its number.
+    /// The node's number.
     pub node: u16,
     /// The time of the latest failure.
     pub failed_at: Instant,
@@ -78,8 +78,8 @@ impl Drop for TimedRead {
 
 /// Updates an estimate of the 95th percentile of read latency with one sample. The estimate rises by 19% (0.95 / 5) or
 /// falls by 1% (0.05 / 5), so it converges where one read in twenty takes longer.
-fn update_p95(estimate: Duration, took: Duration) -> Duration {
-    let changed = if took > estimate {
+fn update_p95(estimate: Duration, latency: Duration) -> Duration {
+    let changed = if latency > estimate {
         estimate.mul_f64(1.19)
     } else {
         estimate.mul_f64(0.99)
@@ -92,7 +92,8 @@ struct LinksInner {
     serve: Rc<Serve>,
     /// The drives whose status the links report.
     drives: OnceCell<Arc<NodeDrives>>,
-    /// Creates a request of the given size that tests a link. Only links that have one are probed.
+    /// Creates a request of the given size that tests a link. Links are not probed until this is
+    /// set.
     probe: OnceCell<fn(usize) -> Message>,
     health: PeerHealthTable,
     nodes: RefCell<BTreeMap<u16, Rc<PeerLinks>>>,
@@ -104,7 +105,7 @@ struct PeerLinks {
     /// Usually one link. If both ends dial at the same time, each may use a different one.
     links: RefCell<Vec<Link>>,
     /// The traffic of links that have broken.
-    earlier: Cell<Traffic>,
+    past_traffic: Cell<Traffic>,
     /// The time after which a read is hedged.
     hedge_delay: Cell<Duration>,
     health: Arc<PeerHealth>,
@@ -117,9 +118,9 @@ impl PeerLinks {
         links.retain(|link| {
             if link.is_broken() {
                 crate::reach!("link-broken");
-                let mut earlier = self.earlier.get();
-                earlier += link.traffic();
-                self.earlier.set(earlier);
+                let mut past_traffic = self.past_traffic.get();
+                past_traffic += link.traffic();
+                self.past_traffic.set(past_traffic);
                 if link.has_failed() {
                     self.health.record_failure(LinkFault::Unstable);
                 }
@@ -131,7 +132,7 @@ impl PeerLinks {
 
     fn describe(&self, node: u16) -> Peer {
         let link = self.link();
-        let mut traffic = self.earlier.get();
+        let mut traffic = self.past_traffic.get();
         for link in self.links.borrow().iter() {
             traffic += link.traffic();
         }
@@ -175,7 +176,7 @@ impl Links {
 
     fn peer_entry(&self, node: u16) -> Rc<PeerLinks> {
         let mut nodes = self.0.nodes.borrow_mut();
-        let known = nodes.entry(node).or_insert_with(|| {
+        let entry = nodes.entry(node).or_insert_with(|| {
             let peer = Rc::new(PeerLinks {
                 health: self.0.health.of(node),
                 ..PeerLinks::default()
@@ -187,7 +188,7 @@ impl Links {
             ));
             peer
         });
-        known.clone()
+        entry.clone()
     }
 
     /// Sets the address of a node, and keeps a link to it from now on.
@@ -405,34 +406,38 @@ async fn probe(link: Link, request: Message, health: Arc<PeerHealth>) {
 
 /// Dials a node whenever no link to it works, for as long as it is not forgotten.
 async fn keep_linked(links: Weak<LinksInner>, node: u16, peer: Weak<PeerLinks>) {
-    let mut dialled: Option<Instant> = None;
+    let mut last_dialled: Option<Instant> = None;
     loop {
-        let Some(known) = peer.upgrade() else { return };
-        if let Some(link) = known.link() {
+        let Some(peer_links) = peer.upgrade() else {
+            return;
+        };
+        if let Some(link) = peer_links.link() {
             if let Some(links) = links.upgrade() {
-                Links(links).check(&link, &known.health);
+                Links(links).check(&link, &peer_links.health);
             }
-            drop(known);
+            drop(peer_links);
             // Whether the link has broken or not, the next round looks at it again.
             timeout(CHECK_INTERVAL, link.broken()).await.ok();
             continue;
         }
-        let address = known.address.borrow().clone();
+        let address = peer_links.address.borrow().clone();
         if address.is_empty() {
-            known.changed.wait().await;
+            peer_links.changed.wait().await;
             continue;
         }
-        let pause = dialled.map_or(Duration::ZERO, |at| DIAL_PAUSE.saturating_sub(at.elapsed()));
+        let pause = last_dialled.map_or(Duration::ZERO, |time| {
+            DIAL_PAUSE.saturating_sub(time.elapsed())
+        });
         if !pause.is_zero() {
-            drop(known);
+            drop(peer_links);
             sleep(pause).await;
             continue;
         }
-        dialled = Some(now());
+        last_dialled = Some(now());
         let Some(dialling) = links.upgrade().map(|links| (links.dial)(node, address)) else {
             return;
         };
-        drop(known);
+        drop(peer_links);
         if let (Ok(connection), Some(links)) = (dialling.await, links.upgrade())
             && peer.strong_count() > 0
         {

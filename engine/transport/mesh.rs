@@ -76,19 +76,19 @@ pub fn mesh<Q: Send + 'static, R: Send + 'static>(
 }
 
 /// A request that waits for its reply.
-struct Open<R> {
+struct OpenRequest<R> {
     caller: OneshotSender<Option<R>>,
     _permit: Permit,
 }
 
 /// The open requests of a core by slot.
 struct OpenTable<R> {
-    slots: Vec<Option<Open<R>>>,
+    slots: Vec<Option<OpenRequest<R>>>,
     free: Vec<u32>,
 }
 
 impl<R> OpenTable<R> {
-    fn insert(&mut self, open: Open<R>) -> u32 {
+    fn insert(&mut self, open: OpenRequest<R>) -> u32 {
         if let Some(slot) = self.free.pop() {
             self.slots[slot as usize] = Some(open);
             return slot;
@@ -97,7 +97,7 @@ impl<R> OpenTable<R> {
         self.slots.len() as u32 - 1
     }
 
-    fn remove(&mut self, slot: u32) -> Open<R> {
+    fn remove(&mut self, slot: u32) -> OpenRequest<R> {
         self.free.push(slot);
         self.slots[slot as usize]
             .take()
@@ -188,11 +188,11 @@ async fn serve_calls<Q: Send, R: Send>(
     }) = calls.recv().await
     {
         waiting.set(calls.depth());
-        let to = To::Core {
+        let target = ReplyTarget::Core {
             replies: replies_to[from].clone(),
             slot,
         };
-        handler(request, Replier(Some(to)));
+        handler(request, Replier(Some(target)));
         io::yield_if_needed().await;
     }
 }
@@ -205,7 +205,7 @@ async fn take_replies<R: Send>(mut replies: Receiver<Reply<R>>, open: Rc<RefCell
     }
 }
 
-enum To<R> {
+enum ReplyTarget<R> {
     Caller(OneshotSender<Option<R>>),
     Core {
         replies: Sender<Reply<R>>,
@@ -214,7 +214,7 @@ enum To<R> {
 }
 
 /// Sends the reply to one request. If it is dropped without replying, the caller gets [`Error::Closed`].
-pub struct Replier<R>(Option<To<R>>);
+pub struct Replier<R>(Option<ReplyTarget<R>>);
 
 impl<R> Replier<R> {
     /// Replies. A caller that has stopped waiting is not an error.
@@ -224,8 +224,8 @@ impl<R> Replier<R> {
 
     fn deliver(&mut self, reply: Option<R>) {
         match self.0.take() {
-            Some(To::Caller(caller)) => caller.send(reply),
-            Some(To::Core { replies, slot }) => {
+            Some(ReplyTarget::Caller(caller)) => caller.send(reply),
+            Some(ReplyTarget::Core { replies, slot }) => {
                 // There is room for the reply to every open request; the calling core may have stopped, though.
                 let _ = replies.try_send(Reply { slot, reply });
             }
@@ -273,14 +273,14 @@ impl<Q: Send + 'static, R: Send + 'static> Mesh<Q, R> {
     ) -> Result<()> {
         let shared = &self.0;
         if core == shared.core {
-            (shared.handler)(request, Replier(Some(To::Caller(caller))));
+            (shared.handler)(request, Replier(Some(ReplyTarget::Caller(caller))));
             return Ok(());
         }
         let permit = shared.permits[core][lane as usize]
             .acquire_within(1, QUEUE_TIMEOUT)
             .await;
         let permit = permit.ok_or(Error::Busy("another core has too many requests"))?;
-        let slot = shared.open.borrow_mut().insert(Open {
+        let slot = shared.open.borrow_mut().insert(OpenRequest {
             caller,
             _permit: permit,
         });

@@ -17,7 +17,7 @@ pub enum LinkFault {
     /// Connections break or time out, although new ones can be opened.
     #[default]
     Unstable,
-    /// Messages wait much longer than those to other peers.
+    /// Messages wait much longer than messages to other peers.
     Slow,
 }
 
@@ -43,7 +43,7 @@ pub struct PeerHealth {
     /// Copies of the breaker's state, so that requests take no lock.
     is_open: AtomicBool,
     is_half_open: AtomicBool,
-    /// In nanoseconds; 0 if there is none.
+    /// The end of the probation in nanoseconds; 0 if there is none.
     probation_end: AtomicU64,
     record: Mutex<Record>,
 }
@@ -52,7 +52,8 @@ pub struct PeerHealth {
 struct Record {
     breaker: CircuitBreaker,
     last_fault: LinkFault,
-    /// The time of the latest failure. Unlike the breaker, it also notes those that happen while the peer is skipped.
+    /// The time of the latest failure. Unlike the breaker, this also records failures that happen
+    /// while the peer is skipped.
     failed_at: Instant,
     exercised_at: Instant,
 }

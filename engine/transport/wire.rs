@@ -155,7 +155,7 @@ pub fn encode(kind: u16, body: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
 /// Reads the next message, whose body is at most `limit` bytes long: its kind and its body.
 ///
 /// # Errors
-/// Those of the connection; [`io::ErrorKind::UnexpectedEof`] if it ended; [`io::ErrorKind::InvalidData`] with a
+/// The errors of the connection; [`io::ErrorKind::UnexpectedEof`] if it ended; [`io::ErrorKind::InvalidData`] with a
 /// [`Fault`].
 pub async fn receive(stream: &mut Stream, limit: usize) -> io::Result<(u16, Vec<u8>)> {
     let mut head = [0; HEAD_BYTES];

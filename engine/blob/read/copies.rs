@@ -21,7 +21,7 @@ pub(super) struct Copies {
     /// The copies whose reads a hedged read has overtaken. They are retried if all others fail.
     pub(super) overtaken: Vec<ShardReader>,
     /// The last error other than "not found", which is returned if no copy can be read.
-    pub(super) failed: Option<Error>,
+    pub(super) last_error: Option<Error>,
 }
 
 impl Copies {
@@ -53,19 +53,19 @@ impl Copies {
         read
     }
 
-    /// Reads another copy whenever a read is slow or fails, and returns the first that succeeds. If all fail, it never
-    /// returns, so the original read determines the result.
+    /// Reads another copy whenever a read is slow or fails, and returns the first that succeeds. If
+    /// all fail, this function never returns, so the original read determines the result.
     async fn hedge(&mut self, blob: BlobRef, blocks: Range<u64>) -> (ShardReader, Run) {
         let mut reads = Reads::default();
         let mut untried = (0..self.untried.len()).rev();
         loop {
-            if let Some(at) = untried.next() {
-                let reader = open_copy(blob, &self.untried[at]);
-                reads.start(at as u8, Rc::new(reader), blocks.clone());
+            if let Some(position) = untried.next() {
+                let reader = open_copy(blob, &self.untried[position]);
+                reads.start(position as u8, Rc::new(reader), blocks.clone());
             }
             match reads.next().await {
-                Some((at, Event::Done(Ok(run)))) => {
-                    return (open_copy(blob, &self.untried.remove(at.into())), run);
+                Some((position, Event::Done(Ok(run)))) => {
+                    return (open_copy(blob, &self.untried.remove(position.into())), run);
                 }
                 Some(_) => {}
                 None => return pending().await,

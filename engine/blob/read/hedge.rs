@@ -45,8 +45,8 @@ impl Reads {
     /// Adds a read of the shard with this index. It makes progress during [`Reads::next`].
     pub(super) fn start(&mut self, index: u8, shard: Rc<ShardReader>, stripes: Range<u64>) {
         let late_at = Some(now() + shard.hedge_delay());
-        let wanted = stripes.clone();
-        let blocks = Box::pin(async move { shard.read(wanted).await });
+        let stripes_to_read = stripes.clone();
+        let blocks = Box::pin(async move { shard.read(stripes_to_read).await });
         self.0.push(Read {
             index,
             stripes,
@@ -64,23 +64,23 @@ impl Reads {
             .0
             .iter()
             .enumerate()
-            .filter_map(|(at, read)| Some((read.late_at?, at)));
-        let Some((late_at, at)) = deadlines.min() else {
+            .filter_map(|(position, read)| Some((read.late_at?, position)));
+        let Some((late_at, position)) = deadlines.min() else {
             return Some(self.next_done().await);
         };
         if let Ok(done) = timeout(late_at - now(), self.next_done()).await {
             return Some(done);
         }
-        let late = &mut self.0[at];
-        late.late_at = None;
-        Some((late.index, Event::Late))
+        let late_read = &mut self.0[position];
+        late_read.late_at = None;
+        Some((late_read.index, Event::Late))
     }
 
     async fn next_done(&mut self) -> (u8, Event) {
         poll_fn(|cx| {
-            for at in 0..self.0.len() {
-                if let Poll::Ready(result) = self.0[at].blocks.as_mut().poll(cx) {
-                    let Read { index, stripes, .. } = self.0.remove(at);
+            for position in 0..self.0.len() {
+                if let Poll::Ready(result) = self.0[position].blocks.as_mut().poll(cx) {
+                    let Read { index, stripes, .. } = self.0.remove(position);
                     let run = result.map(|(buf, start)| Run {
                         stripes,
                         buf,

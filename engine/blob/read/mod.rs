@@ -66,8 +66,8 @@ pub struct BlobReader {
 enum Encryption {
     /// Not encrypted.
     None,
-    /// Encrypted with this key.
-    With(DataKey),
+    /// Encrypted on disk, and decrypted with this key.
+    Decrypt(DataKey),
     /// Returned as stored, without decryption. If a key is given, their tags are verified.
     AsStored(Option<DataKey>),
 }
@@ -79,25 +79,25 @@ impl Encryption {
         &self,
         framed: &mut [u8],
         block: u64,
-        place: BlockId,
+        block_id: BlockId,
     ) -> Result<(usize, Option<Tag>)> {
-        let corrupt = Error::Corrupt(Corrupt::Block(place.block));
+        let corrupt = Error::Corrupt(Corrupt::Block(block_id.block));
         match self {
-            Encryption::With(key) => {
+            Encryption::Decrypt(key) => {
                 // The authentication tag makes the checksum redundant.
-                let Content { payload, tag } = content_of(framed, place.block)?;
+                let Content { payload, tag } = content_of(framed, block_id.block)?;
                 let len = payload.len();
                 key.decrypt(block, &mut framed[..len], &tag.ok_or(corrupt)?)?;
                 Ok((len, None))
             }
             Encryption::AsStored(key) => {
-                let Content { payload, tag } = verify_block(framed, place)?;
+                let Content { payload, tag } = verify_block(framed, block_id)?;
                 if let Some(key) = key {
                     key.decrypt(block, &mut payload.to_vec(), &tag.ok_or(corrupt)?)?;
                 }
                 Ok((payload.len(), tag))
             }
-            Encryption::None => match verify_block(framed, place)? {
+            Encryption::None => match verify_block(framed, block_id)? {
                 Content { payload, tag: None } => Ok((payload.len(), None)),
                 _ => Err(corrupt),
             },
@@ -168,7 +168,7 @@ impl BlobReader {
 
     /// Sets the data key to decrypt with. Reading an encrypted blob without it fails.
     pub fn decrypt(mut self, key: DataKey) -> BlobReader {
-        self.encryption = Encryption::With(key);
+        self.encryption = Encryption::Decrypt(key);
         self
     }
 
@@ -193,7 +193,8 @@ impl BlobReader {
         Ok(self.slices().next().unwrap_or_default())
     }
 
-    /// Returns the bytes that [`BlobReader::fill`] returned, and those that are verified after them: at most [`SEND_BLOCKS`] slices.
+    /// Returns the bytes that [`BlobReader::fill`] returned, followed by any further verified
+    /// bytes: at most [`SEND_BLOCKS`] slices.
     pub fn slices(&self) -> impl Iterator<Item = &[u8]> {
         self.piece.iter().flat_map(|piece| {
             self.verified
@@ -215,19 +216,20 @@ impl BlobReader {
 
     /// Reports that the first `count` bytes of [`BlobReader::slices`] were consumed.
     pub fn consume(&mut self, count: usize) {
-        let mut left = count;
+        let mut bytes_left = count;
         self.verified.retain(|(_, bytes)| {
-            let consumed = left.min(bytes.len());
+            let consumed = bytes_left.min(bytes.len());
             bytes.start += consumed;
-            left -= consumed;
+            bytes_left -= consumed;
             bytes.start < bytes.end
         });
-        debug_assert_eq!(left, 0, "more than was returned");
+        debug_assert_eq!(bytes_left, 0, "more than was returned");
         self.range.start += count as u64;
         self.blocks.start = if self.range.is_empty() {
             self.blocks.end
         } else {
-            block_of(self.range.start).0
+            let (block, _) = block_of(self.range.start);
+            block
         };
     }
 
@@ -300,7 +302,7 @@ impl BlobReader {
         let Copies {
             untried,
             overtaken,
-            failed,
+            last_error,
         } = &mut self.copies;
         let next = match untried.pop() {
             Some(copy) => Some(open_copy(self.blob, &copy)),
@@ -309,17 +311,18 @@ impl BlobReader {
         match error {
             Error::NotFound | Error::Corrupt(_) if next.is_some() => {}
             Error::NotFound => {}
-            error => *failed = Some(error),
+            error => *last_error = Some(error),
         }
         let Some(next) = next else {
-            return Err(failed.take().unwrap_or(Error::NotFound));
+            return Err(last_error.take().unwrap_or(Error::NotFound));
         };
         crate::reach!("another-copy-read");
         self.source = Source::Whole(next);
         Ok(())
     }
 
-    /// Loads the next block and verifies it, and the blocks after it that one write can send with it.
+    /// Loads and verifies the next block. Also verifies the following blocks of its piece, as many
+    /// as one write to the client can send.
     async fn try_load_verified(&mut self) -> Result<()> {
         let block = self.blocks.start;
         if !self.is_loaded(block) {
@@ -341,15 +344,16 @@ impl BlobReader {
         }
         verified?;
         // Each block that stays encrypted is returned with its own tag.
-        let most = if matches!(self.encryption, Encryption::AsStored(_)) {
+        let max_blocks = if matches!(self.encryption, Encryption::AsStored(_)) {
             1
         } else {
             SEND_BLOCKS
         };
         let end = self.piece.as_ref().map_or(block, |piece| piece.blocks.end);
-        for later in (block..end).take(most).skip(1) {
-            // A damaged block fails again when it is the next one, and is restored or reported then.
-            if self.verify(later).is_err() {
+        for later_block in (block..end).take(max_blocks).skip(1) {
+            // Ignore the error for now. When the reader reaches the damaged block, it fails again
+            // and is restored or reported.
+            if self.verify(later_block).is_err() {
                 break;
             }
         }
@@ -363,23 +367,23 @@ impl BlobReader {
             .as_mut()
             .unwrap_or_else(|| unreachable!("the block is loaded"));
         let Slot { buf, start } = piece.slot(block);
-        let expected = payload_of_block(self.blob.size, block);
+        let expected_len = payload_of_block(self.blob.size, block);
         let framed = piece
-            .framed(block, block_len(expected))
+            .framed(block, block_len(expected_len))
             .ok_or(Corrupt::Short)?;
         let (len, tag) = self
             .encryption
             .decode(framed, block, self.blob.place(block))?;
-        if len != expected {
+        if len != expected_len {
             return Err(Corrupt::Block(block as u32).into());
         }
         self.tag = tag;
         if len as u64 == self.blob.size && tag.is_none() {
             self.bytes.note_read(self.blob.data_id, &framed[..len]);
         }
-        let first = block * BLOCK_PAYLOAD_BYTES as u64;
-        let from = self.range.start.saturating_sub(first) as usize;
-        let to = (self.range.end - first).min(len as u64) as usize;
+        let block_offset = block * BLOCK_PAYLOAD_BYTES as u64;
+        let from = self.range.start.saturating_sub(block_offset) as usize;
+        let to = (self.range.end - block_offset).min(len as u64) as usize;
         self.verified.push((buf, start + from..start + to));
         Ok(())
     }
@@ -428,7 +432,7 @@ impl BlobReader {
                 Box::pin(sharded.read(&self.bytes, blocks, pinning, held)).await
             }
             Source::Whole(shard) => {
-                check_is_whole(&self.blob)?;
+                check_single_shard(&self.blob)?;
                 shard.locate().await?;
                 let held = self
                     .holder
@@ -458,21 +462,25 @@ impl BlobReader {
             return None;
         }
 
-        let wanted = blocks.clone();
+        let blocks_to_read = blocks.clone();
         let read = match &self.source {
             Source::Whole(shard) => {
                 let shard = shard.clone();
                 let held = self.try_acquire_spare(buffer_bytes(&self.blob, &blocks))?;
                 io::spawn(async move {
-                    let read = shard.read(wanted.clone()).await?;
-                    Ok(Piece::contiguous(wanted, read, held))
+                    let read = shard.read(blocks_to_read.clone()).await?;
+                    Ok(Piece::contiguous(blocks_to_read, read, held))
                 })
             }
             Source::Sharded(sharded) => {
                 let held = self.try_acquire_spare(sharded.buffer_bytes(&blocks))?;
                 let sharded = sharded.clone();
                 let bytes = self.bytes.clone();
-                io::spawn(async move { sharded.read(&bytes, wanted, Pinning::Needed, held).await })
+                io::spawn(async move {
+                    sharded
+                        .read(&bytes, blocks_to_read, Pinning::Needed, held)
+                        .await
+                })
             }
         };
         Some((blocks, read))
@@ -518,12 +526,12 @@ impl BlobReader {
 /// Returns the bytes of memory needed to read these blocks of a blob's only shard. The record of a small blob may begin
 /// anywhere in a page.
 fn buffer_bytes(blob: &BlobRef, blocks: &Range<u64>) -> usize {
-    let within_a_page = if blob.size <= SMALL_BLOB_BYTES as u64 {
+    let alignment_slack = if blob.size <= SMALL_BLOB_BYTES as u64 {
         ALIGNMENT
     } else {
         0
     };
-    blob.framed(0, blocks).next_multiple_of(ALIGNMENT) + within_a_page
+    blob.framed(0, blocks).next_multiple_of(ALIGNMENT) + alignment_slack
 }
 
 /// The first block after `from` at which an extent may begin. Reads that end there are aligned, too.
@@ -531,9 +539,10 @@ fn end_of_piece(from: u64) -> u64 {
     (from / PIECE_BLOCKS as u64 + 1) * PIECE_BLOCKS as u64
 }
 
-fn check_is_whole(blob: &BlobRef) -> Result<()> {
-    let is_only = blob.profile == Profile { k: 1, m: 0 } || blob.size <= SMALL_BLOB_BYTES as u64;
-    if !is_only || blob.profile.k != 1 || blob.codec != 0 {
+fn check_single_shard(blob: &BlobRef) -> Result<()> {
+    let fits_one_shard =
+        blob.profile == Profile { k: 1, m: 0 } || blob.size <= SMALL_BLOB_BYTES as u64;
+    if !fits_one_shard || blob.profile.k != 1 || blob.codec != 0 {
         return Err(Error::Invalid(
             "an erasure-coded blob cannot be read from a single shard",
         ));
@@ -551,7 +560,7 @@ pub async fn locate(
     stored_as: DataId,
     hold: Hold,
 ) -> Result<LocatedShard> {
-    check_is_whole(blob)?;
+    check_single_shard(blob)?;
     drive.locate(blob.partition, stored_as, 0, hold).await
 }
 

@@ -59,10 +59,11 @@ pub(super) struct Slot {
 pub(super) struct Piece {
     pub(super) blocks: Range<u64>,
     pub(super) bufs: SmallVec<[Buf; 1]>,
-    /// One for each block.
+    /// The position of each block.
     pub(super) slots: SmallVec<[Slot; 1]>,
     pub(super) held: BudgetPermit,
-    /// The shards that delivered blocks, and those that were reported missing or corrupt. Both are empty for a single shard.
+    /// The shards that delivered blocks, and the shards that were reported missing or corrupt. Both
+    /// are empty for a single shard.
     pub(super) delivered: ShardSet,
     pub(super) missing: ShardSet,
 }

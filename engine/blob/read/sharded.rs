@@ -38,7 +38,7 @@ pub(super) enum Pinning {
 #[derive(Default)]
 struct Progress {
     /// Data shards that hold blocks of the piece and have not delivered them yet.
-    wanted: ShardSet,
+    awaited: ShardSet,
     /// Shards that were asked for all stripes of the piece, as reconstruction requires.
     requested: ShardSet,
     /// Shards that have delivered all stripes of the piece, or have no blocks in them.
@@ -56,9 +56,9 @@ impl Progress {
     /// Whether blocks may have to be reconstructed, and fewer than `k` shards are expected for
     /// that.
     fn needs_hedge(&self, k: u32) -> bool {
-        let doubtful = self.slow.union(self.failed);
-        let expected = self.complete.union(self.requested.without(doubtful));
-        self.wanted.overlaps(doubtful) && expected.len() < k
+        let slow_or_failed = self.slow.union(self.failed);
+        let expected = self.complete.union(self.requested.without(slow_or_failed));
+        self.awaited.overlaps(slow_or_failed) && expected.len() < k
     }
 
     /// Chooses one of `shards` for a hedged read, and prefers one that is not slow.
@@ -111,16 +111,16 @@ impl ShardedReader {
         if self.is_pinned.get() {
             return true;
         }
-        let mut pinned = 0;
+        let mut pinned_shards = 0;
         let mut order: SmallVec<[u8; 8]> = self.indexes().collect();
         order.sort_by_key(|index| self.shard(*index).is_avoided());
         for index in order {
             let shard = self.shard(index);
             let is_empty = self.blob.layout().shard_payload(index) == 0;
             if is_empty || matches!(io::timeout(PIN_TIMEOUT, shard.hold()).await, Ok(Ok(()))) {
-                pinned += 1;
+                pinned_shards += 1;
             }
-            if pinned == self.blob.profile.k {
+            if pinned_shards == self.blob.profile.k {
                 self.is_pinned.set(true);
                 break;
             }
@@ -187,19 +187,19 @@ impl ShardedReader {
         let positions = blocks
             .clone()
             .map(|block| Position::of_block(self.blob.profile, block));
-        let absent = positions
+        let absent_blocks = positions
             .clone()
-            .filter(|at| self.find(&runs, *at).is_none())
+            .filter(|position| self.find(&runs, *position).is_none())
             .count();
-        let mut restored = if absent == 0 {
+        let mut restored = if absent_blocks == 0 {
             Buf::empty()
         } else {
-            Buf::with_capacity(absent * BLOCK_BYTES)
+            Buf::with_capacity(absent_blocks * BLOCK_BYTES)
         };
         let mut slots: SmallVec<[Slot; 1]> =
             SmallVec::with_capacity((blocks.end - blocks.start) as usize);
-        for at in positions {
-            if let Some(slot) = self.slot(&runs, at) {
+        for position in positions {
+            if let Some(slot) = self.slot(&runs, position) {
                 slots.push(slot);
                 continue;
             }
@@ -209,7 +209,10 @@ impl ShardedReader {
                 buf: runs.len(),
                 start,
             });
-            if self.reconstruct(&runs, at, &mut restored[start..]).is_ok() {
+            if self
+                .reconstruct(&runs, position, &mut restored[start..])
+                .is_ok()
+            {
                 crate::reach!("row-restored");
             } else {
                 // A recycled buffer may still hold a valid copy of this block.
@@ -219,10 +222,10 @@ impl ShardedReader {
         }
         let mut delivered = ShardSet::default();
         let mut bufs = SmallVec::with_capacity(runs.len() + 1);
-        for (at, (index, run)) in runs.into_iter().enumerate() {
+        for (buf_index, (index, run)) in runs.into_iter().enumerate() {
             delivered.insert(index);
             // A buffer that was only needed for reconstruction is freed now.
-            let is_used = slots.iter().any(|slot| slot.buf == at);
+            let is_used = slots.iter().any(|slot| slot.buf == buf_index);
             bufs.push(if is_used { run.buf } else { Buf::empty() });
         }
         bufs.push(restored);
@@ -244,7 +247,7 @@ impl ShardedReader {
         let mut reads = Reads::default();
         let mut runs = Runs::new();
         let mut progress = self.start_reads(blocks, &mut reads);
-        while !progress.wanted.is_empty() && progress.complete.len() < k {
+        while !progress.awaited.is_empty() && progress.complete.len() < k {
             while progress.needs_hedge(k)
                 && let Some(index) = progress.next_hedge(self.indexes())
             {
@@ -261,7 +264,7 @@ impl ShardedReader {
             match event {
                 Event::Late => progress.slow.insert(index),
                 Event::Done(Ok(run)) => {
-                    progress.wanted.remove(index);
+                    progress.awaited.remove(index);
                     if run.stripes == self.stripes(index, blocks) {
                         progress.complete.insert(index);
                     }
@@ -278,7 +281,7 @@ impl ShardedReader {
                         Error::Unreachable | Error::Busy(_) | Error::DiskStalled
                     ) {
                         progress.unavailable.insert(index);
-                        let needs_parity = progress.wanted.overlaps(progress.unavailable);
+                        let needs_parity = progress.awaited.overlaps(progress.unavailable);
                         if needs_parity && progress.unavailable.len() > self.blob.profile.m.into() {
                             return Err(error);
                         }
@@ -297,16 +300,16 @@ impl ShardedReader {
             // The stripes in which this shard has one of `blocks`.
             let first = blocks.start.saturating_sub(index.into()).div_ceil(k);
             let end = blocks.end.saturating_sub(index.into()).div_ceil(k);
-            let is_wanted = u64::from(index) < k && first < end;
-            if is_wanted {
-                progress.wanted.insert(index);
+            let holds_blocks = u64::from(index) < k && first < end;
+            if holds_blocks {
+                progress.awaited.insert(index);
             }
             let stripes = self.stripes(index, blocks);
             if stripes.is_empty() {
                 progress.complete.insert(index);
             } else if self.shard(index).is_avoided() {
                 progress.slow.insert(index);
-            } else if is_wanted {
+            } else if holds_blocks {
                 if stripes == (first..end) {
                     progress.requested.insert(index);
                 }
@@ -324,48 +327,55 @@ impl ShardedReader {
     }
 
     /// The run that holds the whole block at a position, and the block's offset in it.
-    fn slot(&self, runs: &Runs, at: Position) -> Option<Slot> {
-        let buf = runs
-            .iter()
-            .position(|(index, run)| *index == at.shard && run.stripes.contains(&at.stripe))?;
-        let run = &runs[buf].1;
-        let start = run.start + (at.stripe - run.stripes.start) as usize * BLOCK_BYTES;
-        (start + block_len(self.blob.layout().payload(at)) <= run.buf.len())
+    fn slot(&self, runs: &Runs, position: Position) -> Option<Slot> {
+        let buf = runs.iter().position(|(index, run)| {
+            *index == position.shard && run.stripes.contains(&position.stripe)
+        })?;
+        let (_, run) = &runs[buf];
+        let start = run.start + (position.stripe - run.stripes.start) as usize * BLOCK_BYTES;
+        (start + block_len(self.blob.layout().payload(position)) <= run.buf.len())
             .then_some(Slot { buf, start })
     }
 
     /// The framed block at a position, if it was read.
-    fn find<'a>(&self, runs: &'a Runs, at: Position) -> Option<&'a [u8]> {
-        let Slot { buf, start } = self.slot(runs, at)?;
-        Some(&runs[buf].1.buf[start..start + block_len(self.blob.layout().payload(at))])
+    fn find<'a>(&self, runs: &'a Runs, position: Position) -> Option<&'a [u8]> {
+        let Slot { buf, start } = self.slot(runs, position)?;
+        let (_, run) = &runs[buf];
+        Some(&run.buf[start..start + block_len(self.blob.layout().payload(position))])
     }
 
     /// The content of the block at a position, if it was read and is intact. A position past the blob's end is empty.
-    fn verified<'a>(&self, runs: &'a Runs, at: Position) -> Option<Content<'a>> {
-        let len = self.blob.layout().payload(at);
+    fn verified<'a>(&self, runs: &'a Runs, position: Position) -> Option<Content<'a>> {
+        let len = self.blob.layout().payload(position);
         if len == 0 {
             return Some(Content {
                 payload: &[],
                 tag: None,
             });
         }
-        let place = BlockId {
+        let block_id = BlockId {
             data_id: self.blob.data_id,
-            shard: at.shard,
-            block: at.stripe as u32,
+            shard: position.shard,
+            block: position.stripe as u32,
         };
-        verify_block(self.find(runs, at)?, place)
+        verify_block(self.find(runs, position)?, block_id)
             .ok()
             .filter(|content| content.payload.len() == len)
     }
 
     /// Reconstructs a framed block into `area` from k other blocks of its stripe. Returns its length.
     fn reconstruct(&self, runs: &Runs, lost: Position, area: &mut [u8]) -> Result<usize> {
-        let others = self.indexes().filter(|shard| *shard != lost.shard);
-        let intact = others
+        let other_shards = self.indexes().filter(|shard| *shard != lost.shard);
+        let intact = other_shards
             .filter_map(|shard| Some((shard, self.verified(runs, Position { shard, ..lost })?)));
-        let known: SmallVec<[_; 4]> = intact.take(self.blob.profile.k.into()).collect();
-        let len = restore_block(self.blob.layout(), self.blob.data_id, lost, &known, area)?;
+        let source_blocks: SmallVec<[_; 4]> = intact.take(self.blob.profile.k.into()).collect();
+        let len = restore_block(
+            self.blob.layout(),
+            self.blob.data_id,
+            lost,
+            &source_blocks,
+            area,
+        )?;
         crate::reach!("block-restored");
         Ok(len)
     }
@@ -386,7 +396,7 @@ impl ShardedReader {
         let has_responded = piece.delivered.union(piece.missing).contains(lost.shard);
         let mut reads = Reads::default();
         let mut runs = Runs::new();
-        let mut failed = Error::NotFound;
+        let mut last_error = Error::NotFound;
         // The block's own shard may only have been late.
         for shard in self
             .indexes()
@@ -407,7 +417,7 @@ impl ShardedReader {
                 Event::Done(Err(error)) => {
                     bytes.note_failed_read(self.shard(index), &error);
                     if error != Error::NotFound {
-                        failed = error;
+                        last_error = error;
                     }
                 }
                 Event::Done(Ok(run)) => {
@@ -432,6 +442,6 @@ impl ShardedReader {
                 }
             }
         }
-        Err(failed)
+        Err(last_error)
     }
 }

@@ -21,15 +21,15 @@ impl BlobWriter {
     /// Writes the trailers of the last blocks, held in `buf`, for the shards of `profile`. Encrypts them first if
     /// enabled.
     pub(super) async fn finalise_blocks(&mut self, buf: &mut [u8], profile: Profile) {
-        let first = self.closed_blocks - buf.len().div_ceil(BLOCK_BYTES) as u64;
-        for (block, area) in (first..).zip(buf.chunks_mut(BLOCK_BYTES)) {
+        let first_block = self.closed_blocks - buf.len().div_ceil(BLOCK_BYTES) as u64;
+        for (block, area) in (first_block..).zip(buf.chunks_mut(BLOCK_BYTES)) {
             let payload = payload_of_block(self.received, block);
             let tag = match &mut self.encryptor {
                 Some(encryptor) => Some(encryptor.encrypt(&mut area[..payload])),
                 None => tag_of(area),
             };
-            let place = block_id(self.blob.data_id, profile, block);
-            close_block(area, payload, tag, place);
+            let id = block_id(self.blob.data_id, profile, block);
+            close_block(area, payload, tag, id);
             io::yield_if_needed().await;
         }
     }

@@ -71,7 +71,7 @@ pub struct BlobWriter {
     /// Number of signed chunks that end in bytes not yet hashed.
     chunk_ends: usize,
     /// The shards whose writes failed while the body arrived: bit i is shard i.
-    lost: u64,
+    failed_shards: u64,
     /// Protects the shards from orphan garbage collection.
     in_flight: Option<InFlightGuard>,
     /// Set while a buffer is being passed to the hashing service or the shards. It stays set if that fails or is
@@ -101,11 +101,11 @@ struct Filling {
 pub enum Finished {
     /// Framed but not yet stored: it travels with the command that commits it.
     Small {
-        /// Its bytes.
+        /// The blob's header and blocks.
         blob: SmallBlob,
-        /// The drives that get them.
+        /// The drives that will store the blob.
         placement: Placement,
-        /// Their memory, to be held until they are stored.
+        /// The permit for the blocks' memory, to be held until the blob is stored.
         held: Option<BudgetPermit>,
     },
     /// Durable and published.
@@ -143,7 +143,7 @@ impl Finished {
     /// Stores the blob unless it is stored already.
     ///
     /// # Errors
-    /// Those of [`Placement::store`].
+    /// The errors of [`Placement::store`].
     pub async fn store(self) -> Result<Durable> {
         match self {
             Finished::Small {
@@ -243,7 +243,7 @@ impl BlobWriter {
             encryptor: None,
             tag: None,
             chunk_ends: 0,
-            lost: 0,
+            failed_shards: 0,
             handing_off: false,
         }))
     }
@@ -260,19 +260,19 @@ impl BlobWriter {
     /// Errors of earlier writes; [`Error::Busy`] if no memory is available.
     pub async fn space(&mut self) -> Result<&mut [u8]> {
         self.check_intact()?;
-        let left = self.size.map_or(u64::MAX, |size| size - self.received);
-        if left == 0 {
+        let bytes_left = self.size.map_or(u64::MAX, |size| size - self.received);
+        if bytes_left == 0 {
             return Ok(&mut []);
         }
         if !self.has_buffer() {
-            self.open_buffer(left).await?;
+            self.open_buffer(bytes_left).await?;
         }
         let filling = self
             .filling
             .as_mut()
             .unwrap_or_else(|| unreachable!("opened above"));
-        let room =
-            (BLOCK_PAYLOAD_BYTES - filling.fill).min(usize::try_from(left).unwrap_or(usize::MAX));
+        let room = (BLOCK_PAYLOAD_BYTES - filling.fill)
+            .min(usize::try_from(bytes_left).unwrap_or(usize::MAX));
         let from = filling.start + filling.fill;
         Ok(&mut filling.buf[from..from + room])
     }
@@ -291,15 +291,16 @@ impl BlobWriter {
         self.filling.as_ref().is_some_and(|filling| !filling.parked)
     }
 
-    /// Whether everything that has arrived stays in one buffer, because the blob is small or may turn out to be.
-    fn stays_together(&self) -> bool {
+    /// Whether the blob is small or may turn out to be, so that all bytes received must stay in one
+    /// buffer.
+    fn may_be_small(&self) -> bool {
         self.size.unwrap_or(self.received) <= SMALL_BLOB_BYTES as u64
     }
 
-    /// Allocates a buffer for at most `left` bytes plus the parked bytes.
-    async fn open_buffer(&mut self, left: u64) -> Result<()> {
+    /// Allocates a buffer for at most `bytes_left` bytes plus the parked bytes.
+    async fn open_buffer(&mut self, bytes_left: u64) -> Result<()> {
         for index in 0..self.shards.len() {
-            if !self.is_lost(index)
+            if !self.has_failed(index)
                 && let Err(error) = self.shards[index].make_room().await
             {
                 self.skip_shard(index, error)?;
@@ -316,17 +317,19 @@ impl BlobWriter {
         };
         // Buffers hold whole stripes.
         let k = usize::from(self.blob.k);
-        let kept = start / BLOCK_BYTES;
-        let stripes = (blocks / k).max(kept / k + 1).min(self.shards[0].room());
+        let parked_blocks = start / BLOCK_BYTES;
+        let stripes = (blocks / k)
+            .max(parked_blocks / k + 1)
+            .min(self.shards[0].room());
         let limit = stripes * k * BLOCK_BYTES;
-        let (class, limit, wanted) = match self.size {
+        let (class, limit, capacity) = match self.size {
             // A small blob stays in one buffer.
             Some(size) if size <= SMALL_BLOB_BYTES as u64 => {
                 (MemoryClass::Small, usize::MAX, framed_len(size) as usize)
             }
             Some(_) => {
                 let framed_left =
-                    usize::try_from(framed_len(fill as u64 + left)).unwrap_or(usize::MAX);
+                    usize::try_from(framed_len(fill as u64 + bytes_left)).unwrap_or(usize::MAX);
                 (
                     MemoryClass::Large,
                     limit,
@@ -335,18 +338,19 @@ impl BlobWriter {
             }
             None => (MemoryClass::Large, limit, limit),
         };
-        let wanted = wanted.max(ALIGNMENT).next_power_of_two();
+        let capacity = capacity.max(ALIGNMENT).next_power_of_two();
         // Also reserve memory for the parity blocks.
         let held = self
             .holder
-            .acquire(class, wanted * self.shards.len() / k)
+            .acquire(class, capacity * self.shards.len() / k)
             .await?;
-        let mut buf = Buf::with_capacity(wanted);
+        let mut buf = Buf::with_capacity(capacity);
         buf.set_len(buf.capacity());
         let mut spilled = None;
         if let Some(parked) = self.filling.take() {
-            let from = parked.spilled.as_ref().map_or(0, |spilled| spilled.bytes);
-            buf[from..start + fill].copy_from_slice(&parked.buf[..start + fill - from]);
+            let spilled_bytes = parked.spilled.as_ref().map_or(0, |spilled| spilled.bytes);
+            buf[spilled_bytes..start + fill]
+                .copy_from_slice(&parked.buf[..start + fill - spilled_bytes]);
             spilled = parked.spilled;
         }
         self.filling = Some(Filling {
@@ -379,17 +383,17 @@ impl BlobWriter {
         if count == 0 {
             return Ok(());
         }
-        let left = self.size.map_or(u64::MAX, |size| size - self.received);
+        let bytes_left = self.size.map_or(u64::MAX, |size| size - self.received);
         let Some(filling) = &mut self.filling else {
             return Err(Error::Invalid("advance without a buffer"));
         };
-        if count > BLOCK_PAYLOAD_BYTES - filling.fill || count as u64 > left {
+        if count > BLOCK_PAYLOAD_BYTES - filling.fill || count as u64 > bytes_left {
             return Err(Error::Invalid("the blob exceeds its declared size"));
         }
-        let at = filling.start + filling.fill;
+        let offset = filling.start + filling.fill;
         match filling.unhashed.last_mut() {
-            Some(range) if range.end == at => range.end += count,
-            _ => filling.unhashed.push(at..at + count),
+            Some(range) if range.end == offset => range.end += count,
+            _ => filling.unhashed.push(offset..offset + count),
         }
         filling.fill += count;
         self.received += count as u64;
@@ -402,7 +406,7 @@ impl BlobWriter {
     /// Ends the current block, hashes the blocks that are due, and flushes a full buffer.
     async fn close_block(&mut self) -> Result<()> {
         self.unspill().await?;
-        let place = block_id(self.blob.data_id, self.profile(), self.closed_blocks);
+        let id = block_id(self.blob.data_id, self.profile(), self.closed_blocks);
         let Some(filling) = &mut self.filling else {
             return Ok(());
         };
@@ -411,24 +415,24 @@ impl BlobWriter {
             block_len(filling.fill)
         } else {
             let area = &mut filling.buf[filling.start..];
-            close_block(area, filling.fill, self.tag.take(), place)
+            close_block(area, filling.fill, self.tag.take(), id)
         };
         filling.fill = 0;
         self.closed_blocks += 1;
-        let full = filling.start >= filling.limit;
+        let is_full = filling.start >= filling.limit;
         // The last blocks of a large blob are hashed later.
-        let left = self.size.map(|size| size - self.received);
-        let due = match left {
-            // A lone request has no others to be hashed with.
+        let bytes_left = self.size.map(|size| size - self.received);
+        let should_hash = match bytes_left {
+            // With a single request in flight, waiting would not make the hash batch any larger.
             _ if io::requests_in_flight() < 2 => true,
             Some(0) => false,
-            Some(left) if left <= BLOCK_PAYLOAD_BYTES as u64 && !full => false,
-            _ => full || filling.unhashed.len() >= SLICE_BLOCKS,
+            Some(bytes_left) if bytes_left <= BLOCK_PAYLOAD_BYTES as u64 && !is_full => false,
+            _ => is_full || filling.unhashed.len() >= SLICE_BLOCKS,
         };
-        if due {
+        if should_hash {
             self.hash().await;
         }
-        if full && left != Some(0) {
+        if is_full && bytes_left != Some(0) {
             self.window = (self.window * SLICE_BLOCKS).min(PIECE_BLOCKS);
             self.handing_off = true;
             // Boxed because only large blobs get here, and its state would otherwise enlarge every request's future.
@@ -512,18 +516,18 @@ impl BlobWriter {
             profile: self.profile(),
             size: self.received,
         };
-        let first =
+        let first_stripe =
             (self.closed_blocks - start.div_ceil(BLOCK_BYTES) as u64) / u64::from(self.blob.k);
-        let pieces = encode_stripes(layout, self.blob.data_id, first, &buf[..start])?;
+        let pieces = encode_stripes(layout, self.blob.data_id, first_stripe, &buf[..start])?;
         drop(buf);
-        let share = held.bytes() / pieces.len();
+        let bytes_per_shard = held.bytes() / pieces.len();
         for (index, (buf, len)) in pieces.into_iter().enumerate() {
-            if len == 0 || self.is_lost(index) {
+            if len == 0 || self.has_failed(index) {
                 continue;
             }
             let blocks = Blocks {
                 buf,
-                held: Some(held.split(share)),
+                held: Some(held.split(bytes_per_shard)),
                 unhashed: Ranges::new(),
             };
             let appended = self.shards[index]
@@ -536,8 +540,8 @@ impl BlobWriter {
         Ok(())
     }
 
-    fn is_lost(&self, shard: usize) -> bool {
-        self.lost & (1 << shard) != 0
+    fn has_failed(&self, shard: usize) -> bool {
+        self.failed_shards & (1 << shard) != 0
     }
 
     /// Skips a shard that cannot be written, if enough other shards remain.
@@ -545,12 +549,13 @@ impl BlobWriter {
         log_failed_shard(&error);
         self.placement
             .note_failure(self.placement.drives()[shard].id(), &error);
-        let lost = self.lost | (1 << shard);
-        if self.shards.len() - (lost.count_ones() as usize) < write_quorum(self.profile()) {
+        let failed_shards = self.failed_shards | (1 << shard);
+        if self.shards.len() - (failed_shards.count_ones() as usize) < write_quorum(self.profile())
+        {
             return Err(failure_of_shard(error, self.shards.len()));
         }
         crate::reach!("shard-left-out");
-        self.lost = lost;
+        self.failed_shards = failed_shards;
         Ok(())
     }
 
@@ -574,15 +579,16 @@ impl BlobWriter {
         {
             return Ok(());
         }
-        if !self.has_buffer() && !self.stays_together() {
+        if !self.has_buffer() && !self.may_be_small() {
             // The parked remainder of a spilled block has no room for the trailer.
             self.open_buffer(0).await?;
         }
         self.close_block().await
     }
 
-    /// Completes the blob and returns its digests: a small one is returned, any other is synced and published. If the
-    /// caller stops waiting in the meantime, the blob is deleted again.
+    /// Completes the blob and returns its digests. A small blob is returned unstored, and a large
+    /// blob is synced and published. If the caller stops waiting in the meantime, the blob is
+    /// deleted again.
     ///
     /// # Errors
     /// [`Error::Invalid`] for fewer bytes than declared; [`Error::Full`], [`Error::Io`], [`Error::Busy`] if too few
@@ -691,7 +697,7 @@ impl BlobWriter {
         let mut written = SmallVec::<[Result<ShardWriter>; 1]>::new();
         let mut unhashed = None;
         for (index, mut shard) in take(&mut self.shards).into_iter().enumerate() {
-            let result = if self.is_lost(index) {
+            let result = if self.has_failed(index) {
                 Err(Error::Unreachable)
             } else {
                 shard.flush().await
@@ -722,7 +728,7 @@ impl BlobWriter {
             hash.finish()
         };
         let published = async {
-            // Concurrently, because each needs a sync.
+            // Finish the shards concurrently, because each needs a sync.
             let blob = self.blob;
             let tasks = written
                 .into_iter()

@@ -47,8 +47,8 @@ impl Spilled {
             return Ok(());
         };
         for (number, (len, tag)) in (0..).zip(&self.encrypted) {
-            let (these, rest) = pages.split_at_mut(*len);
-            encryptor.key().decrypt(number, these, tag)?;
+            let (run, rest) = pages.split_at_mut(*len);
+            encryptor.key().decrypt(number, run, tag)?;
             pages = rest;
         }
         Ok(())
@@ -64,17 +64,19 @@ fn copy_of(bytes: &[u8]) -> Buf {
 impl BlobWriter {
     /// Returns the size of the next buffer in blocks. With much parity, a whole piece could exceed what the budget can ever grant.
     pub(super) fn next_blocks(&self) -> usize {
-        let free = self.bytes.budget().free();
+        let free_bytes = self.bytes.budget().free();
         let piece_bytes = PIECE_BLOCKS * BLOCK_BYTES * self.shards.len() / usize::from(self.blob.k);
-        let most = if piece_bytes <= free / 3 * 2 {
+        let max_blocks = if piece_bytes <= free_bytes / 3 * 2 {
             PIECE_BLOCKS
         } else {
             SLICE_BLOCKS
         };
-        piece_blocks(self.bytes.budget()).min(self.window).min(most)
+        piece_blocks(self.bytes.budget())
+            .min(self.window)
+            .min(max_blocks)
     }
 
-    /// Releases the memory that a stalled body does not need. A large one keeps less than a page.
+    /// Releases the memory that a stalled body does not need. A large body keeps less than a page.
     ///
     /// # Errors
     /// Errors of earlier writes.
@@ -86,7 +88,7 @@ impl BlobWriter {
         }
         // A stripe is written as a whole, and pages on another node cannot be read back.
         let can_spill = self.blob.k == 1 && self.shards[0].as_local().is_some();
-        if self.has_buffer() && !self.stays_together() {
+        if self.has_buffer() && !self.may_be_small() {
             if can_spill {
                 self.spill().await?
             } else {
@@ -99,18 +101,18 @@ impl BlobWriter {
         let Some(filling) = self.filling.as_mut().filter(|filling| !filling.parked) else {
             return Ok(());
         };
-        let kept = filling.start + filling.fill;
-        if kept == 0 {
+        let kept_bytes = filling.start + filling.fill;
+        if kept_bytes == 0 {
             self.filling = None;
             return Ok(());
         }
-        // The block may turn out to be complete.
-        let needed = filling.start + block_len(filling.fill);
-        if needed.next_multiple_of(ALIGNMENT) >= filling.buf.capacity() {
+        // Leave room for the trailer, because the body may end here.
+        let needed_bytes = filling.start + block_len(filling.fill);
+        if needed_bytes.next_multiple_of(ALIGNMENT) >= filling.buf.capacity() {
             return Ok(());
         }
-        let mut rest = Buf::with_capacity(needed);
-        rest.extend_from_slice(&filling.buf[..kept]);
+        let mut rest = Buf::with_capacity(needed_bytes);
+        rest.extend_from_slice(&filling.buf[..kept_bytes]);
         rest.set_len(rest.capacity());
         filling.buf = rest;
         filling.held.shrink(filling.buf.capacity());

@@ -43,7 +43,7 @@ pub(super) fn encode_stripes(
             let (buf, len) = &mut data[shard];
             buf[start..start + block.len()].copy_from_slice(block);
             *len += block.len();
-            tags[shard].1 = tag_of(block);
+            tags[shard] = (shard as u8, tag_of(block));
             let position = Position {
                 shard: shard as u8,
                 stripe,
@@ -64,7 +64,7 @@ pub(super) fn encode_stripes(
             encode(layout.profile, &payloads, &mut areas)?;
         }
         for (shard, (buf, len)) in (k..).zip(parity) {
-            let place = BlockId {
+            let block_id = BlockId {
                 data_id: id,
                 shard,
                 block: stripe as u32,
@@ -74,7 +74,7 @@ pub(super) fn encode_stripes(
                 &mut buf[start..start + block_len(payload)],
                 payload,
                 tag,
-                place,
+                block_id,
             );
         }
     }

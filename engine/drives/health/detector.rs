@@ -20,7 +20,7 @@ const OVERTAKING_PROBES: u64 = 3;
 const FAILING_TICKS: u32 = 3;
 /// Errors are forgotten after this many ticks without one.
 const ERROR_MEMORY_TICKS: u32 = 10;
-/// Writes count as slow after this many ticks in which all that completed were slow.
+/// Writes count as slow after this many ticks in which every completed write was slow.
 const SLOW_WRITE_TICKS: u32 = 3;
 /// Slow writes are forgotten after this many ticks without a write, because new data avoids a slow
 /// disk.
@@ -32,9 +32,9 @@ pub(super) struct Sample {
     pub(super) in_flight: u64,
     pub(super) succeeded: u64,
     pub(super) failed: u64,
-    /// Those that completed, and were slow.
+    /// The number of completed operations that were slow.
     pub(super) slow: u64,
-    /// The total duration of those that completed, microseconds.
+    /// The total duration of the completed operations, microseconds.
     pub(super) micros: u64,
 }
 
@@ -86,8 +86,10 @@ impl Detector {
         if is_hung {
             self.hangs.record_failure(self.now);
         } else if self.hangs.begin_probe(self.now) {
-            // The operation that has completed was real work.
-            self.hangs.end_probe(true, self.now);
+            // The stalled operation has completed. It was real work, so it counts as both a passed
+            // probe and a success.
+            let has_passed = true;
+            self.hangs.end_probe(has_passed, self.now);
             self.hangs.record_success();
         }
         if let Some(has_passed) = trial {
@@ -148,7 +150,8 @@ impl Detector {
             } else {
                 history.ticks_since_error + 1
             };
-            // The segments are many files, of which some may work.
+            // A success does not clear the errors of segments: some files may work while others
+            // fail.
             let has_recovered = sample.succeeded > 0 && source != IoSource::Segments as usize;
             if has_recovered || history.ticks_since_error >= ERROR_MEMORY_TICKS {
                 history.failed_ticks = 0;

@@ -12,7 +12,8 @@ const CLEAN_SCRUB_VALID_MS: u64 = 24 * 3600 * 1000;
 /// This many corrupt shards are a burst.
 const BURST_SHARDS: u64 = 10;
 
-/// The lasting counts of a drive. They are stored and sent to peers, so field numbers are frozen.
+/// The lifetime fault counts of a drive. They are stored and sent to peers, so field numbers are
+/// frozen.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct DriveHistory {
     /// Reads that returned an error.
@@ -44,13 +45,13 @@ pub struct DriveHistory {
 /// How far a drive can be trusted to return what it was given.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Integrity {
-    /// It has had no burst of corrupt shards lately.
+    /// The drive has had no burst of corrupt shards lately.
     Sound,
-    /// It has just had a burst, and a scrub must find the extent of the damage.
+    /// The drive has just had a burst, and a scrub must find the extent of the damage.
     Suspect,
-    /// It has had a burst, whose shards are all known.
+    /// The drive has had a burst, and a scrub has since found all the damaged shards.
     Scarred,
-    /// It has corrupted many shards again after that.
+    /// The drive has had another burst after that scrub.
     Corrupting,
 }
 

@@ -31,7 +31,8 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(15);
 /// A probe is slow if it takes this long. A hard disk with a full queue needs about a third of it.
 const SLOW_PROBE: Duration = Duration::from_millis(500);
-/// This many probes in a row make a disk slow, and as many fast ones end that.
+/// A disk counts as slow after this many slow probes in a row, and recovers after as many fast
+/// probes.
 const SLOW_PROBES: u32 = 3;
 /// Reads of a marker with the wrong contents before the drive counts as missing.
 const MARKER_READS: usize = 3;
@@ -108,11 +109,11 @@ const SOURCES: usize = 5;
 /// The block device of a disk, as far as the system reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Device {
-    /// Its name, such as `sdb1`.
+    /// The device's name, such as `sdb1`.
     pub name: Option<String>,
     /// The serial number of the hardware.
     pub serial: Option<String>,
-    /// Equal for all directories on one file system, also those of several nodes; 0 if it is unknown.
+    /// Identifies the file system, even across nodes that share it; 0 if unknown.
     pub file_system_id: u64,
 }
 
@@ -152,7 +153,7 @@ pub(super) struct DiskHealth {
     stores: OnceLock<Vec<PathBuf>>,
     /// The last probe count that is durable on this disk.
     probe_count: AtomicU64,
-    /// The [`Instant`] at which the last probe began that found no fault.
+    /// The [`Instant`] at which the last fault-free probe began.
     good_probe_began: AtomicU64,
 }
 
@@ -270,12 +271,12 @@ impl DiskSpace {
         (micros > 0).then(|| Duration::from_micros(micros))
     }
 
-    /// Returns the lasting counts.
+    /// Returns the drive's lifetime fault counts.
     pub fn history(&self) -> DriveHistory {
         *lock(&self.health.history)
     }
 
-    /// Changes the lasting counts, and logs it if the drive's integrity has changed.
+    /// Changes the drive's history, and logs any change of its integrity.
     pub fn update_history(&self, change: impl FnOnce(&mut DriveHistory)) {
         let mut history = lock(&self.health.history);
         let before = history.integrity();
@@ -338,9 +339,9 @@ impl DiskSpace {
     }
 
     /// Records the duration of a probe. `streak` counts the probes in a row that contradict the earlier ones.
-    fn note_probe(&self, took: Duration, streak: &mut u32) {
+    fn note_probe(&self, duration: Duration, streak: &mut u32) {
         let was_slow = self.health.has_slow_probes.load(Relaxed);
-        *streak = if (took >= SLOW_PROBE) == was_slow {
+        *streak = if (duration >= SLOW_PROBE) == was_slow {
             0
         } else {
             *streak + 1
@@ -354,7 +355,7 @@ impl DiskSpace {
         if was_slow {
             tracing::info!(%path, "the disk is no longer slow");
         } else {
-            let millis = took.as_millis();
+            let millis = duration.as_millis();
             tracing::warn!(
                 %path,
                 "the disk is slow: one page takes {millis} ms; requests prefer other drives"
@@ -367,7 +368,8 @@ impl DiskSpace {
         self.health.fault.load(Relaxed) == DiskFault::Hung as u8
     }
 
-    /// Takes the drive out of use until it is opened again, with a new instance. Open files may belong to another file system than its path now.
+    /// Takes the drive out of use until it is opened again, with a new instance. The drive's path
+    /// may no longer lead to the file system of its open files.
     pub fn set_missing(&self, cause: String) {
         let path = self.path().display();
         if self.health.missing.set(cause.clone()).is_ok() {
@@ -445,14 +447,14 @@ impl DiskSpace {
     /// Runs an operation and counts its result. Running out of space does not count as a fault.
     ///
     /// # Errors
-    /// Returns the error of `write`.
+    /// Returns the error of `operation`.
     pub async fn track<T>(
         &self,
         source: IoSource,
-        write: impl Future<Output = io::Result<T>>,
+        operation: impl Future<Output = io::Result<T>>,
     ) -> io::Result<T> {
         let mut in_flight = self.begin(source);
-        let result = write.await;
+        let result = operation.await;
         let Counters {
             succeeded, failed, ..
         } = in_flight.counters;
@@ -498,9 +500,9 @@ impl DiskSpace {
     /// Waits for a probe that begins after this call, and returns whether it has found the disk working. A disk that has no monitor
     /// counts as working.
     pub(crate) async fn confirm_working(&self) -> bool {
-        let asked = now();
-        while self.is_probing() && Instant(self.health.good_probe_began.load(Relaxed)) < asked {
-            if self.fault().is_some() || asked.elapsed() > CONFIRMATION_TIMEOUT {
+        let called_at = now();
+        while self.is_probing() && Instant(self.health.good_probe_began.load(Relaxed)) < called_at {
+            if self.fault().is_some() || called_at.elapsed() > CONFIRMATION_TIMEOUT {
                 return false;
             }
             sleep(TICK / 10).await;
@@ -540,7 +542,7 @@ impl DiskSpace {
             sleep(TICK).await;
             let samples = self.health.sources.each_ref().map(Counters::sample);
             let verdict = detector.tick(samples, self.take_trial_result());
-            self.count(&samples, verdict);
+            self.add_to_history(&samples, verdict);
             self.set_fault(verdict.fault);
             if verdict.begins_trial {
                 *lock(&self.health.trial) = Trial::Due;
@@ -564,8 +566,8 @@ impl DiskSpace {
         }
     }
 
-    /// Adds a tick to the lasting counts. Call it before the fault is updated.
-    fn count(&self, samples: &[Sample; SOURCES], verdict: Verdict) {
+    /// Adds a tick to the drive's history. Call it before the fault is updated.
+    fn add_to_history(&self, samples: &[Sample; SOURCES], verdict: Verdict) {
         let segments = samples[IoSource::Segments as usize];
         let raft_log = samples[IoSource::RaftLog as usize];
         let reads = samples[IoSource::Reads as usize];
@@ -591,7 +593,8 @@ impl DiskSpace {
         }
     }
 
-    /// Creates the file only if the drive has none. After a hang, its path may lead to another disk or to a bare mount point.
+    /// Opens the probe file. A missing file is created only after the marker has been checked,
+    /// because after a hang the path may lead to another disk or to a bare mount point.
     async fn open_probe_file(&self, path: &Path) -> io::Result<File> {
         match File::open(path).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -606,12 +609,12 @@ impl DiskSpace {
         }
     }
 
-    /// Checks that the drive is still the right one, and writes and syncs the probe file. `open`
+    /// Checks that the drive is still the right one, and writes and syncs the probe file. `open_file`
     /// keeps the file between probes, unless one fails.
     async fn write_probe(
         &self,
         path: &Path,
-        open: &mut Option<File>,
+        open_file: &mut Option<File>,
         system: &DiskSpace,
     ) -> io::Result<()> {
         self.check_marker().await?;
@@ -619,7 +622,7 @@ impl DiskSpace {
         if self.missing_cause().is_some() {
             return Ok(());
         }
-        let file = match open.take() {
+        let file = match open_file.take() {
             Some(file) => file,
             None => self.open_probe_file(path).await?,
         };
@@ -629,13 +632,13 @@ impl DiskSpace {
         file.write_at(probe_page(count), 0).await?;
         file.sync_data().await?;
         self.set_probe_count(count);
-        *open = Some(file);
+        *open_file = Some(file);
         Ok(())
     }
 
     async fn probe(self: Arc<DiskSpace>, system: Arc<DiskSpace>) {
         let path = self.path().join(PROBE_FILE);
-        let mut open = None;
+        let mut open_file = None;
         let mut was_failing = false;
         let mut streak = 0;
         loop {
@@ -644,7 +647,7 @@ impl DiskSpace {
                 break;
             }
             let began = now();
-            let write = self.write_probe(&path, &mut open, &system);
+            let write = self.write_probe(&path, &mut open_file, &system);
             let result = self.track(IoSource::Probe, write).await;
             if !was_failing && let Err(error) = &result {
                 tracing::warn!(path = %path.display(), %error, "cannot write the disk probe");
@@ -655,7 +658,7 @@ impl DiskSpace {
             }
             self.note_probe(began.elapsed(), &mut streak);
         }
-        drop(open);
+        drop(open_file);
         self.health.is_probing.store(false, Relaxed);
     }
 }

@@ -1,4 +1,5 @@
-//! Gives each drive its own threads for blocking calls, so that a drive that hangs cannot use up those of another.
+//! Gives each drive its own threads for blocking calls, so that a drive that hangs cannot use up
+//! the threads of another.
 //!
 //! A path belongs to the innermost directory that is [`isolate`]d. All other paths share one set of threads.
 
@@ -11,7 +12,8 @@ use super::thread_pool::ThreadPool;
 static ISOLATED: RwLock<Vec<(PathBuf, Weak<Workers>)>> = RwLock::new(Vec::new());
 static SHARED: LazyLock<Arc<Workers>> = LazyLock::new(Workers::new);
 
-/// The threads of one drive. A frozen file system blocks changes and still serves reads, so each kind of call has its own.
+/// The threads of one drive. A frozen file system blocks changes and still serves reads, so each
+/// kind of call has its own pool.
 #[cfg_attr(
     feature = "glommio",
     expect(dead_code, reason = "glommio reads and writes files itself")

@@ -98,7 +98,7 @@ pub fn close_sockets() {
         let descriptor = unsafe { std::os::fd::BorrowedFd::borrow_raw(number) };
         let family = getsockname(descriptor).map(|address| address.address_family());
         if matches!(family, Ok(AddressFamily::INET | AddressFamily::INET6)) {
-            // It fails only for a socket that is not connected any more.
+            // The call fails only for a socket that is not connected any more.
             let _ = shutdown(descriptor, Shutdown::Both);
         }
     }

@@ -223,7 +223,8 @@ impl<S: Socket> Stream<S> {
         Ok(Stream::new(Transport::Cluster(socket, Box::new(session))))
     }
 
-    /// Performs the client side of that handshake, with the server of this name.
+    /// Performs the client side of a TLS handshake on the cluster port, with the server of this
+    /// name.
     pub async fn connect_tls(
         self,
         config: Arc<rustls::ClientConfig>,
@@ -292,8 +293,8 @@ impl<S: Socket> Stream<S> {
         }
     }
 
-    /// Puts back bytes that were read from a connection without TLS. The next reads return them first, and so do those
-    /// of [`Stream::accept_tls`].
+    /// Puts back bytes that were read from a connection without TLS. The next reads return them
+    /// first, including the reads of [`Stream::accept_tls`].
     ///
     /// # Panics
     /// If the connection is encrypted.

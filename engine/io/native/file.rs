@@ -172,7 +172,8 @@ impl File {
         &self.descriptor.workers
     }
 
-    /// Opens an existing file for reading and writing. On a read-only file system, writes fail until that is writable again.
+    /// Opens an existing file for reading and writing. On a read-only file system, writes fail
+    /// until the file system is writable again.
     pub async fn open(path: &Path) -> io::Result<File> {
         File::open_with(path, OFlags::empty()).await
     }

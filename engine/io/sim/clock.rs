@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use super::world::{Event, current, try_with, with};
+use super::world::{Event, current_process, try_with, with};
 use crate::io::Instant;
 
 /// Returns the monotonic time.
@@ -15,7 +15,7 @@ pub fn now() -> Instant {
 
 /// Returns the Unix time in milliseconds by this machine's wall clock.
 pub fn unix_ms() -> u64 {
-    with(|world| world.unix_ms(current().0))
+    with(|world| world.unix_ms(current_process()))
 }
 
 /// Returns this core's CPU time (always zero: it is not simulated) and the time since the simulation started.
@@ -58,8 +58,8 @@ impl Future for Sleep {
             if now >= self.at.0 {
                 return Poll::Ready(());
             }
-            let at = world.now.saturating_add(self.at.0 - now);
-            self.event = Some(world.at(at, Event::Wake(cx.waker().clone())));
+            let wake_time = world.now.saturating_add(self.at.0 - now);
+            self.event = Some(world.at(wake_time, Event::Wake(cx.waker().clone())));
             Poll::Pending
         })
     }

@@ -115,11 +115,11 @@ pub fn replace_disk(disk: NodeId, disk_bytes: u64) {
 /// How an additional disk is attached to its machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Attachment {
-    /// It works.
+    /// The disk is mounted and works.
     Mounted,
-    /// Its mount point is empty, but files that are open go on working.
+    /// The disk's mount point is empty, but files that are open go on working.
     Unmounted,
-    /// Its mount point is empty, and every operation on an open file fails.
+    /// The disk's mount point is empty, and every operation on an open file fails.
     Unplugged,
 }
 
@@ -370,7 +370,8 @@ pub fn hang_disk(node: NodeId, duration: Duration) {
 pub fn make_read_only(node: NodeId, duration: Duration, writable: Option<&'static str>) {
     with(|world| {
         let until = world.now + duration.as_nanos() as u64;
-        world.nodes[node].read_only = (until.max(world.nodes[node].read_only.0), writable);
+        let (previous_until, _) = world.nodes[node].read_only;
+        world.nodes[node].read_only = (until.max(previous_until), writable);
         world.fault(Fault::ReadOnlyDisk, || {
             format!("node {node} for {duration:?}, except {writable:?}")
         });
@@ -390,7 +391,8 @@ pub fn move_clock(node: NodeId, by_ms: i64) {
 
 /// Returns the largest difference between any two wall clock offsets so far.
 pub fn clock_spread() -> Duration {
-    with(|world| Duration::from_millis(world.clock_offsets_ms.1.abs_diff(world.clock_offsets_ms.0)))
+    let (lowest, highest) = with(|world| world.clock_offsets_ms);
+    Duration::from_millis(highest.abs_diff(lowest))
 }
 
 /// Resets the wall clock of a machine to the right time.
@@ -431,7 +433,7 @@ pub fn least_free_bytes(node: NodeId, ago: Duration) -> u64 {
             .free_seen
             .iter()
             .rev()
-            .take_while(|(at, _)| *at >= since);
+            .take_while(|(time, _)| *time >= since);
         seen.map(|(_, free)| *free)
             .min()
             .unwrap_or(u64::MAX)
@@ -542,7 +544,7 @@ pub fn time_since(fault: Fault) -> Option<Duration> {
         world
             .last
             .get(&fault)
-            .map(|at| Duration::from_nanos(world.now - at))
+            .map(|time| Duration::from_nanos(world.now - time))
     })
 }
 
@@ -599,8 +601,8 @@ pub fn set_retry_time(node: NodeId, time: Duration) {
 
 /// Makes a written page unreadable, in a random file whose path matches `filter`.
 pub fn spoil_page(node: NodeId, filter: impl Fn(&Path) -> bool) {
-    if let Some((file, at)) = flip_any_bit(node, filter) {
-        with(|world| world.nodes[node].disk.mark_bad(file, at));
+    if let Some((file, offset)) = flip_any_bit(node, filter) {
+        with(|world| world.nodes[node].disk.mark_bad(file, offset));
         record_fault(Fault::ReadError, "that page cannot be read");
     }
 }
@@ -610,7 +612,7 @@ pub fn flip_bit(node: NodeId, filter: impl Fn(&Path) -> bool) -> bool {
     flip_any_bit(node, filter).is_some()
 }
 
-/// Returns the file and the offset of the byte.
+/// Like [`flip_bit`], but returns the file and the offset of the changed byte.
 fn flip_any_bit(
     node: NodeId,
     filter: impl Fn(&Path) -> bool,
@@ -626,9 +628,9 @@ fn flip_any_bit(
         let index = random.index(files.len().max(1));
         let (path, file) = files.get(index)?;
         let length = nodes[node].disk.length(*file);
-        let at = nodes[node].disk.flip_bit(*file, 0, length, random)?;
+        let offset = nodes[node].disk.flip_bit(*file, 0, length, random)?;
         world.damaged.insert(path.clone());
-        world.fault(Fault::BitRot, || format!("{} at {at}", path.display()));
-        Some((*file, at))
+        world.fault(Fault::BitRot, || format!("{} at {offset}", path.display()));
+        Some((*file, offset))
     })
 }

@@ -100,7 +100,7 @@ pub struct Disk {
 #[derive(Clone)]
 struct Write {
     file: FileId,
-    at: u64,
+    position: u64,
     bytes: Rc<[u8]>,
 }
 
@@ -334,14 +334,14 @@ impl Disk {
     pub fn entries(&self, path: &Path) -> io::Result<Vec<PathBuf>> {
         let directory = self.directories.get(path).ok_or_else(|| not_found(path))?;
         let files = directory.current.keys().map(|name| path.join(name));
-        let below = self
+        let subdirectories = self
             .directories
             .keys()
             .filter(|other| other.parent() == Some(path))
             .cloned();
-        let mut all: Vec<PathBuf> = files.chain(below).collect();
-        all.sort();
-        Ok(all)
+        let mut entries: Vec<PathBuf> = files.chain(subdirectories).collect();
+        entries.sort();
+        Ok(entries)
     }
 
     /// Looks up a file by path.
@@ -487,13 +487,13 @@ impl Disk {
         self.inodes.get(&file).map_or(0, Inode::length)
     }
 
-    /// Calls `visit` with the bytes of a file from `at` on, at most `length`, page by page.
-    pub fn read(&self, file: FileId, at: u64, length: usize, mut visit: impl FnMut(&[u8])) {
+    /// Calls `visit` with the bytes of a file from `position` on, at most `length`, page by page.
+    pub fn read(&self, file: FileId, position: u64, length: usize, mut visit: impl FnMut(&[u8])) {
         let Some(inode) = self.inodes.get(&file) else {
             return;
         };
-        let end = inode.length().min(at.saturating_add(length as u64));
-        for offset in (at..end).step_by(PAGE as usize) {
+        let end = inode.length().min(position.saturating_add(length as u64));
+        for offset in (position..end).step_by(PAGE as usize) {
             let page = inode
                 .pages
                 .get(&(offset / PAGE))
@@ -503,8 +503,8 @@ impl Disk {
     }
 
     /// Whether a range has a page that can't be read.
-    pub fn is_bad(&self, file: FileId, at: u64, length: usize) -> bool {
-        let pages = at / PAGE..(at + length as u64).div_ceil(PAGE);
+    pub fn is_bad(&self, file: FileId, position: u64, length: usize) -> bool {
+        let pages = position / PAGE..(position + length as u64).div_ceil(PAGE);
         self.inodes
             .get(&file)
             .is_some_and(|inode| inode.bad_pages.range(pages).next().is_some())
@@ -516,15 +516,15 @@ impl Disk {
         let inode = self.inode(file);
         let holes = inode.holes.range(from..to).count() as u64;
         // The gap between the old end and the range stays a hole.
-        let fresh = to.saturating_sub(inode.reserved.max(from));
-        let wanted = fresh + holes;
-        if wanted > free {
+        let new_pages = to.saturating_sub(inode.reserved.max(from));
+        let needed_pages = new_pages + holes;
+        if needed_pages > free {
             return Err(no_space());
         }
         inode.holes.retain(|hole| !(from..to).contains(hole));
         inode.holes.extend(inode.reserved..from.max(inode.reserved));
         inode.reserved = inode.reserved.max(to);
-        self.pages_used += wanted;
+        self.pages_used += needed_pages;
         Ok(())
     }
 
@@ -537,16 +537,32 @@ impl Disk {
     }
 
     /// Begins a write and returns its number.
-    pub fn begin_write(&mut self, file: FileId, at: u64, bytes: Rc<[u8]>) -> io::Result<u64> {
-        self.take_space(file, at / PAGE, (at + bytes.len() as u64).div_ceil(PAGE))?;
+    pub fn begin_write(&mut self, file: FileId, position: u64, bytes: Rc<[u8]>) -> io::Result<u64> {
+        self.take_space(
+            file,
+            position / PAGE,
+            (position + bytes.len() as u64).div_ceil(PAGE),
+        )?;
         let number = self.next_write();
-        self.in_flight.insert(number, Write { file, at, bytes });
+        self.in_flight.insert(
+            number,
+            Write {
+                file,
+                position,
+                bytes,
+            },
+        );
         Ok(number)
     }
 
     /// Completes a write, so that readers see it.
     pub fn end_write(&mut self, number: u64, completion: Completion, random: &mut Random) {
-        let Some(Write { file, at, bytes }) = self.in_flight.remove(&number) else {
+        let Some(Write {
+            file,
+            position,
+            bytes,
+        }) = self.in_flight.remove(&number)
+        else {
             return;
         };
         let mut length = 0;
@@ -555,7 +571,7 @@ impl Disk {
             if completion == Completion::Partial && random.one_in(2) {
                 continue;
             }
-            let index = at / PAGE + page as u64;
+            let index = position / PAGE + page as u64;
             let inode = self.inode(file);
             inode.bad_pages.remove(&index);
             inode.write_page(index, number, page_bytes(chunk), random);
@@ -577,12 +593,12 @@ impl Disk {
             .map_or(0, Inode::length)
             .saturating_sub(length)
             / PAGE;
-        let at = random.below(pages + 1) * PAGE;
+        let position = random.below(pages + 1) * PAGE;
         if let Some(write) = self.in_flight.get_mut(&number) {
-            write.at = at;
+            write.position = position;
         }
         self.end_write(number, Completion::Whole, random);
-        at
+        position
     }
 
     /// Makes durable everything written to a file up to the write with number `upto`.
@@ -596,21 +612,21 @@ impl Disk {
         self.inode(file).settle(Unsynced::LOST, &mut losses, random);
     }
 
-    /// Reserves space for `length` bytes from `at` on, and extends the file if necessary.
-    pub fn allocate(&mut self, file: FileId, at: u64, length: u64) -> io::Result<()> {
-        let end = at + length;
-        self.take_space(file, at / PAGE, end.div_ceil(PAGE))?;
+    /// Reserves space for `length` bytes from `position` on, and extends the file if necessary.
+    pub fn allocate(&mut self, file: FileId, position: u64, length: u64) -> io::Result<()> {
+        let end = position + length;
+        self.take_space(file, position / PAGE, end.div_ceil(PAGE))?;
         self.grow(file, end);
         Ok(())
     }
 
     /// Frees the space of a range, which reads as zeros afterwards.
-    pub fn punch_hole(&mut self, file: FileId, at: u64, length: u64, random: &mut Random) {
+    pub fn punch_hole(&mut self, file: FileId, position: u64, length: u64, random: &mut Random) {
         let number = self.next_write();
         let inode = self.inode(file);
-        let end = ((at + length) / PAGE).min(inode.reserved);
+        let end = ((position + length) / PAGE).min(inode.reserved);
         let mut freed = 0;
-        for page in at.div_ceil(PAGE)..end {
+        for page in position.div_ceil(PAGE)..end {
             freed += u64::from(inode.holes.insert(page));
             if inode.pages.contains_key(&page) {
                 inode.write_page(page, number, None, random);
@@ -685,19 +701,19 @@ impl Disk {
     pub fn flip_bit(
         &mut self,
         file: FileId,
-        at: u64,
+        position: u64,
         length: u64,
         random: &mut Random,
     ) -> Option<u64> {
         let inode = self.inodes.get_mut(&file)?;
-        let pages = at / PAGE..(at + length).div_ceil(PAGE);
-        let full: Vec<u64> = inode
+        let pages = position / PAGE..(position + length).div_ceil(PAGE);
+        let non_zero_pages: Vec<u64> = inode
             .pages
             .range(pages)
             .filter(|(_, page)| page.current().is_some())
             .map(|(number, _)| *number)
             .collect();
-        let number = *full.get(random.index(full.len()))?;
+        let number = *non_zero_pages.get(random.index(non_zero_pages.len()))?;
         let bit = random.index(PAGE as usize * 8);
         let versions = &mut inode.pages.get_mut(&number)?.0;
         let (_, current) = versions.last_mut()?;
@@ -708,8 +724,8 @@ impl Disk {
     }
 
     /// Makes a page unreadable until it is rewritten.
-    pub fn mark_bad(&mut self, file: FileId, at: u64) {
-        self.inode(file).bad_pages.insert(at / PAGE);
+    pub fn mark_bad(&mut self, file: FileId, position: u64) {
+        self.inode(file).bad_pages.insert(position / PAGE);
     }
 
     /// Whether there are pages that can't be read.

@@ -15,7 +15,9 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use super::control;
-use super::world::{self, Event, ProcessId, World, current, run_as, try_with, with};
+use super::world::{
+    self, Event, ProcessId, World, current, current_process, run_as, try_with, with,
+};
 use crate::io::{OneshotReceiver, oneshot};
 
 /// Longest virtual time that a step takes, nanoseconds.
@@ -87,7 +89,7 @@ struct Exited;
 
 /// Writes a line for the operator to the trace.
 pub fn log_line(line: &str) {
-    with(|world| world.trace(|| format!("process {}: {line}", current().0)));
+    with(|world| world.trace(|| format!("process {}: {line}", current_process())));
 }
 
 /// Exits the current process with a message for the operator.
@@ -314,7 +316,8 @@ fn spawn_on<T: 'static>(
 
 /// Starts a task on this core. It runs to completion whether or not the handle is kept.
 pub fn spawn<T: 'static>(future: impl Future<Output = T> + 'static) -> JoinHandle<T> {
-    spawn_on(current().1, TaskKind::OnCore, future)
+    let (_, core) = current();
+    spawn_on(core, TaskKind::OnCore, future)
 }
 
 /// Starts a task that simulates an OS thread and runs one future to completion.
@@ -331,7 +334,7 @@ pub async fn preemption_point() {
     let pause = with(|world| {
         // The thread may use the disk next, so a slow disk delays it too.
         let slow = world
-            .node_of(current().0)
+            .node_of(current_process())
             .and_then(|node| world.slow_delay(node));
         let longest = match world.random.below(12) {
             0 => PREEMPTED,
@@ -387,16 +390,16 @@ where
     G: Fn(usize) -> F + Clone + Send + 'static,
     F: Future<Output = ()> + 'static,
 {
-    let left = Rc::new(Cell::new(cores));
+    let running_cores = Rc::new(Cell::new(cores));
     for core in 0..cores {
         let main = main.clone();
-        let left = left.clone();
+        let running_cores = running_cores.clone();
         spawn_on(core, TaskKind::OnCore, async move {
             main(core).await;
-            left.set(left.get() - 1);
+            running_cores.set(running_cores.get() - 1);
         });
     }
-    Ok(Executors(left))
+    Ok(Executors(running_cores))
 }
 
 struct MainWaker(AtomicBool);
@@ -411,7 +414,7 @@ impl Wake for MainWaker {
 pub fn block_on<T>(future: impl Future<Output = T>) -> io::Result<T> {
     let before = world::replace(Some(World::new(1)));
     let node = control::add_node(1 << 40);
-    let process = control::start(node, || current().0);
+    let process = control::start(node, current_process);
     let main = Arc::new(MainWaker(AtomicBool::new(true)));
     let waker = Waker::from(main.clone());
     let mut future = Box::pin(future);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::disk::{Completion, Disk, FileId, OpenMode};
 use super::faults::{Fault, FaultRates};
-use super::world::{Event, NodeId, ProcessId, SLOW, World, current, try_with, with};
+use super::world::{Event, NodeId, ProcessId, SLOW, World, current_process, try_with, with};
 use crate::buf::Buf;
 use crate::io::{ALIGNMENT, FileSystemSize, oneshot};
 
@@ -34,7 +34,7 @@ pub struct File {
 /// Returns the id of the disk that holds `path` for the current process.
 fn disk_id(world: &World, path: &Path) -> io::Result<NodeId> {
     let node = world
-        .node_of(current().0)
+        .node_of(current_process())
         .ok_or_else(|| io::Error::other("the process has stopped"))?;
     Ok(world.disk_at(node, path))
 }
@@ -71,7 +71,7 @@ async fn operate_for<T: 'static>(
 ) -> io::Result<T> {
     let (sender, receiver) = oneshot();
     with(|world| {
-        let process = current().0;
+        let process = current_process();
         let mut latency = world.delay(LATENCY[0], LATENCY[1]);
         latency +=
             latency.mul_f64(bytes as f64 / BYTES_PER_LATENCY as f64) + extra_latency(world, node);
@@ -101,7 +101,7 @@ impl File {
     async fn open_with(path: &Path, mode: OpenMode) -> io::Result<File> {
         let create = mode == OpenMode::Create;
         let path: Rc<Path> = path.into();
-        let process = current().0;
+        let process = current_process();
         let opened = path.clone();
         let (node, file) = operate(disk_of(&path)?, 0, move |world, node| {
             if create {
@@ -193,10 +193,10 @@ impl File {
                 world.random.chance(rates.misdirected_write) && rates.may_damage(&path);
             let World { nodes, random, .. } = world;
             if misdirected {
-                let at = nodes[node].disk.misdirect_write(number, random);
+                let offset = nodes[node].disk.misdirect_write(number, random);
                 world.damaged.insert(path.to_path_buf());
                 world.fault(Fault::MisdirectedWrite, || {
-                    format!("{}: {length} bytes for {pos} at {at}", path.display())
+                    format!("{}: {length} bytes for {pos} at {offset}", path.display())
                 });
             } else {
                 nodes[node]
@@ -304,9 +304,9 @@ fn may_flip_bit(world: &mut World, node: NodeId, file: FileId, path: &Path, pos:
         && world.nodes[node].rates.may_damage(path)
     {
         let World { nodes, random, .. } = world;
-        if let Some(at) = nodes[node].disk.flip_bit(file, pos, len as u64, random) {
+        if let Some(offset) = nodes[node].disk.flip_bit(file, pos, len as u64, random) {
             world.damaged.insert(path.to_owned());
-            world.fault(Fault::BitRot, || format!("{} at {at}", path.display()));
+            world.fault(Fault::BitRot, || format!("{} at {offset}", path.display()));
         }
     }
 }
@@ -469,7 +469,8 @@ pub async fn list_or_create_dir(path: &Path) -> io::Result<Vec<PathBuf>> {
     read_dir(path)
 }
 
-/// Returns the size and the free space of the file system of `path`. A real one answers from memory, so only other tasks delay it.
+/// Returns the size and the free space of the file system of `path`. A real file system answers
+/// from memory, so only other tasks delay it.
 pub async fn measure_file_system(path: &Path) -> io::Result<FileSystemSize> {
     let total_bytes = with(|world| disk(world, path).map(|disk| disk.total_bytes()))?;
     let free_bytes = free_bytes(path)?;

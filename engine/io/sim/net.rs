@@ -12,7 +12,7 @@ use std::time::Duration;
 use rustls::pki_types::{CertificateDer, ServerName};
 
 use super::faults::Fault;
-use super::world::{Event, NodeId, ProcessId, Stop, World, current, nanos, try_with, with};
+use super::world::{Event, NodeId, ProcessId, Stop, World, current_process, nanos, try_with, with};
 
 /// Maximum number of bytes that one direction of a connection holds, sent but not read.
 const WINDOW: usize = 64 << 10;
@@ -158,15 +158,15 @@ impl World {
     /// Returns how long the current process must wait before it tries again to connect to a host;
     /// `None` if it can connect now.
     fn connect_delay(&self, remote: Host) -> Option<Duration> {
-        let here = self.node_of(current().0);
+        let local_host = self.node_of(current_process());
         // A machine that is powered off sends no refusal.
-        if here.is_some() && remote.is_some_and(|node| self.nodes[node].is_off) {
+        if local_host.is_some() && remote.is_some_and(|node| self.nodes[node].is_off) {
             return Some(Duration::from_nanos(OFF_CHECK_NANOS));
         }
         // Connecting needs both directions.
         let until = self
-            .reachable_from(here, remote)
-            .max(self.reachable_from(remote, here));
+            .reachable_from(local_host, remote)
+            .max(self.reachable_from(remote, local_host));
         (until > self.now).then(|| Duration::from_nanos(until - self.now))
     }
 
@@ -188,17 +188,17 @@ impl World {
         self.network.last_id += 1;
         let id = self.network.last_id;
         let port = FIRST_PORT + (id % 16_384) as u16;
-        let here = self.node_of(current().0);
+        let local_host = self.node_of(current_process());
         let Some(listening) = self.network.listeners.get_mut(&listener) else {
             return Err(reset());
         };
         let connection = Connection {
             pipes: Default::default(),
-            processes: [current().0, listening.process],
-            hosts: [here, host_of(address)],
+            processes: [current_process(), listening.process],
+            hosts: [local_host, host_of(address)],
             closed: [false; 2],
             reset: false,
-            addresses: [SocketAddr::from((address_of(here), port)), address],
+            addresses: [SocketAddr::from((address_of(local_host), port)), address],
             client_certificate: None,
         };
         listening.backlog.push_back(id);
@@ -231,18 +231,18 @@ impl World {
             return Poll::Pending;
         }
         // Usually return all available bytes; sometimes fewer, as with real packets.
-        let taken = if self.random.one_in(4) {
+        let count = if self.random.one_in(4) {
             1 + self.random.index(available)
         } else {
             available
         };
         let (front, back) = pipe.arrived.as_slices();
-        let of_front = taken.min(front.len());
-        buf[..of_front].copy_from_slice(&front[..of_front]);
-        buf[of_front..taken].copy_from_slice(&back[..taken - of_front]);
-        pipe.arrived.drain(..taken);
+        let front_count = count.min(front.len());
+        buf[..front_count].copy_from_slice(&front[..front_count]);
+        buf[front_count..count].copy_from_slice(&back[..count - front_count]);
+        pipe.arrived.drain(..count);
         wake(pipe.writer.take());
-        Poll::Ready(Ok(taken))
+        Poll::Ready(Ok(count))
     }
 
     /// Ready if a read by this side would make progress; otherwise keeps the waker.
@@ -322,7 +322,7 @@ impl World {
             .map(|connection| connection.hosts);
         let mut defect = None;
         if let Some(route @ (Some(sender), Some(receiver))) =
-            hosts.map(|places| (places[1 - to], places[to]))
+            hosts.map(|ends| (ends[1 - to], ends[to]))
         {
             for waiter in self.nodes[sender].awaits_send.drain(..) {
                 waiter.send(());
@@ -339,24 +339,26 @@ impl World {
             defect = defects.find(|(_, until)| *until > self.now).copied();
         }
         let reachable = hosts
-            .map_or(0, |places| self.reachable_from(places[1 - to], places[to]))
+            .map_or(0, |ends| self.reachable_from(ends[1 - to], ends[to]))
             .max(self.now);
         let earliest = reachable + nanos(latency);
         let Some(connection) = self.network.connections.get_mut(&id) else {
             return;
         };
         let pipe = &mut connection.pipes[to];
-        let mut at = earliest.max(pipe.not_before);
+        let mut arrival_time = earliest.max(pipe.not_before);
         match defect {
             Some((LinkDefect::LosesLargePackets, until)) if piece.len() > 1400 => {
-                at = at.max(until)
+                arrival_time = arrival_time.max(until)
             }
-            Some((LinkDefect::Slow(rate), _)) => at += piece.len() as u64 * 1_000_000_000 / rate,
+            Some((LinkDefect::Slow(rate), _)) => {
+                arrival_time += piece.len() as u64 * 1_000_000_000 / rate
+            }
             _ => {}
         }
-        pipe.not_before = at;
+        pipe.not_before = arrival_time;
         self.at(
-            at,
+            arrival_time,
             Event::Run(Box::new(move |world| world.arrive(id, to, &piece))),
         );
     }
@@ -434,16 +436,16 @@ impl World {
         self.network
             .listeners
             .retain(|_, listening| listening.process != process);
-        let mut gone = Vec::new();
+        let mut closed_connections = Vec::new();
         for (id, connection) in &mut self.network.connections {
             for side in 0..2 {
                 if connection.processes[side] == process {
                     connection.closed[side] = true;
-                    gone.push(*id);
+                    closed_connections.push(*id);
                 }
             }
         }
-        for id in gone {
+        for id in closed_connections {
             match how {
                 Stop::Killed => self.cut(id),
                 Stop::PowerLoss => {
@@ -474,7 +476,7 @@ impl Listener {
             if address.port() == 0 {
                 address.set_port(FIRST_PORT - 1 - (id % 16_384) as u16);
             }
-            let process = current().0;
+            let process = current_process();
             let listening = Listening {
                 process,
                 address,
@@ -607,7 +609,7 @@ impl Stream {
         config: Arc<rustls::ClientConfig>,
         _name: ServerName<'static>,
     ) -> io::Result<Stream> {
-        let own = config
+        let certified_key = config
             .client_auth_cert_resolver
             .resolve(&[], &[rustls::SignatureScheme::ED25519]);
         with(|world| {
@@ -616,7 +618,8 @@ impl Stream {
                 .connections
                 .get_mut(&self.connection)
                 .ok_or_else(reset)?;
-            connection.client_certificate = own.and_then(|own| own.cert.first().cloned());
+            connection.client_certificate =
+                certified_key.and_then(|certified_key| certified_key.cert.first().cloned());
             io::Result::Ok(())
         })?;
         Ok(self)

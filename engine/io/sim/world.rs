@@ -42,9 +42,9 @@ const EPOCH_MS: u64 = 1_767_225_600_000;
 /// Why a process stops.
 #[derive(Clone, Copy)]
 pub enum Stop {
-    /// Its machine resets its connections at once.
+    /// The process is killed, and its machine resets its connections at once.
     Killed,
-    /// Its peers notice only after a while.
+    /// The machine loses power, which its peers notice only after a while.
     PowerLoss,
 }
 
@@ -68,33 +68,33 @@ pub struct Node {
     pub mounts: Vec<(PathBuf, NodeId)>,
     /// This disk is not mounted: its paths lead to the machine's own disk.
     pub is_unmounted: bool,
-    /// The process that currently runs on it.
+    /// The process that currently runs on the machine.
     pub process: Option<ProcessId>,
-    /// Its tasks do not run before this time.
+    /// The machine's tasks do not run before this time.
     pub paused_until: u64,
-    /// The pauses during which its monotonic clock stood still.
+    /// The pauses during which the machine's monotonic clock stood still.
     pub frozen: FrozenTime,
     /// A stalled core, and the time before which its tasks do not run.
     pub stalled: (usize, u64),
-    /// How far its wall clock is ahead of the world's, milliseconds.
+    /// How far the machine's wall clock is ahead of the world's, milliseconds.
     pub clock_ms: i64,
-    /// The message with which its last process exited.
+    /// The message with which the machine's last process exited.
     pub exit_message: Option<String>,
-    /// How often its disk's faults occur.
+    /// How often the disk's faults occur.
     pub rates: FaultRates,
-    /// Its disk is slow until this time.
+    /// The disk is slow until this time.
     pub slow_until: u64,
-    /// Its disk completes no operation before this time.
+    /// The disk completes no operation before this time.
     pub hung_until: u64,
-    /// Its disk retries an unreadable page for this long before it reports the error.
+    /// The disk retries an unreadable page for this long before it reports the error.
     pub retry_time: Duration,
-    /// Its disk is read-only until this time, except for this directory.
+    /// The disk is read-only until this time, except for this directory.
     pub read_only: (u64, Option<&'static str>),
-    /// Every read, write and sync of its disk fails.
+    /// Every read, write and sync of the disk fails.
     pub is_dead: bool,
-    /// The tasks that wait for its next message to another machine.
+    /// The tasks that wait for this machine's next message to another machine.
     pub awaits_send: Vec<OneshotSender<()>>,
-    /// It has no power.
+    /// The machine has no power.
     pub is_off: bool,
 }
 
@@ -105,7 +105,7 @@ pub struct FrozenTime {
     pub earlier: u64,
     /// The beginning of the latest pause.
     pub from: u64,
-    /// Its end.
+    /// The end of the latest pause.
     pub until: u64,
 }
 
@@ -216,6 +216,12 @@ pub fn current() -> (ProcessId, usize) {
     CURRENT.get()
 }
 
+/// Returns the process whose task is being polled.
+pub fn current_process() -> ProcessId {
+    let (process, _) = current();
+    process
+}
+
 /// Runs `body` as a core of a process.
 pub fn run_as<R>(process: ProcessId, core: usize, body: impl FnOnce() -> R) -> R {
     struct Restore((ProcessId, usize));
@@ -260,9 +266,9 @@ impl World {
     }
 
     /// Schedules an event at a time and returns its key.
-    pub fn at(&mut self, at: u64, event: Event) -> (u64, u64) {
+    pub fn at(&mut self, time: u64, event: Event) -> (u64, u64) {
         self.last_event_id += 1;
-        let key = (at.max(self.now), self.last_event_id);
+        let key = (time.max(self.now), self.last_event_id);
         self.events.insert(key, event);
         key
     }
@@ -306,7 +312,7 @@ impl World {
 
     /// Returns the monotonic time of the current process, nanoseconds.
     pub fn monotonic(&self) -> u64 {
-        match self.node_of(current().0) {
+        match self.node_of(current_process()) {
             Some(node) => self.now - self.nodes[node].frozen.lag(self.now),
             None => self.now,
         }
@@ -352,7 +358,7 @@ impl World {
             let seconds = self.now / 1_000_000_000;
             let micros = self.now / 1000 % 1_000_000;
             let node = self
-                .node_of(CURRENT.get().0)
+                .node_of(current_process())
                 .map_or_else(|| "-".to_owned(), |node| node.to_string());
             let _ = writeln!(
                 std::io::stderr(),

@@ -20,20 +20,20 @@ impl Layout {
     }
 
     /// Returns the weight of each drive. The weights are corrected only for the cluster's profile,
-    /// and only if that has fewer shards than there are domains on the widest level.
+    /// and only if that profile has fewer shards than there are domains on the widest level.
     pub(super) fn legacy_weights(&self) -> Vec<u64> {
         let shards = self.profile.shards();
         for level in ZONE..=FILE_SYSTEM {
             let mut sums: BTreeMap<u16, u128> = BTreeMap::new();
-            for at in (0..self.drives.len()).filter(|at| self.is_active(*at)) {
-                let sum = sums.entry(self.legacy_domain(at, level)).or_default();
-                *sum += u128::from(self.drives[at].weight.max(1));
+            for position in (0..self.drives.len()).filter(|position| self.is_active(*position)) {
+                let sum = sums.entry(self.legacy_domain(position, level)).or_default();
+                *sum += u128::from(self.drives[position].weight.max(1));
             }
             if (2..sums.len()).contains(&shards) {
                 let total = sums.values().sum();
                 let mut weights = Vec::with_capacity(self.drives.len());
-                for (at, drive) in self.drives.iter().enumerate() {
-                    weights.push(match sums.get(&self.legacy_domain(at, level)) {
+                for (position, drive) in self.drives.iter().enumerate() {
+                    weights.push(match sums.get(&self.legacy_domain(position, level)) {
                         Some(sum) => corrected_weight(drive.weight, *sum, total, shards),
                         None => 1,
                     });
@@ -48,11 +48,11 @@ impl Layout {
     }
 
     /// Returns the domain of the drive at a position. Each drive counts as its own file system.
-    fn legacy_domain(&self, at: usize, level: usize) -> u16 {
+    fn legacy_domain(&self, position: usize, level: usize) -> u16 {
         if level == FILE_SYSTEM {
-            at as u16
+            position as u16
         } else {
-            self.domains[at][level]
+            self.domains[position][level]
         }
     }
 }

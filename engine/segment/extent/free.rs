@@ -22,15 +22,18 @@ impl FreeRanges {
         if length == 0 {
             return;
         }
-        if let Some((&(_, before), &len)) = self
+        if let Some((&(_, previous_offset), &previous_length)) = self
             .by_address
             .range((segment, 0)..(segment, offset))
             .next_back()
         {
-            assert!(before + len <= offset, "free ranges must not overlap");
-            if before + len == offset {
-                length += self.remove(segment, before);
-                offset = before;
+            assert!(
+                previous_offset + previous_length <= offset,
+                "free ranges must not overlap"
+            );
+            if previous_offset + previous_length == offset {
+                length += self.remove(segment, previous_offset);
+                offset = previous_offset;
             }
         }
         length += self.remove(segment, offset + length);
@@ -47,12 +50,12 @@ impl FreeRanges {
         length
     }
 
-    /// Takes at most `most` bytes from the start of the shortest range of at least `least` bytes (best fit).
-    pub(super) fn take(&mut self, least: u64, most: u64) -> Option<Reservation> {
-        let &(found, segment, offset) = self.by_length.range((least, 0, 0)..).next()?;
-        let length = found.min(most);
+    /// Takes at most `max_length` bytes from the start of the shortest range of at least `min_length` bytes (best fit).
+    pub(super) fn take(&mut self, min_length: u64, max_length: u64) -> Option<Reservation> {
+        let &(free_length, segment, offset) = self.by_length.range((min_length, 0, 0)..).next()?;
+        let length = free_length.min(max_length);
         self.remove(segment, offset);
-        self.add(segment, offset + length, found - length);
+        self.add(segment, offset + length, free_length - length);
         Some(Reservation {
             segment,
             offset,
@@ -61,15 +64,15 @@ impl FreeRanges {
         })
     }
 
-    /// Takes at most `most` bytes from the end of the last range.
-    pub(super) fn take_last(&mut self, most: u64) -> Option<Reservation> {
-        let (&(segment, offset), &found) = self.by_address.last_key_value()?;
-        let length = found.min(most);
+    /// Takes at most `max_length` bytes from the end of the last range.
+    pub(super) fn take_last(&mut self, max_length: u64) -> Option<Reservation> {
+        let (&(segment, offset), &free_length) = self.by_address.last_key_value()?;
+        let length = free_length.min(max_length);
         self.remove(segment, offset);
-        self.add(segment, offset, found - length);
+        self.add(segment, offset, free_length - length);
         Some(Reservation {
             segment,
-            offset: offset + found - length,
+            offset: offset + free_length - length,
             length,
             number: 0,
         })

@@ -80,7 +80,9 @@ fn after_recovery_every_unclaimed_range_is_free_and_sparse() {
     );
     assert_eq!(extents.replay_delete(1, 2 * PAGE), Some(5));
     extents.finish_recovery(false);
-    assert_eq!(extents.totals(), (1, PAGE, 9 * PAGE));
+    assert_eq!(extents.totals().segments, 1);
+    assert_eq!(extents.totals().taken_bytes, PAGE);
+    assert_eq!(extents.totals().free_bytes, 9 * PAGE);
     assert_eq!(extents.reserve(PAGE), None, "nothing is known to be backed");
     let at = extents.take_sparse(PAGE, 3 * PAGE).expect("sparse");
     assert_eq!((at.offset, at.length), (6 * PAGE, 3 * PAGE));
@@ -94,7 +96,9 @@ fn after_recovery_every_unclaimed_range_is_free_and_sparse() {
         extents.reserve(3 * PAGE).map(|at| at.offset),
         Some(6 * PAGE)
     );
-    assert_eq!(extents.totals(), (1, 4 * PAGE, 6 * PAGE));
+    assert_eq!(extents.totals().segments, 1);
+    assert_eq!(extents.totals().taken_bytes, 4 * PAGE);
+    assert_eq!(extents.totals().free_bytes, 6 * PAGE);
     assert_eq!(extents.take_for_punching(0, true).len(), 2);
     assert!(extents.take_for_punching(0, true).is_empty(), "only once");
 }
@@ -173,7 +177,9 @@ proptest! {
             held.sort_unstable();
             prop_assert!(held.windows(2).all(|pair| pair[0].0 + pair[0].1 <= pair[1].0));
             let taken: u64 = held.iter().map(|(_, length)| length).sum();
-            prop_assert_eq!(extents.totals(), (1, taken, 32 * PAGE - taken));
+            prop_assert_eq!(extents.totals().segments, 1);
+            prop_assert_eq!(extents.totals().taken_bytes, taken);
+            prop_assert_eq!(extents.totals().free_bytes, 32 * PAGE - taken);
         }
     }
 }

@@ -26,7 +26,7 @@ use crate::transport::wire;
 
 /// Length of a frame header, in bytes.
 pub const HEAD_BYTES: usize = 28;
-/// The kind of the greeting. A later version may add to its body, and this one skips the rest.
+/// The kind of the greeting. A later version may add to its body, and this version skips the rest.
 const GREETING: u16 = 64;
 const GREETING_BYTES_MAX: usize = 1024;
 
@@ -146,8 +146,13 @@ pub fn decode_greeting(bytes: &[u8]) -> Result<Option<(usize, usize)>, wire::Fau
 }
 
 /// Reads the 32-bit field at an offset of a header.
-fn word_at(head: &[u8; HEAD_BYTES], at: usize) -> usize {
-    u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]) as usize
+fn word_at(head: &[u8; HEAD_BYTES], offset: usize) -> usize {
+    u32::from_le_bytes([
+        head[offset],
+        head[offset + 1],
+        head[offset + 2],
+        head[offset + 3],
+    ]) as usize
 }
 
 fn checksum(head: &[u8], body: &[u8]) -> [u8; 4] {

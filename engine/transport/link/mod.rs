@@ -81,9 +81,9 @@ impl std::error::Error for End {}
 /// Bytes transferred over a connection, excluding TLS overhead.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
-    /// From this end.
+    /// Bytes sent by this end.
     pub sent: u64,
-    /// To this end.
+    /// Bytes received by this end.
     pub received: u64,
 }
 
@@ -138,12 +138,12 @@ struct LinkState {
 }
 
 impl LinkState {
-    fn record_round_trip(&self, took: Duration) {
-        let is_first = self.round_trip.replace(Some(took)).is_none();
-        if is_first || took < self.min_round_trip.get() {
-            self.min_round_trip.set(took);
+    fn record_round_trip(&self, round_trip: Duration) {
+        let is_first = self.round_trip.replace(Some(round_trip)).is_none();
+        if is_first || round_trip < self.min_round_trip.get() {
+            self.min_round_trip.set(round_trip);
         }
-        if took < self.min_round_trip.get() + LINK_QUEUEING_DELAY {
+        if round_trip < self.min_round_trip.get() + LINK_QUEUEING_DELAY {
             self.late_intervals.set(0);
         }
     }
@@ -276,8 +276,8 @@ impl Link {
         self.0.peer_fault.get()
     }
 
-    /// The status of one of the other node's drives when it last answered a ping. Until it has, a drive counts as working
-    /// and unverified.
+    /// The status of one of the other node's drives when it last answered a ping. Before the first
+    /// answer, a drive counts as working and unverified.
     pub fn drive_status(&self, number: u16) -> DriveStatus {
         match &*self.0.peer_drives.borrow() {
             Some(report) => DriveStatus::in_report(report, number),
@@ -330,7 +330,8 @@ impl Link {
 
 impl Drop for Link {
     fn drop(&mut self) {
-        // The link's task has the other reference, and ends once it has the only one.
+        // The only other reference belongs to the link's task. Wake the task, so that it sees that
+        // the link has no users and ends.
         if Rc::strong_count(&self.0) == 2
             && let Some(task) = self.0.table.borrow_mut().task.take()
         {

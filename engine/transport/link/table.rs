@@ -50,15 +50,15 @@ pub fn cost(body: usize, bulk: usize) -> usize {
 
 /// A message that is being sent.
 pub struct Outgoing {
-    /// Its channel.
+    /// The message's channel.
     pub channel: u64,
     /// The message.
     pub message: Message,
-    /// Whether it opens the channel.
+    /// Whether the message opens the channel.
     pub opens: bool,
-    /// Whether it is this end's last message on the channel.
+    /// Whether this end sends no further message on the channel.
     pub last: bool,
-    /// Bytes of its bulk that are in frames already.
+    /// Bytes of the message's bulk that are in frames already.
     pub sent: usize,
 }
 
@@ -145,10 +145,10 @@ impl Entry {
     }
 
     /// Records that the other end will neither send nor receive again.
-    fn end(&mut self, how: End) {
+    fn end(&mut self, reason: End) {
         self.send_refused = true;
         if self.remote_end.is_none() {
-            self.remote_end = Some(how);
+            self.remote_end = Some(reason);
             self.arriving = None;
         }
         wake(&mut self.sender);
@@ -193,24 +193,24 @@ struct Pool {
 }
 
 impl Pool {
-    /// Whether a channel with `bytes` in flight may add `more`.
-    fn has_room(&self, channel: u64, bytes: usize, more: usize) -> bool {
-        let extra = pooled(channel, bytes + more) - pooled(channel, bytes);
+    /// Whether a channel with `bytes` in flight may add `more_bytes`.
+    fn has_room(&self, channel: u64, bytes: usize, more_bytes: usize) -> bool {
+        let extra = pooled(channel, bytes + more_bytes) - pooled(channel, bytes);
         let window = if self.used > LINK_POOL_BYTES / 2 {
             self.crowded_window
         } else {
             self.window
         };
-        let fits_window = more == 0 || bytes + more <= window;
+        let fits_window = more_bytes == 0 || bytes + more_bytes <= window;
         let fits_pool = extra == 0 || self.used + extra <= LINK_POOL_BYTES;
         fits_window && fits_pool
     }
 
     /// Updates a channel's bytes in flight, and the pool with them.
     fn change(&mut self, channel: u64, bytes: &mut usize, change: impl FnOnce(usize) -> usize) {
-        let to = change(*bytes);
-        self.used = self.used + pooled(channel, to) - pooled(channel, *bytes);
-        *bytes = to;
+        let new_bytes = change(*bytes);
+        self.used = self.used + pooled(channel, new_bytes) - pooled(channel, *bytes);
+        *bytes = new_bytes;
     }
 }
 
@@ -232,7 +232,7 @@ fn entry_of(entries: &mut Entries, channel: u64) -> &mut Entry {
 pub struct Table {
     entries: Entries,
     /// The channel that this end opened last.
-    opened: u64,
+    last_opened: u64,
     /// Calls and streams that the other end may still open.
     calls: Semaphore,
     streams: Semaphore,
@@ -255,8 +255,8 @@ impl Table {
     pub fn new() -> Table {
         Table {
             entries: HashMap::with_hasher(FixedState),
-            // Odd, as all channels that this end opens.
-            opened: 1,
+            // All channels that this end opens have odd ids.
+            last_opened: 1,
             calls: Semaphore::new(LINK_CALLS),
             streams: Semaphore::new(LINK_STREAMS),
             outgoing: Pool {
@@ -280,21 +280,21 @@ impl Table {
         entry_of(&mut self.entries, channel)
     }
 
-    /// Sizes the window for sending by the bandwidth-delay product, up to the peer's limit `most`; both are bytes.
-    pub fn set_window(&mut self, bandwidth_delay: usize, most: usize) {
+    /// Sizes the window for sending by the bandwidth-delay product, up to the peer's limit `max_window`; both are bytes.
+    pub fn set_window(&mut self, bandwidth_delay: usize, max_window: usize) {
         self.outgoing.window = LINK_WINDOW_BYTES
             .saturating_add(bandwidth_delay)
-            .min(most)
+            .min(max_window)
             .max(LINK_WINDOW_BYTES);
         self.wake_blocked();
     }
 
     /// Opens a channel and returns its id.
     pub fn open(&mut self, slot: Permit, kind: ChannelKind) -> u64 {
-        self.opened += 2;
+        self.last_opened += 2;
         let channel = match kind {
-            ChannelKind::Call => self.opened,
-            ChannelKind::Stream => self.opened | STREAM,
+            ChannelKind::Call => self.last_opened,
+            ChannelKind::Stream => self.last_opened | STREAM,
         };
         self.entries.insert(
             channel,
@@ -437,10 +437,10 @@ impl Table {
             }
         };
         if entry.consumed >= share(channel) / 2 && entry.remote_end.is_none() {
-            let finished = std::mem::take(&mut entry.consumed);
+            let consumed_bytes = std::mem::take(&mut entry.consumed);
             self.incoming
-                .change(channel, &mut entry.held, |held| held - finished);
-            self.send_control(FrameType::WindowUpdate, channel, finished);
+                .change(channel, &mut entry.held, |held| held - consumed_bytes);
+            self.send_control(FrameType::WindowUpdate, channel, consumed_bytes);
         }
         received
     }
@@ -493,7 +493,7 @@ impl Table {
     /// The protocol violation.
     pub fn receive(&mut self, head: &Head, body: &[u8]) -> Result<(), Fault> {
         match (head.frame, self.entries.get_mut(&head.channel)) {
-            // The id must be one of the other end's.
+            // Channels that the other end opens have even ids.
             (FrameType::Message, None) if head.opens && head.channel.is_multiple_of(2) => {
                 let slots = if head.channel & STREAM == 0 {
                     &self.calls

@@ -43,7 +43,7 @@ pub struct Task<S> {
     /// The frames being written; `written` bytes of them are sent.
     output: Vec<u8>,
     written: usize,
-    /// The bulk that follows them.
+    /// The bulk that follows the frames in `output`.
     bulk: Option<(Outgoing, Range<usize>)>,
     /// Whether the socket refused the last write.
     is_full: bool,
@@ -87,7 +87,7 @@ impl<S: Fn(Channel)> Task<S> {
         self.link.broke.notify();
     }
 
-    /// Ready after some progress.
+    /// Reads and writes the connection. Returns `Ready` after any progress, or on an error.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if Rc::strong_count(&self.link) == 1 || self.link.reason.get().is_some() {
             return Poll::Ready(Err(io::ErrorKind::NotConnected.into()));
@@ -133,7 +133,7 @@ impl<S: Fn(Channel)> Task<S> {
         if count == 0 {
             return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
         }
-        self.count(Traffic {
+        self.add_traffic(Traffic {
             sent: 0,
             received: count as u64,
         });
@@ -229,7 +229,7 @@ impl<S: Fn(Channel)> Task<S> {
         if self.written < self.output.len() {
             let count = ready!(self.stream.poll_write(cx, &self.output[self.written..]))?;
             self.written += count;
-            self.count(Traffic {
+            self.add_traffic(Traffic {
                 sent: count as u64,
                 received: 0,
             });
@@ -244,7 +244,7 @@ impl<S: Fn(Channel)> Task<S> {
             {
                 self.link.table.borrow_mut().frame_sent(outgoing);
             }
-            self.count(Traffic {
+            self.add_traffic(Traffic {
                 sent: count as u64,
                 received: 0,
             });
@@ -253,7 +253,7 @@ impl<S: Fn(Channel)> Task<S> {
         Poll::Ready(Ok(()))
     }
 
-    fn count(&self, more: Traffic) {
+    fn add_traffic(&self, more: Traffic) {
         let mut traffic = self.link.traffic.get();
         traffic += more;
         self.link.traffic.set(traffic);

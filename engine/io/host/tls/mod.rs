@@ -120,7 +120,7 @@ impl Session {
     ///
     /// # Errors
     /// [`io::ErrorKind::InvalidData`] with a [`rustls::Error`] for an invalid record or an alert;
-    /// [`io::ErrorKind::UnexpectedEof`] if the connection ends without `close_notify`; those of the socket.
+    /// [`io::ErrorKind::UnexpectedEof`] if the connection ends without `close_notify`; the errors of the socket.
     pub fn poll_read(
         &mut self,
         socket: &mut (impl AsyncRead + Unpin),
@@ -218,7 +218,7 @@ impl Session {
     /// Encrypts some of `bytes` into the send buffer, which is first written to the socket if it is full. Returns how many.
     ///
     /// # Errors
-    /// Those of the socket; [`io::ErrorKind::BrokenPipe`] after [`Session::poll_close`].
+    /// The errors of the socket; [`io::ErrorKind::BrokenPipe`] after [`Session::poll_close`].
     pub fn poll_write(
         &mut self,
         socket: &mut (impl AsyncWrite + Unpin),
