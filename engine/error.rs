@@ -78,7 +78,7 @@ pub enum Corrupt {
 
 impl Error {
     /// Wraps an operating system's error; a full file system becomes [`Error::Full`]. `description`
-    /// names the operation in the message.
+    /// is a verb phrase that follows "cannot" in the message.
     pub fn io(description: &'static str, error: &std::io::Error) -> Error {
         Error::io_during(IoOperation::Other(description), error)
     }
@@ -126,7 +126,7 @@ impl fmt::Display for Error {
             }
             Error::Io {
                 during, message, ..
-            } => write!(f, "{during}: {message}"),
+            } => write!(f, "cannot {during}: {message}"),
         }
     }
 }

@@ -134,7 +134,7 @@ fn checksum(covered: [&[u8]; 2], id: BlockId) -> u32 {
 pub fn close_block(area: &mut [u8], payload: usize, tag: Option<Tag>, id: BlockId) -> usize {
     assert!(
         (1..=BLOCK_PAYLOAD_BYTES).contains(&payload),
-        "block of {payload} bytes"
+        "a block cannot hold a payload of {payload} bytes"
     );
     let len = block_len(payload);
     let (body, trailer) = area[..len].split_at_mut(len - BLOCK_TRAILER_BYTES);

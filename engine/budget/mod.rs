@@ -500,7 +500,9 @@ impl BudgetHolder {
             _ => {
                 crate::reach!("memory-not-served-in-time");
                 self.budget.count(|shortages| shortages.refused += 1);
-                Err(Error::Busy("the memory for requests is in use"))
+                Err(Error::Busy(
+                    "timed out waiting for memory that other requests are using",
+                ))
             }
         }
     }

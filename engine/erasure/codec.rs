@@ -122,7 +122,9 @@ pub fn rebuild(
 ) -> Result<()> {
     let mut sources = sources
         .get(..profile.k.into())
-        .ok_or(Error::Invalid("fewer than k blocks"))?
+        .ok_or(Error::Invalid(
+            "cannot rebuild a block from fewer than k other blocks",
+        ))?
         .to_vec();
     let has_bad_block = sources
         .iter()

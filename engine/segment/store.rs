@@ -256,7 +256,9 @@ impl Store {
     pub async fn publish(&self, items: &[PublishItem]) -> Result<()> {
         let shared = &self.shared;
         if items.is_empty() || items.len() > MAX_PUBLISH {
-            return Err(Error::Invalid("no extents, or too many, to publish"));
+            return Err(Error::Invalid(
+                "the list of extents to publish is empty or too long",
+            ));
         }
         if !items.iter().all(|item| self.fits_reservation(item)) {
             return Err(Error::Invalid(
@@ -278,7 +280,7 @@ impl Store {
             // Nothing references the blob yet. If this delete fails, the next start collects it as an orphan.
             let data_ids: BTreeSet<DataId> = items.iter().map(|item| item.blob.data_id).collect();
             if let Err(error) = self.delete(&data_ids.into_iter().collect::<Vec<_>>()).await {
-                tracing::warn!(%error, "cannot delete a shard whose sync failed; orphan collection deletes it");
+                tracing::warn!(%error, "cannot delete a shard whose sync failed; it will be collected as an orphan");
                 self.note_orphans();
             }
         }

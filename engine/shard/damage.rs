@@ -47,7 +47,7 @@ impl ByteStore {
         match error {
             Error::Corrupt(_) => {
                 self.0.corrupt_reads.set(self.0.corrupt_reads.get() + 1);
-                tracing::error!(%blob, drive = %drive.id(), %error, "read a corrupt shard; check the drive");
+                tracing::error!(%blob, drive = %drive.id(), %error, "a read found a corrupt shard; check the drive");
             }
             // The shard may just have been deleted or moved.
             Error::NotFound => {}
@@ -74,7 +74,7 @@ impl ByteStore {
             Drive::Remote(drive) => {
                 spawn(async move {
                     if let Err(error) = drive.report_suspect(suspect).await {
-                        tracing::warn!(%blob, drive = %drive.id, %error, "cannot report a shard that failed to read");
+                        tracing::warn!(%blob, drive = %drive.id, %error, "cannot report an unreadable shard to its node");
                     }
                 });
             }
@@ -84,7 +84,7 @@ impl ByteStore {
     /// Queues a shard of this node for verification.
     pub(super) fn add_suspect(&self, shard: UnconfirmedShard) {
         if !self.0.drives.suspects.add(shard) {
-            tracing::warn!(drive = %shard.drive, "too many shards wait for verification; run `hamster scrub`");
+            tracing::warn!(drive = %shard.drive, "the queue of suspect shards is full; run `hamster scrub` to verify the rest");
         }
     }
 }

@@ -296,7 +296,7 @@ impl LocalDrive {
             let result = self.try_writes().await;
             crate::reach!("drive-passed-its-trial", result.is_ok());
             if let Err(error) = &result {
-                tracing::warn!(drive = %self.id(), %error, "a drive still fails to store data");
+                tracing::warn!(drive = %self.id(), %error, "the drive failed a test write and will be tested again");
             }
             self.disk().end_trial(result.is_ok());
         }

@@ -225,7 +225,7 @@ impl From<Failed> for Error {
                 let printable = failed.message.chars().filter(|letter| !letter.is_control());
                 let message = printable.take(MESSAGE_CHARS).collect::<String>().into();
                 Error::Io {
-                    during: IoOperation::Other("at another node"),
+                    during: IoOperation::Other("complete a request on another node"),
                     kind,
                     message,
                 }

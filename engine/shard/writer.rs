@@ -207,10 +207,9 @@ impl LocalWriter {
 
     /// Reads the first `len` bytes of the next block, which were spilled.
     pub(crate) async fn read_spilled(&self, len: usize) -> Result<Buf> {
-        let extent = self
-            .extents
-            .last()
-            .ok_or(Error::Invalid("nothing was spilled"))?;
+        let extent = self.extents.last().ok_or(Error::Invalid(
+            "cannot read back a block that was not spilled",
+        ))?;
         let position = extent.lease.at.offset + extent.framed;
         let read = pin!(extent.file.read_at(position, len));
         let read = self.drive.wait_for_read(read).await?;
@@ -332,8 +331,8 @@ impl LocalWriter {
                 payload_bytes: payload,
                 ..blob
             };
-            let reserved_space =
-                Rc::try_unwrap(extent.lease).map_err(|_| Error::Busy("a write is in flight"))?;
+            let reserved_space = Rc::try_unwrap(extent.lease)
+                .map_err(|_| Error::Busy("cannot finish a shard while a write is in flight"))?;
             written.push(WrittenExtent {
                 space: reserved_space,
                 header,

@@ -385,7 +385,9 @@ impl BlobWriter {
         }
         let bytes_left = self.size.map_or(u64::MAX, |size| size - self.received);
         let Some(filling) = &mut self.filling else {
-            return Err(Error::Invalid("advance without a buffer"));
+            return Err(Error::Invalid(
+                "cannot advance a blob writer that has no buffer",
+            ));
         };
         if count > BLOCK_PAYLOAD_BYTES - filling.fill || count as u64 > bytes_left {
             return Err(Error::Invalid("the blob exceeds its declared size"));

@@ -84,7 +84,7 @@ impl fmt::Display for DiskFault {
         f.write_str(match self {
             DiskFault::Hung => "the disk is hung: writes do not complete",
             DiskFault::Failing => "the disk is failing or read-only: writes return errors",
-            DiskFault::Missing => "the drive is missing, unmounted or was swapped",
+            DiskFault::Missing => "the drive is missing, unmounted or swapped",
         })
     }
 }
@@ -292,13 +292,13 @@ impl DiskSpace {
         let path = self.path().display();
         match after {
             Integrity::Suspect => {
-                tracing::error!(%path, "the drive has many corrupt shards, and is scrubbed now")
+                tracing::error!(%path, "the drive has many corrupt shards and will be scrubbed")
             }
             Integrity::Corrupting => {
-                tracing::error!(%path, "the drive keeps corrupting shards, and gets no new ones; replace it")
+                tracing::error!(%path, "writes avoid the drive because it keeps corrupting shards; replace it")
             }
             Integrity::Sound | Integrity::Scarred => {
-                tracing::info!(%path, "the damage of the drive is known")
+                tracing::info!(%path, "the drive is not currently suspected of corrupting shards")
             }
         }
     }
@@ -358,7 +358,7 @@ impl DiskSpace {
             let millis = duration.as_millis();
             tracing::warn!(
                 %path,
-                "the disk is slow: one page takes {millis} ms; requests prefer other drives"
+                "the disk is slow (a probe took {millis} ms), so requests prefer other drives"
             );
         }
     }
@@ -373,7 +373,7 @@ impl DiskSpace {
     pub fn set_missing(&self, cause: String) {
         let path = self.path().display();
         if self.health.missing.set(cause.clone()).is_ok() {
-            tracing::error!(%path, "a drive is not used: {cause}; the node goes on without it");
+            tracing::error!(%path, "the node continues without this drive: {cause}");
         }
     }
 
@@ -550,7 +550,7 @@ impl DiskSpace {
             let path = self.path().display();
             let was_unstable = self.health.is_unstable.swap(verdict.is_unstable, Relaxed);
             if verdict.is_unstable && !was_unstable {
-                tracing::warn!(%path, "the disk hangs or fails again and again; requests prefer other drives");
+                tracing::warn!(%path, "the disk keeps hanging or failing, so requests prefer other drives");
             }
             let had_slow_writes = self
                 .health
@@ -588,8 +588,10 @@ impl DiskSpace {
 
         let path = self.path().display();
         match fault {
-            Some(fault) => tracing::error!(%path, "{fault}; it is down for writes; check dmesg"),
-            None => tracing::info!(%path, "the disk has recovered, and accepts writes"),
+            Some(fault) => {
+                tracing::error!(%path, "the drive is down for writes ({fault}); check dmesg")
+            }
+            None => tracing::info!(%path, "the disk has recovered and accepts writes again"),
         }
     }
 

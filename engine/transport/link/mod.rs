@@ -383,7 +383,7 @@ impl Channel {
         let bulk = message.bulk.len();
         assert!(
             body <= LINK_BODY_BYTES && bulk <= LINK_BULK_BYTES,
-            "message of {body} and {bulk} bytes"
+            "a message with {body} body bytes and {bulk} bulk bytes is too long for a link"
         );
         self.wait_for_window(table::cost(body, bulk)).await?;
         self.link.0.table.borrow_mut().send(Outgoing {
