@@ -168,7 +168,8 @@ impl<B: Backend> File<B> {
         &self.descriptor.workers
     }
 
-    /// Opens an existing file for reading and writing. On a read-only file system, writes fail until that is writable again.
+    /// Opens an existing file for reading and writing. On a read-only file system, writes fail
+    /// until the file system is writable again.
     pub async fn open(path: &Path) -> io::Result<Self> {
         Self::open_with(path, OFlags::empty()).await
     }
@@ -306,7 +307,7 @@ impl<B: Backend> File<B> {
         u64::try_from(stat.st_size).map_err(io::Error::other)
     }
 
-    /// Closes the file. Dropping it closes it too, but reports no errors.
+    /// Closes the file in the background, as dropping it does. This never fails.
     pub async fn close(self) -> io::Result<()> {
         drop(self);
         Ok(())
